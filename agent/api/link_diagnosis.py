@@ -1,4 +1,4 @@
-"""`/v1/internal/link-diagnosis`: what `rostra doctor` needs to know about links. An agent's token may read it."""
+"""`/v1/internal/link-diagnosis`: the health of links, for `rostra doctor`, `rostra link status` and the web UI."""
 
 from __future__ import annotations
 
@@ -6,46 +6,58 @@ import asyncio
 
 from rostra.acl.authorizer import Authorizer
 from rostra.agent.cluster.datacenters import LINKS_LEVEL
+from rostra.agent.cluster.interface import Servers
 from rostra.agent.cluster.replication import replication_status
 from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.agent.views.replication import OTHER_PRIMARY, UNREACHABLE, Json, failure_json, replication_json
+from rostra.server.state.imported import ImportStatus, ImportStatuses
 from rostra.server.state.link import ACTIVE, LINKS_MAX, LinkRow, Links
+from rostra.server.state.primary import Primary, PrimaryRow
 from rostra.server.state.rows import read_row
+from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, RostraError
 from rostra.wire.methods.link_diagnosis import LINK_SITE_STATE
 
-#: The time limit for the primary's list of links. `rostra doctor` waits 2 s for the whole response.
-PRIMARY_TIMEOUT_S = 1.0
+#: The time limit of the concurrent requests to other sites and to the leader. `rostra doctor` waits 2 s in all.
+ASK_S = 1.4
 
 
 async def diagnosis(request: Request, agent: Agent) -> Response:
     """Returns this datacenter's links, primary, replication, feature level, mesh gateways and local overrides,
-    for `rostra doctor`. It needs `operator:read`, or `node:write` on the agent's node.
+    and at a primary the replication of each follower. It needs `operator:read`, or `node:write` on the agent's node.
     """
     try:
         state = await agent.servers.call(LINK_SITE_STATE, {}, caller=request.caller)
     except BadRequest:
         raise HttpError(404, f"the servers do not support links, which need feature level {LINKS_LEVEL}") from None
-    is_follower = state["primary"] not in ("", agent.datacenter)
     links = list(agent.datacenters.links().values())
+    followers, replication, of_followers, import_problems = await asyncio.gather(
+        _followers(agent, state["primary"]),
+        _own_replication(agent, request.caller, state["primary"]),
+        _replication_of_followers(agent, request.caller, links),
+        _import_problems(agent),
+    )
+    withheld = state.get("withheld", {})
     return json_response(
         {
             "Datacenter": agent.datacenter,
             "FeatureLevel": state["level"],
             "Primary": state["primary"],
-            "Followers": await _followers(agent, state["primary"]),
-            "Replication": await _replication(request, agent) if is_follower else None,
+            "Followers": followers,
+            "Replication": replication,
+            "FollowerReplication": of_followers,
             "BlockedTokens": state["blocked_tokens"],
             "LocalDenies": state["local_denies"],
             "Gateways": state.get("gateways", {}),
-            "Links": [_link(row, state.get("withheld", {}).get(row.name, 0)) for row in links],
+            "Links": [_link(row, withheld.get(row.name, 0), import_problems.get(row.name, "")) for row in links],
         }
     )
 
 
-def _link(row: LinkRow, withheld: int) -> dict[str, object]:
+def _link(row: LinkRow, withheld: int, import_problem: str) -> dict[str, object]:
     return {
         "Name": row.name,
         "State": row.state,
@@ -54,20 +66,63 @@ def _link(row: LinkRow, withheld: int) -> dict[str, object]:
         "FeatureLevel": row.level,
         "IsPeer": row.is_peer,
         "Withheld": withheld,
+        "ImportProblem": import_problem if row.state == ACTIVE else "",
     }
 
 
-async def _replication(request: Request, agent: Agent) -> dict[str, object] | None:
-    """Return the fields of `/v1/acl/replication` that matter here. That route responds only if ACLs are enabled."""
-    status = await replication_status(agent.servers, request.caller)
-    if status is None:
+async def _import_problems(agent: Agent) -> dict[str, str]:
+    """Return, by site, why the imports from it are incomplete or not current, or ""."""
+    found = await agent.results.fetch(ImportStatuses(), mode="stale")
+    statuses = (read_row(ImportStatus, row) for row in found.rows.values())
+    return {status.site: status.problem for status in statuses}
+
+
+async def _own_replication(agent: Agent, caller: Caller, primary: str) -> Json | None:
+    """Return this site's replication, or None. A site without a primary has one if `primary_datacenter` names it."""
+    if primary == agent.datacenter:
         return None
-    return {
-        "SourceDatacenter": status["primary"],
-        "Running": not status["problem"],
-        "LagSeconds": round(status["lag_s"], 3),
-        "Problem": status["problem"],
-    }
+    shown = await _ask(agent.servers, caller, primary)
+    return None if shown and shown["State"] == UNREACHABLE and not primary else shown
+
+
+async def _replication_of_followers(agent: Agent, caller: Caller, links: list[LinkRow]) -> list[Json]:
+    """Return the replication of each linked datacenter that follows this one, or is meant to."""
+    datacenters = sorted(link for link in links if link.is_datacenter)
+    if not datacenters:
+        return []
+    row = (await agent.results.fetch(Primary(), mode="stale")).rows.get("")
+    own = read_row(PrimaryRow, row) if row is not None else PrimaryRow(agent.datacenter)
+    if own.datacenter != agent.datacenter:
+        return []
+    found = await asyncio.gather(*(_of_follower(agent, caller, link, own) for link in datacenters))
+    return [{"Name": link.name, **shown} for link, shown in zip(datacenters, found, strict=True) if shown]
+
+
+async def _of_follower(agent: Agent, caller: Caller, link: LinkRow, own: PrimaryRow) -> Json | None:
+    """Return the replication of a linked datacenter, or None if it is independent or in another federation."""
+    if link.primary not in ("", own.datacenter):
+        if not own.federation_id or link.federation_id != own.federation_id:
+            return None
+        role = "acts as a primary itself" if link.primary == link.name else f"follows {link.primary}"
+        return failure_json(OTHER_PRIMARY, link.primary, f"it {role} (epoch {link.epoch})")
+    site = agent.datacenters.known_site(link.name)
+    shown: Json | None = failure_json(UNREACHABLE, link.primary, f"the link is in the state {link.state}")
+    if site is not None and link.state == ACTIVE:
+        shown = await _ask(site.servers, caller, link.primary)
+    # A site that has never replicated announces no primary, but its status names the one that it is configured with.
+    return shown if shown and own.datacenter in (link.primary, shown["SourceDatacenter"]) else None
+
+
+async def _ask(servers: Servers, caller: Caller, primary: str) -> Json | None:
+    """Ask a site for its replication. Return None if it follows no primary."""
+    try:
+        async with asyncio.timeout(ASK_S):
+            status = await replication_status(servers, caller)
+    except TimeoutError:
+        return failure_json(UNREACHABLE, primary, f"its leader did not respond within {ASK_S:g} s")
+    except RostraError as e:
+        return failure_json(UNREACHABLE, primary, e.message)
+    return None if status is None else replication_json(status)
 
 
 async def _followers(agent: Agent, primary: str) -> list[str] | None:
@@ -76,7 +131,7 @@ async def _followers(agent: Agent, primary: str) -> list[str] | None:
     if link is None or link.state != ACTIVE or site is None:
         return None
     try:
-        async with asyncio.timeout(PRIMARY_TIMEOUT_S):
+        async with asyncio.timeout(ASK_S):
             found = await site.results.fetch(Links())
         rows = [read_row(LinkRow, row) for row in list(found.rows.values())[:LINKS_MAX]]
         return [str(row.name)[:64] for row in rows if row.is_datacenter and row.primary == primary]

@@ -102,12 +102,16 @@ class LinkStatus(NamedTuple):
     level: int = 0  # the other site's feature level
     is_peer: bool = False
     withheld: int = 0  # the services whose import is incomplete because of the quota
+    import_problem: str = ""  # why the imports across an active link are incomplete or not current
 
 
 class Replication(NamedTuple):
-    is_running: bool
+    """The replication of one follower. `state` is one of those in `agent/views/replication.py`."""
+
+    state: str
     lag_s: float = 0.0
     problem: str = ""
+    primary: str = ""
 
 
 class SiteStatus(NamedTuple):
@@ -119,10 +123,11 @@ class SiteStatus(NamedTuple):
     links: tuple[LinkStatus, ...] = ()
     #: The sites that follow the same primary; None unless this site is a follower and the primary has responded.
     followers: tuple[str, ...] | None = None
-    replication: Replication | None = None  # None unless this site is a follower
+    replication: Replication | None = None  # None unless this site follows a primary, or is configured to
     blocked_tokens: int = 0
     local_denies: int = 0
     gateways: tuple[tuple[str, int, int], ...] = ()  # (site, healthy, all) of mesh gateways; this site is ""
+    follower_replication: tuple[tuple[str, Replication], ...] = ()  # at a primary: by follower
 
 
 class AgentStatus(NamedTuple):

@@ -907,14 +907,14 @@ TESTS = (
     ),
     Test(
         "links",
-        "the links to other datacenters and to peers are active",
+        "the links to other datacenters and to peers are active, and their trust bundles are accepted",
         "`rostra link status NAME` shows the reason",
         _of_site(links.link_problems),
         notes=_site_notes(links.link_notes),
     ),
     Test(
         "imports",
-        "the services that are imported from each linked site fit its quota",
+        "the services that are imported from each linked site are current, and fit its quota",
         "remove unused upstreams to that site; `rostra link status NAME` shows the quota",
         _of_site(links.import_problems),
     ),
@@ -939,7 +939,7 @@ TESTS = (
     ),
     Test(
         "replication",
-        "this site replicates the primary, and is at most 60 s behind",
+        "this site, or at a primary each follower, replicates and is at most 60 s behind",
         "follow the message; until then, take permissions away with `rostra link block`",
         _of_site(links.replication_problems),
     ),

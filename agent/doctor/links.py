@@ -8,16 +8,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rostra.agent.config import Config
-from rostra.agent.doctor.facts import LinkStatus, SiteStatus
+from rostra.agent.doctor.facts import LinkStatus, Replication, SiteStatus
+from rostra.agent.views.replication import LAG_MAX_S, OTHER_PRIMARY, STOPPED, UNREACHABLE
 from rostra.runtime.wall_clock import show_time
 from rostra.server.state.link import ACCEPTED, ACTIVE, CONFLICT, ESTABLISHING, FAILING, PENDING, TERMINATED, WAITING
-
-#: The same threshold as the alert RostraReplicationBehind.
-LAG_MAX_S = 60.0
 
 Found = Iterator[tuple[str, str]]
 
 _CONNECT = "check that the servers of {name} run, and that one site can reach the other's server port (8300/tcp)"
+_CHOOSE_PRIMARY = (
+    "keep the site that has the data you need as the primary, and run `rostra link follow PRIMARY` at the other; it"
+    " first lists what would disappear or come back"
+)
 #: For each state that is a problem: its description, and the fix.
 _STATES = {
     FAILING: ("has been failing", _CONNECT),
@@ -31,10 +33,7 @@ _STATES = {
         "has been terminated by the other site",
         "run `rostra link remove {name}`; to link again, run `rostra link create {name}` afterwards",
     ),
-    CONFLICT: (
-        "has been in conflict",
-        "choose the primary, and run `rostra link follow PRIMARY` at the other site; it first shows what would be lost",
-    ),
+    CONFLICT: ("has been in conflict", _CHOOSE_PRIMARY),
 }
 _PEER_AGAIN = "run `rostra peering delete -name={name}`; to peer again, generate a new token afterwards"
 
@@ -42,7 +41,7 @@ _PEER_AGAIN = "run `rostra peering delete -name={name}`; to peer again, generate
 def is_federated(site: SiteStatus, config: Config) -> bool:
     """Return whether the link tests apply."""
     has_other_primary = bool({site.primary, _configured_primary(config)} - {"", site.datacenter})
-    return bool(site.links or site.blocked_tokens or site.local_denies) or has_other_primary
+    return bool(site.links or site.blocked_tokens or site.local_denies or site.replication) or has_other_primary
 
 
 def link_problems(site: SiteStatus, config: Config) -> Found:
@@ -53,12 +52,12 @@ def link_problems(site: SiteStatus, config: Config) -> Found:
             reason = f": {link.reason}" if link.reason else ""
             since = show_time(link.since_ms / 1000)
             yield f"the link to {link.name} {description} since {since}{reason}", fix.format(name=link.name)
+        elif link.state == ACTIVE and link.reason not in ("", link.import_problem):
+            yield f"the link to {link.name} is active, but {link.reason}", "follow the message"
 
 
 def link_notes(site: SiteStatus) -> Iterator[str]:
     for link in site.links:
-        if link.state == ACTIVE and link.reason and not link.withheld:
-            yield f"the link to {link.name} is active, but {link.reason}"
         if link.state == PENDING and link.is_peer:
             yield f"the peering token for {link.name} is unused: run `rostra peering establish` with it at that peer"
         elif link.state == PENDING:
@@ -76,6 +75,11 @@ def import_problems(site: SiteStatus, config: Config) -> Found:
         if link.withheld:
             fix = f"export fewer services or instances at {link.name}" if link.is_peer else ""
             yield f"{link.name} is over its quota; incomplete or missing services: {link.withheld}", fix
+        elif link.import_problem:
+            yield (
+                f"the services imported from {link.name} are incomplete or outdated: {link.import_problem}",
+                f"follow the message, and run `rostra doctor` on a server of {link.name}",
+            )
 
 
 def gateway_problems(site: SiteStatus, config: Config) -> Found:
@@ -92,16 +96,26 @@ def gateway_problems(site: SiteStatus, config: Config) -> Found:
 
 def primary_problems(site: SiteStatus, config: Config) -> Found:
     configured = _configured_primary(config)
+    if wanted := _declined_primary(site):
+        link_first = "" if _link(site, wanted) else "link the two sites and "
+        yield (
+            f"`primary_datacenter` is {wanted}, but this cluster is independent: changes in {wanted} do not apply here",
+            "to keep this cluster's ACLs, intentions and configuration entries, remove the setting and restart the"
+            f" servers; to replace them with those of {wanted}, {link_first}run `rostra link follow {wanted}`, which"
+            " first lists what would change",
+        )
+        return
     if configured and site.primary and configured != site.primary:
         yield (
             f"`primary_datacenter` is {configured}, but the cluster's primary is {site.primary}",
             f'set `primary_datacenter = "{site.primary}"`, or change the primary with `rostra link '
             + ("promote`" if configured == site.datacenter else f"follow {configured}`"),
         )
-    elif configured not in ("", site.datacenter) and not site.primary:
+    elif configured not in ("", site.datacenter) and not site.primary and site.replication is None:
         yield (
             f"`primary_datacenter` is {configured}, but the cluster follows no primary",
-            f"upgrade and restart all servers with this setting, or run `rostra link follow {configured}`",
+            "to keep this cluster's data, remove the setting; to follow, upgrade and restart all servers with it, and"
+            f" run `rostra link follow {configured}`",
         )
     primary = site.primary or configured
     if primary not in ("", site.datacenter) and _link(site, primary) is None:
@@ -113,16 +127,39 @@ def primary_problems(site: SiteStatus, config: Config) -> Found:
 
 
 def replication_problems(site: SiteStatus, config: Config) -> Found:
-    if site.replication is None:
-        return
-    is_running, lag_s, problem = site.replication
-    if not is_running:
-        yield f"replication from {site.primary} has stopped: {problem or 'no reason is known'}", ""
-    elif lag_s > LAG_MAX_S:
+    if site.replication is not None and not _declined_primary(site):
+        yield from _own_replication_problems(site.replication, site.primary or site.replication.primary)
+    for name, replication in site.follower_replication:
+        yield from _follower_problems(replication, name)
+
+
+def _own_replication_problems(replication: Replication, primary: str) -> Found:
+    reason = f": {replication.problem}" if replication.problem else ""
+    if replication.state == STOPPED:
+        yield f"replication from {primary} has stopped{reason}", ""
+    elif replication.state == UNREACHABLE:
+        yield f"the replication of this site is unknown{reason}", "check that this site has a leader"
+    elif replication.lag_s > LAG_MAX_S:
         yield (
-            f"this site is {lag_s:.0f} s behind {site.primary}" + (f": {problem}" if problem else ""),
-            f"check that {site.primary} has a leader, and the link with `rostra link status {site.primary}`",
+            f"this site is {replication.lag_s:.0f} s behind {primary}{reason}",
+            f"check that {primary} has a leader, and the link with `rostra link status {primary}`",
         )
+
+
+def _follower_problems(replication: Replication, name: str) -> Found:
+    reported = f"; it reports: {replication.problem}" if replication.problem else ""
+    fix = (
+        f"run `rostra doctor` on a server of {name}, and follow its advice there; until then, take permissions away"
+        f" with `rostra link block` in {name}"
+    )
+    if replication.state == STOPPED:
+        yield f"{name} does not replicate from this site{reported}", fix
+    elif replication.state == UNREACHABLE:
+        yield f"the follower {name} is unreachable: {replication.problem}", fix
+    elif replication.state == OTHER_PRIMARY:
+        yield f"{name} no longer follows this site: {replication.problem}", _CHOOSE_PRIMARY
+    elif replication.lag_s > LAG_MAX_S:
+        yield f"the follower {name} is {replication.lag_s:.0f} s behind this site{reported}", fix
 
 
 def override_problems(site: SiteStatus, config: Config) -> Found:
@@ -151,6 +188,12 @@ def level_notes(site: SiteStatus) -> Iterator[str]:
 def _configured_primary(config: Config) -> str:
     """Return `primary_datacenter`, or "" on a client agent, where the setting has no effect."""
     return config.primary_datacenter if config.server else ""
+
+
+def _declined_primary(site: SiteStatus) -> str:
+    """Return the servers' `primary_datacenter` if the cluster stays independent of it, or ""."""
+    replication = site.replication
+    return replication.primary if replication and not site.primary and "independent" in replication.problem else ""
 
 
 def _link(site: SiteStatus, name: str) -> LinkStatus | None:

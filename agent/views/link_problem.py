@@ -20,6 +20,6 @@ def link_problem(datacenters: Datacenters, name: str) -> str:
     return printable(f"the link has been {state} since {since}" + (f" ({link.reason})" if link.reason else ""))
 
 
-def printable(text: str) -> str:
+def printable(text: str, chars_max: int = CHARS_MAX) -> str:
     """Shorten text that may come from another site, and replace everything but printable ASCII."""
-    return "".join(char if " " <= char <= "~" else "?" for char in text[:CHARS_MAX])
+    return "".join(char if " " <= char <= "~" else "?" for char in text[:chars_max])

@@ -24,7 +24,7 @@ from rostra.runtime.client_settings import address_from
 if TYPE_CHECKING:
     from rostra.agent.cluster.tokens import Tokens
     from rostra.agent.config import Config
-    from rostra.agent.doctor.facts import AgentStatus, SiteStatus
+    from rostra.agent.doctor.facts import AgentStatus, Replication, SiteStatus
     from rostra.agent.doctor.findings import Finding
 
 CONFIG_DIR = "/etc/rostra.d"
@@ -235,7 +235,7 @@ def _with_site(api: AgentStatus, *clients: Client) -> AgentStatus:
 
 
 def _site_status(client: Client) -> SiteStatus:
-    from rostra.agent.doctor.facts import LinkStatus, Replication, SiteStatus
+    from rostra.agent.doctor.facts import LinkStatus, SiteStatus
 
     found = client.get(path("internal", "link-diagnosis"))
     status = found["Replication"]
@@ -244,13 +244,22 @@ def _site_status(client: Client) -> SiteStatus:
         found["Datacenter"],
         found["FeatureLevel"],
         found["Primary"],
-        tuple(LinkStatus(*(one[field] for field in fields)) for one in found["Links"]),
+        tuple(LinkStatus._make([*map(one.get, fields), one.get("ImportProblem", "")]) for one in found["Links"]),
         None if found["Followers"] is None else tuple(found["Followers"]),
-        Replication(status["Running"], status["LagSeconds"], status["Problem"]) if status else None,
+        _replication(status) if status else None,
         found["BlockedTokens"],
         found["LocalDenies"],
         tuple((site, *counts) for site, counts in found["Gateways"].items()),
+        tuple((one["Name"], _replication(one)) for one in found.get("FollowerReplication", ())),
     )
+
+
+def _replication(shown: Mapping[str, Any]) -> Replication:
+    from rostra.agent.doctor.facts import Replication
+    from rostra.agent.views.replication import RUNNING, STOPPED
+
+    state = shown.get("State", RUNNING if shown["Running"] else STOPPED)  # an older agent reports no state
+    return Replication(state, shown["LagSeconds"] or 0.0, shown["Problem"], shown["SourceDatacenter"])
 
 
 def _with_proxies(api: AgentStatus, client: Client) -> AgentStatus:

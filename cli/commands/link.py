@@ -96,21 +96,42 @@ def _status(call: Call) -> int:
     found = [one for one in _links(call) if not call.args or one["Name"] == call.args[0]]
     if call.args and not found:
         raise Failed(f"There is no link to {call.args[0]}: see `rostra link list`")
-    replication = _replication(call)
+    diagnosis = _diagnosis(call)
+    import_problems = {one["Name"]: one.get("ImportProblem", "") for one in diagnosis.get("Links", ())}
+    followers = {one["Name"]: one for one in diagnosis.get("FollowerReplication", ())}
+    for link in found:
+        link["ImportProblem"] = import_problems.get(link["Name"], "")
+        link["Replication"] = followers.get(link["Name"])
+    replication = _replication(call, diagnosis.get("Replication"))
     if not call.print_if_json({"Links": found, "Replication": replication}):
         sections: list[str] = [columns(_link_rows(one)) for one in found] or ["This datacenter has no links."]
         if replication["Enabled"]:
             sections.append(columns(_replication_rows(replication)))
         say(joined(sections, "\n\n"))
-    is_stopped = replication["Enabled"] and not replication["Running"] and not call.args
-    return 2 if is_stopped or any(one["State"] != "active" for one in found) else 0
+    is_failing = replication["Enabled"] and not replication.get("Healthy", replication["Running"]) and not call.args
+    return 2 if is_failing or any(map(_has_problem, found)) else 0
 
 
-def _replication(call: Call) -> Json:
+def _has_problem(link: Json) -> bool:
+    if link["State"] != "active" or link["Reason"] or link["ImportProblem"]:
+        return True
+    return link["Replication"] is not None and not link["Replication"]["Healthy"]
+
+
+def _diagnosis(call: Call) -> Json:
+    with failing("Failed to read the state of replication"):
+        return dict(call.client.find(path("internal", "link-diagnosis")) or {})
+
+
+def _replication(call: Call, diagnosed: Json | None) -> Json:
+    """Return this site's replication: what the diagnosis has found, and with ACLs the fields of Consul's route."""
+    own = {"Enabled": True, **diagnosed} if diagnosed else {}
+    if own.get("State") == "unreachable":
+        return own
     with failing("Failed to read the state of replication"):
         reply = call.client.request("GET", path("acl", "replication"))
         # As in Consul, the route responds with 401 if ACLs are disabled.
-        return {"Enabled": False} if reply.status == 401 else dict(call.client.decoded(reply))
+        return {"Enabled": False} | own if reply.status == 401 else own | dict(call.client.decoded(reply))
 
 
 def _link_rows(link: Json) -> list[list[str]]:
@@ -118,6 +139,8 @@ def _link_rows(link: Json) -> list[list[str]]:
     rows.append(["State:", f"{link['State']} since {link['Since']}"])
     if link["Reason"]:
         rows.append(["Reason:", link["Reason"]])
+    if link["ImportProblem"] not in ("", link["Reason"]):
+        rows.append(["Imports:", link["ImportProblem"]])
     if not link["ClusterID"]:
         return rows
     primary = "none; it is independent"
@@ -126,6 +149,12 @@ def _link_rows(link: Json) -> list[list[str]]:
         primary = f"{who} (epoch {link['Epoch']})"
     rows += [["Cluster ID:", link["ClusterID"]], ["Round trip:", _round_trip(link)]]
     rows.append(["Its datacenter:", link["Datacenter"]] if _is_peer(link) else ["Its primary:", primary])
+    if follower := link["Replication"]:
+        rows.append(["Its replication:", follower["State"]])
+        if follower["LagSeconds"] is not None:
+            rows.append(["Its lag:", f"{follower['LagSeconds']:.1f} s"])
+        if follower["Problem"]:
+            rows.append([f"Problem in {link['Name']}:", follower["Problem"]])
     for position, server in enumerate(link["Servers"]):
         rows.append(["" if position else "Servers:", f"{server['Name']} {server['Address']} {server['Version']}"])
     if gateways := link.get("Gateways"):
@@ -134,9 +163,10 @@ def _link_rows(link: Json) -> list[list[str]]:
 
 
 def _replication_rows(replication: Json) -> list[list[str]]:
-    state = "running" if replication["Running"] else "stopped"
+    state = replication.get("State", "running" if replication["Running"] else "stopped")
     rows = [["Replication:", f"{state}, from {replication['SourceDatacenter']}"]]
-    rows.append(["Replicated index:", str(replication["ReplicatedIndex"])])
+    if "ReplicatedIndex" in replication:
+        rows.append(["Replicated index:", str(replication["ReplicatedIndex"])])
     if replication.get("LagSeconds") is not None:
         rows.append(["Lag:", f"{replication['LagSeconds']:.1f} s"])
     if replication.get("Problem"):
@@ -201,12 +231,14 @@ COMMANDS = {
     ),
     "status": Command(
         "link status [options] [DATACENTER]",
-        "Show the state of links, and of replication from the primary",
+        "Show the state of links, and of replication from the primary or to the followers",
         _status,
         (FORMAT,),
         http_flags="agent",
         max_args=1,
-        text="The exit status is 2 if a link is not active or, without DATACENTER, if replication has stopped.",
+        text="The exit status is 2 if a link is not active, if its trust bundle is refused or its imports fail, or if a"
+        " follower does not replicate or is over 60 s behind. This datacenter's own replication affects the exit status"
+        " only without DATACENTER.",
         example="rostra link status\nrostra link status -format=json dc2",
     ),
     "remove": Command(

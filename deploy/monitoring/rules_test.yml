@@ -196,6 +196,9 @@ tests:
       - {series: 'consul_link_gateways{dc="dc1",datacenter="none"}', values: 2x10}
       - {series: 'consul_link_gateways_healthy{dc="dc1",datacenter="none"}', values: 0x10}
       - {series: 'consul_imports_withheld{dc="dc1",datacenter="large"}', values: 3x10}
+      - {series: 'consul_link_degraded{dc="dc1",datacenter="fine"}', values: 0x10}
+      - {series: 'consul_link_degraded{dc="dc1",datacenter="large"}', values: 1x10}
+      - {series: 'consul_link_degraded{dc="dc1",datacenter="refused"}', values: 1x10}
     promql_expr_test:
       - expr: count by (alertname, datacenter) (ALERTS{alertstate="firing"})
         eval_time: 10m
@@ -203,6 +206,7 @@ tests:
           - {labels: '{alertname="RostraMeshGatewayDown",datacenter="half"}', value: 1}
           - {labels: '{alertname="RostraNoMeshGateway",datacenter="none"}', value: 1}
           - {labels: '{alertname="RostraImportOverQuota",datacenter="large"}', value: 1}
+          - {labels: '{alertname="RostraLinkDegraded",datacenter="refused"}', value: 1}
 
   # stopped replication does not also alert as lag; local overrides alert after an hour
   - interval: 1m

@@ -9,6 +9,7 @@ from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import MethodHandler, by_node_key, handle, method_table
 from rostra.server.state.imported import ImportedGateways
+from rostra.server.state.link import ACTIVE
 from rostra.server.state.mesh_gateway import MeshGateways
 from rostra.server.state.transaction import Tables, View
 from rostra.wire.caller import Caller
@@ -48,7 +49,11 @@ def gateway_counts(tables: Tables) -> dict[str, tuple[int, int]]:
     return found
 
 
-def gateway_samples(node: ServerNode) -> Iterator[Sample]:
+def diagnosis_samples(node: ServerNode) -> Iterator[Sample]:
+    for link in node.tables.links.rows.values():
+        imports = node.tables.import_status.get(link.name)
+        has_problem = bool(link.reason or (imports is not None and imports.problem))
+        yield Sample("link.degraded", int(link.state == ACTIVE and has_problem), link.name)
     for site, (healthy, total) in gateway_counts(node.tables).items():
         yield Sample("link.gateways", total, site or node.datacenter)
         yield Sample("link.gateways_healthy", healthy, site or node.datacenter)

@@ -10,7 +10,7 @@ from rostra.server.federation.admission.introductions import Introductions
 from rostra.server.federation.admission.link_request import PROTOCOL as LINK_JOIN_PROTOCOL
 from rostra.server.federation.admission.linking import Linking
 from rostra.server.federation.admission.peering import Peering
-from rostra.server.federation.diagnosis import diagnosis_methods, gateway_samples
+from rostra.server.federation.diagnosis import diagnosis_methods, diagnosis_samples
 from rostra.server.federation.imports.parts import Imports
 from rostra.server.federation.imports.protocol import VERB as IMPORT
 from rostra.server.federation.link.connections import LinkConnections
@@ -70,7 +70,7 @@ class Federation:
         self.connections = LinkConnections(node, settings, spawn)
         self.table |= self.connections.table
         self.tasks |= self.connections.tasks
-        self.metrics += [self.connections.metrics, lambda: gateway_samples(node)]
+        self.metrics += [self.connections.metrics, lambda: diagnosis_samples(node)]
         self.router = Router(node, self.connections, authorizers if settings.acl_enabled else None)
         self.outbound, self.inbound = Outbound(node, self.router, spawn), Inbound(node)
         self.connections.verbs["dc"] = self.inbound.handle

@@ -70,8 +70,17 @@ def test_alerts_and_dashboard_use_metrics_that_a_follower_exports(pair: Pair) ->
     eventually("all metrics are exported", are_exported)
 
 
+def test_both_sites_show_the_replication_without_acls(pair: Pair) -> None:
+    assert re.search(r"Its replication: +running", pair.primary.said("link", "status"))
+    assert re.search(r"Replication: +running, from dc1", pair.follower.said("link", "status"))
+
+
 def test_web_ui_switches_sites_and_keeps_the_last_known_data(pair: Pair) -> None:
     with chromium() as browser:
+        at_primary = Visit(browser, pair.primary.api.address)
+        at_primary.open("links", "Followers", "dc2", "running")
+        assert at_primary.faults == []
+
         tab = Visit(browser, pair.follower.api.address)
         tab.open("services", "search")
         tab.open("links", "dc1", "active", "running")

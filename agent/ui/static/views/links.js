@@ -6,11 +6,13 @@ import { inSite, isRemote, sites } from "../sites.js";
 import { Table } from "../table.js";
 import { latency } from "../traffic.js";
 
-const TONES = { active: "good", failing: "bad", conflict: "bad", terminated: "bad" };
+const TONES = { active: "good", failing: "bad", conflict: "bad", terminated: "bad", degraded: "bad" };
+const REPLICATION_TONES = { running: "good", retrying: "warn" };
 const TAGS_MAX = 8;
 const some = (names) => tags(names.length > TAGS_MAX ? [...names.slice(0, TAGS_MAX), `${names.length} in all`] : names);
+const stateOf = (one) => (one.State === "active" && one.Reason ? "degraded" : one.State);
 const STATE = [
-  ["State", "State", (state) => toned(TONES[state] ?? "warn", state)],
+  ["State", stateOf, (state) => toned(TONES[state] ?? "warn", state)],
   ["Since", "Since", time],
   ["Reason"],
   ["Round trip", (one) => one.RoundTripMs || null, latency],
@@ -21,6 +23,12 @@ const LINKS = [
   ["Its primary", "Primary"],
   ["Feature level", (one) => one.FeatureLevel || null],
   ["Servers", (one) => one.Servers.map((server) => `${server.Name} (${server.Address})`), lines],
+];
+const FOLLOWERS = [
+  ["Follower", "Name"],
+  ["Replication", "State", (state) => toned(REPLICATION_TONES[state] ?? "bad", state)],
+  ["Lag", "LagSeconds", (seconds) => (seconds === null ? "" : `${number(seconds)} s`)],
+  ["Problem at the follower", "Problem"],
 ];
 const PEERS = [
   ["Peer", "Name"],
@@ -43,16 +51,16 @@ const OVERRIDES = [
   ["Since", "CreateTime", time],
 ];
 
-function Replication() {
-  // The first route needs ACLs to be enabled, and the second one is not forwarded.
-  const found = usePolled(isRemote() ? "acl/replication" : "internal/link-diagnosis");
-  const data = isRemote() ? found.data : found.data?.Replication;
-  if (found.error || !data?.SourceDatacenter) return null;
+function Replication({ diagnosis }) {
+  // This route needs ACLs to be enabled, and the diagnosis is not forwarded.
+  const remote = usePolled(isRemote() && "acl/replication");
+  const data = isRemote() ? !remote.error && remote.data : diagnosis?.Replication;
+  if (!data?.SourceDatacenter) return null;
   return html`
     <div class="tiles">
       <${Tile} label="Primary" value=${data.SourceDatacenter} />
-      <${Tile} label="Replication" value=${data.Running ? "running" : "stopped"} />
-      <${Tile} label="Lag" value="${number(data.LagSeconds ?? 0)} s" />
+      <${Tile} label="Replication" value=${data.State ?? (data.Running ? "running" : "stopped")} />
+      <${Tile} label="Lag" value=${data.LagSeconds === null ? "unknown" : `${number(data.LagSeconds)} s`} />
     </div>
     <${Problem} error=${data.Problem && { message: data.Problem }} />`;
 }
@@ -60,7 +68,12 @@ function Replication() {
 export default function Links() {
   const links = usePolled("links", 2000);
   const overrides = usePolled(!isRemote() && "operator/overrides");
-  const { peer = [], datacenter = [] } = Object.groupBy(links.data ?? [], (one) => one.Kind);
+  const diagnosed = usePolled(!isRemote() && "internal/link-diagnosis");
+  const diagnosis = diagnosed.error ? null : diagnosed.data;
+  const followers = diagnosis?.FollowerReplication ?? [];
+  const importProblemOf = ({ Name }) => diagnosis?.Links.find((one) => one.Name === Name)?.ImportProblem ?? "";
+  const rows = (links.data ?? []).map((one) => ({ ...one, Reason: one.Reason || importProblemOf(one) }));
+  const { peer = [], datacenter = [] } = Object.groupBy(rows, (one) => one.Kind);
   const peerings = usePolled(!isRemote() && peer.length > 0 && "peerings");
   const streamOf = ({ Name }) => peerings.data?.find((one) => one.Name === Name)?.StreamStatus;
   const mesh = usePolled(!isRemote() && "internal/mesh-check").data;
@@ -68,9 +81,10 @@ export default function Links() {
     .flatMap(([Site, one]) => one.Gateways.Instances.map((gateway) => ({ ...gateway, Site })));
   return html`
     <${Heading} title="Links" />
-    <${Replication} />
+    <${Replication} diagnosis=${diagnosis} />
     ${(datacenter.length > 0 || !peer.length) && html`
       <${Table} title="Links" of=${links} rows=${datacenter} columns=${LINKS} empty="This datacenter has no links." />`}
+    ${followers.length > 0 && html`<${Table} title="Followers" rows=${followers} columns=${FOLLOWERS} />`}
     ${peer.length > 0 && html`
       <${Table} title="Peerings" rows=${peer.map((one) => ({ ...one, ...streamOf(one) }))} columns=${PEERS} />`}
     ${gateways.length > 0 && html`<${Table} title="Mesh gateways" rows=${gateways} columns=${GATEWAYS} />`}

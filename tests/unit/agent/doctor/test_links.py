@@ -12,7 +12,7 @@ from rostra.agent.doctor.findings import FAULT, HEALTHY, Finding, examine
 from tests.unit.agent.doctor.test_findings import CONFIG, OF_LINKS, WELL, api
 
 PRIMARY = LinkStatus("dc1", "active", level=5)
-FOLLOWER = SiteStatus("dc2", 5, "dc1", (PRIMARY,), ("dc2",), Replication(True, 0.5))
+FOLLOWER = SiteStatus("dc2", 5, "dc1", (PRIMARY,), ("dc2",), Replication("running", 0.5))
 
 
 def findings(configured: str = "dc1", *, is_server: bool = True, **changes: Any) -> list[Finding]:
@@ -23,6 +23,11 @@ def findings(configured: str = "dc1", *, is_server: bool = True, **changes: Any)
 
 def with_link(state: str, reason: str = "", level: int = 5) -> dict[str, Any]:
     return {"links": (PRIMARY, LinkStatus("dc3", state, reason, 86_400_000, level))}
+
+
+def with_follower(*replication: Any) -> dict[str, Any]:
+    followers = (("dc1", Replication("retrying", 3)), ("dc3", Replication(*replication)))
+    return {"configured": "dc2", "primary": "dc2", "replication": None, "follower_replication": followers}
 
 
 PEER = LinkStatus("shop", "active", level=5, is_peer=True)
@@ -47,8 +52,15 @@ CASES = [
     ("primary", "follows no primary", "restart all servers", {"primary": "", "replication": None}),
     ("primary", "no link to the primary, dc1", "rostra link create dc2", {"links": ()}),
     ("link-levels", "feature level 6, but this site has 5", "upgrade", {"links": (PRIMARY._replace(level=6),)}),
-    ("replication", "has stopped: too new", "rostra link block", {"replication": Replication(False, 0, "too new")}),
-    ("replication", "61 s behind dc1", "rostra link status dc1", {"replication": Replication(True, 61)}),
+    ("replication", "has stopped: too new", "rostra link block", {"replication": Replication("stopped", 0, "too new")}),
+    ("replication", "61 s behind dc1", "rostra link status dc1", {"replication": Replication("behind", 61)}),
+    ("replication", "of this site is unknown", "leader", {"replication": Replication("unreachable")}),
+    ("replication", "dc3 does not replicate", "on a server of dc3", with_follower("stopped", 0, "too new")),
+    ("replication", "dc3 is 61 s behind", "`rostra link block` in dc3", with_follower("behind", 61)),
+    ("replication", "dc3 is unreachable: down", "on a server of dc3", with_follower("unreachable", 0, "down")),
+    ("replication", "dc3 no longer follows", "keep the site that has the data", with_follower("other-primary")),
+    ("links", "active, but calls are refused", "follow the message", with_link("active", "calls are refused")),
+    ("imports", "outdated: no", "server of dc1", {"links": (PRIMARY._replace(reason="no", import_problem="no"),)}),
     ("local-overrides", "(blocked tokens: 2)", "rostra link unblock", {"blocked_tokens": 2}),
     ("local-overrides", "(local denies: 1)", "rostra link unblock", {"local_denies": 1}),
 ]
@@ -64,6 +76,7 @@ def test_each_problem_gives_one_finding_with_a_fix(name: str, found: str, fix: s
     assert fault.name == name
     assert found in fault.found
     assert fix in fault.fix
+    assert "-force" not in fault.fix
 
 
 def test_every_link_test_can_fail() -> None:

@@ -137,6 +137,17 @@ groups:
           description: "Some services or instances of that site are missing here."
           action: "`rostra link status {{ $labels.datacenter }}` shows the quota. Export fewer services or instances there."
 
+      - alert: RostraLinkDegraded
+        expr: >-
+          max by (dc, datacenter) (consul_link_degraded) > 0
+          unless on (dc, datacenter) consul_imports_withheld > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The mesh does not fully work between {{ $labels.dc }} and {{ $labels.datacenter }}"
+          description: "The link is active, but that site's trust bundle is refused, or the imports from it fail."
+          action: "`rostra link status {{ $labels.datacenter }}` shows the reason."
+
       - alert: RostraTwoPrimaries
         expr: max by (dc, datacenter) (consul_link_conflict) > 0
         for: 1m
@@ -144,7 +155,7 @@ groups:
         annotations:
           summary: "{{ $labels.dc }} and {{ $labels.datacenter }} disagree about the primary datacenter"
           description: "They refuse each other's requests, and their ACLs and intentions can diverge."
-          action: "Choose the primary, and run `rostra link follow PRIMARY` at the other site. It first shows what that site would lose."
+          action: "Keep the site with the data you need as the primary. At the other, `rostra link follow PRIMARY` lists what would change."
 
       - alert: RostraReplicationStopped
         expr: max by (dc) (consul_replication_stopped) > 0
