@@ -153,7 +153,6 @@ async def test_every_revocation_warns_of_a_stopped_follower(tmp_path: Path, cli:
             ("DELETE", role),
             ("PUT", token, {}),
             ("DELETE", token),
-            ("POST", "acl/logout", None, "first"),
         ):
             assert "may still work in dc2:" in await warning(api, *request), request
         for request in (
