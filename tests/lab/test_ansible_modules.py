@@ -240,6 +240,7 @@ def test_plugins_prefer_options_to_variables_and_file_variables_to_values(
         (f"token_file: {token}", {"ROSTRA_HTTP_TOKEN": "wrong"}),
         ("", {"CONSUL_HTTP_TOKEN_FILE": str(token), "CONSUL_HTTP_TOKEN": "wrong"}),
         ("", {"ROSTRA_HTTP_TOKEN": f"{MANAGEMENT}\n", "CONSUL_HTTP_TOKEN_FILE": "/missing"}),
+        ("", {"CONSUL_HTTP_TOKEN": MANAGEMENT, "CONSUL_HTTP_TOKEN_FILE": "/missing"}),
     ):
         source.write_text(f"plugin: rostra.rostra.rostra\n{options}\n")
         done = ansible.run("ansible-inventory", "-i", source, "--list", **addresses, **variables)

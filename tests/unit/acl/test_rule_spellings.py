@@ -78,7 +78,7 @@ def test_surprising_spelling_gets_a_warning_with_its_position(text, place, remar
 @pytest.mark.parametrize(
     "invalid",
     [
-        'service_prefix = "deny"',
+        'service_prefix { a = "deny" }',
         'KEY "b" { policy = "bogus" }',
         'service "b" { policy = "read" INTENTIONS = ["deny"] }',
         'key "b" { policy = "read" POLICY = 5 }',
