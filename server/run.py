@@ -70,6 +70,7 @@ from rostra.server.methods.metrics import measured
 from rostra.server.methods.raft import RaftMethods
 from rostra.server.methods.recovery_key import RecoveryKeys
 from rostra.server.methods.reports import ReportMethods
+from rostra.server.methods.restore import Restores
 from rostra.server.methods.sessions import SessionMethods
 from rostra.server.methods.status import StatusMethods
 from rostra.server.methods.streams import Streams
@@ -212,6 +213,7 @@ class Server:
             name=s.node_name,
             datacenter=s.datacenter,
             primary_datacenter=s.primary_datacenter,
+            awaits_primary=s.makes_links or s.acl_enabled,  # or anyone could bootstrap the ACLs of a new follower
             spawn=self._spawn,
             authorize=authorizers if s.acl_enabled else lambda caller: EVERYTHING,
             who=authorizers.who,
@@ -343,6 +345,7 @@ class Server:
                 **self._seal_keys.table,
                 **LeafSigner(node, self._seal_keys, signs_agents=s.allow_auto_encrypt and s.mesh_enabled).table,
                 **Streams(node, self._seal_keys, () if s.secrets_are_local else parse_secrets(s.secrets)).table,
+                **Restores(node, self._seal_keys, () if s.secrets_are_local else parse_secrets(s.secrets)).table,
                 **Flows(node, self._peers.clients, self._agents.is_heard).table,
                 **Connections(node, self._peers.clients, self._agents.is_heard).table,
                 **self._federation.table,

@@ -21,6 +21,7 @@ class ServerSettings:
     advertise: str
     datacenter: str = "dc1"
     primary_datacenter: str = ""  # as configured; the replicated `PrimaryRow` takes precedence
+    makes_links: bool = True  # the agent has `link_token`, `retry_join_wan` or the like
     advertise_wan: str = ""  # the address for other datacenters; "" is `advertise`
     rpc_port: int = 8300
     serf_port: int = 8301

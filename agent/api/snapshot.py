@@ -2,7 +2,7 @@
 
 The servers send the raw state and this agent builds the archive (`wire/archive.py`), so servers spend no time on
 compression. An uploaded archive is kept in an unnamed temporary file until it is fully verified, and only then sent to
-the servers. An archive contains every key and value, so both routes need `acl:write`.
+the servers. An archive contains every key and value, so all routes need `acl:write`.
 """
 
 from __future__ import annotations
@@ -15,19 +15,24 @@ from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from contextlib import aclosing
 from typing import Any, TypeVar
 
+from rostra.agent.api.config_entry import as_header
 from rostra.agent.cluster.node_settings import data_dir
 from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.permissions import acl_write
-from rostra.agent.http.routing import Request, Response, Route
+from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.server.state.resource import parts
 from rostra.wire.archive import PIECE_BYTES, STATE_BYTES_MAX, Archive, ArchiveWriter, Origin
 from rostra.wire.errors import Conflict
 from rostra.wire.frames import unpack
-from rostra.wire.methods.backup import SNAPSHOT_RESTORE, SNAPSHOT_SAVE, RestoreRequest
+from rostra.wire.methods import StreamMethod
+from rostra.wire.methods.backup import SNAPSHOT_PREVIEW, SNAPSHOT_RESTORE, SNAPSHOT_SAVE, RestoreRequest
+from rostra.wire.site_changes import describe, to_json
 
 T = TypeVar("T")
+#: How many objects of each list the warning of a restore names.
+WARNED_MAX = 12
 
 
 async def save(request: Request, agent: Agent) -> Response:
@@ -61,11 +66,41 @@ async def restore(request: Request, agent: Agent) -> Response:
     """Replaces the cluster state with the state in the archive, on all servers at the same Raft index. The parts of the
     current state named in `?keep` are preserved.
 
-    Beyond Consul: a corrupted archive is detected before anything is replaced, and no index decreases.
+    Beyond Consul: a corrupted archive is detected before anything is replaced, and no index decreases. At a primary
+    with followers and at a follower, a restore that changes ACLs, entries or intentions gets 409 without `?force`.
+    With `?force`, the response lists them in `Sites`. Elsewhere, `X-Rostra-Warnings` names the first few.
     """
-    assert request.pieces is not None
     if request.query.has("stale"):
         raise HttpError(500, "stale not allowed for restore")
+    reply = await _upload(request, agent, SNAPSHOT_RESTORE)
+    if isinstance(reply, int):
+        return Response(headers={"X-Consul-Index": str(reply)})
+    sites = to_json(reply["sites"])
+    if not reply["index"]:
+        advice = "To keep the current tokens and policies, add -keep=acl. To restore all of it, add -force (?force)"
+        raise Conflict("\n".join(("nothing was restored.", *describe(sites), advice)))
+    headers = {"X-Consul-Index": str(reply["index"])}
+    if request.query.flag("force"):
+        return json_response({"Sites": sites}, headers=headers)
+    return Response(headers=headers | as_header([*describe(sites, is_done=True, names_max=WARNED_MAX)]))
+
+
+async def preview(request: Request, agent: Agent) -> Response:
+    """Compares an archive with the current ACLs, entries and intentions, and changes nothing. Returns `NeedsForce`,
+    and in `Sites` what each `Datacenter` would lose (`Lost`) and get back (`Returning`). At a follower, `KeepsDataOf`
+    names the primary.
+
+    Beyond Consul: the whole route.
+    """
+    reply = await _upload(request, agent, SNAPSHOT_PREVIEW)
+    sites = to_json(reply["sites"])
+    return json_response({"NeedsForce": reply["needs_force"], "KeepsDataOf": reply["kept"], "Sites": sites})
+
+
+async def _upload(request: Request, agent: Agent, method: StreamMethod[RestoreRequest, T]) -> T:
+    """Verify the archive in the request's body, and send its state to the servers."""
+    assert request.pieces is not None
+    force = request.query.flag("force")
     keep = parts(request.query.get("keep"))
     if agent.restoring.locked():
         raise Conflict("another snapshot is being restored through this agent: wait until that finishes")
@@ -75,14 +110,15 @@ async def restore(request: Request, agent: Agent) -> Response:
                 async for data in _gathered(request.pieces):
                     await asyncio.to_thread(file.write, data)
                 archive = await asyncio.to_thread(Archive, file)
-                args = RestoreRequest(level=archive.origin.level, cluster_id=archive.origin.cluster_id, keep=keep)
+                args = RestoreRequest(
+                    level=archive.origin.level, cluster_id=archive.origin.cluster_id, keep=keep, force=force
+                )
                 state = _in_thread(archive.state())
-                index = await agent.servers.upload(SNAPSHOT_RESTORE, args, state, caller=request.caller)
+                return await agent.servers.upload(method, args, state, caller=request.caller)
         except OSError as e:
             if e.errno != errno.ENOSPC:
                 raise
             raise HttpError(500, "this agent's disk has no room for the snapshot: nothing was restored") from None
-    return Response(headers={"X-Consul-Index": str(index)})
 
 
 async def _gathered(pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
@@ -113,7 +149,16 @@ ROUTES = (
         restore,
         acl_write,
         body_bytes_max=STATE_BYTES_MAX,
-        query=parameters("keep stale"),
+        query=parameters("force keep stale"),
+        streams="body",
+    ),
+    Route(
+        "PUT",
+        "/v1/snapshot/preview",
+        preview,
+        acl_write,
+        body_bytes_max=STATE_BYTES_MAX,
+        query=parameters("keep"),
         streams="body",
     ),
 )

@@ -47,6 +47,9 @@ def server_settings(config: Config) -> dict[str, object]:
         "advertise": advertise,
         "datacenter": config.datacenter,
         "primary_datacenter": config.primary_datacenter,
+        "makes_links": bool(
+            config.link_token.reveal() or config.retry_join_wan or config.start_join_wan or config.join_wan_sources
+        ),
         "advertise_wan": config.advertise_wan,
         "rpc_port": config.server_port,
         "serf_port": config.join_port,

@@ -79,7 +79,7 @@ MEANINGS = {
     "note": "output of the check",
     "ns": "refused: there are no namespaces",
     "uses": "hash of the snapshot that the proxy is using, if it differs from `hash`",
-    "force": "a node that the rotation should not wait for (repeatable), or: also remove the link to the primary",
+    "force": "a node that the rotation should not wait for (repeatable), or: accept the loss of data or of a link",
     "step": "the rotation step: `begin`, `pause`, `resume`, `rollback` or `finish`",
     "order": "ID of the last command that the proxy has carried out",
     "passing": "only instances whose checks all pass, including the node's checks",

@@ -9,6 +9,7 @@ from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import columns, note, say
+from rostra.wire.site_changes import SiteChanges, describe, to_json
 
 #: Above the agent's limit for a promotion or a comparison with the primary.
 _WAIT_S = 70.0
@@ -29,6 +30,8 @@ def _promote(call: Call) -> int:
     previous = result["Previous"]
     for warning in result["Warnings"]:
         note(f"Warning: {warning}")
+    for line in describe(result.get("Sites", ()), is_done=result["Done"]):
+        say(line)
     if not result["Done"]:
         raise Failed("Nothing was changed. To promote this datacenter anyway, run: rostra link promote -force", 2)
     say(f"This datacenter is now the primary (epoch {result['Epoch']}).")
@@ -36,7 +39,7 @@ def _promote(call: Call) -> int:
         say(f"{previous} handed over without loss, and now follows it.")
     else:
         say(
-            f"If {previous} returns, make it a follower with `rostra link follow` there.",
+            f"To make {previous} a follower, run `rostra link follow` there.",
             f"If it is gone for good, run: rostra link remove {previous}",
         )
     return 0
@@ -50,16 +53,17 @@ def _follow(call: Call) -> int:
         result = _change_primary(call, "follow", {"Datacenter": name, "Force": call["force"]})
     if call.print_if_json(result):
         return 0 if result["Done"] else 2
-    if result["Lost"]:
-        verb = "loses" if result["Done"] else "would lose"
-        say(f"This datacenter {verb} what {name} lacks or has in another form:", *(f"  {x}" for x in result["Lost"]))
+    sites = result.get("Sites") or to_json([SiteChanges("this datacenter", result["Lost"])])  # an older agent has none
+    for line in describe(sites, is_done=result["Done"]):
+        say(line)
     if any(lost.startswith("token ") for lost in result["Lost"]):
         say("An agent that uses one of these tokens needs a new one: set it with `rostra acl set-agent-token`.")
         say("A service that was registered with one of them must be registered again, or its sidecar closes.")
     if not result["Done"]:
-        say(f"Whatever was deleted here but still exists in {name}, such as a revoked token, would come back.")
         raise Failed(
-            f"Nothing was changed. Create in {name} what you need, and then run: rostra link follow -force {name}", 2
+            f"Nothing was changed. Repeat in {name} the changes and deletions that you want to keep, and then run:"
+            f" rostra link follow -force {name}",
+            2,
         )
     say(f"This datacenter now follows {name} (epoch {result['Epoch']}).")
     return 0
@@ -129,8 +133,9 @@ COMMANDS = {
         ),
         http_flags="agent",
         text="Run it in a follower, with a global token that has operator:write and acl:write. A reachable primary"
-        " hands over without loss and becomes a follower. Other followers switch too, if they are linked to this"
-        " datacenter. Exit status: 0 promoted, 2 -force is needed, 1 error.",
+        " hands over without loss and becomes a follower. Otherwise the command lists what each datacenter would lose"
+        " and get back. Other followers switch too, unless their primary still works."
+        " Exit status: 0 promoted, 2 -force is needed, 1 error.",
         max_args=0,
         example="rostra link promote",
     ),
@@ -138,11 +143,11 @@ COMMANDS = {
         "link follow [options] DATACENTER",
         "Make this datacenter follow a primary",
         _follow,
-        (Flag("force", "Follow even if this datacenter loses data.", "switch"), FORMAT),
+        (Flag("force", "Follow even if this datacenter loses data or revocations.", "switch"), FORMAT),
         http_flags="agent",
         text="The primary's policies, roles, global tokens, configuration entries and intentions replace those of this"
-        " datacenter. The command first lists what would be lost. It needs operator:write and acl:write. Exit status:"
-        " 0 following, 2 -force is needed, 1 error.",
+        " datacenter. The command first lists what would be lost or come back. It needs operator:write and acl:write."
+        " Exit status: 0 following, 2 -force is needed, 1 error.",
         example="rostra link follow dc2",
     ),
     "block": Command(

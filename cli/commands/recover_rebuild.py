@@ -10,6 +10,7 @@ import json
 import os
 import shlex
 import socket
+import time
 import uuid
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -25,6 +26,7 @@ from rostra.cli.output import despite_output_errors, joined, note, say
 from rostra.runtime.consul_version import ANNOUNCED, CURRENT, is_called_consul
 from rostra.runtime.inputs import read_secret
 from rostra.wire.errors import RostraError
+from rostra.wire.site_changes import describe, to_json
 
 if TYPE_CHECKING:
     from rostra.agent.config import Config
@@ -54,6 +56,7 @@ def _rebuild(call: Call) -> None:
             raise Failed(f"{directory} belongs to another user: omit -start, and start the agent as that user")
         rebuild.check_name(name)
         _check_no_server_runs(rebuild, origin.cluster_id)
+        about_sites = _compare_with_linked_sites(rebuild, force=call["force"])
         management, own, token_file, files = "", "", call["management-token-file"], {}
         if rebuild.tables.acl.rows:
             management = _management_secret(call)
@@ -73,6 +76,8 @@ def _rebuild(call: Call) -> None:
                 directory, name, files=files, node_id=config.node_id, address=address, rpc_port=config.server_port
             )
     say(f"Rebuilt cluster {origin.cluster_id} from snapshot {origin.id}, with {name} as its only server.")
+    if about_sites:
+        say("", *about_sites)
     if management and token_file:
         say("", f"The snapshot's tokens still work, and so does the management token in {token_file}.")
     elif management:
@@ -180,6 +185,37 @@ def _check_no_server_runs(rebuild: Rebuild, cluster_id: str) -> None:
         )
 
 
+def _compare_with_linked_sites(rebuild: Rebuild, *, force: bool) -> list[str]:
+    """Return the lines that describe the effect on linked sites. Without `force`, fail if one has newer data."""
+    import asyncio
+
+    from rostra.server.federation.rebuilding import reconcile
+
+    findings = asyncio.run(reconcile(rebuild.tables, rebuild.index, int(time.time() * 1000)))
+    if findings.primary:
+        return [f"It follows {findings.primary}, and has that datacenter's current ACLs, entries and intentions."]
+    for name, reason in sorted(findings.unreached.items()):
+        note(f"Warning: cannot compare the snapshot with {name} ({reason}).")
+    if findings.unreached:
+        note("Whatever was revoked after the snapshot is valid again here. Check `rostra link status` after the start.")
+    if not findings.sites:
+        return []
+    newer = " or ".join(findings.newer)
+    lines = list(describe(to_json(findings.sites), is_done=force))
+    if force:
+        return [*lines, f"To keep the newer data, make {newer} the primary, and run `rostra link follow` here."]
+    raise Failed(
+        joined(
+            [
+                f"the snapshot is older than the data in {', '.join(findings.newer)}.",
+                *lines,
+                f"To keep the newer data, run `rostra link promote` in {newer}, and then repeat this command.",
+                "To rebuild with the snapshot's data, add -force.",
+            ]
+        )
+    )
+
+
 def _management_secret(call: Call) -> str:
     if not (file := call["management-token-file"]) or not os.path.lexists(file):
         return str(uuid.uuid4())
@@ -241,6 +277,7 @@ COMMAND = Command(
         Flag("management-token-file", "Save the new management token in this file, or use the one that it has."),
         Flag("start", "Start the agent in the background, as `rostra init -start` does.", "switch"),
         Flag("no-join-token", "Do not create a join token for the other servers.", "switch"),
+        Flag("force", "Rebuild even if a linked datacenter has newer ACLs, entries or intentions.", "switch"),
     ),
     http_flags="agent",
     max_args=1,

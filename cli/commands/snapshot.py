@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import IO, TYPE_CHECKING
+from typing import IO, TYPE_CHECKING, Any
 
 from rostra.cli.api import path
 from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, Flag
@@ -18,6 +18,7 @@ from rostra.cli.commands.snapshot_agent import run
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import as_json, columns, note, progress, say, wide_columns
 from rostra.wire.errors import RostraError
+from rostra.wire.site_changes import describe
 
 if TYPE_CHECKING:
     from rostra.server.backup.verify import Saved
@@ -66,8 +67,11 @@ def _restore(call: Call) -> None:
         if call["preview"]:
             _preview(call, file)
             return
+        query = {"keep": call["keep"]} | ({"force": "true"} if call["force"] else {})
         with failing("Error restoring snapshot"):
-            call.client.upload(path("snapshot"), file, {"keep": call["keep"]}, within_s=RESTORE_S)
+            reply = call.client.upload(path("snapshot"), file, query, within_s=RESTORE_S)
+    for line in describe(call.client.decoded(reply)["Sites"], is_done=True) if reply.body else reply.warnings:
+        note(line)
     say("Restored snapshot")
 
 
@@ -86,13 +90,32 @@ def _preview(call: Call, file: IO[bytes]) -> None:
         present.writelines(_counted(call.client.follow(path("snapshot"))))
         now = look(present)
     with failing("Error verifying snapshot"), _reporting_errors(Path(call.args[0])):
-        found = changes(now.tables, look(file, parts(call["keep"])).tables)
+        saved = look(file, parts(call["keep"]))
+    compared = _compare_at_servers(call, file)
+    found = changes(now.tables, saved.tables, keeps_replicated=bool(compared.get("KeepsDataOf")))
     lines = {change.kind: list(change.describe()) for change in found}
     for line in (line for each in lines.values() for line in each):
         say(line)
     if same := [kind for kind, each in lines.items() if not each]:
         say(f"Unchanged: {', '.join(same)}")
+    for line in describe(compared.get("Sites", ())):
+        say(line)
+    if primary := compared.get("KeepsDataOf"):
+        note(f"This datacenter keeps its current copy of the ACLs, entries and intentions of {primary}.")
+    if compared.get("NeedsForce"):
+        note("The restore needs -force.")
     note("This is a preview: nothing was restored")
+
+
+def _compare_at_servers(call: Call, file: IO[bytes]) -> Any:
+    """Return what a restore would change at each site, or {} if the servers cannot tell, as older ones cannot."""
+    file.seek(0)
+    try:
+        reply = call.client.upload(path("snapshot", "preview"), file, {"keep": call["keep"]}, within_s=RESTORE_S)
+    except Failed as e:
+        note(f"Warning: cannot list the changes by datacenter: {e.message}")
+        return {}
+    return call.client.decoded(reply)
 
 
 def _verified(call: Call) -> Saved:
@@ -236,12 +259,14 @@ value, so it gets mode 0600. The CAs' private keys and token secrets are encrypt
         (
             Flag("keep", "Parts of the current state to keep, separated by commas: acl, ca, operator.", default=""),
             Flag("preview", "Show what would change, and change nothing.", "switch"),
+            Flag("force", "At a primary or follower, restore even if ACLs, entries or intentions change.", "switch"),
         ),
         http_flags="server",
         max_args=1,
         text="""
 Replaces the cluster's data atomically on all servers. A damaged file is refused, and nothing changes. If all servers
-are lost, use `rostra recover rebuild` instead.""",
+are lost, use `rostra recover rebuild` instead. A restore at a primary also rolls back its followers. A follower keeps
+what its primary owns.""",
         example="rostra snapshot restore -preview backup.snap",
     ),
     "verify": Command(

@@ -30,11 +30,12 @@ from rostra.server.raft.persistence.disk import DirectoryDisk
 from rostra.server.raft.persistence.snapshots import SnapshotWriter
 from rostra.server.state.acl import MANAGEMENT, TOKEN_KEY, SetToken
 from rostra.server.state.catalog import Deregister
-from rostra.server.state.cluster import CLUSTER_CA_KEY, BindNode, ForgetNode, SetVoter
+from rostra.server.state.cluster import CLUSTER_CA_KEY, BindNode, ForgetNode, RaiseLevel, SetVoter
 from rostra.server.state.cluster_ca import trust_of
 from rostra.server.state.dedup import Result
 from rostra.server.state.entry import FORMAT, pack_entry
 from rostra.server.state.join_token import SetJoinToken
+from rostra.server.state.lineage import LINEAGE_LEVEL, lineage_of, new_span
 from rostra.server.state.link import PENDING, DeleteLink
 from rostra.server.state.primary import followed
 from rostra.server.state.protocols import Command
@@ -120,6 +121,9 @@ class Rebuild:
         tables.replaced.put("", loaded.index)
         self._store = Store()
         self._store.adopt(loaded)
+        self._apply(RaiseLevel(LINEAGE_LEVEL))  # the server would do so at its start; the new span needs it now
+        if not followed(tables):
+            tables.lineage.put("", new_span(lineage_of(tables, saved.origin.at_index).spans, loaded.index))
         for server in self.lost:
             self._apply(SetVoter(server.name, voter=False))
             self._apply(RevokeKey(server.name, server.key_hash))
@@ -127,6 +131,10 @@ class Rebuild:
             self._apply(Deregister(node=server.name))
         for name in [name for name, link in sorted(tables.links.rows.items()) if link.state == PENDING]:
             self._apply(DeleteLink(name))  # recovery data has no link tokens
+
+    @property
+    def index(self) -> int:
+        return self._store.index
 
     def check_name(self, name: str) -> None:
         """Raise Conflict if `name`, the new server's node name, already belongs to a client node."""

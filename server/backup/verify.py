@@ -128,14 +128,14 @@ def save(path: Path, pieces: Iterable[bytes]) -> Saved:
         return look(file)
 
 
-def changes(present: Tables, saved: Tables) -> list[Change]:
+def changes(present: Tables, saved: Tables, *, keeps_replicated: bool = False) -> list[Change]:
     """Return the changes that a restore would make to each table.
 
     `present` is the cluster's current state, and `saved` is the snapshot's state. Neither argument is usable
     afterwards.
     """
     before = {table.name: dict(table.rows) for table in _shown(present)}
-    take_over(saved, present)
+    take_over(saved, present, keeps_replicated=keeps_replicated)
     return [_compared(table, before[table.name]) for table in _shown(saved)]
 
 

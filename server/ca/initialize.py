@@ -51,7 +51,7 @@ async def found(
     await roster.sync_rows()
     if not node.tables.roots.rows:
         await _initialize_mesh_ca(node, mesh_ca)
-    if entries and not node.owning_primary:  # a follower gets the entries of its primary
+    if entries and not node.followed:  # a follower gets the entries of its primary
         await _write_missing(node, entries)
 
 

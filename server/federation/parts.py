@@ -94,6 +94,7 @@ class Federation:
         self.inbound.verbs[REPLICATE] = self.replication.source.serve
         self.outbound.verbs[REPLICATE] = self.replication.relay
         self.connections.verbs[REPLICATE] = self.replication.serve_link
+        self.connections.handshakes.serve_comparison = self.replication.serve_comparison
         self.table |= self.replication.table
         self.tasks["replication"] = self.replication.follower.run
         self.metrics.append(self.replication.samples)
@@ -118,8 +119,8 @@ class Federation:
     def _add_failover(self, node: ServerNode, peers: Peers, authorizers: TokenAuthorizers | None) -> None:
         connections, replication = self.connections, self.replication
         overrides = Overrides(node, connections, replication.follower)
-        succession = self.succession = Succession(node, connections, has_acls=authorizers is not None)
-        promotions = Promotions(node, connections, self.router, self.outbound, replication.follower, authorizers)
+        succession = self.succession = Succession(node, connections, replication, has_acls=authorizers is not None)
+        promotions = Promotions(node, connections, self.router, self.outbound, replication, authorizers)
         self.table |= (
             overrides.table | promotions.table | Follows(node, connections, replication, succession, peers).table
         )

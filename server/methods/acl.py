@@ -91,11 +91,11 @@ class Acls:
         if state is None:
             await node.own_write(BeginAcls(secrets.token_hex(32)), hold_s=2)
             hint = "" if self._management else "rostra acl bootstrap"
-            primary = node.owning_primary
+            primary = node.followed
             log.info("ACL system initialized", next=f"use the tokens of {primary}" if primary else hint)
             state = tables.acl.rows[""]
         # A site that has ever replicated ACLs ignores the setting: its primary may have revoked that token.
-        has_own_acls = not node.owning_primary and not tables.hash_keys.rows
+        has_own_acls = not node.followed and not tables.hash_keys.rows
         if self._management and has_own_acls and node.hash_of(self._management) not in tables.accessors:
             await self._token_secrets.settle()  # the key comes first, so that this secret is sealed, too
             accessor = str(uuid.uuid4())

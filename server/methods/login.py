@@ -222,7 +222,7 @@ class Logins:
             raise Denied("ACL not found: there is no such auth method")
         if found.type != type_:
             raise BadRequest(f"auth method {found.name} is of type {found.type}, not {type_}")
-        if found.locality == "global" and (primary := self._node.owning_primary):
+        if found.locality == "global" and (primary := self._node.followed):
             raise BadRequest(
                 f"auth method {found.name} creates global tokens, which only the primary datacenter can do:"
                 f" log in at {primary}, or set the method's TokenLocality to local"

@@ -1,12 +1,11 @@
-"""Handlers with byte streams: following the process log and telemetry, and saving and restoring snapshots."""
+"""Handlers with byte streams: following the process log and telemetry, and saving snapshots."""
 
 from __future__ import annotations
 
 import asyncio
 import time
-import uuid
 from collections.abc import Sequence
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 
 from rostra import __version__
 from rostra.acl.authorizer import Authorizer
@@ -14,24 +13,22 @@ from rostra.mesh.kinds.telemetry import OF_ALL
 from rostra.runtime.log import get
 from rostra.runtime.log_lines import LogLines, follow_log
 from rostra.runtime.tls.secret import Secret
-from rostra.server.backup.dump import CA_TABLES, LOST_WRITES_MAX, DumpReader, sealed
+from rostra.server.backup.dump import CA_TABLES, sealed
 from rostra.server.backup.recovery_data import with_recovery_data
 from rostra.server.ca.seal_keys import SealKeys
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import Arguments, handle_stream, method_table
+from rostra.server.rpc.method import Arguments, acl_write, handle_stream, method_table
 from rostra.server.state.acl import TOKEN_KEY
-from rostra.server.state.authority import SetAuthority, signing_key_name
+from rostra.server.state.authority import signing_key_name
 from rostra.server.state.config_entry import find_entry
-from rostra.server.state.restore import DropStagedState, ReplaceState, StageState
 from rostra.server.state.rows import RootRow
 from rostra.server.state.snapshot import Dump
 from rostra.server.state.tables import Tables
-from rostra.wire.archive import STATE_BYTES_MAX
 from rostra.wire.caller import Caller
-from rostra.wire.errors import BadRequest, Denied, RostraError, TooLarge
+from rostra.wire.errors import Denied
 from rostra.wire.frames import pack
-from rostra.wire.methods.backup import SNAPSHOT_RESTORE, SNAPSHOT_SAVE, RestoreRequest, SaveRequest
+from rostra.wire.methods.backup import SNAPSHOT_SAVE, SaveRequest
 from rostra.wire.methods.status import SERVER_LOG, SERVER_TELEMETRY, LogLevel, LogSettings
 from rostra.wire.rpc import ServedBytes
 from rostra.wire.scheduler import get_scheduler
@@ -40,11 +37,6 @@ log = get("server")
 
 #: Copying the tables blocks the state machine. The next snapshot waits this many times as long as the last copy took.
 COPIES_APART = 20
-
-
-def _acl_write(can: Authorizer, tables: Tables, args: Arguments) -> bool:
-    """Require acl:write: a snapshot contains all tokens, so restoring one grants every permission."""
-    return can.acl_write()
 
 
 def _is_exported(can: Authorizer, tables: Tables, args: Arguments) -> bool:
@@ -66,9 +58,7 @@ class Streams:
         self.table = method_table(
             handle_stream(SERVER_LOG, self.follow_log, self._agent_read),
             handle_stream(SERVER_TELEMETRY, self.follow_telemetry, _is_exported),
-            # Saving reads every key, and restoring writes every key.
-            handle_stream(SNAPSHOT_SAVE, self.save, _acl_write),
-            handle_stream(SNAPSHOT_RESTORE, self.restore, _acl_write),
+            handle_stream(SNAPSHOT_SAVE, self.save, acl_write),  # a snapshot has every key and token
         )
 
     def _agent_read(self, can: Authorizer, tables: Tables, args: Arguments) -> bool:
@@ -143,33 +133,3 @@ class Streams:
         for name, own in dump.own_rows.items():
             private[name] = private.get(name, []) + own
         return await with_recovery_data(public, private)
-
-    async def restore(self, peer: Peer, args: RestoreRequest, caller: Caller | None, stream: ServedBytes) -> int:
-        """Validate the uploaded dump and append it to the Raft log chunk by chunk. A final entry then replaces the
-        state at once.
-        """
-        node, upload, chunks, size = self._node, str(uuid.uuid4()), 0, 0
-        if args["level"] > node.level.in_force:
-            raise node.level.too_early("this snapshot", args["level"])
-        reader = DumpReader(node.level.in_force, args["keep"], self._secrets)
-        if self._secrets and not {"ca", "acl"} <= set(args["keep"]) and node.level.in_force >= SetAuthority.since:
-            reader.for_the_log = await self._keys.sealer()
-        try:
-            while (data := await stream.take_bytes()) is not None:
-                size += len(data)
-                if size > STATE_BYTES_MAX:
-                    raise TooLarge(f"a state of more than {STATE_BYTES_MAX >> 20} MiB")
-                for chunk in reader.feed(data):
-                    chunks += 1
-                    if not await node.own_write(StageState(upload, chunks - 1, chunk)):
-                        raise BadRequest("the state cannot be read: nothing was replaced")
-            reader.finish()
-            if reader.has_lost_token_key:
-                log.warn("the snapshot's token secrets open only with its cluster's `encrypt`; they cannot be shown")
-            is_ours = args["cluster_id"] == node.store.cluster_id
-            return await node.own_write(ReplaceState(upload, chunks, 0 if is_ours else reader.index + LOST_WRITES_MAX))
-        except BaseException:
-            if chunks:
-                with suppress(RostraError):  # otherwise the leader drops it later
-                    await node.own_write(DropStagedState(upload), hold_s=2)
-            raise

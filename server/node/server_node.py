@@ -36,8 +36,9 @@ from rostra.server.state.commands import COMMAND_VOCABULARY
 from rostra.server.state.dedup import Result
 from rostra.server.state.entry import FORMAT as ENTRY_FORMAT
 from rostra.server.state.entry import UnknownEntry, pack_entry
+from rostra.server.state.independence import is_independent
 from rostra.server.state.primary import followed
-from rostra.server.state.primary_owned import OWNED_KINDS, check_not_for_primary, is_still_independent
+from rostra.server.state.primary_owned import OWNED_KINDS, check_not_for_primary
 from rostra.server.state.promotion import check_not_handing_over
 from rostra.server.state.protocols import Command, Query, Result_co
 from rostra.server.state.required_level import NEEDS
@@ -81,6 +82,7 @@ class ServerNode:
         datacenter: str,
         spawn: Spawn,
         primary_datacenter: str = "",
+        awaits_primary: bool = True,
         clock: Callable[[], float] = time.monotonic,
         wall: Callable[[], float] = time.time,
         client_id: str = "",
@@ -97,13 +99,14 @@ class ServerNode:
         process when its writes are deduplicated. Three functions take a caller: `authorize` returns the authorizer of
         its token, `who` describes the token for error messages, and `accessor` returns the AccessorID for log entries.
         `acl_reset` returns the index in the ACL bootstrap reset file. `on_outdated` must end the process; it is called
-        if this version cannot apply a log entry.
+        if this version cannot apply a log entry. `awaits_primary` rules out `is_unconnected`.
         """
         self._authorize, self._who, self._accessor, self._spawn = authorize, who, accessor, spawn
         self.acl_reset = acl_reset
         self.seal_secret: Callable[[str, str], str] = lambda accessor, secret: ""
         self.node_id, self.name, self.datacenter = node_id, name, datacenter
         self._configured_primary = primary_datacenter
+        self._awaits_primary = awaits_primary
         self.clock, self._wall = clock, wall
         self.store = Store() if store is None else store
         #: The cluster id for new entries. It comes from the bootstrap file, before the state knows it.
@@ -407,7 +410,7 @@ class ServerNode:
                 check_lockout(command, accessor, store.tables, self.datacenter, self.wall_ms())
             if isinstance(command, SetToken):
                 command.check_secrets_stay_private(self)
-        if kind in OWNED_KINDS and (primary := self.followed):
+        if kind in OWNED_KINDS and (primary := self.followed) and not self.is_unconnected:
             if not store.clients.has_result(*origin[:2]):  # else a retry of what this site applied as the primary
                 check_not_for_primary(command, store.tables, primary, self.wall_ms())
         elif kind in OWNED_KINDS and store.tables.primary.rows:
@@ -452,17 +455,26 @@ class ServerNode:
         return stored_hash(self.store.tables, secret)
 
     @property
-    def followed(self) -> str:
-        """The datacenter that this site follows, or "". The setting applies only until the state records a primary."""
+    def named_primary(self) -> str:
+        """The other datacenter that the state records as the primary, or else that the setting names, or ""."""
         if self.store.tables.primary.rows:
             return followed(self.store.tables)
         return self._configured_primary if self._configured_primary != self.datacenter else ""
 
     @property
-    def owning_primary(self) -> str:
-        """The other datacenter that makes this site's global changes: `followed`, unless `is_still_independent`."""
-        primary = self.followed
-        return primary if primary and not is_still_independent(self.store.tables) else ""
+    def followed(self) -> str:
+        """The datacenter that this site follows, or "". An independent site ignores `named_primary`."""
+        primary = self.named_primary
+        return primary if primary and not is_independent(self.store.tables) else ""
+
+    @property
+    def is_unconnected(self) -> bool:
+        """True if nothing but `primary_datacenter` says that this new cluster is to be a follower.
+
+        Such a cluster takes its clients' writes, as before feature level 5, and the first one makes it independent.
+        """
+        tables = self.store.tables
+        return not (self._awaits_primary or tables.primary.rows or self.named_primary in tables.links.rows)
 
     def wall_ms(self) -> int:
         return int(self._wall() * 1000)

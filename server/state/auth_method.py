@@ -19,8 +19,9 @@ from rostra.server.state.acl import (
     keys_among,
     permissions_changed,
 )
+from rostra.server.state.independence import is_independent
 from rostra.server.state.primary import followed
-from rostra.server.state.primary_owned import is_own_token, is_still_independent
+from rostra.server.state.primary_owned import is_own_token
 from rostra.server.state.resource import Resource, Table, regroup
 from rostra.server.state.transaction import Leader, Tables, Tx, View
 from rostra.wire.codec import decode_row
@@ -81,7 +82,7 @@ class SetMethod:
             return self
         if problem := problem_of(row):
             raise BadRequest(problem)
-        if row.locality == "global" and followed(leader.tables) and not is_still_independent(leader.tables):
+        if row.locality == "global" and followed(leader.tables) and not is_independent(leader.tables):
             raise BadRequest("Invalid Auth Method: TokenLocality 'global' can only be used in the primary datacenter")
         return self
 

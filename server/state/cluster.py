@@ -13,6 +13,8 @@ from operator import itemgetter
 from typing import Annotated, ClassVar
 
 from rostra.acl.authorizer import Authorizer
+from rostra.server.state.independence import INDEPENDENCE_LEVEL, is_independent, record_independence
+from rostra.server.state.lineage import LINEAGE_LEVEL, record_first_lineage
 from rostra.server.state.normalize import shared_fields
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.rows import ClusterRow, MemberRow
@@ -262,6 +264,10 @@ class RaiseLevel(ServerCommand):
         if self.level > LEVEL:
             raise Unknown(f"the cluster is at level {self.level}, this version knows {LEVEL}")
         row = tx.tables.cluster.rows[""]
+        if row.level < INDEPENDENCE_LEVEL <= self.level and is_independent(tx.tables):
+            record_independence(tx)
+        if row.level < LINEAGE_LEVEL <= self.level:
+            record_first_lineage(tx)
         if self.level > row.level:
             row = row._replace(level=self.level, modify_index=tx.index)
             tx.put(tx.tables.cluster, "", row)

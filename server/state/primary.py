@@ -34,6 +34,33 @@ def has_reached_primary(tables: Tables) -> bool:
     return bool(followed(tables) and tables.primary.rows[""].federation_id)
 
 
+def other_members(tables: Tables) -> list[str]:
+    """Return the linked datacenters that follow this site or belong to its federation, sorted by name."""
+    own = tables.primary.get("")
+    if own is None or not own.federation_id:
+        return []
+    site = tables.cluster.rows[""].datacenter
+    return sorted(
+        link.name
+        for link in tables.links.rows.values()
+        if link.is_datacenter and (link.primary == site or link.federation_id == own.federation_id)
+    )
+
+
+def followers(tables: Tables) -> list[str]:
+    """Return the linked datacenters that have announced that they follow this site, sorted by name."""
+    site = tables.cluster.rows[""].datacenter
+    return [name for name in other_members(tables) if tables.links.rows[name].primary == site]
+
+
+def is_site_entry(kind: object) -> bool:
+    """Return True for the kinds of configuration entries that are never replicated.
+
+    An inline-certificate holds a private key, and exported-services names peers, whose names are local to a site.
+    """
+    return kind in ("inline-certificate", "exported-services")
+
+
 @dataclass(frozen=True, slots=True)
 class SetPrimary(ServerCommand):
     """Record the primary that this site recognizes. With `if_unset`, an existing record stays."""

@@ -15,8 +15,7 @@ from rostra.server.state.acl import (
 )
 from rostra.server.state.config_entry import ONLY, ChangeEntries
 from rostra.server.state.intention import DeleteIntention, SetIntention
-from rostra.server.state.link import ACCEPTED
-from rostra.server.state.primary import followed, has_reached_primary
+from rostra.server.state.primary import followed, has_reached_primary, is_site_entry
 from rostra.server.state.transaction import Tables
 from rostra.wire.errors import BadRequest, Conflict, NoLeader
 
@@ -25,14 +24,6 @@ _ALWAYS = (SetPolicy, DeletePolicy, SetRole, DeleteRole, SetIntention, DeleteInt
 OWNED_KINDS = frozenset(
     command.kind for command in (*_ALWAYS, BootstrapAcls, SetToken, DeleteToken, DeleteTokens, ChangeEntries)
 )
-
-
-def is_site_entry(kind: object) -> bool:
-    """Return True for the kinds of configuration entries that are never replicated.
-
-    An inline-certificate holds a private key, and exported-services names peers, whose names are local to a site.
-    """
-    return kind in ("inline-certificate", "exported-services")
 
 
 def is_own_token(tables: Tables, row: TokenRow) -> bool:
@@ -46,8 +37,6 @@ def is_for_primary(command: object, tables: Tables) -> bool:
     Until a follower first reaches its primary, the rows that it has are its own, and it may delete them.
     """
     is_copy = has_reached_primary(tables)
-    if is_still_independent(tables):
-        return False
     match command:
         case SetToken():
             old = tables.tokens.get(command.accessor)
@@ -76,7 +65,7 @@ def check_not_for_primary(command: object, tables: Tables, primary: str, now_ms:
 
     Raises NoLeader, so that a client retries a write that was routed before the site began to follow.
     """
-    if isinstance(command, BootstrapAcls) and not is_still_independent(tables):
+    if isinstance(command, BootstrapAcls):
         raise Conflict(
             f"ACLs cannot be bootstrapped here: this datacenter follows {primary}, and uses its tokens."
             f" Run `rostra acl bootstrap` in {primary}"
@@ -88,16 +77,3 @@ def check_not_for_primary(command: object, tables: Tables, primary: str, now_ms:
     elif is_for_primary(command, tables):
         refusal = NoLeader if followed(tables) else Conflict
         raise refusal(f"this datacenter follows {primary}, and only the primary can make this change; nothing was done")
-
-
-def is_still_independent(tables: Tables) -> bool:
-    """Return True for a site that has data of its own, and that names a primary to which it has no link.
-
-    Such a site goes on making its own changes. Earlier releases ignored `primary_datacenter`, so it may be set in a
-    cluster that never federates.
-    """
-    link = tables.links.get(followed(tables))
-    if has_reached_primary(tables) or (link is not None and not link.is_peer and link.state in ACCEPTED):
-        return False
-    is_bootstrapped = any(state.bootstrapped for state in tables.acl.rows.values())
-    return is_bootstrapped or bool(tables.intentions.rows) or not all(map(is_site_entry, tables.entries_of_kind))

@@ -7,13 +7,22 @@ its leader appends none behind `HandOver`. That command steps down only if the f
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import ClassVar, NamedTuple
+from typing import Annotated, ClassVar, NamedTuple
 
-from rostra.mesh.entries import KINDS
-from rostra.server.state.primary import PrimaryRow, put_primary
+from rostra.server.state.lineage import (
+    LINEAGE_LEVEL,
+    AcceptPosition,
+    Span,
+    last_replicated_change,
+    lineage_of,
+    new_span,
+    stored_lineage,
+)
+from rostra.server.state.primary import PrimaryRow, followed, put_primary
 from rostra.server.state.resource import Resource, Table
-from rostra.server.state.transaction import ServerCommand, Tables, Tx, watch_key_index
+from rostra.server.state.transaction import ServerCommand, Tables, Tx
 from rostra.wire.errors import Conflict, NoLeader
+from rostra.wire.feature_level import Since
 
 
 class HandoverRow(NamedTuple):
@@ -25,7 +34,10 @@ class HandoverRow(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ChangePrimary(ServerCommand):
-    """Recognize another primary, if the site's `PrimaryRow` is still `expected`. An empty `expected` means no row."""
+    """Recognize another primary, if the site's `PrimaryRow` is still `expected`. An empty `expected` means no row.
+
+    If this site becomes the primary, `discarded` has the newer states of other sites that the operator has given up.
+    """
 
     kind: ClassVar[str] = "primary.change"
     since: ClassVar[int] = 5
@@ -33,12 +45,13 @@ class ChangePrimary(ServerCommand):
     datacenter: str
     federation_id: str
     epoch: int
+    discarded: Annotated[tuple[Span, ...], Since(6)] = ()
 
     def apply(self, tx: Tx) -> bool:
         """Return True if the site now recognizes that primary."""
         old, new = tx.tables.primary.get("") or (), PrimaryRow(self.datacenter, self.federation_id, self.epoch)
         if old == tuple(self.expected):
-            _change(tx, new)
+            _change(tx, new, self.discarded)
         return tx.tables.primary.get("") == new
 
 
@@ -95,14 +108,12 @@ class HandOver(ServerCommand):
         if row is None or row.suspension != self.suspension or self.stored < last_replicated_change(tables):
             return False
         own = tables.primary.rows[""]
-        _change(tx, PrimaryRow(row.successor, own.federation_id, own.epoch + 1))
+        successor = PrimaryRow(row.successor, own.federation_id, own.epoch + 1)
+        _change(tx, successor)
+        link = tables.links.get(row.successor)
+        if link is not None and link.level < LINEAGE_LEVEL <= tables.level:
+            AcceptPosition((successor, 0), b"").apply(tx)  # it has every change, but no lineage to show that
         return True
-
-
-def last_replicated_change(tables: Tables) -> int:
-    """Return an index at or after the last change of anything that followers replicate."""
-    watch_keys = ("table:acl", "table:intentions", *(f"table:{kind}" for kind in KINDS))
-    return max(tables.replaced.rows.get("", 1), *(watch_key_index(tables, key) for key in watch_keys))
 
 
 def check_not_handing_over(tables: Tables) -> None:
@@ -111,8 +122,15 @@ def check_not_handing_over(tables: Tables) -> None:
         raise NoLeader(f"this datacenter is handing the primary role over to {row.successor}; nothing was done")
 
 
-def _change(tx: Tx, primary: PrimaryRow) -> None:
-    tx.delete(tx.tables.handover, "")
+def _change(tx: Tx, primary: PrimaryRow, discarded: tuple[Span, ...] = ()) -> None:
+    tables = tx.tables
+    if tables.level >= LINEAGE_LEVEL:
+        position, spans, _ = lineage_of(tables, tx.index)
+        if primary.datacenter == tables.cluster.rows[""].datacenter:
+            tx.put(tables.lineage, "", new_span((*spans, *discarded), tx.index))
+        elif not followed(tables):
+            tx.put(tables.lineage, "", stored_lineage(tables)._replace(position=position, spans=spans))
+    tx.delete(tables.handover, "")
     put_primary(tx, primary)
 
 

@@ -9,9 +9,9 @@ The leader validates the rows before it proposes them (`server/federation/replic
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar, NamedTuple
+from typing import Annotated, Any, ClassVar, NamedTuple
 
 import msgpack
 
@@ -19,13 +19,14 @@ from rostra.mesh.entries import INTENTIONS
 from rostra.server.state.acl import HashKeyRow, PolicyRow, RoleRow, TokenRow, delete_token, permissions_changed
 from rostra.server.state.config_entry import IntentionIndexRow, invalidate_queries
 from rostra.server.state.intention import invalidate_intention
-from rostra.server.state.primary import PrimaryRow, followed, put_primary
-from rostra.server.state.primary_owned import is_site_entry
+from rostra.server.state.lineage import LineageRow, Span, as_writer, stored_lineage
+from rostra.server.state.primary import PrimaryRow, followed, is_site_entry, put_primary
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.rows import ConfigEntryRow, IntentionRow
 from rostra.server.state.transaction import Key, ServerCommand, Tables, Tx
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Conflict
+from rostra.wire.feature_level import Since
 
 #: The replicated tables, by their attribute of `Tables`. The names are sent over links and stored in the Raft log.
 REPLICATED: Mapping[str, Any] = {
@@ -53,7 +54,7 @@ class ReplicationRow(NamedTuple):
     stream: str = ""  # the only stream that may write
     primary: tuple[str, str, int] = ("", "", 0)  # the `PrimaryRow` under which that stream is valid
     primary_index: int = 0  # the index of the last complete batch
-    at_ms: int = 0  # when that batch was stored
+    at_ms: int = 0  # when that batch was stored, or last confirmed before an interruption
 
 
 def table_of(tables: Tables, name: str) -> Table[Any, Any]:
@@ -137,7 +138,8 @@ class ApplyReplicated(ServerCommand):
     """Apply `staged` staged chunks and then `changes`, as one transaction.
 
     `index` is the primary's index if this command completes a batch, and otherwise 0. A follower that has never reached
-    its primary adopts `federation_id`. Raises Conflict for a stale stream, another federation or an older epoch.
+    its primary adopts `federation_id`. `changed` (the index of the primary's last change) and `spans` are the lineage
+    of the resulting data. Raises Conflict for a stale stream, another federation or an older epoch.
     """
 
     kind: ClassVar[str] = "replication.apply"
@@ -148,6 +150,8 @@ class ApplyReplicated(ServerCommand):
     changes: bytes = b""
     staged: int = 0
     index: int = 0
+    changed: Annotated[int, Since(6)] = 0
+    spans: Annotated[tuple[Span, ...], Since(6)] = ()
 
     def apply(self, tx: Tx) -> None:
         tables = tx.tables
@@ -168,6 +172,8 @@ class ApplyReplicated(ServerCommand):
         if self.index:
             row = row._replace(primary_index=self.index, at_ms=tx.at_ms)
         tx.put(tables.replication, "", row)
+        if self.changed:
+            tx.put(tables.lineage, "", LineageRow((as_writer(primary), self.changed), self.spans))
 
     def _check(self, tables: Tables) -> None:
         _check_stream(tables, self.stream)
@@ -176,6 +182,53 @@ class ApplyReplicated(ServerCommand):
             raise Conflict("the replicated rows are of another federation, or of an older epoch")
         if self.staged != len(tables.replication_staged.rows):
             raise Conflict("the staged chunks of this transaction are incomplete")
+
+
+@dataclass(frozen=True, slots=True)
+class ConfirmCopy(ServerCommand):
+    """Record that this follower's data was still that of `primary` at its `index`, at the time `confirmed_ms`.
+
+    An idle stream writes nothing, so the leader proposes this when the stream ends, and before a handover.
+    """
+
+    kind: ClassVar[str] = "replication.confirm"
+    since: ClassVar[int] = 6
+    primary: tuple[str, str, int]
+    index: int
+    confirmed_ms: int
+
+    def apply(self, tx: Tx) -> None:
+        tables = tx.tables
+        progress = tables.replication.get("")
+        if progress is None or progress.primary != self.primary or not 0 < progress.primary_index <= self.index:
+            return
+        tx.put(tables.replication, "", progress._replace(primary_index=self.index, at_ms=self.confirmed_ms))
+        row = stored_lineage(tables)
+        if followed(tables) and row.spans and row.spans[-1][0] == self.primary:
+            writer, first, last, sites = row.spans[-1]
+            spans = (*row.spans[:-1], (writer, first, max(last, self.index), sites))
+            tx.put(tables.lineage, "", row._replace(spans=spans))
+
+
+def overwrite(tables: Tables, changes: Iterable[Change]) -> None:
+    """Put the primary's rows into the tables of a snapshot, before these become the state.
+
+    A global token displaces a local token of the snapshot that has the same AccessorID or secret.
+    """
+    for name, key, row in changes:
+        table = table_of(tables, name)
+        old = table.get(key)
+        if old == row:
+            continue
+        if name == "tokens" and (row is None or old is None or old.hash != row.hash):
+            displaced = tables.accessors.get(row.hash, "") if row is not None else ""
+            for accessor in (str(key), displaced):
+                tables.token_secrets.remove(accessor)
+                tables.tokens.remove(accessor)
+        if row is None:
+            table.remove(key)
+        else:
+            table.put(key, row)
 
 
 def _check_stream(tables: Tables, stream: str) -> None:
@@ -213,7 +266,7 @@ def _invalidate(tx: Tx, name: str, key: Any) -> None:
         invalidate_queries(tx, key)
 
 
-class ReplicationResource(Resource, commands=(ClaimStream, StageReplicated, ApplyReplicated)):
+class ReplicationResource(Resource, commands=(ClaimStream, StageReplicated, ApplyReplicated, ConfirmCopy)):
     """The progress of replication, and the staged chunks of a large transaction."""
 
     def declare(self) -> None:

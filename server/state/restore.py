@@ -5,18 +5,25 @@ builds the new tables while it applies the chunks, so the final entry only swaps
 cluster itself are kept: its members, their keys and the deduplication table. The current ACL, CA or operator tables
 (PARTS) are also kept if the snapshot has none. The new index is higher than those of both the old state and the
 snapshot, so that a blocking query's index never decreases.
+
+A follower also keeps its copy of what the primary owns, because the snapshot's copy may lack revocations.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import Annotated, Any, ClassVar
 
+from rostra.server.state.independence import is_newly_independent
+from rostra.server.state.lineage import LINEAGE_LEVEL, last_replicated_change, lineage_of, new_span, only_for
+from rostra.server.state.primary import followed, has_reached_primary
+from rostra.server.state.replication import REPLICATED, Change, is_replicated, overwrite, table_of
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.snapshot import Loader
 from rostra.server.state.transaction import ServerCommand, Tables, Tx
 from rostra.wire.errors import BadRequest, Conflict
+from rostra.wire.feature_level import Since
 
 #: The maximum number of staged chunks: 1 GiB at 256 KiB each.
 CHUNKS_MAX = 4096
@@ -57,23 +64,36 @@ class StageState(ServerCommand):
 
 @dataclass(frozen=True, slots=True)
 class ReplaceState(ServerCommand):
-    """Replace the state with the staged snapshot, once all chunks are sent. The new index is at least `index`."""
+    """Replace the state with the staged snapshot, once all chunks are sent. The new index is at least `index`.
+
+    With `compared_at`, nothing is replaced if ACLs, entries or intentions have changed after that index. `followers`
+    are the sites that the operator agreed to roll back too; it is None if the replicated rows stay the same.
+    """
 
     kind: ClassVar[str] = "state.replace"
     since: ClassVar[int] = 3
     upload: str
     chunks: int
     index: int = 0
+    compared_at: Annotated[int, Since(6)] = 0
+    followers: Annotated[tuple[str, ...] | None, Since(6)] = None
 
     def apply(self, tx: Tx) -> int:
-        """Return the state's new index. Raises Conflict."""
+        """Return the state's new index, or 0 if `compared_at` is outdated. Raises Conflict."""
         tables = tx.tables
         if len(tables.staged.rows) != self.chunks or (self.upload, self.chunks - 1) not in tables.staged.rows:
             raise Conflict(_OTHER)
+        if 0 < self.compared_at < last_replicated_change(tables):
+            return 0
         loaded: Loader = tables.coming
         _drop_staged(tx)
         index, new = max(tx.index, loaded.index + 1, self.index), loaded.tables
-        take_over(new, tables)
+        if self.followers is not None and not followed(tables):
+            earlier = only_for(lineage_of(tables, tx.index - 1).spans, self.followers)
+            tx.put(tables.lineage, "", new_span(earlier, index))
+        take_over(new, tables, keeps_replicated=keeps_replicated(tables))
+        if is_newly_independent(new):
+            new.independence.put("", index)
         new.replaced.put("", index)
         tx.become(new, index)
         return index
@@ -95,7 +115,12 @@ class DropStagedState(ServerCommand):
         return True
 
 
-def take_over(new: Tables, old: Tables) -> None:
+def keeps_replicated(tables: Tables) -> bool:
+    """Return True if a restore at this site leaves what the primary owns as it is."""
+    return tables.level >= LINEAGE_LEVEL and has_reached_primary(tables)
+
+
+def take_over(new: Tables, old: Tables, *, keeps_replicated: bool = False) -> None:
     """Move the rows that survive a restore from the current tables (`old`) into the restored tables (`new`).
 
     Rows that describe the cluster itself, such as its members, always survive. The ACL, CA and operator tables each
@@ -105,6 +130,8 @@ def take_over(new: Tables, old: Tables) -> None:
     `old` is unusable afterwards.
     """
     there = {table.part for table in new.all if table.rows}
+    if keeps_replicated:
+        overwrite(new, list(_replicated_changes(new, old)))
     for old_table, new_table in zip(old.all, new.all):
         new_table.take_over(old_table, wholly=new_table.part not in ("", *there))
     name_of = new.node_by_id.get
@@ -113,6 +140,16 @@ def take_over(new: Tables, old: Tables) -> None:
             row = new.nodes.get(new.node_name(name))
             if row is not None:
                 new.nodes.put(row.name, row._replace(id=node.id))
+
+
+def _replicated_changes(saved: Tables, current: Tables) -> Iterator[Change]:
+    """Yield the changes that give the snapshot the current replicated rows."""
+    for name in REPLICATED:
+        rows = {key: row for key, row in table_of(current, name).rows.items() if is_replicated(name, key, row)}
+        for key, row in table_of(saved, name).rows.items():
+            if key not in rows and is_replicated(name, key, row):
+                yield name, key, None
+        yield from ((name, key, row) for key, row in rows.items())
 
 
 def _drop_staged(tx: Tx) -> None:

@@ -22,6 +22,8 @@ from rostra.server.state.cluster import StateHash
 from rostra.server.state.commands import COMMAND_VOCABULARY
 from rostra.server.state.dedup import Clients, Result
 from rostra.server.state.entry import UnknownEntry, read_entry
+from rostra.server.state.independence import is_newly_independent, record_independence
+from rostra.server.state.primary_owned import OWNED_KINDS
 from rostra.server.state.protocols import Query
 from rostra.server.state.session import seen_index
 from rostra.server.state.tables import Tables
@@ -216,6 +218,8 @@ class Store:
             tx.rollback()
             result = ("err", "internal", self._note(kind, e))
         else:
+            if kind in OWNED_KINDS and is_newly_independent(self.tables):
+                record_independence(tx)
             if tx.keys or tx.invalidated:
                 self._commit_invalidations(tx)
             if tx.effects:

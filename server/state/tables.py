@@ -21,9 +21,11 @@ from rostra.server.state.gateway import GatewayResource
 from rostra.server.state.health import HealthResource
 from rostra.server.state.health_guard import GuardResource
 from rostra.server.state.imported import ImportResource
+from rostra.server.state.independence import IndependenceResource
 from rostra.server.state.intention import IntentionResource
 from rostra.server.state.join_token import JoinTokenResource
 from rostra.server.state.kv import KVResource
+from rostra.server.state.lineage import LineageResource
 from rostra.server.state.link import LinkResource
 from rostra.server.state.link_admission import LinkAdmissionResource
 from rostra.server.state.link_identity import LinkIdentityResource
@@ -83,6 +85,8 @@ class Tables(
     ReplicationResource,
     LocalOverrideResource,
     PromotionResource,
+    IndependenceResource,
+    LineageResource,
     ImportResource,
     PeerCatalogResource,
     ExportTargetResource,

@@ -109,7 +109,7 @@ async def test_handover_under_writes_loses_nothing_and_moves_the_other_follower(
         finally:
             writing.cancel()
 
-        assert result == {"Done": True, "HandedOver": True, "Previous": "dc1", "Epoch": 2, "Warnings": []}
+        assert result == {"Done": True, "HandedOver": True, "Previous": "dc1", "Epoch": 2, "Warnings": [], "Sites": []}
         assert acknowledged <= sites["dc2"].leader().node.tables.policy_ids.keys()
         await eventually(lambda: [primary_of(sites, name) for name in ("dc1", "dc3")] == [("dc2", 2)] * 2)
         await asyncio.gather(sites.converged("dc1", "dc2"), sites.converged("dc3", "dc2"))
@@ -293,7 +293,8 @@ async def test_sites_that_each_name_themselves_conflict_until_one_follows(tmp_pa
         await eventually(lambda: connections(unconnected).in_conflict("dc1"))
 
         async with sites.api("dc2", unconnected) as dc2:
-            assert await manage(dc2, "POST", FOLLOW, {"Datacenter": "dc1"}) == {"Done": True, "Epoch": 1, "Lost": []}
+            result = await manage(dc2, "POST", FOLLOW, {"Datacenter": "dc1"})
+        assert result == {"Done": True, "Epoch": 1, "Lost": [], "Sites": []}
 
         await in_state(sites, "dc1", "dc2", ACTIVE)
         await eventually(lambda: primary_of(sites, "dc2") == ("dc1", 1))

@@ -147,33 +147,6 @@ async def test_follower_that_is_cut_off_keeps_working_and_catches_up(
             assert len(received) < 40  # the other rows of one bucket
 
 
-async def test_site_with_its_own_data_does_not_follow_silently(tmp_path: Path) -> None:
-    independent = {"primary_datacenter": ""}
-    async with Following(tmp_path, {"dc1": 1, "dc2": 1}, {"dc1": independent, "dc2": independent}) as sites:
-        await eventually(lambda: sites["dc2"].servers["s1"].node.tables.accessors)
-        await (await sites["dc2"].leading()).node.own_write(ChangeEntries((WEB,)))
-        await sites["dc2"].stop("s1")
-        follower = await sites["dc2"].start("s1", primary_datacenter="dc1")
-        await sites.problem("dc2", "no accepted link")
-        await follower.node.own_write(SetPolicy("own", {"name": "own"}))  # without a link, it stays independent
-        await sites.link("dc1", "dc2")
-
-        problem = await sites.problem("dc2", "rostra link follow dc1 -force")
-        assert "entry service-defaults/web" in problem
-        assert follower.node.tables.entries.rows
-        async with sites.api("dc2") as dc2:
-            shown = (await dc2.call("GET", "/v1/acl/replication")).json
-        assert not shown["Running"]
-        assert "own data" in shown["Problem"]
-        assert "web" not in shown["Problem"]
-
-        preview = await follower._federation.replication.preview("dc1")
-        assert "entry service-defaults/web" in preview.lost
-        await follower.node.own_write(SetPrimary(*preview.primary))
-        await sites.converged("dc2")
-        assert not follower.node.tables.entries.rows
-
-
 async def test_tokens_of_every_primary_work_after_a_promotion(tmp_path: Path) -> None:
     async with Following(tmp_path, {"dc1": 1, "dc2": 1, "dc3": 1}) as sites, sites.api("dc2") as dc2:
         await sites.follow("dc2")
@@ -216,7 +189,7 @@ async def test_follower_converges_after_the_primary_is_restored(tmp_path: Path) 
         lost = await new_token(dc1)
         await sites.converged("dc2")
 
-        assert (await dc1.call("PUT", "/v1/snapshot", saved.body, MANAGER)).status == 200
+        assert (await dc1.call("PUT", "/v1/snapshot?force", saved.body, MANAGER)).status == 200
 
         await sites.converged("dc2")
         tokens = (await sites["dc2"].leading()).node.tables.tokens.rows
@@ -307,7 +280,7 @@ async def test_unlinked_site_with_its_own_data_keeps_what_only_a_primary_may_do(
         await sites["dc2"].stop("s1")
         rotated, entries = str(uuid.uuid4()), '[{"Kind": "service-defaults", "Name": "early"}]'
         server = await sites["dc2"].start("s1", primary_datacenter="dc1", acl_management=rotated, first_entries=entries)
-        await sites.problem("dc2", "no accepted link")
+        await sites.problem("dc2", "is independent")
         server.node.tables.methods.put("sso", MethodRow("sso", "jwt", locality="global"))
 
         async with sites.api("dc2") as dc2:

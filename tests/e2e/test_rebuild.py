@@ -59,10 +59,10 @@ def lose(host: Host, agent: Process) -> None:
         (host.directory / "config" / name).unlink()
 
 
-def rebuild(host: Host, key: Path, snapshot: Path) -> Done:
+def rebuild(host: Host, key: Path, snapshot: Path, *flags: str) -> Done:
     places = (f"-config-dir={host.directory}/config", f"-data-dir={host.directory}/data")
     node = (f"-node={host.name}", f"-bind={host.address}")
-    return host.rostra("recover", "rebuild", f"-recovery-key={key}", *node, *places, str(snapshot))
+    return host.rostra("recover", "rebuild", f"-recovery-key={key}", *node, *places, *flags, str(snapshot))
 
 
 def echoes(host: Host, port: int) -> bool:

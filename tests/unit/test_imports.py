@@ -44,6 +44,7 @@ ALLOWED = {
         "wire.coordinate",
         "wire.durations",
         "wire.errors",
+        "wire.site_changes",
     ),
 }
 #: What composes a program may reach for it when it is run: `rostra server` reads the agent's configuration.

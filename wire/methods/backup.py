@@ -1,7 +1,7 @@
 """RPC methods for snapshots, the recovery key and the audit log."""
 
 from collections.abc import Sequence
-from typing import TypedDict
+from typing import Any, NotRequired, TypedDict
 
 from rostra.wire.methods import Done, Method, NoArguments, StreamMethod
 
@@ -9,9 +9,17 @@ SaveRequest = TypedDict("SaveRequest", {"mode": str})
 #: Stream a packed map of metadata, and then a dump of the state at one index.
 SNAPSHOT_SAVE = StreamMethod[SaveRequest, None]("snapshot.save")
 
-RestoreRequest = TypedDict("RestoreRequest", {"level": int, "cluster_id": str, "keep": Sequence[str]})
-#: Replace the state with an uploaded dump. Returns the index at which it takes effect.
-SNAPSHOT_RESTORE = StreamMethod[RestoreRequest, int]("snapshot.restore")
+RestoreRequest = TypedDict(
+    "RestoreRequest", {"level": int, "cluster_id": str, "keep": Sequence[str], "force": NotRequired[bool]}
+)
+#: `sites` are `SiteChanges`. `index` is 0 if they need `force`, so that nothing was restored.
+Restored = TypedDict("Restored", {"index": int, "sites": Sequence[Sequence[Any]]})
+#: Replace the state with an uploaded dump. The reply is only the index of the new state if the request lacks the key
+#: `force`, or if the server is below feature level 6.
+SNAPSHOT_RESTORE = StreamMethod[RestoreRequest, int | Restored]("snapshot.restore")
+#: `kept` is the primary whose data a restore at this follower leaves as it is, or "".
+RestorePreview = TypedDict("RestorePreview", {"sites": Sequence[Sequence[Any]], "needs_force": bool, "kept": str})
+SNAPSHOT_PREVIEW = StreamMethod[RestoreRequest, RestorePreview]("snapshot.preview")
 
 #: `id` is "" if the cluster has no recovery key.
 RecoveryKeyStatus = TypedDict("RecoveryKeyStatus", {"cluster_id": str, "id": str, "created_ms": int})

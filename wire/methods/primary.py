@@ -1,21 +1,34 @@
 """RPC methods that change a site's primary datacenter, and report the local overrides of its followers."""
 
 from collections.abc import Sequence
-from typing import TypedDict
+from typing import Any, NotRequired, TypedDict
 
 from rostra.wire.methods import Method, NoArguments
 
 PromoteRequest = TypedDict("PromoteRequest", {"force": bool})
-#: `previous` is the primary until now. With `handed_over`, it took part, and nothing was lost. Otherwise `warnings` say
-#: what may be lost, and `done` is False unless the request had `force`.
-Promotion = TypedDict(
-    "Promotion", {"done": bool, "handed_over": bool, "previous": str, "epoch": int, "warnings": Sequence[str]}
-)
+
+
+class Promotion(TypedDict):
+    done: bool  # False if there was no handover, and the request had no `force`
+    handed_over: bool  # the previous primary took part, and nothing was lost
+    previous: str
+    epoch: int
+    warnings: Sequence[str]
+    sites: NotRequired[Sequence[Sequence[Any]]]  # the `SiteChanges` of the sites that have newer data
+
+
 PRIMARY_PROMOTE = Method[PromoteRequest, Promotion]("primary.promote")
 
 FollowRequest = TypedDict("FollowRequest", {"datacenter": str, "force": bool})
-#: `lost` describes what this site has and the primary lacks. If there is any, `done` is False without `force`.
-Following = TypedDict("Following", {"done": bool, "epoch": int, "lost": Sequence[str]})
+
+
+class Following(TypedDict):
+    done: bool  # False if something would be lost or undone, and the request had no `force`
+    epoch: int
+    lost: Sequence[str]  # what this site has and the primary lacks
+    sites: NotRequired[Sequence[Sequence[Any]]]  # the `SiteChanges` of this site and of its followers
+
+
 PRIMARY_FOLLOW = Method[FollowRequest, Following]("primary.follow")
 
 #: Called by a follower at its primary. `index` is the primary's index that the follower has stored.
@@ -27,8 +40,17 @@ PRIMARY_HAND_OVER = Method[HandoverRequest, bool]("primary.hand-over")
 Claim = TypedDict("Claim", {"federation_id": str, "epoch": int})
 PRIMARY_SWITCH = Method[Claim, bool]("primary.switch")
 
-#: How far a site has replicated: the index of `primary` that it has stored, and a hash of its replicated rows.
-Position = TypedDict("Position", {"primary": str, "epoch": int, "index": int, "digest": bytes})
+
+class Position(TypedDict):
+    """How far a site has replicated."""
+
+    primary: str
+    epoch: int
+    index: int  # the primary's index that the site has stored
+    digest: bytes  # of its replicated rows
+    stays: NotRequired[bool]  # its primary works, so it refuses PRIMARY_SWITCH
+
+
 PRIMARY_POSITION = Method[NoArguments, Position]("primary.position")
 
 #: Returns (datacenter, kind, name...) for each local override that a follower has reported to this site.

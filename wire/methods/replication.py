@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 
 from rostra.wire.methods import Method, NoArguments
 
@@ -20,6 +20,7 @@ class ReplicationStatus(TypedDict):
     error: str
     lag_s: float
     problem: str  # why replication has stopped until an operator acts, or ""
+    is_ahead: NotRequired[bool]  # the problem is that this site has data that its primary lacks
 
 
 #: Return the state of replication, from the leader. `problem` and `error` have details only with `acl:read`.

@@ -15,7 +15,7 @@ from functools import partial
 from rostra.runtime.log import RateLimited, get
 from rostra.runtime.tls.contexts import explain
 from rostra.runtime.tls.link_ca import server_name, server_name_in
-from rostra.server.federation.link.channel import Channel
+from rostra.server.federation.link.channel import Channel, Verb
 from rostra.server.federation.link.ending import UNKNOWN, WITHDRAWN, ending_of
 from rostra.server.federation.link.live_link import LiveLink
 from rostra.server.federation.link.own_gateways import is_gateway_host
@@ -31,7 +31,8 @@ from rostra.wire.bounds import is_node_name
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import BadRequest, NoLeader, RostraError
 from rostra.wire.feature_level import level_in, version_in
-from rostra.wire.rpc import check_hello, hello
+from rostra.wire.frames import RPC_FRAME_BYTES_MAX
+from rostra.wire.rpc import Served, check_hello, hello
 
 log = get("link")
 
@@ -39,6 +40,9 @@ log = get("link")
 DIAL_S = 3.0
 #: How long the acceptor may take to confirm with its leader that it has no such link.
 CONFIRM_S = 1.0
+#: The protocol with which `rostra recover rebuild` compares its snapshot, and how long such a connection may last.
+COMPARE_PROTOCOL = "link-compare"
+COMPARE_S = 60.0
 
 #: The refusals by their name on the wire. The dialer words them itself, so no text of the other site is shown.
 _REFUSALS = {
@@ -79,6 +83,9 @@ class LinkHandshakes:
     def __init__(self, node: ServerNode, site: OwnSite, links: Mapping[str, LiveLink], version: str) -> None:
         self._node, self._site, self._links, self._version = node, site, links, version
         self.connect: Connect = _connect
+        #: Serves every request on a connection of COMPARE_PROTOCOL. `Federation` sets it.
+        self.serve_comparison: Verb
+        self._comparing: dict[str, FrameConnection] = {}  # at most one for each site
         self._logged = RateLimited(log, 60.0)
 
     def _hello(self, protocol: str, **more: object) -> bytes:
@@ -161,13 +168,15 @@ class LinkHandshakes:
 
     async def _accept(self, row: LinkRow, connection: FrameConnection, peer: Peer, message: dict[str, object]) -> None:
         """Serve a connection whose certificate is of the CA that `row` pins."""
-        if message.get("protocol") != "link":
+        if message.get("protocol") not in (("link",) if row.is_peer else ("link", COMPARE_PROTOCOL)):
             raise BadRequest("a link certificate can only be used for a link")
         link, is_ours = self._links.get(row.name), message.get("to") == self._node.cluster_id
         if not is_ours:
             self._refuse(connection, "other-cluster")
         elif row.state not in ACCEPTED:
             self._refuse(connection, {WAITING: "waiting", TERMINATED: "terminated"}.get(row.state, "not-ready"))
+        elif message["protocol"] == COMPARE_PROTOCOL:
+            self._accept_comparison(connection, _identified(peer, row.name, message))
         elif link is None or (link.row.cluster_id, link.row.ca_pems) != (row.cluster_id, row.ca_pems):
             self._refuse(connection, "not-ready")
         elif problem := self._level_problem(row.name, message):
@@ -178,6 +187,24 @@ class LinkHandshakes:
             peer = _identified(peer, row.name, message)
             connection.send(self._hello("ok", has_leader=link.has_leader))
             link.add(Channel(link, connection, peer, message, is_client=is_client, has_dialled=False))
+
+    def _accept_comparison(self, connection: FrameConnection, peer: Peer) -> None:
+        if (previous := self._comparing.get(peer.link)) is not None:
+            previous.abort("a newer comparison has replaced this one")
+        served = Served(connection, lambda end, request, _, given: self.serve_comparison(end, request, given), peer)
+        timer = asyncio.get_running_loop().call_later(COMPARE_S, connection.abort, "the comparison took too long")
+
+        def on_lost(reason: str) -> None:
+            timer.cancel()
+            served.on_lost(reason)
+            if self._comparing.get(peer.link) is connection:
+                del self._comparing[peer.link]
+
+        self._comparing[peer.link] = connection
+        connection.raise_bound(RPC_FRAME_BYTES_MAX)
+        connection.on_frame = served.on_frame
+        connection.on_lost = on_lost
+        connection.send(self._hello("ok"))
 
     async def _refuse_unknown(self, connection: FrameConnection, peer: Peer, message: dict[str, object]) -> None:
         """Tell an unauthenticated site that it has no link here, once the leader has confirmed that."""

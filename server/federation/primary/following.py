@@ -1,4 +1,4 @@
-"""`rostra link follow`: makes a site follow a primary, after showing what it would lose."""
+"""`rostra link follow`: makes a site follow a primary, after showing what it would lose and what would come back."""
 
 from __future__ import annotations
 
@@ -9,13 +9,17 @@ from rostra.runtime.log import get
 from rostra.server.federation.link.connections import LinkConnections
 from rostra.server.federation.primary.promotion import may_change_primary
 from rostra.server.federation.primary.succession import Succession
+from rostra.server.federation.replication.other_copy import OtherCopy, OwnCopy
 from rostra.server.federation.replication.parts import Replication
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.server_pool import Peers
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import handle, method_table, text_in
+from rostra.server.state.lineage import AcceptPosition, stored_lineage
 from rostra.server.state.link import ACCEPTED
+from rostra.server.state.primary import followed, followers, has_reached_primary
 from rostra.server.state.promotion import ChangePrimary
+from rostra.server.state.transaction import watch_key_index
 from rostra.wire.bounds import DATACENTER_CHARS_MAX
 from rostra.wire.caller import ANONYMOUS, Caller
 from rostra.wire.errors import BadRequest, Conflict, NoLeader, NotFound
@@ -25,8 +29,6 @@ log = get("link")
 
 #: The time limit of the comparison with the primary.
 COMPARE_S = 45.0
-#: How many lost objects a reply names.
-LOST_MAX = 1000
 
 
 class Follows:
@@ -60,21 +62,79 @@ class Follows:
 
     async def _compare_and_follow(self, name: str, *, force: bool) -> Following:
         node = self._node
-        own = node.tables.primary.get("") or ()
-        try:
-            async with asyncio.timeout(COMPARE_S):
-                primary, lost = await self._replication.preview(name)
-        except TimeoutError:
-            raise NoLeader(f"the comparison with {name} took more than {COMPARE_S:g} s; nothing was changed") from None
+        recorded = node.tables.primary.get("") or ()
+        own_followers = [] if followed(node.tables) else [site for site in followers(node.tables) if site != name]
+        other = await self._compare(name)
+        primary = other.primary
         if (newer := self._succession.next_after(primary)) is not None:
             raise Conflict(
                 f"{newer.datacenter} has succeeded {name} as the primary (epoch {newer.epoch}), so this datacenter"
                 f" must not follow {name}; to go back, run `rostra link follow {name}` in {newer.datacenter}"
             )
-        more = [f"and {len(lost) - LOST_MAX} more"] if len(lost) > LOST_MAX else []
-        reply: Following = {"done": force or not lost, "epoch": primary.epoch, "lost": sorted(lost[:LOST_MAX]) + more}
-        if reply["done"] and primary != own:
-            if not await node.own_write(ChangePrimary(tuple(own), *primary)):
+        needs_force = self._needs_force(other)
+        if needs_force and not force:
+            return await _reply(other, own_followers, is_done=False)
+        await self._accept(other)
+        if primary != recorded:
+            change = ChangePrimary(tuple(recorded), *primary)
+            if not await node.own_write(change):
                 raise Conflict("the primary changed during the comparison; see `rostra link status`, and try again")
-            log.warn("this datacenter now follows a primary", primary=name, epoch=primary.epoch, lost=len(lost))
-        return reply
+            log.warn("this datacenter now follows a primary", primary=name, epoch=primary.epoch, forced=needs_force)
+            if await self._has_changed_since(other, change):
+                other = await self._accept_late_writes(name, force=force)
+                needs_force = True
+        if not needs_force:
+            return {"done": True, "epoch": primary.epoch, "lost": [], "sites": []}
+        return await _reply(other, own_followers, is_done=True)
+
+    async def _compare(self, name: str) -> OtherCopy:
+        try:
+            async with asyncio.timeout(COMPARE_S):
+                return await self._replication.compare(name)
+        except TimeoutError:
+            raise NoLeader(f"the comparison with {name} took more than {COMPARE_S:g} s; try again") from None
+
+    def _needs_force(self, other: OtherCopy) -> bool:
+        """Return True if following would lose an object, or could bring back one that was deleted here."""
+        tables = self._node.tables
+        if not other.differences:
+            return False
+        if self._connections.in_conflict(other.site) or any(own is not None for own, _ in other.differences):
+            return True
+        if has_reached_primary(tables):
+            return other.lacks_own_changes
+        # A site that has never had a token or an intention has revoked nothing.
+        is_bootstrapped = any(state.bootstrapped for state in tables.acl.rows.values())
+        has_had_tokens = is_bootstrapped or bool(tables.accessors or tables.hash_keys.rows)
+        return has_had_tokens or watch_key_index(tables, "table:intentions") > 1
+
+    async def _accept(self, other: OtherCopy) -> None:
+        position = other.batch.lineage.position
+        if position is not None and self._node.level.in_force >= AcceptPosition.since:
+            await self._node.own_write(AcceptPosition(position, other.own.buckets.digest()))
+
+    async def _has_changed_since(self, other: OtherCopy, change: ChangePrimary) -> bool:
+        """Return True if this site took a write after the comparison, so that the consent no longer applies."""
+        node = self._node
+        await node.own_write(change)  # has no effect, but follows the writes that were appended behind the first one
+        await node.barrier("default")
+        if stored_lineage(node.tables).accepted is None:  # replication has begun
+            return False
+        return (await OwnCopy.of(node.tables, node.store.index)).buckets.digest() != other.own.buckets.digest()
+
+    async def _accept_late_writes(self, name: str, *, force: bool) -> OtherCopy:
+        other = await self._compare(name)
+        if other.lacks_own_changes and not force:
+            raise Conflict(
+                f"this datacenter now follows {name}, but keeps its data, because that changed during the comparison:"
+                f" run `rostra link follow {name}` again"
+            )
+        await self._accept(other)
+        return other
+
+
+async def _reply(other: OtherCopy, own_followers: list[str], *, is_done: bool) -> Following:
+    """List the changes for this site, and for its followers, which have the same data."""
+    here = await other.changes_here()
+    sites = [here, *(here._replace(datacenter=site, waits=other.lacks_own_changes) for site in own_followers)]
+    return {"done": is_done, "epoch": other.primary.epoch, "lost": here.lost, "sites": sites}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import uuid
 from contextlib import suppress
 from functools import partial
 
@@ -10,8 +11,9 @@ from rostra.acl.authorizer import Authorizer
 from rostra.runtime.log import get
 from rostra.runtime.wall_clock import show_time
 from rostra.server.federation.link.connections import LinkConnections
-from rostra.server.federation.replication.follower import Follower
-from rostra.server.federation.replication.protocol import Buckets, copy_rows
+from rostra.server.federation.primary.survey import ASK_S, Survey
+from rostra.server.federation.replication.parts import Replication
+from rostra.server.federation.replication.protocol import SILENCE_S, Buckets, copy_rows
 from rostra.server.federation.replication.writes import COPY_WAIT_S
 from rostra.server.federation.requests.outbound import Outbound
 from rostra.server.federation.requests.router import Router
@@ -19,9 +21,11 @@ from rostra.server.node.authorizers import TokenAuthorizers
 from rostra.server.node.server_node import Effects, ServerNode
 from rostra.server.rpc.arguments import Peer, index_in
 from rostra.server.rpc.method import Arguments, handle, method_table, text_in
-from rostra.server.state.link import REPLICATION
+from rostra.server.state.lineage import as_writer
+from rostra.server.state.link import REPLICATION, TERMINATED
 from rostra.server.state.primary import PrimaryRow
 from rostra.server.state.promotion import ChangePrimary, HandOver, ResumeWrites, SuspendWrites
+from rostra.server.state.replication import ConfirmCopy
 from rostra.server.state.tables import Tables
 from rostra.wire.caller import ANONYMOUS, Caller
 from rostra.wire.errors import Conflict, Denied, RostraError, Timeout
@@ -43,8 +47,6 @@ log = get("link")
 
 #: How long a follower tries to catch up for a handover, and how long its primary suspends writes after each request.
 CATCH_UP_S, SUSPEND_S = 8.0, 4.0
-#: How long a promotion waits for another follower's position, and for the card of a primary that has stepped down.
-ASK_S = 3.0
 POLL_S = 0.02
 
 
@@ -62,11 +64,13 @@ class Promotions:
         connections: LinkConnections,
         router: Router,
         outbound: Outbound,
-        follower: Follower,
+        replication: Replication,
         authorizers: TokenAuthorizers | None,
     ) -> None:
         self._node, self._connections, self._router, self._outbound = node, connections, router, outbound
-        self._follower, self._authorizers = follower, authorizers
+        self._replication = replication
+        self._follower = replication.follower
+        self._authorizers = authorizers
         self._handover_changed = asyncio.Event()
         node.subscribe(self._on_effects)
         self.table = method_table(
@@ -81,37 +85,41 @@ class Promotions:
     async def _promote(self, peer: Peer, args: PromoteRequest, caller: Caller | None) -> Promotion:
         node, caller, force = self._node, caller or ANONYMOUS, args["force"] is True
         await node.barrier("default")
-        previous, own = node.followed, node.tables.primary.get("")
+        previous, own = node.named_primary, node.tables.primary.get("")
         if not previous:
             raise Conflict(f"{node.datacenter} follows no other datacenter, so it is already its own primary")
         reply: Promotion = {"done": False, "handed_over": False, "previous": previous, "epoch": 0, "warnings": ()}
+        survey = Survey(node, self._outbound, self._replication, caller)
         if own is None or not own.federation_id:
             new = PrimaryRow(node.datacenter, node.store.cluster_id, 1)
             reply["warnings"] = [f"{node.datacenter} has never replicated from {previous}, so it has none of its data"]
+        elif (link := node.tables.links.get(previous)) is not None and link.state == TERMINATED:
+            self._check_global(caller)
+            new = PrimaryRow(node.datacenter, str(uuid.uuid4()), own.epoch + 1)  # so it is nobody's successor
+            removed = f"{previous} has removed this datacenter, so no other datacenter switches to it"
+            reply["warnings"] = [removed, await self._age(previous)]
         else:
             self._check_global(caller)
             new = PrimaryRow(node.datacenter, own.federation_id, own.epoch + 1)
             if problem := await self._request_handover(own, caller):
-                reply["warnings"] = [problem, await self._age(previous), *await self._newer_followers(own, caller)]
+                await survey.ask(await self._own_position())
+                reply["warnings"] = [problem, await self._age(previous), *survey.warnings]
+                reply["sites"] = sorted(survey.changes)
             else:
                 reply["handed_over"] = True
         if not reply["handed_over"] and not force:
             return reply
-        if not await node.own_write(ChangePrimary(tuple(own or ()), *new)):
+        if not await node.own_write(ChangePrimary(tuple(own or ()), *new, tuple(survey.discarded))):
             raise Conflict("the primary changed during the promotion; see `rostra link status`, and try again")
         log.warn(
             "this datacenter is now the primary", previous=previous, epoch=new.epoch, handed_over=reply["handed_over"]
         )
         reply["done"], reply["epoch"] = True, new.epoch
         if not reply["handed_over"]:
-            reply["warnings"] = [*reply["warnings"], *await self._announce(new, previous, caller)]
+            reply["warnings"] = [*reply["warnings"], *await self._announce(new, previous, survey.switching, caller)]
         return reply
 
-    def _other_followers(self, federation_id: str, primary: str) -> list[str]:
-        links = self._node.tables.links.rows.values()
-        return [link.name for link in links if link.federation_id == federation_id and link.name != primary]
-
-    async def _announce(self, new: PrimaryRow, previous: str, caller: Caller) -> list[str]:
+    async def _announce(self, new: PrimaryRow, previous: str, names: list[str], caller: Caller) -> list[str]:
         """Switch the other followers, which authorize the caller. Return a warning for each that has not switched."""
 
         async def switch(name: str) -> str:
@@ -125,7 +133,6 @@ class Promotions:
                 f" run `rostra link follow {new.datacenter}` there"
             )
 
-        names = self._other_followers(new.federation_id, previous)
         return list(filter(None, await asyncio.gather(*map(switch, names))))
 
     def _check_global(self, caller: Caller) -> None:
@@ -141,10 +148,15 @@ class Promotions:
             while True:
                 await self._router.route(primary)
                 if await self._catch_up():
-                    index = (await self._status())["index"]
+                    status = await self._status()
+                    index = status["index"]
+                    if node.level.in_force >= ConfirmCopy.since:
+                        await node.own_write(ConfirmCopy(as_writer(own), index, status["success_ms"]))
                     asked: HandoverRequest = {"federation_id": own.federation_id, "epoch": own.epoch, "index": index}
                     if await self._outbound.call(primary, PRIMARY_HAND_OVER, asked, caller) is True:
                         break
+                elif (await self._status()).get("is_ahead"):
+                    return f"{primary} cannot hand over: this datacenter has data that {primary} lacks"
                 if node.clock() >= deadline:
                     reason = (await self._status())["error"] or "it is too slow"
                     return f"replication from {primary} did not catch up within {CATCH_UP_S:g} s: {reason}"
@@ -182,27 +194,6 @@ class Promotions:
             f"the copy of {primary}'s data is {age_s} s old (last confirmed at {confirmed});"
             f" later changes in {primary} will be lost, including revocations"
         )
-
-    async def _newer_followers(self, own: PrimaryRow, caller: Caller) -> list[str]:
-        """Return a warning for each other member of the federation that has newer data, or could not be asked."""
-
-        async def compare(name: str) -> str:
-            with suppress(RostraError, TimeoutError, LookupError, TypeError):
-                async with asyncio.timeout(ASK_S):
-                    other = await self._outbound.call(name, PRIMARY_POSITION, {}, caller)
-                if index_in(other["epoch"]) > own.epoch:
-                    return f"{name} already recognizes a newer primary; see `rostra link status {name}`"
-                is_ahead = other["primary"] == own.datacenter and index_in(other["index"]) > here["index"]
-                if is_ahead and other["digest"] != here["digest"]:
-                    return f"{name} has newer data (index {other['index']}, here {here['index']})"
-                return ""
-            return f"{name} could not be asked whether it has newer data"
-
-        members = self._other_followers(own.federation_id, own.datacenter)
-        if not members:
-            return []
-        here = await self._own_position()
-        return list(filter(None, await asyncio.gather(*map(compare, members))))
 
     async def _own_position(self) -> Position:
         await self._node.barrier("default")
@@ -265,9 +256,24 @@ class Promotions:
         own = node.tables.primary.get("")
         if own is None or not node.followed or new[1:] != (own.federation_id, own.epoch + 1):
             return own == new
+        if await self._has_working_primary():
+            return False
         if is_done := await node.own_write(ChangePrimary(tuple(own), *new)):
             log.warn("the primary datacenter has changed", primary=peer.link, previous=own.datacenter, epoch=new.epoch)
         return is_done
 
     async def _position(self, peer: Peer, args: NoArguments, caller: Caller | None) -> Position:
-        return await self._own_position()
+        position = await self._own_position()
+        position["stays"] = await self._has_working_primary()
+        return position
+
+    async def _has_working_primary(self) -> bool:
+        """Return True if this follower is connected to a primary that has a leader, and that lacks none of its data."""
+        primary = self._node.followed
+        card = self._connections.received_card(primary)
+        if self._connections.rtt_s(primary) is None or card is None or card["primary"] != primary:
+            return False
+        status = await self._status()
+        if status["problem"]:
+            return not status.get("is_ahead")
+        return status["lag_s"] < SILENCE_S or await self._catch_up()

@@ -6,7 +6,7 @@ that it has. Those keys reach a site only through replication, so only a member 
 no other site can reuse one. A federation without ACLs has no such key, and any linked site may write there anyway.
 
 Even a member cannot displace a primary that still works. A follower switches by itself only if its primary has stepped
-down, or its link to the primary is down. Otherwise it takes an operator's token: see `promotion.py`.
+down, or if its link to the primary is down and the successor lacks none of its data.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ from typing import Any
 
 from rostra.runtime.log import RateLimited, get
 from rostra.server.federation.link.connections import LinkConnections
+from rostra.server.federation.replication.consent import has_newer_data
+from rostra.server.federation.replication.parts import Replication
 from rostra.server.node.server_node import Effects, ServerNode
 from rostra.server.state.link import ACCEPTED, ACTIVE, CONFLICT, GRANTS, LINKS_MAX, LinkRow
 from rostra.server.state.primary import PrimaryRow, has_reached_primary
@@ -37,6 +39,8 @@ CHECK_S = 1.0
 #: A follower returns to an older epoch only if the cards have said so for this long. Just after a promotion, the new
 #: primary's card may still name the previous one.
 GO_BACK_S = 3.0
+#: A successor that lacks data of this site is compared again this often.
+COMPARE_AGAIN_S = 30.0
 
 Card = Mapping[str, Any]
 
@@ -96,8 +100,12 @@ def successor(
 class Succession:
     """Proves this site's claim if it is a primary, and follows the claims of others if it is a follower."""
 
-    def __init__(self, node: ServerNode, connections: LinkConnections, *, has_acls: bool) -> None:
+    def __init__(
+        self, node: ServerNode, connections: LinkConnections, replication: Replication, *, has_acls: bool
+    ) -> None:
         self._node, self._connections, self._has_acls = node, connections, has_acls
+        self._replication = replication
+        self._refused: tuple[PrimaryRow, float] | None = None  # a successor with older data, and when it was compared
         self._is_due = asyncio.Event()
         self._older_since: float | None = None  # since when the cards have named a primary of an older epoch
         self._logged = RateLimited(log, 300.0)
@@ -131,6 +139,8 @@ class Succession:
 
     async def _switch(self, own: PrimaryRow) -> None:
         new = self.next_after(own)
+        if self._refused is not None and self._refused[0] != new:
+            self._refused = self._replication.follower.refused_successor = None
         if new is None or new.epoch >= own.epoch:
             self._older_since = None
         elif self._older_since is None:
@@ -138,11 +148,9 @@ class Succession:
         if new is None or (self._older_since is not None and self._node.clock() - self._older_since < GO_BACK_S):
             return
         link, card = self._node.tables.links.get(own.datacenter), self._connections.received_card(own.datacenter)
-        if (
-            link is not None
-            and link.state in (ACTIVE, CONFLICT)
-            and (card is None or card["primary"] == own.datacenter)
-        ):
+        has_stepped_down = card is not None and card["primary"] not in ("", own.datacenter)
+        is_reachable = link is not None and link.state in (ACTIVE, CONFLICT)
+        if is_reachable and not has_stepped_down and not self._replication.follower.status()["is_ahead"]:
             self._logged.warn(
                 "another datacenter was promoted, but this one stays with its primary while it can reach it",
                 key=new.datacenter,
@@ -150,10 +158,25 @@ class Succession:
                 primary=own.datacenter,
                 hint=f"run `rostra link follow {new.datacenter}` in {own.datacenter}, or here",
             )
-        elif await self._node.own_write(ChangePrimary(tuple(own), *new), hold_s=2):
+            return
+        if not has_stepped_down and await self._lacks_own_changes(new):
+            return
+        if await self._node.own_write(ChangePrimary(tuple(own), *new), hold_s=2):
             log.warn(
                 "the primary datacenter has changed", primary=new.datacenter, previous=own.datacenter, epoch=new.epoch
             )
+
+    async def _lacks_own_changes(self, successor: PrimaryRow) -> bool:
+        """Return True if the successor has older data. This site then stays with its primary, which may return."""
+        if self._refused is not None and self._node.clock() - self._refused[1] < COMPARE_AGAIN_S:
+            return True
+        other = await self._replication.compare(successor.datacenter)
+        if not other.lacks_own_changes:
+            return False
+        self._refused = successor, self._node.clock()
+        problem = self._replication.follower.refused_successor = await has_newer_data(other)
+        self._logged.warn("not switching to the promoted datacenter", key=successor.datacenter, problem=str(problem))
+        return True
 
     def _is_trusted(self, name: str, card: Card) -> bool:
         tables = self._node.tables

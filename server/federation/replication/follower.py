@@ -11,20 +11,21 @@ import math
 import uuid
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from typing import NamedTuple
 
 from rostra.runtime.log import RateLimited, get
-from rostra.server.federation.replication.loss import summary, would_lose
+from rostra.server.federation.replication.consent import check_consent, still_independent
+from rostra.server.federation.replication.other_copy import OtherCopy, OwnCopy
 from rostra.server.federation.replication.plan import Plan, plan
 from rostra.server.federation.replication.protocol import (
     HEARTBEAT_S,
     REPORT,
     VERB,
-    Buckets,
+    Ahead,
     Changes,
     Stopped,
     chunks,
-    copy_rows,
 )
 from rostra.server.federation.replication.receiver import Batch, Receiver
 from rostra.server.federation.replication.validation import printable
@@ -33,9 +34,11 @@ from rostra.server.node.forwarding import Spawn
 from rostra.server.node.server_node import ServerNode
 from rostra.server.settings import ServerSettings
 from rostra.server.state.acl import ANONYMOUS
+from rostra.server.state.independence import ForgetPrimary
+from rostra.server.state.lineage import LINEAGE_LEVEL, Span, as_writer, stored_lineage
 from rostra.server.state.link import ACCEPTED
-from rostra.server.state.primary import PrimaryRow, SetPrimary, followed
-from rostra.server.state.replication import ApplyReplicated, ClaimStream, StageReplicated, is_claimed
+from rostra.server.state.primary import PrimaryRow, SetPrimary, followed, has_reached_primary
+from rostra.server.state.replication import ApplyReplicated, ClaimStream, ConfirmCopy, StageReplicated, is_claimed
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError
 from rostra.wire.methods.replication import ReplicationStatus
 from rostra.wire.rpc import ByteStream, Lost
@@ -49,8 +52,6 @@ LEADER_CHECK_S = 0.1
 RETRY_S, RETRY_MAX_S, STOPPED_RETRY_MAX_S = 0.05, 2.0, 30.0
 #: The lag is 0 while the primary has confirmed the local copy within this time.
 CURRENT_S = 2.5 * HEARTBEAT_S
-#: How often an idle stream records in the Raft log that it is current, so that the lag survives a restart.
-RECORD_EVERY_MS = 60_000
 #: The minimum time between two batches, which limits the Raft entries that a primary can cause.
 BATCH_EVERY_S = 0.001
 
@@ -68,7 +69,9 @@ class Follower:
         self._changed = asyncio.Event()
         self._stream_id = ""  # "" if the next stream needs a new claim
         self._open: _OpenStream | None = None
-        self._is_running = False
+        self._is_running = self._is_ahead = False
+        #: Why this site has not switched to the successor of its lost primary. `Succession` sets it.
+        self.refused_successor: Stopped | None = None
         self._problem = self._error = self._public_error = ""
         self._error_ms = self._index = 0
         self._since = node.clock()  # when this process began to follow
@@ -76,12 +79,17 @@ class Follower:
         self._pause_s = RETRY_S
         self._request = self._satisfied = 0  # see `catch_up`
         self._progress, self._report_due = asyncio.Event(), asyncio.Event()
+        self._unrecorded: ConfirmCopy | None = None
         self._warned_of = ""
         self._errors = RateLimited(log, 60.0)
 
     def status(self, *, has_details: bool = True) -> ReplicationStatus:
         """Return the state of replication, which only the leader knows. The details can name policies and tokens."""
         error = self._error if has_details else self._public_error
+        is_stopped = bool(self._problem and self._node.followed)
+        if (reason := self._standing_problem()) is not None:
+            error = str(reason) if has_details else reason.public
+            is_stopped = True
         node, row = self._node, self._node.tables.replication.get("")
         primary, now_ms = node.tables.primary.get(""), node.wall_ms()
         age_s = node.clock() - self._confirmed_at
@@ -91,15 +99,23 @@ class Follower:
         lag_s = age_s if has_succeeded else node.clock() - self._since
         return {
             "primary": primary.datacenter if primary is not None else self._settings.primary_datacenter,
-            "is_follower": bool(node.followed),
+            "is_follower": bool(node.named_primary),
             "is_running": self._is_running,
             "index": self._index if self._is_running else row.primary_index if row is not None else 0,
             "success_ms": now_ms - int(age_s * 1000) if has_succeeded else 0,
             "error_ms": self._error_ms,
             "error": error,
             "lag_s": 0.0 if not node.followed or (self._is_running and lag_s < CURRENT_S) else lag_s,
-            "problem": error if self._problem and node.followed else "",
+            "problem": error if is_stopped else "",
+            "is_ahead": is_stopped and self._is_ahead,
         }
+
+    def _standing_problem(self) -> Stopped | None:
+        """Return the reason for not replicating that does not come from an attempt, if there is one."""
+        node = self._node
+        if node.named_primary and not node.followed:
+            return still_independent(node.named_primary)
+        return self.refused_successor if node.followed and not self._is_running else None
 
     @property
     def is_replicating(self) -> bool:
@@ -128,7 +144,7 @@ class Follower:
             self._changed.clear()
             self._warn_of_setting()
             pause_s: float | None = None
-            if node.followed or self._is_unrecorded_primary():
+            if node.named_primary or self._is_unrecorded_primary():
                 pause_s = await self._attempt() if node.is_leader else LEADER_CHECK_S
             else:
                 self._problem = ""
@@ -157,12 +173,12 @@ class Follower:
     async def _attempt(self) -> float:
         """Replicate until the stream ends, and return the pause before the next attempt."""
         try:
-            if not self._node.tables.primary.rows:
-                await self._record_primary()
+            await self._settle_primary()
             if primary := followed(self._node.tables):
                 await self._follow(primary)
         except Stopped as e:
             self._note_error(str(e), is_problem=True, public=e.public)
+            self._is_ahead = isinstance(e, Ahead)
         except RostraError as e:
             self._note_error(printable(e.message), is_problem=False)
         except Exception as e:  # another site's data must never stop this server
@@ -170,24 +186,42 @@ class Follower:
             self._note_error(f"unexpected error: {printable(repr(e))}", is_problem=True)
         finally:
             self._is_running = False
+        await self._record_confirmation()
         self._pause_s = min(2 * self._pause_s, STOPPED_RETRY_MAX_S if self._problem else RETRY_MAX_S)
         return self._pause_s
 
     def _note_error(self, text: str, *, is_problem: bool, public: str = "") -> None:
         self._public_error = public or text
+        self._is_ahead = False
         if is_problem and text != self._problem:
-            self._errors.warn("replication has stopped", key=text, primary=self._node.followed, problem=text)
+            event = "replication has stopped" if self._node.followed else "primary_datacenter is not followed"
+            self._errors.warn(event, key=text, primary=self._node.named_primary, problem=text)
         elif self._is_running:
             self._errors.info("replication was interrupted; retrying", primary=self._node.followed, reason=text)
         self._error, self._error_ms, self._problem = text, self._node.wall_ms(), text if is_problem else ""
         self._wake_waiters()
+
+    async def _settle_primary(self) -> None:
+        """Apply `primary_datacenter` at a site that has never replicated. Raises Stopped if it is independent."""
+        node = self._node
+        await node.barrier("default")
+        if has_reached_primary(node.tables):
+            await node.level.raise_it()  # so that the first stream after an upgrade compares lineages
+            return
+        is_wanted = node.followed and self._settings.primary_datacenter not in ("", node.datacenter)
+        if followed(node.tables) and not is_wanted and node.level.in_force >= ForgetPrimary.since:
+            await node.own_write(ForgetPrimary(), hold_s=2)
+        if node.named_primary and not node.followed:
+            raise still_independent(node.named_primary)
+        if not node.tables.primary.rows and (node.followed or self._is_unrecorded_primary()):
+            await self._record_primary()
 
     async def _record_primary(self) -> None:
         node, name = self._node, self._settings.primary_datacenter
         if node.level.in_force < SetPrimary.since:
             raise NoLeader(node.level.too_early("primary_datacenter", SetPrimary.since).message)
         if name != node.datacenter:
-            self._check_linked(name)  # until then, removing the setting makes the site independent again
+            self._check_linked(name)
         row = PrimaryRow(name, node.store.cluster_id, 1) if name == node.datacenter else PrimaryRow(name)
         await node.own_write(SetPrimary(*row, if_unset=True), hold_s=2)
 
@@ -206,8 +240,9 @@ class Follower:
         if not self._stream_id or not is_claimed(node.tables, self._stream_id):
             self._stream_id = str(uuid.uuid4())
             await node.own_write(ClaimStream(self._stream_id, primary), hold_s=2)
-        tables, own = node.tables, await Buckets.of(copy_rows(node.tables))
-        stream = client.byte_stream("dc", primary, VERB, own.digests(), False)
+        tables = node.tables
+        own = await OwnCopy.of(tables, node.store.index)
+        stream = client.byte_stream("dc", primary, VERB, own.buckets.digests(), False)
         receiver = Receiver(primary, stream, lambda: node.tables)
         stream_id = self._stream_id
 
@@ -216,12 +251,13 @@ class Follower:
 
         self._open, reporting = _OpenStream(stream, is_valid), self._spawn(self._report(stream))
         try:
-            batch = await self._first_batch(receiver, own)
+            batch, is_continued = await self._first_batch(receiver, own)
             del own
             while is_valid():
-                await self._store(receiver.primary, batch)
+                await self._store(receiver.primary, batch, is_continued=is_continued)
                 await asyncio.sleep(BATCH_EVERY_S)
                 batch = await receiver.next_batch()
+                is_continued = True
         except Lost:
             raise NoLeader(f"the connection to {primary} was lost") from None
         except RostraError:
@@ -231,42 +267,40 @@ class Follower:
             self._open = None
             reporting.cancel()
             stream.close()
+            if self._is_running and is_valid() and node.level.in_force >= ConfirmCopy.since:
+                self._unrecorded = ConfirmCopy(as_writer(receiver.primary), self._index, self.status()["success_ms"])
 
-    async def _first_batch(self, receiver: Receiver, own: Buckets) -> Batch:
-        """Return the differences from the primary. Raises Stopped if this site may not adopt them."""
-        name = receiver.primary.datacenter
+    async def _record_confirmation(self) -> None:
+        """Record how current the data was when the last stream ended, so that its age survives a restart."""
+        command, self._unrecorded = self._unrecorded, None
+        if command is not None:
+            with suppress(RostraError):  # the age is then overstated
+                await self._node.own_write(command, hold_s=0)
+
+    async def _first_batch(self, receiver: Receiver, own: OwnCopy) -> tuple[Batch, bool]:
+        """Return the differences from the primary, and whether they simply continue the stored lineage.
+
+        Raises Stopped if this site may not adopt them.
+        """
         try:
-            batch = await receiver.first_batch(own)
+            other = await OtherCopy.read(receiver, own, self._node.wall_ms())
         except (BadRequest, Conflict, Denied) as e:
-            raise Stopped(f"{name} refuses replication: {printable(e.message)}") from None
-        tables, theirs = self._node.tables, receiver.primary
-        recorded = tables.primary.rows[""]
-        if recorded.federation_id not in ("", theirs.federation_id):
-            raise Stopped(
-                f"{name} has the data of another federation than the one that this datacenter has followed;"
-                f" to replace this datacenter's copy, run `rostra link follow {name} -force`"
-            )
-        if theirs.epoch < recorded.epoch:
-            raise Stopped(
-                f"{name} is at epoch {theirs.epoch}, but this datacenter has followed epoch {recorded.epoch}:"
-                " follow the current primary with `rostra link follow`"
-            )
-        if not recorded.federation_id and (lost := await would_lose(tables, batch.changes)):
-            raise Stopped(
-                f"following {name} would delete or overwrite this datacenter's own {summary(lost)};"
-                f" create them in {name} if you need them, then run `rostra link follow {name} -force`",
-                f"following {name} would delete this datacenter's own data: see `rostra link follow {name}`",
-            )
-        return batch
+            raise Stopped(f"{receiver.site} refuses replication: {printable(e.message)}") from None
+        await check_consent(self._node, other, has_lineage=receiver.has_lineage)
+        if self._node.level.in_force < LINEAGE_LEVEL:
+            return other.batch, True
+        is_later = other.continues_own_span and own.lineage.spans[-1][2] <= other.batch.primary_index
+        return other.batch, is_later and not own.lineage.is_forked and not other.has_lost_log
 
-    async def _store(self, primary: PrimaryRow, batch: Batch) -> None:
+    async def _store(self, primary: PrimaryRow, batch: Batch, *, is_continued: bool) -> None:
         node, arrived_at = self._node, self._node.clock()
         self._check_acls(primary.datacenter, batch.changes)
         steps, row = await plan(node.tables, batch.changes), node.tables.replication.rows[""]
-        is_recorded = row.primary == primary and row.primary_index and abs(node.wall_ms() - row.at_ms) < RECORD_EVERY_MS
+        lineage = stored_lineage(node.tables)
+        is_recorded = is_continued and row.primary == primary and row.primary_index and lineage.accepted is None
         if not steps.is_empty or not is_recorded:
             stream_id, self._stream_id = self._stream_id, ""  # after an error, a command may still be in flight
-            await self._propose(stream_id, primary, steps, batch.primary_index)
+            await self._propose(stream_id, primary, steps, batch, lineage.spans if is_continued else ())
             self._stream_id = stream_id
         if not self._is_running:
             log.info("replicating from the primary datacenter", primary=primary.datacenter, rows=sum(map(len, steps)))
@@ -280,12 +314,19 @@ class Follower:
         if self._settings.acl_enabled and changes.get(("tokens", ANONYMOUS), True) is None:
             raise Stopped(f"ACLs are enabled here, but not in the primary datacenter {primary}: enable them there")
 
-    async def _propose(self, stream_id: str, primary: PrimaryRow, steps: Plan, index: int) -> None:
-        async def apply(changes: bytes, *, staged: int = 0, index: int = 0) -> None:
-            await self._node.own_write(
-                ApplyReplicated(stream_id, primary.federation_id, primary.epoch, changes, staged, index)
-            )
+    async def _propose(
+        self, stream_id: str, primary: PrimaryRow, steps: Plan, batch: Batch, spans_meanwhile: tuple[Span, ...]
+    ) -> None:
+        """Write a batch. `spans_meanwhile` are those that the data supersedes while the batch is incomplete."""
 
+        async def apply(changes: bytes, *, staged: int = 0, index: int = 0) -> None:
+            command = ApplyReplicated(stream_id, primary.federation_id, primary.epoch, changes, staged, index)
+            position, spans, _ = batch.lineage
+            if position is not None and self._node.level.in_force >= LINEAGE_LEVEL:
+                command = replace(command, changed=position[1], spans=spans if index else spans_meanwhile)
+            await self._node.own_write(command)
+
+        index = batch.primary_index
         for chunk in chunks(steps.first):
             await apply(chunk)
         held, staged = b"", 0

@@ -6,13 +6,12 @@ import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 from rostra.server.federation.metrics import Sample
 from rostra.server.federation.replication.follower import Follower
-from rostra.server.federation.replication.loss import would_lose
-from rostra.server.federation.replication.protocol import VERB, Buckets, Stopped, copy_rows
-from rostra.server.federation.replication.receiver import Receiver
+from rostra.server.federation.replication.other_copy import OtherCopy, OwnCopy, fetch_copy
+from rostra.server.federation.replication.protocol import VERB
 from rostra.server.federation.replication.source import Source
 from rostra.server.federation.replication.validation import printable
 from rostra.server.federation.replication.writes import COPY_WAIT_S, PrimaryWrites
@@ -24,13 +23,12 @@ from rostra.server.node.server_pool import Peers
 from rostra.server.rpc.arguments import Peer, index_in
 from rostra.server.rpc.dispatch import BYTE_STREAMS_MAX
 from rostra.server.rpc.fanout import call_servers
-from rostra.server.rpc.method import acl_write, checked_by_handler, handle, method_table
+from rostra.server.rpc.method import acl_write, anyone, checked_by_handler, handle, method_table
 from rostra.server.rpc.outcomes import settle
 from rostra.server.settings import ServerSettings
-from rostra.server.state.link import ACCEPTED
-from rostra.server.state.primary import PrimaryRow
+from rostra.server.state.primary import other_members
 from rostra.wire.caller import Caller
-from rostra.wire.errors import Conflict, Denied, RostraError, TooLarge
+from rostra.wire.errors import Denied, RostraError, TooLarge
 from rostra.wire.methods import NoArguments
 from rostra.wire.methods.replication import (
     REPLICATION_BEHIND,
@@ -45,13 +43,6 @@ from rostra.wire.rpc import ByteStream, RpcClient, Served, ServedBytes
 #: How long a revocation waits for the followers before it reports those that are behind.
 CONFIRM_S = 1.0
 _EFFECTS = frozenset(("primary-changed", "link-changed", "adopted", "replaced"))
-
-
-class Preview(NamedTuple):
-    """The result of `preview`: the record to store as this site's primary, and the list of `would_lose`."""
-
-    primary: PrimaryRow
-    lost: list[str]
 
 
 class Replication:
@@ -75,33 +66,25 @@ class Replication:
         self.table = method_table(
             handle(REPLICATION_STATUS, self._status, checked_by_handler),
             handle(REPLICATION_CATCH_UP, self._catch_up, checked_by_handler),
-            handle(REPLICATION_BEHIND, self._behind, acl_write),
+            handle(REPLICATION_BEHIND, self._behind, anyone),
             handle(REPLICATION_CONFIRMED, self._confirmed, acl_write),
         )
         node.subscribe(self._on_effects)
         self._divert_if_following()
 
-    async def preview(self, datacenter: str) -> Preview:
-        """Compare this site with the primary `datacenter`, without changing either. Raises RostraError.
-
-        To follow despite the losses, record `Preview.primary`: a follower with a federation ID accepts any batch.
-        """
-        own = await Buckets.of(copy_rows(self._node.tables))
+    async def compare(self, datacenter: str, *, any_role: bool = False) -> OtherCopy:
+        """Compare this site with a primary, or with `any_role` also with a follower. Raises RostraError."""
+        node = self._node
         if (client := self._control(datacenter)) is not None:
-            stream = client.byte_stream(VERB, own.digests(), True)
+            open_stream = partial(client.byte_stream, VERB)
         else:
-            stream = (await self._router.route(datacenter)).byte_stream("dc", datacenter, VERB, own.digests(), True)
-        receiver = Receiver(datacenter, stream, lambda: self._node.tables)
-        try:
-            batch = await receiver.first_batch(own)
-        except Stopped as e:
-            raise Conflict(str(e)) from None
-        finally:
-            stream.close()
-        return Preview(receiver.primary, await would_lose(self._node.tables, batch.changes))
+            open_stream = partial((await self._router.route(datacenter)).byte_stream, "dc", datacenter, VERB)
+        await node.watches.until_fully_applied()
+        own = await OwnCopy.of(node.tables, node.store.index)
+        return await fetch_copy(datacenter, open_stream, node.tables, own, node.wall_ms(), any_role=any_role)
 
     def samples(self) -> Iterator[Sample]:
-        if self._node.is_leader and (primary := self._node.followed):
+        if self._node.is_leader and (primary := self._node.named_primary):
             status = self.follower.status()
             yield Sample("replication.lag_seconds", status["lag_s"], primary)
             yield Sample("replication.stopped", int(bool(status["problem"])), primary)
@@ -109,6 +92,11 @@ class Replication:
     def serve_link(self, served: Served, request_id: int, arguments: Sequence[Any]) -> None:
         """Serve a stream that another site opens outside of forwarding, which is closed to it during a conflict."""
         self.source.serve(served, request_id, served.peer.link, arguments)
+
+    def serve_comparison(self, served: Served, request_id: int, arguments: Sequence[Any]) -> None:
+        """Serve a preview to a site that is being rebuilt."""
+        digests, _, proofs, *_ = arguments
+        self.source.serve(served, request_id, served.peer.link, (digests, True, proofs))
 
     def relay(self, served: Served, request_id: int, datacenter: str, arguments: Sequence[Any]) -> None:
         """Relay the stream of a leader that has no connection of its own to the primary."""
@@ -140,7 +128,7 @@ class Replication:
                 return
 
     def _divert_if_following(self) -> None:
-        self._node.divert_write = self.writes.divert if self._node.followed else None
+        self._node.divert_write = self.writes.divert if self._node.named_primary else None
 
     async def _status(self, peer: Peer, args: NoArguments, caller: Caller | None) -> ReplicationStatus:
         node = self._node
@@ -167,8 +155,7 @@ class Replication:
         if node.followed and not peer.link:
             found = await self._outbound.call(node.followed, REPLICATION_BEHIND, {}, caller or Caller())
             return [printable(str(name))[:64] for name in found[:64]]
-        links = node.tables.links.rows.values()
-        followers = {link.name for link in links if link.state in ACCEPTED and link.primary == node.datacenter}
+        followers = set(other_members(node.tables))
         if not followers:
             return []
         index = await node.barrier("default")

@@ -7,6 +7,9 @@ The follower opens a byte stream with `("dc", primary, "replicate", digests, is_
     ["rows", changes]                                           part of a batch, as `pack_change` encodes it
     ["end", index, request]                                     the end of a batch, which may be empty
 
+From feature level 6, "hello" also has the sender's primary and its `Lineage` as a map, and "end" has the index of the
+primary's last change. A preview with a third argument, the caller's `membership_proofs`, is served by followers too.
+
 The first batch has all rows of the differing buckets, so the follower deletes its other rows in them. Later batches
 have only the changed rows. An empty batch is sent every HEARTBEAT_S.
 
@@ -18,8 +21,10 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Mapping
+from functools import reduce
 from hashlib import blake2b
 from itertools import chain
+from operator import xor
 from typing import Any
 from zlib import crc32
 
@@ -56,6 +61,10 @@ class Stopped(Exception):
         self.public = public or text
 
 
+class Ahead(Stopped):
+    """Replication has stopped because it would replace data that the primary lacks."""
+
+
 def copy_rows(tables: Tables) -> dict[str, dict[Key, Any]]:
     """Return a shallow copy of the replicated tables, including the rows that stay at this site."""
     return {name: table_of(tables, name).rows.copy() for name in REPLICATED}
@@ -86,6 +95,10 @@ class Buckets:
 
     def digests(self) -> bytes:
         return struct.pack(f">{len(self._digests)}Q", *self._digests)
+
+    def digest(self) -> bytes:
+        """Return one digest of all rows, which does not depend on the number of buckets."""
+        return reduce(xor, self._digests, 0).to_bytes(DIGEST_BYTES)
 
     def differing(self, digests: bytes) -> bytes:
         """Return one byte per bucket, which is 1 if the other site's digest differs."""

@@ -20,14 +20,19 @@ from rostra.server.federation.replication.protocol import (
 )
 from rostra.server.federation.replication.validation import NUMBER_MAX, validated
 from rostra.server.leader.slices import in_slices
+from rostra.server.state.lineage import SPANS_MAX, Lineage, as_writer
 from rostra.server.state.primary import PrimaryRow
 from rostra.server.state.tables import Tables
-from rostra.wire.errors import NoLeader
+from rostra.wire.codec import decode_row
+from rostra.wire.errors import BadRequest, NoLeader
 from rostra.wire.rpc import ByteStream
 
 #: Larger messages are validated in a thread, because parsing rules and entries is slow.
 INLINE_BYTES_MAX = 2048
 _ID_CHARS_MAX = 64
+_LINEAGE_BYTES_MAX = 128 << 10
+#: A rebuild raises the index by at least this much. That is the only sign of one at a primary without a lineage.
+REBUILD_GAP = 10**9
 
 
 class Batch(NamedTuple):
@@ -36,6 +41,7 @@ class Batch(NamedTuple):
     changes: Changes
     primary_index: int
     request: int
+    lineage: Lineage = Lineage()  # of that state
 
 
 class Receiver:
@@ -45,13 +51,15 @@ class Receiver:
         self._stream, self._tables = stream, tables
         self._unpacker = msgpack.Unpacker(use_list=False, max_buffer_size=ROW_BYTES_MAX + 2 * CHUNK_BYTES)
         self._level = self._index = 0
+        self._lineage: Lineage | None = None  # as of the first batch
+        self.site = datacenter
         #: What the other site says of itself. Complete once `first_batch` has returned.
         self.primary = PrimaryRow(datacenter)
 
     async def first_batch(self, own: Buckets) -> Batch:
         """Return the differences between the primary's rows and `own`, whose digests opened the stream."""
         match await self._message():
-            case ("hello", str(federation_id), int(epoch), int(level), bytes(differing), *_) if (
+            case ("hello", str(federation_id), int(epoch), int(level), bytes(differing), *more) if (
                 0 < len(federation_id) <= _ID_CHARS_MAX
                 and federation_id.isprintable()
                 and type(epoch) is int
@@ -59,6 +67,8 @@ class Receiver:
                 and len(differing) == len(own.rows)
             ):
                 self.primary, self._level = PrimaryRow(self.primary.datacenter, federation_id, epoch), level
+                if more:
+                    self._read_lineage(*more)
             case _:
                 raise self._malformed("its first message is not a valid hello")
         batch = await self.next_batch()
@@ -80,13 +90,41 @@ class Receiver:
                     is_small = size <= INLINE_BYTES_MAX
                     found = validated(*arguments) if is_small else await asyncio.to_thread(validated, *arguments)
                     changes.update(((name, key), row) for name, key, row in found)
-                case ("end", int(index), int(request), *_) if type(index) is int and 0 < index <= NUMBER_MAX:
+                case ("end", int(index), int(request), *more) if type(index) is int and 0 < index <= NUMBER_MAX:
                     if index < self._index:
                         raise self._malformed(f"index {index} follows index {self._index}")
                     self._index = index
-                    return Batch(changes, index, request)
+                    return Batch(changes, index, request, self._lineage_at(index, *more))
                 case _:
                     raise self._malformed("a message is unknown or invalid")
+
+    @property
+    def has_lineage(self) -> bool:
+        """False if the other site is below feature level 6, so that the lineage of its batches is estimated."""
+        return self._lineage is not None
+
+    def _read_lineage(self, primary: object, fields: object = None, *_: object) -> None:
+        try:
+            lineage = decode_row(Lineage, fields, "lineage")
+        except BadRequest:
+            raise self._malformed("its lineage is invalid") from None
+        is_short = len(lineage.spans) <= SPANS_MAX and len(msgpack.packb(fields)) <= _LINEAGE_BYTES_MAX
+        is_name = type(primary) is str and len(primary) <= _ID_CHARS_MAX and primary.isprintable()
+        if not is_short or not is_name or (primary == self.site and not lineage.spans):
+            raise self._malformed("its lineage is invalid")
+        self.primary = self.primary._replace(datacenter=str(primary))
+        self._lineage = lineage
+
+    def _lineage_at(self, index: int, changed: object = None, *_: object) -> Lineage:
+        primary = as_writer(self.primary)
+        if self._lineage is None:
+            return Lineage((primary, index), ((primary, max(0, index - REBUILD_GAP), index, None),))
+        if self.primary.datacenter != self.site:
+            return self._lineage
+        if type(changed) is not int or not 0 < changed <= index:
+            raise self._malformed("the index of its last change is invalid")
+        *earlier, (_writer, first, _last, _sites) = self._lineage.spans
+        return Lineage((primary, changed), (*earlier, (primary, first, index, None)))
 
     async def _message(self) -> Any:
         while True:
@@ -100,9 +138,9 @@ class Receiver:
                 async with asyncio.timeout(SILENCE_S):
                     data = await self._stream.next()
             except TimeoutError:
-                raise NoLeader(f"{self.primary.datacenter} has sent nothing for {SILENCE_S:g} s") from None
+                raise NoLeader(f"{self.site} has sent nothing for {SILENCE_S:g} s") from None
             if data is None:
-                raise NoLeader(f"{self.primary.datacenter} has ended the stream")
+                raise NoLeader(f"{self.site} has ended the stream")
             try:
                 self._unpacker.feed(data)
             except (msgpack.BufferFull, TypeError):
@@ -110,6 +148,6 @@ class Receiver:
 
     def _malformed(self, reason: str) -> Stopped:
         return Stopped(
-            f"{self.primary.datacenter} sent a malformed replication stream ({reason}); if it runs a newer version,"
+            f"{self.site} sent a malformed replication stream ({reason}); if it runs a newer version,"
             " upgrade this datacenter"
         )

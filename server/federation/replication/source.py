@@ -1,7 +1,7 @@
 """Serves replication streams to the followers of this site. Any server of the primary can serve one.
 
-A stream begins with a read barrier, and repeats it at each heartbeat. So a follower never gets a state older than one
-that it already has, and a server that has lost its leader stops serving instead of claiming to be current.
+A stream begins with a read barrier, and repeats it at each heartbeat. So a lagging server never sends an older state,
+and a server that has lost its leader stops serving instead of claiming to be current.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from typing import Any
 
 from rostra.runtime.log import get
 from rostra.server.federation.replication.feed import Feed, Feeds
+from rostra.server.federation.replication.other_copy import is_member
 from rostra.server.federation.replication.protocol import (
     BUCKETS_MAX,
     DIGEST_BYTES,
@@ -22,12 +23,14 @@ from rostra.server.federation.replication.protocol import (
     REPORT,
     Buckets,
     chunks,
+    copy_rows,
 )
 from rostra.server.node.forwarding import Spawn
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.outcomes import settle
+from rostra.server.state.lineage import LINEAGE_LEVEL, lineage_of
 from rostra.server.state.link import ACCEPTED, CONFLICT, REPLICATION
-from rostra.server.state.primary import PrimaryRow, SetPrimary, has_reached_primary
+from rostra.server.state.primary import PrimaryRow, SetPrimary, followed, has_reached_primary
 from rostra.server.state.replication import Change
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError
 from rostra.wire.frames import pack
@@ -48,6 +51,7 @@ class _Stream:
     follower: str
     bytes: ServedBytes
     is_preview: bool
+    proofs: object = None  # of a preview that a follower serves too
     feed: Feed | None = None
     request: int = 0  # the follower's newest request for a current batch
     stored: int = 0  # the index that the follower has reported as stored
@@ -65,18 +69,19 @@ class Source:
 
     def serve(self, served: Served, request_id: int, follower: str, arguments: Sequence[Any]) -> None:
         """Start a stream to the datacenter `follower`. Raises if that site may not follow this one."""
-        digests, is_preview, *_ = arguments
+        digests, is_preview, *more = arguments
+        proofs = more[0] if more and is_preview is True else None
         if (
             type(digests) is not bytes
             or len(digests) % DIGEST_BYTES
             or not 0 < len(digests) <= BUCKETS_MAX * DIGEST_BYTES
         ):
             raise BadRequest(f"replication needs the digests of 1 to {BUCKETS_MAX} buckets")
-        self._check(follower, is_preview is True)
+        self._check(follower, is_preview is True, proofs)
         for old in [one for one in self._streams if one.follower == follower][: 1 - STREAMS_MAX]:
             old.bytes.fail(NoLeader("a newer replication stream has replaced this one"))
             self._streams.pop(old).cancel()
-        stream = _Stream(follower, served.open_bytes(request_id), is_preview is True)
+        stream = _Stream(follower, served.open_bytes(request_id), is_preview is True, proofs)
         task = self._spawn(settle(stream.bytes.end, stream.bytes.fail, lambda: self._run(stream, digests)))
         self._streams[stream], stream.bytes.on_cancel = task, task.cancel
         task.add_done_callback(lambda _: self._streams.pop(stream, None))
@@ -97,19 +102,22 @@ class Source:
                     await self._reported.wait()
         return sorted({one.follower for one in self._streams if one.stored >= index})
 
-    def _check(self, follower: str, is_preview: bool) -> None:
+    def _check(self, follower: str, is_preview: bool, proofs: object = None) -> None:
         node = self._node
         link = node.tables.links.get(follower)
         if link is None or link.state not in ACCEPTED or REPLICATION not in link.grants:
             raise Denied(f"datacenter {node.datacenter} has not granted `{REPLICATION}` to {follower}")
+        is_comparable = has_reached_primary(node.tables) and node.tables.level >= LINEAGE_LEVEL
+        if is_comparable and is_member(node.tables, link.cluster_id, proofs):
+            return
         if node.followed == follower and has_reached_primary(node.tables):  # briefly, during a handover
             raise NoLeader(
                 f"{node.datacenter} follows {follower}; if that lasts, run `rostra link promote` in one of them"
             )
-        if node.followed:
+        if primary := node.followed or followed(node.tables):
             raise Conflict(
-                f"{node.datacenter} is not a primary, it follows {node.followed}:"
-                f" run `rostra link follow {node.followed}` in {follower}"
+                f"{node.datacenter} is not a primary, it follows {primary}:"
+                f" run `rostra link follow {primary}` in {follower}"
             )
         if link.state == CONFLICT and not is_preview:
             raise NoLeader(f"datacenter {node.datacenter} refuses requests from {follower}: {link.reason}")
@@ -119,7 +127,8 @@ class Source:
         await asyncio.sleep(max(0.0, self._started.get(stream.follower, -math.inf) + START_EVERY_S - node.clock()))
         self._started[stream.follower] = node.clock()
         await node.barrier("default")
-        self._check(stream.follower, stream.is_preview)
+        await node.watches.until_fully_applied()
+        self._check(stream.follower, stream.is_preview, stream.proofs)
         primary = await self._be_primary(stream)
         if self._feeds is None or self._feeds.tables is not node.tables:
             self._feeds = Feeds(node.tables)
@@ -147,16 +156,29 @@ class Source:
         return node.tables.primary.get("") or first
 
     async def _send_differences(self, stream: _Stream, feed: Feed, primary: PrimaryRow, digests: bytes) -> None:
-        rows, index = feed.everything(), self._node.store.index
+        tables = feed.tables
+        rows = feed.everything()
+        if followed(tables):
+            rows = copy_rows(tables) | {"hash_keys": {}}  # only a primary hands out keys
+        lineage = lineage_of(tables, self._node.store.index)
+        more = (primary.datacenter, lineage._asdict()) if tables.level >= LINEAGE_LEVEL else ()
+        end = self._end_of_batch(0)
         buckets = await Buckets.of(rows, len(digests) // DIGEST_BYTES)
         differing = buckets.differing(digests)
         await stream.bytes.send_bytes(
-            pack(("hello", primary.federation_id, primary.epoch, feed.tables.level, differing))
+            pack(("hello", primary.federation_id, primary.epoch, tables.level, differing, *more))
         )
-        await _send_batch(stream.bytes, buckets.rows_in(differing), index, 0)
+        await _send_batch(stream.bytes, buckets.rows_in(differing), end)
+
+    def _end_of_batch(self, request: int) -> bytes:
+        store = self._node.store
+        position = lineage_of(store.tables, store.index).position
+        changed = (position[1],) if position is not None and store.tables.level >= LINEAGE_LEVEL else ()
+        return pack(("end", store.index, request, *changed))
 
     async def _send_changes(self, stream: _Stream, feed: Feed, primary: PrimaryRow) -> None:
         node = self._node
+        level = node.tables.level
         satisfied, barrier_at = 0, node.clock() + HEARTBEAT_S
         while not stream.bytes.cancelled:
             with suppress(TimeoutError):
@@ -166,11 +188,14 @@ class Source:
             if stream.request != satisfied or node.clock() >= barrier_at - BATCH_EVERY_S:
                 satisfied, barrier_at = stream.request, node.clock() + HEARTBEAT_S
                 await node.barrier("default")
+            await node.watches.until_fully_applied()
             self._check(stream.follower, False)
+            if node.tables.level != level:
+                raise NoLeader(f"{node.datacenter} has a new feature level")  # which the next hello announces
             if node.tables is not feed.tables or node.tables.primary.get("") != primary:
                 raise NoLeader(f"the state of {node.datacenter} was replaced")
             changes = ((name, key, row) for (name, key), row in feed.take().items())
-            await _send_batch(stream.bytes, changes, node.store.index, satisfied)
+            await _send_batch(stream.bytes, changes, self._end_of_batch(satisfied))
             await asyncio.sleep(BATCH_EVERY_S)
 
     async def _read_reports(self, stream: _Stream, feed: Feed) -> None:
@@ -188,7 +213,7 @@ class Source:
                 await asyncio.sleep(BATCH_EVERY_S)
 
 
-async def _send_batch(stream: ServedBytes, changes: Iterable[Change], index: int, request: int) -> None:
+async def _send_batch(stream: ServedBytes, changes: Iterable[Change], end: bytes) -> None:
     """Send a batch. Its last rows and its end go together, so that a small batch is one frame."""
     last = b""
     for chunk in chunks(changes):
@@ -196,4 +221,4 @@ async def _send_batch(stream: ServedBytes, changes: Iterable[Change], index: int
             await stream.send_bytes(last)
             await asyncio.sleep(0)
         last = pack(("rows", chunk))
-    await stream.send_bytes(last + pack(("end", index, request)))
+    await stream.send_bytes(last + end)

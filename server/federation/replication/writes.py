@@ -48,7 +48,7 @@ class PrimaryWrites:
         self, origin: Origin, kind: str, args: dict[str, object], caller: Caller, sender: str
     ) -> Callable[[], Awaitable[object]] | None:
         """Return a function that carries out the write, or None if this site's Raft log takes it as usual."""
-        if kind not in OWNED_KINDS:
+        if kind not in OWNED_KINDS or not self._node.followed or self._node.is_unconnected:
             return None
         command, tables = COMMAND_VOCABULARY.decode(kind, args), self._node.tables
         if self._is_applied_here(origin) or not (is_for_primary(command, tables) or self._is_unknown_token(command)):

@@ -148,6 +148,7 @@ METHODS: dict[str, bool] = {
     ca.CA_ROTATE: False,
     backup.SNAPSHOT_SAVE: True,
     backup.SNAPSHOT_RESTORE: False,
+    backup.SNAPSHOT_PREVIEW: True,
 }
 
 #: The limit on the clients of one site that write through one server within CLIENTS_WITHIN_S. Each takes a slot in the

@@ -98,6 +98,9 @@ rostra_snapshot: ""
 rostra_restore: false # whether it restores, or only shows what would change
 rostra_restore_keep: acl # parts of the current state to keep: acl, ca, operator
 
+# For rebuild.yml: whether it rebuilds although a linked site has newer ACLs, entries or intentions.
+rostra_rebuild_force: false
+
 # For site.yml: the directory on the controller that receives a new recovery key. Empty: no key is created.
 rostra_recovery_key_dir: "."
 rostra_replace_recovery_key: false # whether site.yml replaces the cluster's key; set it with -e, for one run

@@ -153,6 +153,9 @@ argument_specs:
       rostra_restore_keep:
         type: str
         description: Parts of the current state that a restore keeps.
+      rostra_rebuild_force:
+        type: bool
+        description: Whether C(rebuild.yml) rebuilds although a linked site has newer ACLs, entries or intentions.
       rostra_lost:
         type: list
         elements: str

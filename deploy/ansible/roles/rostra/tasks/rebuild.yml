@@ -103,15 +103,10 @@
 
     - name: Write the server's data directory
       ansible.builtin.command:
-        argv:
-          - rostra
-          - recover
-          - rebuild
-          - -recovery-key=-
-          - -config-dir={{ rostra_config_dir }}
-          - -management-token-file={{ rostra_token_file }}
-          - -no-join-token
-          - "{{ rostra_copy }}"
+        argv: >-
+          {{ ['rostra', 'recover', 'rebuild', '-recovery-key=-', '-config-dir=' ~ rostra_config_dir,
+              '-management-token-file=' ~ rostra_token_file, '-no-join-token']
+             + (['-force'] if rostra_rebuild_force | bool else []) + [rostra_copy] }}
         stdin: "{{ lookup('ansible.builtin.file', rostra_recovery_key_path) }}"
       register: rostra_rebuild
       when: rostra_rebuilt_from.rc != 0
@@ -122,7 +117,9 @@
     - name: Report the result
       ansible.builtin.assert:
         that: rostra_rebuild is skipped or rostra_rebuild is changed
-        fail_msg: "{{ rostra_rebuild.stderr | default('rostra recover rebuild did not run') }}"
+        fail_msg: >-
+          {{ rostra_rebuild.stderr | default('rostra recover rebuild did not run')
+             | replace('add -force', 'add -e rostra_rebuild_force=yes') }}
         success_msg: >-
           Cluster {{ rostra_verified.ClusterID }} was rebuilt from the snapshot of {{ rostra_verified.SaveTime }}. Later writes
           are lost. {{ rostra_rebuild.stderr | default('') }}

@@ -96,7 +96,7 @@
 
         - name: Restore
           ansible.builtin.command:
-            argv: "{{ rostra_restoring + [rostra_file] }}"
+            argv: "{{ rostra_restoring + (['-force'] if 'needs -force' in rostra_preview.stderr else []) + [rostra_file] }}"
           changed_when: true
 
         - name: Say how to undo it

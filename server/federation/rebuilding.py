@@ -1,0 +1,149 @@
+"""Compares the snapshot of a lost site with the sites that it was linked to, for `rostra recover rebuild`.
+
+No server of the site runs yet, so the command connects by itself, with the link CA from the recovery data. Such a
+connection can only compare: the other site neither counts it as its link nor sends requests over it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from functools import partial
+
+from rostra.runtime.tls.link_ca import issue_link_certificate, link_context, server_name
+from rostra.server.federation.link.channel import RESPONSE_BYTES_MAX
+from rostra.server.federation.link.handshake import COMPARE_PROTOCOL, COMPARE_S, DIAL_S
+from rostra.server.federation.link.link_client import LinkClient
+from rostra.server.federation.replication.other_copy import OtherCopy, OwnCopy, fetch_copy
+from rostra.server.federation.replication.protocol import VERB
+from rostra.server.federation.replication.validation import printable
+from rostra.server.rpc.endpoint import HELLO_BYTES_MAX
+from rostra.server.state.lineage import LineageRow, writer_of
+from rostra.server.state.link import LinkRow
+from rostra.server.state.link_identity import LINK_CA_KEY
+from rostra.server.state.replication import ReplicationRow, overwrite
+from rostra.server.state.tables import Tables
+from rostra.wire.address import host_port
+from rostra.wire.connection import FrameConnection
+from rostra.wire.errors import NoLeader, RostraError
+from rostra.wire.rpc import check_hello, hello
+from rostra.wire.site_changes import SiteChanges
+
+#: Opens a TLS connection to a linked site: (the rebuilt tables, connection, link, host, port).
+Dial = Callable[[Tables, FrameConnection, LinkRow, str, int], Awaitable[object]]
+
+
+@dataclass(slots=True)
+class Findings:
+    """The result of `reconcile`. The rebuild needs the operator's consent if `sites` is not empty."""
+
+    primary: str = ""  # the site whose current data has replaced the snapshot's copy
+    newer: list[str] = field(default_factory=list)  # the sites that have changes which the snapshot lacks
+    sites: list[SiteChanges] = field(default_factory=list)
+    unreached: dict[str, str] = field(default_factory=dict)  # the reasons, by site
+
+
+async def _dial(tables: Tables, connection: FrameConnection, link: LinkRow, host: str, port: int) -> object:
+    cluster = tables.cluster.rows[""]
+    credentials = issue_link_certificate(tables.link_ca.rows[""].lineage, tables.secrets.rows[LINK_CA_KEY])
+    context = link_context(credentials, link.ca_pems, is_server=False)
+    return await connection.dial(host, port, context, server_name(cluster.datacenter, cluster.cluster_id))
+
+
+async def reconcile(tables: Tables, index: int, now_ms: int, dial: Dial = _dial) -> Findings:
+    """Compare the rebuilt `tables` with each linked site of their federation.
+
+    If one of them is the primary now and lacks nothing, `tables` take its data and follow it, so that nothing that was
+    revoked after the snapshot is valid even for a moment.
+    """
+    findings = Findings()
+    own = await OwnCopy.of(tables, index)
+    recorded = writer_of(tables)
+
+    async def compare(link: LinkRow) -> OtherCopy | None:
+        try:
+            async with asyncio.timeout(COMPARE_S):
+                return await _compare(tables, link, own, now_ms, dial)
+        except (RostraError, TimeoutError) as e:
+            findings.unreached[link.name] = printable(str(e)) or f"it took more than {COMPARE_S:g} s"
+            return None
+
+    links = [link for _, link in sorted(tables.links.rows.items()) if link.is_datacenter]
+    copies = filter(None, await asyncio.gather(*map(compare, links)))
+    members = [other for other in copies if other.primary.federation_id == recorded.federation_id]
+    primaries = [
+        other
+        for other in members
+        if other.primary.datacenter == other.site
+        and (other.primary == recorded or other.primary.epoch > recorded.epoch)
+    ]
+    current = max(primaries, key=lambda other: other.primary.epoch, default=None)
+    if current is not None and not current.lacks_own_changes and _is_newest(current, members):
+        _follow(tables, current, now_ms)
+        findings.primary = current.site
+        return findings
+    elsewhere = [await other.changes_there(waits=True) for other in members if other.has_newer_changes]
+    if elsewhere:
+        lost = sorted({name for site in elsewhere for name in site.lost})
+        returning = sorted({name for site in elsewhere for name in site.returning})
+        findings.newer = [site.datacenter for site in elsewhere]
+        findings.sites = [SiteChanges(own.site, lost, returning), *elsewhere]
+    return findings
+
+
+def _is_newest(primary: OtherCopy, members: list[OtherCopy]) -> bool:
+    """Return False if a site that does not follow `primary` has changes which both it and the snapshot lack."""
+    return all(
+        other.primary == primary.primary
+        or not other.has_newer_changes
+        or primary.batch.lineage.supersedes(other.batch.lineage, other.site)
+        for other in members
+    )
+
+
+def _follow(tables: Tables, primary: OtherCopy, now_ms: int) -> None:
+    batch = primary.batch
+    overwrite(tables, ((name, key, row) for (name, key), row in batch.changes.items()))
+    tables.handover.remove("")
+    tables.primary.put("", primary.primary)
+    tables.replication.put("", ReplicationRow("", primary.primary, batch.primary_index, now_ms))
+    tables.lineage.put("", LineageRow(batch.lineage.position, batch.lineage.spans))
+
+
+async def _compare(tables: Tables, link: LinkRow, own: OwnCopy, now_ms: int, dial: Dial) -> OtherCopy:
+    """Try each address of a site in turn. Raises NoLeader with the reasons."""
+    servers = [] if link.gateways_only else [(host, port) for _, host, port, _ in link.servers]
+    reasons = []
+    for host, port in dict.fromkeys((*servers, *link.addresses, *link.gateways)):
+        connection = FrameConnection(frame_bytes_max=HELLO_BYTES_MAX)
+        first = connection.first_frame()
+        try:
+            async with asyncio.timeout(DIAL_S):
+                await dial(tables, connection, link, host, port)
+                cluster_id = tables.cluster.rows[""].cluster_id
+                connection.send(hello(COMPARE_PROTOCOL, datacenter=own.site, cluster=cluster_id, to=link.cluster_id))
+                client = _client(connection, await first)
+            return await fetch_copy(link.name, partial(client.byte_stream, VERB), tables, own, now_ms, any_role=True)
+        except (OSError, ValueError, RostraError) as e:
+            reasons.append(f"{host_port(host, port)}: {str(e) or 'no response'}")
+        finally:
+            first.cancel()
+            connection.abort("the comparison has ended")
+    raise NoLeader("; ".join(reasons) or "no address is known")
+
+
+def _client(connection: FrameConnection, payload: bytes) -> LinkClient:
+    try:
+        answer = check_hello(payload)
+    except RostraError:
+        raise NoLeader(
+            "it is below feature level 6, and takes a rebuilt primary's older data without asking; upgrade it first"
+        ) from None
+    if "refusal" in answer:
+        raise NoLeader("it has no accepted link to this datacenter")
+    client = LinkClient(connection, answer)
+    connection.raise_bound(RESPONSE_BYTES_MAX)
+    connection.on_frame = client.on_frame
+    connection.on_lost = client.on_lost
+    return client

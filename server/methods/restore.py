@@ -1,0 +1,195 @@
+"""Restores a snapshot into the running cluster, after comparing it with the current ACLs, entries and intentions."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+import msgpack
+
+from rostra.runtime.log import get
+from rostra.runtime.tls.secret import Secret
+from rostra.server.backup.dump import LOST_WRITES_MAX, DumpReader
+from rostra.server.ca.seal_keys import SealKeys
+from rostra.server.federation.replication.comparison import differences, listed, pairs_between, summary
+from rostra.server.federation.replication.protocol import Rows
+from rostra.server.node.server_node import ServerNode
+from rostra.server.rpc.arguments import Peer
+from rostra.server.rpc.method import acl_write, handle_stream, method_table
+from rostra.server.state.authority import SetAuthority
+from rostra.server.state.lineage import LINEAGE_LEVEL, last_replicated_change
+from rostra.server.state.primary import followed, followers, has_reached_primary
+from rostra.server.state.replication import REPLICATED, is_replicated, table_of
+from rostra.server.state.restore import DropStagedState, ReplaceState, StageState, keeps_replicated
+from rostra.server.state.tables import Tables
+from rostra.wire.archive import STATE_BYTES_MAX
+from rostra.wire.caller import Caller
+from rostra.wire.errors import BadRequest, Conflict, RostraError, TooLarge
+from rostra.wire.methods.backup import SNAPSHOT_PREVIEW, SNAPSHOT_RESTORE, Restored, RestorePreview, RestoreRequest
+from rostra.wire.rpc import ServedBytes
+from rostra.wire.site_changes import SiteChanges
+
+log = get("server")
+
+#: The tables that decide who may do what, by their attribute of `Tables`.
+_COMPARED = ("policies", "roles", "tokens", "methods", "bindings", "intentions", "peer_intentions", "entries")
+#: A write between the comparison and the replacement causes another comparison, up to this many in all.
+COMPARISONS_MAX = 10
+
+
+class Restores:
+    """The handlers of a restore and its preview. `secrets` are the cluster secrets, which open a snapshot's keys."""
+
+    def __init__(self, node: ServerNode, keys: SealKeys, secrets: Sequence[Secret]) -> None:
+        self._node = node
+        self._keys = keys
+        self._secrets = secrets
+        # A snapshot contains all tokens, so restoring one grants every permission.
+        self.table = method_table(
+            handle_stream(SNAPSHOT_RESTORE, self._restore, acl_write),
+            handle_stream(SNAPSHOT_PREVIEW, self._preview, acl_write),
+        )
+
+    async def _preview(
+        self, peer: Peer, args: RestoreRequest, caller: Caller | None, stream: ServedBytes
+    ) -> RestorePreview:
+        node = self._node
+        saved = _SavedRows(node.tables)
+        async for chunk in _chunks(stream, self._reader(args, None)):
+            saved.add(chunk)
+        await node.barrier("default")
+        comparison = _Comparison(node, saved)
+        sites = await comparison.sites()
+        return {"sites": sites, "needs_force": comparison.is_guarded and bool(sites), "kept": comparison.kept}
+
+    async def _restore(
+        self, peer: Peer, args: RestoreRequest, caller: Caller | None, stream: ServedBytes
+    ) -> int | Restored:
+        """Validate the uploaded dump and stage it in the Raft log. A final entry then replaces the state at once."""
+        node = self._node
+        reader = self._reader(args, self._secrets)
+        if self._secrets and not {"ca", "acl"} <= set(args["keep"]) and node.level.in_force >= SetAuthority.since:
+            reader.for_the_log = await self._keys.sealer()
+        upload = str(uuid.uuid4())
+        saved = _SavedRows(node.tables)
+        chunks = index = 0
+        try:
+            async for chunk in _chunks(stream, reader):
+                chunks += 1
+                if not await node.own_write(StageState(upload, chunks - 1, chunk)):
+                    raise BadRequest("the state cannot be read: nothing was replaced")
+                saved.add(chunk)
+            if reader.has_lost_token_key:
+                log.warn("the snapshot's token secrets open only with its cluster's `encrypt`; they cannot be shown")
+            is_ours = args["cluster_id"] == node.store.cluster_id
+            command = ReplaceState(upload, chunks, 0 if is_ours else reader.index + LOST_WRITES_MAX)
+            index, sites = await self._replace(command, saved, force=args.get("force") is True)
+        finally:
+            if chunks and not index:
+                with suppress(RostraError):  # otherwise the leader drops it later
+                    await node.own_write(DropStagedState(upload), hold_s=2)
+        if "force" in args:
+            return {"index": index, "sites": sites}
+        if not index:
+            raise Conflict(
+                f"nothing was restored: in {', '.join(site.datacenter for site in sites)}, the snapshot would"
+                f" {summary(sites[0])}. Use `rostra snapshot restore -force` through an upgraded agent"
+            )
+        return index
+
+    def _reader(self, args: RestoreRequest, secrets: Sequence[Secret] | None) -> DumpReader:
+        level = self._node.level
+        if args["level"] > level.in_force:
+            raise level.too_early("this snapshot", args["level"])
+        return DumpReader(level.in_force, args["keep"], secrets)
+
+    async def _replace(self, command: ReplaceState, saved: _SavedRows, *, force: bool) -> tuple[int, list[SiteChanges]]:
+        """Return the index of the restored state, or 0 if the restore needs `force`, and the changes at each site."""
+        node = self._node
+        for _ in range(COMPARISONS_MAX):
+            await node.barrier("default")
+            comparison = _Comparison(node, saved)
+            has_lineage = node.level.in_force >= LINEAGE_LEVEL
+            if force or not comparison.is_guarded:
+                index = await node.own_write(replace(command, followers=comparison.followers if has_lineage else None))
+                with suppress(RostraError):
+                    await node.at_least(index)
+                return index, await comparison.sites()  # of the replaced tables, which now have every last write
+            compared_at = last_replicated_change(node.tables) if has_lineage else 0
+            if sites := await comparison.sites():
+                return 0, sites
+            if index := await node.own_write(replace(command, compared_at=compared_at)):
+                return index, []
+        raise Conflict("nothing was restored: ACLs kept changing during the comparison. Try again, or use -force")
+
+
+async def _chunks(stream: ServedBytes, reader: DumpReader) -> AsyncIterator[bytes]:
+    """Yield the validated chunks of an upload. Raises BadRequest or TooLarge."""
+    size = 0
+    while (data := await stream.take_bytes()) is not None:
+        size += len(data)
+        if size > STATE_BYTES_MAX:
+            raise TooLarge(f"a state of more than {STATE_BYTES_MAX >> 20} MiB")
+        for chunk in reader.feed(data):
+            yield chunk
+    reader.finish()
+
+
+class _SavedRows:
+    """Collects a snapshot's rows of the compared tables."""
+
+    def __init__(self, tables: Tables) -> None:
+        self._tables = {table_of(tables, name).name: (name, table_of(tables, name)) for name in _COMPARED}
+        self._rows: dict[str, dict[Any, Any]] = {name: {} for name in _COMPARED}
+
+    def add(self, chunk: bytes) -> None:
+        stored_name, *rest = msgpack.unpackb(chunk, use_list=False)
+        if stored_name in self._tables:
+            name, table = self._tables[stored_name]
+            assert table.make is not None
+            assert table.key is not None
+            for fields in rest[0]:
+                row = table.make(*fields)
+                self._rows[name][table.key(row)] = row
+
+    def restored(self) -> Rows:
+        """Return the tables that the restore replaces. It keeps a part of which the upload has no rows."""
+        parts = {table.part for name, table in self._tables.values() if self._rows[name]}
+        return {name: self._rows[name] for name, table in self._tables.values() if table.part in ("", *parts)}
+
+
+class _Comparison:
+    """Compares a snapshot with the tables that are current when this object is created."""
+
+    def __init__(self, node: ServerNode, saved: _SavedRows) -> None:
+        tables = node.tables
+        self._node = node
+        self._saved = saved.restored()
+        self._current = {name: table_of(tables, name).rows for name in self._saved}
+        self.followers = () if followed(tables) else tuple(followers(tables))
+        #: The primary whose data the restore leaves as it is, or "".
+        self.kept = followed(tables) if keeps_replicated(tables) else ""
+        #: True if differences need `force`. A cluster on its own is restored without, as in Consul.
+        self.is_guarded = bool(self.followers) or has_reached_primary(tables)
+
+    async def sites(self) -> list[SiteChanges]:
+        """List the changes of each site that has any."""
+        current = {name: rows.copy() for name, rows in self._current.items()}
+        now_ms = self._node.wall_ms()
+        local = await differences(pairs_between(current, self._saved, _is_local), now_ms)
+        shared = [] if self.kept else await differences(pairs_between(current, self._saved, _is_shared), now_ms)
+        here = await listed(self._node.datacenter, [*local, *shared])
+        elsewhere = await listed("", shared)
+        sites = [here, *(elsewhere._replace(datacenter=name) for name in self.followers)]
+        return [site for site in sites if not site.is_empty]
+
+
+def _is_shared(name: str, key: Any, row: object) -> bool:
+    return name in REPLICATED and is_replicated(name, key, row)
+
+
+def _is_local(name: str, key: Any, row: object) -> bool:
+    return not _is_shared(name, key, row)

@@ -1,0 +1,162 @@
+"""The lineage of a site's policies, global tokens, entries and intentions: which earlier states they supersede.
+
+Rows cannot tell a deletion from an object that was never there, so a follower cannot see from the rows whether its
+primary is ahead or behind. It compares lineages instead:
+
+- A *position* is one state of the data: a primary, and an index of that primary's Raft log.
+- A *span* is a range of positions. A promotion, a restore and a rebuild each end the current span and begin another.
+- A site's data *supersedes* the positions in its spans: it has their changes, or an operator has discarded them.
+
+A follower accepts changes only from a primary whose data supersedes the follower's position.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import ClassVar, NamedTuple
+
+from rostra.mesh.entries import KINDS
+from rostra.server.state.primary import PrimaryRow, followed
+from rostra.server.state.resource import Resource, Table
+from rostra.server.state.transaction import ServerCommand, Tables, Tx, watch_key_index
+
+LINEAGE_LEVEL = 6
+#: Older spans are dropped. A follower that was away for so long waits for an operator.
+SPANS_MAX = 128
+
+#: The fields of a `PrimaryRow`.
+Writer = tuple[str, str, int]
+#: (primary, index)
+Position = tuple[Writer, int]
+#: (primary, first index, last index, sites). If an operator has discarded changes of the span, it applies only to the
+#: sites for which the command listed them. Otherwise `sites` is None.
+Span = tuple[Writer, int, int, tuple[str, ...] | None]
+
+
+class Lineage(NamedTuple):
+    """The lineage of one site's data, as it is sent to other sites."""
+
+    position: Position | None = None  # of the newest change that the data has any part of; None: nothing to protect
+    spans: tuple[Span, ...] = ()  # oldest first
+    #: True if the primary has lost the end of its Raft log, and so uses the index of `position` for another state.
+    is_forked: bool = False
+
+    def supersedes(self, other: Lineage, site: str) -> bool:
+        """Return True if this data may replace `other`, the data of `site`, without asking an operator."""
+        if other.position is None:
+            return True
+        if other.is_forked:
+            return discarded(other.position, site) in self.spans
+        writer, index = other.position
+        return any(
+            primary == writer and first <= index <= last and (sites is None or site in sites)
+            for primary, first, last, sites in self.spans
+        )
+
+
+class LineageRow(NamedTuple):
+    """The stored part of a site's lineage. At a primary, `lineage_of` adds the current span."""
+
+    position: Position | None = None
+    spans: tuple[Span, ...] = ()
+    is_forked: bool = False
+    first_index: int = 0  # at a primary: where its current span begins
+    #: At a follower: the position that `rostra link follow` has accepted, and the digest of the data that it may
+    #: replace. An empty digest stands for any data.
+    accepted: Position | None = None
+    accepted_digest: bytes = b""
+
+
+def as_writer(primary: Writer) -> Writer:
+    """Convert a `PrimaryRow` to a plain tuple, which is the only kind that a command's field may hold."""
+    return primary[:]
+
+
+def stored_lineage(tables: Tables) -> LineageRow:
+    return tables.lineage.get("") or LineageRow()
+
+
+def writer_of(tables: Tables) -> PrimaryRow:
+    """Return this site's primary. An independent site counts as the first primary of its own federation."""
+    cluster = tables.cluster.rows[""]
+    return tables.primary.get("") or PrimaryRow(cluster.datacenter, cluster.cluster_id, 1)
+
+
+def lineage_of(tables: Tables, index: int) -> Lineage:
+    """Return the lineage of this site's data. `index` is the index of the state."""
+    row = stored_lineage(tables)
+    if followed(tables):
+        return Lineage(row.position, row.spans, row.is_forked)
+    writer = as_writer(writer_of(tables))
+    changed = max(row.first_index, last_replicated_change(tables))
+    return Lineage((writer, changed), (*row.spans, (writer, row.first_index, index, None)))
+
+
+def last_replicated_change(tables: Tables) -> int:
+    """Return an index at or after the last change of anything that followers replicate."""
+    watch_keys = ("table:acl", "table:intentions", *(f"table:{kind}" for kind in KINDS))
+    return max(tables.replaced.rows.get("", 1), *(watch_key_index(tables, key) for key in watch_keys))
+
+
+def discarded(position: Position, site: str) -> Span:
+    """Return the span that records an operator's consent to replace the data of `site` at `position`."""
+    writer, index = position
+    return writer, index, index, (site,)
+
+
+def only_for(spans: Iterable[Span], listed: tuple[str, ...]) -> list[Span]:
+    """Limit spans to the sites for which a command has listed what it discards."""
+    return [
+        (writer, first, last, tuple(site for site in listed if sites is None or site in sites))
+        for writer, first, last, sites in spans
+    ]
+
+
+def new_span(earlier: Iterable[Span], index: int) -> LineageRow:
+    """Return the row of a primary whose current span begins at `index`."""
+    in_use = [span for span in earlier if span[3] != ()]
+    return LineageRow(spans=tuple(in_use[1 - SPANS_MAX :]), first_index=index)
+
+
+def record_first_lineage(tx: Tx) -> None:
+    """Give a follower that reaches LINEAGE_LEVEL the position up to which it has replicated."""
+    progress = tx.tables.replication.get("")
+    if progress is not None and progress.primary_index and progress.primary == tx.tables.primary.get(""):
+        writer = as_writer(progress.primary)
+        index = progress.primary_index
+        tx.put(tx.tables.lineage, "", LineageRow((writer, index), ((writer, 0, index, None),)))
+
+
+@dataclass(frozen=True, slots=True)
+class AcceptPosition(ServerCommand):
+    """Record an operator's consent that the data at `position` replaces this site's data, which has this digest."""
+
+    kind: ClassVar[str] = "lineage.accept"
+    since: ClassVar[int] = 6
+    position: Position
+    digest: bytes
+
+    def apply(self, tx: Tx) -> None:
+        row = stored_lineage(tx.tables)._replace(accepted=self.position, accepted_digest=self.digest)
+        tx.put(tx.tables.lineage, "", row)
+        tx.effect("primary-changed")
+
+
+@dataclass(frozen=True, slots=True)
+class MarkForked(ServerCommand):
+    """Set `Lineage.is_forked`, if this follower is still at `position`."""
+
+    kind: ClassVar[str] = "lineage.forked"
+    since: ClassVar[int] = 6
+    position: Position
+
+    def apply(self, tx: Tx) -> None:
+        row = stored_lineage(tx.tables)
+        if row.position == self.position:
+            tx.put(tx.tables.lineage, "", row._replace(is_forked=True))
+
+
+class LineageResource(Resource, commands=(AcceptPosition, MarkForked)):
+    def declare(self) -> None:
+        self.lineage: Table[str, LineageRow] = Table("lineage", LineageRow, key=lambda _: "", stays=True)  # one row
