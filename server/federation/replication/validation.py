@@ -1,5 +1,7 @@
 """Validates the rows that the primary sends. Nothing is skipped, because a skipped row could be a deny.
 
+These are stored rows, not new writes: whatever any release could store must pass.
+
 This is not part of the state machine, whose behaviour may never change: a later version may accept more.
 """
 
@@ -35,7 +37,7 @@ from rostra.server.state.rows import ConfigEntryRow, IntentionRow
 from rostra.server.state.transaction import Key
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import RostraError
-from rostra.wire.feature_level import newer_fields
+from rostra.wire.feature_level import LEVEL, newer_fields
 from rostra.wire.hcl import parse_entries
 
 #: The last millisecond of the year 9999, which is the latest time that the API can show. It also limits indexes.
@@ -57,9 +59,9 @@ def validated(chunk: bytes, level: int, primary_level: int) -> list[Change]:
     try:
         unpacker.feed(chunk)
         for name, key, fields in unpacker:
-            what = f"the row {str(key)[:80]!r} of the table {str(name)[:40]!r}"
+            what = _described(name, key, fields)
             _require(len(changes) < CHUNK_ROWS, f"a message has more than {CHUNK_ROWS} rows")
-            changes.append((name, key, _row(name, key, fields, level, primary_level > level)))
+            changes.append((name, key, _row(name, key, fields, level, primary_level > LEVEL)))
             what, done = "a row", unpacker.tell()
         _require(done == len(chunk), "it is incomplete")
     except Exception as e:  # the decoders raise many types for bad input
@@ -76,6 +78,30 @@ def validated(chunk: bytes, level: int, primary_level: int) -> list[Change]:
 def printable(text: str) -> str:
     """Return another site's text in a form that is safe to log and show."""
     return "".join(one if one.isprintable() else " " for one in text[:400])
+
+
+def _described(table: object, key: object, fields: object) -> str:
+    """Name a row, which is not validated yet, as an operator knows it."""
+
+    def quoted(text: object) -> str:
+        return repr(str(text)[:128])
+
+    match table, key, fields:
+        case "policies", _, {"name": name}:
+            return f"the policy {quoted(name)}"
+        case "roles", _, {"name": name}:
+            return f"the role {quoted(name)}"
+        case "tokens", _, {"name": name} | {"description": name}:
+            return f"the token {quoted(name)} with the AccessorID {quoted(key)}"
+        case "tokens", _, _:
+            return f"the token with the AccessorID {quoted(key)}"
+        case "intentions", (source, destination), _:
+            return f"the intention {quoted(source)} => {quoted(destination)}"
+        case "entries", (kind, name), _:
+            return f"the configuration entry {quoted(f'{kind}/{name}')}"
+        case "hash_keys", _, _:
+            return "a key for token hashes"
+    return f"the row {quoted(key)} of the table {quoted(table)}"
 
 
 def _row(name: str, key: Any, fields: Any, level: int, is_from_newer: bool) -> object:
@@ -122,11 +148,13 @@ def _checked(row: object, is_from_newer: bool) -> tuple[Key, object]:
 
 
 def _check_policy(row: PolicyRow, is_from_newer: bool) -> None:
-    """Check a policy's rules. An unknown keyword has no effect at the primary either, unless the primary is newer."""
+    """Check a policy. A rule that this version skips has no effect at the primary either, unless that is newer."""
     _require(len(row.rules) <= RULES_CHARS_MAX, "its rules are too long")
     _require(max(len(row.name), len(row.description)) <= TEXT_CHARS_MAX, "a text is too long")
+    if not is_from_newer:
+        return
     for remark in read_rules(parse_entries(row.rules, is_stored=True).entries).remarks:
-        _require(not (is_from_newer and any(text in remark.text for text in _UNKNOWN_KEYWORD)), remark.text)
+        _require(not any(text in remark.text for text in _UNKNOWN_KEYWORD), remark.text)
 
 
 def _check_links(row: RoleRow | TokenRow) -> None:
@@ -145,12 +173,13 @@ def _checked_intention(row: IntentionRow) -> IntentionRow:
     _require(row.precedence == precedence(row.source, row.destination), "its precedence is wrong")
     if not (row.permissions or row.jwt or row.drain_ms):
         return row
-    # The legacy API accepts names that an entry cannot have.
+    # The legacy API accepts names that an entry cannot have, and limits the sizes of the two parts separately.
     given = SetIntention(
         "a", "b", "" if row.permissions else "deny", permissions=row.permissions, drain_ms=row.drain_ms
     )
-    entry = _decoded(given.entry | ({"JWT": row.jwt} if row.jwt else {}))
-    return row._replace(permissions=entry["Sources"][0].get("Permissions", ()), jwt=entry.get("JWT", {}))
+    (source,) = _decoded(given.entry)["Sources"]
+    head = _checked_entry({"Kind": INTENTIONS, "Name": "b", "JWT": row.jwt}) if row.jwt else {}
+    return row._replace(permissions=source.get("Permissions", ()), jwt=head.get("JWT", {}))
 
 
 def _checked_entry(entry: Json) -> Json:

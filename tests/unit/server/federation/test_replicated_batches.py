@@ -9,6 +9,7 @@ from typing import Any
 import msgpack
 import pytest
 
+from rostra.mesh.entries import CHARS_MAX
 from rostra.server.federation.replication.plan import Plan, plan
 from rostra.server.federation.replication.protocol import Buckets, Stopped, chunks
 from rostra.server.federation.replication.receiver import Receiver
@@ -21,6 +22,7 @@ from rostra.server.state.config_entry import ChangeEntries
 from rostra.server.state.primary import SetPrimary
 from rostra.server.state.primary_owned import is_for_primary
 from rostra.server.state.replication import ApplyReplicated, ClaimStream, StageReplicated, pack_change
+from rostra.server.state.rows import IntentionRow
 from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Conflict, NoLeader
@@ -67,8 +69,6 @@ def token(number: int, *policies: str, **fields: Any) -> tuple[str, str, TokenRo
         (("tokens", "t", {"accessor": "t", "hash": HASH, "future": 1}), "unknown field"),
         (("tokens", "t", {"accessor": "t", "hash": HASH, "expires_ms": 1 << 62}), "out of range"),
         (("roles", "r", {"id": "r", "name": "r", "identities": [["builtin/future", "", []]]}), "templated policy"),
-        (("policies", "p", {"id": "p", "name": "p", "rules": 'key "a" { policy = "future" }'}), "Invalid key policy"),
-        (("policies", "p", {"id": "p", "name": "p", "rules": "key {"}), "cannot apply"),
         (("entries", ("future", "a"), {"entry": {"Kind": "future", "Name": "a"}}), "future"),
         (("entries", ("service-defaults", "web"), {"entry": WEB | {"Meta": {"a": b"1"}}}), "bytes"),
         (("intentions", ("a", "b"), {"source": "a", "destination": "b", "action": "future"}), "Action"),
@@ -87,11 +87,29 @@ def test_truncated_message_stops_the_stream() -> None:
         validated(pack_change(*policy("a")) + pack_change(*policy("b"))[:-1], LEVEL, LEVEL)
 
 
-def test_unknown_resource_in_rules_is_refused_only_if_the_primary_may_know_it() -> None:
-    change = policy("p", rules='future_prefix "" { policy = "deny" }')
+@pytest.mark.parametrize(
+    "rules", ['future_prefix "" { policy = "deny" }', 'key = "deny"', 'KEY "a" { policy = "future" }', "key {"]
+)
+def test_stored_rules_are_refused_only_if_the_primary_may_read_them_differently(rules: str) -> None:
+    change = policy("p", "legacy", rules)
+    assert validated(pack_change(*change), LEVEL - 1, LEVEL) == [change]
     assert validated(pack_change(*change), LEVEL, LEVEL) == [change]
-    with pytest.raises(Stopped, match=f"upgrade this datacenter to feature level {LEVEL + 1}"):
+    with pytest.raises(Stopped, match=f"the policy 'legacy'.*upgrade this datacenter to feature level {LEVEL + 1}"):
         validated(pack_change(*change), LEVEL, LEVEL + 1)
+
+
+def test_rows_that_a_new_write_could_not_create_are_replicated() -> None:
+    permission = {"Action": "allow", "HTTP": {"PathExact": "/" + "a" * 4000}}
+    claim = {"Path": ("sub",), "Value": "a" * 4000}
+    count = CHARS_MAX // 4100  # each part fits into an entry, but not both
+    jwt = {"Providers": ({"Name": "p", "VerifyClaims": (claim,) * 16},)}
+    large = IntentionRow("a", "b", "deny", precedence=9, permissions=(permission,) * count, jwt=jwt)
+    for change in (
+        ("tokens", "no-uuid", TokenRow("no-uuid", HASH, policies=("deleted",))),
+        ("intentions", ("peer:a/b", "c d"), IntentionRow("peer:a/b", "c d", "deny", precedence=9)),
+        ("intentions", ("a", "b"), large),
+    ):
+        assert validated(pack_change(*change), LEVEL, LEVEL) == [change]
 
 
 class Sent:
