@@ -99,17 +99,18 @@ class Federation:
         self.tasks["replication"] = self.replication.follower.run
         self.metrics.append(self.replication.samples)
         self._add_failover(node, peers, authorizers if settings.acl_enabled else None)
-        self._add_imports(node, spawn)
+        self._add_imports(node, spawn, directory)
 
     def attach(self, dispatcher: Dispatcher) -> None:
         """Connect forwarding to the dispatcher of this server's requests. Call this before the listeners start."""
         dispatcher.forward, self.inbound.dispatcher = self.outbound.handle, dispatcher
 
-    def _add_imports(self, node: ServerNode, spawn: Spawn) -> None:
-        imports = self.imports = Imports(node, self.connections, spawn)
+    def _add_imports(self, node: ServerNode, spawn: Spawn, directory: Path | None) -> None:
+        imports = self.imports = Imports(node, self.connections, spawn, directory)
         self.connections.verbs[IMPORT], self.outbound.verbs[IMPORT] = imports.exporter.serve, imports.relay
         self.connections.peer_verbs.add(IMPORT)
         self.table |= imports.wants.table
+        self.tasks["confirmations of imports"] = imports.confirmations.run
         self.tasks["imports"] = imports.run
         self.metrics.append(imports.samples)
         trust = self.trust = TrustExchange(node, self.connections)

@@ -66,7 +66,7 @@ class ImportStatusRow(NamedTuple):
 
     site: str
     stream: str = ""  # the only stream that may write
-    confirmed_ms: int = 0  # when the imports were last known to be current, to within a minute; 0: never
+    confirmed_ms: int = 0  # when the imports were last known to be current, as of this status; 0: never
     is_current: bool = False  # a stream is delivering changes
     withheld: int = 0  # the services of which the exporter sends only some rows or none, because of the quota
     problem: str = ""  # why the imports are incomplete or not current

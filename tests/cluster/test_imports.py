@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from functools import partial
 from pathlib import Path
 
@@ -231,3 +232,27 @@ async def test_chain_is_exported_as_far_as_it_stays_in_the_datacenter(tmp_path: 
         await eventually(lambda: states(here) == {"api": IMPORTED, "web": IMPORTED})
         chains = {name: list(ask(here, ImportedChain("dc2", name))) for name in ("api", "web")}
         assert chains == {name: [("service-resolver", name)] for name in ("api", "web")}
+
+
+@pytest.mark.parametrize("size", [1, pytest.param(3, marks=pytest.mark.slow)])
+async def test_idle_stream_writes_nothing_and_the_next_leader_knows_its_age(tmp_path: Path, size: int) -> None:
+    async with Sites(tmp_path, {"dc1": size, "dc2": 1}) as sites:
+        cluster = sites["dc1"]
+        await peer(sites, "dc1", "dc2")
+        here = await cluster.leading()
+        await eventually(lambda: any(row.is_current for row in ask(here, ImportStatuses()).values()))
+        status = here.node.tables.import_status.rows["dc2"]
+        for server in cluster.servers.values():
+            server.node._wall = lambda: time.time() + 600
+        later_ms = here.node.wall_ms()
+        times = [server._federation.imports.confirmations for server in cluster.servers.values()]
+        await eventually(lambda: all(one.latest_ms(status) > later_ms + 300 for one in times))
+        assert here.node.tables.import_status.rows["dc2"] == status
+
+        await cluster.stop(here.node.name)
+        sites.cut("dc1", "dc2")
+        if size == 1:
+            await cluster.start(here.node.name)
+        here = await cluster.leading()
+        stale = await eventually(lambda: [row for row in ask(here, ImportStatuses()).values() if row.stale_since_ms])
+        assert stale[0].stale_since_ms > later_ms

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from rostra.runtime.log import RateLimited, get
+from rostra.server.federation.imports.confirmations import Confirmations
 from rostra.server.federation.imports.protocol import Quota, in_chunks
 from rostra.server.federation.imports.receiver import Batch, Receiver
 from rostra.server.federation.replication.validation import printable
@@ -29,8 +30,6 @@ WRITES_BURST, WRITES_PER_S, WRITE_BYTES = 1000, 50, 16 << 10
 RETRY_S, RETRY_MAX_S, STOPPED_RETRY_MAX_S = 0.05, 1.0, 30.0
 #: Imports are recorded as stale once there has been no stream for this long, so that a reconnect writes nothing.
 STALE_AFTER_S = 2.0
-#: How often an idle stream records that it is current, so that the age of the imports survives a restart.
-RECORD_EVERY_MS = 60_000
 #: The minimum time between two batches, even empty ones.
 BATCH_EVERY_S = 0.002
 
@@ -46,6 +45,7 @@ class LinkImporter:
         node: ServerNode,
         site: str,
         quota: Quota,
+        confirmations: Confirmations,
         *,
         open_stream: Callable[[], ByteStream],
         routes_changed: Callable[[], Awaitable[None]],
@@ -53,6 +53,7 @@ class LinkImporter:
     ) -> None:
         self._node, self._site, self._quota, self._spawn = node, site, quota, spawn
         self._open_stream, self._routes_changed = open_stream, routes_changed
+        self._confirmations = confirmations
         #: Set this when the wanted services have changed.
         self.wants_changed = asyncio.Event()
         self.rows_stored = 0
@@ -140,7 +141,8 @@ class LinkImporter:
         if withheld:
             problem = f"{site} exports more than the quota of a link ({self._quota}): export fewer services there"
         is_same = (old.is_current, old.withheld, old.problem) == (True, withheld, problem)
-        if is_same and abs(self._confirmed_ms - old.confirmed_ms) < RECORD_EVERY_MS:
+        if is_same:
+            self._confirmations.note(old, self._confirmed_ms)
             return
         await self._write(SetImportStatus(site, True, self._confirmed_ms, withheld, problem))
         if problem and problem != old.problem:
@@ -150,9 +152,11 @@ class LinkImporter:
 
     async def _record_stale(self, problem: str, is_stopped: bool) -> None:
         """Record why the imports are not current. The changing reasons of one outage are not all recorded."""
+        await self._node.barrier("default")  # a new leader may not have applied the latest status yet
         site, old = self._site, self._node.tables.import_status.get(self._site)
         if old is not None and (old.is_current or not old.problem or (is_stopped and problem != old.problem)):
-            await self._write(SetImportStatus(site, False, self._confirmed_ms, old.withheld, problem, is_stopped))
+            confirmed_ms = self._confirmed_ms or self._confirmations.latest_ms(old)
+            await self._write(SetImportStatus(site, False, confirmed_ms, old.withheld, problem, is_stopped))
             self._logged.warn("imports are stale; keeping the last known ones", key=site, site=site, problem=problem)
 
     async def _write(self, command: Command[None], size_bytes: int = 0) -> None:

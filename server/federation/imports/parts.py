@@ -6,14 +6,17 @@ import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from rostra.runtime.log import get
+from rostra.server.federation.imports.confirmations import Confirmations
 from rostra.server.federation.imports.exporter import Exporter
 from rostra.server.federation.imports.importer import LinkImporter
 from rostra.server.federation.imports.protocol import VERB, Quota
 from rostra.server.federation.imports.wants import Wants
 from rostra.server.federation.link.connections import LinkConnections
+from rostra.server.federation.link.live_link import CONTACT_MS_MAX
 from rostra.server.federation.metrics import Sample
 from rostra.server.node.forwarding import Spawn
 from rostra.server.node.server_node import Effects, ServerNode
@@ -42,9 +45,10 @@ class _Running(NamedTuple):
 class Imports:
     """Both ends of imports on one server. Without links, its task only waits."""
 
-    def __init__(self, node: ServerNode, connections: LinkConnections, spawn: Spawn) -> None:
+    def __init__(self, node: ServerNode, connections: LinkConnections, spawn: Spawn, directory: Path | None) -> None:
         self._node, self._connections, self._spawn = node, connections, spawn
         self.quota = Quota()
+        self.confirmations = Confirmations(node, directory)
         self.exporter, self.wants = Exporter(node, spawn), Wants(node)
         self._running: dict[str, _Running] = {}
         self._changed = asyncio.Event()
@@ -63,6 +67,7 @@ class Imports:
                     log.debug("cannot delete obsolete imports yet; retrying", reason=e.message)
             else:
                 self.wants.forget_times()
+                self._note_current()
             with suppress(TimeoutError):
                 async with asyncio.timeout(
                     LEADER_CHECK_S if node.tables.links.rows or node.tables.imported_of else None
@@ -108,6 +113,16 @@ class Imports:
             elif effect[0] == "imports-wanted" and effect[1] in self._running:
                 self._running[effect[1]].importer.wants_changed.set()
 
+    def _note_current(self) -> None:
+        """Note which imports are current, at a server that does not lead: the leader would record any that are not."""
+        node = self._node
+        has_leader, contact_ms = node.contact()
+        if not has_leader or contact_ms >= CONTACT_MS_MAX:
+            return
+        for site, status in node.tables.import_status.rows.items():
+            if self._connections.rtt_s(site) is not None:
+                self.confirmations.note(status, node.wall_ms() - contact_ms)
+
     def _follow_links(self) -> None:
         node, tables = self._node, self._node.tables
         links = tables.links.rows.values() if node.is_leader else ()
@@ -120,6 +135,7 @@ class Imports:
                 node,
                 site,
                 self.quota,
+                self.confirmations,
                 open_stream=partial(self._open_stream, site),
                 routes_changed=self._connections.changed,
                 spawn=self._spawn,
