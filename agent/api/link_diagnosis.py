@@ -51,6 +51,7 @@ async def diagnosis(request: Request, agent: Agent) -> Response:
             "FollowerReplication": of_followers,
             "BlockedTokens": state["blocked_tokens"],
             "LocalDenies": state["local_denies"],
+            "OutdatedNodes": [name if request.can.node_read(name) else "" for name in state.get("outdated_nodes", ())],
             "Gateways": state.get("gateways", {}),
             "Links": [_link(row, withheld.get(row.name, 0), import_problems.get(row.name, "")) for row in links],
         }

@@ -17,6 +17,8 @@ from rostra.mesh.chain import Options
 from rostra.mesh.fields import Json
 from rostra.mesh.flows import NAME_CHARS_MAX
 from rostra.server.state.ca import Roots
+from rostra.server.state.cluster import Members
+from rostra.server.state.outdated_nodes import outdated_name
 from rostra.server.state.rows import ServiceRow
 from rostra.wire.errors import BadRequest, NotFound, Timeout
 
@@ -36,7 +38,9 @@ async def mesh_check(request: Request, agent: Agent) -> Response:
         raise BadRequest(f"name the upstream with ?destination=, in at most {NAME_CHARS_MAX} characters")
 
     def compute(watched: WatchSet) -> Json:
-        found = {"Sites": linked_sites(watched), "Gateways": gateway_counts(watched, "")}
+        found: Json = {"Sites": linked_sites(watched), "Gateways": gateway_counts(watched, "")}
+        if proxy is None and found["Sites"] and request.query.get("destination"):
+            found["OutdatedNodes"] = watched.each(Members(), outdated_name)
         domain = watched.rows(Roots()).get("", ("",))[0]
         if proxy is None or not domain:
             return found

@@ -128,6 +128,7 @@ class SiteStatus(NamedTuple):
     local_denies: int = 0
     gateways: tuple[tuple[str, int, int], ...] = ()  # (site, healthy, all) of mesh gateways; this site is ""
     follower_replication: tuple[tuple[str, Replication], ...] = ()  # at a primary: by follower
+    outdated_nodes: tuple[str, ...] = ()  # too old for calls from other sites; "" if the token may not read the name
 
 
 class AgentStatus(NamedTuple):

@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 import re
 import stat
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -653,6 +653,15 @@ def _of_site(problems: Callable[[SiteStatus, Config], links.Found]) -> Callable[
     return judge
 
 
+def _outdated_nodes(site: SiteStatus) -> Iterator[str]:
+    if not site.outdated_nodes:
+        return
+    names = [name for name in site.outdated_nodes if name][:CLIENTS_SHOWN_MAX]
+    if unnamed := len(site.outdated_nodes) - len(names):
+        names.append(f"{unnamed} not shown (see `rostra members`)")
+    yield f"calls from other sites avoid the sidecars on these nodes until they are upgraded: {', '.join(names)}"
+
+
 def _site_notes(notes: Callable[[SiteStatus], Iterable[str]]) -> Callable[[Facts], Sequence[str]]:
     return lambda facts: list(notes(facts.api.site)) if facts.api and facts.api.site else []
 
@@ -917,6 +926,7 @@ TESTS = (
         "the services that are imported from each linked site are current, and fit its quota",
         "remove unused upstreams to that site; `rostra link status NAME` shows the quota",
         _of_site(links.import_problems),
+        notes=_site_notes(_outdated_nodes),
     ),
     Test(
         "mesh-gateways",

@@ -31,10 +31,12 @@ from rostra.connect_proxy.snapshot import ENDPOINTS_MAX, NAME_CHARS_MAX, Endpoin
 from rostra.mesh.gateways import TERMINATING
 from rostra.mesh.server_names import external_name, internal_name
 from rostra.server.state.catalog import BARE_SERVICE_NAMES, Nodes, mesh_destination
+from rostra.server.state.cluster import Members
 from rostra.server.state.config_entry import ConfigEntries
 from rostra.server.state.exports import NEVER_EXPORTED
 from rostra.server.state.imported import ImportedGateways
 from rostra.server.state.mesh_gateway import MeshGateways, MeshInstances, SiteExports, SiteExportsRow
+from rostra.server.state.outdated_nodes import outdated_name
 from rostra.server.state.rows import NodeRow, ServiceRow, read_row
 from rostra.wire.address import is_address
 
@@ -60,6 +62,7 @@ class _Member(NamedTuple):
 
     name: str
     is_terminating: bool
+    node: str
     address: str
     #: For each subset and named port that it belongs to: its endpoint, or None if it is unhealthy.
     endpoints: dict[tuple[str, str], Endpoint | None]
@@ -78,7 +81,7 @@ class _Members:
         service = read_row(ServiceRow, row[1])
         address = _canonical(service.address)
         if service.kind == TERMINATING:
-            return _Member(service.name.lower(), True, address, {_UNNAMED: endpoint_of(row)})
+            return _Member(service.name.lower(), True, service.node, address, {_UNNAMED: endpoint_of(row)})
         name = mesh_destination(service).lower()
         try:
             named = [port_server_name(one["name"]) for one in (service.proxy or {}).get("local_service_ports", ())]
@@ -89,7 +92,7 @@ class _Members:
             for subset_name, subset in {"": Subset(), **self.subsets.get(name, {})}.items()
             for port in ("", *named)
         }
-        return _Member(name, False, address, endpoints)
+        return _Member(name, False, service.node, address, endpoints)
 
 
 def destinations(watched: WatchSet, previous: Mapping[str, Destination]) -> Destinations:
@@ -101,12 +104,13 @@ def destinations(watched: WatchSet, previous: Mapping[str, Destination]) -> Dest
         if "Subsets" in entry
     }
     members = watched.each(MeshInstances(), _Members(subsets))
+    outdated = set(watched.each(Members(), outdated_name))
     inside: dict[str, dict[tuple[str, str], list[Endpoint]]] = {}
     terminating: dict[str, dict[tuple[str, str], list[Endpoint]]] = {}
     for member in members:
         its = (terminating if member.is_terminating else inside).setdefault(member.name, {})
         for variant, endpoint in member.endpoints.items():
-            its.setdefault(variant, []).extend([endpoint] if endpoint else ())
+            its.setdefault(variant, []).extend([endpoint] if endpoint and member.node not in outdated else ())
     for service, endpoints in _outside(watched, terminating).items():  # such a gateway applies subsets itself
         inside.setdefault(service, {(subset, ""): endpoints for subset in ("", *subsets.get(service, ()))})
     found, room, left_out = dict[str, Destination](), DESTINATIONS_BYTES_MAX, 0

@@ -251,6 +251,7 @@ def _site_status(client: Client) -> SiteStatus:
         found["LocalDenies"],
         tuple((site, *counts) for site, counts in found["Gateways"].items()),
         tuple((one["Name"], _replication(one)) for one in found.get("FollowerReplication", ())),
+        outdated_nodes=tuple(found.get("OutdatedNodes", ())),
     )
 
 

@@ -86,7 +86,7 @@ def _results(call: Call, name: str, only: str) -> Iterator[Result]:
     if site:
         if not only or not source:
             raise UsageError("name the caller and a service of this site, as in `rostra mesh check peer:shop/web api`")
-        steps = mesh_sites.of_source(call.client, site, source, only, call["path"], partial(healthy, call))
+        steps = mesh_sites.of_source(call.client, site, source, only, call["path"], partial(healthy_nodes, call))
         yield from _guarded(f"call from {site}", steps)
         return
     try:
@@ -415,9 +415,14 @@ def _intention(check: _Check, destination: str, protocol: str) -> Iterator[Resul
 
 
 def healthy(call: Call, target: Json) -> int:
-    """Count the healthy instances of a discovery chain target.
+    """Count the healthy instances of a discovery chain target."""
+    return len(healthy_nodes(call, target))
 
-    If the service has no instance in the mesh, count the healthy instances of the terminating gateways that serve it.
+
+def healthy_nodes(call: Call, target: Json) -> list[str]:
+    """Return the node of each healthy instance of a discovery chain target.
+
+    If the service has no instance in the mesh, use the healthy instances of the terminating gateways that serve it.
     """
     client, service, subset = call.client, target["Service"], target["Subset"]
     rows = client.get(path("health", "connect", service), {"filter": subset.get("Filter")})
@@ -427,7 +432,7 @@ def healthy(call: Call, target: Json) -> int:
         if any(one["Name"].lower() in ("*", service.lower()) for one in gateway["Services"] or ()):
             rows += client.get(path("health", "service", gateway["Name"]))
     good = {"passing", "warning"} if "ServiceSubset" in target and not subset.get("OnlyPassing") else {"passing"}
-    return sum({check["Status"] for check in row["Checks"]} <= good for row in rows)
+    return [row["Node"]["Node"] for row in rows if {check["Status"] for check in row["Checks"]} <= good]
 
 
 def _through_listener(check: _Check, upstream: Json, chain: Json, service: str) -> Result:

@@ -104,6 +104,8 @@ def _steps(facts: Json, target: Json) -> Iterator[Result]:
         yield Result(SKIP, title, "the token sees no instance", _READS_ALL)
     else:
         fix = f"{see}; each instance needs a sidecar and must match the subset"
+        if name:
+            fix += ", and its agent must be 0.3 or newer (`rostra doctor` there names older ones)"
         yield Result(FAIL, title, f"no healthy instance ({target['Total']} in the mesh)", fix)
     if name:
         yield from _gateways(facts, target)
@@ -242,11 +244,11 @@ def explained(
 
 
 def of_source(
-    client: Client, site: str, source: str, destination: str, request_path: str, healthy: Callable[[Json], int]
+    client: Client, site: str, source: str, destination: str, request_path: str, healthy: Callable[[Json], list[str]]
 ) -> Iterator[Result]:
     """Test whether `source` at another site can call `destination` at this one. No traffic is sent.
 
-    `healthy(target)` counts the healthy instances of a target of a discovery chain. Raises ApiError.
+    `healthy(target)` returns the node of each healthy instance of a target of a discovery chain. Raises ApiError.
     """
     facts, name = client.get(FACTS, {"destination": destination}), qualified(site, source)
     yield from of_link(facts, site)
@@ -257,7 +259,13 @@ def of_source(
     for service in sorted({one["Service"] for one in local}):
         yield explained(client, f"export and intention {name} => {service}", name, service, request_path)
     title = f"endpoints of {destination}"
-    if count := sum(map(healthy, local)):
+    nodes = [node for target in local for node in healthy(target)]
+    outdated = set(nodes).intersection(facts.get("OutdatedNodes", ()))
+    count = sum(node not in outdated for node in nodes)
+    if outdated:
+        found = f"the agents of these nodes are too old for calls from other sites: {', '.join(sorted(outdated))}"
+        yield Result(NOTE if count else FAIL, title, found, "upgrade them; until then, such calls avoid them")
+    if count:
         yield Result(OK, title, f"{count} healthy")
     elif facts["FilteredByACLs"]:
         yield Result(SKIP, title, "the token sees no healthy instance", _READS_ALL)

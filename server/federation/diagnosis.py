@@ -11,6 +11,7 @@ from rostra.server.rpc.method import MethodHandler, by_node_key, handle, method_
 from rostra.server.state.imported import ImportedGateways
 from rostra.server.state.link import ACTIVE
 from rostra.server.state.mesh_gateway import MeshGateways
+from rostra.server.state.outdated_nodes import outdated_mesh_nodes
 from rostra.server.state.transaction import Tables, View
 from rostra.wire.caller import Caller
 from rostra.wire.methods import NoArguments
@@ -31,6 +32,7 @@ def diagnosis_methods(node: ServerNode) -> dict[str, MethodHandler]:
             "primary": primary.datacenter if primary is not None else "",
             "blocked_tokens": len(tables.blocks.rows),
             "local_denies": len(tables.denies.rows),
+            "outdated_nodes": outdated_mesh_nodes(tables) if tables.links.rows else [],
             "gateways": gateway_counts(tables),
             "withheld": {site: status.withheld for site, status in tables.import_status.rows.items()},
         }

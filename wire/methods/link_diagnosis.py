@@ -14,6 +14,8 @@ class SiteState(TypedDict):
     gateways: NotRequired[dict[str, tuple[int, int]]]
     #: By linked site: the services that it exports only in part or not at all, because of the quota.
     withheld: NotRequired[dict[str, int]]
+    #: The nodes with instances in the mesh whose agents are too old for calls from other sites.
+    outdated_nodes: NotRequired[list[str]]
 
 
 LINK_SITE_STATE = Method[NoArguments, SiteState]("link.site-state")

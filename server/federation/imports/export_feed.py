@@ -37,6 +37,7 @@ from rostra.server.state.imported import (
     STATE_KEY,
     Place,
 )
+from rostra.server.state.outdated_nodes import is_outdated, mesh_instances_on
 from rostra.server.state.protocols import Query
 from rostra.server.state.resource import Pair
 from rostra.wire.frames import pack
@@ -94,7 +95,8 @@ class ExportFeed:
         self._dirty_states: set[str] = set()
         self._changes: Changes = {}
         self._listeners = [
-            _Listener(node, changed) for changed in (self._exports_changed, self._instance_changed, self._entry_changed)
+            _Listener(node, changed)
+            for changed in (self._exports_changed, self._instance_changed, self._entry_changed, self._member_changed)
         ]
 
     @property
@@ -103,7 +105,8 @@ class ExportFeed:
         return len(self._left_out) + len(self._incomplete)
 
     async def start(self) -> None:
-        exports, instances, entries = self._listeners
+        exports, instances, entries, members = self._listeners
+        members.listen(["table:cluster"])
         exports.listen([WATCH_KEY])
         instances.listen(["table:services"])
         entries.listen(f"table:{kind}" for kind in ROUTING_KINDS)
@@ -174,6 +177,14 @@ class ExportFeed:
         name = (mesh_destination(row) if row.kind else row.name).lower()
         if self._exported.is_all and name and name not in self._needs:
             self._touch_service(name)
+
+    def _member_changed(self, name: str | None) -> None:
+        """Evaluate a node's instances in the mesh again, because its agent may run another version now."""
+        for row in mesh_instances_on(self.tables, name or ""):
+            destination = mesh_destination(row).lower()  # a terminating gateway has none, and may serve any service
+            for key in [(CONNECT, destination)] if destination else self._topics:
+                if key[0] == CONNECT and key in self._topics:
+                    self._touch_rows(key, (row.node, row.id))
 
     def _touch_service(self, name: str) -> None:
         self._dirty_services.add(name)
@@ -291,7 +302,7 @@ class ExportFeed:
         return entries_read(name, find, datacenter)
 
     def _encoded(self, part: str, row: Any) -> bytes | None:
-        if row is None:
+        if row is None or (part == CONNECT and is_outdated(self.tables.members.get(row[0].name))):
             return None
         return entry_data(row.entry, self._node.datacenter) if part == CHAIN else instance_data(part, row)
 

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from rostra.server.state.outdated_nodes import is_outdated
 from rostra.server.state.rows import MemberRow
 from rostra.server.state.site_trust import NodeSiteRootsRow, SiteTrustRow, fingerprint_of
 
-#: The proxies of these releases know no other sites.
-_WITHOUT_SITES = ("0.1.", "0.2.")
 _NAMED_MAX = 3
 
 
@@ -23,7 +22,7 @@ def confirmed(
     trusted, behind = set(roots), []
     for member in members:
         report = reports.get(member.name) or NodeSiteRootsRow(member.name)
-        if member.status == "left" or member.version.startswith(_WITHOUT_SITES) or roots.issubset(report.trusts):
+        if member.status == "left" or is_outdated(member) or roots.issubset(report.trusts):
             continue
         trusted.intersection_update(report.trusts)
         if member.status != "alive":

@@ -87,9 +87,7 @@ def test_truncated_message_stops_the_stream() -> None:
         validated(pack_change(*policy("a")) + pack_change(*policy("b"))[:-1], LEVEL, LEVEL)
 
 
-@pytest.mark.parametrize(
-    "rules", ['future_prefix "" { policy = "deny" }', 'key = "deny"', 'KEY "a" { policy = "future" }', "key {"]
-)
+@pytest.mark.parametrize("rules", ['future_prefix "" { policy = "deny" }', 'KEY "a" { policy = "future" }', "key {"])
 def test_stored_rules_are_refused_only_if_the_primary_may_read_them_differently(rules: str) -> None:
     change = policy("p", "legacy", rules)
     assert validated(pack_change(*change), LEVEL - 1, LEVEL) == [change]
@@ -99,12 +97,13 @@ def test_stored_rules_are_refused_only_if_the_primary_may_read_them_differently(
 
 
 def test_rows_that_a_new_write_could_not_create_are_replicated() -> None:
-    permission = {"Action": "allow", "HTTP": {"PathExact": "/" + "a" * 4000}}
-    claim = {"Path": ("sub",), "Value": "a" * 4000}
-    count = CHARS_MAX // 4100  # each part fits into an entry, but not both
-    jwt = {"Providers": ({"Name": "p", "VerifyClaims": (claim,) * 16},)}
+    permission = {"Action": "allow", "HTTP": {"PathExact": "/" + "a" * (CHARS_MAX // 64 - 40)}}
+    claim = {"Path": ("sub",), "Value": "a" * 1900}
+    count = 64  # each part fits into an entry, but not both
+    jwt = {"Providers": ({"Name": "p", "VerifyClaims": (claim,)},)}
     large = IntentionRow("a", "b", "deny", precedence=9, permissions=(permission,) * count, jwt=jwt)
     for change in (
+        policy("p", rules='key = "deny"'),
         ("tokens", "no-uuid", TokenRow("no-uuid", HASH, policies=("deleted",))),
         ("intentions", ("peer:a/b", "c d"), IntentionRow("peer:a/b", "c d", "deny", precedence=9)),
         ("intentions", ("a", "b"), large),
