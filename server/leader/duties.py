@@ -143,7 +143,8 @@ class LeaderDuties:
             self.health.became_leader(now)
         await node.leader_index("default")  # raises NoLeader unless leadership is established
         await self._prepare()
-        await self.health.check()
+        await self.health.check()  # also registers the servers, whose first sessions need that
+        self.has_prepared = True
         await self.health.remove_restored_nodes(now)
         await self.sessions.expire(now)
         checkpoint = node.store.checkpoint()
@@ -168,7 +169,6 @@ class LeaderDuties:
                 await duty()
         finally:
             node.is_initializing = False
-        self.has_prepared = True
 
     async def _log_coordinates(self, now: float) -> None:
         if not self._coordinates or now - self._coordinates_at < COORDINATES_EVERY_S:
