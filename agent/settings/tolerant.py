@@ -143,7 +143,7 @@ QUOTABLE_PORT = _maybe_quoted(PORT)
 #: A list of strings, or one string.
 ONE_OR_MORE = TEXTS._replace(read=_one_or_more)
 #: Networks in CIDR notation, as a list or separated by commas.
-ALLOWED_NETWORKS = TEXTS._replace(read=_allowed_networks, parse=lambda text: _allowed_networks([text]))
+ALLOWED_NETWORKS = TEXTS._replace(read=_allowed_networks, parse=_allowed_networks)
 #: One string with commas, or a list of strings.
 COMMA_SEPARATED = TEXT._replace(read=_comma_separated)
 #: Any negative number disables it.

@@ -10,7 +10,7 @@ from tests.unit.agent.test_config_consul_keys import error_of, nested, of
 
 @pytest.mark.parametrize("key", sorted(IGNORED_IF_MALFORMED))
 def test_malformed_value_is_ignored_with_a_warning(key):
-    value = "provider=unknown" if key == "-primary-gateway" else "1d"
+    value = "provider=unknown" if key in ("-primary-gateway", "-join-wan", "-retry-join-wan") else "1d"
     config = of("", f"{key}={value}") if key.startswith("-") else of(nested(key, [1.5]))
     (concern,) = config.concerns
     assert f"{key}: " in concern
