@@ -90,8 +90,12 @@ async def fails(cluster: Cluster, name: str) -> None:
             name in dict(c._endpoint.agents.heard()) for c in cluster.servers.values()
         )
 
+    def has_failed(server: Server) -> bool:
+        check = server.node.tables.checks.get((name, "serfHealth"))  # the catalog follows in a later log entry
+        return row(server, name).status == "failed" and (check is None or check.status != "passing")
+
     await eventually(is_silent, 20)
-    await eventually(lambda: all(row(c, name).status == "failed" for c in cluster.servers.values()), 20)
+    await eventually(lambda: all(map(has_failed, cluster.servers.values())), 20)
 
 
 @pytest.fixture(autouse=True)
