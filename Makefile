@@ -2,7 +2,7 @@
 PYTHON ?= python3
 VENV := .venv
 
-.PHONY: compiled demo test test-slow test-programs test-all unit lab attack fuzz-http fuzz-api fuzz-dns sim sim-links torture torture-sites soak mutants check check-ansible check-envoy-api envoy-api xds-protos docs wheelhouse deb envoy-deb release sbom advisories bench venv clean
+.PHONY: compiled demo test test-slow test-programs test-all unit lab attack fuzz-http fuzz-api fuzz-dns sim sim-links torture torture-sites soak mutants check check-ansible check-workflows check-envoy-api envoy-api xds-protos docs wheelhouse deb envoy-deb release sbom advisories bench venv clean
 
 demo: compiled  ## the whole product on this machine, step by step, each step verified
 	@$(VENV)/bin/python deploy/local/demo.py
@@ -21,9 +21,8 @@ test-slow: compiled  ## the tests that `make test` leaves out to stay short
 
 test-all: test test-slow  ## both
 
-test-programs: compiled  ## real Nomad, Vault, Terraform, OpenTofu, Traefik and Ansible against Rostra; needs root and micromamba
+test-programs: compiled $(VENV)/.lab-installed  ## real Nomad, Vault, Terraform, OpenTofu, Traefik and Ansible against Rostra; needs root and micromamba
 	@sh tests/programs/install.sh || echo "the installation failed: tests of missing programs will skip"
-	@$(VENV)/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[dev,lab]'
 	@$(VENV)/bin/pytest -q -m programs tests/programs
 
 unit: compiled  ## the tests of single parts
@@ -71,6 +70,9 @@ xds-protos: venv
 	@rm -rf build/xds && $(VENV)/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt \
 	  --no-deps --no-compile --only-binary=:all: --target build/xds xds-protos
 
+check-workflows:  ## the GitHub Actions workflows; needs actionlint
+	actionlint .github/workflows/*.yml
+
 check-ansible:  ## the collection by ansible-lint's production profile, and by ansible-test sanity
 	@sh deploy/ansible/tests/check.sh
 
@@ -97,8 +99,7 @@ envoy-deb: venv  ## build/rostra-envoy_VERSION_ARCHITECTURE.deb: Envoy for the h
 release: venv  ## build/release/: wheel, sdist, wheelhouse, Debian package, SBOM and checksums of the last commit
 	@sh deploy/packages/release.sh $(abspath $(VENV))
 
-lab: compiled  ## Ansible on booted systemd hosts of this machine; needs root, systemd-container and mmdebstrap
-	@$(VENV)/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[dev,lab]'
+lab: compiled $(VENV)/.lab-installed  ## Ansible on booted systemd hosts of this machine; needs root, systemd-container and mmdebstrap
 	@$(VENV)/bin/pytest -s -p no:xdist -m "$(or $(ONLY),lab)" tests/lab
 
 sbom: wheelhouse  ## build/sbom.json: what is installed with Rostra (CycloneDX)
@@ -126,6 +127,10 @@ venv: $(VENV)/.installed
 $(VENV)/.installed: pyproject.toml constraints.txt
 	@test -x $(VENV)/bin/python || $(PYTHON) -m venv $(VENV)
 	@$(VENV)/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[dev]'
+	@touch $@
+
+$(VENV)/.lab-installed: $(VENV)/.installed
+	@$(VENV)/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[dev,lab]'
 	@touch $@
 
 clean:

@@ -16,6 +16,8 @@ from hypothesis import HealthCheck, settings
 
 from tests.support import clock
 
+pytest_plugins = ["tests.support.skips"]
+
 clock.install()
 
 

@@ -7,13 +7,12 @@ import json
 import os
 import re
 import signal
-import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from tests.support.processes import REPO, ROSTRA, Agent, Done, Processes, eventually, run
+from tests.support.processes import ROSTRA, Agent, Done, Processes, eventually, run
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
@@ -186,15 +185,7 @@ Consul = Callable[..., Done]
 @pytest.fixture(scope="module")
 def consul(agent: Agent) -> Consul:
     """The real consul 1.8.7, told by CONSUL_HTTP_ADDR to speak to our agent."""
-    shared = os.environ.get("ROSTRA_SHARED", "")
-    program = REPO / ".peers/usr/bin/consul"
-    if not shared:
-        pytest.skip("ROSTRA_SHARED names no directory with the real consul")
-    unpack = Path(shared) / "peers/unpack.sh"
-    if not unpack.exists():
-        pytest.skip(f"{unpack} is not there")
-    if not program.exists():
-        subprocess.run(["sh", str(unpack), str(REPO / ".peers")], check=True, capture_output=True, timeout=60)
+    program = os.environ.get("ROSTRA_CONSUL_BIN") or pytest.skip("ROSTRA_CONSUL_BIN names no consul binary")
 
     def call(*words: str, stdin: bytes = b"") -> Done:
         return run([program, *words], env={**agent.env, "CONSUL_HTTP_ADDR": agent.api.address}, stdin=stdin)

@@ -1,0 +1,48 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ci-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  stage:
+    name: ${{ matrix.stages }}
+    strategy:
+      fail-fast: false
+      matrix:
+        stages: [check, collect test, collect slow, programs, demo, lab]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    container:
+      image: buildpack-deps:bookworm
+      # Tests create namespaces, cgroups and overlay mounts. An overlay cannot be written on the container's own.
+      options: --privileged --init --cgroupns=host --volume /tmp --sysctl net.ipv6.conf.all.disable_ipv6=0
+    env:
+      DEBIAN_11_MIRROR: ${{ vars.DEBIAN_11_MIRROR }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: git config --global --add safe.directory "$PWD"
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      - run: bash .ci/run install
+      - name: Install a newer Python for the demo
+        if: matrix.stages == 'demo'
+        run: UV_PYTHON_BIN_DIR=/usr/local/bin .venv/bin/uv python install 3.13
+      - run: bash .ci/run ${{ matrix.stages }}
+      - uses: actions/upload-artifact@v4
+        if: ${{ !cancelled() }}
+        with:
+          name: ${{ matrix.stages }}
+          path: build/ci/
