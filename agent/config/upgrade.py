@@ -51,7 +51,7 @@ def upgrade_warnings(found: LoadState) -> Iterator[str]:
         text = (
             f"unless this cluster already follows {primary}, it stays independent if it was created before 0.3.0 or has"
             " made its own changes. To keep its ACLs, intentions and configuration entries, remove this key; to replace"
-            f" them with those of {primary}, run `rostra link follow {primary}`, which first lists what would change"
+            f" them with those of {primary}, run `rostra link follow {primary}`, which stops if any would be lost"
         )
         yield str(Problem(*found.origin("primary_datacenter"), text))
     running = _running_at_least(data_dir)

@@ -102,7 +102,7 @@ def primary_problems(site: SiteStatus, config: Config) -> Found:
             f"`primary_datacenter` is {wanted}, but this cluster is independent: changes in {wanted} do not apply here",
             "to keep this cluster's ACLs, intentions and configuration entries, remove the setting and restart the"
             f" servers; to replace them with those of {wanted}, {link_first}run `rostra link follow {wanted}`, which"
-            " first lists what would change",
+            " stops if any would be lost",
         )
         return
     if configured and site.primary and configured != site.primary:
@@ -127,7 +127,9 @@ def primary_problems(site: SiteStatus, config: Config) -> Found:
 
 
 def replication_problems(site: SiteStatus, config: Config) -> Found:
-    if site.replication is not None and not _declined_primary(site):
+    if wanted := _declined_primary(site):
+        yield f"this site is independent, and does not replicate from {wanted}", "see the test `primary`"
+    elif site.replication is not None:
         yield from _own_replication_problems(site.replication, site.primary or site.replication.primary)
     for name, replication in site.follower_replication:
         yield from _follower_problems(replication, name)
@@ -193,7 +195,7 @@ def _configured_primary(config: Config) -> str:
 def _declined_primary(site: SiteStatus) -> str:
     """Return the servers' `primary_datacenter` if the cluster stays independent of it, or ""."""
     replication = site.replication
-    return replication.primary if replication and not site.primary and "independent" in replication.problem else ""
+    return replication.primary if replication and not site.primary and "is independent" in replication.problem else ""
 
 
 def _link(site: SiteStatus, name: str) -> LinkStatus | None:

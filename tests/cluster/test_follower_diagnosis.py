@@ -117,7 +117,7 @@ async def test_refused_trust_bundle_is_a_failure(tmp_path: Path, cli: Cli) -> No
         assert (await cli(dc1, "link status"))[0] == 2
 
 
-@pytest.mark.parametrize("through", ["dc1", "dc3"])
+@pytest.mark.parametrize("through", ["dc1", pytest.param("dc3", marks=pytest.mark.slow)])
 async def test_every_revocation_warns_of_a_stopped_follower(tmp_path: Path, cli: Cli, through: str) -> None:
     sites = Following(tmp_path, dict.fromkeys(("dc1", "dc2", through), 1))
     async with sites, sites.api(through) as api, sites.api("dc1") as dc1:
@@ -153,6 +153,7 @@ async def test_every_revocation_warns_of_a_stopped_follower(tmp_path: Path, cli:
             ("DELETE", role),
             ("PUT", token, {}),
             ("DELETE", token),
+            ("POST", "acl/logout", None, "first"),
         ):
             assert "may still work in dc2:" in await warning(api, *request), request
         for request in (
@@ -180,3 +181,21 @@ async def test_site_without_links_does_not_ask_for_followers(tmp_path: Path, mon
         await eventually(lambda: dc1.agent.datacenters.is_ready and sites["dc1"].leader().node.tables.accessors)
         monkeypatch.delattr("rostra.agent.http.revocations.followers_behind")
         assert await warning(dc1, "PUT", EXACT, {"Action": "deny"}) == ""
+
+
+async def test_doctor_offers_an_independent_site_both_ways(tmp_path: Path) -> None:
+    async with Following(tmp_path, {"dc1": 1, "dc2": 1}, {"dc2": {"primary_datacenter": ""}}) as sites:
+        await eventually(lambda: sites["dc2"].leader().node.tables.accessors)
+        async with sites.api("dc2") as dc2:
+            await manage(dc2, "PUT", EXACT, {"Action": "deny"})
+        await sites["dc2"].stop("s1")
+        await sites["dc2"].start("s1", primary_datacenter="dc1")
+        async with sites.api("dc2") as dc2, sites.api("dc1") as dc1:
+            (found, fix), _ = await eventually(lambda: doctor(dc2))
+            assert "this cluster is independent" in found
+            assert fix.index("remove the setting") < fix.index("link the two sites and run `rostra link follow dc1`")
+
+            await sites.link("dc1", "dc2")
+            await announced(dc1, "dc2", "")
+            ((found, _),) = await doctor(dc1)
+            assert found.startswith("dc2 does not replicate from this site")
