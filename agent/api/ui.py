@@ -42,6 +42,7 @@ from rostra.server.state.intention import Intentions
 from rostra.server.state.peer_catalog import PeerQuery
 from rostra.server.state.protocols import Query
 from rostra.server.state.rows import CheckRow, ServiceRow, read_row
+from rostra.wire.errors import Denied
 from rostra.wire.scheduler import get_scheduler
 
 LOOK_EVERY_S = 1.0
@@ -107,7 +108,10 @@ async def services(request: Request, agent: Agent) -> Response:
 async def gateway_services(request: Request, agent: Agent) -> Response:
     """Lists a summary of each service that a gateway's configuration names. It is empty for a mesh gateway."""
     gateway = request.require("gateway", "Missing gateway name")
-    found = await read_lists(request, agent, GatewayServices(gateway), Services(), Checks())
+    try:
+        found = await read_lists(request, agent, GatewayServices(gateway), Services(), Checks())
+    except Denied:  # a gateway that the token may not read looks empty; the next read refuses an unknown token
+        return Response(200, b"[]", (await read_lists(request, agent, Services())).headers)
     names = {one["Service"]["Name"] for row in found.entries[0].rows.values() for one in row}
     named, checks = {name.lower(): (name, Summary()) for name in names - {"*"}}, await checks_by_owner(found.entries[2])
     async for _, row in in_turns(found.entries[1].rows if names else {}):

@@ -48,6 +48,8 @@ CASES = [
 ]
 #: Similar requests whose responses do not depend on the setting.
 SAME = [
+    ("GET internal/ui/gateway-services-nodes/gw", "", (200, "[]")),
+    ("GET internal/ui/gateway-services-nodes/gw", UNKNOWN, NOT_FOUND),
     ("PUT agent/service/deregister/x", UNKNOWN, NOT_FOUND),
     ("GET acl/policy/name/x", UNKNOWN, NOT_FOUND),
     ("GET health/connect/web", ROOT, (200, "[]")),
