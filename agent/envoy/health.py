@@ -133,7 +133,8 @@ def problems_of(envoys: Envoys, proxy_id: str) -> Iterator[str]:
     elif envoys.needs_envoy(proxy_id):
         yield "Envoy is not running or has not connected: see the log of the agent or of rostra-proxies.service"
     elif (row := envoys.proxy(proxy_id)) and row.kind == MESH:
-        yield from _of_mesh_gateway(envoys, proxy_id)
+        if row.port > 0:  # without a port, it is only an entry in the catalog
+            yield from _of_mesh_gateway(envoys, proxy_id)
     elif row and row.kind != SIDECAR:
         yield "no Envoy has connected for this gateway: start one with `rostra connect envoy`"
     if followed := envoys.configs.followed(proxy_id):

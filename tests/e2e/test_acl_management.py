@@ -395,3 +395,14 @@ def test_nomads_pair_of_binding_rules_tells_services_from_tasks(api):
     assert links(api.login(method, {"nomad_service": "web"})) == {"web"}
     task = api.login(method, {})
     assert links(api("GET", "acl/token/self", token=task["SecretID"])[1]) == {"role one"}
+
+
+# -- mesh gateways -----------------------------------------------------------------------------------------------------
+
+
+def test_mesh_gateway_without_a_port_needs_mesh_write_and_has_no_problem(api):
+    gateway = {"Name": "gw", "Kind": "mesh-gateway"}
+    secret = api.put("token", ServiceIdentities=[{"ServiceName": "gw"}])["SecretID"]
+    assert api("PUT", "agent/service/register", gateway, token=secret)[0] == 403
+    assert api("PUT", "agent/service/register", gateway)[0] == 200
+    assert [(one["Engines"], one["Problems"]) for one in api("GET", "agent/connect/proxies")[1]] == [([], [])]
