@@ -62,7 +62,7 @@ from rostra.server.state.ca import Roots
 from rostra.server.state.config_entry import ALSO, ChainEntries, ChangeEntries, ConfigEntries, has_peer_sources
 from rostra.server.state.health import ConnectInstances
 from rostra.server.state.peer_intention import PeerIntentions
-from rostra.server.state.primary_owned import is_site_entry
+from rostra.server.state.primary import is_site_entry
 from rostra.server.state.protocols import Query
 from rostra.server.state.rows import ConfigEntryRow, read_row
 from rostra.server.state.site_trust import SiteTrustRow, SiteTrusts

@@ -97,25 +97,27 @@ def _status(call: Call) -> int:
     if call.args and not found:
         raise Failed(f"There is no link to {call.args[0]}: see `rostra link list`")
     diagnosis = _diagnosis(call)
-    import_problems = {one["Name"]: one.get("ImportProblem", "") for one in diagnosis.get("Links", ())}
-    followers = {one["Name"]: one for one in diagnosis.get("FollowerReplication", ())}
-    for link in found:
-        link["ImportProblem"] = import_problems.get(link["Name"], "")
-        link["Replication"] = followers.get(link["Name"])
+    names = {one["Name"] for one in found}
+    diagnosed = [one for one in diagnosis.get("Links", ()) if one["Name"] in names]
+    import_problems = {one["Name"]: one["ImportProblem"] for one in diagnosed if one.get("ImportProblem")}
+    followers = {one["Name"]: one for one in diagnosis.get("FollowerReplication", ()) if one["Name"] in names}
     replication = _replication(call, diagnosis.get("Replication"))
-    if not call.print_if_json({"Links": found, "Replication": replication}):
-        sections: list[str] = [columns(_link_rows(one)) for one in found] or ["This datacenter has no links."]
+    shown = {
+        "Links": found,
+        "Replication": replication,
+        "Followers": list(followers.values()),
+        "ImportProblems": import_problems,
+    }
+    if not call.print_if_json(shown):
+        sections: list[str] = [
+            columns(_link_rows(one, import_problems.get(one["Name"], ""), followers.get(one["Name"]))) for one in found
+        ] or ["This datacenter has no links."]
         if replication["Enabled"]:
             sections.append(columns(_replication_rows(replication)))
         say(joined(sections, "\n\n"))
     is_failing = replication["Enabled"] and not replication.get("Healthy", replication["Running"]) and not call.args
-    return 2 if is_failing or any(map(_has_problem, found)) else 0
-
-
-def _has_problem(link: Json) -> bool:
-    if link["State"] != "active" or link["Reason"] or link["ImportProblem"]:
-        return True
-    return link["Replication"] is not None and not link["Replication"]["Healthy"]
+    are_links_healthy = not import_problems and all(one["State"] == "active" and not one["Reason"] for one in found)
+    return 0 if are_links_healthy and not is_failing and all(one["Healthy"] for one in followers.values()) else 2
 
 
 def _diagnosis(call: Call) -> Json:
@@ -134,13 +136,13 @@ def _replication(call: Call, diagnosed: Json | None) -> Json:
         return {"Enabled": False} | own if reply.status == 401 else own | dict(call.client.decoded(reply))
 
 
-def _link_rows(link: Json) -> list[list[str]]:
+def _link_rows(link: Json, import_problem: str, follower: Json | None) -> list[list[str]]:
     rows = [["Peer:" if _is_peer(link) else "Datacenter:", link["Name"]]]
     rows.append(["State:", f"{link['State']} since {link['Since']}"])
     if link["Reason"]:
         rows.append(["Reason:", link["Reason"]])
-    if link["ImportProblem"] not in ("", link["Reason"]):
-        rows.append(["Imports:", link["ImportProblem"]])
+    if import_problem not in ("", link["Reason"]):
+        rows.append(["Imports:", import_problem])
     if not link["ClusterID"]:
         return rows
     primary = "none; it is independent"
@@ -149,7 +151,7 @@ def _link_rows(link: Json) -> list[list[str]]:
         primary = f"{who} (epoch {link['Epoch']})"
     rows += [["Cluster ID:", link["ClusterID"]], ["Round trip:", _round_trip(link)]]
     rows.append(["Its datacenter:", link["Datacenter"]] if _is_peer(link) else ["Its primary:", primary])
-    if follower := link["Replication"]:
+    if follower:
         rows.append(["Its replication:", follower["State"]])
         if follower["LagSeconds"] is not None:
             rows.append(["Its lag:", f"{follower['LagSeconds']:.1f} s"])

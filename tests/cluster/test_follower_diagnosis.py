@@ -79,8 +79,7 @@ async def test_primary_shows_the_replication_of_each_follower(
 
         async def states() -> tuple[int, dict[str, str]]:
             status, out, _ = await cli(dc1, "link status", "-format=json")
-            followers = [one for one in json.loads(out)["Links"] if one["Replication"]]
-            return status, {one["Name"]: one["Replication"]["State"] for one in followers}
+            return status, {one["Name"]: one["State"] for one in json.loads(out)["Followers"]}
 
         await sites.link("dc1", "apart")
         await sites.follow("dc2")
