@@ -1,0 +1,31 @@
+"""Record the kept releases, or print all differences from their recordings."""
+
+from __future__ import annotations
+
+import argparse
+
+from tests.replay.differences import differences
+from tests.replay.recordings import ALL_SCENARIOS, RECORDED, load, play, record, releases_of
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m tests.replay", description=__doc__)
+    parser.add_argument("action", choices=("record", "compare"))
+    parser.add_argument("--scenario", action="append", choices=ALL_SCENARIOS, help="default: all")
+    parser.add_argument("--release", action="append", choices=RECORDED, help="the recorded release (default: all)")
+    parser.add_argument("--against", choices=RECORDED, help="compare with this release, not with the current version")
+    options = parser.parse_args()
+    for scenario in options.scenario or ALL_SCENARIOS:
+        versions = [version for version in releases_of(scenario) if version in (options.release or RECORDED)]
+        if options.action == "record":
+            for version in versions:
+                record(scenario, version)
+                print(f"recorded {scenario} of {version}", flush=True)
+        elif versions:
+            played = play(scenario, options.against or "")
+            for version in versions:
+                print(f"# {scenario} of {version}", *differences(load(scenario, version), played), sep="\n")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,33 @@
+"""A program that writes the commands and routes of the importable Rostra to a JSON file, each with its options."""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+
+from rostra.cli.main import NOUNS, commands_of
+from tests.replay.facts import PRESENT, Facts
+
+try:
+    from rostra.agent.routes import all_routes
+except ImportError:  # before 0.2.0
+    from rostra.agent.http.app import all_routes
+
+
+def interface() -> dict[str, Facts]:
+    found = {}
+    for noun in NOUNS:
+        for name, command in commands_of(noun).items():
+            found[f"rostra {noun} {name}".strip()] = {
+                f"flag -{flag.name}": "switch" if flag.kind in ("switch", "choice") else "value"
+                for flag in command.all_flags
+                if not getattr(flag, "refusal", "") or flag.default
+            }
+    for route in all_routes():
+        found[f"{route.method} {route.path}"] = {f"parameter {name}": PRESENT for name in sorted(route.query or ())}
+    return found
+
+
+if __name__ == "__main__":
+    Path(sys.argv[1]).write_text(json.dumps(interface()))
