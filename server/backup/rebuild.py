@@ -118,12 +118,13 @@ class Rebuild:
             saved.origin.at_index + LOST_WRITES_MAX + age_ms * WRITES_PER_MS_MAX,
             (self._now_ms - _EPOCH_MS) * WRITES_PER_MS_MAX,
         )
+        at_snapshot = lineage_of(tables, saved.origin.at_index)
         tables.replaced.put("", loaded.index)
         self._store = Store()
         self._store.adopt(loaded)
         self._apply(RaiseLevel(LINEAGE_LEVEL))  # the server would do so at its start; the new span needs it now
         if not followed(tables):
-            tables.lineage.put("", new_span(lineage_of(tables, saved.origin.at_index).spans, loaded.index))
+            tables.lineage.put("", new_span(at_snapshot.spans, loaded.index)._replace(position=at_snapshot.position))
         for server in self.lost:
             self._apply(SetVoter(server.name, voter=False))
             self._apply(RevokeKey(server.name, server.key_hash))

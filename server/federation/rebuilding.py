@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 from rostra.runtime.tls.link_ca import issue_link_certificate, link_context, server_name
@@ -19,7 +19,7 @@ from rostra.server.federation.replication.other_copy import OtherCopy, OwnCopy, 
 from rostra.server.federation.replication.protocol import VERB
 from rostra.server.federation.replication.validation import printable
 from rostra.server.rpc.endpoint import HELLO_BYTES_MAX
-from rostra.server.state.lineage import LineageRow, writer_of
+from rostra.server.state.lineage import LineageRow, stored_lineage, writer_of
 from rostra.server.state.link import LinkRow
 from rostra.server.state.link_identity import LINK_CA_KEY
 from rostra.server.state.replication import ReplicationRow, overwrite
@@ -59,6 +59,7 @@ async def reconcile(tables: Tables, index: int, now_ms: int, dial: Dial = _dial)
     """
     findings = Findings()
     own = await OwnCopy.of(tables, index)
+    own = replace(own, lineage=own.lineage._replace(position=stored_lineage(tables).position))  # the snapshot's
     recorded = writer_of(tables)
 
     async def compare(link: LinkRow) -> OtherCopy | None:

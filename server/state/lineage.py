@@ -58,7 +58,7 @@ class Lineage(NamedTuple):
 class LineageRow(NamedTuple):
     """The stored part of a site's lineage. At a primary, `lineage_of` adds the current span."""
 
-    position: Position | None = None
+    position: Position | None = None  # at a primary: that of the snapshot that it was rebuilt from, if any
     spans: tuple[Span, ...] = ()
     is_forked: bool = False
     first_index: int = 0  # at a primary: where its current span begins

@@ -19,7 +19,7 @@ from rostra.mesh.entries import INTENTIONS
 from rostra.server.state.acl import HashKeyRow, PolicyRow, RoleRow, TokenRow, delete_token, permissions_changed
 from rostra.server.state.config_entry import IntentionIndexRow, invalidate_queries
 from rostra.server.state.intention import invalidate_intention
-from rostra.server.state.lineage import LineageRow, Span, as_writer, stored_lineage
+from rostra.server.state.lineage import LineageRow, Span, Writer, as_writer, stored_lineage
 from rostra.server.state.primary import PrimaryRow, followed, is_site_entry, put_primary
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.rows import ConfigEntryRow, IntentionRow
@@ -193,7 +193,7 @@ class ConfirmCopy(ServerCommand):
 
     kind: ClassVar[str] = "replication.confirm"
     since: ClassVar[int] = 6
-    primary: tuple[str, str, int]
+    primary: Writer
     index: int
     confirmed_ms: int
 

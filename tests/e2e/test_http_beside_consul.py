@@ -355,7 +355,7 @@ ONLY_OURS = re.compile(
     "|agent/(connect/(prox|envoy|flows|ca/site-roots)|dns|leave|metrics/(certificates|proxies|stream)|version)"
     "|connect/ca/(chain|csr|health|rotation|status)|connect/(connections|flows|traffic)"
     "|connect/intentions/exact|operator/(audit|autopilot/state|cluster-ca|features|guard|join|node|raft/transfer-leader)).*"
-    "|/v1/operator/(recovery-key|revoked|usage|utilization)"
+    "|/v1/operator/(recovery-key|revoked|usage|utilization)|/v1/snapshot/preview"
     "|/v1/(peering|(ex|im)ported-services|rostra/|internal/(federation-state|ui/(exported-services|metrics-proxy)))"
     "|/v1/internal/ui/(catalog-overview|gateway-intentions|service-topology)"
     "|/v1/internal/(page/|refused-registrations)|/v1/connect/intentions/(explain|lint)"

@@ -6,7 +6,6 @@ The report is a key of the site card. The primary only shows it: an operator dec
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -38,7 +37,7 @@ log = get("link")
 CARD_KEY = "overrides"
 #: While a block is obsolete, each server checks this often whether it may drop it now.
 RETRY_S = 1.0
-_ACCESSOR = re.compile(r"[A-Za-z0-9-]{1,64}")
+_ACCESSOR_CHARS_MAX = 256
 
 #: (TOKEN, accessor) or (INTENTION, source, destination).
 Offer = tuple[str, ...]
@@ -50,7 +49,7 @@ def offers_in(value: Any) -> tuple[Offer, ...]:
         raise ValueError(f"the overrides are not a list of at most {2 * OVERRIDES_MAX}")
     for one in value:
         match one:
-            case [kind, str(accessor)] if kind == TOKEN and _ACCESSOR.fullmatch(accessor):
+            case [kind, str(accessor)] if kind == TOKEN and _is_accessor(accessor):
                 pass
             case [kind, str(source), str(destination)] if kind == INTENTION:
                 if problem := name_problem(source) or name_problem(destination):
@@ -58,6 +57,10 @@ def offers_in(value: Any) -> tuple[Offer, ...]:
             case _:
                 raise ValueError("an override is neither a token nor a pair of services")
     return tuple(map(tuple, value))
+
+
+def _is_accessor(text: str) -> bool:
+    return 0 < len(text) <= _ACCESSOR_CHARS_MAX and text.isprintable()
 
 
 class Overrides:
@@ -112,7 +115,7 @@ class Overrides:
         if datacenter != followed(tables):
             return []
         tokens = filter(None, map(tables.tokens.get, tables.blocks.order or ()))
-        blocks = [(TOKEN, token.accessor) for token in tokens if not token.is_local]
+        blocks = [(TOKEN, token.accessor) for token in tokens if not token.is_local and _is_accessor(token.accessor)]
         return [*blocks, *((INTENTION, *pair) for pair in tables.denies.order or ())]
 
     def _card_arrived(self, datacenter: str, card: dict[str, Any]) -> None:

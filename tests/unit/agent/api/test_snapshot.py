@@ -78,7 +78,7 @@ async def test_a_restore_gives_the_servers_the_state_and_what_to_keep(api: Api) 
     assert (reply.status, reply.body, reply.headers["X-Consul-Index"]) == (200, b"", "99")
     _, args = api.servers.asked[-1]
     assert args.pop("body") == b"".join(Archive(io.BytesIO(data)).state())
-    assert args == {"level": LEVEL, "cluster_id": "another", "keep": ("ca", "acl")}
+    assert args == {"level": LEVEL, "cluster_id": "another", "keep": ("ca", "acl"), "force": False}
 
 
 @pytest.mark.parametrize(

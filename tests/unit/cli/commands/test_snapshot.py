@@ -108,9 +108,13 @@ def test_a_preview_changes_nothing(rostra_cli: Any, agent: Agent, data: bytes, l
     file = tmp_path / "a.snap"
     log.do(SetKey("b", b"1"))
     file.write_bytes(snapshot_of(log.store))
+    sites = [{"Datacenter": name, "Lost": [], "Returning": ["token t"], "Waits": False} for name in ("dc1", "dc2")]
+    agent.on("PUT", f"{SNAPSHOT}/preview", {"NeedsForce": True, "KeepsDataOf": "", "Sites": sites})
     done = rostra_cli("snapshot", "restore", "-preview", str(file))
+    assert done.out.endswith("In dc1, dc2, these would appear or come back:\n  token t\n")
+    assert "needs -force" in done.err
     assert done.out.splitlines()[:2] == ["kv: 1 added", "  + b"]
-    assert [asked.method for asked in agent.asked] == ["GET"]
+    assert [(asked.method, asked.path) for asked in agent.asked] == [("GET", SNAPSHOT), ("PUT", f"{SNAPSHOT}/preview")]
     done = rostra_cli("snapshot", "restore", "-preview", "-keep=all", str(file))
     assert done.err.endswith("keep takes acl, ca, operator, and not 'all'\n")
 

@@ -88,8 +88,12 @@ def test_proof_holds_only_for_the_key_claim_and_site_that_it_was_made_for():
 
 @pytest.mark.parametrize(
     "offers",
-    [None, "text", [["token"]], [["token", "a b"]], [["intention", "a\n", "b"]], [[1, 2]], [["token", "a"]] * 513],
+    [None, "text", [["token"]], [["token", "a\nb"]], [["intention", "a\n", "b"]], [[1, 2]], [["token", "a"]] * 513],
 )
 def test_malformed_offers_are_rejected(offers):
     with pytest.raises(ValueError, match=r"override|local deny"):
         offers_in(offers)
+
+
+def test_block_of_a_token_whose_accessor_is_not_a_uuid_is_offered() -> None:
+    assert offers_in([["token", "ci_token.1"]]) == (("token", "ci_token.1"),)

@@ -63,6 +63,7 @@ EDGE = {
 
 def sample(cls):
     values: dict[str, Any] = {"str": "x", "bytes": b"x", "int": 1, "bool": True}
+    values |= {"Writer": ("x", "x", 1), "Position": (("x", "x", 1), 1)}
     required = (f for f in dataclasses.fields(cls) if f.default is f.default_factory is dataclasses.MISSING)
     types = {f.name: str(f.type) for f in required}
     if cls is Transact:
