@@ -77,7 +77,9 @@ async def restore(request: Request, agent: Agent) -> Response:
         return Response(headers={"X-Consul-Index": str(reply)})
     sites = to_json(reply["sites"])
     if not reply["index"]:
-        advice = "To keep the current tokens and policies, add -keep=acl. To restore all of it, add -force (?force)"
+        advice = "To restore it anyway, add -force (over HTTP, ?force)"
+        if "acl" not in parts(request.query.get("keep")):
+            advice = f"To keep the current tokens and policies, add -keep=acl. {advice}"
         raise Conflict("\n".join(("nothing was restored.", *describe(sites), advice)))
     headers = {"X-Consul-Index": str(reply["index"])}
     if request.query.flag("force"):

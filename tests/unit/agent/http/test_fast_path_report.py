@@ -27,7 +27,7 @@ async def report(api):
 
 async def test_fast_path_is_on_by_default(logged, api):
     assert api.server.fast_reads.enabled
-    assert (await report(api), logged) == ({"DisabledBy": []}, [])
+    assert (await report(api), logged) == ({"DisabledBy": [], "Problem": ""}, [])
 
 
 @pytest.mark.parametrize(
