@@ -11,13 +11,14 @@ demo: compiled  ## the whole product on this machine, step by step, each step ve
 compiled: venv
 	@$(VENV)/bin/python -m compileall -q -j 0 $(wildcard src/rostra/*/.) tests -x /test_
 
-PYTEST := $(VENV)/bin/pytest -q -n 4 --dist loadfile --no-loadscope-reorder
+PYTEST := $(VENV)/bin/pytest -q --dist loadfile --no-loadscope-reorder
 
 test: compiled  ## tests of every part, Envoy included; about five minutes on two cores
-	@$(PYTEST) -m "not slow and not long and not lab and not programs"
+	@$(PYTEST) -n 4 -m "not slow and not long and not lab and not programs"
 
+# These tests often wait for elections and timeouts, so they get more workers.
 test-slow: compiled  ## the tests that `make test` leaves out to stay short
-	@$(PYTEST) -m "slow and not long and not lab and not programs"
+	@$(PYTEST) -n 6 -m "slow and not long and not lab and not programs"
 
 test-all: test test-slow  ## both
 
@@ -52,11 +53,18 @@ torture-sites: venv  ## three datacenters, 40 ms apart, MINUTES=30 of link cuts,
 mutants: venv  ## each rule of Raft and of links switched off in turn, in a copy: a test must notice; ONLY="H2 LEASE"
 	@$(VENV)/bin/python -m tests.mutants.run $(ONLY)
 
-check: venv  ## lint, types and import layers
+# import-linter is installed apart, because it brings rich. structlog would import rich in every agent and server process.
+LINTER := $(VENV)/import-linter
+
+$(LINTER): $(VENV)/.installed
+	@rm -rf $@ && $(VENV)/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt \
+	  --no-compile --target $@ 'import-linter>=2.5,<3'
+
+check: $(LINTER)  ## lint, types and import layers
 	$(VENV)/bin/ruff check .
 	$(VENV)/bin/ruff format --check .
 	$(VENV)/bin/mypy
-	$(VENV)/bin/lint-imports --no-cache
+	PYTHONPATH=$(LINTER) $(LINTER)/bin/lint-imports --no-cache
 
 ENVOY_API := PYTHONPATH=build/xds $(VENV)/bin/python deploy/packages/envoy_api.py agent/xds/envoy_api.bin
 

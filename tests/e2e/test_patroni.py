@@ -1,6 +1,6 @@
 """Patroni with real PostgreSQL on our locks: who leads is decided by one key, whatever dies.
 
-Both come from packages (see `.ci/run`). PostgreSQL refuses to run as root, so root runs them as the user `postgres`.
+Both come from packages (see `.ci/install`). PostgreSQL refuses to run as root, so they run as the user `postgres`.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ import pytest
 from tests.support.processes import REPO, Agent, Api, Processes, eventually, free_port
 
 _unpacked = REPO / ".peers" / "usr" / "bin" / "prometheus"
-#: Debian's own is built without the discovery: see `.ci/run`.
+#: Debian's own is built without the discovery: see `.ci/install-peers`.
 PROMETHEUS = str(_unpacked) if _unpacked.exists() else shutil.which("prometheus")
 
 pytestmark = [
