@@ -1,4 +1,4 @@
-"""What a site would lose and get back if its data were replaced, as servers report it and as operators read it."""
+"""The report of what a site would lose and get back if its data were replaced, and its JSON and text forms."""
 
 from __future__ import annotations
 

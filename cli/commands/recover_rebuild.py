@@ -194,6 +194,11 @@ def _compare_with_linked_sites(rebuild: Rebuild, *, force: bool) -> list[str]:
     findings = asyncio.run(reconcile(rebuild.tables, rebuild.index, int(time.time() * 1000)))
     if findings.primary:
         return [f"It follows {findings.primary}, and has that datacenter's current ACLs, entries and intentions."]
+    if findings.unprotected and not force:
+        raise Failed(
+            f"these followers are below feature level 6, and would lose every revocation after the snapshot:"
+            f" {', '.join(sorted(findings.unprotected))}. To keep their data, upgrade them first. Otherwise add -force"
+        )
     for name, reason in sorted(findings.unreached.items()):
         note(f"Warning: cannot compare the snapshot with {name} ({reason}).")
     if findings.unreached:

@@ -36,12 +36,17 @@ Dial = Callable[[Tables, FrameConnection, LinkRow, str, int], Awaitable[object]]
 
 @dataclass(slots=True)
 class Findings:
-    """The result of `reconcile`. The rebuild needs the operator's consent if `sites` is not empty."""
+    """The result of `reconcile`. The rebuild needs the operator's consent if it has `sites` or `unprotected`."""
 
     primary: str = ""  # the site whose current data has replaced the snapshot's copy
     newer: list[str] = field(default_factory=list)  # the sites that have changes which the snapshot lacks
     sites: list[SiteChanges] = field(default_factory=list)
     unreached: dict[str, str] = field(default_factory=dict)  # the reasons, by site
+    unprotected: list[str] = field(default_factory=list)  # the followers that would take older data without asking
+
+
+class _TooOld(Exception):
+    """The other site is below feature level 6."""
 
 
 async def _dial(tables: Tables, connection: FrameConnection, link: LinkRow, host: str, port: int) -> object:
@@ -66,6 +71,11 @@ async def reconcile(tables: Tables, index: int, now_ms: int, dial: Dial = _dial)
         try:
             async with asyncio.timeout(COMPARE_S):
                 return await _compare(tables, link, own, now_ms, dial)
+        except _TooOld:
+            findings.unreached[link.name] = "it is below feature level 6"
+            if link.primary == own.site:
+                findings.unprotected.append(link.name)
+            return None
         except (RostraError, TimeoutError) as e:
             findings.unreached[link.name] = printable(str(e)) or f"it took more than {COMPARE_S:g} s"
             return None
@@ -113,7 +123,7 @@ def _follow(tables: Tables, primary: OtherCopy, now_ms: int) -> None:
 
 
 async def _compare(tables: Tables, link: LinkRow, own: OwnCopy, now_ms: int, dial: Dial) -> OtherCopy:
-    """Try each address of a site in turn. Raises NoLeader with the reasons."""
+    """Try each address of a site in turn. Raises NoLeader with the reasons, or _TooOld."""
     servers = [] if link.gateways_only else [(host, port) for _, host, port, _ in link.servers]
     reasons = []
     for host, port in dict.fromkeys((*servers, *link.addresses, *link.gateways)):
@@ -138,9 +148,7 @@ def _client(connection: FrameConnection, payload: bytes) -> LinkClient:
     try:
         answer = check_hello(payload)
     except RostraError:
-        raise NoLeader(
-            "it is below feature level 6, and takes a rebuilt primary's older data without asking; upgrade it first"
-        ) from None
+        raise _TooOld from None
     if "refusal" in answer:
         raise NoLeader("it has no accepted link to this datacenter")
     client = LinkClient(connection, answer)

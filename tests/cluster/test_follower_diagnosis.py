@@ -1,4 +1,4 @@
-"""What an operator sees of a follower that does not replicate: `link status`, `doctor` and the warnings of writes."""
+"""The diagnostics for a follower that does not replicate: `link status`, `doctor` and the warnings of writes."""
 
 from __future__ import annotations
 

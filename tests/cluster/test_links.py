@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -73,11 +74,12 @@ async def test_steady_link_writes_nothing_and_silent_cut_is_noticed(tmp_path: Pa
         await sites.link("dc1", "dc2")
         here, there, seen = only(sites, "dc1"), only(sites, "dc2"), []
         connections(here).on_card(lambda datacenter, card: 1 / 0)  # a failing hook affects nothing else
-        connections(here).on_card(lambda datacenter, card: seen.append((datacenter, card["note"])))
+        connections(here).on_card(lambda datacenter, card: seen.append((datacenter, card)))
         before = sites.row("dc1", "dc2")
         connections(there).card_keys["note"] = lambda datacenter: f"for {datacenter}"
         await beats_pass(here, "dc2", 12)
-        assert seen == [("dc2", "for dc1")]
+        assert (seen[-1][0], seen[-1][1]["note"]) == ("dc2", "for dc1")
+        assert all(earlier != later for earlier, later in pairwise(seen))  # the trust bundle may change it too
         assert sites.row("dc1", "dc2").modify_index == before.modify_index
         assert before.rtt_us >= 18_000
         metrics = {name: value for name, value, _, _ in here.metrics()["federation"]}

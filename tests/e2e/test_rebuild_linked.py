@@ -10,7 +10,8 @@ import pytest
 from tests.e2e.test_follower_lifecycle import new_token, status_of
 from tests.e2e.test_join_tokens import Host
 from tests.e2e.test_rebuild import api_of, rebuild, said, secrets_in
-from tests.support.processes import eventually
+from tests.support.processes import ROSTRA, eventually
+from tests.support.releases import release
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
@@ -20,7 +21,8 @@ def lose_disk(host, agent):
     shutil.rmtree(host.directory / "data")
 
 
-def test_rebuild_of_a_primary_undoes_no_revocation_at_its_follower(processes, tmp_path):
+def lose_primary(processes, tmp_path, follower_environment=None):
+    """Save a snapshot of dc1, revoke one token and create another, and lose dc1's disk."""
     primary = Host.new(processes, "p1")
     follower = Host.new(processes, "f1")
     key = tmp_path / "recovery.key"
@@ -40,13 +42,28 @@ def test_rebuild_of_a_primary_undoes_no_revocation_at_its_follower(processes, tm
         "acl": {"enabled": True, "default_policy": "deny"},
     }
     (follower.directory / "config" / "site.json").write_text(json.dumps(settings))
-    follower.start()
+    environment = {"XDG_STATE_HOME": str(follower.directory), **(follower_environment or {})}
+    processes.start([*ROSTRA, "agent", f"-config-dir={follower.directory}/config"], env=environment)
     eventually("the follower has the token", lambda: status_of(follower, revoked["SecretID"]) == 200, 90)
     said(primary, "snapshot", "save", str(snapshot), token=admin)
     api_of(primary).request("DELETE", f"/v1/acl/token/{revoked['AccessorID']}?token={admin}")
     newer = new_token(primary, admin)
     eventually("the follower has both changes", lambda: status_of(follower, newer["SecretID"]) == 200)
     lose_disk(primary, agent)
+    return primary, follower, key, snapshot, admin, revoked, newer
+
+
+def test_rebuild_needs_force_if_an_older_follower_would_not_stop(processes, tmp_path):
+    primary, _, key, snapshot, *_ = lose_primary(processes, tmp_path, release("0.3.0.dev0", processes.directory))
+
+    refused = rebuild(primary, key, snapshot)
+
+    assert refused.status == 1
+    assert "dc2. To keep their data, upgrade them first" in refused.err
+
+
+def test_rebuild_of_a_primary_undoes_no_revocation_at_its_follower(processes, tmp_path):
+    primary, follower, key, snapshot, admin, revoked, newer = lose_primary(processes, tmp_path)
 
     # Without -force, nothing is written.
     refused = rebuild(primary, key, snapshot)
