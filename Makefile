@@ -123,8 +123,8 @@ advisories: venv  ## which pinned packages have known weaknesses; OSV=PyPI's all
 sim: venv  ## simulated clusters: SEEDS=n of them, from SEED on; SEED=x alone replays one with a trace
 	@$(VENV)/bin/python -m tests.sim.run $(if $(SEEDS),--seeds $(SEEDS)) $(if $(SEED),--seed $(SEED))
 
-sim-links: venv  ## the same with two or three linked sites
-	@$(VENV)/bin/python -m tests.sim.links.run $(if $(SEEDS),--seeds $(SEEDS)) $(if $(SEED),--seed $(SEED))
+sim-links: venv  ## the same with two or three linked sites; SCENARIO=faults or procedures
+	@$(VENV)/bin/python -m tests.sim.links.run $(if $(SCENARIO),--scenario $(SCENARIO)) $(if $(SEEDS),--seeds $(SEEDS)) $(if $(SEED),--seed $(SEED))
 
 bench: venv  ## Rostra beside the consul on the PATH; takes ROWS, RUNS, DUR, WARM_UP and AGAINST (another rostra)
 	@$(VENV)/bin/python -m bench.compare $(ROWS) $(if $(RUNS),--runs $(RUNS)) $(if $(DUR),--dur $(DUR)) \

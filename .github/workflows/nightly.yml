@@ -14,7 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [mutants, torture, torture-sites, fuzz-http, fuzz-api, fuzz-dns]
+        target: [mutants, sim-links, torture, torture-sites, fuzz-http, fuzz-api, fuzz-dns]
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     container:

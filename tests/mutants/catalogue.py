@@ -71,6 +71,11 @@ def _link_mutant(id: str, what: str, file: str, *changes: tuple[str, str]) -> Mu
     return Mutant(id, what, file, changes, (), range(LINK_SEEDS), "links")
 
 
+def _procedure_mutant(id: str, what: str, file: str, *changes: tuple[str, str]) -> Mutant:
+    """Return a mutant that the simulator's scenario with operators' procedures must notice."""
+    return Mutant(id, what, file, changes, (), range(SEEDS), "procedures")
+
+
 FILTER, ADAPTER, LOG = "server/raft/message_filter.py", "server/raft/pysyncobj_adapter.py", "server/raft/log.py"
 REPLICATION, ELECTIONS = "server/raft/replication.py", "server/raft/elections.py"
 TRANSPORT, MESSAGES = "server/raft/transport.py", "server/raft/messages.py"
@@ -1589,5 +1594,26 @@ MUTANTS: tuple[Mutant, ...] = (
         "the subscribers of a remote watch miss what changed while it reconnected",
         "server/federation/reads/mirror.py",
         ("if old is not None and (old.index, old.hides, old.rows) != (result.index, hides, result.rows):", "if False:"),
+    ),
+    _procedure_mutant(
+        "CONSENT.1",
+        "a forced promotion switches a follower whose primary works",
+        "server/federation/primary/promotion.py",
+        ("        primary = self._node.followed\n", "        return False\n"),
+    ),
+    _procedure_mutant(
+        "CONSENT.2",
+        "a follower takes the older data of a rebuilt primary",
+        "server/federation/replication/consent.py",
+        (
+            "not other.lacks_own_changes or",
+            "other.own.lineage.position is None or other.own.lineage.position[0] == other.primary or not other.lacks_own_changes or",
+        ),
+    ),
+    _procedure_mutant(
+        "CONSENT.3",
+        "link follow needs -force only for what would disappear",
+        "server/federation/primary/following.py",
+        ("self._needs_force(other)", "any(own is not None for own, _ in other.differences)"),
     ),
 )

@@ -1,4 +1,4 @@
-"""The simulator until the first broken invariant: `python -m tests.mutants.seeds FIRST COUNT [cluster|links]`.
+"""The simulator until the first broken invariant: `python -m tests.mutants.seeds FIRST COUNT [SCENARIO]`.
 
 The exit status is 3 if one is broken.
 
@@ -16,7 +16,11 @@ from tests.sim.links import run as links
 
 BROKEN, CLUMSY = 3, 4
 NO_INVARIANTS = ("no exceptions", "sync on the loop")
-SCENARIOS = {"cluster": partial(cluster.run_seed, explain=False), "links": links.run_seed}
+SCENARIOS = {
+    "cluster": partial(cluster.run_seed, explain=False),
+    "links": links.run_seed,
+    "procedures": partial(links.run_seed, name="procedures"),
+}
 
 
 def main(first: int, count: int, scenario: str = "cluster") -> int:

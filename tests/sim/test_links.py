@@ -42,3 +42,15 @@ def test_seeds_exercise_every_oracle(outcomes: list[Outcome]) -> None:
 
 def test_seed_is_deterministic_with_and_without_a_trace(outcomes: list[Outcome]) -> None:
     assert run_seed(SEEDS[0], trace=10).digest == outcomes[0].digest != outcomes[1].digest
+
+
+def test_no_procedure_undoes_a_revocation_without_consent() -> None:
+    outcomes = [run_seed(seed, "procedures") for seed in range(12)]
+
+    failed = [outcome.report() for outcome in outcomes if outcome.invariant]
+    assert not failed, "\n\n".join(failed)
+    counts = sum((outcome.counts for outcome in outcomes), Counter[str]())
+    for start in ("link", "remove", "primary.promote", "primary.follow", "restore", "rebuild", "upgrade"):
+        assert any(name.startswith(start) for name in counts), start
+    assert counts["revocations undone with consent"] > 0
+    assert run_seed(0, "procedures").digest == outcomes[0].digest

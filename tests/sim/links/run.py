@@ -1,8 +1,8 @@
-"""Runs seeds of the scenario with several sites (`scenario.py`).
+"""Runs seeds of a scenario with several sites: "faults" (`scenario.py`) or "procedures" (`procedures.py`).
 
 python -m tests.sim.links.run --seeds 100            seeds 0 to 99
 python -m tests.sim.links.run --seed 17              seed 17 again, with a trace of what happened
-python -m tests.sim.links.run --seeds 100 --seed 17
+python -m tests.sim.links.run --seeds 100 --seed 17 --scenario procedures
 """
 
 from __future__ import annotations
@@ -18,24 +18,31 @@ import time
 import traceback
 import warnings
 from collections import Counter, deque
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
 from rostra.agent.cluster import remote_results, row_set
 from rostra.runtime import log as logging
+from rostra.server.backup import rebuild
 from rostra.server.federation.imports import export_feed, importer
 from rostra.server.federation.link import channel, handshake, own_site, site_card
+from rostra.server.federation.primary import promotion
 from rostra.server.federation.replication import feed, follower, plan, protocol
+from rostra.server.methods import restore
 from rostra.server.node import watch_queue, watches
+from tests.sim.links.procedures import Procedures
 from tests.sim.links.scenario import Scenario
 from tests.sim.run import WORKERS, Outcome, VirtualTime, no_collections, trace_writer, virtual
+from tests.sim.server import EPOCH_S
 from tests.sim.world import World
 
+SCENARIOS = {"faults": Scenario, "procedures": Procedures}
 #: Parts of the log messages with which the product reports an error that it has survived, but that is a bug here.
 _DEFECTS = ("unexpected error", "unforeseen", "violated the protocol", "callback failed", "crashed", "malformed")
 
 
-def run_seed(seed: int, *, trace: int = 0) -> Outcome:
+def run_seed(seed: int, name: str = "faults", *, trace: int = 0) -> Outcome:
     """Run one seed, and keep the last `trace` lines."""
     started, world, random_state = time.process_time(), World(seed), random.getstate()
     if trace:
@@ -43,12 +50,13 @@ def run_seed(seed: int, *, trace: int = 0) -> Outcome:
     random.seed(seed)  # for the jitter of backoffs
     with virtual(world, *_patches(world)), no_collections(), warnings.catch_warnings():
         warnings.simplefilter("ignore", RuntimeWarning)  # coroutines that a crash kept from beginning
-        scenario = Scenario(world, seed)
+        scenario = SCENARIOS[name](world, seed)
         try:
             scenario.play()
         except Exception:
             world.violated("no exceptions", f"in the simulator: {traceback.format_exc()}")
         outcome = _outcome(seed, world, scenario)
+        outcome.program += f" --scenario {name}"
         scenario.clear()
     random.setstate(random_state)
     outcome.cpu_s = time.process_time() - started
@@ -70,7 +78,7 @@ def _outcome(seed: int, world: World, scenario: Scenario) -> Outcome:
         trace=list(world.trace or ()),
         digest=digest.hexdigest(),
         virtual_s=world.now,
-        faults=sum(faults.count for faults in scenario.faults.values()),
+        faults=scenario.fault_count,
         counts=counts,
         program="tests.sim.links.run",
     )
@@ -102,6 +110,10 @@ def _patches(world: World) -> list[tuple[Any, str, Any]]:
         (watch_queue.WorkQueue.__init__, "__defaults__", (watch_queue.BUDGET_S, VirtualTime.perf_counter)),
         (importer, "uuid", SimpleNamespace(uuid4=lambda: f"import {next(numbers)}")),
         (follower, "uuid", SimpleNamespace(uuid4=lambda: f"stream {next(numbers)}")),
+        (promotion, "uuid", SimpleNamespace(uuid4=lambda: f"federation-{next(numbers)}")),
+        (restore, "uuid", SimpleNamespace(uuid4=lambda: f"upload {next(numbers)}")),
+        (rebuild, "time", SimpleNamespace(time=lambda: EPOCH_S + world.now)),
+        (rebuild, "_EPOCH_MS", int(1000 * EPOCH_S) - 10**9),
         (feed.Feed, "__hash__", by_age),
         (export_feed._Listener, "__hash__", by_age),
         (watches.SharedWatch, "__hash__", by_age),
@@ -113,18 +125,18 @@ def _patches(world: World) -> list[tuple[Any, str, Any]]:
     ]
 
 
-def _work(seed: int) -> Outcome:
+def _work(name: str, seed: int) -> Outcome:
     warnings.simplefilter("ignore", RuntimeWarning)
     gc.disable()  # the process ends before its garbage matters
-    return run_seed(seed)
+    return run_seed(seed, name)
 
 
-def run_many(seeds: range, workers: int) -> int:
+def run_many(scenario: str, seeds: range, workers: int) -> int:
     """Run the seeds and print totals. Return the exit status, which is 0 if none failed."""
     outcomes: list[Outcome] = []
     totals: Counter[str] = Counter()
     with multiprocessing.get_context("fork").Pool(workers, maxtasksperchild=8) as pool:
-        for outcome in pool.imap_unordered(_work, seeds):
+        for outcome in pool.imap_unordered(partial(_work, scenario), seeds):
             outcomes.append(outcome)
             if outcome.invariant:
                 print(outcome.report(), flush=True)
@@ -134,8 +146,9 @@ def run_many(seeds: range, workers: int) -> int:
     print(
         f"\n{len(seeds)} seeds from {seeds.start} on: {sum(one.cpu_s for one in outcomes):.0f} s of CPU,"
         f" {sum(one.virtual_s for one in outcomes):.0f} virtual seconds, {sum(one.faults for one in outcomes)} faults"
-        f"\nrecovery after healing: median {recovery_ms[len(recovery_ms) // 2]} ms, worst {recovery_ms[-1]} ms"
     )
+    if any(recovery_ms):
+        print(f"recovery after healing: median {recovery_ms[len(recovery_ms) // 2]} ms, worst {recovery_ms[-1]} ms")
     for name, count in sorted(totals.items()):
         print(f"  {count:>10}  {name}")
     failures = [outcome for outcome in outcomes if outcome.invariant]
@@ -145,15 +158,20 @@ def run_many(seeds: range, workers: int) -> int:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.sim.links.run")
+    parser.add_argument("--scenario", choices=SCENARIOS, help="default: each in turn")
     parser.add_argument("--seeds", type=int, default=0)
     parser.add_argument("--seed", type=int, default=None)
     parser.add_argument("--workers", type=int, default=WORKERS)
     parser.add_argument("--lines", type=int, default=100_000)
     options = parser.parse_args()
+    return max(_run(name, options) for name in SCENARIOS if options.scenario in (None, name))
+
+
+def _run(scenario: str, options: argparse.Namespace) -> int:
     if options.seed is None or options.seeds > 1:
         first = options.seed or 0
-        return run_many(range(first, first + (options.seeds or 100)), options.workers)
-    outcome = run_seed(options.seed, trace=options.lines)
+        return run_many(scenario, range(first, first + (options.seeds or 100)), options.workers)
+    outcome = run_seed(options.seed, scenario, trace=options.lines)
     print("\n".join(outcome.trace))
     print(f"digest {outcome.digest}, {outcome.virtual_s:.3f} s, {outcome.cpu_s:.2f} s of CPU, {outcome.counts}")
     print(f"VIOLATION of {outcome.invariant!r}: {outcome.detail}" if outcome.invariant else "nothing was broken")

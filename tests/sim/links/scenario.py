@@ -87,6 +87,10 @@ class Scenario:
             one.is_quiet = True
         must(world, self.describe, "converges after healing", CONVERGED_WITHIN_S, self._has_converged)
 
+    @property
+    def fault_count(self) -> int:
+        return sum(faults.count for faults in self.faults.values())
+
     def clear(self) -> None:
         for agent in self.agents:
             agent.loop.clear()
