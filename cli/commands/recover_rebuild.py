@@ -42,6 +42,7 @@ def _rebuild(call: Call) -> None:
     from rostra.agent.cluster.node_settings import keeps_tokens
     from rostra.runtime.files import write_once
     from rostra.server.backup.rebuild import Rebuild, check_empty
+    from rostra.server.state.primary import followed
 
     if not call.args or not call["recovery-key"]:
         raise UsageError("give the recovery key and the snapshot: -recovery-key=FILE SNAPSHOT")
@@ -78,10 +79,11 @@ def _rebuild(call: Call) -> None:
     say(f"Rebuilt cluster {origin.cluster_id} from snapshot {origin.id}, with {name} as its only server.")
     if about_sites:
         say("", *about_sites)
+    valid = "The primary's global tokens work" if followed(rebuild.tables) else "The snapshot's tokens still work"
     if management and token_file:
-        say("", f"The snapshot's tokens still work, and so does the management token in {token_file}.")
+        say("", f"{valid}, and so does the management token in {token_file}.")
     elif management:
-        say("", "The snapshot's tokens still work. This new management token is shown only once:", "")
+        say("", f"{valid}. This new management token is shown only once:", "")
         say(f"    {management}")
     if not call["start"]:
         say("", "Start the server, or its systemd units:", "")
@@ -190,6 +192,7 @@ def _compare_with_linked_sites(rebuild: Rebuild, *, force: bool) -> list[str]:
     import asyncio
 
     from rostra.server.federation.rebuilding import reconcile
+    from rostra.server.state.primary import followed
 
     findings = asyncio.run(reconcile(rebuild.tables, rebuild.index, int(time.time() * 1000)))
     if findings.primary:
@@ -201,20 +204,23 @@ def _compare_with_linked_sites(rebuild: Rebuild, *, force: bool) -> list[str]:
         )
     for name, reason in sorted(findings.unreached.items()):
         note(f"Warning: cannot compare the snapshot with {name} ({reason}).")
-    if findings.unreached:
+    if findings.unreached and not findings.sites:
         note("Whatever was revoked after the snapshot is valid again here. Check `rostra link status` after the start.")
     if not findings.sites:
         return []
     newer = " or ".join(findings.newer)
     lines = list(describe(to_json(findings.sites), is_done=force))
+    remedy = f"run `rostra link promote` in {newer}"
+    if (primary := followed(rebuild.tables)) in findings.unreached:
+        remedy = f"wait until the primary, {primary}, is reachable (or, if it is lost, {remedy})"
     if force:
-        return [*lines, f"To keep the newer data, make {newer} the primary, and run `rostra link follow` here."]
+        return [*lines, f"To get the newer data, {remedy}, and then run `rostra link follow PRIMARY` here."]
     raise Failed(
         joined(
             [
                 f"the snapshot is older than the data in {', '.join(findings.newer)}.",
                 *lines,
-                f"To keep the newer data, run `rostra link promote` in {newer}, and then repeat this command.",
+                f"To keep the newer data, {remedy}, and then repeat this command.",
                 "To rebuild with the snapshot's data, add -force.",
             ]
         )

@@ -17,11 +17,12 @@ from rostra.server.federation.link.handshake import COMPARE_PROTOCOL, COMPARE_S,
 from rostra.server.federation.link.link_client import LinkClient
 from rostra.server.federation.replication.other_copy import OtherCopy, OwnCopy, fetch_copy
 from rostra.server.federation.replication.protocol import VERB
-from rostra.server.federation.replication.validation import printable
+from rostra.server.federation.replication.validation import NUMBER_MAX, printable
 from rostra.server.rpc.endpoint import HELLO_BYTES_MAX
-from rostra.server.state.lineage import LineageRow, stored_lineage, writer_of
+from rostra.server.state.lineage import Lineage, LineageRow, stored_lineage, writer_of
 from rostra.server.state.link import LinkRow
 from rostra.server.state.link_identity import LINK_CA_KEY
+from rostra.server.state.primary import followed
 from rostra.server.state.replication import ReplicationRow, overwrite
 from rostra.server.state.tables import Tables
 from rostra.wire.address import host_port
@@ -99,18 +100,15 @@ async def reconcile(tables: Tables, index: int, now_ms: int, dial: Dial = _dial)
         lost = sorted({name for site in elsewhere for name in site.lost})
         returning = sorted({name for site in elsewhere for name in site.returning})
         findings.newer = [site.datacenter for site in elsewhere]
-        findings.sites = [SiteChanges(own.site, lost, returning), *elsewhere]
+        findings.sites = [SiteChanges(own.site, lost, returning), *(() if followed(tables) else elsewhere)]
     return findings
 
 
 def _is_newest(primary: OtherCopy, members: list[OtherCopy]) -> bool:
-    """Return False if a site that does not follow `primary` has changes which both it and the snapshot lack."""
-    return all(
-        other.primary == primary.primary
-        or not other.has_newer_changes
-        or primary.batch.lineage.supersedes(other.batch.lineage, other.site)
-        for other in members
-    )
+    """Return False if a site has changes that both `primary` and the snapshot lack."""
+    *earlier, (writer, first, _, _) = primary.batch.lineage.spans
+    ongoing = Lineage(spans=(*earlier, (writer, first, NUMBER_MAX, None)))  # a follower may have been read later
+    return all(not other.has_newer_changes or ongoing.supersedes(other.batch.lineage, other.site) for other in members)
 
 
 def _follow(tables: Tables, primary: OtherCopy, now_ms: int) -> None:

@@ -1596,13 +1596,13 @@ MUTANTS: tuple[Mutant, ...] = (
         ("if old is not None and (old.index, old.hides, old.rows) != (result.index, hides, result.rows):", "if False:"),
     ),
     _procedure_mutant(
-        "CONSENT.1",
+        "SITES.7",
         "a forced promotion switches a follower whose primary works",
         "server/federation/primary/promotion.py",
         ("        primary = self._node.followed\n", "        return False\n"),
     ),
     _procedure_mutant(
-        "CONSENT.2",
+        "SITES.8",
         "a follower takes the older data of a rebuilt primary",
         "server/federation/replication/consent.py",
         (
@@ -1611,7 +1611,7 @@ MUTANTS: tuple[Mutant, ...] = (
         ),
     ),
     _procedure_mutant(
-        "CONSENT.3",
+        "SITES.9",
         "link follow needs -force only for what would disappear",
         "server/federation/primary/following.py",
         ("self._needs_force(other)", "any(own is not None for own, _ in other.differences)"),

@@ -6,6 +6,8 @@ from collections import Counter
 
 import pytest
 
+from rostra.wire.feature_level import LEVEL
+from tests.sim.links.procedures import Procedures
 from tests.sim.links.run import run_seed
 from tests.sim.run import Outcome
 
@@ -54,3 +56,24 @@ def test_no_procedure_undoes_a_revocation_without_consent() -> None:
         assert any(name.startswith(start) for name in counts), start
     assert counts["revocations undone with consent"] > 0
     assert run_seed(0, "procedures").digest == outcomes[0].digest
+
+
+def test_rebuild_of_a_waiting_follower_is_compared_with_the_other_follower(monkeypatch: pytest.MonkeyPatch) -> None:
+    def play(self: Procedures) -> None:
+        dc1, _, dc3 = self.sites.values()
+        for site in self.sites.values():
+            site.level = LEVEL
+        self._set_up()
+        self._write()
+        self._wait(1.0)
+        for site in (dc1, dc3):
+            site.machine.kill()
+            self.rebuild(site, site.snapshots[0])
+            self._wait(5.0)
+        self.oracle.check()
+
+    monkeypatch.setattr(Procedures, "play", play)
+    outcome = run_seed(0, "procedures")
+
+    assert not outcome.invariant, outcome.report()
+    assert outcome.counts["rebuild: -force"] == 2

@@ -298,7 +298,9 @@ class Follower:
         steps, row = await plan(node.tables, batch.changes), node.tables.replication.rows[""]
         lineage = stored_lineage(node.tables)
         is_recorded = is_continued and row.primary == primary and row.primary_index and lineage.accepted is None
-        if not steps.is_empty or not is_recorded:
+        # Changes that cancel out while this site is away, as when a token is created and deleted, still move it on.
+        has_moved = not self._is_running and lineage.position not in (None, batch.lineage.position)
+        if not steps.is_empty or not is_recorded or has_moved:
             stream_id, self._stream_id = self._stream_id, ""  # after an error, a command may still be in flight
             await self._propose(stream_id, primary, steps, batch, lineage.spans if is_continued else ())
             self._stream_id = stream_id

@@ -278,6 +278,9 @@ class Procedures:
         site.machine.kill()
         if self.chance.random() < 0.4:
             self._promote()
+        self.rebuild(site, snapshot)
+
+    def rebuild(self, site, snapshot):
         revoked = {name: set(grants) for name, grants in self.oracle.revoked.items()}
         rebuild, findings = site.prepare_rebuild(snapshot)
         if findings is None:
