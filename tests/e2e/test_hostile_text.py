@@ -115,6 +115,7 @@ def output_of(agent, tmp_path, monkeypatch, capsysbinary):
     def run(line):
         words = [word.format(text=TEXT, entry=entry, config=config) for word in line.split()]
         if words[0] == "agent" or words[:2] == ["connect", "proxy"]:  # these change the process that they run in
+            monkeypatch.delenv("CONSUL_HTTP_TOKEN")  # or a proxy would run on without its token file
             done = run_program([*ROSTRA, *words])
             return done.out, done.err
         main(words)

@@ -142,8 +142,13 @@ class Cluster:
         return next(filter(leads, self.servers.values()), None)
 
     async def leading(self) -> Server:
-        """Wait for a leader and return it."""
-        leader: Server = await eventually(self.leader)
+        """Wait for a leader that takes clients' writes, and return it."""
+
+        def initialized() -> Server | None:
+            found = self.leader()
+            return None if found is None or found.node.is_initializing else found
+
+        leader: Server = await eventually(initialized)
         return leader
 
     def followers(self) -> list[Server]:
