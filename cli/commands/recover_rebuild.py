@@ -188,7 +188,7 @@ def _check_no_server_runs(rebuild: Rebuild, cluster_id: str) -> None:
 
 
 def _compare_with_linked_sites(rebuild: Rebuild, *, force: bool) -> list[str]:
-    """Return the lines that describe the effect on linked sites. Without `force`, fail if one has newer data."""
+    """Return the lines that describe the effect on linked sites. Without `force`, fail if one may be newer."""
     import asyncio
 
     from rostra.server.federation.rebuilding import reconcile
@@ -197,17 +197,19 @@ def _compare_with_linked_sites(rebuild: Rebuild, *, force: bool) -> list[str]:
     findings = asyncio.run(reconcile(rebuild.tables, rebuild.index, int(time.time() * 1000)))
     if findings.primary:
         return [f"It follows {findings.primary}, and has that datacenter's current ACLs, entries and intentions."]
-    if findings.unprotected and not force:
-        raise Failed(
-            f"these followers are below feature level 6, and would lose every revocation after the snapshot:"
-            f" {', '.join(sorted(findings.unprotected))}. To keep their data, upgrade them first. Otherwise add -force"
-        )
     for name, reason in sorted(findings.unreached.items()):
         note(f"Warning: cannot compare the snapshot with {name} ({reason}).")
-    if findings.unreached and not findings.sites:
-        note("Whatever was revoked after the snapshot is valid again here. Check `rostra link status` after the start.")
-    if not findings.sites:
+    if not findings.needs_force:
         return []
+    if not findings.sites:
+        if force:
+            return [
+                "Whatever was revoked after the snapshot is valid again. After the start, see `rostra link status`."
+            ]
+        raise Failed(
+            f"{', '.join(findings.unknown)} may have revocations that the snapshot lacks. To keep them, repeat this"
+            " command once the comparison is possible. To rebuild with the snapshot's data now, add -force."
+        )
     newer = " or ".join(findings.newer)
     lines = list(describe(to_json(findings.sites), is_done=force))
     remedy = f"run `rostra link promote` in {newer}"
@@ -288,7 +290,7 @@ COMMAND = Command(
         Flag("management-token-file", "Save the new management token in this file, or use the one that it has."),
         Flag("start", "Start the agent in the background, as `rostra init -start` does.", "switch"),
         Flag("no-join-token", "Do not create a join token for the other servers.", "switch"),
-        Flag("force", "Rebuild even if a linked datacenter has newer ACLs, entries or intentions.", "switch"),
+        Flag("force", "Rebuild even if a linked datacenter may have newer ACLs, entries or intentions.", "switch"),
     ),
     http_flags="agent",
     max_args=1,

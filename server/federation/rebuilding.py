@@ -22,7 +22,7 @@ from rostra.server.rpc.endpoint import HELLO_BYTES_MAX
 from rostra.server.state.lineage import Lineage, LineageRow, stored_lineage, writer_of
 from rostra.server.state.link import LinkRow
 from rostra.server.state.link_identity import LINK_CA_KEY
-from rostra.server.state.primary import followed
+from rostra.server.state.primary import followed, other_members
 from rostra.server.state.replication import ReplicationRow, overwrite
 from rostra.server.state.tables import Tables
 from rostra.wire.address import host_port
@@ -37,17 +37,18 @@ Dial = Callable[[Tables, FrameConnection, LinkRow, str, int], Awaitable[object]]
 
 @dataclass(slots=True)
 class Findings:
-    """The result of `reconcile`. The rebuild needs the operator's consent if it has `sites` or `unprotected`."""
+    """The result of `reconcile`."""
 
     primary: str = ""  # the site whose current data has replaced the snapshot's copy
     newer: list[str] = field(default_factory=list)  # the sites that have changes which the snapshot lacks
     sites: list[SiteChanges] = field(default_factory=list)
     unreached: dict[str, str] = field(default_factory=dict)  # the reasons, by site
-    unprotected: list[str] = field(default_factory=list)  # the followers that would take older data without asking
+    unknown: list[str] = field(default_factory=list)  # the unreached members of the federation
 
-
-class _TooOld(Exception):
-    """The other site is below feature level 6."""
+    @property
+    def needs_force(self) -> bool:
+        """True if the snapshot lacks changes of another site, or may lack them."""
+        return bool(self.sites or self.unknown)
 
 
 async def _dial(tables: Tables, connection: FrameConnection, link: LinkRow, host: str, port: int) -> object:
@@ -72,11 +73,6 @@ async def reconcile(tables: Tables, index: int, now_ms: int, dial: Dial = _dial)
         try:
             async with asyncio.timeout(COMPARE_S):
                 return await _compare(tables, link, own, now_ms, dial)
-        except _TooOld:
-            findings.unreached[link.name] = "it is below feature level 6"
-            if link.primary == own.site:
-                findings.unprotected.append(link.name)
-            return None
         except (RostraError, TimeoutError) as e:
             findings.unreached[link.name] = printable(str(e)) or f"it took more than {COMPARE_S:g} s"
             return None
@@ -95,6 +91,7 @@ async def reconcile(tables: Tables, index: int, now_ms: int, dial: Dial = _dial)
         _follow(tables, current, now_ms)
         findings.primary = current.site
         return findings
+    findings.unknown = sorted(findings.unreached.keys() & {followed(tables), *other_members(tables)})
     elsewhere = [await other.changes_there(waits=True) for other in members if other.has_newer_changes]
     if elsewhere:
         lost = sorted({name for site in elsewhere for name in site.lost})
@@ -121,7 +118,7 @@ def _follow(tables: Tables, primary: OtherCopy, now_ms: int) -> None:
 
 
 async def _compare(tables: Tables, link: LinkRow, own: OwnCopy, now_ms: int, dial: Dial) -> OtherCopy:
-    """Try each address of a site in turn. Raises NoLeader with the reasons, or _TooOld."""
+    """Try each address of a site in turn. Raises NoLeader with the reasons."""
     servers = [] if link.gateways_only else [(host, port) for _, host, port, _ in link.servers]
     reasons = []
     for host, port in dict.fromkeys((*servers, *link.addresses, *link.gateways)):
@@ -146,7 +143,9 @@ def _client(connection: FrameConnection, payload: bytes) -> LinkClient:
     try:
         answer = check_hello(payload)
     except RostraError:
-        raise _TooOld from None
+        raise NoLeader(
+            "it is below feature level 6, and takes a rebuilt primary's older data without asking; upgrade it first"
+        ) from None
     if "refusal" in answer:
         raise NoLeader("it has no accepted link to this datacenter")
     client = LinkClient(connection, answer)

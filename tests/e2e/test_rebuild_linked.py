@@ -53,13 +53,14 @@ def lose_primary(processes, tmp_path, follower_environment=None):
     return primary, follower, key, snapshot, admin, revoked, newer
 
 
-def test_rebuild_needs_force_if_an_older_follower_would_not_stop(processes, tmp_path):
+def test_rebuild_needs_force_if_a_follower_cannot_be_compared(processes, tmp_path):
     primary, _, key, snapshot, *_ = lose_primary(processes, tmp_path, release("0.3.0.dev0", processes.directory))
 
     refused = rebuild(primary, key, snapshot)
 
     assert refused.status == 1
-    assert "dc2. To keep their data, upgrade them first" in refused.err
+    assert "upgrade it first" in refused.err
+    assert "dc2 may have revocations that the snapshot lacks" in refused.err
 
 
 def test_rebuild_of_a_primary_undoes_no_revocation_at_its_follower(processes, tmp_path):

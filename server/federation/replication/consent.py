@@ -63,8 +63,9 @@ def _is_accepted(row: LineageRow, other: OtherCopy) -> bool:
 
 
 def _choices(other: OtherCopy) -> str:
+    own = other.own.site  # by name, because the primary shows this text too
     return (
-        f"To keep this datacenter's data, run `rostra link promote` here, and then `rostra link follow"
-        f" {other.own.site}` in {other.site}. To discard it, run `rostra link follow {other.site}` here."
+        f"To keep the data of {own}, run `rostra link promote` in {own}, and then `rostra link follow {own}` in"
+        f" {other.site}. To discard it, run `rostra link follow {other.site}` in {own}."
         " Each command first lists what it would change"
     )

@@ -285,7 +285,7 @@ class Procedures:
         rebuild, findings = site.prepare_rebuild(snapshot)
         if findings is None:
             return
-        outcome = "takes the primary's data" if findings.primary else "-force" if findings.sites else "done"
+        outcome = "takes the primary's data" if findings.primary else "-force" if findings.needs_force else "done"
         self._note(site, f"rebuild: {outcome}", findings)
         self.oracle.consent(findings.sites)
         tables = rebuild.tables
