@@ -135,7 +135,7 @@ def wheels_of(lab: hosts.Lab, version: str, *, starts: bool = True, level: int =
                     content = content.replace(f"rostra-{former}".encode(), f"rostra-{version}".encode())
                 if name == "rostra/server/run.py" and not starts:
                     content += b"\nraise SystemExit('I am broken')\n"
-                if name == "rostra/wire/level.py":
+                if name == "rostra/wire/feature_level.py":
                     content = content.replace(b"\nLEVEL = %d" % LEVEL, b"\nLEVEL = %d" % level)
                 new.writestr(name.replace(former, version), content)
     return wheels
