@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 
 import orjson
 
 from rostra.mesh.fields import Json
 from rostra.runtime.client_tls import context_from_pems
+from rostra.runtime.log import RateLimited, get
 from rostra.runtime.tasks import Tasks
 from rostra.server.ca.mesh_ca import MeshCa
 from rostra.server.ca.seal_keys import SealKeys
@@ -28,7 +29,10 @@ from rostra.server.state.restore import INDEX_MARGIN
 from rostra.wire.errors import BadRequest, Conflict, NoLeader, RostraError
 from rostra.wire.methods.migration import ConsulAccess, CopyJob, StepRequest
 
+log = get("migration")
+
 LOOK_S = 0.05
+RETRY_S = 1.0
 OWN_OBJECTS_MAX = 10_000
 _SECRET_NAME = "migration"  # noqa: S105
 _SURVEY: CopyJob = {
@@ -52,22 +56,30 @@ class MigrationService:
         self._socket = f"{settings.data_dir}/agent.sock"
         self._coordinator: Coordinator | None = None
         self._stepping = asyncio.Lock()
+        self._warnings = RateLimited(log, 30.0)
 
     async def run(self) -> None:
         """Return when the migration has ended. Followers decrypt the credentials too, so that they have the key."""
         while (row := self._node.tables.migration.get("")) is not None:
-            access = None
-            with suppress(RostraError, KeyError, ValueError):  # `migrate follow` replaces unreadable credentials
-                opened = await self._keys.opened([(_SECRET_NAME, row.credentials)])
-                access = orjson.loads(opened[_SECRET_NAME])
-            if access is None:
-                await asyncio.sleep(1.0)
-                continue
-            async with _connected(access) as consul:
-                while self._is_current(row):
-                    if self._node.is_leader:
-                        await self._lead(row, access, consul)
-                    await asyncio.sleep(LOOK_S)
+            try:
+                await self._resume(row)
+            except Exception as error:  # all servers have the same row, so an error would stop them all
+                reason = error.message if isinstance(error, RostraError) else repr(error)
+                hint = "if this lasts, repeat `rostra migrate follow`"
+                self._warnings.warn("cannot resume the migration; retrying", reason=reason, hint=hint)
+                await asyncio.sleep(RETRY_S)
+
+    async def _resume(self, row: MigrationRow) -> None:
+        """Return when the migration has ended, or its credentials were replaced."""
+        opened = await self._keys.opened([(_SECRET_NAME, row.credentials)])
+        if not opened:
+            raise Conflict("no reachable server has the key to the credentials for Consul")
+        access = orjson.loads(opened[_SECRET_NAME])
+        async with _connected(access) as consul:
+            while self._is_current(row):
+                if self._node.is_leader:
+                    await self._lead(row, access, consul)
+                await asyncio.sleep(LOOK_S)
 
     def _is_current(self, row: MigrationRow) -> bool:
         now = self._node.tables.migration.get("")

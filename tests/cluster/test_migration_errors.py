@@ -1,0 +1,32 @@
+"""A migration that cannot run must not stop the servers: they all have the same row, and would all stop."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from rostra.server.state.migration import BeginMigration
+from tests.support.servers import Cluster
+from tests.support.waiting import eventually
+
+BAD_CERTIFICATE = json.dumps({"ca_pem": "not a certificate", "client_pem": ""})
+
+
+@pytest.mark.parametrize("credentials", ["not JSON", "{}", BAD_CERTIFICATE])
+async def test_servers_log_unusable_credentials_and_keep_running(tmp_path, capsys, credentials):
+    async with Cluster(tmp_path) as cluster:
+        leader = await cluster.leading()
+        await eventually(lambda: leader.node.level.in_force >= BeginMigration.since)
+        sealed = (await leader._seal_keys.sealer())("migration", credentials)
+        await leader.node.own_write(BeginMigration((), sealed))
+        logged = []
+
+        def all_servers_retry():
+            logged.extend(capsys.readouterr().err.splitlines())
+            return sum("cannot resume the migration" in line for line in logged) == len(cluster.names)
+
+        await eventually(all_servers_retry)
+        await leader.node.own_write(BeginMigration(("replaced",), sealed))
+        assert leader.node.tables.migration.get("").addresses == ("replaced",)
+        assert not [line for line in logged if "task crashed" in line]
