@@ -14,6 +14,7 @@ import signal
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -54,7 +55,7 @@ def main(argv: Sequence[str]) -> int:
     logging.configure(config.log_level, as_json=config.log_json)
     open_outputs(log_outputs(config))
     try:
-        _check_python()
+        _check_python(is_server=config.server)
         _check_bind(config.bind_addr)
         for warning in config.warnings:
             log.warn(warning)
@@ -82,8 +83,6 @@ def main_server(argv: Sequence[str]) -> int:
         for problem in e.problems:
             print(escape(f"rostra server: {problem}"), file=sys.stderr)
         return 1
-    from rostra.server.run import run
-    from rostra.server.settings import ServerSettings
 
     def ready(message: dict[str, Any]) -> None:
         if "error" in message:
@@ -92,7 +91,10 @@ def main_server(argv: Sequence[str]) -> int:
             systemd.ready(f"{config.node_name}, core of a server")
 
     try:
-        _check_python()
+        _check_python(is_server=True)
+        from rostra.server.run import run
+        from rostra.server.settings import ServerSettings
+
         _join(config)
         return run(ServerSettings.from_map(server_settings(config)), ready, None)
     except RostraError as e:
@@ -103,10 +105,15 @@ def main_server(argv: Sequence[str]) -> int:
         return 1
 
 
-def _check_python() -> None:
+def _check_python(*, is_server: bool) -> None:
     if lacking := [f"os.{name}" for name in ("memfd_create", "pidfd_open") if not hasattr(os, name)]:
         raise BadRequest(
             f"{sys.executable} was built for an old Linux, as conda's is, and lacks {' and '.join(lacking)}:"
+            " install Rostra with your distribution's Python"
+        )
+    if is_server and find_spec("_sqlite3") is None:
+        raise BadRequest(
+            f"{sys.executable} was built without SQLite, in which a server keeps the health history:"
             " install Rostra with your distribution's Python"
         )
 
