@@ -56,6 +56,9 @@ class Copy:
     def __init__(self, directory: Path) -> None:
         self.root = directory
         shutil.copytree(ROOT, directory, symlinks=True, ignore=LEFT_OUT)
+        # Checked by hash, because a mutant can have the size of the original, and a time within the same second.
+        compile_all = ["-m", "compileall", "-q", "--invalidation-mode=checked-hash", "-x", "/test_", "."]
+        self.run(compile_all, BOUND_S)
 
     def run(self, command: list[str], bound_s: float) -> tuple[int, str]:
         """(exit status, output); status -1 when it took longer than the bound."""
