@@ -157,11 +157,11 @@ def _follower_problems(replication: Replication, name: str) -> Found:
     if replication.state == STOPPED:
         yield f"{name} does not replicate from this site{reported}", fix
     elif replication.state == UNREACHABLE:
-        yield f"the follower {name} is unreachable: {replication.problem}", fix
+        yield f"the secondary {name} is unreachable: {replication.problem}", fix
     elif replication.state == OTHER_PRIMARY:
         yield f"{name} no longer follows this site: {replication.problem}", _CHOOSE_PRIMARY
     elif replication.lag_s > LAG_MAX_S:
-        yield f"the follower {name} is {replication.lag_s:.0f} s behind this site{reported}", fix
+        yield f"the secondary {name} is {replication.lag_s:.0f} s behind this site{reported}", fix
 
 
 def override_problems(site: SiteStatus, config: Config) -> Found:

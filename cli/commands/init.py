@@ -176,7 +176,7 @@ def _prepare_bootstrap(call: Call, file: Path, data_dir: Path) -> tuple[Client, 
     config = _load(file)
     if (primary := config.primary_datacenter) and primary != config.datacenter:
         raise Failed(  # the agent would use up its link token, and then refuse to bootstrap ACLs
-            f"{file.parent} sets primary_datacenter to {primary}, but a follower cannot create the first ACL tokens:"
+            f"{file.parent} sets primary_datacenter to {primary}, but a secondary cannot create the first ACL tokens:"
             " remove primary_datacenter and link_token, and run rostra init again. Then run `rostra link establish`"
             f" and `rostra link follow {primary}` (see docs/guides/datacenters.md)"
         )

@@ -39,7 +39,7 @@ def _promote(call: Call) -> int:
         say(f"{previous} handed over without loss, and now follows it.")
     else:
         say(
-            f"To make {previous} a follower, run `rostra link follow` there with this datacenter's name.",
+            f"To make {previous} a secondary, run `rostra link follow` there with this datacenter's name.",
             f"If it is gone for good, run: rostra link remove {previous}",
         )
     return 0

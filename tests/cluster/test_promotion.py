@@ -174,7 +174,7 @@ async def test_primary_takes_writes_again_if_a_handover_is_abandoned(
         hand_over = partial(follower._federation.outbound.call, "dc1", PRIMARY_HAND_OVER, behind)
         with pytest.raises(Denied):
             await hand_over(Caller())
-        with pytest.raises(Denied, match="only a follower"):
+        with pytest.raises(Denied, match="only a secondary"):
             await dc1.servers.call(PRIMARY_HAND_OVER, behind, caller=Caller(MANAGEMENT_TOKEN))
 
         assert await hand_over(Caller(MANAGEMENT_TOKEN)) is False

@@ -78,7 +78,7 @@ def test_both_sites_show_the_replication_without_acls(pair: Pair) -> None:
 def test_web_ui_switches_sites_and_keeps_the_last_known_data(pair: Pair) -> None:
     with chromium() as browser:
         at_primary = Visit(browser, pair.primary.api.address)
-        at_primary.open("links", "Followers", "dc2", "running")
+        at_primary.open("links", "Secondaries", "dc2", "running")
         assert at_primary.faults == []
 
         tab = Visit(browser, pair.follower.api.address)

@@ -126,7 +126,7 @@ class Overrides:
             return
         offers = self._offers[datacenter] = offers_in(card.get(CARD_KEY, ()))
         if self._node.is_leader and set(offers) - set(before):
-            event = "a follower has local overrides; `rostra link overrides` shows how to make them global"
+            event = "a secondary has local overrides; `rostra link overrides` shows how to make them global"
             self._logged.warn(event, key=datacenter, datacenter=datacenter, count=len(offers))
 
     def _of_followers(self) -> dict[str, tuple[Offer, ...]]:

@@ -204,7 +204,7 @@ class Promotions:
         link = node.tables.links.get(peer.link)
         if link is None or REPLICATION not in link.grants:
             raise Denied(
-                f"only a follower of {node.datacenter} can ask it to hand over: use `rostra link promote` there"
+                f"only a secondary of {node.datacenter} can ask it to hand over: use `rostra link promote` there"
             )
         self._check_global(caller or ANONYMOUS)
         federation_id, epoch = text_in(args, "federation_id", 64), index_in(args["epoch"])

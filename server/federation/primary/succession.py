@@ -182,7 +182,7 @@ class Succession:
         if is_proven(tables, tables.links.rows[name], card, has_acls=self._has_acls):
             return True
         self._logged.warn(
-            "ignoring a datacenter that claims to be the new primary but cannot prove that it was a follower",
+            "ignoring a datacenter that claims to be the new primary but cannot prove that it was a secondary",
             key=name,
             datacenter=name,
             hint=f"if you promoted it, run `rostra link follow {name}` here",

@@ -25,10 +25,10 @@ const LINKS = [
   ["Servers", (one) => one.Servers.map((server) => `${server.Name} (${server.Address})`), lines],
 ];
 const FOLLOWERS = [
-  ["Follower", "Name"],
+  ["Secondary", "Name"],
   ["Replication", "State", (state) => toned(REPLICATION_TONES[state] ?? "bad", state)],
   ["Lag", "LagSeconds", (seconds) => (seconds === null ? "" : `${number(seconds)} s`)],
-  ["Problem at the follower", "Problem"],
+  ["Problem at the secondary", "Problem"],
 ];
 const PEERS = [
   ["Peer", "Name"],
@@ -84,7 +84,7 @@ export default function Links() {
     <${Replication} diagnosis=${diagnosis} />
     ${(datacenter.length > 0 || !peer.length) && html`
       <${Table} title="Links" of=${links} rows=${datacenter} columns=${LINKS} empty="This datacenter has no links." />`}
-    ${followers.length > 0 && html`<${Table} title="Followers" rows=${followers} columns=${FOLLOWERS} />`}
+    ${followers.length > 0 && html`<${Table} title="Secondaries" rows=${followers} columns=${FOLLOWERS} />`}
     ${peer.length > 0 && html`
       <${Table} title="Peerings" rows=${peer.map((one) => ({ ...one, ...streamOf(one) }))} columns=${PEERS} />`}
     ${gateways.length > 0 && html`<${Table} title="Mesh gateways" rows=${gateways} columns=${GATEWAYS} />`}
