@@ -19,7 +19,7 @@ from rostra.server.node.server_node import ServerNode
 from rostra.server.node.watches import bytes_of, hashes_of
 from rostra.server.rpc.arguments import Peer, caller_of_peer, index_in, origin_in
 from rostra.server.rpc.fetch import answer_reads, check_reads
-from rostra.server.rpc.method import MethodHandler
+from rostra.server.rpc.method import MethodHandler, by_node_key
 from rostra.server.rpc.outcomes import AgentWrite, Proposed, settle, unforeseen
 from rostra.server.state.acl import PERMISSIONS_KEY, last_expiry_ms
 from rostra.server.state.commands import COMMAND_VOCABULARY, EDGE_VOCABULARY, QUERY_VOCABULARY
@@ -367,7 +367,9 @@ class Dispatcher:
         can, tables = self._node.can(caller), self._node.store.tables
         if can is not EVERYTHING and not handler.may(can, tables, args):
             raise self._node.refused(caller, can, lambda can: handler.may(can, tables, args), repr(args))
-        self._node.set_audit_caller(caller)
+        # A node that is authenticated by its key and sends no token does not act as the anonymous token.
+        is_by_node = handler.may is by_node_key and caller is not None and not caller.token
+        self._node.set_audit_caller(None if is_by_node else caller)
         return await handler.run(peer, args, caller, *stream)
 
     def log_unknown(self, peer: Peer, error: Unknown) -> None:

@@ -13,10 +13,12 @@ import pytest
 from rostra.agent.registration import held_changes
 from rostra.server.state.catalog import Deregister, Register
 from rostra.server.state.timeline import Entry
+from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied
 from rostra.wire.feature_level import LEVEL
+from rostra.wire.methods.members import MEMBER_LEAVE
 from rostra.wire.methods.timeline import TIMELINE_COPY, TIMELINE_READ
-from tests.support.acl_cluster import MANAGEMENT_TOKEN, manage
+from tests.support.acl_cluster import MANAGEMENT_TOKEN, AclCluster, manage
 from tests.support.followers import Following
 from tests.support.servers import Cluster
 from tests.support.waiting import eventually
@@ -156,3 +158,28 @@ async def test_token_sees_only_what_it_may_read_also_across_a_link(tmp_path: Pat
                 reply = await near.get(f"/v1/rostra/timeline?{bad}")
                 assert reply.status == 400
                 assert bad.partition("=")[0] in reply.text
+
+
+async def test_node_that_leaves_is_not_attributed_to_the_anonymous_token(tmp_path: Path) -> None:
+    async with AclCluster(tmp_path, 1) as cluster:
+        server = await cluster.leading()
+        await eventually(lambda: server.node.tables.accessors and server.node.level.in_force == LEVEL)
+        session, operator = cluster.session(server, "c1"), cluster.session(server)
+        await eventually(lambda: "c1" in server.node.tables.nodes.rows)
+        caller = Caller(MANAGEMENT_TOKEN)
+        await session.write(Register("c1", skip_node_update=True, service={"name": "web"}), caller=caller)
+        await session.call(MEMBER_LEAVE, {})
+        accessors: dict[str, str] = {}
+
+        async def is_recorded() -> bool:
+            messages = msgpack.Unpacker()
+            request = {**OF_WEB, "kinds": ["instance"], "mode": "default"}
+            async for piece in operator.download(TIMELINE_READ, request, caller=caller):
+                messages.feed(piece)
+            entries = [Entry(*row) for batch in list(messages)[1:] for row, _ in batch]
+            accessors.update({entry.action: entry.accessor for entry in entries})
+            return "removed" in accessors
+
+        await eventually(is_recorded)
+        assert accessors["added"]
+        assert accessors["removed"] == ""
