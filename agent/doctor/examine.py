@@ -59,6 +59,8 @@ def gather(
     if isinstance(response, Exception):
         raise response
     api, peers = response
+    if api is not None and api.is_config_unknown:  # the default ports may belong to another program
+        return Facts(time.time(), __version__, config=config, api=api)
     proxies = [number for _, number in api.proxies] if api is not None else []
     secrets = [
         part

@@ -166,6 +166,8 @@ class AgentStatus(NamedTuple):
     migration: str = ""
     migration_problems: tuple[str, ...] = ()
     migration_skipped: str = ""
+    #: No configuration was found or given, and the defaults of -dev do not describe this agent.
+    is_config_unknown: bool = False
 
 
 @dataclass(frozen=True, slots=True)

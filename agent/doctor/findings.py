@@ -75,10 +75,17 @@ def _not_applicable(reason: str) -> NotRun:
 Verdict = Iterable[Problem] | NotRun
 
 _NO_CONFIG = NotRun("the configuration cannot be read")
+_UNKNOWN_CONFIG = NotRun("it needs the agent's configuration: give -config-dir or -config-file on the agent's host")
 _NO_AGENT = NotRun("the agent is not running")
 _NO_LISTENERS = NotRun("the open ports of this host could not be listed")
 _NO_SERVER = NotRun("no server responded")
 _NO_DATA = _not_applicable("there is no data directory")
+
+#: Tests that need only the agent's responses, and neither its configuration nor its host.
+_API_ONLY = (
+    *("http-fast-path", "consul-api", "proxy-tokens", "envoy", "config-entries", "leader"),
+    *("links", "imports", "mesh-gateways", "link-levels", "replication", "local-overrides", "migration"),
+)
 
 
 class Test(NamedTuple):
@@ -127,11 +134,23 @@ def examine(facts: Facts) -> list[Finding]:
 def _verdict(test: Test, facts: Facts) -> list[Problem] | NotRun:
     if facts.config is None and test.name != "configuration":
         return _NO_CONFIG
+    if facts.api is not None and facts.api.is_config_unknown and test.name not in _API_ONLY:
+        return _verdict_without_config(test, facts.api)
     verdict = test.judge(facts)
     found = verdict if isinstance(verdict, NotRun) else list(verdict)
     if reasons := [facts.unfinished[probe] for probe in test.needs if probe in facts.unfinished]:
         return found if isinstance(found, list) and found else NotRun(reasons[0])
     return found
+
+
+def _verdict_without_config(test: Test, api: AgentStatus) -> list[Problem] | NotRun:
+    """Judge a test of the host when only the agent's address is known. A response proves that the agent runs."""
+    if test.name == "agent":
+        fix = "start the agent, or correct its address with -http-addr"
+        return [Problem(api.error, fix)] if api.error else []
+    if test.name == "agent-answers":
+        return _NO_AGENT if api.error else []
+    return _UNKNOWN_CONFIG
 
 
 def _no_api(facts: Facts) -> NotRun:

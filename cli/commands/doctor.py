@@ -57,7 +57,7 @@ def _examined(call: Call) -> int:
     def ask_agent() -> tuple[AgentStatus | None, tuple[str, ...]] | Failed:
         assert config is not None
         try:
-            return _ask_agent(config, call.flags)
+            return _ask_agent(config, call.flags, is_config_assumed=not given)
         except Failed as e:  # a flag or variable is unusable, which says nothing about the agent
             return Failed(e.message, CANNOT_RUN)
 
@@ -102,18 +102,23 @@ def _show(findings: list[Finding], results: list[Result]) -> None:
 # -- the agent ---------------------------------------------------------------------------------------------------------
 
 
-def _ask_agent(config: Config, flags: Mapping[str, Any]) -> tuple[AgentStatus | None, tuple[str, ...]]:
+def _ask_agent(
+    config: Config, flags: Mapping[str, Any], *, is_config_assumed: bool
+) -> tuple[AgentStatus | None, tuple[str, ...]]:
     """Return the agent's status and the Raft peers. The status is None if the agent's address is unknown."""
     from rostra.agent.doctor.facts import AgentStatus
 
     client = _client(config, flags)
     if client is None:
         return None, ()
+    is_elsewhere = is_config_assumed and not _is_address_of(config, client.address)
     try:
         about = client.get(path("agent", "version"))
     except Failed as e:
-        return AgentStatus(client.address, error=str(e)), ()
+        return AgentStatus(client.address, error=str(e), is_config_unknown=is_elsewhere), ()
     api = AgentStatus(client.address, version=str(about.get("Rostra", "")))
+    if is_elsewhere or (is_config_assumed and not _confirms_dns_settings(config, client)):
+        api = api._replace(is_config_unknown=True)
     if isinstance(fast_path := about.get("HTTPFastPath"), dict):
         api = api._replace(fast_path_disabled_by=tuple(map(str, fast_path.get("DisabledBy") or ())))
     if isinstance(consul_api := about.get("ConsulAPI"), dict):
@@ -176,6 +181,20 @@ def _is_address_of(config: Config, url: str) -> bool:
         parts = urlsplit(url)
         return (parts.port or (443 if is_tls else 80)) == port and serves(hosts, parts.hostname or "")
     except (OSError, ValueError):
+        return False
+
+
+def _confirms_dns_settings(config: Config, client: Client) -> bool:
+    """Return whether the agent reports that it serves DNS at the addresses and for the domain of `config`."""
+    from rostra.agent.doctor.host import serves
+
+    try:
+        reported = client.get(path("agent", "self"))["DebugConfig"]
+        if (reported["DNSPort"], reported["DNSDomain"]) != (config.dns_port, f"{config.domain}."):
+            return False
+        hosts = [urlsplit(address).hostname or "" for address in reported["DNSAddrs"]]
+        return config.dns_port < 0 or all(serves(hosts, host) for host in config.dns_addrs)
+    except (Failed, KeyError, OSError, ValueError):
         return False
 
 

@@ -550,5 +550,18 @@ def test_an_envoy_that_is_needed_and_missing_is_named(processes: Processes) -> N
     eventually("it is named", is_named, 15)
 
 
+def test_agent_on_other_ports_does_not_fail_without_its_configuration(processes: Processes) -> None:
+    agent = processes.dev()
+    by_flag = processes.rostra("doctor", "-format=json", f"-http-addr={agent.api.address}")
+    for done in (by_flag, agent.rostra("doctor", "-format=json")):
+        findings = {one["Name"]: one for one in json.loads(done.out)["Findings"]}
+        assert [one for one in findings.values() if one["Status"] == "fault"] == []
+        assert done.status == 3
+        assert {findings[name]["Status"] for name in ("agent", "agent-answers", "leader", "envoy")} == {"healthy"}
+        for name in ("settings", "disk-space", "port-taken", "port-closed", "agent-token", "trust", "dns"):
+            assert findings[name]["Skipped"]
+            assert "-config-dir" in findings[name]["Found"]
+
+
 def test_no_fault_remains(hosts: Hosts) -> None:
     eventually("no fault is named", lambda: hosts.faults(Look()) == [], 30)

@@ -8,6 +8,8 @@ from typing import Any
 
 import pytest
 
+from rostra.agent.doctor import examine, host
+from rostra.cli.commands import doctor
 from rostra.runtime.tls.secret import generate_secret
 from tests.support.ports import kept_port
 
@@ -73,3 +75,38 @@ def test_an_unusable_client_setting_is_named_in_one_line(
     done = rostra_cli("doctor", f"-config-dir={tmp_path}", f"-http-addr={agent.address}")
     assert (done.status, done.out, done.err.count("\n")) == (2, "", 1)
     assert (f"token file {tmp_path}/missing" if variable.endswith("FILE") else variable) in done.err
+
+
+def test_unresponsive_address_is_the_only_failure_without_a_configuration(
+    rostra_cli: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(doctor, "CONFIG_DIR", str(tmp_path))
+    address = f"127.0.0.1:{kept_port()}"
+    done = rostra_cli("doctor", f"-http-addr={address}", "-format=json")
+    (failed,) = (one for one in json.loads(done.out)["Findings"] if one["Status"] == "fault")
+    assert (done.status, failed["Name"]) == (1, "agent")
+    assert address in failed["Found"]
+
+
+@pytest.mark.parametrize(
+    ("status", "changed", "is_skipped"),
+    [(200, {}, False), (200, {"DNSPort": 1}, True), (200, {"DNSDomain": "other."}, True), (403, {}, True)],
+)
+def test_defaults_are_assumed_only_if_the_agent_at_the_default_address_confirms_them(
+    rostra_cli: Any,
+    agent: Any,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    status: int,
+    changed: dict[str, object],
+    is_skipped: bool,
+) -> None:
+    defaults = examine.read_configuration(["-dev", f"-http-port={agent.address.rpartition(':')[2]}", "-dns-port=-1"])
+    monkeypatch.setattr(examine, "read_configuration", lambda _: defaults)
+    monkeypatch.setattr(host, "ask_resolver", lambda _: None)
+    monkeypatch.setattr(doctor, "CONFIG_DIR", str(tmp_path))
+    reported = {"DNSPort": -1, "DNSDomain": "consul.", "DNSAddrs": []} | changed
+    agent.answers["GET", "/v1/agent/version"] = (200, {"Rostra": "0.2.0"})
+    agent.answers["GET", "/v1/agent/self"] = (status, {"DebugConfig": reported})
+    done = rostra_cli("doctor", f"-http-addr={agent.address}")
+    assert ("SKIP  dns " in done.out) == is_skipped
