@@ -342,6 +342,7 @@ class Server:
             introduced_key=self._introduced_ids.get,
             enrol=self._enrolment.enrol,
             refusal=joining.refusal,
+            installed_cas=lambda: self._identity.cluster_cas,
             accept_raft=self._accept_raft,
             bootstrap=self._greeted,
             handlers={

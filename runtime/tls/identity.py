@@ -159,6 +159,11 @@ class NodeIdentity:
                 self._server_context.renew()
 
     @property
+    def cluster_cas(self) -> Sequence[str]:
+        """The certificates of the trusted cluster CAs, without the CAs that are derived from the shared secret."""
+        return self._cluster_pem
+
+    @property
     def anchor_hashes(self) -> tuple[str, ...]:
         """The sorted hex SHA-256 of each trusted CA certificate. The leader tracks a CA rotation by these hashes."""
         return tuple(sorted(map(_hash_of, split_pem(self.anchors_pem))))

@@ -61,9 +61,9 @@ class OwnCertificate:
             await wait_at_most(EVERY_S, wall.until(self._identity.renew_at, self._trust_changed))
 
     async def _certify(self) -> bool:
-        """Renew the certificate if due, and report which CAs this server trusts. Return False if it is not a member
-        yet.
-        """
+        """Renew the certificate if due, and report which CAs this server trusts. Return False if it is too early."""
+        if self._node.raft is None:  # the replay of the Raft log passes through CAs that have since been retired
+            return False
         identity, tables = self._identity, self._node.store.tables
         cluster, member = tables.cluster.get(""), tables.members.get(self._name)
         if cluster is None or not cluster.ca_cert_pem or member is None or member.key_hash != identity.key_hash:

@@ -52,7 +52,7 @@ from rostra.server.rpc.dispatch import REMOVED, STREAMS_MAX, Dispatcher, not_a_s
 from rostra.server.rpc.listeners import has_hung_up, listen_locally, peer_process
 from rostra.server.rpc.method import MethodHandler
 from rostra.server.rpc.outcomes import unforeseen
-from rostra.server.state.cluster_ca import is_trusted
+from rostra.server.state.cluster_ca import has_key, is_trusted
 from rostra.server.state.dedup import clients_max
 from rostra.wire.barrier_record import HELLO_FIELD, RECORD_LEVEL
 from rostra.wire.bounds import NODE_NAME_RULE, is_node_name
@@ -120,6 +120,7 @@ class Endpoint:
         handlers: dict[str, MethodHandler],
         about: Callable[[], dict[str, object]],
         met: Callable[[str, dict[str, object]], None] = lambda server_id, hello: None,
+        installed_cas: Callable[[], Sequence[str]] = tuple,
         mesh_enabled: bool = True,
         site_protocols: Mapping[str, Serve] | None = None,
         links: LinkListener | None = None,
@@ -132,6 +133,7 @@ class Endpoint:
         self._enrol, self._accept_raft = enrol, accept_raft
         self._refusal = refusal  # returns why a node would not be admitted, or ""
         self._about = about
+        self._installed_cas = installed_cas
         self._record_id = ""
         self._protocols: dict[str, Serve] = {
             "rpc": self._serve_agent,
@@ -410,6 +412,14 @@ class Endpoint:
             raise Denied("only links between datacenters may pass through a mesh gateway")
         await self._serve(connection, peer, message)
 
+    def _trusts_ca(self, ca_key: bytes) -> bool:
+        """While the Raft log is replayed, the CAs in this server's TLS files can be newer than those of the state."""
+        tables = self._node.store.tables
+        is_replaying = self._node.raft is None and tables.cluster.rows
+        if is_replaying and (installed := self._installed_cas()):
+            return has_key(installed, ca_key)
+        return is_trusted(tables, ca_key)
+
     async def _serve(self, connection: FrameConnection, peer: Peer, message: dict[str, object]) -> None:
         """Check what all protocols over node TLS have in common, and serve the one that the hello names."""
         protocol = str(message.get("protocol"))[:32]
@@ -434,7 +444,7 @@ class Endpoint:
         if is_of_a_site:
             await self._site_protocols[protocol](connection, peer, message)
             return
-        if peer.ca_key and not is_trusted(self._node.store.tables, peer.ca_key):
+        if peer.ca_key and not self._trusts_ca(peer.ca_key):
             raise Denied(
                 "the certificate of this node is of a former cluster CA: without `encrypt` it needs a join token",
                 Reason.PREVIOUS_CA,

@@ -57,7 +57,11 @@ def trust_of(tables: Tables) -> TrustRow:
 def is_trusted(tables: Tables, ca_key: bytes) -> bool:
     """Return True if this is the public key (DER) of a trusted CA, or if the cluster has no CA yet."""
     anchors = trust_of(tables).anchors
-    return not anchors or any(ca_key in _der(pem) for pem in anchors)
+    return not anchors or has_key(anchors, ca_key)
+
+
+def has_key(ca_pems: Iterable[str], ca_key: bytes) -> bool:
+    return any(ca_key in _der(pem) for pem in ca_pems)
 
 
 def hash_of(ca_pem: str) -> str:

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
+from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.secret import parse_secrets
 from rostra.server.ca.issue import sign_node
+from rostra.server.raft.log import RaftLog
 from rostra.server.run import Server
 from rostra.server.state.cluster import CLUSTER_CA_KEY
 from rostra.server.state.cluster_ca import awaited, trust_of
 from rostra.server.state.kv import SetKey
-from rostra.wire.errors import Conflict, Denied, RostraError
+from rostra.wire.errors import Conflict, Denied, NoLeader, RostraError
 from rostra.wire.feature_level import LEVEL
 from tests.cluster.test_trust import Client, leader, line
 from tests.support.servers import Cluster
@@ -90,6 +94,53 @@ async def test_ca_rotation_is_transparent(tmp_path: Path) -> None:
             thief.install_certificate(_issued(server, thief), trust_of(tables).ca_pem)
             async with line(server, thief):
                 pass
+
+
+@pytest.fixture
+async def replaying(tmp_path, monkeypatch):
+    """A restarted server that has loaded a snapshot from before a rotation, but not the Raft log after it."""
+    async with Cluster(tmp_path, size=1) as cluster:
+        await _has_begun(cluster)
+        stopped = await cluster.leading()
+        tables = stopped.node.tables
+        previous_ca = tables.cluster.rows[""].ca_cert_pem, str(stopped.node.store.secret(CLUSTER_CA_KEY))
+        assert await stopped.node.raft._snapshots.take()
+        await cluster.call("cluster-ca.rotate", {})
+        await eventually(lambda: _is_done(stopped) and stopped._identity.trusts(*trust_of(tables)))
+        await cluster.stop("s1")
+        may_replay = asyncio.Event()
+        restore = RaftLog._restore
+
+        async def restore_and_wait(raft):
+            await restore(raft)
+            await may_replay.wait()
+
+        monkeypatch.setattr(RaftLog, "_restore", restore_and_wait)
+        server = await cluster.start("s1")
+        await eventually(lambda: trust_of(server.node.tables).ca_pem == previous_ca[0])
+        node = NodeIdentity.open(tmp_path / "c1", "c1", parse_secrets([cluster.secret]))
+        yield SimpleNamespace(server=server, stopped=stopped, previous_ca=previous_ca, node=node)
+        may_replay.set()
+        await cluster.leading()
+
+
+async def test_replaying_server_does_not_return_to_the_previous_ca(replaying):
+    await replaying.server._own_certificate._certify()
+
+    assert replaying.server._identity.trusts(*trust_of(replaying.stopped.node.tables))
+
+
+async def test_replaying_server_refuses_only_the_previous_ca(replaying):
+    node, previous_ca = replaying.node, replaying.previous_ca
+    node.install_certificate(_issued(replaying.stopped, node, ca=previous_ca), previous_ca[0])
+    with pytest.raises(Denied, match="of a former cluster CA"):
+        async with line(replaying.server, node):
+            pass
+
+    node.install_certificate(_issued(replaying.stopped, node), trust_of(replaying.stopped.node.tables).ca_pem)
+    with suppress(NoLeader):  # unlike Denied, this does not make an agent discard its certificate
+        async with line(replaying.server, node):
+            pass
 
 
 async def test_rotation_waits_for_absent_node_until_force_leave(tmp_path: Path) -> None:
