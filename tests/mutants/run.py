@@ -31,8 +31,8 @@ ROOT = Path(__file__).parents[2]
 LEFT_OUT = shutil.ignore_patterns(
     ".git", ".venv", ".peers", "build", "*.egg-info", "__pycache__", ".*_cache", ".hypothesis", "node_modules"
 )
-#: For one mutant, and for one test in it.
-BOUND_S, TEST_S = 240, 30
+#: For one mutant, whose simulations can take minutes, and for one test in it.
+BOUND_S, TEST_S = 900, 30
 #: Exit status of tests/mutants/seeds.py when an invariant is broken.
 BROKEN = 3
 #: A failure of one of these says that the mutant is nonsense, not that a rule is missed.
