@@ -12,13 +12,14 @@ import pytest
 from tests.lab import hosts
 from tests.lab.conftest import Ansible, installed, wheels_of
 from tests.lab.page import follow
-from tests.support.processes import eventually
+from tests.support.processes import NotYet, eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(3600)]
 
 SITES = {"dc1": ["s1"], "dc2": ["s2", "api-1"], "edge": ["s3"]}
 SERVERS = {"dc1": "s1", "dc2": "s2", "edge": "s3"}
 TOKEN_FILE = "/etc/rostra/management-token"
+DIG = ("dig", "@127.0.0.1", "-p", "8600", "api.service.dc2.consul")
 
 
 @pytest.fixture(scope="module")
@@ -146,8 +147,12 @@ def _assert_federated(ansible: Ansible) -> None:
         return {site: {one["Name"] for one in links[site] if one["State"] == "active"} for site in SITES}
 
     def resolved() -> set[str]:
-        query = ("dig", "+short", "@127.0.0.1", "-p", "8600", "api.service.dc2.consul")
-        return {host.said(*query).strip() for host in ansible.lab.hosts.values()}
+        return {host.said(*DIG, "+short").strip() for host in ansible.lab.hosts.values()}
 
     eventually("all links are active", lambda: active_links() == {site: SITES.keys() - {site} for site in SITES}, 30)
-    eventually("all hosts resolve api in dc2", lambda: resolved() == {ansible.lab.hosts["api-1"].address}, 30)
+    try:
+        eventually("all hosts resolve api in dc2", lambda: resolved() == {ansible.lab.hosts["api-1"].address}, 30)
+    except NotYet:
+        for name, host in ansible.lab.hosts.items():
+            print(name, host.call(*DIG).stdout, host.call("journalctl", "-o", "cat", "-t", "rostra", "-n", "80").stdout)
+        raise
