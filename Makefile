@@ -98,8 +98,9 @@ docs: venv  ## generate docs/reference/cli.md, and the tables of other reference
 	@$(VENV)/bin/python -m tests.support.reference_tables
 	@$(VENV)/bin/python -m tests.support.cli_page
 
+# Without --use-pep517, the pip of Debian 12 cannot build pysyncobj, which is published only as source.
 wheelhouse: venv  ## build/rostra-VERSION-pyX.Y.tar.gz: all that hosts without a network need, for this architecture and Python; FOR=3.13 for another
-	@rm -rf build/wheels* build/lib && $(VENV)/bin/python -m pip wheel --quiet --disable-pip-version-check -c constraints.txt -w build/wheels .
+	@rm -rf build/wheels* build/lib && $(VENV)/bin/python -m pip wheel --use-pep517 --quiet --disable-pip-version-check -c constraints.txt -w build/wheels .
 	@test -z "$(FOR)" || $(VENV)/bin/python -m pip download --quiet --disable-pip-version-check -c constraints.txt \
 	  --python-version=$(FOR) --only-binary=:all: -f build/wheels -d build/wheels$(FOR) build/wheels/rostra-*.whl
 	@version=$$(ls build/wheels | sed -n 's/^rostra-\(.*\)-py3.*/\1/p')-py$(or $(FOR),$$($(VENV)/bin/python -c 'import sys; print("%d.%d" % sys.version_info[:2])')) \
