@@ -81,7 +81,8 @@ def download_wheels(directory: Path) -> None:
     needed = [*settings["build-system"]["requires"], *project["dependencies"], *extras["envoy"], *extras["container"]]
     pip = [sys.executable, "-m", "pip", "--quiet"]
     pinned = f"--constraint={REPO}/constraints.txt"
-    run(*pip, "wheel", pinned, f"--wheel-dir={directory}", *needed)  # builds those that are published only as source
+    # This builds those that are published only as source.
+    run(*pip, "wheel", "--use-pep517", pinned, f"--wheel-dir={directory}", *needed)
     for_base = ["--python-version=3.11", "--only-binary=:all:", f"--find-links={directory}"]
     run(*pip, "download", pinned, *for_base, f"--dest={directory}", *needed)
 
