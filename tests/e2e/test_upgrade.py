@@ -17,7 +17,7 @@ from rostra.wire.feature_level import FIRST_LEVEL, LEVEL
 from tests.e2e.test_mesh import register
 from tests.support.load import Load
 from tests.support.processes import Cluster, EchoServer, Processes, eventually
-from tests.support.releases import VERSIONS, release, versions_with_long
+from tests.support.releases import PREVIOUS_LEVEL_VERSION, VERSIONS, release, versions_with_long
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(600)]
 
@@ -138,7 +138,7 @@ def test_rolling_upgrade_and_rollback_lose_nothing(processes: Processes, version
     fleet.judge()
 
 
-@pytest.mark.parametrize("version", versions_with_long("0.1.0", "0.2.0.dev0", VERSIONS[-1]))
+@pytest.mark.parametrize("version", versions_with_long("0.1.0", "0.2.0.dev0", PREVIOUS_LEVEL_VERSION))
 def test_old_and_new_proxies_work_with_both_servers_and_fail_closed_on_l7_rules(
     processes: Processes, version: str
 ) -> None:

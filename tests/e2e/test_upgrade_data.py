@@ -28,10 +28,12 @@ from tests.support.processes import (
     new_host,
     run,
 )
-from tests.support.releases import LEVEL_1, VERSIONS, release, versions_with_long
+from tests.support.releases import LEVEL_1, LEVELS, VERSIONS, release, versions_with_long
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(600)]
 
+#: From this feature level on, a release records the creation of an intention.
+HISTORY_LEVEL = 6
 ISSUER_KEY = ec.generate_private_key(ec.SECP256R1())
 #: Reads of what every release stores, and of what only releases with ACLs store.
 COMMON_READS = (
@@ -185,7 +187,7 @@ def test_cluster_with_acls_keeps_its_data_and_permissions(processes: Processes, 
         ]
         assert [(one["Action"], one["Value"]["Action"]) for one in versions] == [
             ("changed", "deny"),
-            ("existing", "allow"),
+            ("created" if LEVELS[version] >= HISTORY_LEVEL else "existing", "allow"),
         ]
 
         call(server, "PUT", "snapshot", snapshot, management)
@@ -237,7 +239,7 @@ def test_servers_of_level_1_must_be_upgraded_together_and_the_log_says_so(proces
     eventually("the new level", lambda: call(s1, "GET", "operator/features")["Level"] == LEVEL)
 
 
-def test_metrics_of_the_newest_release_keep_their_names(processes: Processes) -> None:
+def test_metrics_of_the_two_newest_releases_keep_their_names(processes: Processes) -> None:
     def start(name: str, version: Mapping[str, str]) -> Agent:
         agent = processes.agent(name, "-dev", env=version)
         eventually("the agent is ready", agent.is_registered, 15)
@@ -249,10 +251,12 @@ def test_metrics_of_the_newest_release_keep_their_names(processes: Processes) ->
         return {metric["Name"] for kind in ("Gauges", "Counters", "Samples") for metric in metrics[kind]}
 
     new = start("new", {})
-    old = start("old", release(VERSIONS[-1], processes.directory))
+    old = [start(f"old{n}", release(version, processes.directory)) for n, version in enumerate(VERSIONS[-2:])]
     # Some gauges are set periodically. The capacity gauges have the longest interval, so they appear last.
-    eventually("the release reports its capacity", lambda: "consul.server.bounds.memory" in names(old), 60)
-    released = names(old)
+    eventually(
+        "both report their capacity", lambda: all("consul.server.bounds.memory" in names(one) for one in old), 60
+    )
+    released = {name for agent in old for name in names(agent)}
 
     def none_is_missing() -> bool:
         assert released - names(new) == set()

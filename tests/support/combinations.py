@@ -22,7 +22,7 @@ from rostra.mesh.virtual import virtual_address
 from tests.support import gateway_sites
 from tests.support.mesh_entries import entry
 from tests.support.processes import Agent, Answer, EchoServer, Processes, eventually, free_port
-from tests.support.releases import VERSIONS, release
+from tests.support.releases import PREVIOUS_LEVEL_VERSION, release
 from tests.support.traffic import ONE_THREAD, App, At, ask, serve, write
 
 SERVICES = ("api", "db")
@@ -37,7 +37,7 @@ class Selection(NamedTuple):
     process: str
     upstreams: str
     path: str  # the gateway is a terminating gateway at one site, and a pair of mesh gateways between two
-    versions: str  # which agent runs the last release
+    versions: str  # which agent runs the release of the previous feature level
 
     def __str__(self) -> str:
         return "-".join(self)
@@ -132,7 +132,7 @@ class Mesh:
         self.agents: dict[str, Agent] = {}
 
         def start(name: str, *flags: str) -> Agent:
-            env = release(VERSIONS[-1], directory) if name == old else None
+            env = release(PREVIOUS_LEVEL_VERSION, directory) if name == old else None
             agent = self._processes.agent(
                 name, settings, secret, ONE_THREAD, *flags, data_dir=directory / name, env=env
             )
