@@ -62,7 +62,7 @@ def add_terminating(
         compiled.listener(
             "default",
             at,
-            [*chains, {}],
+            chains or [{}],  # Envoy requires one, but logs an unknown SNI only if no filter chain matches
             listener_filters=_INSPECTOR,
             traffic_direction="INBOUND",
             **flows.of_handshakes(compiled.own, has_sites=any(one.inbound.sites for one in services)),

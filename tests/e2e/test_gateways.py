@@ -308,3 +308,23 @@ def test_terminating_gateway_gives_external_service_identity_and_intentions(site
     write(agent, intentions("billing", any="deny"))
     with calling(by_builtin, 0.2):
         flow(agent, "destination=billing&denied&by=source,rule", Source="old-style", Rule="* => billing")
+
+
+@pytest.mark.slow
+def test_terminating_gateway_logs_a_connection_for_an_unknown_service(processes: Processes, tmp_path: Path) -> None:
+    agent = processes.dev("logs", f'-hcl=access_log_dir="{tmp_path}"')
+    port = free_port(agent.host)
+    write(agent, entry("proxy-defaults", "global", AccessLogs={"Enabled": True, "Type": "file", "Path": "all"}))
+    write(agent, entry("terminating-gateway", "exit", Services=[{"Name": "billing"}]))
+    agent.api.done("/v1/agent/service/register", {"Name": "exit", "Kind": "terminating-gateway", "Port": port})
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+
+    def is_logged() -> bool:
+        with (
+            socket.create_connection((agent.host, port), 5) as connection,
+            pytest.raises((ssl.SSLEOFError, ConnectionError)),
+        ):
+            context.wrap_socket(connection, server_hostname="unknown.example")
+        return "unknown.example" in (tmp_path / "all").read_text()
+
+    eventually("the access log has the server name", is_logged, 15)
