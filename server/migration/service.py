@@ -64,7 +64,8 @@ class MigrationService:
             try:
                 await self._resume(row)
             except Exception as error:  # all servers have the same row, so an error would stop them all
-                reason = error.message if isinstance(error, RostraError) else repr(error)
+                # Not repr(): that of an encoding error contains the whole text, which may be a token or a private key.
+                reason = error.message if isinstance(error, RostraError) else f"{type(error).__name__}: {error}"
                 hint = "if this lasts, repeat `rostra migrate follow`"
                 self._warnings.warn("cannot resume the migration; retrying", reason=reason, hint=hint)
                 await asyncio.sleep(RETRY_S)

@@ -80,7 +80,7 @@ class Scenario:
             mesh.intend(service, web=ALLOW)
         self.allowed = mesh.callers("web")
         self.denied = mesh.callers("reports")
-        # With a second site, the last release's Envoy does not name the source of a refused handshake.
+        # With a second site, the Envoy of 0.3.0.dev0 does not name the source of a refused handshake.
         self.names_denied = not (mesh.far and self.selection.versions == "old_destination")
 
     def allow(self) -> None:
