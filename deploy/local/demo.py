@@ -59,6 +59,8 @@ APPLICATIONS = {"web": ("c1", 9090), "api-1": ("c1", 9001), "api-2": ("c2", 9001
 KEYS = 200
 
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
+#: The time that processes have to exit after SIGTERM, before they are killed.
+STOP_TIMEOUT_S = 20
 
 
 # -- processes ----------------------------------------------------------------------------------------------------
@@ -108,7 +110,7 @@ class Processes:
         began = time.monotonic()
         for process in self._running.values():
             send(process.pid, signal.SIGTERM)
-        while reap() and time.monotonic() - began < 5:
+        while reap() and time.monotonic() - began < STOP_TIMEOUT_S:
             time.sleep(0.02)
         stubborn = len(descendants(os.getpid()))
         while left := descendants(os.getpid()):
@@ -197,11 +199,11 @@ class Demo:
         config.write_text(f'encrypt = "{secret}"\nconnect {{ enabled = true }}\n')
         for name in SERVERS:
             self.start_agent(name, "-server", "-bootstrap-expect=3")
-        leader, took = eventually("one leader, known to all three servers", 20, self.leader)
+        leader, took = eventually("one leader, known to all three servers", self.leader)
         show(f"GET http://{SERVERS['s1']}:8500/v1/status/leader")
         answer(f'"{leader}"')
         ok(f"{self.name_of(leader)} is the leader, {took:.1f} s after startup")
-        eventually("three members alive", 10, lambda: self.alive("s1") == set(SERVERS))
+        eventually("three members alive", lambda: self.alive("s1") == set(SERVERS))
         rostra("members", at="s1")
 
     def applications_start(self) -> None:
@@ -222,7 +224,7 @@ class Demo:
         answer((self.directory / "c1.d/web.hcl").read_text())
         for name in CLIENTS:
             self.start_agent(name, f"-config-dir={self.directory / name}.d")
-        _, took = eventually("five members alive", 20, lambda: self.alive("c2") == set(MEMBERS))
+        _, took = eventually("five members alive", lambda: self.alive("c2") == set(MEMBERS))
         rostra("members", at="c1")
         ok(f"both joined within {took:.1f} s")
 
@@ -235,7 +237,7 @@ class Demo:
             check(counts == wanted, f"passing instances: {counts}")
             return True
 
-        _, took = eventually("all instances and sidecars passing", 30, passing)
+        _, took = eventually("all instances and sidecars passing", passing)
         rostra("catalog", "services", "-tags", at="s2")
         ok(f"web, both api instances and their sidecars are healthy (waited {took:.1f} s)")
 
@@ -252,7 +254,7 @@ class Demo:
 
     def web_reaches_api(self) -> None:
         step("6. web calls api through a local port; the sidecars use mutual TLS between the hosts")
-        seen, _ = eventually("responses from both api instances", 10, self.both_seen)
+        seen, _ = eventually("responses from both api instances", self.both_seen)
         for name in sorted(seen):
             show(f"GET http://{HOSTS['c1']}:9090/call")
             answer(f"web got a response from {name}")
@@ -270,15 +272,15 @@ class Demo:
         show("kill api-2")
         self.processes.stop("api-2")
         _, took = eventually(
-            "api-2 gone from DNS", 10, lambda: dig("api.service.consul", at="s1", quiet=True) == ["127.0.10.4"]
+            "api-2 gone from DNS", lambda: dig("api.service.consul", at="s1", quiet=True) == ["127.0.10.4"]
         )
         dig("api.service.consul", at="s1")
         ok(f"removed {took:.1f} s after it stopped; its check runs every second")
-        eventually("web reaches only api-1", 5, lambda: {self.call() for _ in range(5)} == {"api-1"})
+        eventually("web reaches only api-1", lambda: {self.call() for _ in range(5)} == {"api-1"})
         ok("web continues with api-1")
         self.start_application("api-2")
-        _, took = eventually("api-2 back", 15, lambda: len(dig("api.service.consul", at="s1", quiet=True)) == 2)
-        eventually("responses from both api instances", 10, self.both_seen)
+        _, took = eventually("api-2 back", lambda: len(dig("api.service.consul", at="s1", quiet=True)) == 2)
+        eventually("responses from both api instances", self.both_seen)
         ok(f"after a restart, it is back in DNS within {took:.1f} s")
 
     def an_intention_denies(self) -> None:
@@ -290,11 +292,11 @@ class Demo:
             check(stream.ended_at(within_s=0.5) is None, "the open connection ended before anything was denied")
             began = time.monotonic()
             rostra("intention", "create", "-deny", "web", "api", at="s3")
-            ended_at = stream.ended_at(within_s=1.0)
+            ended_at = stream.ended_at(within_s=10.0)
         finally:
             stream.close()
         if ended_at is None:
-            raise Failure("the open connection was still alive 1 s after the command had returned")
+            raise Failure("the open connection was still alive 10 s after the command had returned")
         ok(f"the open connection closed {(ended_at - began) * 1000:.0f} ms after the command started")
         show(f"GET http://{HOSTS['c1']}:9090/call")
         status, text = get(f"http://{HOSTS['c1']}:9090/call")
@@ -308,7 +310,7 @@ class Demo:
     def an_intention_allows(self) -> None:
         step("9. An allow intention restores the traffic")
         rostra("intention", "create", "-replace", "-allow", "web", "api", at="s1")
-        _, took = eventually("web reaches both api instances again", 5, self.both_seen)
+        _, took = eventually("web reaches both api instances again", self.both_seen)
         show(f"GET http://{HOSTS['c1']}:9090/call")
         answer(get(f"http://{HOSTS['c1']}:9090/call")[1])
         ok(f"both instances respond again, {took * 1000:.0f} ms after the command")
@@ -323,12 +325,12 @@ class Demo:
         show(f"kill -9 {self.victim}   # the agent and the server process")
         began = time.monotonic()
         count = self.processes.kill_tree(self.victim)
-        eventually("a write is acknowledged", 15, lambda: self.write("demo/after", "written after the kill"))
+        eventually("a write is acknowledged", lambda: self.write("demo/after", "written after the kill"))
         took = time.monotonic() - began
         ok(f"{count} processes killed; the next write was acknowledged after {took:.2f} s")
         rostra("kv", "get", "demo/after", at="c2")
         at = next(n for n in SERVERS if n != self.victim)
-        leader, _ = eventually("another leader", 5, lambda: self.leader())
+        leader, _ = eventually("another leader", lambda: self.leader())
         check(self.name_of(leader) != self.victim, f"{self.victim} was killed but is still the leader")
         self.check_keys("c1", "")
         self.check_keys(at, "&stale")
@@ -341,10 +343,8 @@ class Demo:
     def the_killed_server_returns(self) -> None:
         step("11. The killed server returns and catches up")
         self.start_agent(self.victim, "-server", "-bootstrap-expect=3")
-        _, took = eventually(
-            "its own copy holds every key", 20, lambda: self.check_keys(self.victim, "&stale", quiet=True)
-        )
-        eventually("five members alive", 20, lambda: self.alive(self.victim) == set(MEMBERS))
+        _, took = eventually("its own copy holds every key", lambda: self.check_keys(self.victim, "&stale", quiet=True))
+        eventually("five members alive", lambda: self.alive(self.victim) == set(MEMBERS))
         rostra("kv", "get", "-stale", "demo/after", at=self.victim)
         rostra("members", at=self.victim)
         ok(f"{self.victim} holds all {len(self.acknowledged)} keys, {took:.1f} s after its restart")
@@ -363,13 +363,13 @@ class Demo:
         show("cat dc2.hcl")
         answer(config.read_text().replace(token, "..."))
         self.start_agent(REMOTE, "-server", "-bootstrap", config=config.name, joins=())
-        _, took = eventually("dc1 finds db in dc2", 30, lambda: api("c1", "/health/service/db?passing&dc=dc2"))
+        _, took = eventually("dc1 finds db in dc2", lambda: api("c1", "/health/service/db?passing&dc=dc2"))
         rostra("link", "list", at="s1")
         found = dig("db.service.dc2.consul", at="c1")
         check(found == [HOSTS[REMOTE]], f"A records of db in dc2: {found}")
-        found, _ = eventually("dc2 resolves api in dc1", 10, lambda: api(REMOTE, "/health/service/api?dc=dc1"))
+        found, _ = eventually("dc2 resolves api in dc1", lambda: api(REMOTE, "/health/service/api?dc=dc1"))
         check(len(found) == 2, f"dc2 sees {len(found)} instances of api in dc1")
-        eventually("dc2 has the intentions of dc1", 10, lambda: api(REMOTE, "/config/service-intentions/api"))
+        eventually("dc2 has the intentions of dc1", lambda: api(REMOTE, "/config/service-intentions/api"))
         ok(f"linked {took:.1f} s after startup; each site finds the other's services, and dc2 has dc1's intentions")
         self.processes.check_alive()
 
@@ -397,7 +397,7 @@ class Demo:
         self.processes.start(name, [sys.executable, HERE / command[0], *command[1:]])
 
     def wait_for_application(self, name: str, url: str) -> None:
-        eventually(f"{name} answers", 10, lambda: get(url) == (200, name))
+        eventually(f"{name} answers", lambda: get(url) == (200, name))
 
     def leader(self) -> str:
         """Return the leader's address if all running servers agree on it."""

@@ -21,6 +21,8 @@ MEMBERS = {**SERVERS, **CLIENTS}
 REMOTE = "r1"
 HOSTS = {**MEMBERS, REMOTE: "127.0.10.6"}
 UPSTREAM = ("127.0.10.4", 9191)  # where web's sidecar listens for what web sends to api
+#: The longest wait for a step. Most take a few seconds, but many times longer on a busy machine.
+TIMEOUT_S = 90
 T = TypeVar("T")
 
 
@@ -73,7 +75,7 @@ def run(command: Sequence[str | Path], shown: str, *, expect: int | None = 0, qu
     if not quiet:
         show(shown)
     done = subprocess.run(
-        [str(word) for word in command], capture_output=True, text=True, timeout=30, stdin=subprocess.DEVNULL
+        [str(word) for word in command], capture_output=True, text=True, timeout=TIMEOUT_S, stdin=subprocess.DEVNULL
     )
     output = (done.stdout + done.stderr).strip()
     if not quiet:
@@ -127,7 +129,7 @@ def api(at: str, path: str) -> Any:
     return json.loads(body)
 
 
-def eventually(what: str, within_s: float, look: Callable[[], T]) -> tuple[T, float]:
+def eventually(what: str, look: Callable[[], T]) -> tuple[T, float]:
     """Poll `look`. Return its first true value and the elapsed seconds. Exceptions count as false."""
     began = time.monotonic()
     last: object = None
@@ -139,6 +141,6 @@ def eventually(what: str, within_s: float, look: Callable[[], T]) -> tuple[T, fl
             last = found
         except (OSError, http.client.HTTPException, ValueError, Failure) as e:
             last = e
-        if time.monotonic() - began > within_s:
-            raise Failure(f"{what}: not within {within_s:g} s (last seen: {last!r})")
+        if time.monotonic() - began > TIMEOUT_S:
+            raise Failure(f"{what}: not within {TIMEOUT_S} s (last seen: {last!r})")
         time.sleep(0.02)

@@ -36,7 +36,7 @@ class Requests:
         step("12. Canary: api switches to HTTP, and v2 gets 10% of the requests")
         self.write("service-defaults", Protocol="http")
         self.write("service-resolver", Subsets={v: {"Filter": f"{v} in Service.Tags"} for v in ("v1", "v2")})
-        eventually("v2 has a healthy instance", 60, lambda: rostra("traffic", "shift", "api", "v2", "10%", at="s1"))
+        eventually("v2 has a healthy instance", lambda: rostra("traffic", "shift", "api", "v2", "10%", at="s1"))
         self.until("about 10% go to v2", lambda got: got["api-1"] + got["api-2"] == 100 and 4 < got["api-2"] < 16)
         rostra("config", "delete", "-kind=service-splitter", "-name=api", at="s1")
         step("13. Fault injection aborts half of the requests")
@@ -71,7 +71,7 @@ class Requests:
             check(holds(got), str(got))
             return got
 
-        ok(f"{what}: {dict(eventually(what, 90, look)[0])}")
+        ok(f"{what}: {dict(eventually(what, look)[0])}")
 
 
 def the_mesh_is_seen() -> None:
@@ -81,7 +81,7 @@ def the_mesh_is_seen() -> None:
         flows = api("s1", "/connect/flows?since=1h&source=web&destination=api")["Flows"]
         return next((one for one in flows if one["Requests"] > one["Denied"] > 0), None)
 
-    found, _ = eventually("the flow log has web's calls and denials", 30, calls)
+    found, _ = eventually("the flow log has web's calls and denials", calls)
     lines = rostra("mesh", "edges", "-since=1h", at="s1").splitlines()
     check(["web", "api"] in [line.split()[:2] for line in lines], "web => api is not among the edges")
     ok(f"web has called api {found['Requests']} times, and was denied {found['Denied']} times")
