@@ -112,6 +112,8 @@ EXIT_DAMAGED = 78
 
 #: How long a stopping leader may take to transfer leadership.
 LEADERSHIP_TRANSFER_S = 0.8
+#: How long a stopping server may take for a last snapshot.
+LAST_SNAPSHOT_S = 5.0
 #: The prefix of a development server's directory. One younger than STALE_S may not be locked yet.
 DEV_PREFIX = "rostra-dev-"
 STALE_S = 60.0
@@ -385,6 +387,15 @@ class Server:
 
     def _rows(self) -> int:
         return len(self.node.watches) + sum(len(table.rows) for table in self.node.tables.all)
+
+    async def prepare_restart(self) -> None:
+        """Shorten the next start, while this server still serves requests.
+
+        The agent on this host uses no other server, so its requests wait until the Raft log has been replayed.
+        """
+        await self._step_down()
+        if self._raft is not None:
+            await self._raft.shorten_replay(LAST_SNAPSHOT_S)
 
     async def stop(self) -> None:
         await self._step_down()
@@ -789,12 +800,16 @@ def _refusing() -> Iterator[None]:
         raise UnusableData(e.message) from None
 
 
-async def serve(settings: ServerSettings, ready: Callable[[dict[str, object]], None], stop: asyncio.Event) -> None:
+async def serve(
+    settings: ServerSettings, ready: Callable[[dict[str, object]], None], stop: asyncio.Event, *, is_child: bool
+) -> None:
     server = Server(settings, stop.set, owns_process=True)
     try:
         ready({"ready": await server.start()})
         await stop.wait()
         systemd.stopping()
+        if not is_child:  # a child stops with its agent, which does not wait that long
+            await server.prepare_restart()
     finally:
         with contextlib.suppress(AttributeError):
             await server.stop()
@@ -832,7 +847,7 @@ def run(
             loop.add_signal_handler(signal.SIGINT, stop.set)
         else:
             watch(lambda: loop.call_soon_threadsafe(stop.set))
-        await serve(settings, ready, stop)
+        await serve(settings, ready, stop, is_child=watch is not None)
 
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:

@@ -397,6 +397,10 @@ class RaftLog:
         """
         return await self._snapshots.copied(capture)
 
+    async def shorten_replay(self, timeout_s: float) -> None:
+        """Spend at most `timeout_s` on a snapshot, so that the next start has few entries to replay."""
+        await self._snapshots.take_before_restart(timeout_s)
+
     def introduce(self, introduced: Members) -> None:
         """Accept messages, but not votes, from these additional servers, because this server's member list may be
         outdated.

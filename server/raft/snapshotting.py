@@ -39,6 +39,9 @@ from rostra.wire.errors import Conflict
 
 log = logging.get("raft")
 
+#: Less applied log than this is replayed so quickly that a restart needs no snapshot.
+RESTART_REPLAY_BYTES = 1 << 20
+
 T = TypeVar("T")
 
 #: Limit on snapshot data that waits to be written.
@@ -242,6 +245,13 @@ class Snapshots:
         is_due = self._applied_bytes >= limits.snapshot_log_bytes or self._journal.log_bytes >= limits.log_bytes_max
         if is_due and self._loop.time() >= self._retry_s:
             self.take()
+
+    async def take_before_restart(self, timeout_s: float) -> None:
+        """Take a snapshot if the next start would otherwise replay many entries. Wait for at most `timeout_s`."""
+        if self._disk is not None and self._applied_bytes >= RESTART_REPLAY_BYTES:
+            self.take()
+        if self._taking is not None:
+            await asyncio.wait([self._taking], timeout=timeout_s)
 
     def take(self) -> asyncio.Future[Snapshot | None]:
         """Start taking a snapshot, unless one is already being taken, and return a future of that snapshot.

@@ -251,6 +251,24 @@ def test_agent_attaches_to_a_separate_server_unit_and_leaves_it_running(processe
     assert agent.process.tree() == [agent.process.pid]
 
 
+def test_a_separate_server_takes_a_snapshot_before_it_stops_if_its_log_is_long(processes: Processes) -> None:
+    host, data = new_host(), processes.directory / "s1"
+    ports = Ports.free(host)
+    flags = ["-node=s1", f"-bind={host}", f"-client={host}", *ports.flags, f"-data-dir={data}", "-bootstrap-expect=1"]
+    server = processes.start([*ROSTRA, "server", *flags])
+    eventually("its socket is there", (data / "server" / "core.sock").exists, 60)
+    agent = Agent("s1", host, ports, processes.start([*ROSTRA, "agent", "-server", *flags]), [], data, processes.env)
+    eventually("the agent is ready", agent.is_registered, 60)
+    for value_bytes, expects_snapshot in ((10, False), (400_000, True)):
+        keys = {f"k{number}": "x" * value_bytes for number in range(3)}
+        for key, value in keys.items():
+            assert agent.api.write_key(key, value)
+        assert server.stop() == 0
+        assert any((data / "server" / "raft").rglob("*snap*")) == expects_snapshot
+        server = processes.start([*ROSTRA, "server", *flags])
+        assert eventually("the server is back", lambda: agent.api.keys("k"), 60) == keys
+
+
 def test_a_second_server_on_a_data_directory_in_use_is_refused(processes: Processes) -> None:
     agent = processes.server()
     second = processes.start([*ROSTRA, "server", *[f for f in agent.argv[1:] if f != "-server"]])
