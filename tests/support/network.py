@@ -60,6 +60,8 @@ class Network:
     def close(self) -> None:
         for host, fd in self._fds.items():
             os.close(fd)
+            # The kernel removes a namespace's devices in the background, too late for a network with the same names.
+            run("ip", "link", "del", port_of(host))
             run("ip", "netns", "del", host)
         run("nft", "delete table bridge torture")
         run("ip", "link", "del", "br0")
