@@ -117,9 +117,11 @@ class LightAgent(wiring.RunningAgent):
         await self._open_join_port()
         return "", ""
 
-    async def _serve_dns(self, *given: Any) -> int:
+    async def _serve_dns(self, *given: Any) -> None:
         self._dns = partial(super()._serve_dns, *given)
-        return -1
+
+    async def _serve_front(self, *_: Any) -> None:
+        pass
 
     async def _serve_mesh(self, agent: Agent, *_: Any) -> None:
         agent.flows.start()
