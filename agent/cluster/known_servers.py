@@ -21,7 +21,10 @@ from rostra.wire.methods.status import LIST_SERVERS
 
 #: How often the list is refreshed: on a client, and on a server, whose agent is local and is asked by joining nodes.
 EVERY_S, EVERY_AT_SERVER_S = 60.0, 2.0
-
+#: A cluster with fewer servers may still be growing, and could soon outlive all that the agent knows.
+REDUNDANT_SERVERS = 3
+#: The refresh interval in such a cluster. It is shorter than the default time until a new server votes.
+EVERY_WHILE_GROWING_S = 5.0
 
 FILE_NAME = "servers.json"
 
@@ -76,5 +79,6 @@ class KnownServers:
     async def keep(self, servers: Servers) -> None:
         """Refresh the list periodically until cancelled."""
         while True:
-            await asyncio.sleep(self._every_s)
+            may_grow = len(self.now) < REDUNDANT_SERVERS
+            await asyncio.sleep(min(self._every_s, EVERY_WHILE_GROWING_S) if may_grow else self._every_s)
             await self.learn(servers)

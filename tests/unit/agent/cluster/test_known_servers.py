@@ -55,3 +55,22 @@ async def test_the_servers_are_remembered_for_the_next_start(session: Session, t
     for damaged in ("", "{", '[{"host": 1}]'):
         path.write_text(damaged)
         assert keys(KnownServers(path)) == []  # type: ignore[arg-type]
+
+
+async def test_list_is_refreshed_often_until_it_has_three_servers(session, monkeypatch):
+    pauses = []
+
+    async def add_server(pause_s):
+        pauses.append(pause_s)
+        if len(session.keys) == 3:
+            raise asyncio.CancelledError
+        session.keys.append(f"added-{len(pauses)}")
+
+    known = KnownServers(None)
+    await known.learn(session)
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncio, "sleep", add_server)
+        with pytest.raises(asyncio.CancelledError):
+            await known.keep(session)
+
+    assert pauses == [5, 5, 60]
