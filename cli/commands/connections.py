@@ -64,7 +64,7 @@ _FLAGS = (
     Flag("local", "Only connections at the proxies of the queried agent. Works without a server.", "switch"),
     FORMAT,
 )
-_TEXT = "Each proxy reports its own end of a connection. Exit status 2: a host or a proxy could not be included."
+_TEXT = "Each proxy reports its own end of a connection. Exit status 2: a host or a proxy did not respond."
 
 COMMANDS = {
     "list": Command(
@@ -83,7 +83,7 @@ COMMANDS = {
         _kill,
         _FLAGS,
         "agent",
-        _TEXT,
+        f"{_TEXT} It is also 2 if a selected sidecar has listeners in Envoy.",
         0,
         example="rostra connections kill -source=web -destination=db",
     ),

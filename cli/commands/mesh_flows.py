@@ -116,7 +116,10 @@ def _tap(call: Call) -> None:
             said.add(gap)
             note(f"Warning: {gap}")
         if not call["follow"]:
-            return note(f"no traffic in the last {call['since']}; use -follow to wait for some") if not rows else None
+            if not rows:
+                note(f"no traffic in the last {call['since']}; use -follow to wait for some")
+                note(_TAP_LIMIT)
+            return
         seen = set(rows)
         flush()
         time.sleep(_EVERY_S / 2)
@@ -276,6 +279,7 @@ _WIDE = Flag("wide", "Also show the SPIFFE identities of both ends.", "switch")
 _EXAMPLES = {"stat": "-since 1h", "top": "api", "edges": "-denied", "routes": "api", "tap": "-dst api -follow"}
 _EITHER = """SERVICE matches the source or the destination. For TCP, each connection counts as a request.
 Denied requests are counted apart from errors, and do not lower the success rate."""
+_TAP_LIMIT = "Each agent keeps only its latest calls, until it restarts. `rostra mesh edges` counts older ones too."
 
 OF_MESH = {
     name: Command(
@@ -284,7 +288,7 @@ OF_MESH = {
         run,
         flags,
         "agent",
-        _EITHER,
+        f"{_EITHER}\n{_TAP_LIMIT}" if name == "tap" else _EITHER,
         1,
         example=f"rostra mesh {name} {_EXAMPLES[name]}",
     )

@@ -305,7 +305,7 @@ PROXY_DEFAULTS = Kind(
     Field(
         "FailoverPolicy",
         parts.FAILOVER_POLICY,
-        "Default for resolvers that set none.",
+        "Accepted for compatibility. Targets are always tried in the listed order.",
         "1.17",
         support=parts.FAILOVER_POLICY_SUPPORT,
     ),

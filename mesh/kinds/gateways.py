@@ -376,7 +376,7 @@ _MATCH = Table(
     Subfield(
         "Method",
         Text(parts.METHODS, 'Method contains an invalid method "{}"', str.upper),
-        "Default: any value matches.",
+        "Default: any method. A `CONNECT` request matches no rule, and gets 404.",
     ),
     Subfield("Path", _Test("exact prefix regex"), "Default: any value matches."),
     Subfield("Headers", Many(_HEADER, "Headers[{}], "), "All of these conditions must match."),

@@ -127,8 +127,8 @@ LOCALITY = Field(
     support=Support(CALLERS & ENVOYS),
 )
 FAILOVER_POLICY = Table(
-    Subfield("Mode", Text("sequential order-by-locality"), "The order of targets.", default="sequential"),
-    Subfield("Regions", Many(NAME), "Regions, the preferred one first."),
+    Subfield("Mode", Text("sequential order-by-locality"), "`order-by-locality` has no effect.", default="sequential"),
+    Subfield("Regions", Many(NAME), "Has no effect."),
     title="Failover policy",
 )
 FAILOVER_POLICY_SUPPORT = Support(
@@ -236,7 +236,7 @@ PATHS = (
 METHOD_LIST = Subfield(
     "Methods",
     Many(Text(METHODS, 'Methods contains an invalid method "{}"', str.upper)),
-    "HTTP methods to match. Default: all.",
+    "HTTP methods to match. Default: all. HTTP listeners do not forward `CONNECT` requests.",
     rule=lambda methods: (f'Methods contains "{method}" more than once' for method in repeated(methods)),
 )
 #: Envoy accepts at most 1,024 bytes.

@@ -327,7 +327,7 @@ _FAILOVER = Table(
     Field(
         "Policy",
         parts.FAILOVER_POLICY,
-        "An alternative order of the targets.",
+        "Accepted for compatibility. Targets are always tried in the listed order.",
         "1.16",
         support=parts.FAILOVER_POLICY_SUPPORT,
     ),

@@ -46,11 +46,24 @@ def _rows(those: Iterable[Field], prefix: str, shared: list[Table]) -> Iterator[
         if isinstance(kind, Collection):
             name, kind = name + ("[name]" if isinstance(kind, MapOf) else "[]"), kind.item
         default = "required" if field.required else "" if field.default is None else f"`{field.default}`"
-        yield f"`{name}`", _named(kind), default, field.since, field.help
+        yield f"`{name}`", _named(kind), default, field.since, _description(field)
+        if _is_never_applied(field):
+            continue
         if isinstance(kind, Table) and not kind.title:
             yield from _rows(kind.fields, name + ".", shared)
         elif isinstance(kind, Table) and kind not in shared:
             shared.append(kind)
+
+
+def _is_never_applied(field: Field) -> bool:
+    return field.support is not None and not field.support.applied and not field.support.cases
+
+
+def _description(field: Field) -> str:
+    if not _is_never_applied(field):
+        return field.help
+    consequence = "Refused" if field.support.protects else "Has no effect"
+    return f"{consequence}: {field.support.instead}."
 
 
 def _named(kind: Type) -> str:

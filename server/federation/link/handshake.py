@@ -263,7 +263,10 @@ def _explain(error: Exception, datacenter: str) -> str:
             " linked again"
         )
     if "alert" in str(error).lower():
-        return f"{datacenter} does not trust this datacenter's link CA: remove the link at both sites, and link again"
+        return (
+            f"{datacenter} does not trust this datacenter's link CA: remove the link at both sites"
+            " (only at the primary, if one follows the other), and link again"
+        )
     if isinstance(error, ConnectionResetError | BrokenPipeError):
         return "the connection was closed during the TLS handshake"
     return explain(error)
