@@ -51,7 +51,8 @@ GOOD, FAILING, HANGING, UPSTREAM, STATIC = 9001, 9002, 9003, 9191, 9192
 BARE, TURN_S, WINDOW_S = "ours without the ledger", 2, 5
 SUBSETS = {name: {"Filter": f"Service.Meta.version == {name}"} for name in ("v1", "v2")}
 NGINX = """daemon off; master_process off; pid nginx.pid; events {{ worker_connections 4096; }}
-http {{ access_log off; keepalive_requests 100000000; split_clients $request_id $fails {{ 5% 1; * 0; }} {} }}"""
+http {{ client_body_temp_path t; proxy_temp_path t; fastcgi_temp_path t; uwsgi_temp_path t; scgi_temp_path t;
+access_log off; keepalive_requests 100000000; split_clients $request_id $fails {{ 5% 1; * 0; }} {} }}"""
 
 
 class Mesh:
