@@ -63,7 +63,8 @@ def _description(field: Field) -> str:
     if not _is_never_applied(field):
         return field.help
     consequence = "Refused" if field.support.protects else "Has no effect"
-    return f"{consequence}: {field.support.instead}."
+    advice = field.support.instead or "remove it"
+    return f"{consequence}. {advice[0].upper()}{advice[1:]}."
 
 
 def _named(kind: Type) -> str:
