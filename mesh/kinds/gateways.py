@@ -180,7 +180,7 @@ _LINKED = Table(
     ),
     Subfield("CertFile", TEXT, "Client certificate that the gateway presents."),
     Subfield("KeyFile", TEXT, "Private key of that certificate."),
-    Field("SNI", NAME, "Server name to send and to verify.", support=protective(TERMINATING_GATEWAYS)),
+    Field("SNI", NAME, "Server name to send and verify, with `CAFile`.", support=protective(TERMINATING_GATEWAYS)),
     Field("DisableAutoHostRewrite", SWITCH, "Do not rewrite the Host header.", "1.19", support=Support(HTTP)),
     rule=_linked,
 )
@@ -260,7 +260,7 @@ def _reference(kinds: str, what: str) -> Table:
     return Table(
         Subfield("Kind", kind, "Kind of the referenced entry.", default=kinds.split()[0], always=True),
         Subfield("Name", NAME, "Name of the referenced entry.", required=f"{what} reference must have a name"),
-        Subfield("SectionName", NAME, "Name of one listener of a gateway. Default: all."),
+        Subfield("SectionName", NAME, "Only in `Parents`: one listener's name. Default: all."),
         *TENANCY,
     )
 
@@ -275,7 +275,7 @@ _POLICY = Table(
     )
 )
 _API_LISTENER = Table(
-    Subfield("Name", NAME, "Name by which routes refer to the listener."),
+    Subfield("Name", NAME, "Required. Routes refer to the listener by it."),
     Field("Hostname", NAME, "Only requests for this host; it may begin with `*.`.", rule=_host, support=Support(HTTP)),
     needed("Port", Number(0, 65535, "listener port {} not in the range 1-65535"), "Port to listen on.", AS_BLOCK),
     needed(
@@ -340,7 +340,7 @@ class _Test(Table):
     """A match condition of an http-route. `Match` selects how `Value` is compared."""
 
     def __init__(self, ways: str, *more: Field) -> None:
-        way = Subfield("Match", Text(ways, 'match type "{}" is not supported'), "Type of comparison.")
+        way = Subfield("Match", Text(ways, 'match type "{}" is not supported'), "Required comparison type.")
         super().__init__(way, *more, Subfield("Value", TEXT, "Value to compare with."))
         self._is_of_path = not more
 

@@ -300,7 +300,7 @@ _REMOTE = Table(
     Subfield("RequestTimeoutMs", COUNT, "Timeout of one fetch."),
     Subfield("CacheDuration", _NS, "Time between fetches, in whole seconds.", default="10m"),
     Subfield("FetchAsynchronously", SWITCH, "Fetch the key set in the background. Proxies always do."),
-    Subfield("UseSNI", SWITCH, "Send the host name (SNI) in the TLS handshake."),
+    Subfield("UseSNI", SWITCH, "Send the host name (SNI). Proxies always do."),
     Subfield("RetryPolicy", _RETRY, "Retries of failed fetches."),
     Subfield("JWKSCluster", _CLUSTER, "Settings for connecting to the key server."),
 )

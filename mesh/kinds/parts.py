@@ -208,14 +208,14 @@ TIMEOUTS = (
     Subfield(
         "RequestTimeout",
         TIMEOUT,
-        "Timeout of a request, including retries. A negative value disables it.",
+        "Timeout of a request, including retries. Negative: none, the default for gRPC.",
         default="15s",
     ),
     Subfield("IdleTimeout", TIMEOUT, "Timeout while a request transfers no data. A negative value disables it."),
 )
 RETRIES = (
     Subfield("NumRetries", COUNT, "Maximum number of retries. 0 disables retries.", keeps_zero=True),
-    Subfield("RetryOnConnectFailure", SWITCH, "Retry if the connection fails."),
+    Subfield("RetryOnConnectFailure", SWITCH, "Failed connections are retried even without it."),
     Subfield(
         "RetryOn", Many(Text(_CONDITIONS, 'contains an invalid retry condition: "{}"')), "Retry on these conditions."
     ),
@@ -340,7 +340,7 @@ PASSIVE_HEALTH = Subfield(
             "MaxEjectionPercent",
             "max_ejection_percent",
             "Maximum percentage of ejected instances (default with "
-            "Envoy: 50). One can always be ejected, but never all.",
+            "Envoy: 50, or 100 with failover or other sites). One can always be ejected.",
             10,
         ),
         Subfield(

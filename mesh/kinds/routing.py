@@ -279,7 +279,7 @@ _HASH_POLICY = Table(
     Field(
         "FieldValue", TEXT, "Name of the header, cookie or query parameter.", rule=parts.one_line, support=Support(HTTP)
     ),
-    Field("CookieConfig", _COOKIE, "Generate the cookie if it is missing.", support=Support(HTTP)),
+    Field("CookieConfig", _COOKIE, "`Session` or `TTL` generates a missing cookie.", support=Support(HTTP)),
     Subfield("SourceIP", SWITCH, "Hash the caller's IP address."),
     Field("Terminal", SWITCH, "Skip the remaining policies if this one yields a hash.", support=Support(HTTP)),
     rule=_hash_policy,
@@ -289,7 +289,9 @@ _RING = Table(
     Subfield("MinimumRingSize", COUNT, "Minimum entries in the hash ring.", default=1024),
     Subfield("MaximumRingSize", COUNT, "Maximum entries in the hash ring.", default=8192),
 )
-_LEAST = Table(Subfield("ChoiceCount", Number(0, 64), "Number of random instances to compare.", default=2))
+_LEAST = Table(
+    Subfield("ChoiceCount", Number(0, 64), "Random instances to compare. Envoy without `LoadBalancer`: 10.", default=2)
+)
 _BALANCER = Table(
     Subfield("Policy", _POLICY, "Load balancing algorithm.", default="least_request"),
     Field("RingHashConfig", _RING, "Settings for `ring_hash`.", support=Support(ENVOYS)),
@@ -362,7 +364,7 @@ RESOLVER = Kind(
     Field(
         "RequestTimeout",
         parts.TIMEOUT,
-        "Timeout of a request. A negative value disables it.",
+        "Timeout of a request. Negative: none, the default for gRPC.",
         "1.15",
         "15s",
         support=Support(CALLERS & HTTP),

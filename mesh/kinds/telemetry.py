@@ -124,7 +124,7 @@ _TRACING = Table(
     Subfield(
         "Slow", DURATION, "Always keep requests that take this long. 0 disables this.", default="1s", keeps_zero=True
     ),
-    Subfield("Tags", MapOf(NAME, count_max=16), "Added to each span.", rule=_tags),
+    Subfield("Tags", MapOf(NAME, count_max=16), "Added to spans. Tags of `global` win.", rule=_tags),
     Field(
         "Propagation",
         Many(Text("w3c b3 b3multi datadog"), count_max=4),
