@@ -53,7 +53,7 @@ AGENT_FLAGS = (
     Flag(
         "http-addr",
         "Address of the agent: HOST:PORT, http://HOST:PORT, https://HOST:PORT or unix://PATH."
-        " Default: CONSUL_HTTP_ADDR, or 127.0.0.1:8500.",
+        " Default: ROSTRA_HTTP_ADDR, CONSUL_HTTP_ADDR, or 127.0.0.1:8500.",
     ),
     Flag("token", "ACL token. Takes precedence over CONSUL_HTTP_TOKEN_FILE and CONSUL_HTTP_TOKEN."),
     Flag("token-file", "File that holds the ACL token. Takes precedence over -token and the environment."),

@@ -615,7 +615,7 @@ def _commands() -> dict[str, Command]:
             max_args=1,
             usage=" RESOURCE:VERB:NAME",
             text="Permissions look like service:write:web, key:read:app/config or operator:read. Exit status 1:"
-            " the permission is denied.",
+            " the permission is denied, or the request failed.",
         ),
     }
     found["who-can"] = _command(

@@ -150,7 +150,7 @@ COMMANDS = {
         (FORMAT,),
         http_flags="agent",
         max_args=1,
-        text="Exit status 1: the log was altered; the output says where.",
+        text="Exit status 1: the log was altered or cannot be read.",
         example="rostra audit verify audit.jsonl",
     ),
 }

@@ -69,7 +69,7 @@ _TEXT = "Each proxy reports its own end of a connection. Exit status 2: a host o
 COMMANDS = {
     "list": Command(
         "connections list [options]",
-        "List the open connections of the mesh",
+        "List the open connections of the built-in proxies",
         _list,
         _FLAGS,
         "agent",

@@ -176,7 +176,7 @@ COMMANDS = {
             Flag("tag", "With -service, only services with a tag that matches this regular expression."),
             Flag("prefix", "KV prefix under which the job and its results are stored.", default="_rexec"),
             Flag("shell", "Run COMMAND with the node's $SHELL, or /bin/sh. Default: true.", "choice", True),
-            Flag("wait", "Stop waiting when no node has written anything for this long.", "duration", 2.0),
+            Flag("wait", "Stop after this long without a response; doubled while a command runs.", "duration", 2.0),
             Flag("wait-repl", "Time to let the job replicate before the nodes are notified.", "duration", 0.2),
             Flag("verbose", "Print each step.", "switch"),
         ),

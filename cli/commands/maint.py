@@ -59,7 +59,7 @@ COMMANDS = {
         (
             Flag(
                 "enable",
-                "Enable maintenance mode: a critical check removes the target from health queries and DNS.",
+                "Enable maintenance mode: a critical check removes the target from ?passing queries and DNS.",
                 "switch",
             ),
             Flag("disable", "Disable maintenance mode.", "switch"),

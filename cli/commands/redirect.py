@@ -253,7 +253,7 @@ _FLAGS = (
     Flag("exclude-outbound-cidr", "Do not redirect outbound connections to this network.", "texts"),
     Flag("netns", "Path of the network namespace to apply the rules in."),
     Flag("undo-after", "How long the rules last without -confirm.", "duration", 60.0),
-    Flag("confirm", "Keep the rules permanently, also across reboots.", "switch"),
+    Flag("confirm", "Keep the rules; with systemd and without -netns, also across reboots.", "switch"),
     Flag("unit-dir", "Directory for the systemd unit that loads the rules at boot.", default="/etc/systemd/system"),
     Flag("undo", "Remove the rules and the unit.", "switch"),
     Flag("status", "Show whether traffic is redirected, and who still connects without the mesh.", "switch"),
@@ -264,8 +264,8 @@ _FLAGS = (
     *unsupported("namespace", "there are no namespaces; omit the flag", accepts="default"),
 )
 _TEXT = (
-    f"These ports are not redirected: {', '.join(LEFT_ALONE)}. Neither are open connections, or"
-    " connections within the host."
+    f"These ports are not redirected, except at virtual IPs or as the service's own port: {', '.join(LEFT_ALONE)}."
+    " Neither are open connections, or connections within the host."
 )
 COMMAND = Command(
     "connect redirect-traffic [options]",

@@ -81,7 +81,7 @@ _NEW = (
     Flag("name", "Descriptive name of the session."),
     Flag("node", "Node whose failure invalidates the session. Default: the agent's node."),
     Flag(
-        "ttl", "TTL, from 10s to 24h. The session expires if it is not renewed within twice this time. Default: none."
+        "ttl", "TTL, from session_ttl_min (10s) to 24h. An unrenewed session expires after twice that. Default: none."
     ),
     Flag("lock-delay", "How long its locks cannot be acquired after the session is invalidated. Default: 15s."),
     Flag(

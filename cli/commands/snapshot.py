@@ -345,8 +345,8 @@ value and stored credential: protect it like the file.""",
         max_args=0,
         text="""
 Each snapshot is verified as by `snapshot save`, and is named rostra-TIME.snap. Files with other names are never
-removed. A failed save is logged and retried. If a timer on every server runs it with -interval=0 -while-leading=IP,
-only the leader saves, so backups continue after the loss of a host.""",
+removed. A failed save is retried unless -interval=0. If a timer on every server runs it with -interval=0
+-while-leading=IP, only the leader saves, so backups continue after the loss of a host.""",
         example="rostra snapshot agent -local-path=/var/backups/rostra -interval=1h -retain=30",
     ),
 }

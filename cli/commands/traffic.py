@@ -288,7 +288,7 @@ _FAULT = (
     Flag("delay", "Delay the requests by this duration.", "duration", 0.0),
     Flag("abort", "Respond with this HTTP status instead of calling the service.", "whole"),
     Flag("percent", "Percentage of the matching requests to affect. Default: 100.", default="100"),
-    Flag("for", "How long to inject the fault, from 1s to 168h. Required.", "duration", 0.0),
+    Flag("for", "How long to inject the fault, from 1s to 168h. Required unless -stop.", "duration", 0.0),
     Flag("source", "Affect only requests from this service. Repeatable.", "texts"),
     Flag("path", "Affect only requests whose path has this prefix."),
     Flag("stop", "Stop injecting faults now.", "switch"),

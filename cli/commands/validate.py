@@ -32,7 +32,7 @@ COMMANDS = {
         _validate,
         (
             Flag("config-format", "Format of all files, regardless of their extension: hcl or json."),
-            Flag("quiet", "Print nothing if the configuration is valid.", "switch"),
+            Flag("quiet", "Omit the success message and upgrade warnings.", "switch"),
         ),
         text="If the node has data, it also warns of keys that earlier releases ignored, and says what they do now.",
         example="rostra validate /etc/rostra.d",
