@@ -277,9 +277,9 @@ class Config:
     start_join: tuple[str, ...] = setting((), START_JOINS, "start_join", "join",
         "Like -retry-join, but the agent exits if it cannot join any address at startup. Repeatable.")
     retry_interval_s: float = setting(30.0, DURATION, "retry_interval", "retry-interval",
-        "Time between attempts to join.")
+        "Time between log messages about a failing join. The agent retries every few seconds.")
     retry_max: int = setting(0, WHOLE, "retry_max", "retry-max",
-        "Number of attempts to join before exiting. Default: 0, which retries forever.")
+        "Number of retry intervals without a server before exiting. Default: 0, which retries forever.")
     encrypt: Secret = setting(Secret(), SECRET_KEY, "encrypt", "encrypt",
         "The cluster secret, as printed by 'rostra keygen'.")
     join_token: Secret = setting(Secret(), TOKEN, "join_token", "",
@@ -297,7 +297,7 @@ class Config:
     links_through_gateways: bool = setting(False, QUOTABLE_SWITCH, "connect.enable_mesh_gateway_wan_federation", "",
         "On a server: links to other datacenters use only mesh gateways, instead of trying the servers first.")
     retry_interval_wan_s: float = setting(30.0, duration_up_to(86_400, 30), "retry_interval_wan", "retry-interval-wan",
-        "Time between attempts to link with other datacenters.")
+        "Longest time between attempts to link with other datacenters.")
     wan_port: int = setting(8302, OPTIONAL_PORT, "ports.serf_wan", "serf-wan-port",
         "In an address of another datacenter, this port stands for ports.server. Only -dev listens on it.")
     link_token: Secret = reloadable(Secret(), TOKEN, "link_token", "",
@@ -492,7 +492,7 @@ class Config:
     token_agent: Secret = reloadable(Secret(), TOKEN, "acl.tokens.agent acl_agent_token", "",
         "Token for the agent's own reads and writes. Default: acl.tokens.default.")
     token_files: Secret = reloadable(Secret(), TOKEN, "acl.tokens.config_file_service_registration", "",
-        "Token for services in configuration files that have none. Default: the agent and default tokens.")
+        "Token for services in configuration files that have none. Default: the default, then the agent token.")
     token_dns: Secret = reloadable(Secret(), TOKEN, "acl.tokens.dns", "",
         "Token for DNS queries. Default: acl.tokens.default, or the token that the agent got when it joined.")
     token_recovery: Secret = reloadable(Secret(), TOKEN,
