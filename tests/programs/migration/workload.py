@@ -116,7 +116,9 @@ class Workload:
 
     def acquires(self, host: Host, key: str) -> bool:
         """Try to acquire a lock with a new session."""
-        session = host.ask(self.token, "PUT", "session/create", {"TTL": "1h", "LockDelay": "60s"})["ID"]
+        create = partial(host.ask, self.token, "PUT", "session/create", {"TTL": "1h", "LockDelay": "60s"})
+        # Consul refuses sessions of a host that was cut off, until its gossip has found the host again.
+        session = wait_until(f"{host.name} gets a session", create)["ID"]
         return host.ask(self.token, "PUT", f"kv/app/{key}?acquire={session}")
 
     def summary(self) -> str:
