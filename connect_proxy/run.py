@@ -121,7 +121,7 @@ def parse_options(argv: Sequence[str], env: dict[str, str]) -> Options:
     options = Options(http_addr=address_from(env) or "http://127.0.0.1:8500")
     for attribute, variable in _TLS.items():
         setattr(options, attribute, env.get(variable, ""))
-    if env.get("CONSUL_HTTP_SSL", "").lower() in ("1", "true") and "://" not in options.http_addr:
+    if env.get("CONSUL_HTTP_SSL", "").lower() in ("1", "t", "true") and "://" not in options.http_addr:
         options.http_addr = "https://" + options.http_addr
     words = list(argv)
     for name, value in take_flags(words, _SWITCHES.__contains__):

@@ -30,7 +30,7 @@ class OpenConnections:
     away.
     """
 
-    per_client_max: int = 0
+    per_client_max: int = 0  # 0 for no limit
     head_s: float = HEAD_S
     check_s: float = 1.0
     all: set[OpenConnection] = field(default_factory=set)
@@ -47,7 +47,7 @@ class OpenConnections:
         """
         if remote := connection.remote:
             count = self._per_client.get(remote, 0)
-            if count >= self.per_client_max:
+            if 0 < self.per_client_max <= count:
                 own = {other for other in self._half_closed if other.remote == remote}
                 if not self.evict_half_closed_among(own):
                     return False

@@ -47,7 +47,11 @@ def _wanted(call: Call) -> list[dict[str, Any]]:
     if call["file"]:
         if not call.args:
             raise Failed("Error: -file needs at least one FILE, or - for stdin")
-        return [_from_file(name) for name in call.args]
+        intentions = [_from_file(name) for name in call.args]
+        for name, intention in zip(call.args, intentions, strict=True):
+            if call["deny"] and intention["Action"] == "allow":
+                raise Failed(f'Error: {name}: -deny does not apply to files: set "Action": "deny" there, or omit -deny')
+        return intentions
     if len(call.args) != 2:
         raise Failed("Error: Must specify two arguments: source and destination")
     peer, source = split_source(call.args[0])

@@ -35,7 +35,7 @@ def measured(
             **node.counts,
             "watch_deltas": node.watches.deltas,
             **node.watches.counts,
-            "internal_errors": len(node.store.internal_errors),
+            "internal_errors": sum(node.store.internal_errors.values()),
             "connections_rejected": endpoint.rejected,
             "connections_dropped": endpoint.dropped,
         },

@@ -1,5 +1,6 @@
 ---
-# docs/get-started/migrate.md says how it goes. Run it as often as you like; with `-e rostra_takes_over=true` Consul is stopped at the end.
+# docs/get-started/migrate-with-a-pause.md describes the steps.
+# Run it as often as you like; with `-e rostra_takes_over=true` Consul is stopped at the end.
 - name: Import each host's services from Consul
   hosts: rostra_servers:rostra_agents
   become: true

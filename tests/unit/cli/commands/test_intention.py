@@ -37,6 +37,14 @@ def test_creating_an_existing_intention_needs_replace(rostra_cli: Any, agent: An
     assert rostra_cli("intention", "create", "-replace", "-allow", "web", "db").out == "Replaced: web => db (allow)\n"
 
 
+def test_deny_flag_never_creates_an_allow_from_a_file(rostra_cli, agent, tmp_path):
+    agent.on("PUT", EXACT, b"true")
+    (tmp_path / "i.json").write_text('{"SourceName": "web", "DestinationName": "db"}')
+    done = rostra_cli("intention", "create", "-deny", "-file", f"{tmp_path}/i.json")
+    assert done.out == ""
+    assert f'{tmp_path}/i.json: -deny does not apply to files: set "Action": "deny"' in done.err
+
+
 def test_create_from_files(rostra_cli: Any, agent: Any, tmp_path: Path) -> None:
     agent.on("PUT", EXACT, b"true")
     (tmp_path / "i.json").write_text('{"sourcename": "f1", "DestinationName": "f2", "Action": "deny"}')
