@@ -36,7 +36,8 @@ class Pipes:
             if not path.is_fifo():
                 path.unlink(missing_ok=True)
                 os.mkfifo(path, 0o600)
-            os.chown(path, *user_ids())
+            if os.geteuid() == 0:  # otherwise Envoy has the same user, and the systemd units forbid chown
+                os.chown(path, *user_ids())
             # also open for writing, so it never reads EOF
             fd = self._open[path] = os.open(path, os.O_RDWR | os.O_NONBLOCK)
             asyncio.get_running_loop().add_reader(fd, self._read, fd)

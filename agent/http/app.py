@@ -203,6 +203,12 @@ class HttpServer:
                 shutil.chown(path, user, group)  # type: ignore[arg-type]
             except LookupError as e:
                 raise OSError(errno.EINVAL, f"unix_sockets: {e}") from None
+            except PermissionError:
+                raise OSError(
+                    errno.EINVAL,
+                    "unix_sockets: the agent may not set this owner. Another user needs root, a group needs membership,"
+                    " and a sandboxed systemd unit also needs SystemCallFilter=@chown",
+                ) from None
         self._listeners.append(listener)
         self._unix_paths.append(path)
 

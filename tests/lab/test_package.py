@@ -84,6 +84,34 @@ def test_package_starts_nothing_keeps_data_on_upgrade_and_purges_cleanly(
     assert there(host) == before
 
 
+def test_sandboxed_agent_records_the_flows_of_envoy(lab: hosts.Lab, package: Path) -> None:
+    host = lab.add("p2")
+    install(host, package)
+    install(host, REPO / hosts.run("make", "-s", "-C", str(REPO), "envoy-deb").split()[-1])
+    configuration = """
+        server = true
+        bootstrap_expect = 1
+        bind_addr = "127.0.0.1"
+        data_dir = "/var/lib/rostra"
+        connect { enabled = true }
+        config_entries { bootstrap = [{ kind = "service-defaults", name = "api", protocol = "http" }] }
+        services { name = "api", port = 8500, connect { sidecar_service {} } }
+        services {
+          name = "web"
+          connect { sidecar_service { proxy { upstreams = [{ destination_name = "api", local_bind_port = 9191 }] } } }
+        }
+    """
+    (host.directory / "root/srv/site.hcl").write_text(configuration)
+    host.said("install", "--mode=644", "/srv/site.hcl", "/etc/rostra.d/site.hcl")
+    host.said("systemctl", "start", *UNITS)
+
+    def is_recorded() -> bool:
+        host.call("python3", "-c", "import urllib.request as r; r.urlopen('http://127.0.0.1:9191/probe', timeout=5)")
+        return "/probe" in host.call("rostra", "mesh", "tap", "-since=1m").stdout
+
+    eventually("the request is in the flow log", is_recorded, 90)
+
+
 def test_role_installs_the_package_and_rolls_back_if_a_newer_one_does_not_start(
     lab: hosts.Lab, host: hosts.Host, package: Path
 ) -> None:
