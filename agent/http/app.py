@@ -8,7 +8,6 @@ sockets.
 from __future__ import annotations
 
 import asyncio
-import errno
 import os
 import shutil
 import ssl
@@ -66,7 +65,7 @@ from rostra.runtime import systemd
 from rostra.runtime.log import RateLimited, get
 from rostra.runtime.metrics import Histogram
 from rostra.runtime.tasks import Tasks
-from rostra.wire.errors import Denied
+from rostra.wire.errors import BadRequest, Denied
 from rostra.wire.reasons import Reason
 from rostra.wire.scheduler import get_scheduler
 
@@ -187,7 +186,7 @@ class HttpServer:
     async def listen_unix(self, path: str, *, mode: int = 0o660, owner: tuple[str, str] = ("", "")) -> None:
         """Listen on a Unix socket. A stale socket at `path` is replaced; any other file is not.
 
-        `owner` is the user and group, by name or number. Raises OSError.
+        `owner` is the user and group, by name or number. Raises OSError, or BadRequest if that owner cannot be set.
         """
         with suppress(FileNotFoundError):
             if stat.S_ISSOCK(os.stat(path).st_mode):
@@ -197,20 +196,19 @@ class HttpServer:
             listener = await asyncio.get_running_loop().create_unix_server(self._new_connection, path, backlog=BACKLOG)
         finally:
             os.umask(before)
+        self._listeners.append(listener)
+        self._unix_paths.append(path)
         if any(owner):
             user, group = (int(one) if one.isdecimal() else one or None for one in owner)
             try:
                 shutil.chown(path, user, group)  # type: ignore[arg-type]
             except LookupError as e:
-                raise OSError(errno.EINVAL, f"unix_sockets: {e}") from None
+                raise BadRequest(f"unix_sockets: {e}") from None
             except PermissionError:
-                raise OSError(
-                    errno.EINVAL,
+                raise BadRequest(
                     "unix_sockets: the agent may not set this owner. Another user needs root, a group needs membership,"
                     " and a sandboxed systemd unit also needs SystemCallFilter=@chown",
                 ) from None
-        self._listeners.append(listener)
-        self._unix_paths.append(path)
 
     async def close(self, timeout_s: float = 5.0) -> None:
         """Stop accepting, give responses in flight `timeout_s` to finish, and close all connections."""

@@ -3,6 +3,7 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+from unittest.mock import Mock
 
 import pytest
 
@@ -11,6 +12,7 @@ from rostra.agent.http.app import Deadlines
 from rostra.agent.http.permissions import anybody
 from rostra.agent.http.reply import WriteScheduler
 from rostra.agent.http.routing import Response, Route, text_response
+from rostra.wire.errors import BadRequest
 from tests.unit.agent.conftest import make_api
 
 BIG = 524289
@@ -225,9 +227,15 @@ async def test_it_listens_on_a_unix_socket_and_replaces_one_left_behind(api, tmp
     writer.write(b"GET /v1/status/leader HTTP/1.0\r\n\r\n")
     assert (await reader.read()).endswith(b'"127.0.0.1:8300"')
     writer.close()
-    with pytest.raises(OSError, match="unix_sockets: no such user: 'nobody-here'"):
+    with pytest.raises(BadRequest, match="unix_sockets: no such user: 'nobody-here'"):
         await api.server.listen_unix(path, owner=("nobody-here", ""))
     await api.server.listen_unix(path, owner=(str(os.getuid()), str(os.getgid())))
+
+
+async def test_forbidden_socket_owner_is_explained(api, tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "chown", Mock(side_effect=PermissionError))
+    with pytest.raises(BadRequest, match=r"unix_sockets: .*SystemCallFilter=@chown"):
+        await api.server.listen_unix(str(tmp_path / "s"), owner=("", "0"))
 
 
 async def test_it_does_not_remove_a_file_that_is_no_socket(api, tmp_path):
