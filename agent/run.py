@@ -77,6 +77,7 @@ def _status(error: RostraError) -> int:
 
 def main_server(argv: Sequence[str]) -> int:
     """Run `rostra server`: only the server process, as its own systemd unit. This host's agent attaches to it."""
+    core_dumps.disable()
     try:
         config = load(["-server", *argv])
     except ConfigErrors as e:
@@ -99,7 +100,7 @@ def main_server(argv: Sequence[str]) -> int:
         return run(ServerSettings.from_map(server_settings(config)), ready, None)
     except RostraError as e:
         print(escape(f"rostra server: {e.message}"), file=sys.stderr)
-        return 1
+        return _status(e)
     except OSError as e:
         print(escape(f"rostra server: cannot start: {describe_os_error(e)}"), file=sys.stderr)
         return 1

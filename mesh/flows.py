@@ -28,6 +28,8 @@ KEPT_S = {MINUTE: DAY, HOUR: 2 * DAY, DAY: 14 * DAY}
 #: Maximum flows in one response.
 FLOWS_MAX = 50_000
 NAME_CHARS_MAX = 256
+#: The gRPC statuses that OpenTelemetry counts as server errors.
+GRPC_FAILURES = (2, 4, 12, 13, 14, 15)
 
 
 class Flow(NamedTuple):

@@ -775,7 +775,7 @@ TESTS = (
     Test(
         "address",
         "the configured addresses belong to this host",
-        "set `bind_addr`, `advertise_addr` or `client_addr` to an address that `ip address` shows",
+        "set `bind_addr`, `client_addr` or `addresses` to an address that `ip address` shows",
         _address,
         needs=("foreign_addresses",),
     ),

@@ -23,6 +23,7 @@ from rostra.agent.cluster.interface import Servers
 from rostra.agent.envoy.admin import ask_admin
 from rostra.agent.envoy.instances import Envoys
 from rostra.agent.proxycfg.site_access import peer_intentions_of
+from rostra.mesh.flows import GRPC_FAILURES
 from rostra.mesh.rollout import BOUNDS_MS, CAUSES
 from rostra.server.state.intention import IntentionsFor
 from rostra.server.state.peer_intention import PeerIntentions
@@ -37,7 +38,7 @@ _DENIED_ROUNDS = 3
 #: The gRPC statuses here are the server errors, and 7, with which Envoy denies a request.
 _COUNTERS = (
     r"(?:retry\.)?upstream_rq_(?:completed|5xx|403|50[0234])|upstream_rq_time|upstream_cx_none_healthy"
-    r"|upstream_cx_connect_fail|grpc\.(?:2|4|7|13|14|15)"
+    rf"|upstream_cx_connect_fail|grpc\.(?:{'|'.join(map(str, GRPC_FAILURES))}|7)"
 )
 _COUNTER = re.compile(
     r"^cluster\.(?:[^.]+~)?([^.~]+)\.([^~]+)\.default\.([^.]+)\.internal\.[^.]+\.consul\.(?:source~([^.]+)\.)?"

@@ -16,7 +16,7 @@ from urllib.parse import unquote
 
 from rostra.acl.identity import BadIdentity, ServiceIdentity, parse, trust_domain_of
 from rostra.acl.intention import HERE, UNLINKED, Intention, Origin, deciding_rule, qualified, split_source
-from rostra.mesh.flows import ALLOWED, DENIED, DESTINATION, NAME_CHARS_MAX, SOURCE, UNKNOWN, Counts, Flow
+from rostra.mesh.flows import ALLOWED, DENIED, DESTINATION, GRPC_FAILURES, NAME_CHARS_MAX, SOURCE, UNKNOWN, Counts, Flow
 from rostra.mesh.kinds.parts import METHODS
 from rostra.mesh.paths import CHARS_MAX, class_of
 from rostra.mesh.server_names import parse_server_name
@@ -24,8 +24,9 @@ from rostra.mesh.server_names import parse_server_name
 _KEPT_MAX = 4096
 _NAMES_BYTES_MAX = 4 * NAME_CHARS_MAX
 _METHODS = {method.encode(): method for method in METHODS.split()} | {b"": ""}
-#: The gRPC statuses that mean a server error, and Envoy's response flags for a connection that was never made.
-_GRPC_FAILURES, _UNREACHED = ("2", "4", "13", "14", "15"), re.compile("UF|UH|UO|URX|NC|NR")
+_GRPC_FAILURES = tuple(map(str, GRPC_FAILURES))
+#: Envoy's response flags for a connection that was never made.
+_UNREACHED = re.compile("UF|UH|UO|URX|NC|NR")
 #: Envoy denies a gRPC request with this status and HTTP status 200. It is counted like a 403.
 _GRPC_DENIED = "7"
 #: Numbers and UUIDs in paths, which would make every line a cache miss.

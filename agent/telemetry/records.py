@@ -18,10 +18,10 @@ import orjson
 from rostra.acl.intention import HERE, UNLINKED, Origin, deciding_rule, qualified
 from rostra.agent.telemetry.control_spans import new_id
 from rostra.agent.telemetry.formats import Span
-from rostra.agent.xds.telemetry import GRPC_FAILURES
 from rostra.agent.xds.traffic import Inbound, Traffic
 from rostra.mesh import log_format
 from rostra.mesh.fields import Json
+from rostra.mesh.flows import GRPC_FAILURES
 from rostra.mesh.kinds.parts import METHODS
 from rostra.mesh.kinds.telemetry import Policy
 from rostra.wire.durations import MILLISECOND

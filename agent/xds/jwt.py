@@ -169,11 +169,14 @@ def _remote(compiled: Compiled, name: str, remote: Json) -> Json:
     issuer = Endpoint(host, url.port or (443 if is_tls else 80))
     cluster = add_cluster(compiled, cluster, ((issuer,),), settings)
     timeout = duration(remote.get("RequestTimeoutMs", 5000) * MILLISECOND)
-    pauses = {key: duration(ns) for key, ns in snake(again.get("RetryPolicyBackOff", {})).items()}
+    backoff = again.get("RetryPolicyBackOff", {})
+    if "MaxInterval" in backoff:  # Envoy then requires a base interval that is no longer
+        backoff = {"BaseInterval": min(SECOND, backoff["MaxInterval"])} | backoff
+    pauses = {key: duration(max(ns, MILLISECOND)) for key, ns in snake(backoff).items()}  # Envoy's minimum
     return some(
         http_uri={"uri": remote["URI"], "cluster": cluster, "timeout": timeout},
         cache_duration=duration(max(1, remote.get("CacheDuration", 600 * SECOND) // SECOND) * SECOND),
         # Only keys that Envoy fetches in the background stay in use after a failed fetch.
         async_fetch={"fast_listener": True, "failed_refetch_duration": _REFETCH},
-        retry_policy=some(num_retries=again.get("NumRetries"), retry_back_off="base_interval" in pauses and pauses),
+        retry_policy=some(num_retries=again.get("NumRetries"), retry_back_off=pauses),
     )

@@ -14,10 +14,9 @@ from rostra.agent.xds import rbac, shapes
 from rostra.agent.xds.shapes import LISTENERS, ROUTES, Compiled, Own, extension, per_route, some, typed
 from rostra.mesh import log_format
 from rostra.mesh.fields import Json
+from rostra.mesh.flows import GRPC_FAILURES
 from rostra.wire.durations import MILLISECOND
 
-#: The gRPC statuses that OpenTelemetry counts as server errors.
-GRPC_FAILURES = (2, 4, 12, 13, 14, 15)
 _HTTP, _TCP = "envoy.filters.network.http_connection_manager", "envoy.filters.network.tcp_proxy"
 _OF_RECORD = {
     "start_us": "%START_TIME(%s%6f)%",

@@ -10,10 +10,10 @@ from pathlib import Path
 from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.timeline import TIME_RANGE, check_time_range
-from rostra.cli.errors import Failed, failing
+from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import as_json, columns, note, say
 from rostra.runtime.escape import escape
-from rostra.runtime.inputs import InputError, read_lines
+from rostra.runtime.inputs import InputError, read_lines, read_pem
 
 #: How long a server may search its files before it sends the first line.
 SILENT_S = 300.0
@@ -77,6 +77,8 @@ def _export(call: Call) -> None:
 def _verify(call: Call) -> int:
     if call.args:
         return _verify_file(call, call.args[0])
+    if call["signer"] is not None:
+        raise UsageError("-signer needs the FILE of an export")
     found = [json.loads(line) for line in _lines(call, verify="1")]
     rows = [[one["Segment"], one["State"], one.get("Problem", "")] for one in found if "Segment" in one]
     if not call.print_if_json([one for one in found if "Segment" in one]):
@@ -100,6 +102,18 @@ def _verify_file(call: Call, name: str) -> int:
     from cryptography import x509
 
     signer = x509.load_pem_x509_certificate(certificate.encode())
+    if call["signer"] is None:
+        note("The signer's identity is not verified. To verify it, give that server's tls/node.pem with -signer.")
+    else:
+        try:
+            expected = x509.load_pem_x509_certificate(read_pem(call["signer"]).encode())
+        except ValueError:
+            raise Failed(f"-signer: {call['signer']} is not a PEM certificate; give a server's tls/node.pem") from None
+        if expected.public_key() != signer.public_key():
+            raise Failed(
+                f"{name}: it is signed with another key than that of {call['signer']}."
+                f" It names {escape(signer.subject.rfc4514_string())} as its signer"
+            )
     if not call.print_if_json({"Entries": count, "Signer": signer.subject.rfc4514_string()}):
         say(f"{count} entries, unchanged since server {signer.subject.rfc4514_string()} signed them")
     return 0
@@ -147,10 +161,11 @@ COMMANDS = {
         "audit verify [FILE]",
         "Check that the audit log, or an export of it, has not been altered",
         _verify,
-        (FORMAT,),
+        (Flag("signer", "Certificate whose key must have signed FILE: the tls/node.pem of that server."), FORMAT),
         http_flags="agent",
         max_args=1,
-        text="Exit status 1: the log was altered or cannot be read.",
+        text="Without -signer, an export that someone altered and signed with their own key passes.\n"
+        "Exit status 1: the log was altered, has another signer, or cannot be read.",
         example="rostra audit verify audit.jsonl",
     ),
 }

@@ -134,7 +134,7 @@ def _ask_agent(
         pass  # no server answers the agent
     api = api._replace(leader=leader)
     # While the agent is down, any program may listen on its port, so send tokens only to its Unix socket.
-    if not client.address.startswith("unix://"):
+    if not _is_socket_of(config, client.address):
         why = f"tokens are sent only to the agent's Unix socket, and the agent was reached at {client.address}"
         return _with_proxies(_with_site(api._replace(tokens_skipped=why), client), client), peers
     tokens = _tokens(config)
@@ -167,6 +167,18 @@ def _client(config: Config, flags: Mapping[str, Any]) -> Client | None:
     client = client_for(own)
     client.timeout_s, client.notes_filtering = ANSWER_S, False  # a test that ACLs hinder is reported as skipped
     return client
+
+
+def _is_socket_of(config: Config, url: str) -> bool:
+    """Return whether this URL names a Unix socket of the agent of this configuration."""
+    from rostra.agent.cluster.node_settings import api_socket
+
+    if not url.startswith("unix://"):
+        return False
+    if config.dev:
+        return True  # no configuration was read, so there are no tokens to protect
+    own = [api_socket(config.data_dir), *(address.removeprefix("unix://") for address in config.http_addrs)]
+    return os.path.realpath(url.removeprefix("unix://")) in map(os.path.realpath, own)
 
 
 def _is_address_of(config: Config, url: str) -> bool:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import signal
 import time
-from contextlib import suppress
 from pathlib import Path
 
 from rostra.cli.api import Client, path
@@ -69,12 +68,15 @@ def run(call: Call) -> int:
         say(f"Skipped: the leader is {leader}, and only the leader saves")
         return 0
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with suppress(KeyboardInterrupt):
+    try:
         for left in directory.glob(f".{_OURS}.*"):  # partial files of a killed run
             left.unlink(missing_ok=True)
         if call["interval"]:
             _keep_saving(call.client, directory, call["interval"], call["retain"])
         save(call.client, directory, call["retain"])
+    except KeyboardInterrupt:
+        if not call["interval"]:
+            raise  # the one snapshot may be missing
     return 0
 
 

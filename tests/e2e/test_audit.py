@@ -44,6 +44,14 @@ def test_audit_log_records_the_token_of_each_write_and_export_verifies(founded: 
     done = server.rostra("audit", "export", str(export), token=token)
     assert done.status == 0, done.err
     assert "CN=s1" in server.rostra("audit", "verify", str(export)).out
+    tls = server.directory / "data" / "tls"
+    assert "-signer" in server.rostra("audit", "verify", str(export)).err
+    done = server.rostra("audit", "verify", f"-signer={tls}/node.pem", str(export))
+    assert (done.status, done.err) == (0, "")
+    for other, problem in (("anchors.pem", "signed with another key"), ("node.key", "not a PEM certificate")):
+        done = server.rostra("audit", "verify", f"-signer={tls}/{other}", str(export))
+        assert done.status == 1
+        assert problem in done.err
     export.write_bytes(export.read_bytes().replace(b"config/db", b"config/DB"))
     done = server.rostra("audit", "verify", str(export))
     assert done.status == 1

@@ -37,7 +37,7 @@ def test_allowed_caller_counts_again_after_a_delay_and_across_envoy_restarts() -
 
 def test_denied_grpc_requests_do_not_dilute_the_error_rate() -> None:
     cluster = "cluster.v2.api.default.dc1.internal.domain.consul"
-    values = {"upstream_rq_completed": 1000, "grpc.7": 995, "grpc.13": 5}  # all with the HTTP status 200
+    values = {"upstream_rq_completed": 1000, "grpc.7": 995, "grpc.12": 2, "grpc.13": 3}  # all with the HTTP status 200
     page = json.dumps({"stats": [{"name": f"{cluster}.{name}", "value": n} for name, n in values.items()]})
     tally = CanaryCounter(last=Counter())
     tally.take(parse_stats(page.encode())["api", "v2", "dc1", ""], False)

@@ -48,3 +48,12 @@ def test_line_that_cannot_be_stored_is_skipped() -> None:
     flow_log.take(parser.calls(log.encode()), 60.0)
     flow_log.store(60.0)
     assert parser.unreadable == 2
+
+
+def test_an_unimplemented_grpc_method_is_a_failure() -> None:
+    log = f"End\t10\t1\t0\t0\tcall\tweb\t{URI}api\t0\t200 12\tapi/\tPOST\t/shop.Cart/Clear\n"
+    tallies = Tallies()
+    for flow, counts in Lines({}).calls(log.encode()):
+        count(tallies, flow, counts, 1000)
+    (row,) = flow_stats(tallies, FlowQuery(60, ("source", "destination")), 60.0)
+    assert (row["Requests"], row["Success"]) == (1, 0)

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import json
+import threading
+from http.server import BaseHTTPRequestHandler
 from pathlib import Path
+from socketserver import ThreadingUnixStreamServer
 from typing import Any
 
 import pytest
@@ -110,3 +113,29 @@ def test_defaults_are_assumed_only_if_the_agent_at_the_default_address_confirms_
     agent.answers["GET", "/v1/agent/self"] = (status, {"DebugConfig": reported})
     done = rostra_cli("doctor", f"-http-addr={agent.address}")
     assert ("SKIP  dns " in done.out) == is_skipped
+
+
+def test_no_token_is_sent_to_another_programs_unix_socket(rostra_cli, tmp_path, monkeypatch):
+    headers = []
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self):
+            headers.append(str(self.headers))
+            self.send_response_only(200 if self.path == "/v1/agent/version" else 500)
+            self.end_headers()
+            self.wfile.write(b"{}")
+
+    settings = {
+        "data_dir": f"{tmp_path}/data",
+        "bind_addr": "127.0.0.1",
+        "ports": {"http": kept_port(), "dns": -1},
+        "acl": {"enabled": True, "tokens": {"agent": "of-the-agent"}},
+    }
+    (tmp_path / "agent.json").write_text(json.dumps(settings))
+    monkeypatch.setenv("CONSUL_HTTP_ADDR", f"unix://{tmp_path}/a.sock")
+    with ThreadingUnixStreamServer(f"{tmp_path}/a.sock", Handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        rostra_cli("doctor", f"-config-file={tmp_path}/agent.json")
+        server.shutdown()
+    assert headers
+    assert "of-the-agent" not in "".join(headers)

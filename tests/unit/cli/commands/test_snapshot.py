@@ -182,3 +182,13 @@ def test_a_save_that_fails_is_tried_again_and_a_signal_ends_it(
     assert done.err.count("Error saving snapshot, retrying in") == 2
     assert done.out.startswith(f"Saved and verified snapshot to index {log.store.index}")
     assert len(list(tmp_path.iterdir())) == 1
+
+
+def test_a_single_save_that_is_interrupted_fails(rostra_cli, tmp_path, monkeypatch):
+    monkeypatch.setattr(snapshot_agent, "save", lambda *_: signal.raise_signal(signal.SIGTERM))
+    former = signal.getsignal(signal.SIGTERM)
+    try:
+        done = rostra_cli("snapshot", "agent", "-interval=0", f"-local-path={tmp_path}")
+    finally:
+        signal.signal(signal.SIGTERM, former)
+    assert done.status == 130

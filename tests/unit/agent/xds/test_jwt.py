@@ -1,0 +1,19 @@
+"""How Envoy fetches the keys of a JWT provider."""
+
+import pytest
+
+from rostra.agent.xds import jwt
+from rostra.agent.xds.resources import Compiler
+from rostra.agent.xds.traffic import Inbound, Traffic
+from tests.support.mesh_entries import entry
+from tests.unit.agent.xds.test_resources import SNAPSHOT
+
+
+@pytest.mark.parametrize(("longest", "first_s", "longest_s"), [("30s", 1, 30), ("500ms", 0.5, 0.5), (30, 0.001, 0.001)])
+def test_max_interval_applies_without_a_base_interval(longest, first_s, longest_s):
+    remote = {"URI": "http://127.0.0.1:1/keys", "RetryPolicy": {"RetryPolicyBackOff": {"MaxInterval": longest}}}
+    provider = entry("jwt-provider", "sso", JSONWebKeySet={"Remote": remote})
+    compiled = Compiler().compile(SNAPSHOT, Traffic("api-gateway", Inbound("edge", {}, (), {}), ()))
+    backoff = jwt._remote(compiled, "sso", provider["JSONWebKeySet"]["Remote"])["retry_policy"]["retry_back_off"]
+    seconds = {name: float(value.removesuffix("s")) for name, value in backoff.items()}
+    assert seconds == {"base_interval": first_s, "max_interval": longest_s}
