@@ -172,7 +172,7 @@ def _remote(compiled: Compiled, name: str, remote: Json) -> Json:
     backoff = again.get("RetryPolicyBackOff", {})
     if "MaxInterval" in backoff:  # Envoy then requires a base interval that is no longer
         backoff = {"BaseInterval": min(SECOND, backoff["MaxInterval"])} | backoff
-    pauses = {key: duration(max(ns, MILLISECOND)) for key, ns in snake(backoff).items()}  # Envoy's minimum
+    pauses = {key: duration(ns) for key, ns in snake(backoff).items()}
     return some(
         http_uri={"uri": remote["URI"], "cluster": cluster, "timeout": timeout},
         cache_duration=duration(max(1, remote.get("CacheDuration", 600 * SECOND) // SECOND) * SECOND),

@@ -177,7 +177,7 @@ def _is_socket_of(config: Config, url: str) -> bool:
         return False
     if config.dev:
         return True  # no configuration was read, so there are no tokens to protect
-    own = [api_socket(config.data_dir), *(address.removeprefix("unix://") for address in config.http_addrs)]
+    own = [str(api_socket(config.data_dir)), *(address.removeprefix("unix://") for address in config.http_addrs)]
     return os.path.realpath(url.removeprefix("unix://")) in map(os.path.realpath, own)
 
 

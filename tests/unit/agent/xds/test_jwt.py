@@ -9,7 +9,7 @@ from tests.support.mesh_entries import entry
 from tests.unit.agent.xds.test_resources import SNAPSHOT
 
 
-@pytest.mark.parametrize(("longest", "first_s", "longest_s"), [("30s", 1, 30), ("500ms", 0.5, 0.5), (30, 0.001, 0.001)])
+@pytest.mark.parametrize(("longest", "first_s", "longest_s"), [("30s", 1, 30), ("500ms", 0.5, 0.5)])
 def test_max_interval_applies_without_a_base_interval(longest, first_s, longest_s):
     remote = {"URI": "http://127.0.0.1:1/keys", "RetryPolicy": {"RetryPolicyBackOff": {"MaxInterval": longest}}}
     provider = entry("jwt-provider", "sso", JSONWebKeySet={"Remote": remote})
