@@ -98,7 +98,7 @@ IGNORED: tuple[Ignored, ...] = (
     unsupported("http_config.max_header_bytes limits.http_max_header_bytes",
         "the size limit for request headers is fixed at 256 KiB", _below(256 << 10)),
     unsupported("http_config.read_timeout http_config.read_header_timeout http_config.write_timeout",
-        "the request timeout is fixed at 30s, plus the wait time of a blocking query", _shorter_than(30)),
+        "the request timeout is fixed at 30s, and is longer for blocking queries and streams", _shorter_than(30)),
     unsupported("http_config.idle_timeout", "an idle connection is always closed after 5m", _shorter_than(300)),
     harmless("limits.rpc_client_timeout performance.rpc_hold_timeout rpc_hold_timeout",
         "requests to the servers have fixed deadlines"),

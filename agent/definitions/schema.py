@@ -55,9 +55,9 @@ def api_name(name: str) -> str:
 CHECK = Table(
     fields(
         types.TEXT,
-        id="unique ID on the node; default: `name`, or `service:ID` for a check inside a service",
+        id="unique ID on the node; default: `name`, or inside a service `service:ID` (`service:ID:N` if several)",
         check_id="alias of `id`",
-        name="display name; required for a standalone check without an `id`",
+        name="display name; required for a standalone check, except in a file if it has an `id`",
         notes="free text for operators",
         service_id="ID of the service that the check belongs to; default: the check belongs to the node",
         token="ACL token used to register it in the catalog",  # noqa: S106 - it says what a token is for
@@ -69,7 +69,7 @@ CHECK = Table(
     fields(
         types.DURATION,
         interval="time between runs; at least 1s",
-        timeout="timeout of one run; default 10s, or 30s for a script check",
+        timeout="timeout of one run; default 10s, or 30s for a script or Docker check",
         deregister_critical_service_after="deregister the service after being critical this long; at least 1m",
     ),
     fields(
@@ -242,7 +242,7 @@ _COMMON = (
     *fields(types.PEER, "peer_name", in_files=False),
     *fields(MapOf(ADDRESS), tagged_addresses="additional named addresses, each with `address` and `port`"),
     *fields(types.TEXT_MAP, meta="up to 64 key/value pairs of metadata"),
-    *fields(WEIGHTS, weights="SRV weights for the statuses `passing` and `warning`; default 1"),
+    *fields(WEIGHTS, weights="SRV weights for the statuses `passing` and `warning`; default 1; set both or none"),
     *fields(types.SWITCH, enable_tag_override="keep tags that others change in the catalog"),
     *fields(LOCALITY, locality="`region` and `zone` of this instance; default: those of its node"),
     *fields(CHECK, check="a health check; see below"),
@@ -279,7 +279,7 @@ WATCH = Table(
         prefix="the prefix to watch, for the type `keyprefix`",
         service="service name, for the types `service` and `connect_leaf`; optional for `checks`",
         service_id="service ID, for the type `agent_service`",
-        state="optional for `checks`: only checks with this status",
+        state="optional for `checks` without `service`: only checks with this status",
         name="optional for `event`: only events with this name",
         filter="optional for `services`, `nodes`, `service` and `checks`: an expression as in `?filter=`",
     ),
@@ -290,7 +290,7 @@ WATCH = Table(
     fields(types.ONE_OR_MORE, args="the handler as a program and its arguments, run without a shell"),
     fields(
         types.TEXT,
-        handler="the handler as a command line, run by `$SHELL`",
+        handler="the handler as a command line, run by `$SHELL`, or else by `/bin/sh`",
         handler_type="`script` (default) or `http`",
     ),
     fields(HTTP_HANDLER, http_handler_config="settings of a handler of type `http`; see below"),
