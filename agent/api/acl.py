@@ -788,7 +788,7 @@ async def clone_token(request: Request, agent: Agent) -> Response:
 
 
 async def delete_token(request: Request, agent: Agent) -> Response:
-    """Deletes a token. Its secret stops working immediately.
+    """Deletes a token. Its secret stops working immediately in this datacenter.
 
     Beyond Consul: a warning names the secondaries that do not have the deletion of a global token after a second.
     """
@@ -804,7 +804,7 @@ async def delete_token(request: Request, agent: Agent) -> Response:
 
 
 async def bootstrap(request: Request, agent: Agent) -> Response:
-    """Creates the initial management token. It works only once."""
+    """Creates the initial management token. It works only once, unless the bootstrap is reset."""
     secret = read_body(request, Table(fields(types.TEXT, "bootstrap_secret")), empty=True)["bootstrap_secret"]
     _check_chosen_ids("", secret)
     command = BootstrapAcls(str(uuid.uuid4()), secret or str(uuid.uuid4()))
@@ -843,7 +843,7 @@ async def explain(request: Request, agent: Agent) -> Response:
 
 
 async def who_can(request: Request, agent: Agent) -> Response:
-    """Lists the tokens and roles that have a permission, and the rules that grant it.
+    """Lists the tokens and roles that have a permission, at most 1,000 of each, and what grants it.
 
     Beyond Consul: Consul has no equivalent.
     """
@@ -909,7 +909,7 @@ async def replication(request: Request, agent: Agent) -> Response:
 
 
 async def legacy_token(request: Request, agent: Agent) -> Response:
-    """Always 410: legacy tokens from before Consul 1.4 are not supported."""
+    """410 with ACLs: legacy tokens from before Consul 1.4 are not supported."""
     raise HttpError(410, "ACL tokens of Consul before 1.4 are not supported: use /v1/acl/token and /v1/acl/policy")
 
 

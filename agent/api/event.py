@@ -41,7 +41,7 @@ async def fire(request: Request, agent: Agent) -> Response:
 
 
 async def every(request: Request, agent: Agent) -> Response:
-    """Lists the last 256 events for this node.
+    """Lists those of the datacenter's last 256 events that select this node.
 
     As in Consul, `X-Consul-Index` is computed from the newest event's ID, so it may also decrease.
 

@@ -54,8 +54,8 @@ async def read(request: Request, agent: Agent) -> Response:
 async def put(request: Request, agent: Agent) -> Response:
     """Writes the body as the key's value. Returns false if `?cas`, `?acquire` or `?release` prevented the write.
 
-    Beyond Consul: `LockIndex` never decreases, even if the key is written without the lock, so it can serve as a
-    fencing token.
+    Beyond Consul: `LockIndex` never decreases while the key exists, even if it is written without the lock, so it can
+    serve as a fencing token.
     """
     key = request.require("key", "Missing key name")
     query = request.query
@@ -72,7 +72,9 @@ async def put(request: Request, agent: Agent) -> Response:
 
 
 async def delete(request: Request, agent: Agent) -> Response:
-    """Deletes a key, or with `?recurse` all keys with that prefix. Returns false if `?cas` does not match."""
+    """Deletes a key, or with `?recurse` all keys with that prefix. Returns false if the key exists and `?cas` does not
+    match.
+    """
     query = request.query
     if query.has("recurse"):
         _refuse_together(request, "cas", "recurse")

@@ -278,7 +278,9 @@ def _best(tried: list[_Selected]) -> _Selected:
 
 
 async def explain(request: Request, agent: Agent) -> Response:
-    """Returns the prepared query that matches a name, with its template rendered."""
+    """Returns the prepared query that matches a name, with its template rendered. `connect`, `limit` and `near` have no
+    effect.
+    """
     options = request.reads.options
     _limit(request)  # as in Consul, an invalid one is an error
     definitions = await request.reads.rows(Queries(), may_cache=True)

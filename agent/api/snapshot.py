@@ -64,7 +64,7 @@ async def _archived(state: AsyncGenerator[bytes, None], writer: ArchiveWriter) -
 
 async def restore(request: Request, agent: Agent) -> Response:
     """Replaces the cluster state with the state in the archive, on all servers at the same Raft index. The parts of the
-    current state named in `?keep` are preserved.
+    current state named in `?keep` are preserved. `?stale` is refused.
 
     Beyond Consul: a corrupted archive is detected before anything is replaced, and no index decreases. At a primary
     with secondaries and at a secondary, a restore that changes ACLs, entries or intentions gets 409 without `?force`.

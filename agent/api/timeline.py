@@ -31,7 +31,8 @@ _OF_INSTANCES = {
 
 
 async def timeline(request: Request, agent: Agent) -> Response:
-    """Lists the changes of health, configuration entries, intentions, policies and keys that the caller may read.
+    """Lists the changes of health, configuration entries, intentions, policies and keys that the caller may read, and
+    snapshot restores.
 
     `service` is the name of one service, and `kind` a comma-separated list. See [the timeline](history.md#timeline).
     """

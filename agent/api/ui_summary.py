@@ -73,7 +73,7 @@ async def services(request: Request, agent: Agent) -> Response:
 
 async def totals(request: Request, agent: Agent) -> Response:
     """Returns four counts over the services that the caller may read: services, services with a problem, instances, and
-    passing instances.
+    passing instances. `?details` adds the instances in maintenance mode.
     """
     return await _summed(request, agent, {"totals": True})
 

@@ -31,7 +31,7 @@ _FIELDS = Fields(Name=Kind.TEXT, Addr=Kind.TEXT, Tags=ByName(Kind.TEXT), **dict.
 
 
 async def members(request: Request, agent: Agent) -> Response:
-    """Lists the nodes of the cluster, including failed ones. `?wan` lists the servers of all datacenters.
+    """Lists the nodes of the cluster, including failed ones. `?wan=1` lists the servers of all datacenters.
 
     Beyond Consul: if there is no leader, the response gives the age of the list.
     """
@@ -121,9 +121,9 @@ def member_json(row: MemberRow, agent: Agent) -> Json:
 
 
 async def join(request: Request, agent: Agent) -> Response:
-    """Joins the cluster of the agent at this address. With `?wan`, links with the datacenter of that server.
+    """Joins the cluster of the agent at this address. With `?wan=1`, a server links with the datacenter of that server.
 
-    Beyond Consul: `?wan` also needs `operator:write` and `acl:write`, and the other datacenter may have to accept.
+    Beyond Consul: `?wan=1` also needs `operator:write` and `acl:write`, and the other datacenter may have to accept.
     """
     address = request.params["address"]
     if request.query.get("wan"):

@@ -29,7 +29,8 @@ async def metrics(request: Request, agent: Agent) -> Response:
 
 
 async def proxies(request: Request, agent: Agent) -> Response:
-    """Returns the metrics of all proxies on this host in Prometheus format, with Envoy's metric names.
+    """Returns the metrics of all proxies on this host in Prometheus format, with Envoy's metric names. An Envoy that
+    was started by hand is left out.
 
     Beyond Consul: Consul needs an unauthenticated port for each proxy.
     """

@@ -213,7 +213,7 @@ async def _set_ttl(agent: Agent, check_id: str, status: str, output: str) -> Res
 
 
 async def service_maintenance(request: Request, agent: Agent) -> Response:
-    """Enables or disables maintenance mode, which removes the service from health queries and DNS."""
+    """Enables or disables maintenance mode, which removes the service from `?passing` queries and DNS."""
     service_id = request.require("id", "Missing service ID")
     enable = _enable(request)
     await agent.local.service_maintenance(service_id, enable, request.query.get("reason"), token=request.own_token)
@@ -221,7 +221,7 @@ async def service_maintenance(request: Request, agent: Agent) -> Response:
 
 
 async def node_maintenance(request: Request, agent: Agent) -> Response:
-    """Enables or disables maintenance mode, which removes the node's services from health queries and DNS."""
+    """Enables or disables maintenance mode, which removes the node's services from `?passing` queries and DNS."""
     await agent.local.node_maintenance(_enable(request), request.query.get("reason"), token=request.own_token)
     return await settled(agent, "")
 

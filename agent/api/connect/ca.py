@@ -33,7 +33,8 @@ async def status(request: Request, agent: Agent) -> Response:
 async def health(request: Request, agent: Agent) -> Response:
     """Reports the CA's health for an HTTP check.
 
-    The status is 429 when the root or intermediate has half of its lifetime left, and 503 when it has a tenth left.
+    The status is 429 when the root or intermediate has half of its lifetime left, and 503 when it has a tenth left. It
+    is also 429 if the signing key is stored unencrypted, and 503 if the server cannot decrypt it.
     """
     found = await agent.servers.call(CA_STATUS, {"only_health": True}, caller=request.caller)
     return Response(
@@ -44,8 +45,9 @@ async def health(request: Request, agent: Agent) -> Response:
 
 
 async def configure(request: Request, agent: Agent) -> Response:
-    """Configures the mesh CA. Changing the provider or key type starts a root rotation, and the change takes effect
-    when the new root starts signing certificates.
+    """Configures the mesh CA. Changing the provider or key type starts a rotation if it yields a new root, and the
+    change takes effect when the new root starts signing certificates. Naming a server's file as a Vault credential also
+    needs `acl:write`.
 
     Beyond Consul: the new root is tested first, and is used only when all proxies trust it.
     """
@@ -54,7 +56,7 @@ async def configure(request: Request, agent: Agent) -> Response:
 
 async def rotate(request: Request, agent: Agent) -> Response:
     """Starts a root rotation, which then continues automatically. With `step`, it performs that step of a rotation
-    instead.
+    instead. If the provider's root is unchanged, starting only renews the intermediate.
     """
     return await _change(request, agent, CA_ROTATE, {"step": request.query.get("step", "begin")})
 

@@ -31,8 +31,8 @@ async def read(request: Request, agent: Agent) -> Response:
 
 
 async def end(request: Request, agent: Agent) -> Response:
-    """Closes the open connections that match `source`, `destination` or both. Only proxies of services on which the
-    caller has `service:write` close their connections.
+    """Closes the open connections that match `source`, `destination` or both. Only built-in proxies of services on
+    which the caller has `service:write` close their connections.
     """
     if not request.query.get("source") and not request.query.get("destination"):
         raise BadRequest(

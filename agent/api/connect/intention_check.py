@@ -28,7 +28,7 @@ _META = IntentionRow._fields.index("meta")
 async def explain(request: Request, agent: Agent) -> Response:
     """Reports which intention applies to a request, and what would change the result.
 
-    The body may be a draft service-intentions entry, which is used instead of the stored one.
+    The body of a POST is a draft service-intentions entry, which is used instead of the stored one.
 
     Beyond Consul: Consul reports only the result.
     """

@@ -126,7 +126,7 @@ _CONFIG = Shape(_show_config, join=lambda parts: parts[0] if parts else dump_jso
 
 
 async def ca_configuration(request: Request, agent: Agent) -> Response:
-    """Returns the configuration of the mesh CA."""
+    """Returns the configuration of the mesh CA. With `consul_api = "1.22"`, it needs `operator:write`."""
     return await request.reads.answer(CaConfig(), _CONFIG)
 
 
@@ -168,7 +168,8 @@ async def list_intentions(request: Request, agent: Agent) -> Response:
 async def create(request: Request, agent: Agent) -> Response:
     """Creates an intention, which allows or denies connections from one service to another.
 
-    Beyond Consul: a deny also closes open connections.
+    Beyond Consul: a deny also closes [open connections](../guides/intentions.md#open-connections), unless they may
+    drain.
     """
     try:
         given, named = await _parse(request)

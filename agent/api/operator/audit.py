@@ -21,7 +21,8 @@ async def audit(request: Request, agent: Agent) -> Response:
 
     Entries never contain KV values or secrets. They form a hash chain whose last line is signed. `name` selects entries
     by a substring of the changed object's name; for a key, it also selects the deletions and rollbacks of its prefixes.
-    With `verify`, the response instead reports whether each retained part of the audit log is unmodified.
+    With `verify`, the response instead reports whether each retained part of the audit log is unmodified. A `-dev`
+    server keeps no audit log.
     """
     limit = request.query.get("limit") or str(LIMIT)
     if not limit.isdecimal() or len(limit) > 9:

@@ -29,7 +29,8 @@ _WANTED = Table(
 async def create(request: Request, agent: Agent) -> Response:
     """Creates a join token, whose secret is shown only in this response.
 
-    `Role` is `client` (default) or `server`. `TTL` defaults to one hour, and `Uses` to 1.
+    `Role` is `client` (default) or `server`, which only the agent of a server accepts. `TTL` defaults to one hour, and
+    `Uses` to 1.
     """
     body = read_body(request, _WANTED, empty=True)
     ttl_ms = (body["ttl"] or 0) // MILLISECOND or TTL_MS

@@ -151,10 +151,10 @@ async def remove_peer(request: Request, agent: Agent) -> Response:
 
 
 async def add_peer(request: Request, agent: Agent) -> Response:
-    """Admits a server that is waiting to join.
+    """Admits a server that is waiting to join. The request must be sent to the agent of a server.
 
     Beyond Consul: Consul admits every server that joins. Rostra asks for approval, because a server receives all
-    secrets.
+    secrets. A join token for servers or `AutoAdmitServers` replaces the approval.
     """
     args = {name: value for name in ("name", "id") if (value := request.query.get(name))}
     if len(args) != 1:
@@ -246,7 +246,9 @@ async def health(request: Request, agent: Agent) -> Response:
 
 
 async def state(request: Request, agent: Agent) -> Response:
-    """Reports the health of the servers by ID, in the format of Consul 1.9 and later. The status is always 200."""
+    """Reports the health of the servers by ID, in the format of Consul 1.9 and later. The status is 200 even if they
+    are unhealthy.
+    """
     answer = await _health(request, agent)
     nodes = (await agent.results.fetch(Nodes(), token=request.token)).rows
     metas = {name: read_row(NodeRow, row).meta for name, row in nodes.items()}
@@ -320,7 +322,8 @@ async def configuration(request: Request, agent: Agent) -> Response:
 
 
 async def set_configuration(request: Request, agent: Agent) -> Response:
-    """Replaces the autopilot configuration. Omitted fields get their defaults.
+    """Replaces the autopilot configuration. Omitted fields get their defaults, except that `AutoAdmitServers` keeps its
+    value. Only the agent of a server can enable that field.
 
     Returns false if `?cas` is not the current ModifyIndex.
     """
