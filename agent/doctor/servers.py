@@ -151,7 +151,9 @@ async def _ask_all(
                         others += [one for one in found if parse_address(one)[0] not in own]
             except (LookupFailed, BadRequest) as e:
                 joins[source.label] = str(e)
-        hints = await discover(others, identity, timeout_s=ANSWER_S, on_failure=joins.__setitem__)
+        hints = await discover(
+            others, identity, port=config.join_port, timeout_s=ANSWER_S, on_failure=joins.__setitem__
+        )
         remembered = peers or joined_servers(Path(config.data_dir))  # a server does not update that file
         known = [*remembered, *(host_port(one.host, one.port) for one in hints)]
         # An agent that distrusts this node names no servers. Join addresses are usually servers, so try those.

@@ -59,13 +59,11 @@ def blocking_wait_s(request: Request, agent: Agent) -> float:
     """Return the timeout of a blocking query, from `?wait` and the agent's settings. Raises BadRequest."""
     wait = request.query.get("wait")
     config = agent.config
-    if not wait:
-        return config.default_query_time_s
     try:
-        wait_s = parse_duration(wait) / SECOND
+        wait_s = parse_duration(wait) / SECOND if wait else 0.0
     except ValueError:
         raise BadRequest("Invalid wait time") from None
-    return min(wait_s, config.max_query_time_s) if wait_s > 0 else config.default_query_time_s
+    return min(wait_s if wait_s > 0 else config.default_query_time_s, config.max_query_time_s)
 
 
 def age_s_max(request: Request) -> float:

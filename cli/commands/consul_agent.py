@@ -27,7 +27,16 @@ _MAINTENANCE = ("_node_maintenance", "_service_maintenance:")
 _NODE_DRAINED = {"id": "consul:maintenance", "name": "In maintenance mode in Consul", "ttl": "24h"}
 _SIDECAR = "-sidecar-proxy"
 #: Settings of a sidecar's proxy that are copied as they are.
-_OF_SIDECAR = ("upstreams", "config", "mode", "transparent_proxy", "expose", "local_service_socket_path")
+_OF_SIDECAR = (
+    "upstreams",
+    "config",
+    "mode",
+    "transparent_proxy",
+    "expose",
+    "local_service_socket_path",
+    "local_service_ports",
+    "mesh_gateway",
+)
 #: Settings of checks that only Consul's agent can run, or receives updates for.
 _OF_CONSUL = ("ttl", "docker_container_id", "shell")
 

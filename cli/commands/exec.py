@@ -22,7 +22,10 @@ from rostra.runtime.inputs import STDIN, read_bytes
 
 _AGAIN_S = 0.5
 _SCRIPT_BYTES_MAX = 16 << 20
-_NO_ANSWER = "No node responded: agents run commands only if their configuration has disable_remote_exec = false"
+_NO_ANSWER = (
+    "No node responded: agents run commands only if their configuration has disable_remote_exec = false."
+    " With ACLs, their default token must be able to read the event _rexec and write the job's keys"
+)
 
 
 def _exec(call: Call) -> int:

@@ -34,6 +34,8 @@ _NAMING = (
     *("key", "prefix", "name", "node", "id", "accessor", "source", "destination", "service", "service_id", "check_id"),
     *("method", "session", "token", "policy", "role", "kind", "trusts_secret", "why"),
 )
+#: The `key` of this command is no name, but the secret with which tokens are hashed.
+_BEGIN_ACLS = "acl.begin"
 _TEXT_CHARS_MAX = 200
 #: A line names this many operations of a transaction, and the one that a search has found.
 _PARTS_SHOWN = 8
@@ -120,7 +122,7 @@ def shown(index: int, entry: Entry) -> Line:
         "Source": entry.source,
         "Request": f"{entry.client_id}/{entry.sequence}" if entry.client_id else "",
         "Kind": entry.kind,
-        "On": list(_names(entry.args)),
+        "On": [] if entry.kind == _BEGIN_ACLS else list(_names(entry.args)),
     }
 
 
@@ -169,6 +171,7 @@ def verified(directory: Path, is_ours: Callable[[bytes, bytes], bool]) -> Iterat
     """Yield each segment's integrity state. `is_ours(signature, data)` verifies this server's signature."""
     trail = directory / "server" / "audit"
     link, present = "", {path.name: path for path in segments_in(trail)}
+    oldest = min(present, default="")  # only the oldest segments are deleted to make room
     for line in read_chain(trail):
         name, expected = str(line.get("segment")), next_link(link, {"segment": "", "at": "", "sha256": "", **line})
         path = present.pop(name, None)
@@ -178,6 +181,8 @@ def verified(directory: Path, is_ours: Callable[[bytes, bytes], bool]) -> Iterat
             problem = "its line in `chain` is not signed by this server"
         elif path is not None and digest(path) != line["sha256"]:
             problem = _damage(path)
+        elif path is None and oldest and name > oldest:
+            problem = "it is missing, although an older segment is kept"
         else:
             problem = ""
         link = str(line.get("link"))

@@ -163,7 +163,7 @@ class NodeHealth:
         log.info("node force-left", node=name, pruned=prune)
 
     async def revoke(self, name: str) -> None:
-        """Revoke a node's key, even if the node is alive, and delete the ACL token that its agent got when it joined.
+        """Revoke a node's key, even if the node is alive, and delete the ACL tokens that were created for its agent.
 
         Raises NotFound or Conflict.
         """
@@ -174,11 +174,18 @@ class NodeHealth:
         await node.own_write(RevokeKey(name, member.key_hash), hold_s=2)
         tables = node.store.tables
         names = [one for one in tables.members.rows.values() if one.key_hash == member.key_hash]
-        begins = tuple(of_agent(one.name) for one in names)
-        await self._revoke_tokens([row for row in tables.tokens.rows.values() if row.description.startswith(begins)])
+        tokens = tables.tokens.rows.values()
+        await self._revoke_tokens([row for one in names for row in tokens if self._is_agent_token(row, one.name)])
         for one in names:
             await self._take_out(one, prune=True)
         log.warn("node revoked permanently", node=name, key=member.key_hash)
+
+    def _is_agent_token(self, token: TokenRow, name: str) -> bool:
+        """Return whether a join, `rostra init`, a rebuild or Ansible created this token for the agent of `name`."""
+        if token.description.startswith(of_agent(name)):
+            return True
+        identity = ("node", name.lower(), (self._node.datacenter,))
+        return token.description.partition(",")[0] == f"agent of {name}" and identity in token.identities
 
     async def _revoke_tokens(self, rows: list[TokenRow]) -> None:
         """Delete the agent tokens of a revoked node. A follower cannot delete a global one, and blocks it instead.

@@ -305,6 +305,28 @@ async def test_revoking_a_node_at_a_follower_blocks_its_global_agent_token(tmp_p
         assert list(follower.node.tables.blocks.rows) == ["dc2"]
 
 
+async def test_revoking_a_node_deletes_each_kind_of_its_agent_tokens_and_no_other(tmp_path: Path) -> None:
+    tokens = {
+        "init": ("agent of c1", "dc1"),
+        "ansible": ("agent of c1, the founder", "dc1"),
+        "rebuild": ("agent of c1, from a rebuild", "dc1"),
+        "other node": ("agent of c11", "dc1"),
+        "other site": ("agent of c1", "dc2"),
+    }
+    async with Following(tmp_path, {"dc1": 1}) as sites:
+        server = await sites["dc1"].leading()
+        await eventually(lambda: server.node.tables.accessors)
+        for accessor, (description, datacenter) in tokens.items():
+            token = {"description": description, "identities": (("node", "c1", (datacenter,)),)}
+            await server.node.own_write(SetToken(accessor, token, secret=f"of {accessor}"))
+        await server.node.own_write(BindNode("c1", "ab" * 32, "client", "127.0.0.1"))
+
+        await server._leader.health.revoke("c1")
+
+        remaining = {row.accessor for row in server.node.tables.tokens.rows.values()}
+        assert remaining & tokens.keys() == {"other node", "other site"}
+
+
 async def test_logout_that_a_change_of_primary_refuses_does_not_fail_later_ones(tmp_path: Path) -> None:
     async with Following(tmp_path, {"dc1": 1}) as sites, sites.api("dc1") as dc1:
         node = (await sites["dc1"].leading()).node

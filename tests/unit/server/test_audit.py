@@ -16,6 +16,7 @@ from rostra.server.audit.read import Query, chained, check_lines, found, is_sign
 from rostra.server.audit.trail import Trail
 from rostra.server.raft.persistence.disk import DirectoryDisk
 from rostra.server.raft.persistence.journal import Journal
+from rostra.server.state.acl import BeginAcls
 from rostra.server.state.entry import decode_entry
 from rostra.server.state.kv import DeleteTree, SetKey
 from rostra.server.state.txn import transact
@@ -159,3 +160,15 @@ def test_search_takes_a_time_range(written: Written) -> None:
 def test_search_for_a_key_finds_every_command_that_covers_it(command: object, name: str, shown: str | None) -> None:
     line = Query("", 0, name=name).select(1, decode_entry(encode_entry(command, cluster_id="c")))
     assert (line and line["On"][-1]) == shown
+
+
+def test_the_acl_hash_key_can_be_neither_seen_nor_searched_for() -> None:
+    entry = decode_entry(encode_entry(BeginAcls("ab" * 32), cluster_id="c"))
+    assert Query("", 0).select(1, entry)["On"] == []
+    assert Query("", 0, name="key=ab").select(1, entry) is None
+
+
+def test_a_deleted_segment_is_found_unless_it_was_the_oldest(written: Written) -> None:
+    written.trail.seal()
+    sorted((written.directory / "server" / "audit").glob("journal-*"))[1].unlink()
+    assert written.states()[:3] == ["whole", "changed", "whole"]

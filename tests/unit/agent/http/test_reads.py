@@ -232,3 +232,10 @@ def test_blocking_wait_is_limited_only_by_the_settings(wait, seconds):
     config = Config(default_query_time_s=20.0, max_query_time_s=3600.0)
     agent = partial_agent(servers, Results(servers), current_config=CurrentConfig(config))
     assert blocking_wait_s(Request("GET", f"/v1/kv/a{wait}", headers={}), agent) == seconds
+
+
+@pytest.mark.parametrize("wait", ["", "?wait=0s"])
+def test_max_query_time_limits_the_default_wait(wait):
+    servers = StoreServers()
+    agent = partial_agent(servers, Results(servers), current_config=CurrentConfig(Config(max_query_time_s=30.0)))
+    assert blocking_wait_s(Request("GET", f"/v1/kv/a{wait}", headers={}), agent) == 30
