@@ -23,7 +23,7 @@ OWNERSHIP = (
     Flag("prune", "Delete this owner's entries that are no longer in the files.", "switch"),
     Flag(
         "force",
-        "Take over entries of another owner. With -prune and no files, delete all entries of this owner.",
+        "Take over entries of another owner. With -prune and an empty directory, delete all entries of this owner.",
         "switch",
     ),
 )

@@ -43,7 +43,7 @@ USAGE = """Usage: rostra connect proxy [options]
   -proxy-id=ID            proxy with this ID (CONNECT_PROXY_ID)
   -mesh-gateway           the proxy with that ID is a mesh gateway
   -http-addr=URL          the local agent: http://host:port, https://host:port or unix:///path
-                          (CONSUL_HTTP_ADDR; default http://127.0.0.1:8500)
+                          (ROSTRA_HTTP_ADDR or CONSUL_HTTP_ADDR; default http://127.0.0.1:8500)
   -ca-file=FILE           CA certificates for an HTTPS agent (CONSUL_CACERT); -ca-path=DIRECTORY (CONSUL_CAPATH)
   -client-cert=FILE       client certificate (CONSUL_CLIENT_CERT), with -client-key=FILE (CONSUL_CLIENT_KEY)
   -tls-server-name=NAME   name to expect in the agent's certificate (CONSUL_TLS_SERVER_NAME)

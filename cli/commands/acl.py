@@ -502,7 +502,7 @@ def _command(
         f"acl {words} [options]{usage}",
         summary,
         lambda call: run(call, kind),
-        (*flags, FORMAT),
+        (*flags, auth_method.ALWAYS_TEXT if run in (_delete, _set_agent_token) else FORMAT),
         http_flags="server",
         max_args=max_args,
         text=text,
@@ -514,7 +514,7 @@ _ACCESSOR_ID = Flag("accessor-id", "The same as -id.")
 _DESCRIPTION = Flag("description", "Free-text description.")
 _RULES = (
     Flag("rules", "Rules of the policy: inline, as @FILE, or as - for stdin."),
-    Flag("valid-datacenter", "Datacenter in which the policy applies. Default: all.", "texts"),
+    Flag("valid-datacenter", "Datacenter in which the policy applies. Default for a new policy: all.", "texts"),
 )
 _VAR = Flag(
     "var",
@@ -593,7 +593,7 @@ def _commands() -> dict[str, Command]:
     found = {
         "bootstrap": _command(
             "bootstrap",
-            "Create the first management token (works only once)",
+            "Create the first management token (works only once, unless reset)",
             _bootstrap,
             max_args=1,
             usage=" [FILE|-]",
@@ -601,7 +601,7 @@ def _commands() -> dict[str, Command]:
         ),
         "set-agent-token": _command(
             "set-agent-token",
-            "Set a token that an agent uses for its own requests",
+            "Set one of an agent's tokens",
             _set_agent_token,
             max_args=2,
             usage=" TYPE TOKEN|-",
@@ -669,7 +669,7 @@ def _commands() -> dict[str, Command]:
         "token clone",
         "Create a token with the same permissions as another",
         _clone,
-        Flag("id", "AccessorID of the token to clone, or a unique prefix of it."),
+        Flag("id", "AccessorID of the token to clone, or a unique prefix of it. A login's token cannot be cloned."),
         _ACCESSOR_ID,
         _DESCRIPTION,
     )

@@ -30,7 +30,8 @@ _OF_RULE = {
 _KEPT = ("Name", "Type", "DisplayName", "Description", "MaxTokenTTL", "TokenLocality", "TokenNameFormat", "Config")
 
 
-META = Flag("meta", "Also show the hash and the Raft indexes.", "switch")
+META = Flag("meta", "Also show the Raft indexes, and the hash if there is one.", "switch")
+ALWAYS_TEXT = Flag("format", "Has no effect: the output is always text.", values=FORMAT.values)
 
 
 def meta_rows(call: Call, found: Json) -> list[tuple[str, str]]:
@@ -178,11 +179,9 @@ _EXAMPLES = {
 
 
 def _command(words: str, summary: str, run: Run, *flags: Flag) -> tuple[str, Command]:
-    flags += () if words.endswith("delete") else (META,)
+    flags += (ALWAYS_TEXT,) if words.endswith("delete") else (META, FORMAT)
     example = f"rostra acl {words} {_EXAMPLES.get(words, '')}".rstrip()
-    return words, Command(
-        f"acl {words} [options]", summary, run, (*flags, FORMAT), "server", max_args=0, example=example
-    )
+    return words, Command(f"acl {words} [options]", summary, run, flags, "server", max_args=0, example=example)
 
 
 _NAME = Flag("name", "Name of the auth method.")
@@ -190,8 +189,16 @@ _TYPE = Flag("type", "jwt for tokens that another system signs, or oidc for logi
 _SETTINGS = (
     Flag("description", "Free-text description."),
     Flag("display-name", "Name that is shown to users."),
-    Flag("max-token-ttl", "Time until the tokens of a login expire. Default: they never expire.", "duration"),
-    Flag("token-locality", "Whether tokens are local or global. Default: local.", values=("", "local", "global")),
+    Flag(
+        "max-token-ttl",
+        "Time until the tokens of a login expire, from 1m to 24h. Default for a new method: they never expire.",
+        "duration",
+    ),
+    Flag(
+        "token-locality",
+        "Whether tokens are local or global. Default for a new method: local.",
+        values=("", "local", "global"),
+    ),
     Flag("config", "Configuration as JSON: inline, as @FILE, or as - for stdin."),
     *unsupported(
         "kubernetes-host kubernetes-ca-cert kubernetes-service-account-jwt",
@@ -202,9 +209,16 @@ _NO_MERGE = Flag("no-merge", "Replace the whole object, instead of only the fiel
 _ID = Flag("id", "ID of the binding rule, or a unique prefix of it.")
 _BINDS = (
     Flag("description", "Free-text description."),
-    Flag("selector", 'Expression that selects the logins to bind, such as value.team=="ops". Default: all logins.'),
+    Flag(
+        "selector",
+        'Expression that selects the logins to bind, such as value.team=="ops". Default for a new rule: all logins.',
+    ),
     Flag("bind-type", "What a login is bound to: service, node, role, policy or templated-policy."),
-    Flag("bind-name", "Name of the service, node, role or policy. ${value.NAME} is replaced by that claim of the JWT."),
+    Flag(
+        "bind-name",
+        "Name of the service, node, role or policy. ${value.NAME} is replaced by the claim"
+        " that the method's ClaimMappings maps to NAME.",
+    ),
     Flag("bind-vars", "Variable of a templated policy, as Name=TEXT.", "pairs"),
 )
 _OF_METHODS = Flag("method", "Name of the auth method.")
@@ -214,7 +228,12 @@ COMMANDS = dict(
         _command("auth-method create", "Create an auth method", _create_method, _NAME, _TYPE, *_SETTINGS),
         _command("auth-method read", "Show an auth method", _read_method, _NAME),
         _command("auth-method update", "Update an auth method", _update_method, _NAME, *_SETTINGS, _NO_MERGE),
-        _command("auth-method delete", "Delete an auth method and the tokens of its logins", _delete_method, _NAME),
+        _command(
+            "auth-method delete",
+            "Delete an auth method, its binding rules and the tokens of its logins",
+            _delete_method,
+            _NAME,
+        ),
         _command("auth-method list", "List the auth methods", lambda call: _list(call, "auth-method")),
         _command(
             "binding-rule create", "Create a rule that grants permissions to logins", _create_rule, _OF_METHODS, *_BINDS

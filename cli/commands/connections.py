@@ -83,7 +83,9 @@ COMMANDS = {
         _kill,
         _FLAGS,
         "agent",
-        f"{_TEXT} It is also 2 if a selected sidecar has listeners in Envoy.",
+        f"{_TEXT} It is also 2 if a selected sidecar has listeners in Envoy.\n\n"
+        "Give -source, -destination or both. Only built-in proxies close connections, and only those of services"
+        " on which the token has service:write.",
         0,
         example="rostra connections kill -source=web -destination=db",
     ),

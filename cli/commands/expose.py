@@ -70,7 +70,11 @@ COMMAND = Command(
         Flag("service", "Name of the service. Required.", default=""),
         Flag("port", "Port of the gateway's listener. Required.", "whole", 0),
         Flag("protocol", "Protocol of the listener: tcp, http, http2 or grpc. Default: tcp.", default="tcp"),
-        Flag("host", "Host name to route to the service.", "texts"),
+        Flag(
+            "host",
+            "Host name to route to the service. Its earlier hosts on this listener are removed, even without -host.",
+            "texts",
+        ),
     ),
     http_flags="server",
     max_args=0,

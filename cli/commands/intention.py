@@ -249,14 +249,16 @@ COMMANDS = {
         _create,
         (
             Flag("allow", "Allow connections. This is the default.", "switch"),
-            Flag("deny", "Deny connections, and close those that are open.", "switch"),
+            Flag("deny", "Deny connections, and close those that are open. Envoy may drain them first.", "switch"),
             Flag(
                 "open-connections",
-                "With -deny, what happens to open connections: close, keep, or a time to drain such as 30s.",
+                "With -deny, what happens to open connections: close, keep, or a time to drain of up to 24h."
+                " Of Envoy's connections, it applies only to those that proxy.tcp_engine hands to Envoy."
+                " Ignored with -file.",
             ),
             Flag("replace", "Replace an existing intention between the two services.", "switch"),
             Flag("file", "Read the arguments as JSON files with one intention each, or - for stdin.", "switch"),
-            Flag("meta", "Metadata of the intention.", "pairs"),
+            Flag("meta", "Metadata of the intention. Ignored with -file.", "pairs"),
         ),
         http_flags="server",
         second_is_data=_is_source,
@@ -280,7 +282,7 @@ COMMANDS = {
         _check,
         (FORMAT,),
         http_flags="server",
-        text="Exit status: 0 allowed, 1 denied, 2 the check failed.",
+        text="Exit status: 0 allowed, 1 denied or an invalid flag, 2 the check failed.",
         second_is_data=_is_source,
         second_is_name=True,
         example="rostra intention check web db",

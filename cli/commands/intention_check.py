@@ -173,7 +173,7 @@ COMMANDS = {
             FORMAT,
         ),
         http_flags="server",
-        text="Exit status: 0 allowed, 1 denied, 2 the check failed.",
+        text="Exit status: 0 allowed, 1 denied or an invalid flag, 2 the check failed.",
         example="rostra intention explain web api -method=POST -path=/orders",
     ),
     "lint": Command(
@@ -193,7 +193,11 @@ COMMANDS = {
         "Show which calls `config apply` would newly allow or deny",
         _plan,
         (
-            Flag("against", "Compare with this file or directory instead of the cluster.", "texts"),
+            Flag(
+                "against",
+                "Compare with this file or directory instead of the cluster. -owner and -prune then have no effect.",
+                "texts",
+            ),
             Flag("snapshot", "Compare with this snapshot file instead of the cluster."),
             Flag(
                 "default",

@@ -515,7 +515,10 @@ COMMANDS = {
         check_service,
         (
             Flag(
-                "path", "Path of the test request. Default: /, or for a gateway the prefix of each route.", default=""
+                "path",
+                "Path of the test request. Default: /, or for a gateway the shortest route prefix"
+                " of each host and service.",
+                default="",
             ),
             FORMAT,
         ),

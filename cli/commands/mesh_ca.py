@@ -241,7 +241,12 @@ COMMANDS = {
         Flag("pause", "Pause the rotation before the new root starts signing.", "switch"),
         Flag("resume", "Resume the rotation, without waiting for the nodes given with -force.", "switch"),
         Flag("rollback", "Abandon the new root. If it is already signing, the previous root signs again.", "switch"),
-        Flag("finish", "Stop trusting previous roots now, for example after their key was compromised.", "switch"),
+        Flag(
+            "finish",
+            "Stop trusting previous roots now, for example after their key was compromised."
+            " Refused while a node may still use their leaf certificates, unless -force names it.",
+            "switch",
+        ),
         _FORCE,
         text="Waits until all built-in proxies have new leaf certificates, and names those that are still"
         " behind after about 15 seconds. Exit status 2: the rotation was paused or cancelled meanwhile.",

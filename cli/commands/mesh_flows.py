@@ -309,17 +309,17 @@ OF_INTENTION = {
             FORMAT,
         ),
         "agent",
-        "Exit status: 0 if no flow would be denied, 2 if some would or might be,\n"
+        "Exit status: 0 if no flow would be newly denied, 2 if some would or might be,\n"
         "3 if no known flow would be denied but some flows are missing.",
         example="rostra intention simulate -f intentions/ -since 7d",
     ),
     "suggest": Command(
         "intention suggest [options]",
-        "Generate the narrowest intentions that allow the recorded flows",
+        "Generate narrow intentions that allow the recorded flows",
         _suggest,
         (
             Flag("service", "Generate intentions only for this destination."),
-            Flag("out", "Directory for one file per destination. Default: print a single entry."),
+            Flag("out", "Directory for one file per destination. Required for several. Default: print a single entry."),
             Flag("force", "Generate intentions even if some flows are missing.", "switch"),
             _since("14d"),
         ),

@@ -141,7 +141,7 @@ _STATUS = (
     "It shows the proxies of one agent; use -http-addr for another. The exit status is 2 if a proxy has a problem."
 )
 _LEVEL = (
-    "The level applies to all services that share this Envoy.\n"
+    "The agent must run this Envoy. The level applies to all services that share it, until it restarts.\n"
     "At debug and trace, Envoy logs request headers, including any secrets in them."
 )
 
@@ -170,7 +170,7 @@ COMMANDS = {
         _clusters,
         (FORMAT,),
         "agent",
-        "",
+        "Works only for an Envoy that the agent runs.",
         1,
     ),
     "routes": Command(

@@ -235,15 +235,19 @@ def _nft(call: Call, *words: str, given: str = "") -> str:
 _FLAGS = (
     Flag(
         "proxy-id",
-        "ID of the sidecar. Its ports are read from the agent, and only its service's port is redirected inbound.",
+        "ID of the sidecar. Its ports are read from the agent, and only its service's port is redirected inbound."
+        " If the proxy has no local_service_port, all inbound ports are, except those listed above.",
     ),
-    Flag("proxy-uid", "User that Envoy runs as. Its connections are not redirected. Required."),
+    Flag("proxy-uid", "User that Envoy runs as. Its connections are not redirected. Required unless -status or -undo."),
     Flag(
         "proxy-inbound-port",
-        "Port of the proxy's public listener. Without -proxy-id, all inbound ports are redirected to it.",
+        "Port of the proxy's public listener. Without -proxy-id, all inbound ports are redirected to it,"
+        " except those listed above.",
         "whole",
     ),
-    Flag("proxy-outbound-port", "Port of the proxy's outbound listener. Default: 15001.", "whole"),
+    Flag(
+        "proxy-outbound-port", "Port of the proxy's outbound listener. Default: that of -proxy-id, or 15001.", "whole"
+    ),
     Flag(
         "uid", "Redirect only this user's connections, which get the service's identity. Default: all users.", "texts"
     ),
@@ -269,7 +273,7 @@ _TEXT = (
 )
 COMMAND = Command(
     "connect redirect-traffic [options]",
-    "Redirect this host's connections through a transparent proxy",
+    "Redirect this host's TCP connections through a transparent proxy",
     _run,
     _FLAGS,
     "agent",

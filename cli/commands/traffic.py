@@ -274,7 +274,11 @@ def _percent(text: str, what: str) -> float:
 
 
 _SHIFT = (
-    Flag("from", "Subset that gets the remaining traffic. Default: the other splits, or the DefaultSubset."),
+    Flag(
+        "from",
+        "Subset that gets the remaining traffic. Default: the other splits, the DefaultSubset,"
+        " or the only other subset.",
+    ),
     Flag("auto", "Shift in steps, and roll back if the subset exceeds a limit.", "switch"),
     Flag("step", "With -auto: percentage added in each step. Default: 10.", default="10"),
     Flag("every", "With -auto: how long each step is observed. Default: 5m.", "duration", 300.0),

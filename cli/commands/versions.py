@@ -257,10 +257,10 @@ def _purge(noun: _Noun, call: Call) -> None:
 _POINT = "an index, a time such as 2026-03-01T03:00:00Z, or a duration before now such as 90m"
 _DIFF_FLAGS = (
     Flag("from", f"The earlier state: {_POINT}. Default: before the last change."),
-    Flag("to", "The later state, in the same forms. Default: now."),
+    Flag("to", "The later state, in the same forms. Needs -from. Default: now."),
 )
 _ROLLBACK_FLAGS = (
-    Flag("to", f"The state to restore: {_POINT}. To undo the change at index N, give N minus 1."),
+    Flag("to", f"The state to restore: {_POINT}. To undo the change at index N, give N minus 1. Required."),
     Flag("preview", "Show what would change, and change nothing.", "switch"),
     Flag("cas", "Refuse to undo a change that was made after this index. -preview prints it.", "whole"),
 )
@@ -287,6 +287,7 @@ def _commands(noun: _Noun) -> dict[str, Command]:
             (*noun.flags, *flags),
             http_flags="server",
             max_args=noun.max_args,
+            text="Keys have versions only after `rostra history enable PREFIX`." if noun.command == "kv" else "",
             example=f"rostra {noun.command} {verb}{example} {noun.example}",
         )
         for verb, summary, run, flags, example in table
