@@ -66,7 +66,7 @@ AGENT_FLAGS = (
 )
 SERVER_FLAGS = (
     Flag("datacenter", "Datacenter to query. Default: the agent's datacenter."),
-    Flag("namespace", "Consul Enterprise namespace. Rostra has only the default namespace."),
+    Flag("namespace", "Rostra has no namespaces: any value, even default, is refused or ignored. Omit the flag."),
     Flag("stale", "Let any server respond, not only the leader. The data may be out of date.", "switch"),
 )
 _HELP = ("h", "help")

@@ -93,7 +93,7 @@ def usage() -> str:
     extra = [
         ("config-file", "<path>", "JSON or HCL file to read. Repeatable."),
         ("config-dir", "<path>", "Directory whose *.json and *.hcl files are read in name order. Repeatable."),
-        ("config-format", "<hcl|json>", "Format of all configuration files, regardless of their extension."),
+        ("config-format", "<hcl|json>", "Format of all files. -config-dir then reads files of any extension."),
         ("hcl", "<text>", "Configuration as HCL text. Repeatable."),
     ]
     known = [

@@ -153,10 +153,12 @@ class Config:
         "Directory for access logs of the type file. Default: access-logs in the data directory.")
     pid_file: str = setting("", TEXT, "pid_file", "pid-file", "File to write the process ID to.")
     auto_reload: bool = reloadable(False, QUOTABLE_SWITCH, "auto_reload_config", "auto-reload-config",
-        "Reload when a configuration file, certificate, key or CA file changes.")
+        "Reload when a configuration file, certificate, key or CA file changes."
+        " Turning off an access restriction, such as verify_incoming, needs a manual reload.")
 
     # Addresses and ports
-    bind_addr: str = setting("0.0.0.0", ADDRESS, "bind_addr", "bind", "Address to listen on for cluster communication.")
+    bind_addr: str = setting("0.0.0.0", ADDRESS, "bind_addr", "bind",
+        "Address to listen on for cluster communication. Default: 0.0.0.0, or 127.0.0.1 with -dev.")
     advertise_addr: str = setting("", ADDRESS, "advertise_addr", "advertise",
         "Address that other nodes use to reach this one. Default: -bind, or this host's private address.")
     advertise_ipv4: str = setting("", advertised(4), "advertise_addr_ipv4", "",
@@ -170,7 +172,7 @@ class Config:
     tagged_addresses: dict[str, str] = setting({}, TEXT_MAP, "tagged_addresses", "",
         "Additional addresses of this node in the catalog, by name.")
     client_addrs: tuple[str, ...] = setting(("127.0.0.1",), ADDRESSES, "client_addr", "client",
-        "Addresses to listen on for HTTP and DNS, separated by spaces.")
+        "Addresses to listen on for HTTP, HTTPS, gRPC and DNS, separated by spaces.")
     unix_user: str = setting("", TEXT, "unix_sockets.user", "",
         "Owner of the Unix sockets for HTTP: a user name or ID.")
     unix_group: str = setting("", TEXT, "unix_sockets.group", "", "Group of the Unix sockets for HTTP.")
@@ -182,7 +184,8 @@ class Config:
     http_port: int = setting(8500, PORT, "ports.http", "http-port",
         "HTTP API port. -1 disables HTTP, and 0 picks a free port.")
     https_port: int = setting(-1, OPTIONAL_PORT, "ports.https", "https-port",
-        "HTTPS API port. Uses the node's own certificate unless another is configured. Default: disabled.")
+        "HTTPS API port. Uses the node's own certificate unless another is configured;"
+        " -dev needs a configured one. Default: disabled.")
     https_addrs: tuple[str, ...] = setting((), LISTEN_ADDRESSES, "addresses.https", "",
         "Addresses for HTTPS instead of client_addr.")
     grpc_port: int = setting(-1, OPTIONAL_PORT, "ports.grpc", "grpc-port",
@@ -275,7 +278,7 @@ class Config:
     retry_join: tuple[str, ...] = reloadable((), RETRY_JOINS, "retry_join", "retry-join",
         "Server to join, retried until it works: HOST, HOST:PORT, exec=PROGRAM or provider=CLOUD. Repeatable.")
     start_join: tuple[str, ...] = setting((), START_JOINS, "start_join", "join",
-        "Like -retry-join, but the agent exits if it cannot join any address at startup. Repeatable.")
+        "Like -retry-join, for addresses only. The agent exits if none responds at startup. Repeatable.")
     retry_interval_s: float = setting(30.0, DURATION, "retry_interval", "retry-interval",
         "Time between log messages about a failing join. The agent retries every few seconds.")
     retry_max: int = setting(0, WHOLE, "retry_max", "retry-max",
@@ -299,7 +302,8 @@ class Config:
     retry_interval_wan_s: float = setting(30.0, duration_up_to(86_400, 30), "retry_interval_wan", "retry-interval-wan",
         "Longest time between attempts to link with other datacenters.")
     wan_port: int = setting(8302, OPTIONAL_PORT, "ports.serf_wan", "serf-wan-port",
-        "In an address of another datacenter, this port stands for ports.server. Only -dev listens on it.")
+        "In an address of another datacenter, this port stands for ports.server."
+        " Only -dev listens on it, and only if it is not 8302.")
     link_token: Secret = reloadable(Secret(), TOKEN, "link_token", "",
         "On a server: tokens from 'rostra link create' to establish links with, separated by commas.")
     translate_wan_addrs: bool = reloadable(False, QUOTABLE_SWITCH, "translate_wan_addrs", "",
@@ -344,7 +348,7 @@ class Config:
         "HTTP path prefixes to refuse with status 403.")
     allow_write_http_from: tuple[str, ...] = reloadable((), TEXTS,
         "http_config.allow_write_http_from", "allow-write-http-from",
-        "Networks (CIDR) from which writes are accepted. Repeatable.")
+        "Networks (CIDR) from which HTTP writes are accepted. Unix sockets are not restricted. Repeatable.")
     http_max_conns_per_client: int = reloadable(200, WHOLE, "limits.http_max_conns_per_client", "",
         "Maximum number of open HTTP connections per client address.")
     request_limits: str = reloadable("disabled", one_of("disabled", "permissive", "enforcing"),
@@ -366,7 +370,7 @@ class Config:
     default_query_time_s: float = reloadable(300.0, DURATION, "default_query_time", "default-query-time",
         "Timeout of a blocking query that has no 'wait' parameter.")
     max_query_time_s: float = reloadable(600.0, DURATION, "max_query_time", "max-query-time",
-        "Maximum timeout of a blocking query.")
+        "Upper limit for the 'wait' parameter of a blocking query.")
 
     # DNS
     recursors: tuple[str, ...] = reloadable((), HOSTS, "recursors", "recursor",

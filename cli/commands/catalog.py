@@ -111,8 +111,8 @@ COMMANDS = {
         (
             Flag("filter", "Filter expression. Requires -node."),
             FORMAT,
-            Flag("node", "Only services of this node (name or ID)."),
-            _NODE_META,
+            Flag("node", "Only services of the node with this name."),
+            _NODE_META._replace(help="Only nodes with this metadata. It is ignored with -node."),
             _PEER,
             Flag("tags", "Show the tags of each service.", "switch"),
         ),

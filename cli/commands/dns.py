@@ -275,7 +275,11 @@ COMMANDS = {
             Flag("domain", "DNS domain of the agent. Default: read from the agent.", "texts"),
             FORMAT,
             Flag("resolver", "Resolver to configure. Default: the one that is running.", values=tuple(RESOLVERS)),
-            Flag("root", "Write under this directory, for example to build an image. Nothing is restarted or tested."),
+            Flag(
+                "root",
+                "Write under this directory, for example to build an image. Nothing is restarted or tested."
+                " Needs -resolver.",
+            ),
         ),
         http_flags="agent",
         text="Without -apply, only prints the file. To undo the setup, delete the file and restart the resolver.",

@@ -230,7 +230,11 @@ COMMANDS = {
         "kv delete [options] KEY_OR_PREFIX",
         "Delete a key, or all keys with a prefix",
         _delete,
-        (_CAS, _RECURSE, Flag("modify-index", "Expected index for -cas.", "whole")),
+        (
+            _CAS,
+            _RECURSE,
+            Flag("modify-index", "Expected index for -cas. Deleting a missing key succeeds with any index.", "whole"),
+        ),
         http_flags="server",
         max_args=1,
         example="rostra kv delete app/ -recurse",
@@ -245,7 +249,7 @@ COMMANDS = {
         example="rostra kv export app/ > app.json",
     ),
     "import": Command(
-        "kv import [options] [DATA]",
+        "kv import [options] DATA",
         "Import keys from JSON",
         _import,
         (Flag("prefix", "Import the keys under this prefix.", default=""),),

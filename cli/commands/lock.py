@@ -256,7 +256,8 @@ COMMANDS = {
             Flag("try", "Older name of -timeout.", "duration"),
             Flag(
                 "monitor-retry",
-                "Number of consecutive failed queries, one a second, to tolerate before the lock counts as lost.",
+                "Number of consecutive failed queries, one a second, to tolerate before the lock counts as lost."
+                " It is also lost when its session cannot be renewed for 15 seconds.",
                 "whole",
                 3,
             ),

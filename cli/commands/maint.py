@@ -68,7 +68,8 @@ COMMANDS = {
             FORMAT,
         ),
         http_flags="agent",
-        text="Without flags, lists what is in maintenance mode. The mode survives a restart of the agent.",
+        text="Without flags, lists what is in maintenance mode. The mode survives a restart of the agent,"
+        " except with -dev.",
         max_args=0,
         example="rostra maint -enable -service=web -reason='kernel upgrade'\nrostra maint -disable -service=web",
     )

@@ -204,7 +204,7 @@ COMMANDS = {
         (Flag("config-format", "Format of all files, regardless of their extension.", values=("hcl", "json")), FORMAT),
         text="Give all files of one agent, and run this on its host: addresses and certificate files are"
         " checked too. Needs no running agent. Exit status: 0 nothing needs a change, 2 a key is refused"
-        " or unsupported, 1 a file cannot be read.",
+        " or unsupported, 1 a file cannot be read or parsed.",
         example="rostra migrate check /etc/consul.d",
     ),
     "rehearse": Command(
@@ -231,16 +231,17 @@ COMMANDS = {
             Flag(
                 "record",
                 "File that records what was copied. With it, deletions in Consul are copied, and changes made in"
-                " Rostra are kept.",
+                " Rostra are kept, except to ACL objects and JWT requirements that Consul has deleted.",
             ),
-            Flag("within", "Stop cleanly after this time.", "duration", 3600.0),
+            Flag("within", "Stop cleanly after this time, with exit status 1.", "duration", 3600.0),
             FORMAT,
         ),
         http_flags="agent",
         max_args=0,
         text="Both clusters keep running. Only differences are written, so you can repeat the command while"
         " Consul's clients are still writing. Run it a last time before you move them. Exit status: 0"
-        " both have the same data, 2 something differs, 1 error.",
+        " nothing differs, 2 something differs, 1 error. What is reported as only here or left behind, and changes"
+        " that -record keeps, do not count as differences.",
         example="rostra migrate cluster -from=10.0.0.5:8500 -from-token-file=consul.token -preview",
     ),
     "agent": Command(

@@ -225,6 +225,14 @@ def _show_problems(status: Json) -> int:
     return HAS_PROBLEMS if status["Problems"] else 0
 
 
+_FROM = (
+    Flag(
+        "from",
+        "Address of this host's Consul agent: HOST:PORT, http://HOST:PORT or https://HOST:PORT."
+        " Required, except with -undo.",
+    ),
+    *FROM_FLAGS[1:],
+)
 _OUT = Flag("out", "File in the agent's -config-dir, to which Consul's node metadata and settings are copied.")
 
 HOST_COMMANDS = {
@@ -233,7 +241,7 @@ HOST_COMMANDS = {
         "Make this host's agent follow the services and checks of its Consul agent",
         _attach,
         (
-            *FROM_FLAGS,
+            *_FROM,
             FROM_CONFIG,
             _OUT,
             PREVIEW,
@@ -242,7 +250,8 @@ HOST_COMMANDS = {
         http_flags="agent",
         max_args=0,
         text="Consul's agent keeps running all checks. Rostra's agent stores the Consul token in its data directory"
-        " until the host is retired. Exit status: 0 attached, 2 a service cannot be followed, 1 error." + AS_ROOT,
+        " until the host is retired. Exit status: 0 attached, 2 attached with a problem, such as a service that"
+        " cannot be followed, 1 error." + AS_ROOT,
         example="rostra migrate attach -from=127.0.0.1:8500 -from-token-file=consul.token",
     ),
     "front": Command(
@@ -250,7 +259,7 @@ HOST_COMMANDS = {
         "Redirect the HTTP, HTTPS and DNS ports of this host's Consul agent to Rostra's agent",
         _front,
         (
-            *FROM_FLAGS,
+            *_FROM,
             FROM_CONFIG,
             _OUT,
             Flag(
@@ -284,7 +293,7 @@ HOST_COMMANDS = {
         http_flags="agent",
         max_args=1,
         text="The host must be attached, and both clusters must have the same mesh root. Open connections through the"
-        f" sidecar end. New ones wait for the new proxy, for up to {network.HOLD_S} s." + AS_ROOT,
+        f" sidecar end. New ones wait for the new proxy, for up to {network.HOLD_S} s. Needs nft and ss." + AS_ROOT,
         example="rostra migrate sidecar -stop='systemctl disable --now web-sidecar' web",
     ),
     "host": Command(

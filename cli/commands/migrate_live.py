@@ -151,7 +151,8 @@ LIVE_COMMANDS = {
         "Give Consul and Rostra the same mesh root, so that sidecars can move one by one",
         partial(_step, "share-root"),
         (*_FROM, Flag("force", "Replace Rostra's root although its catalog has proxies.", "switch"), _PREVIEW, FORMAT),
-        text="Run this before `migrate follow`. Both clusters must use their built-in CA. Rostra adopts Consul's trust"
+        text="Run this before `migrate follow`. Consul must not be federated."
+        " Both clusters must use their built-in CA. Rostra adopts Consul's trust"
         " domain." + _EXIT,
         example="rostra migrate share-root -from=10.0.0.5:8500 -from-token-file=consul.token -preview",
     ),
@@ -161,13 +162,21 @@ LIVE_COMMANDS = {
         _follow,
         (
             *_FROM,
-            Flag("prune", "Delete what Consul does not have, except ACL objects.", "switch"),
+            Flag(
+                "prune",
+                "Delete what Consul does not have, except ACL objects, and overwrite keys whose values differ.",
+                "switch",
+            ),
             Flag(
                 "old-acls",
                 "What to do with ACL objects that Consul lacks, and that Rostra got during or after an earlier copy.",
                 values=("keep", "delete"),
             ),
-            Flag("undo", "Abandon the migration. No host may be attached.", "switch"),
+            Flag(
+                "undo",
+                "Abandon the migration. Consul must be the home, and no host may be attached. Needs no -from.",
+                "switch",
+            ),
             _PREVIEW,
             FORMAT,
         ),
@@ -198,8 +207,8 @@ LIVE_COMMANDS = {
         "Make Consul the home again after a cut-over",
         partial(_step, "go-back"),
         (_DISCARD, _PREVIEW, FORMAT),
-        text="Sessions from before the cut-over keep their locks. Newer sessions end, and their locks become free once"
-        " their TTL has passed." + _EXIT,
+        text="Sessions from before the cut-over keep their locks. Newer sessions end, and their locks become free when"
+        " Consul expires them: within twice their TTL, or 20 s without one, plus the lock-delay." + _EXIT,
         example="rostra migrate go-back -preview",
     ),
     "finalize": _command(

@@ -185,7 +185,7 @@ COMMANDS = {
         (
             Flag(
                 "create-token",
-                "Give each service its own ACL token, instead of storing yours with it. Needs acl:write.",
+                "Give each service its own ACL token, instead of storing yours with it. Needs ACLs and acl:write.",
                 "switch",
             ),
             Flag("name", "Name of the service."),
@@ -201,7 +201,8 @@ COMMANDS = {
         ),
         http_flags="server",
         text="FILE is a JSON or HCL file with service definitions. Without a file, the flags describe one service.\n"
-        "With -create-token, the agent keeps the token's secret, and a repeated registration reuses the token.",
+        "With -create-token, the agent keeps the token's secret, and a repeated registration reuses the token."
+        " The registration ignores -datacenter.",
         example="rostra services register -create-token -wait=30s web.hcl\n"
         "rostra services register -name=web -port=8080",
     ),
@@ -210,6 +211,7 @@ COMMANDS = {
         "Deregister services with the local agent",
         _deregister,
         (Flag("id", "ID of the service."),),
+        text="The deregistration ignores -datacenter.",
         example="rostra services deregister -id=web",
         http_flags="server",
     ),

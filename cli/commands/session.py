@@ -83,7 +83,10 @@ _NEW = (
     Flag(
         "ttl", "TTL, from session_ttl_min (10s) to 24h. An unrenewed session expires after twice that. Default: none."
     ),
-    Flag("lock-delay", "How long its locks cannot be acquired after the session is invalidated. Default: 15s."),
+    Flag(
+        "lock-delay",
+        "How long its locks cannot be acquired after the session is invalidated. At most 60s applies. Default: 15s.",
+    ),
     Flag(
         "behavior",
         "What happens to its locked keys when the session is invalidated. Default: release.",
@@ -96,7 +99,7 @@ _NEW = (
 COMMANDS = {
     "list": Command(
         "session list [options]",
-        "List all sessions",
+        "List the sessions that the token may read",
         _list,
         (FORMAT,),
         "server",
@@ -142,7 +145,7 @@ COMMANDS = {
     ),
     "destroy": Command(
         "session destroy [options] ID",
-        "Destroy a session and release its locks",
+        "Destroy a session, and release or delete its locked keys",
         _destroy,
         (),
         "server",

@@ -89,7 +89,7 @@ COMMANDS = {
             ),
             Flag("tag", "Only instances with this tag, for -type=service.", "texts"),
             Flag("passingonly", "If true, only instances whose checks all pass, for -type=service.", default="false"),
-            Flag("state", "Only checks with this status, for -type=checks."),
+            Flag("state", "Only checks with this status, for -type=checks without -service."),
             Flag("name", "Only events with this name, for -type=event."),
             Flag("filter", "Filter expression, for the types services, nodes, service and checks."),
             Flag("shell", "Run CHILD with $SHELL, or /bin/sh. Default: true.", "choice", True),
@@ -98,7 +98,8 @@ COMMANDS = {
         http_flags="server",
         child_at=0,
         text="Without CHILD, prints the current data as JSON and exits. CHILD runs at the start and after each"
-        " change, one run at a time. It gets the data as one line of JSON on stdin, and the index in"
+        " change, one run at a time. Changes during a run are combined into the next run."
+        " It gets the data as one line of JSON on stdin, and the index in"
         " CONSUL_INDEX. If it fails, the watch exits with status 1.\n\n"
         "Flags must come before CHILD. For a permanent watch, use `watches` in the agent's configuration.",
         example="rostra watch -type=service -service=web ./update-upstreams.sh",

@@ -29,8 +29,8 @@ def page() -> str:
     parts = [_INTRODUCTION, "## Commands"]
     for heading, nouns in GROUPS.items():
         parts.append(_table((heading, "Purpose"), [(f"[{noun}](#{noun})", text) for noun, text in nouns.items()]))
-    parts += ["## HTTP options", "Every command that calls an agent takes these options.", _flags(AGENT_FLAGS)]
-    parts += ["## Query options", "Commands that the agent forwards to a server take these too.", _flags(SERVER_FLAGS)]
+    parts += ["## HTTP options", "A command takes these options if its section says so.", _flags(AGENT_FLAGS)]
+    parts += ["## Query options", "A command takes these too if its section says so.", _flags(SERVER_FLAGS)]
     for nouns in GROUPS.values():
         for noun, summary in nouns.items():
             commands = commands_of(noun)
