@@ -32,8 +32,12 @@ from rostra.mesh.support import (
 _EXPOSED = Table(
     Subfield("ListenerPort", PORT, "Port on which the path is served without TLS."),
     Subfield("Path", TEXT, "The exact path.", rule=parts.absolute("Path")),
-    Subfield("LocalPathPort", PORT, "Port on which the application serves the path."),
-    Subfield("Protocol", Text("http http2", case=str.lower), "Protocol of the listener.", default="http"),
+    Subfield(
+        "LocalPathPort",
+        PORT,
+        "The application's port. Only a registration may name one other than `local_service_port`.",
+    ),
+    Subfield("Protocol", Text("http http2", case=str.lower), "Protocol toward the application.", default="http"),
     Subfield("ParsedFromCheck", SWITCH, "The path was generated from a check.", always=True),
 )
 _EXPOSE = Table(
@@ -69,7 +73,7 @@ _OF_PROXIES = (
     Field(
         "MutualTLSMode",
         Text("strict permissive", 'Invalid MutualTLSMode "{}".'),
-        "`strict` requires mutual TLS; `permissive` also accepts plain connections.",
+        "`strict` requires mutual TLS; `permissive` also accepts plain connections in the mode `transparent`.",
         "1.16",
         support=Support(
             ALL_PROXIES, cases=(Case("permissive", lambda mode: mode == "permissive", parts.TRANSPARENT_SUPPORT),)
@@ -108,7 +112,12 @@ UPSTREAM = Table(
     Subfield("Name", NAME, "Name of the upstream. Only in Overrides."),
     *parts.IN_A_PEER,
     Field("EnvoyListenerJSON", LONG_TEXT, "Replaces Envoy's listener.", support=_as_key("envoy_listener_json")),
-    Field("EnvoyClusterJSON", LONG_TEXT, "Replaces Envoy's cluster.", support=_as_key("envoy_cluster_json")),
+    Field(
+        "EnvoyClusterJSON",
+        LONG_TEXT,
+        "Replaces Envoy's cluster, except for its TLS. Ignored with several targets or another site.",
+        support=_as_key("envoy_cluster_json"),
+    ),
     Field("Protocol", PROTOCOL, "Overrides the upstream's protocol.", support=_as_key("protocol")),
     Subfield("ConnectTimeoutMs", COUNT, "Overrides the resolver's ConnectTimeout."),
     Subfield("Limits", Table(*parts.LIMITS), "Traffic over these limits is refused."),
@@ -175,7 +184,12 @@ SERVICE_DEFAULTS = Kind(
         support=_as_key("protocol"),
     ),
     *_OF_PROXIES,
-    Field("ExternalSNI", NAME, "TLS server name (SNI) for a service outside the mesh.", support=CONTROL_PLANE),
+    Field(
+        "ExternalSNI",
+        NAME,
+        "TLS server name (SNI) that callers send. They still require the service's mesh certificate.",
+        support=CONTROL_PLANE,
+    ),
     Field(
         "UpstreamConfig",
         _UPSTREAMS,
@@ -276,9 +290,13 @@ ACCESS_LOGS = Table(
     Subfield(
         "Type", Text("stdout stderr file", "invalid access log type: {}"), "Destination of the log.", default="stdout"
     ),
-    Subfield("Path", TEXT, "Log file. Only its base name is used, inside the agent's `access_log_dir`."),
-    Subfield("JSONFormat", TEXT, "A JSON object of Envoy format strings."),
-    Subfield("TextFormat", TEXT, "An Envoy format string."),
+    Subfield(
+        "Path",
+        TEXT,
+        "File name inside the agent's `access_log_dir`. proxy-defaults ignores a directory; telemetry refuses it.",
+    ),
+    Subfield("JSONFormat", TEXT, "A JSON object of format strings like `TextFormat`."),
+    Subfield("TextFormat", TEXT, "A format string with [some of Envoy's operators](telemetry.md#access-log-formats)."),
     rule=access_log_errors,
     title="Access logs",
 )
@@ -305,14 +323,14 @@ PROXY_DEFAULTS = Kind(
     Field(
         "FailoverPolicy",
         parts.FAILOVER_POLICY,
-        "Accepted for compatibility. Targets are always tried in the listed order.",
+        "Accepted for compatibility. Targets are tried in the listed order, but sites whose link is down come last.",
         "1.17",
         support=parts.FAILOVER_POLICY_SUPPORT,
     ),
     Field(
         "NearestSites",
         SWITCH,
-        "Services without a `Failover` of their own fail over to the federated datacenters, nearest first.",
+        "Services without a `Failover` of their own fail over to up to 16 federated datacenters, nearest first.",
         "Rostra",
         support=Support(CALLERS),
     ),

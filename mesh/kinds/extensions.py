@@ -263,7 +263,12 @@ _UNUSABLE = Case(
 _ANY_VERSION = no_effect("remove it: the extension applies with every version")
 _EXTENSION = Table(
     needed("Name", NAME, f"`{EXT_AUTHZ}` or `{LUA}`.", AS_BLOCK),
-    Subfield("Required", SWITCH, "Refuse the entry, or close the listener, if the extension cannot be applied."),
+    Subfield(
+        "Required",
+        SWITCH,
+        "Refuse the entry if the extension is invalid, and fail closed if its script cannot run. "
+        "`builtin/ext-authz` is always required. TCP listeners skip extensions that need HTTP.",
+    ),
     Subfield("Arguments", Opaque(), "[Settings of the extension](envoy-extensions.md)."),
     Field("ConsulVersion", TEXT, "Only with these versions.", support=_ANY_VERSION),
     Field("EnvoyVersion", TEXT, "Only with these versions.", support=_ANY_VERSION),

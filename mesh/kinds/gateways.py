@@ -103,7 +103,7 @@ _INGRESS_TLS = parts.tls_block(
     title="TLS of an ingress",
 )
 _INGRESS_SERVICE = Table(
-    Subfield("Name", NAME, "A service, or `*` for all services with that protocol."),
+    Subfield("Name", NAME, "A service, or `*` for the services with that protocol and a `NAME-sidecar-proxy`."),
     Subfield(
         "Hosts",
         Many(NAME),
@@ -180,7 +180,12 @@ _LINKED = Table(
     ),
     Subfield("CertFile", TEXT, "Client certificate that the gateway presents."),
     Subfield("KeyFile", TEXT, "Private key of that certificate."),
-    Field("SNI", NAME, "Server name to send and verify, with `CAFile`.", support=protective(TERMINATING_GATEWAYS)),
+    Field(
+        "SNI",
+        NAME,
+        "Server name to send and verify. Without `CAFile`, the gateway connects in plain text.",
+        support=protective(TERMINATING_GATEWAYS),
+    ),
     Field("DisableAutoHostRewrite", SWITCH, "Do not rewrite the Host header.", "1.19", support=Support(HTTP)),
     rule=_linked,
 )
@@ -399,7 +404,11 @@ _REQUEST_FILTERS = Table(
     title="Request filters",
 )
 _FILTERS = (
-    Subfield("Filters", _REQUEST_FILTERS, "Filters for requests."),
+    Subfield(
+        "Filters",
+        _REQUEST_FILTERS,
+        "Filters for requests. With several services, only the rule may set rewrites, retries and timeouts.",
+    ),
     Subfield("ResponseFilters", Table(_HEADER_FILTERS), "Filters for responses.", "1.18"),
 )
 _BACKEND = (needed("Name", NAME, "A service.", AS_BLOCK), *TENANCY)
@@ -407,7 +416,12 @@ _HTTP_BACKEND = Table(
     *_BACKEND,
     Subfield("Weight", COUNT, "Weight relative to the rule's other services.", default=1, always=True, keeps_zero=True),
     *_FILTERS,
-    Subfield("Limits", _LIMITS, "Traffic over these limits is refused.", "2.1"),
+    Subfield(
+        "Limits",
+        _LIMITS,
+        "Traffic over these limits is refused. If a gateway has a service twice, its first limits apply.",
+        "2.1",
+    ),
     Field("TLS", _SERVICE_TLS.type, _SERVICE_TLS.help, support=no_effect("add the certificate to the listener's TLS")),
 )
 

@@ -183,7 +183,7 @@ SOURCE = Table(
     Field(
         "Permissions",
         Many(_PERMISSION, "Permissions[{}]."),
-        "L7 rules. The first match applies, or else the default policy.",
+        "L7 rules. The first match applies, or else the default policy, which is deny for peers.",
         support=_OF_REQUESTS,
     ),
     Subfield(
@@ -344,7 +344,13 @@ JWT_PROVIDER = Kind(
         support=Support(_VERIFIERS),
     ),
     Field("Forwarding", _FORWARDING, "Forward the verified payload to the application.", support=Support(_VERIFIERS)),
-    Field("ClockSkewSeconds", COUNT, "Tolerated clock skew, in seconds.", default=30, support=Support(_VERIFIERS)),
+    Field(
+        "ClockSkewSeconds",
+        COUNT,
+        "Tolerated clock skew, in seconds. 0 counts as unset.",
+        default=30,
+        support=Support(_VERIFIERS),
+    ),
     Field(
         "CacheConfig",
         Table(Subfield("Size", COUNT, "Maximum number of cached JWTs.")),

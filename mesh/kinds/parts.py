@@ -115,7 +115,8 @@ MESH_GATEWAY = Table(
         "Mode",
         Text("none local remote", 'Invalid Mesh Gateway Mode: "{}"'),
         "`none` dials the instances, `remote` their site's gateways, and `local` this site's gateways. Default: the "
-        "instances and then the gateways, or only the gateways if the other site's have a separate `wan` address.",
+        "instances and then the gateways, or only the gateways if the other site's have a separate `wan` address."
+        " A site whose gateways all dial out is always reached as with `local`.",
     ),
     title="Mesh gateway",
 )
@@ -208,7 +209,8 @@ TIMEOUTS = (
     Subfield(
         "RequestTimeout",
         TIMEOUT,
-        "Timeout of a request, including retries. Negative: none, the default for gRPC.",
+        "Timeout of a request, including retries. Negative: none, the default for gRPC. If it is unset, a "
+        "resolver's RequestTimeout applies.",
         default="15s",
     ),
     Subfield("IdleTimeout", TIMEOUT, "Timeout while a request transfers no data. A negative value disables it."),
@@ -220,7 +222,12 @@ RETRIES = (
         "RetryOn", Many(Text(_CONDITIONS, 'contains an invalid retry condition: "{}"')), "Retry on these conditions."
     ),
     Subfield("RetryOnStatusCodes", Many(Number(100, 599)), "Retry on these HTTP status codes."),
-    Subfield("PerTryTimeout", DURATION, "Retry if the response has not started within this time.", "Rostra"),
+    Subfield(
+        "PerTryTimeout",
+        DURATION,
+        "Retry if the response has not started within this time. Requires RequestTimeout.",
+        "Rostra",
+    ),
 )
 
 
@@ -327,9 +334,19 @@ PASSIVE_HEALTH = Subfield(
     "PassiveHealthCheck",
     Table(
         Field(
-            "Interval", _time("interval"), "Interval between ejection checks.", default="10s", support=Support(ENVOYS)
+            "Interval",
+            _time("interval"),
+            "Interval between ejection checks. Default for other sites: `2s`.",
+            default="10s",
+            support=Support(ENVOYS),
         ),
-        Subfield("MaxFailures", COUNT, "Consecutive failures that eject an instance.", default=5),
+        Subfield(
+            "MaxFailures",
+            COUNT,
+            "Consecutive failures that eject an instance. With targets at other sites, Envoy's default for failed "
+            "connections is 1 there, and 2 locally.",
+            default=5,
+        ),
         _percentage(
             "EnforcingConsecutive5xx",
             "enforcing_consecutive_5xx",
@@ -340,13 +357,14 @@ PASSIVE_HEALTH = Subfield(
             "MaxEjectionPercent",
             "max_ejection_percent",
             "Maximum percentage of ejected instances (default with "
-            "Envoy: 50, or 100 with failover or other sites). One can always be ejected.",
+            "Envoy: 50, or 100 with failover or other sites). One can be ejected despite this limit, but the built-in"
+            " proxy never ejects the last.",
             10,
         ),
         Subfield(
             "BaseEjectionTime",
             _time("base_ejection_time"),
-            "Duration of the first ejection. Later ones are longer.",
+            "Duration of the first ejection. Later ones grow up to 5 minutes. Envoy's default for other sites: `10s`.",
             default="30s",
         ),
         Field(
@@ -355,7 +373,8 @@ PASSIVE_HEALTH = Subfield(
         Field(
             "ConsecutiveGatewayFailure",
             COUNT,
-            "Consecutive 502, 503 or 504 responses that eject an instance.",
+            "Consecutive 502, 503 or 504 responses that eject an instance. Requires "
+            "EnforcingConsecutiveGatewayFailure.",
             "2.1",
             support=Support(ENVOYS),
         ),
@@ -385,7 +404,11 @@ _RATED_ROUTE = Table(
 RATE = (
     Subfield("RequestsPerSecond", COUNT, "Maximum rate per instance."),
     _BURST,
-    Subfield("Routes", Many(_RATED_ROUTE, count_max=32), "Limits for specific paths. The first match applies."),
+    Subfield(
+        "Routes",
+        Many(_RATED_ROUTE, count_max=32),
+        "Limits for specific paths. The first match applies instead of the rate above.",
+    ),
 )
 INSTANCE_LEVEL = Field(
     "InstanceLevel", Table(*RATE, title="Rate"), "Limit for all callers together.", support=RATE_SUPPORT

@@ -25,7 +25,12 @@ def _service(name: str) -> Iterator[str]:
 
 _WHERE_TO = (
     Subfield("Service", NAME, "Target service. Default: this entry's service.", rule=_service),
-    Subfield("ServiceSubset", NAME, "Subset of the target service. Default: its DefaultSubset."),
+    Subfield(
+        "ServiceSubset",
+        NAME,
+        "Subset of the target service. Default: its DefaultSubset. A redirect or failover to the same service "
+        "keeps the current subset.",
+    ),
 )
 
 
@@ -310,7 +315,7 @@ _SUBSET = Table(
 _TARGET = Table(
     *_WHERE_TO,
     *parts.IN_A_PEER,
-    Subfield("Datacenter", NAME, "A federated datacenter. Default: the caller's datacenter."),
+    Subfield("Datacenter", NAME, "A federated datacenter. Default: the upstream's datacenter."),
     title="Target",
 )
 _FAILOVER = Table(
@@ -323,13 +328,14 @@ _FAILOVER = Table(
     Subfield(
         "NearestSites",
         SWITCH,
-        "After the other targets, try the federated datacenters and the peers that export the service, nearest first.",
+        "After the other targets, try up to 16 sites, nearest first: federated datacenters and, for the default "
+        "subset, peers that export the service.",
         "Rostra",
     ),
     Field(
         "Policy",
         parts.FAILOVER_POLICY,
-        "Accepted for compatibility. Targets are always tried in the listed order.",
+        "Accepted for compatibility. Targets are tried in the listed order, but sites whose link is down come last.",
         "1.16",
         support=parts.FAILOVER_POLICY_SUPPORT,
     ),
@@ -338,7 +344,10 @@ RESOLVER = Kind(
     "service-resolver",
     "Defines a service's subsets, redirects, failover and load balancing.",
     Field(
-        "DefaultSubset", NAME, "Subset for requests that select none. Default: all instances.", support=Support(CALLERS)
+        "DefaultSubset",
+        NAME,
+        "Subset for requests that select none. Default: all instances with the status `passing`.",
+        support=Support(CALLERS),
     ),
     Field(
         "Subsets",
@@ -357,7 +366,8 @@ RESOLVER = Kind(
     Field(
         "ConnectTimeout",
         Duration("Bad ConnectTimeout '{}', must be >= 0"),
-        "Timeout for connecting to one instance.",
+        "Timeout for connecting to one instance. If a target is at another site, `5s` counts as unset, and the "
+        "timeout is 2 to 5 seconds.",
         default="5s",
         support=Support(CALLERS),
     ),

@@ -122,7 +122,11 @@ _TRACING = Table(
         support=Support(HTTP),
     ),
     Subfield(
-        "Slow", DURATION, "Always keep requests that take this long. 0 disables this.", default="1s", keeps_zero=True
+        "Slow",
+        DURATION,
+        "Always keep HTTP requests that take this long. 0 disables this.",
+        default="1s",
+        keeps_zero=True,
     ),
     Subfield("Tags", MapOf(NAME, count_max=16), "Added to spans. Tags of `global` win.", rule=_tags),
     Field(
@@ -139,7 +143,10 @@ _TRACING = Table(
         support=Support(Proxy.INGRESS_HTTP | Proxy.API_HTTP),
     ),
     Subfield(
-        "ControlPlane", SHARE, "Percentage of writes and xDS pushes to trace. Default: `Sampling`.", keeps_zero=True
+        "ControlPlane",
+        SHARE,
+        "Percentage of writes and xDS pushes to trace. Default: `Sampling`. Only in `global`.",
+        keeps_zero=True,
     ),
 )
 _ACCESS_LOGS = Table(
@@ -163,7 +170,7 @@ _ACCESS_LOGS = Table(
     Subfield(
         "Sampling",
         SHARE,
-        "Percentage of those requests to log. Failures and denials are always logged.",
+        "Percentage of those requests to log. Failures and denials are logged despite these three fields.",
         default=100,
         keeps_zero=True,
     ),
@@ -193,7 +200,8 @@ TELEMETRY = Kind(
     Field(
         "AccessLogs",
         _ACCESS_LOGS,
-        "Overrides those of proxy-defaults. Only `global` can set the destination and format.",
+        "Overrides those of proxy-defaults. Only `global` can set the destination and format. A service's block "
+        "applies only if `global` or proxy-defaults has one.",
         support=Support(CALLERS | RECEIVERS, listeners="all"),
     ),
     Field("Metrics", _METRICS, "Only in `global`.", support=CONTROL_PLANE),
