@@ -135,7 +135,7 @@ COMMANDS = {
         "audit tail [options]",
         "Show the latest changes and who made them",
         _show,
-        (Flag("n", "Number of entries to show.", "whole", 20), *_FILTERS),
+        (Flag("n", "Number of entries to show; 0 shows all.", "whole", 20), *_FILTERS),
         http_flags="agent",
         max_args=0,
         example="rostra audit tail -n=50",
@@ -164,8 +164,9 @@ COMMANDS = {
         (Flag("signer", "Certificate whose key must have signed FILE: the tls/node.pem of that server."), FORMAT),
         http_flags="agent",
         max_args=1,
-        text="Without -signer, an export that someone altered and signed with their own key passes.\n"
-        "Exit status 1: the log was altered, has another signer, or cannot be read.",
+        text="Without -signer, an export that someone altered and signed with their own key passes. Without"
+        " FILE, only the archived segments of one server are checked.\nExit status 1: the log was altered,"
+        " has another signer, or cannot be read.",
         example="rostra audit verify audit.jsonl",
     ),
 }

@@ -127,8 +127,9 @@ COMMANDS = {
             Flag("tag", "Tag that the client filters by. Repeatable.", "texts"),
         ),
         http_flags="server",
-        text="Without flags, it explains /v1/health/service/NAME?passing, the query that most clients use.\n"
-        "It also lists instances whose registration the servers refuse, with the reason.",
+        text="Without flags, it explains /v1/health/service/NAME?passing, the query that most clients use.\nIt"
+        " also lists instances whose registration the servers refuse, with the reason. Exit status 1: the"
+        " catalog has no such instance, or the request failed.",
         example="rostra explain service web",
         max_args=1,
     ),

@@ -73,12 +73,13 @@ COMMANDS = {
         http_flags="server",
         max_args=1,
         text="Whoever may read a key can then read its earlier values, so leave out prefixes that hold secrets."
-        " Configuration entries, intentions and ACL policies always have history.",
+        " Configuration entries, intentions and ACL policies always have history, except inline-certificate"
+        " entries.",
         example="rostra history enable app/",
     ),
     "disable": Command(
         "history disable [options] PREFIX",
-        "Disable a prefix, and delete its earlier versions",
+        "Disable a prefix, and delete the earlier versions that no other prefix covers",
         _disable,
         http_flags="server",
         max_args=1,

@@ -20,8 +20,9 @@ COMMANDS = {
         "Remove this node from the cluster and the catalog, and stop its agent",
         _leave,
         http_flags="agent",
-        text="A server also leaves the Raft configuration, unless the others would lose their quorum. If you"
-        " start it again, admit it with 'rostra operator raft add-peer'.",
+        text="A server also leaves the Raft configuration; the command is refused if the others would lose their"
+        " quorum. The last voter only stops. If you start a removed server again, admit it with 'rostra"
+        " operator raft add-peer'.",
         max_args=0,
         example="rostra leave",
     )

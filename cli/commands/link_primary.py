@@ -132,10 +132,10 @@ COMMANDS = {
             FORMAT,
         ),
         http_flags="agent",
-        text="Run it in a secondary, with a global token that has operator:write and acl:write. A reachable primary"
-        " hands over without loss and becomes a secondary. Otherwise the command lists what each datacenter would lose"
-        " and get back. Other secondaries switch too, unless their primary still works."
-        " Exit status: 0 promoted, 2 -force is needed, 1 error.",
+        text="Run it in a secondary, with a global token that has operator:write and acl:write. If replication"
+        " catches up, a reachable primary hands over without loss and becomes a secondary. Otherwise the"
+        " command lists what each datacenter would lose and get back. Other secondaries switch too, unless"
+        " their primary still works. Exit status: 0 promoted, 2 -force is needed, 1 error.",
         max_args=0,
         example="rostra link promote",
     ),
@@ -156,9 +156,10 @@ COMMANDS = {
         _block,
         (_ACCESSOR,),
         http_flags="agent",
-        text="It works without the primary. Blocking a token needs acl:write, and ends when the token is deleted."
-        " Blocking calls needs permission to write that intention, wins over every intention, closes open"
-        " connections, and stays until you remove it. SRC and DST may be '*'.",
+        text="It works without the primary. Blocking a token needs acl:write, and ends when the token is"
+        " deleted. Blocking calls needs permission to write that intention, wins over every intention,"
+        " closes open connections (Envoy drains them), and stays until you remove it. SRC and DST may be"
+        " '*'.",
         example="rostra link block -accessor-id=6a1253d2-1785-24fd-91c2-f8e78c745511\nrostra link block web db",
     ),
     "unblock": Command(

@@ -135,17 +135,24 @@ def _shown(value: object) -> str:
 
 #: `min-quorum` is `MinQuorum` in the API.
 _SETTINGS = (
-    Flag("cleanup-dead-servers", "Remove failed servers, as long as the others keep a quorum.", "choice"),
     Flag(
-        "last-contact-threshold", 'Longest time without contact with the leader for a healthy server, such as "200ms".'
+        "cleanup-dead-servers",
+        "Remove failed servers, but voters only if they are a minority, and their removal shrinks the"
+        " quorum or frees a name for -auto-admit-servers.",
+        "choice",
+    ),
+    Flag(
+        "last-contact-threshold",
+        'Longest time without contact with the leader for a healthy server, such as "200ms". At least four'
+        " Raft heartbeats are always allowed.",
     ),
     Flag("max-trailing-logs", "Most Raft log entries that a healthy server may lag behind.", "whole"),
     Flag("min-quorum", "Do not remove failed servers if fewer voters than this would remain.", "whole"),
     Flag("server-stabilization-time", 'How long a new server must be healthy before it votes, such as "10s".'),
     Flag("auto-admit-servers", "Automatically admit new servers that hold the cluster secret.", "choice"),
-    Flag("redundancy-zone-tag", "Consul Enterprise setting; has no effect."),
-    Flag("disable-upgrade-migration", "Consul Enterprise setting; has no effect.", "choice"),
-    Flag("upgrade-version-tag", "Consul Enterprise setting; has no effect."),
+    Flag("redundancy-zone-tag", "Consul Enterprise setting; the agent refuses to enable it."),
+    Flag("disable-upgrade-migration", "Consul Enterprise setting; the agent refuses to enable it.", "choice"),
+    Flag("upgrade-version-tag", "Consul Enterprise setting; the agent refuses to enable it."),
 )
 
 
@@ -303,7 +310,8 @@ COMMANDS = {
         ),
         http_flags="server",
         max_args=1,
-        text="The other servers then refuse it, even if it is running, until it is admitted again.",
+        text="The other servers then refuse it, even if it is running, until it is admitted again. With"
+        " -auto-admit-servers, autopilot may do that by itself.",
         example="rostra operator raft remove-peer s3",
     ),
     "raft add-peer": Command(
@@ -313,8 +321,8 @@ COMMANDS = {
         (Flag("id", "ID of the waiting server, if two have the same name."),),
         http_flags="server",
         max_args=1,
-        text="The server joins as a learner and receives all cluster secrets, so make sure that it is yours."
-        " Only an agent on a server's host accepts this command.",
+        text="The server joins as a learner or read replica and receives all cluster secrets, so make sure that"
+        " it is yours. Only an agent on a server's host accepts this command.",
         example="rostra operator raft add-peer s4",
     ),
     "raft transfer-leader": Command(
@@ -397,8 +405,17 @@ COMMANDS = {
         _instances,
         (
             Flag("all-datacenters", "Count in all datacenters.", "switch"),
-            Flag("billable", "Count only ordinary services, not proxies and gateways.", "switch"),
-            Flag("connect", "Count only mesh instances, such as proxies and gateways.", "switch"),
+            Flag(
+                "billable",
+                "Show only the instances of ordinary services, and the number of all service names. JSON is not"
+                " filtered.",
+                "switch",
+            ),
+            Flag(
+                "connect",
+                "Show only the billable totals and the mesh instances, without API gateways. JSON is not filtered.",
+                "switch",
+            ),
             FORMAT,
         ),
         http_flags="server",

@@ -104,7 +104,7 @@ def _exported_services(call: Call) -> None:
         say(*names)
 
 
-_NAME = Flag("name", "This cluster's name for the peer: a DNS label. Required.")
+_NAME = Flag("name", "This cluster's name for the peer: a DNS label in lower case. Required.")
 _META = Flag("meta", "Metadata of the peering. Repeatable.", "pairs")
 
 COMMANDS = {
@@ -117,8 +117,8 @@ COMMANDS = {
             _META,
             Flag(
                 "server-external-addresses",
-                "Comma-separated HOST:PORT at which the peer reaches this cluster's servers."
-                " Default: each server's WAN address and RPC port.",
+                "Comma-separated HOST:PORT at which the peer reaches this cluster's servers. Default: the WAN"
+                " addresses of its servers and mesh gateways, or with PeerThroughMeshGateways only the gateways.",
                 "texts",
             ),
             FORMAT,

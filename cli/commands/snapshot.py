@@ -268,7 +268,7 @@ COMMANDS = {
         max_args=1,
         text="""
 FILE appears only after the snapshot is complete, on disk and verified by a trial restore. It contains every stored
-value, so it gets mode 0600. The CAs' private keys and token secrets are encrypted.""",
+value, so it gets mode 0600. The CAs' private keys are encrypted or left out. Token secrets are hashed or encrypted.""",
         example="rostra snapshot save backup.snap",
     ),
     "restore": Command(
@@ -289,7 +289,7 @@ value, so it gets mode 0600. The CAs' private keys and token secrets are encrypt
         text="""
 Replaces the cluster's data atomically on all servers. A damaged file is refused, and nothing changes. If all servers
 are lost, use `rostra recover rebuild` instead. A restore at a primary also rolls back its secondaries. A secondary
-keeps what its primary owns.
+keeps what its primary owns. A full restore refuses -stale.
 
 With -prefix, -entry or -policy, everything else stays as it is, and the token needs permission only for that part.
 Keys are written in transactions of up to 64. If a run is interrupted, run it again to resume.""",
@@ -313,8 +313,8 @@ It needs no agent and writes nothing.""",
         (
             FORMAT,
             Flag("kvdetails", "Also show the number and size of keys, by prefix.", "switch"),
-            Flag("kvdepth", "Path segments in those prefixes. Default: 2.", "whole", 2),
-            Flag("kvfilter", "Count only the keys with this prefix.", default=""),
+            Flag("kvdepth", "With -kvdetails, the path segments in each prefix. Default: 2.", "whole", 2),
+            Flag("kvfilter", "With -kvdetails, count only the keys with this prefix.", default=""),
         ),
         max_args=1,
         text="The snapshot is restored into an empty store as a trial. It needs no agent.",

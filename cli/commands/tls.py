@@ -206,7 +206,12 @@ COMMANDS = {
             Flag("days", "Validity in days.", "whole", 1825),
             Flag("common-name", 'Common name of the CA. Default: "Agent CA" and its serial number.', default=""),
             Flag("cluster-id", "Add the URI spiffe://ID.DOMAIN to the certificate."),
-            Flag("name-constraint", "Restrict the CA to signing for localhost and -domain.", "switch"),
+            Flag(
+                "name-constraint",
+                "Restrict the DNS names that the CA may sign for to localhost and -domain. IP addresses are not"
+                " restricted.",
+                "switch",
+            ),
             Flag(
                 "additional-name-constraint", "With -name-constraint, another domain that the CA may sign for.", "texts"
             ),
@@ -226,7 +231,7 @@ COMMANDS = {
             Flag("client", "Create a certificate for a client agent.", "switch"),
             Flag("cli", "Create a client certificate for the CLI or another API client.", "switch"),
             Flag("dc", "Datacenter, which is part of the certificate's name.", default="dc1"),
-            Flag("node", "With -server, a node name to add as a DNS name."),
+            Flag("node", "With -server, add the DNS name NODE.server.DC.DOMAIN."),
             Flag("days", "Validity in days.", "whole", 365),
             Flag("additional-dnsname", "Additional DNS name for the certificate.", "texts"),
             Flag("additional-ipaddress", "Additional IP address for the certificate.", "texts"),

@@ -118,12 +118,13 @@ COMMANDS = {
         ),
         http_flags="server",
         max_args=1,
-        text="It sends one real request to each upstream. Exit status: 2 if a test failed, 3 if some were skipped.",
+        text="It sends a real request to each HTTP upstream, and connects to each TCP one. A proxy's tests stop"
+        " at the first failure. Exit status: 2 if a test failed, 3 if some were skipped.",
         example="rostra troubleshoot proxy web",
     ),
     "upstreams": Command(
         "troubleshoot upstreams [options] [SERVICE]",
-        "List the upstreams of the proxies of this host",
+        "List the explicit upstreams of the proxies of this host",
         _upstreams,
         (*_ADMIN, FORMAT),
         http_flags="server",
@@ -135,7 +136,7 @@ COMMANDS = {
         "Test whether the TCP ports of a host accept connections",
         _ports,
         (
-            Flag("host", "Name or IP address of the host. Default: that of CONSUL_HTTP_ADDR."),
+            Flag("host", "Name or IP address of the host. Default: that of ROSTRA_HTTP_ADDR or CONSUL_HTTP_ADDR."),
             Flag("ports", f"Ports, separated by commas. Default: {_PORTS}."),
             FORMAT,
         ),
