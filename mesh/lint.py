@@ -54,9 +54,9 @@ def remarks(entry: Json, find: Find, default_allow: bool | None = None) -> Itera
 
 
 def entry_warnings(entry: Json, find: Find) -> list[LintWarning]:
-    """Return only the warnings about fields and keys that are not applied."""
+    """Return only the warnings about fields and keys that are not applied, or apply only in part."""
     found = remarks(entry, find) if entry["Kind"] != INTENTIONS else ()
-    return [one for one in found if one.rule in ("ignored", "not-http", _HARMLESS)]
+    return [one for one in found if one.rule in ("ignored", "not-http", "widening", _HARMLESS)]
 
 
 def remarks_among(
@@ -194,6 +194,15 @@ def _terminating(entry: Json, find: Find) -> Iterator[LintWarning]:
             yield LintWarning("widening", "without CAFile, the gateway connects in plain text", ("Services", i))
 
 
+def _api_gateway(entry: Json, find: Find) -> Iterator[LintWarning]:
+    general = entry.get("TLS", {})
+    if not general.keys() - {"SDS"} or "CertResource" in general.get("SDS", {}):
+        return
+    for i, listener in enumerate(entry.get("Listeners", ())):
+        if not listener.get("TLS"):
+            yield LintWarning("widening", "without a certificate, it serves plain text", ("Listeners", i))
+
+
 def _proxy_defaults(entry: Json, find: Find) -> Iterator[LintWarning]:
     return (LintWarning("ignored", text) for text in warnings({"config": entry.get("Config")}))
 
@@ -241,6 +250,7 @@ _OF_KIND: dict[str, Callable[[Json, Find], Iterator[LintWarning]]] = {
     "service-router": _router,
     "service-resolver": _resolver,
     "terminating-gateway": _terminating,
+    "api-gateway": _api_gateway,
 }
 
 

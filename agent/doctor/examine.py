@@ -69,6 +69,8 @@ def gather(
     ]
     secrets += [config.token_default.reveal(), config.token_files.reveal()]
     secrets += [config.token_dns.reveal(), config.token_recovery.reveal()]
+    secrets += [config.token_replication.reveal(), config.link_token.reveal()]
+    secrets += [str(one.value.get("token", "")) for one in (*config.services, *config.checks, *config.watches)]
     probes: dict[str, Callable[[], object]] = {
         "config_files": lambda: host.config_files(config_paths, secrets),
         "foreign_addresses": lambda: host.foreign_addresses(config),

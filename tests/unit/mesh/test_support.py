@@ -101,6 +101,18 @@ def test_new_write_is_refused_but_servers_accept_the_stored_entry(given, words):
         ([entry("mesh", "mesh", ValidateClusters=True)], "ValidateClusters: it has no effect in any proxy"),
         ([entry("service-defaults", "db", EnvoyExtensions=[{"Name": "builtin/wasm"}])], "EnvoyExtensions[0]"),
         ([entry("service-resolver", "db", PrioritizeByLocality={"Mode": "failover"})], "in the built-in proxy"),
+        ([entry("terminating-gateway", "exit", Services=[{"Name": "db", "SNI": "db.example"}])], "plain text"),
+        (
+            [
+                entry(
+                    "api-gateway",
+                    "edge",
+                    TLS={"TLSMinVersion": "TLSv1_3"},
+                    Listeners=[{"Name": "a", "Port": 1, "Protocol": "http"}],
+                )
+            ],
+            "plain text",
+        ),
     ],
 )
 def test_only_fields_without_effect_cause_a_warning(entries, warned):

@@ -32,6 +32,22 @@ def test_a_fault_says_what_was_found_and_how_to_fix_it(rostra_cli: Any, tmp_path
     assert not (tmp_path / "data").exists()
 
 
+@pytest.mark.parametrize(
+    "setting",
+    [
+        'acl { tokens { replication = "s3cret" } }',
+        'service { name = "web", token = "s3cret" }',
+        'check { name = "job", ttl = "1m", token = "s3cret" }',
+    ],
+)
+def test_other_tokens_in_a_readable_file_are_found(rostra_cli, tmp_path, setting):
+    file = tmp_path / "agent.hcl"
+    ports = f"ports {{ http = {kept_port()}, dns = -1 }}"
+    file.write_text(f'data_dir = "{tmp_path}/data"\nbind_addr = "127.0.0.1"\n{ports}\n{setting}')
+    file.chmod(0o644)
+    assert f"{file} contains a secret" in rostra_cli("doctor", f"-config-file={file}").out
+
+
 def test_json_lists_every_test_by_name(rostra_cli: Any, tmp_path: Path) -> None:
     (tmp_path / "agent.json").write_text('{"data_dri": 1}')
     done = rostra_cli("doctor", f"-config-dir={tmp_path}", "-format=json")
