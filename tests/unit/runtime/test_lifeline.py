@@ -1,6 +1,7 @@
 """Real children: they get their config, answer, and end with their parent however it ends."""
 
 import asyncio
+import gc
 import os
 import signal
 import subprocess
@@ -107,6 +108,7 @@ async def test_child_exit_at_startup_is_noticed():
 
 
 def test_a_program_that_does_not_exist_is_an_error_and_leaves_nothing_open():
+    gc.collect()  # the garbage of earlier tests may hold descriptors
     before = len(os.listdir("/proc/self/fd"))
     with pytest.raises(OSError):
         spawn(["/nonexistent/program"])
