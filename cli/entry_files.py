@@ -19,7 +19,11 @@ from rostra.wire.hcl import Document, SyntaxProblem, parse_hcl
 #: The `Meta` key that names an entry's owner, for `apply -prune`.
 OWNER = "rostra-owner"
 OWNERSHIP = (
-    Flag("owner", "Owner name to mark these entries with. Default: the directory's name, if one directory is given."),
+    Flag(
+        "owner",
+        "Owner name to mark these entries with. Default: the directory's name, if one directory is given."
+        " Without an owner, entries of any owner are overwritten, and keep their owner.",
+    ),
     Flag("prune", "Delete this owner's entries that are no longer in the files.", "switch"),
     Flag(
         "force",

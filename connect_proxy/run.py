@@ -53,7 +53,7 @@ USAGE = """Usage: rostra connect proxy [options]
   -log-json               log one JSON object per line
   -max-connections=N      maximum number of connections (default: as many as file descriptors allow)
   -handshake-timeout=N    seconds that a peer has for its TLS handshake (default 10)
-  -idle-timeout=N         close connections that are idle for N seconds (default 0: never)
+  -idle-timeout=N         close connections that are idle for N seconds (default 0: never); not with -mesh-gateway
   -admin-addr=HOST:PORT   serve /stats and /ready over HTTP; loopback addresses only
 
 Without registration, for development:

@@ -585,7 +585,11 @@ _CREATES["token"] = (
 )
 _READ_TOKEN = (
     Flag("self", "Read the token that is used for this request.", "switch"),
-    Flag("expanded", "Also show its roles, the rules of its policies, and the agent's defaults.", "switch"),
+    Flag(
+        "expanded",
+        "Also show its roles, the rules of its policies, and the agent's defaults. Needs acl:read, even with -self.",
+        "switch",
+    ),
 )
 
 
@@ -611,7 +615,7 @@ def _commands() -> dict[str, Command]:
             "explain",
             "Show whether a token has a permission, and which rule decides",
             _explain,
-            Flag("id", "AccessorID of the token to check. Default: the token that is used for this request."),
+            Flag("id", "Full AccessorID of the token to check. Default: the token that is used for this request."),
             max_args=1,
             usage=" RESOURCE:VERB:NAME",
             text="Permissions look like service:write:web, key:read:app/config or operator:read. Exit status 1:"
@@ -636,11 +640,12 @@ def _commands() -> dict[str, Command]:
         text="Needs no agent. Exit status 1: a problem was found.",
     )
     template = Flag("name", "Name of the templated policy, such as builtin/service.")
+    required = template._replace(help=f"{template.help} Required.")
     schema = Flag("meta", "Also show the schema of its variables, if it has one.", "switch")
     file = Flag("file", "File with one templated policy, as for -templated-policy-file.")
     for verb, summary, run, *its in (
         ("list", "List the templated policies", _templates),
-        ("read", "Show the rules of a templated policy", _template, template, schema),
+        ("read", "Show the rules of a templated policy", _template, required, schema),
         ("preview", "Show the rules that a templated policy produces for a name", _template, template, _VAR, file),
     ):
         found[f"templated-policy {verb}"] = _command(f"templated-policy {verb}", summary, run, *its)
@@ -653,10 +658,11 @@ def _commands() -> dict[str, Command]:
         named = Flag("name", f"Name of the {kind}.")
         name = () if kind == "token" else (named,)  # a token is not found by its name
         new = _CREATES.get(kind, ())
+        new_name = named if kind == "token" else Flag("name", f"Name of the {kind}. Required.")
         own = _READ_TOKEN if kind == "token" else ()
         found |= {
             f"{kind} create": _command(
-                f"{kind} create", f"Create a {kind}", _create, _DESCRIPTION, named, *flags, *new
+                f"{kind} create", f"Create a {kind}", _create, _DESCRIPTION, new_name, *flags, *new
             ),
             f"{kind} read": _command(f"{kind} read", f"Show a {kind}", _read, *ids, *name, *own),
             f"{kind} update": _command(

@@ -184,14 +184,15 @@ def _command(words: str, summary: str, run: Run, *flags: Flag) -> tuple[str, Com
     return words, Command(f"acl {words} [options]", summary, run, flags, "server", max_args=0, example=example)
 
 
-_NAME = Flag("name", "Name of the auth method.")
+_NAME = Flag("name", "Name of the auth method. Required.")
 _TYPE = Flag("type", "jwt for tokens that another system signs, or oidc for login with a browser. Required.")
 _SETTINGS = (
     Flag("description", "Free-text description."),
     Flag("display-name", "Name that is shown to users."),
     Flag(
         "max-token-ttl",
-        "Time until the tokens of a login expire, from 1m to 24h. Default for a new method: they never expire.",
+        "Time until the tokens of a login expire, from 1m to 24h. Default for a new method: they never expire."
+        " In an update, 0 keeps the current limit; use -no-merge to remove it.",
         "duration",
     ),
     Flag(
@@ -199,29 +200,36 @@ _SETTINGS = (
         "Whether tokens are local or global. Default for a new method: local.",
         values=("", "local", "global"),
     ),
-    Flag("config", "Configuration as JSON: inline, as @FILE, or as - for stdin."),
+    Flag(
+        "config",
+        "Configuration as JSON: inline, as @FILE, or as - for stdin. Required, except in an update without -no-merge.",
+    ),
     *unsupported(
         "kubernetes-host kubernetes-ca-cert kubernetes-service-account-jwt",
         "there is no kubernetes auth method; use -type=jwt with the cluster's OIDCDiscoveryURL in -config",
     ),
 )
 _NO_MERGE = Flag("no-merge", "Replace the whole object, instead of only the fields that flags set.", "switch")
-_ID = Flag("id", "ID of the binding rule, or a unique prefix of it.")
+_ID = Flag("id", "ID of the binding rule, or a unique prefix of it. Required.")
 _BINDS = (
     Flag("description", "Free-text description."),
     Flag(
         "selector",
         'Expression that selects the logins to bind, such as value.team=="ops". Default for a new rule: all logins.',
     ),
-    Flag("bind-type", "What a login is bound to: service, node, role, policy or templated-policy."),
+    Flag(
+        "bind-type",
+        "What a login is bound to: service, node, role, policy or templated-policy."
+        " Required, except in an update without -no-merge.",
+    ),
     Flag(
         "bind-name",
         "Name of the service, node, role or policy. ${value.NAME} is replaced by the claim"
-        " that the method's ClaimMappings maps to NAME.",
+        " that the method's ClaimMappings maps to NAME. Required, except in an update without -no-merge.",
     ),
     Flag("bind-vars", "Variable of a templated policy, as Name=TEXT.", "pairs"),
 )
-_OF_METHODS = Flag("method", "Name of the auth method.")
+_OF_METHODS = Flag("method", "List only the rules of this auth method.")
 
 COMMANDS = dict(
     (
@@ -236,7 +244,11 @@ COMMANDS = dict(
         ),
         _command("auth-method list", "List the auth methods", lambda call: _list(call, "auth-method")),
         _command(
-            "binding-rule create", "Create a rule that grants permissions to logins", _create_rule, _OF_METHODS, *_BINDS
+            "binding-rule create",
+            "Create a rule that grants permissions to logins",
+            _create_rule,
+            Flag("method", "Name of the auth method. Required."),
+            *_BINDS,
         ),
         _command("binding-rule read", "Show a binding rule", _read_rule, _ID),
         _command("binding-rule update", "Update a binding rule", _update_rule, _ID, *_BINDS, _NO_MERGE),

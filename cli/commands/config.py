@@ -193,7 +193,7 @@ COMMANDS = {
         "config list [options]",
         "List the entries of a kind, or all",
         _list,
-        (_KIND, Flag("filter", "Filter expression."), FORMAT),
+        (_KIND, Flag("filter", "Filter expression. Without -kind, it must be valid for every kind."), FORMAT),
         "server",
         example="rostra config list -kind=service-defaults",
         max_args=0,
@@ -220,7 +220,8 @@ COMMANDS = {
         _diff,
         (*OWNERSHIP, FORMAT),
         "server",
-        text="Exit status: 0 if there are no changes, 2 if there are changes, 1 on an error.",
+        text="It does not check references between entries, so apply may still refuse the changes."
+        " Exit status: 0 if there are no changes, 2 if there are changes, 1 on an error.",
         example="rostra config diff mesh/",
     ),
     "apply": Command(

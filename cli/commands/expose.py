@@ -69,10 +69,15 @@ COMMAND = Command(
         Flag("ingress-gateway", "Name of the gateway. Required.", default=""),
         Flag("service", "Name of the service. Required.", default=""),
         Flag("port", "Port of the gateway's listener. Required.", "whole", 0),
-        Flag("protocol", "Protocol of the listener: tcp, http, http2 or grpc. Default: tcp.", default="tcp"),
+        Flag(
+            "protocol",
+            "Protocol of the listener: tcp, http, http2 or grpc. It must match the service's protocol. Default: tcp.",
+            default="tcp",
+        ),
         Flag(
             "host",
-            "Host name to route to the service. Its earlier hosts on this listener are removed, even without -host.",
+            "Host name to route to the service. Its earlier hosts on this listener are removed, even without -host."
+            " Refused for a tcp listener.",
             "texts",
         ),
     ),

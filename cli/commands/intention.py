@@ -248,8 +248,13 @@ COMMANDS = {
         "Create intentions",
         _create,
         (
-            Flag("allow", "Allow connections. This is the default.", "switch"),
-            Flag("deny", "Deny connections, and close those that are open. Envoy may drain them first.", "switch"),
+            Flag("allow", "Allow connections. This is the default. Ignored with -file.", "switch"),
+            Flag(
+                "deny",
+                "Deny connections, and close those that are open. Envoy may drain them first."
+                " With -file, each file must set the Action itself.",
+                "switch",
+            ),
             Flag(
                 "open-connections",
                 "With -deny, what happens to open connections: close, keep, or a time to drain of up to 24h."
@@ -282,7 +287,8 @@ COMMANDS = {
         _check,
         (FORMAT,),
         http_flags="server",
-        text="Exit status: 0 allowed, 1 denied or an invalid flag, 2 the check failed.",
+        text="An intention with L7 permissions counts as denied; use `rostra intention explain` for a request."
+        " Exit status: 0 allowed, 1 denied or a flag that cannot be parsed, 2 the check failed.",
         second_is_data=_is_source,
         second_is_name=True,
         example="rostra intention check web db",

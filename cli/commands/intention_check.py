@@ -173,7 +173,8 @@ COMMANDS = {
             FORMAT,
         ),
         http_flags="server",
-        text="Exit status: 0 allowed, 1 denied or an invalid flag, 2 the check failed.",
+        text="Exit status: 0 allowed, 1 denied or a flag that cannot be parsed, 2 the check failed or -header"
+        " is invalid.",
         example="rostra intention explain web api -method=POST -path=/orders",
     ),
     "lint": Command(

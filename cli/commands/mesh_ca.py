@@ -238,7 +238,7 @@ COMMANDS = {
         _rotate,
         Flag("plan", "Show what a rotation would do and which nodes it would wait for. Changes nothing.", "switch"),
         Flag("detach", "Do not wait. The rotation continues in the background.", "switch"),
-        Flag("pause", "Pause the rotation before the new root starts signing.", "switch"),
+        Flag("pause", "Pause a rotation that is under way. Refused once the new root is signing.", "switch"),
         Flag("resume", "Resume the rotation, without waiting for the nodes given with -force.", "switch"),
         Flag("rollback", "Abandon the new root. If it is already signing, the previous root signs again.", "switch"),
         Flag(

@@ -272,10 +272,10 @@ _WHICH = (
 _OF_TABLES = (
     _since("5m"),
     Flag("by", "Comma-separated fields to group by: source, destination, site, subset, node, class, rule, time …"),
-    Flag("explain", "Explain how each number was computed.", "switch"),
+    Flag("explain", "Explain how each number was computed. Ignored with -format=json.", "switch"),
     *_WHICH,
 )
-_WIDE = Flag("wide", "Also show the SPIFFE identities of both ends.", "switch")
+_WIDE = Flag("wide", "Also show the SPIFFE identities of both ends. Ignored with -explain or -format=json.", "switch")
 _EXAMPLES = {"stat": "-since 1h", "top": "api", "edges": "-denied", "routes": "api", "tap": "-dst api -follow"}
 _EITHER = """SERVICE matches the source or the destination. For TCP, each connection counts as a request.
 Denied requests are counted apart from errors, and do not lower the success rate."""

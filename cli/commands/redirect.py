@@ -269,7 +269,9 @@ _FLAGS = (
 )
 _TEXT = (
     f"These ports are not redirected, except at virtual IPs or as the service's own port: {', '.join(LEFT_ALONE)}."
-    " Neither are open connections, or connections within the host."
+    " Neither are open connections, or connections within the host.\n\n"
+    "-status and -undo see only the rules of one outbound port. If it is not 15001, give -proxy-id or"
+    " -proxy-outbound-port."
 )
 COMMAND = Command(
     "connect redirect-traffic [options]",

@@ -279,18 +279,26 @@ _SHIFT = (
         "Subset that gets the remaining traffic. Default: the other splits, the DefaultSubset,"
         " or the only other subset.",
     ),
-    Flag("auto", "Shift in steps, and roll back if the subset exceeds a limit.", "switch"),
+    Flag(
+        "auto", "Shift in steps, and roll back if the subset exceeds a limit. A decrease is made in one step.", "switch"
+    ),
     Flag("step", "With -auto: percentage added in each step. Default: 10.", default="10"),
     Flag("every", "With -auto: how long each step is observed. Default: 5m.", "duration", 300.0),
     Flag("max-error", "With -auto: maximum error rate. Denied requests do not count. Default: 1%.", default="1"),
     Flag("max-latency", "With -auto: maximum 99th percentile latency. Default: no limit.", "duration", 0.0),
-    Flag("min-requests", "With -auto: requests needed to judge a step. Default: 100.", "whole", 100),
+    Flag(
+        "min-requests",
+        "With -auto: requests needed to pass a step. With fewer, it still rolls back once 5 have failed"
+        " and the error rate is above twice -max-error. Default: 100.",
+        "whole",
+        100,
+    ),
 )
 _AUTO = """With -auto, the command must keep running. If it is interrupted, the weights stay as they are.
 Exit status: 2 if it rolled back, 3 if it stopped because the subset got too few requests."""
 _FAULT = (
     Flag("delay", "Delay the requests by this duration.", "duration", 0.0),
-    Flag("abort", "Respond with this HTTP status instead of calling the service.", "whole"),
+    Flag("abort", "Respond with this HTTP status, from 200 to 599, instead of calling the service.", "whole"),
     Flag("percent", "Percentage of the matching requests to affect. Default: 100.", default="100"),
     Flag("for", "How long to inject the fault, from 1s to 168h. Required unless -stop.", "duration", 0.0),
     Flag("source", "Affect only requests from this service. Repeatable.", "texts"),
