@@ -120,7 +120,11 @@ UPSTREAM = Table(
     ),
     Field("Protocol", PROTOCOL, "Overrides the upstream's protocol.", support=_as_key("protocol")),
     Subfield("ConnectTimeoutMs", COUNT, "Overrides the resolver's ConnectTimeout."),
-    Subfield("Limits", Table(*parts.LIMITS), "Traffic over these limits is refused."),
+    Subfield(
+        "Limits",
+        Table(*parts.LIMITS),
+        "Traffic over these limits is refused, but Envoy queues traffic over `MaxConnections`.",
+    ),
     parts.PASSIVE_HEALTH,
     Subfield("MeshGateway", parts.MESH_GATEWAY, "How connections reach other datacenters and peers.", always=True),
     Field(
@@ -207,7 +211,8 @@ SERVICE_DEFAULTS = Kind(
     Field(
         "MaxInboundConnections",
         COUNT,
-        "Maximum inbound connections per instance; 0: no limit.",
+        "Maximum inbound connections per instance. 0 counts as unset: a sidecar then has the limit of "
+        "proxy-defaults, or none.",
         "1.12",
         support=Support(RECEIVERS, protects=ALL_PROXIES, instead=proxy_config.LIMIT_THE_SERVICES),
     ),
@@ -244,7 +249,7 @@ SERVICE_DEFAULTS = Kind(
     Field(
         "RateLimits",
         Table(parts.INSTANCE_LEVEL),
-        "Rate limits. See also the kind rate-limit.",
+        "Rate limits. The `InstanceLevel` of a rate-limit entry replaces them.",
         "1.17",
         support=Support(HTTP),
     ),

@@ -128,8 +128,18 @@ _INGRESS_LISTENER = Table(
         "tcp",
         always=True,
     ),
-    Subfield("TLS", _INGRESS_TLS, "Overrides the gateway's TLS settings.", "1.11"),
-    Subfield("Services", Many(_INGRESS_SERVICE), "Services behind the listener. A tcp listener has one."),
+    Subfield(
+        "TLS",
+        _INGRESS_TLS,
+        "Overrides the gateway's TLS settings. `Enabled = false` has an effect only if it is the block's only field.",
+        "1.11",
+    ),
+    Subfield(
+        "Services",
+        Many(_INGRESS_SERVICE),
+        "Services behind the listener. A tcp listener has one. If a gateway has a service twice, its first limits"
+        " apply.",
+    ),
     rule=_ingress_listener,
 )
 INGRESS = Kind(
@@ -186,7 +196,13 @@ _LINKED = Table(
         "Server name to send and verify. Without `CAFile`, the gateway connects in plain text.",
         support=protective(TERMINATING_GATEWAYS),
     ),
-    Field("DisableAutoHostRewrite", SWITCH, "Do not rewrite the Host header.", "1.19", support=Support(HTTP)),
+    Field(
+        "DisableAutoHostRewrite",
+        SWITCH,
+        "Do not rewrite the Host header. It is rewritten only if an instance has a host name as its address.",
+        "1.19",
+        support=Support(HTTP),
+    ),
     rule=_linked,
 )
 TERMINATING = Kind(
@@ -394,7 +410,15 @@ _REQUEST_FILTERS = Table(
     _HEADER_FILTERS,
     Subfield(
         "URLRewrite",
-        Table(Subfield("Path", TEXT, "Replaces the matched prefix.", rule=parts.new_path)),
+        Table(
+            Subfield(
+                "Path",
+                TEXT,
+                "Replaces the matched prefix, which then matches only whole segments. With `exact` or `regex`, it "
+                "replaces the whole path.",
+                rule=parts.new_path,
+            )
+        ),
         "Rewrites the path.",
     ),
     Subfield("RetryFilter", Table(*parts.RETRIES), "Retries.", "1.17"),
@@ -419,7 +443,8 @@ _HTTP_BACKEND = Table(
     Subfield(
         "Limits",
         _LIMITS,
-        "Traffic over these limits is refused. If a gateway has a service twice, its first limits apply.",
+        "Traffic over `MaxConnections` is queued, and traffic over the other limits is refused. If a gateway has "
+        "a service twice, its first limits apply.",
         "2.1",
     ),
     Field("TLS", _SERVICE_TLS.type, _SERVICE_TLS.help, support=no_effect("add the certificate to the listener's TLS")),

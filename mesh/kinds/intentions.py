@@ -133,7 +133,9 @@ def _intentions(entry: Json) -> Iterator[str]:
 
 _CLAIM = Table(
     needed("Path", Many(TEXT, count_max=16), "Path of the claim within the payload.", AS_BLOCK),
-    Subfield("Value", TEXT, "The claim must equal this value, or be a list that contains it."),
+    Subfield(
+        "Value", TEXT, "The claim must be this string, or a list that contains it. A numeric claim does not match."
+    ),
 )
 _PROVIDER = Table(
     Subfield("Name", NAME, "Name of a jwt-provider entry.", required="JWT provider name is required"),
@@ -260,7 +262,11 @@ _BACK_OFF = Table(
 )
 _TRUSTED = Table(
     Subfield("Filename", TEXT, "A file on each proxy's host."),
-    Subfield("EnvironmentVariable", TEXT, "An environment variable of each proxy."),
+    Subfield(
+        "EnvironmentVariable",
+        TEXT,
+        "An environment variable of an Envoy that you start yourself. One that the agent runs has none.",
+    ),
     Subfield("InlineString", LONG_TEXT, "In PEM format."),
     Subfield("InlineBytes", LONG_TEXT, "In PEM format, base64-encoded."),
     rule=exactly_one("Filename EnvironmentVariable InlineString InlineBytes"),
@@ -313,7 +319,7 @@ _NAMED = Subfield("Name", TEXT, "Name to look for.", rule=parts.one_line, requir
 _IN_HEADER = Table(
     _NAMED,
     Subfield("ValuePrefix", TEXT, "Text before the JWT, such as `Bearer `.", rule=parts.one_line),
-    Subfield("Forward", SWITCH, "Also forward the header to the application."),
+    Subfield("Forward", SWITCH, "Also forward the JWT to the application. This applies to all headers in `Locations`."),
 )
 _LOCATION = Table(
     Subfield("Header", _IN_HEADER, "In a header."),
@@ -336,7 +342,12 @@ JWT_PROVIDER = Kind(
     "An issuer of JWTs that intentions and gateways can require.",
     Field("Issuer", TEXT, "Required value of the claim `iss`.", support=protective(_VERIFIERS)),
     needed("JSONWebKeySet", _KEYS, "The public keys that verify signatures.", protective(_VERIFIERS)),
-    Field("Audiences", Many(TEXT), "The claim `aud` must contain one of these values.", support=protective(_VERIFIERS)),
+    Field(
+        "Audiences",
+        Many(TEXT),
+        "The claim `aud` must contain one of these values. Envoy ignores a leading `https://` and a trailing `/`.",
+        support=protective(_VERIFIERS),
+    ),
     Field(
         "Locations",
         Many(_LOCATION),

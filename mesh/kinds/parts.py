@@ -368,7 +368,12 @@ PASSIVE_HEALTH = Subfield(
             default="30s",
         ),
         Field(
-            "Consecutive5xx", COUNT, "Consecutive 5xx responses that eject an instance.", "2.1", support=Support(ENVOYS)
+            "Consecutive5xx",
+            COUNT,
+            "Consecutive 5xx responses that eject an instance. It overrides `MaxFailures`, except for failed "
+            "connections with targets at other sites.",
+            "2.1",
+            support=Support(ENVOYS),
         ),
         Field(
             "ConsecutiveGatewayFailure",

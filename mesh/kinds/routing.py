@@ -285,7 +285,11 @@ _HASH_POLICY = Table(
         "FieldValue", TEXT, "Name of the header, cookie or query parameter.", rule=parts.one_line, support=Support(HTTP)
     ),
     Field("CookieConfig", _COOKIE, "`Session` or `TTL` generates a missing cookie.", support=Support(HTTP)),
-    Subfield("SourceIP", SWITCH, "Hash the caller's IP address."),
+    Subfield(
+        "SourceIP",
+        SWITCH,
+        "Hash the client's IP address as the proxy sees it. At a sidecar's upstream, that is usually loopback.",
+    ),
     Field("Terminal", SWITCH, "Skip the remaining policies if this one yields a hash.", support=Support(HTTP)),
     rule=_hash_policy,
 )
@@ -300,7 +304,7 @@ _LEAST = Table(
 _BALANCER = Table(
     Subfield("Policy", _POLICY, "Load balancing algorithm.", default="least_request"),
     Field("RingHashConfig", _RING, "Settings for `ring_hash`.", support=Support(ENVOYS)),
-    Subfield("LeastRequestConfig", _LEAST, "Settings for `least_request`."),
+    Subfield("LeastRequestConfig", _LEAST, "Settings for `least_request`, which `Policy` must then name."),
     Subfield(
         "HashPolicies",
         Many(_HASH_POLICY, "Bad LoadBalancer HashPolicy[{}]: "),
@@ -356,7 +360,13 @@ RESOLVER = Kind(
         rule=_subset_names,
         support=Support(CALLERS | TERMINATING_GATEWAYS),
     ),
-    Field("Redirect", _TARGET, "Send all traffic to this target instead.", support=Support(CALLERS)),
+    Field(
+        "Redirect",
+        _TARGET,
+        "Send traffic to this target instead. This service's router and splitter apply first, and the target's do"
+        " not apply.",
+        support=Support(CALLERS),
+    ),
     Field(
         "Failover",
         MapOf(_FAILOVER, count_max=65),
@@ -374,7 +384,8 @@ RESOLVER = Kind(
     Field(
         "RequestTimeout",
         parts.TIMEOUT,
-        "Timeout of a request. Negative: none, the default for gRPC.",
+        "Timeout of a request. Negative: none, the default for gRPC. For event streams, the default applies only "
+        "until the response begins.",
         "1.15",
         "15s",
         support=Support(CALLERS & HTTP),
