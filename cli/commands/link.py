@@ -184,7 +184,7 @@ COMMANDS = {
         "Create a token with which another datacenter links to this one",
         _create,
         (
-            Flag("ttl", "Time until the token expires.", "duration", 3600.0),
+            Flag("ttl", "Time until the token expires, at most 720h.", "duration", 3600.0),
             Flag(
                 "address",
                 "HOST or HOST:PORT at which the other datacenter reaches a server or a mesh gateway of this one."
@@ -220,7 +220,7 @@ COMMANDS = {
     ),
     "list": Command(
         "link list [options]",
-        "List the links to other datacenters",
+        "List the links to other datacenters and to peers",
         _list,
         (FORMAT,),
         http_flags="agent",

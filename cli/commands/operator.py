@@ -322,7 +322,7 @@ COMMANDS = {
         http_flags="server",
         max_args=1,
         text="The server joins as a learner or read replica and receives all cluster secrets, so make sure that"
-        " it is yours. Only an agent on a server's host accepts this command.",
+        " it is yours. Only an agent on a server's host accepts this command, and only for its own datacenter.",
         example="rostra operator raft add-peer s4",
     ),
     "raft transfer-leader": Command(

@@ -298,6 +298,7 @@ COMMAND = Command(
 Run it on one host only, with no agent running there. It fills the data directory, and prints how to start the server
 and add the others. Tokens, both CAs and the clients' identities are kept, so clients reconnect by themselves if their
 retry_join leads to a new server. Without ACLs, put the configuration into -config-dir first. If root
-runs it, the files belong to the owner of the data directory. See docs/operate/disaster-recovery.md.""",
+runs it, the files in the data directory belong to its owner. If the snapshot lacks the mesh CA, a new one is created.
+See docs/operate/disaster-recovery.md.""",
     example="rostra recover rebuild -recovery-key=recovery.key -node=s1 -bind=10.0.0.11 backup.snap",
 )

@@ -260,7 +260,8 @@ COMMANDS = {
         (
             Flag(
                 "append-filename",
-                "Add to FILE's name the agent's version, dc, node or status; separate them with commas.",
+                "Add to FILE's name the agent's version, dc, node or status; separate them with commas."
+                " The version is that of the Consul API.",
                 default="",
             ),
         ),
@@ -291,7 +292,8 @@ Replaces the cluster's data atomically on all servers. A damaged file is refused
 are lost, use `rostra recover rebuild` instead. A restore at a primary also rolls back its secondaries. A secondary
 keeps what its primary owns. A full restore refuses -stale.
 
-With -prefix, -entry or -policy, everything else stays as it is, and the token needs permission only for that part.
+With one of -prefix, -entry and -policy, everything else stays as it is, and the token needs permission only for that
+part. -keep and -force are then refused, and so is a restore that would change a locked key.
 Keys are written in transactions of up to 64. If a run is interrupted, run it again to resume.""",
         example="rostra snapshot restore -preview backup.snap",
     ),

@@ -128,7 +128,11 @@ LIST = Command(
     _list,
     (
         Flag("service", "Only the health, configuration entries and intentions of this service."),
-        Flag("kind", "Only these kinds, separated by commas: health, config, intention, policy, key or snapshot."),
+        Flag(
+            "kind",
+            "Only these kinds, separated by commas: health, check, instance, config, intention, policy, key or"
+            " snapshot.",
+        ),
         *_FLAGS,
     ),
     http_flags="server",
