@@ -353,9 +353,9 @@ def _policy_shown(row: Row | None) -> Response:
 
 
 async def set_policy(request: Request, agent: Agent) -> Response:
-    """Creates or replaces a policy. A warning names any rules that have no effect.
+    """Creates a policy, or replaces the one whose ID is in the path. A warning names any rules that have no effect.
 
-    Beyond Consul: with an ID and `?cas=0`, it creates a deleted policy again.
+    Beyond Consul: with an ID in the path and `?cas=0`, it creates a deleted policy again.
     """
     body = decode_body(request, _POLICY, "Policy decoding failed")
     policy_id = id_to_update(request, body["id"], "policy")
@@ -452,7 +452,7 @@ async def _role_shown(request: Request, row: Row | None) -> Response:
 
 
 async def set_role(request: Request, agent: Agent) -> Response:
-    """Creates or replaces a role."""
+    """Creates a role, or replaces the one whose ID is in the path."""
     body = decode_body(request, _ROLE, "Role decoding failed")
     role_id = id_to_update(request, body["id"], "role")
     given = {
@@ -634,7 +634,7 @@ async def _why_hidden(agent: Agent, token: TokenRow) -> str:
 
 
 async def set_token(request: Request, agent: Agent) -> Response:
-    """Creates or updates a token. By default, only the response that creates it contains its secret."""
+    """Creates a token, or updates the one in the path. By default, only the creating response contains its secret."""
     body = decode_body(request, _TOKEN, "Token decoding failed")
     accessor = request.params.get("id", "").lower()
     if accessor and body["accessor_id"].lower() not in ("", accessor):

@@ -117,7 +117,7 @@ def _entries_of(kind: str) -> Shape:
 
 
 async def read(request: Request, agent: Agent) -> Response:
-    """Lists the entries of `KIND`, or reads the entry `KIND/NAME`."""
+    """Lists the entries of `KIND`, or reads the entry `KIND/NAME`. `filter` applies only to the list."""
     kind, _, name = request.params["entry"].partition("/")
     try:
         query = ConfigEntries(kind_named(kind).name, name, with_peers=kind == INTENTIONS)

@@ -86,7 +86,7 @@ def _checks(body: dict[str, Any]) -> tuple[tuple[str, ...], tuple[str, ...]]:
 
 
 async def destroy(request: Request, agent: Agent) -> Response:
-    """Destroys a session and releases its locks."""
+    """Destroys a session and releases its locks. If its `Behavior` is `delete`, the locked keys are deleted."""
     command = DestroySession(_session_id(request))
     return json_response(bool(await write(agent.servers, command, request.caller)))
 

@@ -65,8 +65,8 @@ async def access(request: Request, agent: Agent) -> Response:
 
 
 async def services(request: Request, agent: Agent) -> Response:
-    """Lists the services that the caller may read. Each has its name, health (0 to 2), number of instances, number of
-    passing instances, mesh status, and up to 32 tags.
+    """Lists the services that the caller may read. Each has its name, health (0 for passing, 1 for warning, 2 for
+    critical), number of instances, number of passing instances, mesh status, and up to 32 tags.
     """
     return await _summed(request, agent, {})
 

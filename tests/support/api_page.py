@@ -41,8 +41,9 @@ MEANINGS = {
     "by": "`source` or `destination`: the side that `name` refers to; for flows, the fields to group by",
     "accessor": "AccessorID of the token to examine; default: the caller's token",
     "cached": "respond from the agent's cache, however old unless `Cache-Control: max-age` limits it; `X-Cache` and"
-    " `Age` report a hit and its age",
-    "cas": "write only if ModifyIndex has this value; 0: only if the object does not exist; rollback: see its route",
+    " `Age` report a hit and its age, but see [above](#reads) for prepared queries",
+    "cas": "write only if ModifyIndex has this value; 0: only if the object does not exist (this creates no role or"
+    " token); rollback: see its route",
     "compile-dc": "the datacenter for which the discovery chain is compiled",
     "connect": "`true`: only instances that accept mesh connections",
     "consistent": "the leader confirms its leadership before it responds",
@@ -54,7 +55,7 @@ MEANINGS = {
     "enable": "`true` or `false`",
     "expanded": "also show the token's policies and roles in full, and the agent's ACL settings",
     "create-token": "register the service with its own token, which the agent creates or reuses; needs `acl:write`",
-    "explain": "see [above](#explanations)",
+    "explain": "see [above](#explanations); discovery chain: see its route",
     "filter": "an expression in Consul's [filter language](#filters)",
     "flags": "a number to store with the value",
     "format": "an alternative response format: `text` for health, `prometheus` for metrics",
@@ -70,7 +71,7 @@ MEANINGS = {
     "limit": "maximum number of results",
     "live": "return the latest individual calls instead of totals",
     "local": "only this host's data, without contacting the servers",
-    "local-only": "`true`: the keys of this datacenter",
+    "local-only": "`true`: the keys of this datacenter; 400 on a write",
     "logjson": "write one JSON object per line",
     "loglevel": "`trace`, `debug`, `info` (default), `warn` or `error`. Envoy has no default, takes `warning` for"
     " `warn`, and also `critical` and `off`",

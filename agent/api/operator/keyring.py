@@ -30,12 +30,12 @@ _KEY = Table(fields(types.TEXT, "key"))
 
 
 async def keys(request: Request, agent: Agent) -> Response:
-    """Always 500, as in a Consul cluster without gossip encryption: Rostra has no gossip."""
+    """500 for a valid, permitted request, as in a Consul cluster without gossip encryption: Rostra has no gossip."""
     raise await _refusal(request, agent, "Keyring is empty (encryption not enabled)", is_local=_is_local(request))
 
 
 async def change(request: Request, agent: Agent) -> Response:
-    """Always 500: there is no gossip key to change."""
+    """500 for a valid, permitted request: there is no gossip key to change."""
     if _is_local(request):
         raise BadRequest("Bad request: Invalid use of local-only: local-only can only be set for list requests")
     key = decode_body(request, _KEY)["key"]
