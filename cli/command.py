@@ -56,7 +56,7 @@ AGENT_FLAGS = (
         " Default: ROSTRA_HTTP_ADDR, CONSUL_HTTP_ADDR, or 127.0.0.1:8500.",
     ),
     Flag("token", "ACL token. Takes precedence over CONSUL_HTTP_TOKEN_FILE and CONSUL_HTTP_TOKEN."),
-    Flag("token-file", "File that holds the ACL token. Takes precedence over -token and the environment."),
+    Flag("token-file", "File with the ACL token. Unless empty, it takes precedence over -token and the environment."),
     Flag("ca-file", "File of CA certificates to trust for HTTPS. Default: CONSUL_CACERT."),
     Flag("ca-path", "Directory of CA certificates to trust for HTTPS. Default: CONSUL_CAPATH."),
     Flag("client-cert", "Client certificate file for HTTPS. Default: CONSUL_CLIENT_CERT."),

@@ -199,7 +199,7 @@ class Config:
     dns_port: int = setting(8600, PORT, "ports.dns", "dns-port", "DNS port. -1 disables DNS, and 0 picks a free port.")
     server_port: int = setting(8300, PORT, "ports.server", "server-port", "Port for server RPC and Raft.")
     join_port: int = setting(8301, PORT, "ports.serf_lan", "serf-lan-port",
-        "Port on which agents accept health probes and joins.")
+        "Port on which agents accept health probes and joins. -dev does not listen on it.")
     join_addr: str = setting("", JOIN_ADDRESS, "serf_lan", "serf-lan-bind",
         "Address to bind -serf-lan-port to. Default: -bind.")
     node_networks: tuple[str, ...] = setting((), ONE_OR_MORE, "serf_lan_allowed_cidrs", "serf-lan-allowed-cidrs",
@@ -282,7 +282,7 @@ class Config:
     retry_interval_s: float = setting(30.0, DURATION, "retry_interval", "retry-interval",
         "Time between log messages about a failing join. The agent retries every few seconds.")
     retry_max: int = setting(0, WHOLE, "retry_max", "retry-max",
-        "Number of retry intervals without a server before exiting. Default: 0, which retries forever.")
+        "Number of retry intervals without a server before a client agent exits. Default: 0, which retries forever.")
     encrypt: Secret = setting(Secret(), SECRET_KEY, "encrypt", "encrypt",
         "The cluster secret, as printed by 'rostra keygen'.")
     join_token: Secret = setting(Secret(), TOKEN, "join_token", "",

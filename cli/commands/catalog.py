@@ -85,6 +85,7 @@ COMMANDS = {
         (FORMAT,),
         http_flags="server",
         max_args=0,
+        text="-datacenter is ignored.",
         example="rostra catalog datacenters",
     ),
     "nodes": Command(

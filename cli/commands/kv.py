@@ -197,7 +197,7 @@ COMMANDS = {
             _BASE64,
             _RECURSE,
             FORMAT,
-            Flag("detailed", "Also show indexes, flags and the lock session.", "switch"),
+            Flag("detailed", "Also show indexes, flags and the lock session. It is ignored with -keys.", "switch"),
             Flag("keys", "List only the names of the keys.", "switch"),
             Flag("separator", 'With -keys, cut each name after this separator. Default: "/".', default="/"),
         ),
@@ -233,10 +233,11 @@ COMMANDS = {
         (
             _CAS,
             _RECURSE,
-            Flag("modify-index", "Expected index for -cas. Deleting a missing key succeeds with any index.", "whole"),
+            Flag("modify-index", "Expected index for -cas, above 0. Deleting a missing key succeeds.", "whole"),
         ),
         http_flags="server",
         max_args=1,
+        text="-cas cannot be combined with -recurse.",
         example="rostra kv delete app/ -recurse",
     ),
     "export": Command(

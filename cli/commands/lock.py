@@ -274,7 +274,7 @@ COMMANDS = {
         " in ROSTRA_LOCK_INDEX a fencing number that increases with each holder. If the lock is lost,"
         " CHILD gets SIGTERM, then SIGKILL after 5 seconds. 'consul lock' and 'rostra lock' with the same"
         " PREFIX exclude each other.\n\n"
-        "Flags must come before CHILD. 'rostra lock why KEY' shows who holds a lock.",
+        "Flags must come before CHILD. -stale is ignored. 'rostra lock why KEY' shows who holds a lock.",
         example="rostra lock -timeout=30s locks/backup ./backup.sh",
     ),
     "why": Command(
@@ -284,7 +284,8 @@ COMMANDS = {
         (FORMAT,),
         http_flags="server",
         max_args=1,
-        text="KEY is the lock's key, or the PREFIX that was given to 'rostra lock'.",
+        text="KEY is the lock's key, or the PREFIX that was given to 'rostra lock'."
+        " For a semaphore, only the current holders are shown.",
         example="rostra lock why locks/backup",
     ),
 }

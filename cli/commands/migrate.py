@@ -227,7 +227,11 @@ COMMANDS = {
         (
             *FROM_FLAGS,
             Flag("preview", "Show the differences without changing anything.", "switch"),
-            Flag("prune", "Delete what Consul does not have, except ACL objects and JWT requirements.", "switch"),
+            Flag(
+                "prune",
+                "Delete what Consul does not have, except ACL objects, JWT requirements and the services of agents.",
+                "switch",
+            ),
             Flag(
                 "record",
                 "File that records what was copied. With it, deletions in Consul are copied, and changes made in"
@@ -253,7 +257,7 @@ COMMANDS = {
             FROM_CONFIG,
             Flag("force", "Take over even if checks or maintenance mode would be lost.", "switch"),
             Flag("out", "File in the agent's -config-dir. It is written only if its content differs. Default: stdout."),
-            Flag("preview", "Report whether the file would change, without writing it.", "switch"),
+            Flag("preview", "With -out: report whether the file would change, without writing it.", "switch"),
             Flag(
                 "take-over",
                 "Use when Consul's agent is about to stop: Rostra's agent runs all checks, and services report to it.",
@@ -265,7 +269,8 @@ COMMANDS = {
         max_args=0,
         text="Run this as root on the agent's host, because checks and tokens are read from Consul's files and data"
         " directory. Until -take-over, Rostra's agent asks Consul's agent for the results that only it"
-        " has, such as those of TTL checks. Afterwards reload Rostra's agent: systemctl reload rostra.",
+        " has, such as those of TTL checks. Afterwards reload Rostra's agent: systemctl reload rostra."
+        " Without -http-addr, -take-over prefers the Unix socket in Rostra's data directory.",
         example="rostra migrate agent -from=127.0.0.1:8500 -out=/etc/rostra.d/from-consul.json",
     ),
 }

@@ -228,7 +228,7 @@ def _show_problems(status: Json) -> int:
 _FROM = (
     Flag(
         "from",
-        "Address of this host's Consul agent: HOST:PORT, http://HOST:PORT or https://HOST:PORT."
+        "IPv4 address of this host's Consul agent: HOST:PORT, http://HOST:PORT or https://HOST:PORT."
         " Required, except with -undo.",
     ),
     *FROM_FLAGS[1:],
@@ -245,7 +245,11 @@ HOST_COMMANDS = {
             FROM_CONFIG,
             _OUT,
             PREVIEW,
-            Flag("undo", "Stop following, and remove the copied services.", "switch"),
+            Flag(
+                "undo",
+                "Stop following, and remove the copied services. First undo `migrate front` and `migrate sidecar`.",
+                "switch",
+            ),
         ),
         http_flags="agent",
         max_args=0,
@@ -277,7 +281,7 @@ HOST_COMMANDS = {
         max_args=0,
         text="Attaches the host if needed. Consul's agent keeps running, and HTTP requests are relayed to it until the"
         " cut-over. Open connections to Consul are closed once. The host's firewall needs the same rules for the"
-        " three new ports as for Consul's. Needs nft and ss." + AS_ROOT,
+        " three new ports as for Consul's. Consul's API must not listen on a Unix socket. Needs nft and ss." + AS_ROOT,
         example="rostra migrate front -from=127.0.0.1:8500 -from-token-file=consul.token -preview",
     ),
     "sidecar": Command(

@@ -135,7 +135,7 @@ def _show(title: str, lines: list[str]) -> None:
 
 
 _FROM = (
-    Flag("from", "Addresses of Consul agents that every Rostra server can reach, separated by commas. Required."),
+    Flag("from", "TCP addresses of Consul agents that every Rostra server can reach, separated by commas. Required."),
     *FROM_FLAGS[1:],
 )
 _PREVIEW = Flag("preview", "Name the obstacles without changing anything.", "switch")
@@ -199,7 +199,7 @@ LIVE_COMMANDS = {
             FORMAT,
         ),
         text="Sessions keep their IDs, and locks their holders. If the cut-over cannot finish in 3 s, it undoes"
-        " itself." + _EXIT,
+        " itself. Consul must not be federated, or have peerings." + _EXIT,
         example="rostra migrate cut-over -preview",
     ),
     "go-back": _command(

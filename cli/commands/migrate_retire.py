@@ -126,7 +126,8 @@ RETIRE = Command(
     "Stop this host's Consul agent for good, and take over its checks and ports",
     _retire,
     (
-        *FROM_FLAGS,
+        Flag("from", "Address of this host's Consul agent, as for `migrate front`. Required."),
+        *FROM_FLAGS[1:],
         FROM_CONFIG,
         Flag("out", "File in the agent's -config-dir for Consul's services, checks, tokens and settings. Required."),
         Flag("stop", "Shell command that keeps Consul's agent stopped. Default: disable consul.service."),
@@ -135,7 +136,8 @@ RETIRE = Command(
     ),
     http_flags="agent",
     max_args=0,
-    text="The migration must be final, except with -preview. Retire Consul's clients first, and its servers last. If"
+    text="The host must be fronted, and its sidecars moved."
+    " The migration must be final, except with -preview. Retire Consul's clients first, and its servers last. If"
     f" the command is interrupted, run it again. It writes Consul's ports to {PORTS_FILE}, next to -out." + AS_ROOT,
     example="rostra migrate retire -from=127.0.0.1:8500 -out=/etc/rostra.d/from-consul.json",
 )

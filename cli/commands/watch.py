@@ -81,7 +81,12 @@ COMMANDS = {
             Flag("type", "What to watch. Required.", values=tuple(TYPES)),
             Flag("key", "Key to watch, for -type=key."),
             Flag("prefix", "Key prefix to watch, for -type=keyprefix."),
-            Flag("changes", "Report only the changed and deleted keys, in pages, for -type=keyprefix.", "switch"),
+            Flag(
+                "changes",
+                "Report only the changed and deleted keys, in pages, for -type=keyprefix. Without -cursor, the first"
+                " pages have all keys. It cannot be combined with -stale.",
+                "switch",
+            ),
             Flag("cursor", "With -changes, continue from the Cursor of an earlier page.", default=""),
             Flag(
                 "service",
@@ -100,7 +105,8 @@ COMMANDS = {
         text="Without CHILD, prints the current data as JSON and exits. CHILD runs at the start and after each"
         " change, one run at a time. Changes during a run are combined into the next run."
         " It gets the data as one line of JSON on stdin, and the index in"
-        " CONSUL_INDEX. If it fails, the watch exits with status 1.\n\n"
+        " CONSUL_INDEX (0 for agent_service). If it fails, the watch exits with status 1."
+        " The types event and agent_service ignore -datacenter.\n\n"
         "Flags must come before CHILD. For a permanent watch, use `watches` in the agent's configuration.",
         example="rostra watch -type=service -service=web ./update-upstreams.sh",
     )
