@@ -21,6 +21,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TypeVar
 
 from rostra import __version__
@@ -502,7 +503,12 @@ class RunningAgent:
     def _read_identity(self) -> NodeIdentity:
         config = self.config
         node_id = config.node_id if self._server_process is None else ""  # the server process owns a server's node ID
-        return NodeIdentity.open(Path(config.data_dir), config.node_name, secrets(config), node_id=node_id)
+        directory = config.data_dir
+        if config.dev:
+            temporary = TemporaryDirectory(prefix="rostra-")
+            self._stop_steps.append(("identity", partial(asyncio.to_thread, temporary.cleanup)))
+            directory = temporary.name
+        return NodeIdentity.open(Path(directory), config.node_name, secrets(config), node_id=node_id)
 
     def _context(self) -> ssl.SSLContext:
         assert self._identity is not None

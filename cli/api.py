@@ -28,6 +28,7 @@ _TIMEOUT_S = 70.0
 #: A member of the headers that name missing and last known datacenters: name, age and reason.
 _DATACENTER_CONDITION = re.compile(r'([^\s,="]+)=(?:(\d+);reason=)?"((?:[^"\\]|\\.)*)"')
 _ESCAPE = re.compile(r"\\(.)")
+_ADDRESS_HINT = "-http-addr or CONSUL_HTTP_ADDR"
 _TOKEN_HINT = "give a token with -token or CONSUL_HTTP_TOKEN"  # noqa: S105
 #: The part of `X-Rostra-Warning` that names the followers which lack a write. `Client` prints it for every command.
 _REPLICATION_WARNING = "X-Rostra-Replication-Warning"
@@ -95,6 +96,8 @@ class Client:
         self.secret = token
         self.datacenter = datacenter
         self._token_hint = token_hint
+        #: How the user gives another address, for error messages.
+        self.address_hint = _ADDRESS_HINT
         self._always: dict[str, str] = {}
         if datacenter:
             self._always["dc"] = datacenter
@@ -305,14 +308,14 @@ class Client:
         if scheme == "http" and _host_port(rest, 0)[1] == 0 and isinstance(error, OSError):
             return f"cannot reach {where}, port 80: {_reason(error)}; agents use 8500, give the address with its port"
         if isinstance(error, ConnectionRefusedError | FileNotFoundError):
-            return (
-                f"cannot reach {where}: {_reason(error)}. Is it running? Start it, or name another with -http-addr or "
-                "CONSUL_HTTP_ADDR. To try Rostra, run 'rostra agent -dev'"
-            )
+            advice = f"Is it running? Start it, or name another with {self.address_hint}"
+            if self.address_hint == _ADDRESS_HINT:
+                advice += ". To try Rostra, run 'rostra agent -dev'"
+            return f"cannot reach {where}: {_reason(error)}. {advice}"
         if isinstance(error, TimeoutError):
-            return f"{where} did not respond in time; give another address with -http-addr or CONSUL_HTTP_ADDR"
+            return f"{where} did not respond in time; give another address with {self.address_hint}"
         if isinstance(error, socket.gaierror):
-            return f"cannot find {where}: unknown host name; see -http-addr and CONSUL_HTTP_ADDR"
+            return f"cannot find {where}: unknown host name; see {self.address_hint}"
         if "SSL" in type(error).__name__:
             return (
                 f"TLS with {where} failed: {_reason(error)}; check -ca-file, -client-cert and the scheme of the address"

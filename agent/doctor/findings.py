@@ -472,6 +472,8 @@ def _ages(certificates: Sequence[Certificate], now: float) -> list[Problem]:
 
 
 def _span(seconds: float) -> str:
+    if seconds < 120:
+        return f"{seconds:.0f} seconds"
     days, hours = seconds / 86_400, seconds / 3600
     return f"{days:.0f} days" if days >= 2 else f"{hours:.0f} hours" if hours >= 2 else f"{seconds / 60:.0f} minutes"
 

@@ -18,6 +18,7 @@ def source_client(call: Call) -> Client:
     tls |= {"ca_path": "", "server_name": "", "verify": ""}
     hint = "give Consul's token with -from-token-file"
     client = Client(parse_address(call["from"]), token=token, tls=tls, token_hint=hint)
+    client.address_hint = "-from"
     client.headers[RELAY_HEADER] = "consul"  # the host may be fronted
     return client
 

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.ports import kept_port
 from tests.support.processes import ROSTRA, Agent, Done, Processes, eventually, run
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
@@ -282,3 +283,17 @@ def test_the_real_consul_runs_our_agent(consul: Consul, agent: Agent) -> None:
     for words in (["keyring", "-list"], ["force-leave", "nope"], ["join", "127.0.0.1:1"]):
         theirs, ours = consul(*words), agent.rostra(*words)
         assert (theirs.status, theirs.out) == (ours.status, ours.out) == (1, ours.out)
+
+
+def test_dev_agent_that_tries_to_join_leaves_no_key_in_the_current_directory(tmp_path):
+    (current := tmp_path / "current").mkdir()
+    ports = [f"-{name}-port={kept_port()}" for name in ("http", "dns", "server", "serf-lan", "grpc")]
+    argv = [*ROSTRA, "agent", "-dev", *ports, f"-join=127.0.0.1:{kept_port()}"]
+    done = run(argv, cwd=current, env={**os.environ, "XDG_STATE_HOME": str(tmp_path)}, timeout_s=90)
+    assert "cannot join" in done.err
+    assert list(current.iterdir()) == []
+
+
+def test_an_unreachable_consul_is_not_blamed_on_the_address_of_rostra():
+    done = run([*ROSTRA, "migrate", "agent", f"-from=127.0.0.1:{kept_port()}"])
+    assert done.err.endswith("Start it, or name another with -from\n")

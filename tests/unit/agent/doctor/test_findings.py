@@ -140,6 +140,7 @@ CASES: list[tuple[str, str, dict[str, Any]]] = [
     ("clock", "clock is 60 minutes behind server s1", {"servers": [s._replace(clock_off_s=3600) for s in (S1, S2)]}),
     ("capacity", "server s2 (10.0.0.2:8300): 9 of 10", {"servers": (S1, S2._replace(near=(("9 of 10", "more"),)))}),
     ("clock", "agrees with the other servers", {"servers": (S1, S2, S3._replace(clock_off_s=-9))}),
+    ("clock", "9 seconds ahead of server s3", {"servers": (S1, S2, S3._replace(clock_off_s=-9))}),
 ]  # fmt: skip
 
 
