@@ -6,7 +6,7 @@ from rostra.mesh import proxy_config
 from rostra.mesh.fields import Json
 from rostra.mesh.gateways import GATEWAYS, MESH
 from rostra.mesh.kinds.extensions import CASES, INBOUND, OUTBOUND
-from rostra.mesh.kinds.parts import MODE_SUPPORT
+from rostra.mesh.kinds.parts import HTTP_PROTOCOLS, MODE_SUPPORT
 from rostra.mesh.proxy_config import config_of
 from rostra.mesh.support import Support
 
@@ -36,6 +36,18 @@ def uses_envoy(proxy: Json, listener: Json) -> bool:
             proxy.get(TAKES_HATCHES) or not proxy_config.is_escape_hatch(key) for key in moving_keys(proxy, listener)
         )
     )
+
+
+def protective_extension(proxy: Json, listener: Json) -> str:
+    """Return the name of an extension without which a listener must serve nobody, or ""."""
+    direction = INBOUND if listener is proxy else OUTBOUND
+    is_http = str(config_of(listener).get("protocol")).lower() in HTTP_PROTOCOLS
+    for extension in proxy.get(EXTENSIONS, ()):
+        authorizer = extension.authorizer
+        fits_protocol = is_http or (authorizer and authorizer.protocol == "grpc")
+        if extension.listeners == direction and fits_protocol and (authorizer or extension.is_required):
+            return str(extension.name)
+    return ""
 
 
 def moving_keys(proxy: Json, listener: Json) -> Iterator[str]:

@@ -74,9 +74,9 @@ CHECK = Table(
     ),
     fields(
         types.WHOLE,
-        success_before_passing="consecutive successes before the status becomes `passing`",
+        success_before_passing="consecutive successes before the status becomes `passing`; not for an alias",
         failures_before_warning="failures in a row before `warning`; default and maximum: `failures_before_critical`",
-        failures_before_critical="consecutive failures before the status becomes `critical`",
+        failures_before_critical="consecutive failures before the status becomes `critical`; not for an alias",
         output_max_size="maximum stored output in bytes; at most 4096",
     ),
     fields(types.SWITCH, disable_flap_damping="apply every status change immediately, even if the check flaps"),

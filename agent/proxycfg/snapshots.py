@@ -23,7 +23,7 @@ from rostra.acl.intention import precedence
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.cluster.tokens import Tokens
 from rostra.agent.definitions.definition import listener_address
-from rostra.agent.definitions.proxy_kinds import SIDECAR, TAKES_HATCHES
+from rostra.agent.definitions.proxy_kinds import SIDECAR, TAKES_HATCHES, protective_extension, uses_envoy
 from rostra.agent.definitions.proxy_support import ProxySettings
 from rostra.agent.proxycfg.closed_snapshot import Closer
 from rostra.agent.proxycfg.leaf import Leaf as OwnLeaf
@@ -216,7 +216,7 @@ class FollowedProxy:
 
     @property
     def problems(self) -> tuple[str, ...]:
-        """Return why upstreams of the built-in proxy cannot reach other sites."""
+        """Return why listeners of the built-in proxy are closed, or cannot reach other sites."""
         return self._resolved.problems if self._resolved else ()
 
     @property
@@ -310,8 +310,14 @@ class FollowedProxy:
         placement = self._owner.placement_of(self.row.id)
         sites = Sites(self._of_entries, here, self._destination)
         resolved = []
+        closed: dict[str, None] = {}
 
         def step(listener: dict[str, Any]) -> Step:
+            extension = protective_extension(proxy, listener)
+            if extension and not (self._is_divided and uses_envoy(proxy, listener)):
+                which = "the public listener" if listener is proxy else "an upstream's listener"
+                closed[f"{which} is closed: its {extension} needs Envoy"] = None
+                return Step.ENVOY
             return step_of(placement, proxy, listener) if self._is_divided else Step.BUILTIN
 
         for given in upstreams_of(proxy):
@@ -322,7 +328,7 @@ class FollowedProxy:
         resolved = within_size_limit(resolved)
         whole = Resolved(config, resolved, public.builtin_listens, None, self._telemetry(), placement, public.order)
         tls = entries_in(self._of_entries.rows_if_any(ConfigEntries(*MESH_KEY))).get(MESH_KEY, {}).get("TLS", {})
-        problems = (*sites.problems, *(tls_problems(tls) if resolved or public.builtin_listens else ()))
+        problems = (*closed, *sites.problems, *(tls_problems(tls) if resolved or public.builtin_listens else ()))
         return whole._replace(problems=problems, settings=settings, tls=tls, blocked=tuple(sites.blocked))
 
     def _telemetry(self) -> Policy:

@@ -207,7 +207,8 @@ class CheckRunner:
         return await probe(self._exposed.routed(self._settings.at_listener(spec)), self._settings.targets)
 
     def _observe(self, check: LocalCheck, result: Result) -> None:
-        status = check.thresholds.observe(result.status)
+        # An alias gets a result only when its target changes, so it might never reach a threshold.
+        status = result.status if check.row.type == "alias" else check.thresholds.observe(result.status)
         if status is not None:
             self._set(check, status, result.output)
 

@@ -25,6 +25,7 @@ from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, failing
 from rostra.cli.jobs.kept_session import TTL_S, WAIT_S, Session
 from rostra.cli.jobs.mutex import Lock, Semaphore, below, holders_in
+from rostra.cli.jobs.process_tree import ProcessTree
 from rostra.cli.jobs.program import by_shell
 from rostra.cli.output import flush, joined, note, say, wide_columns
 
@@ -136,7 +137,7 @@ def _hold(call: Call, mutex: Lock | Semaphore, words: list[str], index: int) -> 
     why = _wait(child, stop_reader, woken)
     if why:
         note(f"{why}, terminating the child")
-        _end(partial(os.killpg if has_group else os.kill, child.pid), running, stop_reader)
+        _end(partial(os.killpg, child.pid) if has_group else ProcessTree(child.pid).send, running, stop_reader)
     code = child.wait()
     if code:
         how = f"exit status {code}" if code > 0 else f"signal: {signal.strsignal(-code)}"

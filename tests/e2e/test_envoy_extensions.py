@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import socket
 from contextlib import closing
+from functools import partial
 from http.client import HTTPConnection
 
 import pytest
@@ -122,3 +124,30 @@ def test_authorization_moves_a_tcp_listener_to_envoy(site):
 def test_invalid_arguments_are_refused(site, config, message):
     refused = site[0].api.put("/v1/config", defaults(authorization(config)))
     assert (refused.status, message in refused.text) == (500, True), refused.text
+
+
+@pytest.mark.parametrize("engine", ["", "builtin"], ids=["without Envoy", "by choice"])
+def test_built_in_proxy_closes_a_listener_whose_authorization_it_cannot_run(processes, engine):
+    def is_refused(address):
+        with socket.socket() as connection:
+            return connection.connect_ex(address) != 0
+
+    if not engine:
+        processes.env["ROSTRA_ENVOY"] = str(processes.directory / "no-envoy")
+    agent = processes.dev()
+    config = {"engine": engine} if engine else {}
+    with closing(App(agent.host, "api")) as app, closing(AuthorizationServer("http")) as server:
+        public = serve(agent, "api", app, Config=config)
+        (upstream,) = caller(agent, "web", "api", **config)
+        outbound = authorization(server.config(), ListenerType="outbound")
+        for name, address, protecting in (
+            ("api", public, defaults(authorization(server.config()))),
+            ("web", upstream, entry("service-defaults", "web", EnvoyExtensions=[outbound])),
+        ):
+            write(agent, defaults(), only=True)
+            reaches(upstream, "api")
+            write(agent, protecting)
+            eventually("the listener is closed", partial(is_refused, address))
+            assert "is closed: its builtin/ext-authz needs Envoy" in str(status(agent, name)["Problems"])
+        write(agent, defaults(), only=True)
+        reaches(upstream, "api")

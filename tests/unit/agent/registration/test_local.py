@@ -247,6 +247,16 @@ async def test_an_alias_follows_its_service() -> None:
         assert statuses(local)["mirror"] == "critical"
 
 
+async def test_thresholds_do_not_keep_an_alias_from_following() -> None:
+    async with agent() as local:
+        await local.register_service({"Name": "web", "Check": {"TTL": "1h", "Status": "passing"}})
+        thresholds = {"FailuresBeforeCritical": 9, "SuccessBeforePassing": 9}
+        await local.register_check({"Name": "mirror", "AliasService": "web", **thresholds})
+        for status in ("passing", "critical", "passing"):
+            await local.set_ttl_status("service:web", status)
+            assert statuses(local)["mirror"] == status
+
+
 async def test_mutual_aliases_converge() -> None:
     async with agent() as local:
         await local.register_service({"Name": "a", "Check": {"AliasService": "b"}})

@@ -29,9 +29,9 @@ class Locks:
         self.api, self._start = api, start
         self.processes: list[subprocess.Popen[bytes]] = []
 
-    def start(self, *words: str) -> subprocess.Popen[bytes]:
+    def start(self, *words: str, stdin: int = subprocess.PIPE) -> subprocess.Popen[bytes]:
         """`rostra lock` with these words."""
-        options: Any = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+        options: Any = {"stdin": stdin, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
         options["env"] = {"CONSUL_HTTP_ADDR": f"{self.api.host}:{self.api.port}", "PATH": os.environ["PATH"]}
         self.processes.append(self._start("lock", *words, **options))
         return self.processes[-1]
@@ -115,6 +115,19 @@ async def test_lost_lock_terminates_the_process_group(locks: Locks) -> None:
     _, out, err = await locks.ended(process)
     assert out == ""
     assert "Lock lost (this session no longer holds it), terminating the child" in err
+
+
+async def test_lost_lock_terminates_a_pipeline_that_was_started_on_a_terminal(locks: Locks) -> None:
+    terminal = os.openpty()
+    try:
+        process = locks.start("x", "(sleep 20 & echo up; wait; echo late) | cat", stdin=terminal[1])
+        assert await asyncio.to_thread(process.stdout.readline) == b"up\n"
+        locks.api.servers.apply(DestroySession(*locks.sessions()))
+        _, out, _ = await locks.ended(process)
+        assert out == ""
+    finally:
+        for descriptor in terminal:
+            os.close(descriptor)
 
 
 async def test_lock_is_lost_after_too_long_without_a_leader(locks: Locks) -> None:
