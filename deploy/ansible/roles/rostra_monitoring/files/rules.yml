@@ -65,7 +65,7 @@ groups:
         annotations:
           summary: "Server {{ $labels.node }} is at {{ $value | humanizePercentage }} of a limit"
           description: "The limit is one of open files, memory, CPU, nodes, or watches per agent."
-          action: "Run `rostra doctor` on any host. It names the limit and the fix."
+          action: "Run `rostra doctor` on any host, with its agent's configuration. It names the limit and the fix."
 
       - alert: RostraVersionsDiffer
         expr: count by (dc) (count by (dc, version) (consul_version)) > 1
