@@ -236,7 +236,7 @@ async def test_follower_stops_if_its_primary_returns_with_an_older_disk(tmp_path
 
 async def test_hint_after_the_primary_was_set_up_again_keeps_the_data_first(tmp_path):
     async with federation(tmp_path, "dc2") as (sites, _, _):
-        await sites["dc1"].leader().node.own_write(SetPrimary("dc1", "another federation", 1))
+        await sites["dc1"].leader().node.own_write(SetPrimary("dc1", "11111111-2222-3333-4444-555555555555", 1))
 
         problem = await sites.problem("dc2", "another federation")
 
