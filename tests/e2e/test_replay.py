@@ -29,6 +29,10 @@ NEVER_SUCCEED = {
     ],
     "it needs an identity provider; see test_login.py": ["POST /v1/acl/oidc/*"],
     "it needs a real Consul; see test_migrate.py": ["rostra migrate cluster"],
+    "they need a real Consul; see test_migrate_live.py and test_front.py": [
+        *(f"rostra migrate {step}" for step in ("share-root", "front", "sidecar", "cut-over", "go-back")),
+        "PUT /v1/agent/migration/{step}",
+    ],
     "its exit status depends on the host, so only its JSON is recorded": ["rostra doctor"],
 }
 

@@ -19,7 +19,7 @@ RELEASES = Path(__file__).resolve().parents[1] / "releases"
 #: All tests share one copy of each release, because compiling its modules takes seconds.
 UNPACKED = RELEASES.parents[1] / "build/kept-releases"
 #: The releases that run in one cluster with this version, oldest first, each with its feature level.
-LEVELS = {"0.1.0": 2, "0.2.0.dev0": 3, "0.2.0": 4, "0.3.0.dev0": 5}
+LEVELS = {"0.1.0": 2, "0.2.0.dev0": 3, "0.2.0": 4, "0.3.0.dev0": 5, "0.3.0": 6}
 VERSIONS = list(LEVELS)
 #: The newest release with a lower feature level than this version. `VERSIONS[-1]` may have the same level.
 PREVIOUS_LEVEL_VERSION = [version for version, level in LEVELS.items() if level < LEVEL][-1]
