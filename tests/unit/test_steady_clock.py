@@ -8,6 +8,7 @@ import time
 import pytest
 
 from rostra.server.raft.elections import boottime_ns
+from tests.support.clock import _clock
 
 STALL_S = 0.1
 
@@ -16,7 +17,8 @@ def across_a_stall() -> list[float]:
     """Return how long a stall lasted by the clocks of the loop, the components and the leases."""
     clocks = (asyncio.get_running_loop().time, time.monotonic, lambda: boottime_ns() / 1e9)
     before = [clock() for clock in clocks]
-    time.sleep(STALL_S)
+    with _clock.lock:  # a real stall also keeps other threads from reading the clock
+        time.sleep(STALL_S)
     return [clock() - was for clock, was in zip(clocks, before)]
 
 
