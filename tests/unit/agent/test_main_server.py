@@ -1,4 +1,4 @@
-"""What `rostra server` does before its server runs."""
+"""Test the steps that `rostra server` takes before it starts the server."""
 
 from rostra.agent import run
 from rostra.runtime.data_directory import UnusableData
