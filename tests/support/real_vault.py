@@ -59,11 +59,9 @@ class RealVault:
 
     def new_root(self, path: str) -> str:
         """Generate a root and make it the default issuer."""
-        root_ca_endpoint = f"{path}/root"
-        root = self.write(f"{root_ca_endpoint}/rotate/internal", common_name=uuid4().hex, key_type="ec", ttl=TEN_YEARS)[
-            "data"
-        ]
-        self.write(f"{root_ca_endpoint}/replace", default=root["issuer_id"])
+        endpoint = f"{path}/root"
+        root = self.write(f"{endpoint}/rotate/internal", common_name=uuid4().hex, key_type="ec", ttl=TEN_YEARS)["data"]
+        self.write(f"{endpoint}/replace", default=root["issuer_id"])
         return root["certificate"] + "\n"
 
     def policy(self, capabilities: dict[str, str]) -> str:
