@@ -141,6 +141,8 @@ class Resolved(NamedTuple):
     settings: ProxySettings | None = None
     tls: Json = {}  # of the `mesh` entry
     blocked: tuple[str, ...] = ()  # see `Sites`
+    #: The public listener has a protective extension that this proxy cannot run.
+    denies_all: bool = False
 
 
 class _Answers(NamedTuple):
@@ -310,26 +312,45 @@ class FollowedProxy:
         placement = self._owner.placement_of(self.row.id)
         sites = Sites(self._of_entries, here, self._destination)
         resolved = []
-        closed: dict[str, None] = {}
-
-        def step(listener: dict[str, Any]) -> Step:
-            extension = protective_extension(proxy, listener)
-            if extension and not (self._is_divided and uses_envoy(proxy, listener)):
-                which = "the public listener" if listener is proxy else "an upstream's listener"
-                closed[f"{which} is closed: its {extension} needs Envoy"] = None
-                return Step.ENVOY
-            return step_of(placement, proxy, listener) if self._is_divided else Step.BUILTIN
-
+        public, public_refusal = self._builtin_step(placement, proxy, proxy)
+        refusals = [(public, public_refusal)]
         for given in upstreams_of(proxy):
-            if (its := step(given)).builtin_listens and (found := resolve(given, self._of_entries, here, sites)):
-                resolved.append((replace(found[0], handover=its.order), found[1]) if its.order else found)
+            step, refusal = self._builtin_step(placement, proxy, given)
+            refusals.append((step, refusal))
+            if step.builtin_listens and (found := resolve(given, self._of_entries, here, sites)):
+                upstream, instances = found
+                if refusal:
+                    upstream = replace(upstream, endpoints=(), priorities=(), problem=refusal)
+                    instances = ()
+                resolved.append((replace(upstream, handover=step.order) if step.order else upstream, instances))
         config = config_of(proxy) | usable(PROXY, proxy.get("config"))
-        public = step(proxy)
         resolved = within_size_limit(resolved)
         whole = Resolved(config, resolved, public.builtin_listens, None, self._telemetry(), placement, public.order)
         tls = entries_in(self._of_entries.rows_if_any(ConfigEntries(*MESH_KEY))).get(MESH_KEY, {}).get("TLS", {})
-        problems = (*closed, *sites.problems, *(tls_problems(tls) if resolved or public.builtin_listens else ()))
-        return whole._replace(problems=problems, settings=settings, tls=tls, blocked=tuple(sites.blocked))
+        problems = (*sites.problems, *(tls_problems(tls) if resolved or public.builtin_listens else ()))
+        # After the release, callers reach Envoy and do not notice the refusal.
+        reported = {refusal for step, refusal in refusals if refusal and step is not Step.RELEASED}
+        return whole._replace(
+            problems=(*sorted(reported), *problems),
+            settings=settings,
+            tls=tls,
+            blocked=tuple(sites.blocked),
+            denies_all=bool(public_refusal),
+        )
+
+    def _builtin_step(self, placement: Placement, proxy: Json, listener: Json) -> tuple[Step, str]:
+        """Return a listener's handover step, and why the built-in proxy must not relay its traffic, or "".
+
+        During a handover, such a listener stays open: the proxy limits the drain time only of listeners it released.
+        """
+        step = step_of(placement, proxy, listener) if self._is_divided else Step.BUILTIN
+        extension = protective_extension(proxy, listener)
+        which = "the public listener" if listener is proxy else "an upstream's listener"
+        if extension and not (self._is_divided and uses_envoy(proxy, listener)):
+            return Step.ENVOY, f"{which} is closed: its {extension} needs Envoy"
+        if extension and step.builtin_listens:
+            return step, f"{which} refuses all calls until Envoy takes it over: its {extension} needs Envoy"
+        return step, ""
 
     def _telemetry(self) -> Policy:
         rows = self._of_entries.rows_if_any
@@ -370,6 +391,7 @@ class FollowedProxy:
         roots = [read_row(RootRow, root) for key, root in sorted(answers.roots.items()) if key != ""]
         address = listener_address(row._replace(proxy={"config": merged}), owner.bind_address)
         local_ms = whole_in(merged, "local_connect_timeout_ms", most=CONNECT_TIMEOUT_MS_MAX)
+        denies_all = answers.resolved.denies_all
         return ProxySnapshot(
             proxy_id=row.id,
             service=self._destination,
@@ -384,8 +406,8 @@ class FollowedProxy:
                 proxy.get("local_service_socket_path", ""),
             ),
             ports=tuple(NamedPort(port_server_name(one["name"]), one["port"]) for one in named_ports),
-            default_allow=owner.default_allow,
-            intentions=in_order(answers.rules),
+            default_allow=owner.default_allow and not denies_all,
+            intentions=() if denies_all else in_order(answers.rules),
             upstreams=tuple(upstream for upstream, _ in answers.resolved.upstreams),
             targets=self.targets.networks,
             node=row.node,
@@ -398,7 +420,7 @@ class FollowedProxy:
             envoy_user_id=user_ids()[0] if any(step.order for step in answers.resolved.placement.values()) else 0,
             sites=answers.access.sites,
             site_anchors=anchors_of(issuers_of(roots), answers.access.sites),
-            peer_intentions=answers.access.rules,
+            peer_intentions=() if denies_all else answers.access.rules,
             exported_to=answers.access.exported_to,
             blocked=answers.resolved.blocked,
             incoming_tls=tls_settings(answers.resolved.tls, "Incoming"),

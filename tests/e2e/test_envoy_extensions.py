@@ -9,6 +9,7 @@ from http.client import HTTPConnection
 
 import pytest
 
+from rostra.agent.xds.program import find_envoy
 from tests.support.authorization_server import AuthorizationServer
 from tests.support.mesh_entries import entry, intentions
 from tests.support.processes import eventually
@@ -151,3 +152,45 @@ def test_built_in_proxy_closes_a_listener_whose_authorization_it_cannot_run(proc
             assert "is closed: its builtin/ext-authz needs Envoy" in str(status(agent, name)["Problems"])
         write(agent, defaults(), only=True)
         reaches(upstream, "api")
+
+
+def is_unanswered(target):
+    try:
+        ask(target)
+    except ConnectionError:
+        return True
+    return False
+
+
+@pytest.mark.parametrize(("service", "direction"), [("api", "inbound"), ("web", "outbound")])
+def test_stalled_handover_does_not_bypass_authorization(processes, service, direction):
+    crashing_envoy = processes.directory / "crashing-envoy"
+    crashing_envoy.write_text(f'#!/bin/sh\n[ "$1" = --version ] && exec {find_envoy()} --version\n')
+    crashing_envoy.chmod(0o755)
+    processes.env["ROSTRA_ENVOY"] = str(crashing_envoy)
+    agent = processes.dev()
+    with closing(App(agent.host, "api")) as app, closing(AuthorizationServer("grpc")) as server:
+        serve(agent, "api", app)
+        (upstream,) = caller(agent, "web", "api")
+        reaches(upstream, "api")
+        extension = authorization(server.config(), ListenerType=direction)
+        write(agent, entry("service-defaults", service, EnvoyExtensions=[extension]))
+        eventually("the handover waits", lambda: "Envoy is starting" in str(status(agent, service)["Handovers"]))
+        eventually("calls are refused", partial(is_unanswered, upstream))
+        assert "until Envoy takes it over" in str(status(agent, service)["Problems"])
+        write(agent, only=True)
+        reaches(upstream, "api")
+
+
+def test_built_in_proxy_closes_inbound_connections_that_it_cannot_authorize(processes):
+    agent = processes.dev()
+    write(agent, intentions("api", web="allow"))
+    with closing(App(agent.host, "api")) as app, closing(AuthorizationServer("grpc")) as server:
+        serve(agent, "api", app, Config={"engine": "builtin"})
+        (upstream,) = caller(agent, "web", "api")
+        reaches(upstream, "api")
+        with closing(HTTPConnection(*upstream, timeout=60)) as connection:
+            assert ask(connection).status == 200
+            connection.auto_open = False
+            write(agent, defaults(authorization(server.config()), protocol="tcp"))
+            eventually("the connection is closed", partial(is_unanswered, connection))
