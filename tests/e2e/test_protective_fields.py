@@ -250,7 +250,12 @@ def test_keys_from_an_unverified_provider_admit_nobody(mesh, monkeypatch):
     monkeypatch.setattr(provider, "page", key_set(KEY))
     remote = {"jwt-provider:JSONWebKeySet": {"Remote": {"URI": f"https://{provider.host}:{provider.port}/keys"}}}
     right, wrong = ({"Filename": str(mesh.files / f"{name}.pem")} for name in ("shop", "other"))
-    run_trial(mesh, KEY_SET_CA, Trial(wrong, bearer(), None, REQUIRED | remote | {KEY_SET_CA: right}))
+    verified = REQUIRED | remote | {KEY_SET_CA: right}
+    # Calls also fail while Envoy fetches the keys, so the trial must not begin under the previous configuration.
+    for fields, passes_without_token in (({}, True), (verified, False)):
+        mesh.configure(CLAIMS[KEY_SET_CA], fields)
+        expect(mesh, CLAIMS[KEY_SET_CA], passes_without_token, {})
+    run_trial(mesh, KEY_SET_CA, Trial(wrong, bearer(), None, verified))
 
 
 @pytest.mark.parametrize("proxy", CLAIMS[CUSTOM_LISTENER])
