@@ -162,6 +162,7 @@ def problems_of(envoys: Envoys, proxy_id: str) -> Iterator[str]:
             yield _CANNOT_RESET.format(feed.cannot_reset)
     elif envoys.needs_envoy(proxy_id) and envoys.lack:
         relayed = "its requests are relayed as TCP, without routes, limits or permissions"
+        relayed += ", and any listener with a required extension is closed"
         if envoys.configs.tcp_engine == "envoy":
             relayed = f"proxy.tcp_engine has no effect: the built-in proxy serves it, and {relayed}"
         yield f"{envoys.lack}. Until then {relayed if envoys.runs_builtin(proxy_id) else 'it is closed'}"

@@ -141,7 +141,7 @@ class Resolved(NamedTuple):
     settings: ProxySettings | None = None
     tls: Json = {}  # of the `mesh` entry
     blocked: tuple[str, ...] = ()  # see `Sites`
-    #: The public listener has a protective extension that this proxy cannot run.
+    #: The public listener has a protective extension that this proxy cannot run, even on draining connections.
     denies_all: bool = False
 
 
@@ -335,7 +335,7 @@ class FollowedProxy:
             settings=settings,
             tls=tls,
             blocked=tuple(sites.blocked),
-            denies_all=bool(public_refusal),
+            denies_all=bool(protective_extension(proxy, proxy)),
         )
 
     def _builtin_step(self, placement: Placement, proxy: Json, listener: Json) -> tuple[Step, str]:
@@ -345,9 +345,10 @@ class FollowedProxy:
         """
         step = step_of(placement, proxy, listener) if self._is_divided else Step.BUILTIN
         extension = protective_extension(proxy, listener)
-        which = "the public listener" if listener is proxy else "an upstream's listener"
+        which = "the public listener" if listener is proxy else f"the listener for {listener['destination_name']}"
         if extension and not (self._is_divided and uses_envoy(proxy, listener)):
-            return Step.ENVOY, f"{which} is closed: its {extension} needs Envoy"
+            advice = ', so remove engine = "builtin"' if config_of(proxy).get("engine") == "builtin" else ""
+            return Step.ENVOY, f"{which} is closed: its {extension} needs Envoy{advice}"
         if extension and step.builtin_listens:
             return step, f"{which} refuses all calls until Envoy takes it over: its {extension} needs Envoy"
         return step, ""

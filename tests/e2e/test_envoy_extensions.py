@@ -101,14 +101,16 @@ def test_idle_connection_does_not_bypass_a_new_extension(site, is_script):
         reaches(at, "api")
 
 
-def test_authorization_moves_a_tcp_listener_to_envoy(site):
-    agent, at = site
-    write(agent, only=True)
-    eventually("the built-in proxy serves", lambda: "builtin" in status(agent, "api")["Engines"])
-    reaches(at, "api")
-    with closing(AuthorizationServer("grpc")) as server:
+def test_authorization_moves_a_tcp_listener_to_envoy(processes):
+    agent = processes.dev("site", ONE_THREAD)
+    with closing(App(agent.host, "api")) as app, closing(AuthorizationServer("grpc")) as server:
+        serve(agent, "api", app)
+        (at,) = caller(agent, "web", "api")
+        reaches(at, "api")
+        assert status(agent, "api")["Engines"] == ["builtin"]
         write(agent, defaults(authorization(server.config({"URI": f"localhost:{server.port}"})), protocol="tcp"))
         eventually("the server is asked", lambda: ask(at).status == 200 and server.requests)
+        eventually("Envoy has taken over", lambda: not status(agent, "api")["Problems"], 40)
         assert "responded to a gRPC check" in agent.rostra("mesh", "check", "api").out
         for server.verdict in ("hang", "fail"):
             assert agent.rostra("mesh", "check", "api").status == 2
@@ -150,6 +152,7 @@ def test_built_in_proxy_closes_a_listener_whose_authorization_it_cannot_run(proc
             write(agent, protecting)
             eventually("the listener is closed", partial(is_refused, address))
             assert "is closed: its builtin/ext-authz needs Envoy" in str(status(agent, name)["Problems"])
+            assert ('remove engine = "builtin"' in str(status(agent, name)["Problems"])) == bool(engine)
         write(agent, defaults(), only=True)
         reaches(upstream, "api")
 
@@ -182,15 +185,20 @@ def test_stalled_handover_does_not_bypass_authorization(processes, service, dire
         reaches(upstream, "api")
 
 
-def test_built_in_proxy_closes_inbound_connections_that_it_cannot_authorize(processes):
+@pytest.mark.parametrize("is_draining", [False, True])
+def test_built_in_proxy_closes_inbound_connections_that_it_cannot_authorize(processes, is_draining):
     agent = processes.dev()
     write(agent, intentions("api", web="allow"))
     with closing(App(agent.host, "api")) as app, closing(AuthorizationServer("grpc")) as server:
-        serve(agent, "api", app, Config={"engine": "builtin"})
+        serve(agent, "api", app, Config={} if is_draining else {"engine": "builtin"})
         (upstream,) = caller(agent, "web", "api")
         reaches(upstream, "api")
         with closing(HTTPConnection(*upstream, timeout=60)) as connection:
             assert ask(connection).status == 200
             connection.auto_open = False
+            if is_draining:
+                write(agent, defaults())
+                eventually("the proxy drains", lambda: "finishes" in str(status(agent, "api")["Handovers"]), 40)
+                assert ask(connection).status == 200
             write(agent, defaults(authorization(server.config()), protocol="tcp"))
             eventually("the connection is closed", partial(is_unanswered, connection))
