@@ -328,7 +328,7 @@ class FollowedProxy:
         whole = Resolved(config, resolved, public.builtin_listens, None, self._telemetry(), placement, public.order)
         tls = entries_in(self._of_entries.rows_if_any(ConfigEntries(*MESH_KEY))).get(MESH_KEY, {}).get("TLS", {})
         problems = (*sites.problems, *(tls_problems(tls) if resolved or public.builtin_listens else ()))
-        # After the release, callers reach Envoy and do not notice the refusal.
+        # In the step RELEASED, new connections already go to Envoy, so callers do not notice the refusal.
         reported = {refusal for step, refusal in refusals if refusal and step is not Step.RELEASED}
         return whole._replace(
             problems=(*sorted(reported), *problems),
@@ -341,7 +341,7 @@ class FollowedProxy:
     def _builtin_step(self, placement: Placement, proxy: Json, listener: Json) -> tuple[Step, str]:
         """Return a listener's handover step, and why the built-in proxy must not relay its traffic, or "".
 
-        During a handover, such a listener stays open: the proxy limits the drain time only of listeners it released.
+        During a handover, such a listener stays open. If it closed early, its connections would get no drain timeout.
         """
         step = step_of(placement, proxy, listener) if self._is_divided else Step.BUILTIN
         extension = protective_extension(proxy, listener)
