@@ -21,7 +21,8 @@ ALGORITHMS: Final = (
 )  # fmt: skip
 BIND_TYPES: Final = ("service", "node", "role", "policy", "templated-policy")
 #: The maximum items of a list or map, and characters of a string. A certificate fits.
-ENTRIES_MAX, CHARS_MAX = 64, 16_384
+ENTRIES_MAX = 64
+CHARS_MAX = 16_384
 #: The assumed lifetime of a JWT that states only its start or only its expiry.
 _LEEWAY_S: Final = 150.0
 _SKEW_S: Final = 60.0
@@ -244,7 +245,8 @@ def bound_name(text: str, values: Mapping[str, str]) -> str:
     """
 
     def found(match: re.Match[str]) -> str:
-        inner, column = match[1], match.start() + 3
+        inner = match[1]
+        column = match.start() + 3
         if inner is None:
             return "${"
         if not match[0].endswith("}"):

@@ -53,7 +53,8 @@ HERE = Origin()
 #: The site of a trust domain to which there is no link.
 UNLINKED = Origin("?", is_peer=True)
 #: Why a source is denied if no intention was consulted.
-NOT_EXPORTED, NOT_LINKED = "not exported", "not linked"
+NOT_EXPORTED = "not exported"
+NOT_LINKED = "not linked"
 
 
 class Intention(Protocol):
@@ -141,7 +142,8 @@ def decide(
 def _of_other_site(matching: list[Intention]) -> Intention | None:
     if blocked := _highest(one for one in matching if one.is_local_deny):
         return blocked
-    own, general = _highest(one for one in matching if one.peer), _highest(one for one in matching if not one.peer)
+    own = _highest(one for one in matching if one.peer)
+    general = _highest(one for one in matching if not one.peer)
     if own is None or general is None:
         return own or general
     is_plain_deny = own.action != "allow" and not own.has_http_rules

@@ -21,7 +21,8 @@ from rostra.wire.pattern import whole_pattern
 Json = dict[str, Any]
 
 #: A request is denied if its path has more readings or characters than this. An ordinary path has a few readings.
-_FORMS_MAX, _PATH_CHARS_MAX = 64, 8192
+_FORMS_MAX = 64
+_PATH_CHARS_MAX = 8192
 
 
 class HttpIntention(NamedTuple):
@@ -101,7 +102,8 @@ def decide_request(
     allowed, winner = decide(source, destination, intentions, default_allow, origin)
     if not isinstance(winner, HttpIntention):
         return Verdict(allowed, None, refusal=f"{destination} is not exported to {origin.site}" * origin.is_shut_out)
-    winner, default_allow = winner.for_origin(origin), origin.default(default_allow)
+    winner = winner.for_origin(origin)
+    default_allow = origin.default(default_allow)
     if winner.jwt and (lack := _token_lacks(winner.jwt, request)):
         return Verdict(False, winner, refusal=lack)
     if not winner.permissions:
@@ -127,7 +129,8 @@ def _of_path(winner: HttpIntention, request: HttpRequest, default_allow: bool) -
 
 def _mismatch(permission: Json, request: HttpRequest) -> str:
     """Return why a permission does not match the request, or "" if it does."""
-    match, path = permission["HTTP"], request.path
+    match = permission["HTTP"]
+    path = request.path
     if "PathExact" in match and path != plain_path(match["PathExact"]):
         return f"the path is not {match['PathExact']}"
     if "PathPrefix" in match and not path.startswith(plain_path(match["PathPrefix"])):

@@ -105,7 +105,8 @@ class PolicyAuthorizer:
     def matches(grant: Grant, resource: str, name: str) -> bool:
         """Return True if the rule matches this name, even if another rule takes precedence."""
         if resource in _FOLDED:
-            grant, name = grant._replace(name=grant.name.lower()), name.lower()
+            grant = grant._replace(name=grant.name.lower())
+            name = name.lower()
         return grant.resource == resource and (name.startswith(grant.name) if grant.is_prefix else name == grant.name)
 
     def may(self, verb: str, resource: str, name: str = "") -> bool:
@@ -124,20 +125,33 @@ class PolicyAuthorizer:
         allowed = self.default_allow if covers is None else verb in _ALLOWS[covers.level]
         return allowed and all(verb in _ALLOWS[grant.level] for grant in names.below(prefix))
 
-    key_read, key_write = _may("read", "key"), _may("write", "key")
-    key_read_all, key_write_all = _may_all("read", "key"), _may_all("write", "key")
-    node_read, node_write = _may("read", "node"), _may("write", "node")
+    key_read = _may("read", "key")
+    key_write = _may("write", "key")
+    key_read_all = _may_all("read", "key")
+    key_write_all = _may_all("write", "key")
+    node_read = _may("read", "node")
+    node_write = _may("write", "node")
     node_read_all = _may_all("read", "node")
-    service_read, service_write = _may("read", "service"), _may("write", "service")
-    service_read_all, intention_read_all = _may_all("read", "service"), _may_all("read", "intention")
-    session_read, session_write = _may("read", "session"), _may("write", "session")
-    event_read, event_write = _may("read", "event"), _may("write", "event")
-    query_read, query_write = _may("read", "query"), _may("write", "query")
-    agent_read, agent_write = _may("read", "agent"), _may("write", "agent")
-    operator_read, operator_write = _may("read", "operator"), _may("write", "operator")
-    mesh_read, mesh_write = _may("read", "mesh"), _may("write", "mesh")
-    peering_read, peering_write = _may("read", "peering"), _may("write", "peering")
-    acl_read, acl_write = _may("read", "acl"), _may("write", "acl")
+    service_read = _may("read", "service")
+    service_write = _may("write", "service")
+    service_read_all = _may_all("read", "service")
+    intention_read_all = _may_all("read", "intention")
+    session_read = _may("read", "session")
+    session_write = _may("write", "session")
+    event_read = _may("read", "event")
+    event_write = _may("write", "event")
+    query_read = _may("read", "query")
+    query_write = _may("write", "query")
+    agent_read = _may("read", "agent")
+    agent_write = _may("write", "agent")
+    operator_read = _may("read", "operator")
+    operator_write = _may("write", "operator")
+    mesh_read = _may("read", "mesh")
+    mesh_write = _may("write", "mesh")
+    peering_read = _may("read", "peering")
+    peering_write = _may("write", "peering")
+    acl_read = _may("read", "acl")
+    acl_write = _may("write", "acl")
 
     def key_list(self, prefix: str, /) -> bool:
         return not self.lists_keys or self.may("list", "key", prefix)

@@ -71,7 +71,8 @@ class BadRule(ValueError):
 
     def __init__(self, container: object, key: str, text: str) -> None:
         super().__init__(text)
-        self.container, self.key = container, key
+        self.container = container
+        self.key = key
 
 
 class _Entry(NamedTuple):
@@ -133,7 +134,8 @@ class _Reader:
                 self._remark(entry, f"this value neither grants nor denies: {keyword} takes blocks, such as {example}")
 
     def _read_named(self, keyword: str, named: _Entry) -> None:
-        resource, name = keyword.removesuffix(PREFIX), named.key
+        resource = keyword.removesuffix(PREFIX)
+        name = named.key
         known = ("policy", "sentinel", *(["intentions"] if resource in ("service", "identity") else []))
         for rule in self._blocks(named, f'{resource} "{name}": the rule is a block with a policy'):
             fields: dict[str, list[_Entry]] = {field: [] for field in known}

@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections import Counter
 
 #: Limits on the combinations of route and User-Agent that are counted separately, and on a User-Agent's length.
-CLIENTS_MAX, USER_AGENT_CHARS_MAX = 200, 100
+CLIENTS_MAX = 200
+USER_AGENT_CHARS_MAX = 100
 OTHERS = "(others)"
 #: The `rostra` command works with both values.
 _OWN_CLIENT = "rostra-cli"

@@ -44,7 +44,9 @@ class AutoEncrypt:
     """
 
     def __init__(self, config: Config, wall: WallClock) -> None:
-        self._config, self._wall, self._path = config, wall, Path(config.data_dir) / FILE_NAME
+        self._config = config
+        self._wall = wall
+        self._path = Path(config.data_dir) / FILE_NAME
         self.pem = ""
         self.on_change: list[Callable[[], None]] = []
         with suppress(OSError, ValueError, KeyError, TypeError):  # the servers will issue another
@@ -54,7 +56,8 @@ class AutoEncrypt:
 
     async def keep(self, servers: Servers, results: Results) -> None:
         """Request a certificate now, and renew it until cancelled."""
-        roots, changed = results.live(Roots()), asyncio.Event()
+        roots = results.live(Roots())
+        changed = asyncio.Event()
         roots.on_change(changed.set)
         delays = Backoff(1.0, 60.0)
         failure = ""

@@ -28,7 +28,10 @@ class ListenerTls:
     def __init__(
         self, listener: Listener, config: Config, identity: Identity | None, automatic: AutoEncrypt | None = None
     ) -> None:
-        self._listener, self._identity, self._automatic, self._config = listener, identity, automatic, config
+        self._listener = listener
+        self._identity = identity
+        self._automatic = automatic
+        self._config = config
         if automatic is not None:
             automatic.on_change.append(lambda: self.follow(self._config))
         try:

@@ -32,7 +32,9 @@ class Reload:
     """Performs reloads one at a time. `read(running)` loads the configuration from disk (`agent/config/loading.py`)."""
 
     def __init__(self, local: LocalAgent, current_config: CurrentConfig, read: Callable[[Config], Config]) -> None:
-        self._local, self._current_config, self._read = local, current_config, read
+        self._local = local
+        self._current_config = current_config
+        self._read = read
         self._one_at_a_time = asyncio.Lock()
         self._reloaded = asyncio.Event()
         #: Each is called with the new configuration, and must not fail.
@@ -95,7 +97,8 @@ class Reload:
         Polling follows links, so it sees Kubernetes swap a mounted secret, and it works on network file systems.
         """
         seen: list[object] = []
-        quiet_polls, failure = 0, ""
+        quiet_polls = 0
+        failure = ""
         while True:
             await asyncio.sleep(POLL_S)
             config = self._current_config.config
@@ -106,7 +109,8 @@ class Reload:
             before, seen = seen, await asyncio.to_thread(_stamps, config)
             quiet_polls = quiet_polls + 1 if seen == before else 0
             if seen == [at_reading for _, at_reading in config.sources]:
-                quiet_polls, failure = 0, ""
+                quiet_polls = 0
+                failure = ""
             elif quiet_polls % RETRY_POLLS == 1:
                 try:
                     await self(is_automatic=True)

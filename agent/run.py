@@ -169,7 +169,8 @@ def _lock(config: Config) -> DataDirectory | None:
 
 def _join(config: Config) -> None:
     """Join with the join token, if the node has no certificate or the cluster has a newer CA. Raises RostraError."""
-    token, directory = config.join_token.reveal(), data_dir(config)
+    token = config.join_token.reveal()
+    directory = data_dir(config)
     if not token or not directory:
         return
     from rostra.agent.cluster.token_join import join
@@ -206,7 +207,8 @@ def _raise_fd_limit() -> None:
 
 
 async def _serve(config: Config, server_process: ServerProcess | None, read: Callable[[Config], Config]) -> int:
-    stop, hang_up = asyncio.Event(), asyncio.Event()
+    stop = asyncio.Event()
+    hang_up = asyncio.Event()
     loop = asyncio.get_running_loop()
     stopped_by: set[int] = set()
 

@@ -127,8 +127,11 @@ class RunningAgent:
         Calling `request_stop` makes the agent exit. The event `hang_up` is set on SIGHUP. The agent then calls `read`
         to reload its configuration.
         """
-        self.config, self._server_process = config, server_process
-        self._request_stop, self._read, self._hang_up = request_stop, read, hang_up
+        self.config = config
+        self._server_process = server_process
+        self._request_stop = request_stop
+        self._read = read
+        self._hang_up = hang_up
         self._sync: AntiEntropy | None = None
         self._joined: tuple[str, ...] = ()  # addresses from `rostra join` since startup
         self.status = 0  # the process's exit status, once it stops
@@ -151,7 +154,8 @@ class RunningAgent:
         self._unreachable = logging.RateLimited(log, config.retry_interval_s)
 
     async def start(self) -> None:
-        config, metrics = self.config, Metrics()
+        config = self.config
+        metrics = Metrics()
         LoopSteps(metrics.histogram("loop.step")).start()
         node_id = await self._open_identity()
         if config.start_join:
@@ -162,7 +166,8 @@ class RunningAgent:
         reload.parts.append(partial(self._follow, agent))
         http_url, own_url = await self._serve_http(agent, reload)
         self._connect_to_cluster(agent.tokens)
-        local, sync = agent.local, agent.sync
+        local = agent.local
+        sync = agent.sync
         assert sync is not None
         _use_check_tls(config)
         await local.start()
@@ -244,7 +249,8 @@ class RunningAgent:
         )
 
     def _agent(self, node_id: str, metrics: Metrics) -> tuple[Agent, Reload]:
-        config, link = self.config, self._link
+        config = self.config
+        link = self._link
         results = Results(link)
         self._tasks.supervise("wanted imports", WantedImports(results).run)
         local = self._local_agent(results)
@@ -332,7 +338,8 @@ class RunningAgent:
         return url, own
 
     async def _serve_mesh(self, agent: Agent, reload: Reload, own_url: str) -> AdsPorts:
-        config, envoys = self.config, agent.envoys
+        config = self.config
+        envoys = agent.envoys
         agent.flows.start()
         self._stop_steps.append(("telemetry", Telemetry(agent, self._link).stop))
         envoys.start()
@@ -352,7 +359,8 @@ class RunningAgent:
         self._tasks.supervise("bundles of the mesh", lambda: report_trust_bundles(agent))
         self._tasks.supervise("roots of linked sites", lambda: report_site_roots(agent))
         self._tasks.supervise("orders about connections", partial(serve_connection_commands, agent))
-        processes, is_shared = find_processes(data_dir(config)), bool(config.proxy_shared)
+        processes = find_processes(data_dir(config))
+        is_shared = bool(config.proxy_shared)
         sidecars = Sidecars(agent.local, processes, own_url, config.log_level, agent.tokens, is_shared, envoys)
         sidecars.start()
         self._stop_steps.append(("sidecars", sidecars.stop))
@@ -400,7 +408,8 @@ class RunningAgent:
     @staticmethod
     def _dns_source(agent: Agent) -> CatalogSource:
         """Return the catalog source for DNS. It uses the agent's DNS token, because DNS queries carry none."""
-        token, seldom = agent.tokens.dns, logging.RateLimited(log, 60.0)
+        token = agent.tokens.dns
+        seldom = logging.RateLimited(log, 60.0)
         source = source_for(agent, token)
         source.on_refusal(lambda e: seldom.warn("DNS answers SERVFAIL", error=agent.tokens.named(e, token).message))
         return source
@@ -411,9 +420,12 @@ class RunningAgent:
         if config.dns_port < 0:
             return None
         tokens = agent.tokens
-        source, token, translates = self._dns_source(agent), tokens.dns, config.translate_wan_addrs
+        source = self._dns_source(agent)
+        token = tokens.dns
+        translates = config.translate_wan_addrs
         hosts = config.dns_addrs or config.client_addrs
-        count, explain = agent.metrics.count, partial(in_lines, agent)
+        count = agent.metrics.count
+        explain = partial(in_lines, agent)
         dns = DnsServer(dns_config(config), source, hosts=hosts, port=config.dns_port, count=count, explain=explain)
         dns.measure(agent.metrics)
 
@@ -424,7 +436,9 @@ class RunningAgent:
         def follow_source() -> None:
             nonlocal source, token, translates
             if (tokens.dns, agent.config.translate_wan_addrs) != (token, translates):
-                before, source, token = source, self._dns_source(agent), tokens.dns
+                before = source
+                source = self._dns_source(agent)
+                token = tokens.dns
                 translates = agent.config.translate_wan_addrs
                 dns.resolver.ask(source)
                 before.close()
@@ -454,11 +468,13 @@ class RunningAgent:
         before, self.config = self.config, config
         agent.tokens.follow(config)
         _use_check_tls(config)
-        local, sync = agent.local, agent.sync
+        local = agent.local
+        sync = agent.sync
         local.check_update_interval_s = config.check_update_interval_s
         local.disable_flap_damping = config.disable_flap_damping
         local.limit(Targets(config.check_targets))
-        local.output_bytes_max, local.discard_output = config.check_output_bytes_max, config.discard_check_output
+        local.output_bytes_max = config.check_output_bytes_max
+        local.discard_output = config.discard_check_output
         assert sync is not None
         sync.identity = replace(sync.identity, meta=node_meta(config.consul_api, config.node_meta))
         sync.trigger()
@@ -521,9 +537,11 @@ class RunningAgent:
         pause_s = search_pause_s(self._known.fleet) * random.uniform(0.5, 1.5)  # noqa: S311
         if known and not has_failed:
             self._discovery.begin_search(self._known.fleet)
-            self._found, self._search_at = [], time.monotonic() + pause_s
+            self._found = []
+            self._search_at = time.monotonic() + pause_s
         elif time.monotonic() >= self._search_at:
-            self._found, self._search_at = await self._search(), time.monotonic() + pause_s
+            self._found = await self._search()
+            self._search_at = time.monotonic() + pause_s
             self._count_attempts(bool(self._found or known))
         # Servers with known keys come first: what other nodes report about new servers is unverified.
         seen = {(k.host, k.port, key) for k in known for key in (k.key_hash, "")}
@@ -531,14 +549,16 @@ class RunningAgent:
         return known + [a for a in addresses if (a.host, a.port, a.key_hash) not in seen]
 
     async def _search(self) -> list[ServerHint]:
-        config, identity = self.config, await self._own_identity()
+        config = self.config
+        identity = await self._own_identity()
         joins = [*config.retry_join, *config.start_join, *self._joined]
         joins += await self._discovery.addresses(config.join_sources)
         return await discover(joins, identity, port=config.join_port, on_failure=self._not_joined)
 
     def _count_attempts(self, joined: bool) -> None:
         """Stop the agent after `retry_max` failed attempts to join. Each retry interval counts as one attempt."""
-        config, now = self.config, time.monotonic()
+        config = self.config
+        now = time.monotonic()
         if joined or not config.retry_max:
             self._joining_since = None
         elif self._joining_since is None:
@@ -574,7 +594,8 @@ class RunningAgent:
         Raises Conflict if the port cannot be opened. The agent must not run without the port, because a node that
         cannot be probed would be declared failed.
         """
-        config, identity = self.config, await self._own_identity()
+        config = self.config
+        identity = await self._own_identity()
         is_server = self._server_process is not None
         if is_server:
             self._tasks.supervise("node certificate", partial(follow_server_certificate, identity, self._wall))
@@ -695,7 +716,8 @@ class RunningAgent:
 
     async def _listen_http(self, http: HttpServer) -> str:
         """Listen on every HTTP address. Return the URL at which local proxies reach the API."""
-        config, own = self.config, ""
+        config = self.config
+        own = ""
         for host in config.http_addrs or config.client_addrs:
             try:
                 if host.startswith("unix://"):
@@ -740,7 +762,8 @@ class RunningAgent:
         return tls.context
 
     async def _listen_https(self, http: HttpServer, reload: Reload) -> None:
-        config, context = self.config, await self._tls(reload, HTTPS)
+        config = self.config
+        context = await self._tls(reload, HTTPS)
         for host in config.https_addrs:
             try:
                 await http.listen_tcp(host, config.https_port, tls=context, handshake_s=config.https_handshake_s)

@@ -32,7 +32,8 @@ from tests.support.nodes import AgentNode, agent_flags, connect
 from tests.support.processes import adopt_orphans, is_alive, send, start, terminate
 
 ROSTRA = Path(os.environ.get("ROSTRA_BIN") or Path(sys.executable).with_name("rostra"))
-HTTP, DNS = 8500, 8600
+HTTP = 8500
+DNS = 8600
 
 #: Allow bytecode caching, as in an installation; otherwise the benchmark would measure the compiler.
 ENVIRONMENT = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
@@ -271,7 +272,8 @@ def rss_mb(pid: int) -> float:
 
 def cpu_s(pids: Iterable[int]) -> float:
     """Return the CPU time that these processes have used, in all their threads. Exited processes count as 0."""
-    total, clock = 0.0, ctypes.c_int()
+    total = 0.0
+    clock = ctypes.c_int()
     for pid in pids:
         if not _libc.clock_getcpuclockid(pid, ctypes.byref(clock)):
             with suppress(OSError):

@@ -74,7 +74,8 @@ class ApiError(Failed):
         # The agent lists several errors on several lines. Indented, none can pass for a message of its own.
         lines = f"Unexpected response code: {code} ({text}){hint}".split("\n")
         super().__init__(joined(map(tabbed, lines), "\n  "))
-        self.code, self.text = code, text
+        self.code = code
+        self.text = text
 
 
 class Client:
@@ -120,7 +121,8 @@ class Client:
     def with_token(self, token: str) -> Client:
         """Return a client for the same agent that uses another token."""
         other = Client(self.address, token=token, tls=self._tls)
-        other.timeout_s, other.notes_filtering = self.timeout_s, self.notes_filtering
+        other.timeout_s = self.timeout_s
+        other.notes_filtering = self.notes_filtering
         other.headers = self.headers
         return other
 

@@ -190,7 +190,9 @@ def _split(
         return None if flag is None else flag.kind in ("switch", "choice")
 
     given: list[tuple[str, str | None]] = []
-    rest, args, doubtful = list(argv), list[str](), ""
+    rest = list(argv)
+    args = list[str]()
+    doubtful = ""
     while rest:
         word = rest[0]
         name = word.lstrip("-").partition("=")[0]

@@ -11,7 +11,11 @@ from typing import NamedTuple
 
 from rostra.cli.output import joined, paint, say
 
-OK, NOTE, FAIL, SKIP, NOT_APPLICABLE = "ok", "note", "FAIL", "SKIP", "n/a"
+OK = "ok"
+NOTE = "note"
+FAIL = "FAIL"
+SKIP = "SKIP"
+NOT_APPLICABLE = "n/a"
 #: The exit status if no test failed but some were skipped.
 INCOMPLETE = 3
 
@@ -28,7 +32,8 @@ class Result(NamedTuple):
     fix: str = ""
 
     def as_json(self) -> dict[str, object]:
-        status, is_skipped = _JSON_STATUSES[self.status], self.status == SKIP
+        status = _JSON_STATUSES[self.status]
+        is_skipped = self.status == SKIP
         return {"Name": self.name, "Status": status, "Skipped": is_skipped, "Found": self.found, "Mend": self.fix}
 
 

@@ -46,11 +46,13 @@ class Written(NamedTuple):
         `path` lists the keys and indexes that lead to the field. If the field is missing, the nearest enclosing field
         is used.
         """
-        place, value = self.document.file, self.document.value
+        place = self.document.file
+        value = self.document.value
         for step in path:
             container, key = _below(value, step)
             if container is not None:
-                place, value = self.document.where(container, key), container[key]
+                place = self.document.where(container, key)
+                value = container[key]
             elif step != 0:  # a single block is a list of one
                 break
         return place

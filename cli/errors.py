@@ -21,7 +21,8 @@ class Failed(Exception):
 
     def __init__(self, message: str, status: int = 1) -> None:
         super().__init__(message)
-        self.message, self.status = message, status
+        self.message = message
+        self.status = status
 
 
 @contextmanager

@@ -141,11 +141,13 @@ def _run(words: list[str]) -> int:
     if not words or words[0] in ("-h", "-help", "--help", "help"):
         (say if words else note)(*_overview())
         return 0 if words else 127
-    noun, rest = words[0], words[1:]
+    noun = words[0]
+    rest = words[1:]
     if noun.startswith("--"):
         noun = noun[1:]
     if noun in ("-v", "-version"):
-        noun, rest = "version", []
+        noun = "version"
+        rest = []
     if noun in ("-autocomplete-install", "-autocomplete-uninstall"):
         return _complete(noun.endswith("-install"))
     for name in (noun, " ".join([noun, *rest[:1]])):
@@ -240,12 +242,14 @@ def _run_noun(noun: str, words: list[str]) -> int:
 def choose(commands: Iterable[str], words: list[str]) -> tuple[str, list[str]]:
     """Return the longest subcommand or group of subcommands that `words` start with, and the remaining words."""
     groups = {" ".join(name.split()[:n]) for name in commands for n in range(1, len(name.split()) + 1)}
-    name, rest = "", list(words)
+    name = ""
+    rest = list(words)
     while rest and rest[0]:
         spellings = (f"{name} {word}".strip() for word in (rest[0], _SYNONYMS.get(rest[0], rest[0])))
         if not (longer := next((spelling for spelling in spellings if spelling in groups), "")):
             break
-        name, rest = longer, rest[1:]
+        name = longer
+        rest = rest[1:]
     return name, rest
 
 

@@ -80,7 +80,8 @@ def paint(text: str, style: str) -> Escaped:
     `style` is "green" (good), "yellow" (warning), "red" (failure), "bold" or "dim". Pass the result to `say`, `joined`
     or `columns`: an f-string would have its colour codes escaped.
     """
-    code, plain = _STYLES[style], escape(text)
+    code = _STYLES[style]
+    plain = escape(text)
     if not is_terminal() or os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb":
         return _with_original(plain, text)
     painted = _Painted(f"\x1b[{code}m{plain}\x1b[0m")

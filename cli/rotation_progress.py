@@ -20,7 +20,9 @@ class RotationProgress:
     def __init__(self, counted: str) -> None:
         """Create the display. `counted` is the plural noun for what a step waits for, such as "nodes"."""
         self._counted = counted
-        self._step, self._polls, self._total = "", 0, 0
+        self._step = ""
+        self._polls = 0
+        self._total = 0
         self._printed: set[str] = set()
 
     def poll(self, step: str, pending: int) -> bool:
@@ -29,7 +31,9 @@ class RotationProgress:
         Return whether the step has taken so long that the caller should list the pending nodes by name.
         """
         if step != self._step:
-            self._step, self._polls, self._total = step, 0, 0
+            self._step = step
+            self._polls = 0
+            self._total = 0
             self.print_once([step])
         self._polls += 1
         self._total = max(self._total, pending)

@@ -60,6 +60,7 @@ class Callers:
             return False
         if told["Authorized"] is True:
             return False
-        now, drain_ms = time.monotonic(), told.get("DrainMs", 0)
+        now = time.monotonic()
+        drain_ms = told.get("DrainMs", 0)
         since = self._denied_since[uri] = now if denied_since is None else denied_since
         return now - since >= (math.inf if drain_ms == KEEP else drain_ms / 1000)

@@ -166,7 +166,8 @@ class Service:
         async def admit(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             with closing(writer):
                 try:
-                    secure, loop = writer.get_extra_info("ssl_object"), asyncio.get_running_loop()
+                    secure = writer.get_extra_info("ssl_object")
+                    loop = asyncio.get_running_loop()
                     source = await asyncio.to_thread(self.authorize, secure)
                     self._callers.add(writer, _identity(secure).uri, partial(_abort, loop))
                 except Refused:
@@ -179,7 +180,8 @@ class Service:
         """Connect as `dial` does, and return asyncio streams."""
         problem = "it has no healthy instance in the mesh"
         for address in await asyncio.to_thread(self._instances, upstream):
-            writer, name = None, self._server_name(upstream)
+            writer = None
+            name = self._server_name(upstream)
             try:
                 async with asyncio.timeout(HANDSHAKE_S):
                     reader, writer = await asyncio.open_connection(*address, ssl=self._now.client, server_hostname=name)

@@ -48,7 +48,8 @@ def serve_admin(address: str, stats: Callable[[], dict[str, object]]) -> str:
 
 
 def _read_request(sock: socket.socket) -> tuple[bytes, str]:
-    data, until = b"", time.monotonic() + _REQUEST_TIMEOUT_S
+    data = b""
+    until = time.monotonic() + _REQUEST_TIMEOUT_S
     while b"\r\n\r\n" not in data:
         if (left_s := until - time.monotonic()) <= 0:
             raise TimeoutError

@@ -59,7 +59,8 @@ class Balancer:
         self, endpoints: Iterable[Endpoint], balancing: Balancing | None = None, ejection: Ejection | None = None
     ) -> None:
         """Replace the endpoints. An endpoint that remains keeps its load and failure state."""
-        self._balancing, self._ejection = balancing or Balancing(), ejection
+        self._balancing = balancing or Balancing()
+        self._ejection = ejection
         self._ranked: LimitedMap[str, list[Target]] = LimitedMap(_SOURCES_MAX)
         self._turns: list[tuple[float, int]] = []
         turn = min((t.turn for t in self.targets if t.endpoint.weight), default=0.0)
@@ -125,7 +126,8 @@ class Balancer:
         out = sum(other.rests_until > now_s for other in self.targets)
         if out < min(count - 1, max(1, count * rule.share_percent_max // 100)):
             first_s = rule.first_ms / 1000
-            target.failures, target.ejections = 0, target.ejections + 1
+            target.failures = 0
+            target.ejections = target.ejections + 1
             target.rests_until = now_s + min(first_s * target.ejections, max(first_s, EJECTED_MAX_S))
 
     def _weighty(self) -> list[Target]:

@@ -37,7 +37,8 @@ class Flows:
     """
 
     def __init__(self, loop: Loop, links: dict[Policy, Link]) -> None:
-        self._loop, self._links = loop, links
+        self._loop = loop
+        self._links = links
         self.tell: Callable[[dict[str, object]], None] | None = None
         self.is_on = False
         self.records = Records()
@@ -85,7 +86,8 @@ class Flows:
         up, down = (2, 3) if link.policy.dials_first else (3, 2)
         counts[up] += link.bytes_up - link.told_up
         counts[down] += link.bytes_down - link.told_down
-        link.told_up, link.told_down = link.bytes_up, link.bytes_down
+        link.told_up = link.bytes_up
+        link.told_down = link.bytes_down
 
     def _look_later(self) -> None:
         self._is_looking = self.is_on and bool(self._links)

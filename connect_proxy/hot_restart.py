@@ -31,7 +31,9 @@ RETIRED_S_MAX: Final = 24 * 3600.0
 DRAIN_S: Final = 60.0
 #: The steps of moving a listener. SHARE: let Envoy listen too. RELEASE: send all new connections to Envoy. JOIN: listen
 #: beside Envoy, and take all new connections.
-SHARE, RELEASE, JOIN = "share", "release", "join"
+SHARE = "share"
+RELEASE = "release"
+JOIN = "join"
 _SO_ATTACH_REUSEPORT_CBPF: Final = 51  # Linux, asm-generic/socket.h
 _RETURN: Final = 0x06  # BPF_RET | BPF_K
 

@@ -67,7 +67,9 @@ def decide(snapshot: ProxySnapshot, source: str, trust_domain: str = "") -> Deci
 
     `trust_domain` is that of the source's site, or "" for this site.
     """
-    here, those, origin = snapshot.service, (source, intention.ANY), intention.HERE
+    here = snapshot.service
+    those = (source, intention.ANY)
+    origin = intention.HERE
     if trust_domain:
         site = next((site for site in snapshot.sites if site.trust_domain == trust_domain), None)
         if site is None:
@@ -118,8 +120,10 @@ class Inbound:
     def decide(self, source: Source) -> Decision:
         kept = self._kept.get(source)
         if kept is None:
-            kept, public = decide(self._snapshot, *source), self._snapshot.public
-            name, rule = intention.qualified(kept.origin.site, source[0]), kept.refusal or intention.spelled(kept.rule)
+            kept = decide(self._snapshot, *source)
+            public = self._snapshot.public
+            name = intention.qualified(kept.origin.site, source[0])
+            rule = kept.refusal or intention.spelled(kept.rule)
             edge = Edge(name, "allowed" if kept.allowed else "denied", rule, port=public.port if public else 0)
             kept = self._kept[source] = kept._replace(edge=edge)
         return kept
@@ -133,7 +137,8 @@ class Inbound:
         `port_name` is the SNI with which the peer selected one of the application's named ports, or "" for the main
         port.
         """
-        local, timeout_s = self._snapshot.local, self._snapshot.local_connect_timeout_ms / 1000
+        local = self._snapshot.local
+        timeout_s = self._snapshot.local_connect_timeout_ms / 1000
         if local is None:
             return None
         if port_name:
@@ -176,7 +181,8 @@ class InboundPolicy:
     """
 
     __slots__ = ("_dialled", "_guests", "_port_name", "_source", "edge", "peer_service")
-    dials_first, tries = False, 1
+    dials_first = False
+    tries = 1
 
     def __init__(self, guests: InboundConnections) -> None:
         self._guests = guests
@@ -203,7 +209,9 @@ class InboundPolicy:
             guests.refused(certificate, "over_limit", None)
             return Refusal("over_limit")
         guests.admitted += 1
-        self._source, self.peer_service, self._port_name = source, decision.edge.peer, certificate.port_name
+        self._source = source
+        self.peer_service = decision.edge.peer
+        self._port_name = certificate.port_name
         guests.by_source.setdefault(source, {})[self] = None
         return None
 

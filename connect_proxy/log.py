@@ -33,7 +33,8 @@ class Log:
     def about(self, **fields: object) -> Log:
         """Return a new logger that adds these fields to every line."""
         other = Log(stream=self._stream, as_json=self._is_json)
-        other._level, other._about = self._level, fields
+        other._level = self._level
+        other._about = fields
         return other
 
     def debug(self, message: str, **fields: object) -> None:
@@ -70,7 +71,8 @@ class Log:
             return
         now = time.time()
         stamp = f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(now))}.{int(now * 1000) % 1000:03d}Z"
-        line, fields = f"{stamp} {_LABELS[rank]} proxy: {message}", self._about | fields
+        line = f"{stamp} {_LABELS[rank]} proxy: {message}"
+        fields = self._about | fields
         if self._is_json:
             head = {"@level": _LABELS[rank].strip("[] ").lower(), "@message": message, "@module": "proxy"}
             line = json.dumps(head | {"@timestamp": stamp} | fields, default=str)

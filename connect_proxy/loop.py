@@ -131,7 +131,10 @@ class Loop:
         self.post(lambda: None)
 
     def run(self) -> None:
-        poll, handlers, again, slow = self._epoll.poll, self._handlers, self._again, self._slow
+        poll = self._epoll.poll
+        handlers = self._handlers
+        again = self._again
+        slow = self._slow
         while not self._is_stopping:
             if self._added:
                 handlers.update(self._added)

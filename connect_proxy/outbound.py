@@ -37,7 +37,8 @@ class Route:
     __slots__ = ("balancer", "edge", "identity", "priority", "server_name", "service", "session_key")
 
     def __init__(self, priority: Priority, upstream: Upstream, trust_domain: str, balancer: Balancer) -> None:
-        self.priority, self.balancer = priority, balancer
+        self.priority = priority
+        self.balancer = balancer
         self.identity = _comparable(priority.identity)
         self.service = unquote(priority.identity.rpartition("/")[2])  # a resolver may have chosen another one
         own = f"{upstream.name}.default.{upstream.datacenter or 'dc1'}.internal.{trust_domain}"
@@ -74,7 +75,9 @@ class Outbound:
         A balancer keeps its load and backoff when the sites change their order.
         """
         only = Priority(upstream.identity, upstream.server_name, upstream.endpoints, upstream.connect_timeout_ms)
-        self.upstream, before, self._balancers = upstream, self._balancers, {}
+        self.upstream = upstream
+        before = self._balancers
+        self._balancers = {}
         self.routes: list[Route] = []
         for priority in upstream.priorities or (only,):
             key = priority.site, sum(one.priority.site == priority.site for one in self.routes)
@@ -134,10 +137,13 @@ class OutboundPolicy:
                 self._failed_at(self._outbound, None, "no_endpoint")
             return None
         self._tried.append(target)
-        self._in_use, self.tries = target, len(self._tried)
+        self._in_use = target
+        self.tries = len(self._tried)
         self._outbound.connections += 1
-        self._route, self.edge = route, route.edge
-        at, priority = target.endpoint, route.priority
+        self._route = route
+        self.edge = route.edge
+        at = target.endpoint
+        priority = route.priority
         timeout_s = priority.connect_timeout_ms / 1000
         return Dial(at.address, at.port, timeout_s, route.server_name, route.session_key, is_remote=bool(priority.site))
 
@@ -145,7 +151,8 @@ class OutboundPolicy:
         """Return the first route with an available endpoint. If all are in backoff, return the first with an untried
         one. Return None if no attempt is left.
         """
-        routes, tried = self._outbound.routes, self._tried
+        routes = self._outbound.routes
+        tried = self._tried
         if len(routes) == 1:
             return routes[0] if len(tried) < ATTEMPTS_MAX else None
         if len(tried) >= ALL_ATTEMPTS_MAX:

@@ -247,7 +247,8 @@ class Link:
         self._up_queued = False
         if self._to_secure is not None or not self.is_relaying or self._plain_ended:
             return
-        proxy, size = self._proxy, self._up_chunk
+        proxy = self._proxy
+        size = self._up_chunk
         try:
             count = self._plain.recv_into(proxy.scratch, size)  # type: ignore[union-attr]
         except BlockingIOError:
@@ -285,7 +286,8 @@ class Link:
         self._down_queued = False
         if self._to_plain is not None or not self.is_relaying or self._secure_ended:
             return
-        proxy, size = self._proxy, self._down_chunk
+        proxy = self._proxy
+        size = self._down_chunk
         try:
             count = self._secure.recv_into(proxy.scratch, size)  # type: ignore[union-attr]
         except BlockingIOError:
@@ -314,7 +316,8 @@ class Link:
         Return False if the connection broke, or if the peer has finished sending. TLS replies (key updates, tickets)
         are delayed until we next send data, as RFC 8446 allows.
         """
-        tls, plaintext = self._tls, self._proxy.plaintext
+        tls = self._tls
+        plaintext = self._proxy.plaintext
         try:
             count = tls.decrypt(plaintext)  # type: ignore[union-attr]
         except TlsError as error:
@@ -594,7 +597,8 @@ class Link:
         self._secure_in = self._secure_at_end = False
 
     def _close(self, action: Close) -> None:
-        loop, was_relaying = self._proxy.loop, self.is_relaying
+        loop = self._proxy.loop
+        was_relaying = self.is_relaying
         self.is_relaying = self._is_handshaking = False
         loop.relieve(self)
         if not was_relaying and self.session.certificate is None and self._tls is not None:

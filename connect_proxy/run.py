@@ -251,7 +251,8 @@ def _build(options: Options, log: Log) -> tuple[Proxy | SharedProxies | Gateway,
         from rostra.connect_proxy.gateway.serve import Gateway
         from rostra.connect_proxy.gateway.source import GatewaySource
 
-        gateway, client = Gateway(log, limits, succeeded=succeeded), _client(options, options.token)
+        gateway = Gateway(log, limits, succeeded=succeeded)
+        client = _client(options, options.token)
         return gateway, GatewaySource(client, gateway, options.proxy_id, _token_reader(options))
     proxy = Proxy(log, limits, succeeded=succeeded)
     return proxy, _source(options, log, proxy)

@@ -206,7 +206,9 @@ class Proxy(ListenerOwner):
         self.log = log
         self.wall_s = wall_s
         self._process = process = process or Process(log)
-        self.loop, self.scratch, self.plaintext = process.loop, process.scratch, process.plaintext
+        self.loop = process.loop
+        self.scratch = process.scratch
+        self.plaintext = process.plaintext
         process.proxies.add(self)
         self._ended = ended or self.stop
         self.contexts: TlsContexts
@@ -214,7 +216,8 @@ class Proxy(ListenerOwner):
         self.counters = Stats()
         self.links: dict[Policy, Link] = {}
         self.flows = Flows(self.loop, self.links)
-        self._public, self._no_room = ConnectionStats(), 0
+        self._public = ConnectionStats()
+        self._no_room = 0
         self._limits = limits
         self._chance = chance
         self._connections_max = limits.connections_max or connections_allowed()
@@ -239,7 +242,9 @@ class Proxy(ListenerOwner):
     def close(self) -> None:
         """Close all listeners and connections. A snapshot that arrives later opens none."""
         self._process.proxies.discard(self)
-        self._is_retired, self.flows.is_on, self.flows.records.ppm = True, False, -1
+        self._is_retired = True
+        self.flows.is_on = False
+        self.flows.records.ppm = -1
         for listener in self._listeners.values():
             listener.close()
         for link in list(self.links.values()):
@@ -279,7 +284,8 @@ class Proxy(ListenerOwner):
         wanted = [order.get(end, "").lower() for end in ("Source", "Destination")]
         rows: dict[tuple[str, ...], Counter[str]] = {}
         for link in list(self.links.values()):
-            other, is_outbound = link.policy.peer_service, link.policy.dials_first
+            other = link.policy.peer_service
+            is_outbound = link.policy.dials_first
             ends = (own, other) if is_outbound else (other, own)
             if other and all(name in ("", "*", end.lower()) for name, end in zip(wanted, ends)):
                 key = ("outbound" if is_outbound else "inbound", *ends, link.peer)
@@ -294,7 +300,8 @@ class Proxy(ListenerOwner):
 
     def stats(self) -> dict[str, object]:
         """Return counters and current state. From another thread, the sums are approximate."""
-        counters, links = self.counters, list(self.links.values())
+        counters = self.counters
+        links = list(self.links.values())
         outbound = sum(link.policy.dials_first for link in links)
         snapshot = self.snapshot
         return {
@@ -326,7 +333,8 @@ class Proxy(ListenerOwner):
                 return False
             if is_renewed and not snapshot.is_closed:
                 self.log.info("certificates replaced", leaf_serial=snapshot.leaf.serial_number or "-")
-        self.snapshot, self.flows.is_on = snapshot, snapshot.counts_flows
+        self.snapshot = snapshot
+        self.flows.is_on = snapshot.counts_flows
         self.flows.records.ppm = snapshot.records_ppm
         self.contexts.require_sni(snapshot.requires_sni, has_ports=bool(snapshot.ports))
         self._guests.rules = Inbound(snapshot)
@@ -438,7 +446,8 @@ class Proxy(ListenerOwner):
                 continue
             guests = list(self._guests.by_source[source])
             self.counters.cut_off += len(guests)
-            name, about = guests[0].peer_service, decision.fields()
+            name = guests[0].peer_service
+            about = decision.fields()
             self.log.warn("connections closed by intention", source=name, connections=len(guests), **about)
             for guest in guests:
                 self.links[guest].close("denied")
@@ -456,7 +465,8 @@ class Proxy(ListenerOwner):
 
     def _accept_outbound(self, outbound: Outbound, sock: socket.socket, host: str) -> None:
         if outbound.is_full:
-            name, limit = outbound.upstream.name, outbound.upstream.connections_max
+            name = outbound.upstream.name
+            limit = outbound.upstream.connections_max
             outbound.stats.over_limit += 1
             self.counters.over_limit += 1
             self.log.limited("warn", "connection refused: limit reached", name, upstream=name, limit=limit)
@@ -598,7 +608,9 @@ class Listener:
 
         `fix` names the setting to change if the address is in use.
         """
-        self.key, self.stats, self.handover = key, stats, handover
+        self.key = key
+        self.stats = stats
+        self.handover = handover
         self.bound = ""
         self._proxy = proxy
         self._accept = accept
@@ -645,7 +657,8 @@ class Listener:
         if self._is_closed:
             return
         name, address = self.key
-        log, loop = self._proxy.log, self._proxy.loop
+        log = self._proxy.log
+        loop = self._proxy.loop
         sock: socket.socket | None = None
         try:
             sock = socket.socket(family_of(address.host, address.path), socket.SOCK_STREAM)

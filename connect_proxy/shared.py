@@ -36,7 +36,10 @@ class SharedProxies:
         client_for: Callable[[str], AgentClient],
         succeeded: Callable[[], None] | None = None,
     ) -> None:
-        self._file, self._log, self._limits, self._client_for = file, log, limits, client_for
+        self._file = file
+        self._log = log
+        self._limits = limits
+        self._client_for = client_for
         self._succeeded = succeeded
         self._process = Process(log)
         self.loop = self._process.loop
@@ -83,7 +86,8 @@ class SharedProxies:
         self._see_whether_all_listen()
 
     def _begin(self, proxy_id: str) -> None:
-        log, succeeded = self._log.about(proxy=proxy_id), self._see_whether_all_listen if self._succeeded else None
+        log = self._log.about(proxy=proxy_id)
+        succeeded = self._see_whether_all_listen if self._succeeded else None
         proxy = Proxy(log, self._limits, succeeded=succeeded, process=self._process, ended=partial(self._end, proxy_id))
         source = AgentSource(
             self._client_for(self._tokens[proxy_id]),

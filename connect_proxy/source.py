@@ -90,8 +90,11 @@ class AgentClient:
         self._host = parts.hostname or "127.0.0.1"
         self._path = parts.netloc + parts.path if parts.scheme == "unix" else ""
         self._is_tls = parts.scheme == "https"
-        self._ca_file, self._ca_path, self._server_name = ca_file, ca_path, tls_server_name
-        self._client_cert, self._client_key = client_cert, client_key
+        self._ca_file = ca_file
+        self._ca_path = ca_path
+        self._server_name = tls_server_name
+        self._client_cert = client_cert
+        self._client_key = client_key
         self.token = token
         self._socket: socket.socket | None = None
 
@@ -243,8 +246,11 @@ class AgentSource(Source):
         self._proxy_id = proxy_id
         self._sidecar_for = sidecar_for
         self._read_token = read_token
-        self._obey, self._order_id = obey, ""
-        self._uses, self._hash, self._used_hash = uses, "", ""
+        self._obey = obey
+        self._order_id = ""
+        self._uses = uses
+        self._hash = ""
+        self._used_hash = ""
         self._complaint = ""
         self._is_closed = False  # by the last snapshot
         self._is_gone = False  # the last response was 404

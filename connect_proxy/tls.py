@@ -90,7 +90,9 @@ class TlsContexts:
         self._outgoing = outgoing
         self._port_names: WeakKeyDictionary[object, str] = WeakKeyDictionary()  # by SSLObject
         self._tickets_due: LimitedMap[str, int] = LimitedMap(_HOSTS_KNOWN_MAX)  # by client host
-        self._leaf, self._roots, self._offers_one_group = leaf, roots, bool(GROUP)
+        self._leaf = leaf
+        self._roots = roots
+        self._offers_one_group = bool(GROUP)
         self._site_roots = {site.trust_domain: site.roots for site in sites}
         self._clients: dict[str, ssl.SSLContext] = {}  # by the trust domain of another site, or ""
         self._client("")
@@ -257,7 +259,10 @@ class TlsChannel:
         The buffer must be `DECRYPT_SLACK_BYTES` bytes larger than the data passed to `feed`. `is_input_ended` is set
         when the peer's close_notify arrives.
         """
-        read, incoming, filled, room = self._read, self._incoming, 0, len(into)
+        read = self._read
+        incoming = self._incoming
+        filled = 0
+        room = len(into)
         try:
             while filled < room:
                 got = read(room - filled, into[filled:])

@@ -75,7 +75,8 @@ def main(argv: list[str]) -> int:
     if not 1 <= len(argv) <= 2:
         print(__doc__, file=sys.stderr)
         return 2
-    source, constraints = Path(argv[0]), Path(argv[1] if len(argv) == 2 else "constraints.txt")
+    source = Path(argv[0])
+    constraints = Path(argv[1] if len(argv) == 2 else "constraints.txt")
     try:
         packages = pinned(constraints.read_text())
         lines = sorted(set(found(packages, advisories(source))))

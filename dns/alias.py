@@ -75,7 +75,8 @@ def follow(
     """
     if qtype == TYPE_ANY:
         qtype = TYPE_A  # as in Consul, an ANY query gets an address
-    steps, seen = [first], {question}
+    steps = [first]
+    seen = {question}
     while True:
         name = steps[-1].target.lower()
         if name in seen or len(seen) >= NAMES_MAX:
@@ -97,7 +98,8 @@ def follow(
 def _within(found: Sequence[ParsedRecord], ask: Ask, seen: set[bytes]) -> AliasChain:
     """Extract the chain for the queried name from a recursor's records."""
     aliases = {f.owner: Step(f.ttl_s, f.rdata) for f in found if f.rtype == TYPE_CNAME}
-    name, steps = ask.name, list[Step]()
+    name = ask.name
+    steps = list[Step]()
     while (step := aliases.get(name)) is not None and len(seen) < NAMES_MAX:
         steps.append(step)
         name = step.target.lower()
@@ -117,7 +119,8 @@ def place(chain: AliasChain, offset: int) -> tuple[list[bytes], list[Record]]:
 
     Return the encoded CNAMEs, and the records of the chain's last target.
     """
-    owner, lead = pointer(12), list[bytes]()
+    owner = pointer(12)
+    lead = list[bytes]()
     for step in chain.steps:
         wire = encode_record(owner, TYPE_CNAME, step.ttl_s, step.target)
         lead.append(wire)
@@ -128,7 +131,8 @@ def place(chain: AliasChain, offset: int) -> tuple[list[bytes], list[Record]]:
 
 def spell_out(chain: AliasChain, target: bytes) -> list[bytes]:
     """Encode a chain that starts at `target` without compression, so that its records can be placed anywhere."""
-    out, owner = list[bytes](), target
+    out = list[bytes]()
+    owner = target
     for step in chain.steps[1:]:
         out.append(encode_record(owner, TYPE_CNAME, step.ttl_s, step.target))
         owner = step.target

@@ -89,11 +89,13 @@ class DnsConfig:
         exact = self.service_ttl_s.get(service)
         if exact is not None:
             return exact
-        best, ttl_s = -1, 0
+        best = -1
+        ttl_s = 0
         for pattern, value in self.service_ttl_s.items():
             prefix = pattern[:-1].lower()
             if pattern.endswith("*") and len(prefix) > best and service.startswith(prefix):
-                best, ttl_s = len(prefix), value
+                best = len(prefix)
+                ttl_s = value
         return ttl_s
 
 
@@ -153,7 +155,8 @@ def plan_service(
     lookup: Lookup, qtype: int, instances: Sequence[Instance], config: DnsConfig, soa: bytes
 ) -> AnswerPlan:
     chosen = select_instances(instances, lookup.tag, only_passing=config.only_passing)
-    tag, port = lookup.tag, lookup.port
+    tag = lookup.tag
+    port = lookup.port
     if not chosen and not port and tag.endswith(".port") and not any(tag in i.tags for i in instances):
         tag, _, port = tag.removesuffix(".port").rpartition(".")  # `[TAG.]NAME.port.SERVICE`, unless that is a tag
         chosen = select_instances(instances, tag, only_passing=config.only_passing) if port else []
@@ -187,7 +190,8 @@ def _plan_instances(
     if qtype == TYPE_SRV:
         # Deduplicate instances with the same address and port, as Consul does.
         found = {r.wire: r for i in chosen if (r := _srv_record(i, zone, ttl_s, config, port)) is not None}
-        records, is_cname = list(found.values()), False
+        records = list(found.values())
+        is_cname = False
     else:
         records, is_cname = _address_records(chosen, qtype, ttl_s)
     if not records:
@@ -197,7 +201,8 @@ def _plan_instances(
 
 def encode_ahead(config: DnsConfig, name: str, instances: Sequence[Instance]) -> None:
     """Encode and cache the SRV records of these instances in advance, so that a later query need not encode them."""
-    zone, ttl_s = config.zone, config.ttl_of(name)
+    zone = config.zone
+    ttl_s = config.ttl_of(name)
     for instance in instances:
         _srv_record(instance, zone, ttl_s, config)
 

@@ -19,7 +19,8 @@ from rostra.dns.source import Instance, LiveRows
 #: How long an answer from several datacenters waits for one of them. It is less than the server waits for an answer.
 PATIENCE_S = 1.0
 TEXT_CHARS_MAX = 255
-SILENT, UNREACHABLE = "it does not respond", "it is unreachable"
+SILENT = "it does not respond"
+UNREACHABLE = "it is unreachable"
 
 
 class SiteInstances(NamedTuple):

@@ -11,7 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable
 
 #: Replies per sender and window while shedding: at most 2,000 a second.
-SHARE, WINDOW_S = 4, 0.002
+SHARE = 4
+WINDOW_S = 0.002
 #: Shedding starts after more windows than this have overflowed. The count decays by this much per second.
 OVERFLOWS = 10
 
@@ -24,8 +25,10 @@ class Backlog:
     """
 
     def __init__(self, look: Callable[[], tuple[int, int]], clock: Callable[[], float]) -> None:
-        self._look, self._clock = look, clock
-        self._looked_at, self._lost = clock(), look()[1]
+        self._look = look
+        self._clock = clock
+        self._looked_at = clock()
+        self._lost = look()[1]
         self._overflows = 0.0
         self._heard: dict[Hashable, int] = {}
         self.is_behind = False
@@ -49,5 +52,6 @@ class Backlog:
             self._overflows = min(self._overflows + 1, 2 * OVERFLOWS)
             self.is_behind |= self._overflows > OVERFLOWS
         self.is_behind &= waiting > 0
-        self._looked_at, self._lost = now, lost
+        self._looked_at = now
+        self._lost = lost
         self._heard.clear()

@@ -18,12 +18,35 @@ from typing import NamedTuple
 from dnslib import EDNS0, RR, SOA, TXT, DNSHeader, DNSQuestion, DNSRecord
 from dnslib.label import DNSBuffer
 
-TYPE_A, TYPE_NS, TYPE_CNAME, TYPE_SOA, TYPE_PTR, TYPE_TXT = 1, 2, 5, 6, 12, 16
-TYPE_MX, TYPE_AAAA, TYPE_SRV, TYPE_OPT, TYPE_IXFR, TYPE_AXFR, TYPE_ANY = 15, 28, 33, 41, 251, 252, 255
-CLASS_IN, CLASS_ANY = 1, 255
-NOERROR, FORMERR, SERVFAIL, NXDOMAIN, NOTIMP, REFUSED, BADVERS = 0, 1, 2, 3, 4, 5, 16
+TYPE_A = 1
+TYPE_NS = 2
+TYPE_CNAME = 5
+TYPE_SOA = 6
+TYPE_PTR = 12
+TYPE_TXT = 16
+TYPE_MX = 15
+TYPE_AAAA = 28
+TYPE_SRV = 33
+TYPE_OPT = 41
+TYPE_IXFR = 251
+TYPE_AXFR = 252
+TYPE_ANY = 255
+CLASS_IN = 1
+CLASS_ANY = 255
+NOERROR = 0
+FORMERR = 1
+SERVFAIL = 2
+NXDOMAIN = 3
+NOTIMP = 4
+REFUSED = 5
+BADVERS = 16
 
-FLAG_QR, FLAG_AA, FLAG_TC, FLAG_RD, FLAG_RA, FLAG_CD = 0x8000, 0x0400, 0x0200, 0x0100, 0x0080, 0x0010
+FLAG_QR = 0x8000
+FLAG_AA = 0x0400
+FLAG_TC = 0x0200
+FLAG_RD = 0x0100
+FLAG_RA = 0x0080
+FLAG_CD = 0x0010
 FLAG_AD = 0x0020
 UDP_PLAIN_BYTES_MAX = 512
 #: The largest payload of a UDP datagram over IPv4.
@@ -33,7 +56,8 @@ NAME_BYTES_MAX = 255
 #: The EDNS payload size that we advertise. It avoids IP fragmentation.
 EDNS_ADVERTISED_BYTES = 1232
 OPT_BYTES = 11
-OPTION_CLIENT_SUBNET, OPTION_EXTENDED_ERROR = 8, 15
+OPTION_CLIENT_SUBNET = 8
+OPTION_EXTENDED_ERROR = 15
 _STALE_ANSWER = 3
 
 _HEADER = Struct(">HHHHH")  # flags and counts; the id is not read, only copied
@@ -88,7 +112,8 @@ class Query(NamedTuple):
 
 def labels_of(name: bytes) -> tuple[str, ...]:
     """Split a name in wire form into its labels."""
-    out, at = [], 0
+    out = []
+    at = 0
     while name[at]:
         out.append(name[at + 1 : at + 1 + name[at]].decode("latin-1"))
         at += 1 + name[at]
@@ -118,7 +143,11 @@ def parse_query(packet: bytes) -> Query | bytes | None:
         is_plain = name == lower and len(packet) == question_end
         return Query(question, lower, qtype, qclass, flags, None, 0, False, is_plain)
 
-    at, edns_bytes, version, do, has_options = question_end, None, 0, False, False
+    at = question_end
+    edns_bytes = None
+    version = 0
+    do = False
+    has_options = False
     subnet = b""
     for _ in range(records):
         owner_end = _skip_name(packet, at)
@@ -128,7 +157,10 @@ def parse_query(packet: bytes) -> Query | bytes | None:
         if rtype == TYPE_OPT:
             if edns_bytes is not None or owner_end != at + 1:
                 return _bare(packet, flags, FORMERR)
-            edns_bytes, version, do, has_options = rclass, (ttl >> 16) & 255, bool(ttl & 0x8000), size > 0
+            edns_bytes = rclass
+            version = (ttl >> 16) & 255
+            do = bool(ttl & 0x8000)
+            has_options = size > 0
             echo = _echo_subnet(packet[owner_end + 10 : owner_end + 10 + size]) if has_options else b""
             if echo is None:
                 return _bare(packet, flags, FORMERR)
@@ -145,7 +177,8 @@ def _echo_subnet(options: bytes) -> bytes | None:
 
     Return b"" if the query has no such option, and None if the options are malformed (RFC 7871 §7.2.1, §7.1.1).
     """
-    at, found = 0, b""
+    at = 0
+    found = b""
     while at < len(options):
         if at + 4 > len(options):
             return None
@@ -156,7 +189,8 @@ def _echo_subnet(options: bytes) -> bytes | None:
         if code == OPTION_CLIENT_SUBNET:
             if size < 4 or found:
                 return None
-            family, source = int.from_bytes(options[at : at + 2], "big"), options[at + 2]
+            family = int.from_bytes(options[at : at + 2], "big")
+            source = options[at + 2]
             if source > {1: 32, 2: 128}.get(family, -1) or size != 4 + (source + 7) // 8:
                 return None
             found = options[at - 4 : at + 3] + b"\0" + options[at + 4 : at + size]
@@ -166,7 +200,8 @@ def _echo_subnet(options: bytes) -> bytes | None:
 
 def _skip_question_name(packet: bytes) -> int | None:
     """Return the offset after the question's name, or None if the name is malformed."""
-    at, last = 12, min(len(packet) - 5, 12 + NAME_BYTES_MAX - 1)
+    at = 12
+    last = min(len(packet) - 5, 12 + NAME_BYTES_MAX - 1)
     while at <= last:
         size = packet[at]
         if size == 0:
@@ -233,7 +268,8 @@ def encode_srv_record(ttl_s: int, priority: int, weight: int, port: int, target:
 
 def encode_txt(text: str) -> bytes:
     """Encode text as TXT data, in strings of at most 255 bytes."""
-    raw, buffer = text.encode(), DNSBuffer()
+    raw = text.encode()
+    buffer = DNSBuffer()
     TXT([raw[at : at + 255] for at in range(0, len(raw) or 1, 255)]).pack(buffer)
     return bytes(buffer.data)
 
@@ -245,7 +281,8 @@ def encode_soa(zone_at: int, times: tuple[int, int, int, int, int]) -> bytes:
     The result is cached, because a query flood typically asks for names that do not exist, and every NXDOMAIN reply has
     an SOA.
     """
-    buffer, zone = DNSBuffer(), b"the zone"
+    buffer = DNSBuffer()
+    zone = b"the zone"
     buffer.names[(zone,)] = zone_at
     RR([zone], TYPE_SOA, CLASS_IN, times[-1], SOA([b"ns", zone], [b"hostmaster", zone], times)).pack(buffer)
     return bytes(buffer.data)
@@ -321,14 +358,18 @@ def assemble(
     while lead and fixed > room:
         fixed -= len(lead[-1])
         lead_bytes -= len(lead[-1])
-        lead, records = lead[:-1], ()
+        lead = lead[:-1]
+        records = ()
     if not whole and records:
         records = _fitting(records, room - fixed)
         size = sum([len(r.wire) for r in records])
     out = [*lead, *[r.wire for r in records]]
     out += authority
     out += additional
-    left, at, more, seen = room - fixed - size, offset + lead_bytes, len(additional), set()
+    left = room - fixed - size
+    at = offset + lead_bytes
+    more = len(additional)
+    seen = set()
     for record in records:
         if record.glue and record.target not in seen:
             name_at = at + record.target_at
@@ -456,7 +497,8 @@ def _whole_rdata(packet: bytes, rtype: int, at: int, size: int) -> bytes | None:
         return packet[at : at + size] if size == (4 if rtype == TYPE_A else 16) else None
     if rtype not in _NAMES_IN:
         return packet[at : at + size]
-    end, (before, names) = at + size, _NAMES_IN[rtype]
+    end = at + size
+    before, names = _NAMES_IN[rtype]
     out = packet[at : at + before]
     at += before
     for _ in range(names):
@@ -470,7 +512,9 @@ def _whole_rdata(packet: bytes, rtype: int, at: int, size: int) -> bytes | None:
 
 def _read_name(packet: bytes, at: int) -> tuple[bytes, int] | None:
     """Decompress the name at this offset. Return the name and the offset after it, or None for a malformed name."""
-    out, end, lowest = bytearray(), 0, at
+    out = bytearray()
+    end = 0
+    lowest = at
     while at < len(packet):
         size = packet[at]
         if size >= 0xC0:

@@ -92,11 +92,15 @@ def _parse_inside(labels: Labels, qtype: int, zone: Labels, datacenter: str) -> 
         if labels[at + 1 : at + 2] == ("peer",) and at and labels[at - 1] in _KEYWORDS:
             continue  # so may the name of a peer
         if label in _KEYWORDS:
-            keyword, parts, suffix = label, labels[:at], labels[at + 1 :]
+            keyword = label
+            parts = labels[:at]
+            suffix = labels[at + 1 :]
             break
         # RFC 2782 names may leave out "service", but only where SRV is asked.
         if qtype == TYPE_SRV and label.startswith("_"):
-            keyword, parts, suffix = "service", labels[: at + 1], labels[at + 1 :]
+            keyword = "service"
+            parts = labels[: at + 1]
+            suffix = labels[at + 1 :]
             break
     else:
         # A (partial) suffix is an empty non-terminal: `_web._tcp.consul` and `web.service.default.ap.consul` lie below
@@ -147,7 +151,8 @@ def _parse_suffix(suffix: Labels, default: str) -> tuple[str | None, str]:
         default = ALL
     elif "peer" in named and "dc" not in named:
         default = named.pop("peer") + PEER
-    where, port = named.pop("dc", default), named.pop("port", "")
+    where = named.pop("dc", default)
+    port = named.pop("port", "")
     if any(key not in ("ns", "ap") or value != "default" for key, value in named.items()):
         return None, ""
     return where, port

@@ -90,7 +90,8 @@ class Recursor:
         return answer and packet[:2] + answer[2:12] + query.question + answer[12 + len(query.question) :]
 
     async def _ask_once(self, query: Query, tcp: bool) -> bytes | None:
-        question, answer = encode_forwarded(query), None
+        question = encode_forwarded(query)
+        answer = None
         if (first := self._under_way.get((question, tcp))) is not None:
             return await asyncio.shield(first)
         first = self._under_way[question, tcp] = asyncio.get_running_loop().create_future()
@@ -151,10 +152,12 @@ class Recursor:
         """
         while self._silent:
             address, name = self._silent.popitem()
-            probe, now = encode_labels((secrets.token_hex(8),)) + name, time.monotonic()
+            probe = encode_labels((secrets.token_hex(8),)) + name
+            now = time.monotonic()
             if len(probe) > NAME_BYTES_MAX or now - self._probed_at.get(address, -math.inf) < PROBE_EVERY_S:
                 continue
-            self._probed_at[address], self._probes[probe] = now, address
+            self._probed_at[address] = now
+            self._probes[probe] = address
             try:
                 await self._exchange(address, name, encode_query(probe, TYPE_A)[2:], False)
             finally:
@@ -175,7 +178,8 @@ def is_answer_to(question: bytes, answer: bytes) -> bool:
     query = parse_query(question)
     if not isinstance(query, Query) or len(answer) < 12 or answer[:2] != question[:2] or not answer[2] & 0x80:
         return False
-    name, rest = query.name, query.question[len(query.name) :]
+    name = query.name
+    rest = query.question[len(query.name) :]
     asked = answer[12 : 12 + len(query.question)]
     # A reply must echo the question, as a defence against spoofing (RFC 5452 §9.1).
     return answer[4:6] == b"\0\1" and asked[: len(name)].lower() == name and asked[len(name) :] == rest

@@ -83,9 +83,11 @@ ROTATIONS = 16
 #: Limit of orders per record in a round, if weights differ.
 _WEIGHED_MAX = 64
 #: Memory limit for one plan's encoded orders, and the overhead of each order.
-ROUND_BYTES_MAX, _ORDER_BYTES = 256 << 10, 200
+ROUND_BYTES_MAX = 256 << 10
+_ORDER_BYTES = 200
 #: The memory of a cached answer before any order is encoded: for the answer, and for each of its records.
-_ANSWER_BYTES, _RECORD_BYTES = 1500, 150
+_ANSWER_BYTES = 1500
+_RECORD_BYTES = 150
 #: Encoded orders that one `tick` discards for a reshuffle. Encoding one again costs several fast path replies.
 RENEWED_ORDERS_MAX = 500
 #: An answer with up to this many records enters the fast path at once, where its remaining orders are encoded. A larger
@@ -96,7 +98,10 @@ SERVERS_SERVICE = "consul"
 HOSTS_MAX = 8
 #: Identifies a live view in one datacenter's source: a service, a mesh destination, or one of the lists below.
 _WatchKey = tuple[Kind, str, Source]
-_ADDRESSES, _QUERIES, _NODES, _NAMES = Kind.ADDRESS, Kind.QUERY, Kind.NODE, Kind.EMPTY
+_ADDRESSES = Kind.ADDRESS
+_QUERIES = Kind.QUERY
+_NODES = Kind.NODE
+_NAMES = Kind.EMPTY
 #: Answers from data older than this are counted as stale.
 STALE_AFTER_S = 5.0
 _EXPLAIN = b"\x08_explain"
@@ -282,7 +287,10 @@ class _Rotation:
         freed, self.size = self.size, 0
         self.made = []
         if self._dealt >= self._round:  # otherwise continue the round, so that rare queries are balanced too
-            self._shuffled, self._groups, self._wheel, self._dealt = [], [], None, 0
+            self._shuffled = []
+            self._groups = []
+            self._wheel = None
+            self._dealt = 0
         return freed
 
     def _encode(self, chance: Callable[[], float]) -> tuple[Sections, bool]:
@@ -310,7 +318,8 @@ class _Rotation:
         if not self._shuffled:
             self._shuffled = sorted(records, key=lambda _: chance())
         # Each reply continues where the last one ended. If a reply has already started there, start one further on.
-        size, n = len(records), self._dealt % len(records)
+        size = len(records)
+        n = self._dealt % len(records)
         at = (n * self._step + n * math.gcd(size, self._step) // size) % size
         order = self._shuffled[at : at + self.take]
         return order + self._shuffled[: min(at, self.take - len(order))]
@@ -364,12 +373,11 @@ class Resolver:
         self._nodes: _Watched | None = None
         self._datacenters: _Watched | None = None
         self._now = 0
-        self._cache_max, self._cache_bytes_max, self._fast_path_bytes_max = (
-            cache_max,
-            cache_bytes_max,
-            fast_path_bytes_max,
-        )
-        self._watched_max, self._idle_ticks = watched_max, idle_ticks
+        self._cache_max = cache_max
+        self._cache_bytes_max = cache_bytes_max
+        self._fast_path_bytes_max = fast_path_bytes_max
+        self._watched_max = watched_max
+        self._idle_ticks = idle_ticks
         self.follow(config)
 
     # -- what the shell calls -----------------------------------------------------------------------------------
@@ -514,7 +522,9 @@ class Resolver:
 
     def _limits(self, query: Query, tcp: bool) -> _Limits:
         config = self._config
-        size, take, most = TCP_BYTES_MAX, 1 << 30, 1 << 30
+        size = TCP_BYTES_MAX
+        take = 1 << 30
+        most = 1 << 30
         if not tcp:
             size = UDP_PLAIN_BYTES_MAX
             if query.edns_bytes is not None and query.edns_bytes > size:
@@ -551,7 +561,8 @@ class Resolver:
         Return a `Wait` if the catalog data is still loading, a bare rcode on failure, or None if the name is outside
         our domains.
         """
-        config, source = self._config, self._source
+        config = self._config
+        source = self._source
         lookup = parse_name(tuple(labels), qtype, self._zones, self._own_datacenter)
         kind = lookup.kind
         if kind is Kind.OUTSIDE:
@@ -618,7 +629,8 @@ class Resolver:
         nodes = self._watch_nodes() if qtype in (TYPE_PTR, TYPE_ANY) else None
         if not isinstance(nodes, _Watched):
             return nodes if isinstance(nodes, Wait) else None
-        ip, service = bytes.fromhex(lookup.name), ""
+        ip = bytes.fromhex(lookup.name)
+        service = ""
         node = self._source.nodes.by_address(ip)
         if node is None:
             addresses = self._watch((_ADDRESSES, "", self._source))
@@ -635,7 +647,9 @@ class Resolver:
         links = self._watch_datacenters()
         if isinstance(links, Wait):
             return links
-        kind, config, datacenters = lookup.kind, self._config, self._source.datacenters
+        kind = lookup.kind
+        config = self._config
+        datacenters = self._source.datacenters
         source = self._source if lookup.datacenter == ALL else datacenters.source(lookup.datacenter)
         if source is None or kind is Kind.VIRTUAL:  # a virtual IP is of use only in its own datacenter's mesh
             return _Planned(plan_nothing(NXDOMAIN, soa))
@@ -645,7 +659,8 @@ class Resolver:
             return self._plan_all(lookup, qtype, soa, links)
         key = (kind, "" if kind in (_NODES, _QUERIES) else lookup.name, source)
         watched = self._watch_or_names(key)
-        view, problem = watched.view, source.refusal or datacenters.problem(lookup.datacenter)
+        view = watched.view
+        problem = source.refusal or datacenters.problem(lookup.datacenter)
         if not view.is_ready:
             self._consult(SiteInstances(lookup.datacenter, problem=problem or SILENT, is_missing=True))
             # Even without a link, this site's servers may have the last known data.
@@ -686,7 +701,8 @@ class Resolver:
             return links
         names = self._source.datacenters.names()
         others = [name for name in names if name.lower() != lookup.datacenter]
-        kind, used = Kind.CONNECT if query.is_connect else Kind.SERVICE, [links, queries]
+        kind = Kind.CONNECT if query.is_connect else Kind.SERVICE
+        used = [links, queries]
         last_resort: AnswerPlan | int = plan_nothing(NXDOMAIN, soa)
         failover = query.failover(others)
         if not failover and lookup.datacenter == self._own_datacenter:
@@ -713,7 +729,8 @@ class Resolver:
         key = (kind, service, source)
         watched = self._watch_or_names(key)
         used.append(watched)
-        view, problem = watched.view, source.refusal or datacenters.problem(datacenter)
+        view = watched.view
+        problem = source.refusal or datacenters.problem(datacenter)
         if view.is_ready:
             instances = self._instances(key, self._watched.get(key))
             if key not in self._watched:  # no such service, or it has just gone
@@ -906,7 +923,9 @@ class Resolver:
 
     def _replies(self, query: Query, rotation: _Rotation) -> Iterator[bytes]:
         """Yield a reply for each order, beginning after the last one that was sent. Each is encoded on first use."""
-        rcode, option, made = rotation.plan.rcode, rotation.plan.edns_option, rotation.made
+        rcode = rotation.plan.rcode
+        option = rotation.plan.edns_option
+        made = rotation.made
         first = len(made)
         for n in range(first, first + rotation.wanted):
             sections, is_cut = self._draw(rotation) if len(made) <= n < rotation.wanted else made[n % len(made)]

@@ -50,7 +50,8 @@ READY_TIMEOUT_S = 2.0
 LOOK_TIMEOUT_S = 3.0
 LOOKS_MAX = 6
 #: An explanation costs as much as hundreds of answers. Limits: started per second, and in progress.
-EXPLAINED_MAX, EXPLAINING_MAX = 20, 4
+EXPLAINED_MAX = 20
+EXPLAINING_MAX = 4
 TCP_CONNECTIONS_MAX = 512
 TCP_IDLE_S = 10.0
 TCP_QUERY_BYTES_MAX = 4096
@@ -63,7 +64,8 @@ _KEPT_BYTES = 300
 #: Check for overload after this many datagrams.
 _LOOK_EVERY = 64
 #: Linux's SO_MEMINFO socket option returns nine numbers. We read two: the queued bytes and the dropped datagrams.
-_SO_MEMINFO, _MEMINFO = 55, struct.Struct("I28xI")
+_SO_MEMINFO = 55
+_MEMINFO = struct.Struct("I28xI")
 
 #: 127.0.0.53:53, where systemd-resolved listens, as the kernel's table of sockets has it.
 _RESOLVED = ": 3500007F:0035 "
@@ -91,7 +93,8 @@ class DnsServer:
         self.resolver = Resolver(config, source, count=count)
         self.port = port
         #: Latency in milliseconds of forward and reverse queries. Fast path replies are not timed.
-        self.of_names, self.of_addresses = Histogram(), Histogram()
+        self.of_names = Histogram()
+        self.of_addresses = Histogram()
         self._timed = self._untimed = 0  # in this second
         self.tcp_idle_s = tcp_idle_s
         self.connections: set[_TcpConnection] = set()
@@ -211,7 +214,8 @@ class DnsServer:
         self._queue_bytes += size
 
     def _answer_queue(self) -> None:
-        line, room = self._queue, self.turns.has_budget
+        line = self._queue
+        room = self.turns.has_budget
         while line:
             packet, reply = line.popleft()
             self._queue_bytes -= len(packet) + _KEPT_BYTES
@@ -367,7 +371,8 @@ def _waiting_and_lost(udp: socket.socket) -> tuple[int, int]:
 class _UdpProtocol(asyncio.DatagramProtocol):
     def __init__(self, server: DnsServer, udp: socket.socket) -> None:
         self._server = server
-        self._backlog, self._until_look = Backlog(partial(_waiting_and_lost, udp), perf_counter), _LOOK_EVERY
+        self._backlog = Backlog(partial(_waiting_and_lost, udp), perf_counter)
+        self._until_look = _LOOK_EVERY
         self._resolver = server.resolver
         self._fast_path: dict[bytes, Draw] = server.resolver.fast_path
         self._blocked = False
@@ -519,7 +524,8 @@ class _TcpConnection(asyncio.Protocol):
         self._is_in_line = False
         if self._lost or self._transport.is_closing():
             return
-        buffer, at = self._buffer, 0
+        buffer = self._buffer
+        at = 0
         while not self._paused and self._waiting < TCP_WAITING_MAX and len(buffer) - at >= 2:
             size = buffer[at] << 8 | buffer[at + 1]
             if not 12 <= size <= TCP_QUERY_BYTES_MAX:
@@ -545,7 +551,8 @@ class _TcpConnection(asyncio.Protocol):
             self._transport.resume_reading()
 
     def _ask(self, packet: bytes) -> None:
-        is_now, answered = True, False
+        is_now = True
+        answered = False
 
         def reply(answer: bytes) -> None:
             nonlocal answered

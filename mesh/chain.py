@@ -146,7 +146,8 @@ def protocol_of(service: str, find: Find) -> tuple[str, str]:
     """Return a service's protocol, and a label for the entry that sets it, such as `service-defaults/web`. Return
     ("tcp", "") if no entry sets a protocol.
     """
-    own, general = find(("service-defaults", service.lower())), find(GLOBAL)
+    own = find(("service-defaults", service.lower()))
+    general = find(GLOBAL)
     if own and "Protocol" in own:
         return own["Protocol"], title(own)
     if general and (protocol := general.get("Config", {}).get("protocol")):
@@ -156,7 +157,9 @@ def protocol_of(service: str, find: Find) -> tuple[str, str]:
 
 class _Compiler:
     def __init__(self, service: str, find: Find, options: Options) -> None:
-        self._service, self._find, self._options = service, find, options
+        self._service = service
+        self._find = find
+        self._options = options
         self._nodes: Json = {}
         self._targets: Json = {}
         self._reasons: dict[str, list[str]] = {}
@@ -219,7 +222,8 @@ class _Compiler:
         self._because(way[0], f"{title(splitter)} sets {'the' if len(way) == 1 else 'nested'} weights")
         for split in splitter["Splits"]:
             self._step()
-            target, weight = own.towards(split), split.get("Weight", 0)
+            target = own.towards(split)
+            weight = split.get("Weight", 0)
             nested = self._of_requests("service-splitter", target) if target != own else None
             further = (*way, f"splitter:{target.service}.default")
             if nested is None:
@@ -280,7 +284,8 @@ class _Compiler:
         The default of proxy-defaults leaves out peers, or a peer could attract any service's traffic by exporting its
         name. So does a subset other than the default one, because a peer has its own subsets.
         """
-        section, general = _failover_section(target, resolver), self._find(GLOBAL) or {}
+        section = _failover_section(target, resolver)
+        general = self._find(GLOBAL) or {}
         if target.peer or "NearestSites" not in (section or general) or "External" in self._targets[target.id]:
             return {}
         if not section and target.datacenter != (self._options.caller_datacenter or self._options.datacenter):

@@ -20,7 +20,8 @@ EntryKey = tuple[str, str]
 #: Looks up an entry by key.
 Find = Callable[[EntryKey], Json | None]
 
-VALUES_MAX, CHARS_MAX = 10_000, 256 << 10
+VALUES_MAX = 10_000
+CHARS_MAX = 256 << 10
 
 KINDS: dict[str, Kind] = {
     kind.name: kind
@@ -91,7 +92,8 @@ def size_of(decoded: object) -> tuple[int, int]:
 
     The values are `decoded` itself and everything nested in it. The characters are those of all strings and map keys.
     """
-    values, chars = [decoded], 0
+    values = [decoded]
+    chars = 0
     for value in values:
         if type(value) is str:
             chars += len(value)

@@ -12,26 +12,35 @@ from rostra.mesh.plan import Policy
 
 def explain_call(policy: Policy, source: str, destination: str, request: HttpRequest) -> Json:
     """Return the decision, its reasons, and how to change it. `request` matters only for an L7 intention."""
-    fitting, ruling = policy.fitting(source, destination), policy.ruling(source, destination)
-    winner, overruled = _spelled(fitting[0]) if fitting else "none", fitting[1:]
-    site, origin = split_source(source)[0], policy.origin(source)
+    fitting = policy.fitting(source, destination)
+    ruling = policy.ruling(source, destination)
+    winner = _spelled(fitting[0]) if fitting else "none"
+    overruled = fitting[1:]
+    site = split_source(source)[0]
+    origin = policy.origin(source)
     if origin is None:
-        allowed, reasons = False, [f"no site is linked as {site}, or its roots have not arrived yet"]
+        allowed = False
+        reasons = [f"no site is linked as {site}, or its roots have not arrived yet"]
         change = "check the link with `rostra link list` or `rostra peering list`"
     elif origin.is_shut_out:
-        allowed, reasons = False, [f"{destination} is not exported to the peer {site}, so no intention applies"]
+        allowed = False
+        reasons = [f"{destination} is not exported to the peer {site}, so no intention applies"]
         change = shlex.join(["rostra", "services", "export", f"-name={destination}", f"-consumer-peers={site}"])
     elif deny := policy.local_deny(source, destination):
-        winner, overruled = f"{deny} (local deny)", fitting
-        allowed, reasons = False, ["a local deny wins over every intention in this datacenter"]
+        winner = f"{deny} (local deny)"
+        overruled = fitting
+        allowed = False
+        reasons = ["a local deny wins over every intention in this datacenter"]
         change = shlex.join(["rostra", "link", "unblock", *deny.split(" => ", 1)])
     elif isinstance(ruling, bool):
-        allowed, (reasons, change) = ruling, _of_connection(source, destination, fitting, ruling)
+        allowed = ruling
+        reasons, change = _of_connection(source, destination, fitting, ruling)
         if origin.is_peer and not (fitting and fitting[0].peer):
             reasons.append(f"only an intention with Peer = {site} can allow a service of that peer")
     else:
         verdict = decide_request(source, destination, request, [ruling], policy.default(source))
-        allowed, (reasons, change) = verdict.allowed, _of_request(ruling, request, verdict)
+        allowed = verdict.allowed
+        reasons, change = _of_request(ruling, request, verdict)
     return {
         "Allowed": allowed,
         "Winner": winner,

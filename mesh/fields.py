@@ -280,7 +280,8 @@ class Pattern(Text):
     """A regular expression in RE2 syntax that must match a whole string."""
 
     def read(self, raw: object, at: Cursor) -> object:
-        text, seen = super().read(raw, at), at.decoder.patterns
+        text = super().read(raw, at)
+        seen = at.decoder.patterns
         if text and text not in seen and len(seen) >= PATTERNS_MAX:
             at.reject(f"more than {PATTERNS_MAX} regular expressions")
         elif text:
@@ -477,7 +478,10 @@ class Table(Type):
         has_snake: bool = False,
     ) -> None:
         self.fields = tuple(field for group in fields for field in (group if isinstance(group, tuple) else (group,)))
-        self.rule, self.title, self.is_strict, self.has_snake = rule, title, is_strict, has_snake
+        self.rule = rule
+        self.title = title
+        self.is_strict = is_strict
+        self.has_snake = has_snake
         self.by_name = {field.name: field for field in self.fields}
         self.in_files = {field.name: field for field in self.fields if field.in_files}
         self.required = [field for field in self.fields if field.required]
@@ -498,7 +502,8 @@ class Table(Type):
         return tuple(self.by_name[name] for name in names.split())
 
     def read(self, raw: object, at: Cursor) -> Any:
-        decoder, decoded = at.decoder, dict[str, object]()
+        decoder = at.decoder
+        decoded = dict[str, object]()
         members = decoder.members(self, raw, at)
         if members is None:
             return None

@@ -18,11 +18,16 @@ from rostra.acl.authorizer import Authorizer
 from rostra.acl.intention import qualified, split_source
 from rostra.wire.errors import BadRequest
 
-SOURCE, DESTINATION = "source", "destination"
-ALLOWED, DENIED = "allowed", "denied"
+SOURCE = "source"
+DESTINATION = "destination"
+ALLOWED = "allowed"
+DENIED = "denied"
 #: Placeholder names for a caller without a certificate, and for flows beyond the size limit.
-UNKNOWN, OTHERS = "(unknown)", "(others)"
-MINUTE, HOUR, DAY = 60, 3600, 86_400
+UNKNOWN = "(unknown)"
+OTHERS = "(others)"
+MINUTE = 60
+HOUR = 3600
+DAY = 86_400
 #: Retention in seconds, by the length of a time slot.
 KEPT_S = {MINUTE: DAY, HOUR: 2 * DAY, DAY: 14 * DAY}
 #: Maximum flows in one response.
@@ -132,7 +137,9 @@ class FlowQuery(NamedTuple):
 
     def reduced(self, flow: Flow) -> Flow | None:
         """Return the flow without the dimensions that the query does not group by, or None if it is filtered out."""
-        source, destination, by = flow.source.lower(), flow.destination.lower(), self.by
+        source = flow.source.lower()
+        destination = flow.destination.lower()
+        by = self.by
         if (
             self.source.lower() not in ("", "*", source)
             or self.destination.lower() not in ("", "*", destination)
@@ -155,7 +162,8 @@ def may_see(can: Authorizer, source: str, destination: str) -> bool:
     This needs read permission on both services. It also needs read permission on the destination's intentions, because
     a flow shows which intention applied. As for imported services, the rules for a name apply to it at every site.
     """
-    source, destination = split_source(source)[1], split_source(destination)[1]
+    source = split_source(source)[1]
+    destination = split_source(destination)[1]
     is_named = source not in (UNKNOWN, OTHERS)
     return (
         can.service_read(destination) and can.intention_read(destination) and (not is_named or can.service_read(source))
@@ -244,7 +252,8 @@ class _Sum:
             source = None  # most calls come from a source that reports nothing, perhaps with a stolen certificate
         own = source or destination
         assert own is not None
-        failed, denied = own.failed, own.denied
+        failed = own.failed
+        denied = own.denied
         if source and destination:
             self.flows |= destination.flows
             if next(iter(own.flows)).protocol == "tcp":  # its source does not learn that the application is down
@@ -254,7 +263,8 @@ class _Sum:
                 if is_matched:  # the source has not counted these requests
                     own.tally[COUNT] += denied
                     own.tally[TRIES] += destination.denied_tries
-                denied, own.denied_tries = min(denied, own.tally[COUNT]), destination.denied_tries
+                denied = min(denied, own.tally[COUNT])
+                own.denied_tries = destination.denied_tries
         self.tally = joined(own.tally, self.tally)
         self.flows |= own.flows
         self.failed += min(failed, own.tally[COUNT] - denied)
@@ -265,7 +275,8 @@ class _Sum:
 def flow_stats(tallies: Tallies, question: FlowQuery, now_s: float) -> Iterator[dict[str, object]]:
     """Yield the sorted rows of `GET /v1/connect/flows`. Times are Unix milliseconds."""
     fields = [DIMENSIONS[word][0] for word in question.by]
-    end, blocked = _end_for(question), _blocked_pairs(tallies)
+    end = _end_for(question)
+    blocked = _blocked_pairs(tallies)
     if not question.is_live:
         tallies = _with_denials_matched(tallies, keeps_handshakes=end == DESTINATION or not _BY_PATH & {*question.by})
     pairs: dict[tuple[Any, ...], dict[str, _Sum]] = {}
@@ -339,7 +350,8 @@ def _with_denials_matched(tallies: Tallies, *, keeps_handshakes: bool) -> Tallie
     handshakes are left out unless `keeps_handshakes` is set.
     """
     denied = {_pair_of(flow) for flow in tallies if flow.decision == DENIED}
-    found, of_pair = dict(tallies), dict[tuple[str, str, int], list[Flow]]()
+    found = dict(tallies)
+    of_pair = dict[tuple[str, str, int], list[Flow]]()
     for flow in tallies:
         if _pair_of(flow) in denied:
             of_pair.setdefault(_pair_of(flow), []).append(flow)
@@ -380,14 +392,18 @@ def _match(tallies: Tallies, denials: list[Flow], candidates: list[Flow], allows
     if not 0 < denied_tries <= 2 * tries:
         return False
     # The two ends report at different moments. If nothing was allowed, the source's surplus was denied as well.
-    left, requests = tries if allows_none else float(denied_tries), 0
+    left = tries if allows_none else float(denied_tries)
+    requests = 0
     rule = max(denials, key=lambda flow: tallies[flow][LAST]).rule
     # Refused handshakes are retried and an application's errors usually are not. A denied TCP connection looks "ok".
     for flow in sorted(candidates, key=lambda flow: (flow.outcome != "ok", -tries_each(flow))):
-        whole, each = tallies[flow], tries_each(flow)
+        whole = tallies[flow]
+        each = tries_each(flow)
         if (n := min(whole[COUNT], round(left / each))) <= 0:
             continue
-        left, requests, its_tries = left - n * each, requests + n, round(n * each)
+        left = left - n * each
+        requests = requests + n
+        its_tries = round(n * each)
         marked = flow._replace(decision=DENIED, rule=rule)
         tallies[marked] = joined([whole[FIRST], whole[LAST], n, its_tries, 0, 0, 0], tallies.get(marked))
         if n == whole[COUNT]:
@@ -432,9 +448,12 @@ def _end_for(question: FlowQuery) -> str:
 
 
 def _shown(row: _Sum, seconds: float, now_ms: int) -> dict[str, object]:
-    tally, reporters = row.tally, {flow.reporter for flow in row.flows}
-    requests, tries = tally[COUNT], max(tally[TRIES], tally[COUNT])
-    allowed, allowed_tries = requests - row.denied, tries - row.denied_tries
+    tally = row.tally
+    reporters = {flow.reporter for flow in row.flows}
+    requests = tally[COUNT]
+    tries = max(tally[TRIES], tally[COUNT])
+    allowed = requests - row.denied
+    allowed_tries = tries - row.denied_tries
     denials = [flow for flow in row.flows if flow.decision == DENIED]
     timed_by = [flow for flow in denials if flow.reporter == DESTINATION] or denials
     return {

@@ -101,7 +101,8 @@ def certificates_of(listener: Json) -> list[EntryKey]:
 
 def references(entry: Json) -> list[EntryKey]:
     """Return the keys of the certificates and jwt-providers that a gateway or route refers to."""
-    listeners, rules = entry.get("Listeners", ()), entry.get("Rules", ())
+    listeners = entry.get("Listeners", ())
+    rules = entry.get("Rules", ())
     holders = [listener.get(name, {}) for listener in listeners for name in ("Default", "Override")]
     holders += [one.get("Filters", {}) for rule in rules for one in (rule, *rule.get("Services", ()))]
     providers = [one["Name"].lower() for holder in holders for one in holder.get("JWT", {}).get("Providers", ())]

@@ -49,7 +49,8 @@ def contradictions(changes: Iterable[Change], find: Find, users: Users, datacent
                 yield f'cannot delete jwt provider config entry "{key[1]}" referenced by an intention: {kind}/{name}'
         if not (old and new and chain_part(old) == chain_part(new)):
             reached += users(key) if key == GLOBAL else (key,)
-    chains, gateways = _Chains(find, datacenter), {}
+    chains = _Chains(find, datacenter)
+    gateways = {}
     seen = set()
     for kind, name in reached:
         if kind in ("service-defaults", *_ROUTING) and name not in seen:
@@ -85,9 +86,11 @@ class _Chains:
     """Compiles each discovery chain at most once, and collects the errors."""
 
     def __init__(self, find: Find, datacenter: str) -> None:
-        self._find, self._datacenter = find, datacenter
+        self._find = find
+        self._datacenter = datacenter
         self._protocols: dict[str, str] = {}
-        self._steps, self._largest = 0, (0, "")
+        self._steps = 0
+        self._largest = (0, "")
         self.errors: dict[str, None] = {}
 
     def protocol(self, service: str) -> str:

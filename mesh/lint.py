@@ -83,13 +83,15 @@ def unnameable(name: str, at: Path = ()) -> Iterator[LintWarning]:
 
 
 def _intentions(entry: Json, find: Find) -> Iterator[LintWarning]:
-    name, sources = entry["Name"], entry["Sources"]
+    name = entry["Name"]
+    sources = entry["Sources"]
     is_http = protocol_of(name, find)[0] in HTTP_PROTOCOLS
     general = (find((INTENTIONS, ANY)) or {}).get("Sources", ()) if name != ANY else ()
     banned = {_source(one) for one in general if one["Action"] == "deny"} - {*map(_source, sources)}
     yield from unnameable(name, ("Name",))
     for i, source in enumerate(sources):
-        at, permissions = ("Sources", i), source.get("Permissions", ())
+        at = ("Sources", i)
+        permissions = source.get("Permissions", ())
         yield from unnameable(source["Name"], at)
         if source["Name"] == ANY and source.get("Action") == "allow" and "JWT" not in entry:
             site = source.get("Peer", "")
@@ -126,7 +128,8 @@ def _left_to_default(entry: Json, find: Find, *, is_known: bool) -> Iterator[Lin
     `is_known` is true if the default policy is known to be allow, and false if the policy is unknown. If the policy is
     unknown, only the second case is reported, because the first case is normal under default deny.
     """
-    name, everything = entry["Name"], _Demands.of({})
+    name = entry["Name"]
+    everything = _Demands.of({})
     if protocol_of(name, find)[0] not in HTTP_PROTOCOLS:
         return
     general = {_source(one): one.get("Action") for one in (find((INTENTIONS, ANY)) or {}).get("Sources", ())}
@@ -166,8 +169,10 @@ def _router(entry: Json, find: Find) -> Iterator[LintWarning]:
     routes = entry.get("Routes", ())
     yield from _unreachable([http_match(route) for route in routes], ("Routes",))
     for i, route in enumerate(routes):
-        to, at = route.get("Destination", {}), ("Routes", i, "Destination")
-        retries, timeout_ns = to.get("NumRetries", 0), to.get("RequestTimeout", REQUEST_TIMEOUT_NS)
+        to = route.get("Destination", {})
+        at = ("Routes", i, "Destination")
+        retries = to.get("NumRetries", 0)
+        timeout_ns = to.get("RequestTimeout", REQUEST_TIMEOUT_NS)
         # Envoy pauses for up to 25 ms before the first retry, twice as long before the next, and 250 ms at most.
         pauses_ns = (sum(25 << n for n in range(min(retries, 4))) + 250 * max(0, retries - 4)) * MILLISECOND
         if 0 < timeout_ns <= pauses_ns:

@@ -63,7 +63,8 @@ def has_listener(upstream: Json) -> bool:
 
 def _upstream(upstream: Json, proxy: Json, central_gateway: Json, own: Json, find: Find) -> Json:
     is_service = upstream.get("destination_type", "service") == "service"  # a query gets only the defaults
-    name, settings = upstream.get("destination_name", ""), own.get("UpstreamConfig", {})
+    name = upstream.get("destination_name", "")
+    settings = own.get("UpstreamConfig", {})
     defaults = snake(settings.get("Defaults", {}))
     overrides = {(one["Name"].lower(), one.get("Peer", "")): one for one in settings.get("Overrides", ())}
     override = snake(overrides.get((name.lower(), upstream.get("destination_peer") or ""), {})) if is_service else {}

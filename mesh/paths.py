@@ -11,7 +11,8 @@ import re
 #: The class of truncated paths, and of paths that applications interpret differently.
 ODD = "(odd)"
 ANY_PATH = "/**"
-CHARS_MAX, _SEGMENTS_MAX = 256, 5
+CHARS_MAX = 256
+_SEGMENTS_MAX = 5
 _is_word = re.compile(
     r"[A-Za-z]?[a-z_.-]{0,23}(?:[A-Z][a-z]{2,15}\.?){0,4}(?:(?<=[a-z])[0-9]{1,2})?|[A-Z]{2,5}|[a-z][0-9]{1,2}[a-z]{1,5}[0-9]?"
 ).fullmatch
@@ -53,7 +54,8 @@ def fits(route: str, wanted: str, *, is_prefix: bool) -> bool | None:
         return True
     if not star:
         return route == wanted
-    have, want = route.split("/"), wanted.split("/")
+    have = route.split("/")
+    want = wanted.split("/")
     for i, (its, segment) in enumerate(zip(have, want), 1):
         is_begin = is_prefix and i == len(want)
         if its == "**":

@@ -62,7 +62,8 @@ class Policy:
     ) -> None:
         self._origins = origins or {}
         self._local_denies = {(pair[0], pair[1].lower()): deny for pair, deny in (local_denies or {}).items()}
-        self._find, self.default_allow = entries.get, default_allow
+        self._find = entries.get
+        self.default_allow = default_allow
         #: By destination in lower case, then by source. A local source named like a peer's can never match.
         self.of: dict[str, dict[str, HttpIntention]] = {
             name: {
@@ -84,7 +85,8 @@ class Policy:
 
     def fitting(self, source: str, destination: str) -> list[HttpIntention]:
         """Return the intentions that match this pair: first the one that decides, and then by precedence."""
-        (site, service), origin = split_source(source), self.origin(source)
+        site, service = split_source(source)
+        origin = self.origin(source)
         if origin is None or origin.is_shut_out:
             return []
         pairs = dict.fromkeys(product((destination.lower(), ANY), (source, service, qualified(site, ANY), ANY)))
@@ -115,11 +117,13 @@ class Policy:
 
 def plan(before: Policy, after: Policy) -> Iterator[Effect]:
     """Yield the effects of changing `before` to `after`, sorted by destination and source."""
-    was, now = before.of.get(ANY, {}), after.of.get(ANY, {})
+    was = before.of.get(ANY, {})
+    now = after.of.get(ANY, {})
     general = was.keys() | now.keys()
     moved = {source for source in general if was.get(source) != now.get(source)}
     for destination in sorted({ANY, *before.of, *after.of}):
-        old, new = before.of.get(destination, {}), after.of.get(destination, {})
+        old = before.of.get(destination, {})
+        new = after.of.get(destination, {})
         # A rule for all sources of this destination overrules each rule for all destinations.
         sources = {ANY, *old, *new, *(general if old.get(ANY) != new.get(ANY) else moved)}
         named = {*old, *new, *general}
@@ -137,7 +141,8 @@ def plan(before: Policy, after: Policy) -> Iterator[Effect]:
 def _at_sites(named: set[str]) -> set[str]:
     """Return the sources to compare at each site that `named` mentions: its own, the unqualified ones, and `*`."""
     split = [split_source(name) for name in named]
-    sites, services = {site for site, _ in split if site}, {ANY, *(service for site, service in split if not site)}
+    sites = {site for site, _ in split if site}
+    services = {ANY, *(service for site, service in split if not site)}
     return {qualified(*one) for one in (*product(sites, services), *(one for one in split if one[0]))}
 
 

@@ -78,8 +78,10 @@ def _tags(tags: list[str]) -> Iterator[str]:
         seen.add(label)
 
 
-PAGE, TAGS = "envoy_prometheus_bind_addr", "envoy_stats_tags"
-_OBJECTS, _BALANCE = _Objects(), Text("exact_balance")
+PAGE = "envoy_prometheus_bind_addr"
+TAGS = "envoy_stats_tags"
+_OBJECTS = _Objects()
+_BALANCE = Text("exact_balance")
 PUBLIC_LISTENER = "envoy_public_listener_json"
 LIMIT_THE_SERVICES = "set MaxInboundConnections for the services behind the gateway"
 _OF_PROCESS = Support(ENVOYS, listeners="all")

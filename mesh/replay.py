@@ -26,7 +26,8 @@ BY = ("source", "destination", "method", "route", "decision")
 #: An edge with fewer calls is marked as rare.
 RARE = 10
 #: More distinct segments than this below one path are treated as variable, and become a prefix.
-_SIBLINGS_MAX, _PERMISSIONS_MAX = 12, 64
+_SIBLINGS_MAX = 12
+_PERMISSIONS_MAX = 64
 
 
 class Change(NamedTuple):
@@ -41,7 +42,8 @@ class Change(NamedTuple):
 
 def judged(policy: Policy, flow: Flow) -> tuple[str, str]:
     """Return ALLOWED, DENIED or UNSURE for a flow, and the rule that decides."""
-    fitting, ruling = policy.fitting(*flow[1:3]), policy.ruling(*flow[1:3])
+    fitting = policy.fitting(*flow[1:3])
+    ruling = policy.ruling(*flow[1:3])
     rule = spelled(fitting[0] if fitting else None)
     if OTHERS in flow[1:3]:
         return UNSURE, rule
@@ -69,7 +71,8 @@ def simulate(tallies: Tallies, before: Policy, after: Policy) -> dict[Change, tu
     for flow, tally in of_one_end(tallies, DESTINATION):
         if flow.source == UNKNOWN or before.ruling(*flow[1:3]) == after.ruling(*flow[1:3]):
             continue
-        was, (becomes, rule) = judged(before, flow)[0], judged(after, flow)
+        was = judged(before, flow)[0]
+        becomes, rule = judged(after, flow)
         was = was if was != UNSURE else flow.decision or ALLOWED
         if was != becomes:
             change = Change(*flow[1:3], flow.method, flow.route, was, becomes, rule)
@@ -104,7 +107,8 @@ def suggest(rows: Iterable[Json], present: Policy, entries: dict[str, Json]) -> 
                 is_wide = not permissions or any(one["HTTP"].get("PathPrefix") == "/" for one in permissions)
                 if permissions and present.default(source):
                     permissions.append({"Action": "deny", "HTTP": {"PathPrefix": "/"}})
-            calls, last = sum(row["Requests"] for row in its), max(row["Last"] for row in its)
+            calls = sum(row["Requests"] for row in its)
+            last = max(row["Last"] for row in its)
             about = f"{'RARE: ' * (calls < RARE)}{'WIDE, any path: ' * is_wide}{calls} calls, the last on {last[:10]}"
             rule: Json = {"Permissions": permissions} if permissions else {"Action": "allow"}
             site, service = split_source(source)

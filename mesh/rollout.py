@@ -21,7 +21,8 @@ CAUSES = (
     "connection failed",
     "gRPC error",
 )
-_OTHER_CAUSE, _CALLERS_SHOWN_MAX = "other 5xx", 10
+_OTHER_CAUSE = "other 5xx"
+_CALLERS_SHOWN_MAX = 10
 #: With fewer failures than this, a window is never aborted early, because they may be chance.
 _FAILURES_MIN = 5
 
@@ -60,7 +61,8 @@ class Window(NamedTuple):
             those = (row for row in rows if row["Subset"] == subset)
             return {(row["Node"], row["Envoy"]): [row["Requests"], row["Failures"], *row["Within"]] for row in those}
 
-        total, earlier = [self.requests, self.failures, *self.within], counts(before)
+        total = [self.requests, self.failures, *self.within]
+        earlier = counts(before)
         for key, now in counts(after).items():
             rise = [new - old for old, new in zip(earlier.get(key, now), now)]
             total = [a + b for a, b in zip(total, rise if min(rise) >= 0 else now)]
@@ -151,7 +153,8 @@ def shifted(splits: Sequence[Json], service: str, subset: str, percent: float) -
     ambiguous.
     """
     own = next((one for one in splits if is_leg(one, service, subset)), {"ServiceSubset": subset})
-    others, rest = [one for one in splits if one is not own], 10_000 - round(percent * 100)
+    others = [one for one in splits if one is not own]
+    rest = 10_000 - round(percent * 100)
     weights = [round(one.get("Weight", 0) * 100) for one in others]
     if rest and not any(weights):
         if len(others) != 1:

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from hashlib import blake2b
 
-NETWORK, PREFIX_BITS = "240.0.0.0", 4
+NETWORK = "240.0.0.0"
+PREFIX_BITS = 4
 OUTBOUND_PORT = 15001
 
 

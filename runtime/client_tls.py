@@ -40,5 +40,6 @@ def context_from_pems(ca_pem: str, client_pem: str) -> ssl.SSLContext:
 
 def describe(error: ssl.SSLError) -> str:
     """Describe a failed handshake in one line, with the reason if the certificate was rejected."""
-    kind, reason = getattr(error, "reason", None) or str(error), getattr(error, "verify_message", None)
+    kind = getattr(error, "reason", None) or str(error)
+    reason = getattr(error, "verify_message", None)
     return f"{kind}: {reason}" if reason else kind

@@ -11,7 +11,8 @@ import sys
 
 from rostra import CONSUL_API_VERSION
 
-LEGACY, CURRENT = "1.8", "1.22"
+LEGACY = "1.8"
+CURRENT = "1.22"
 #: No version suffix is announced, because Nomad takes any suffix that contains "ent" to mean Consul Enterprise.
 ANNOUNCED = {LEGACY: CONSUL_API_VERSION, CURRENT: "1.22.0"}
 #: The release of Consul that changed most of the responses in which the two values differ.

@@ -134,7 +134,8 @@ def _check_access(directory: Path) -> None:
         wanted = os.R_OK | os.W_OK | (os.X_OK if path.is_dir() else 0)
         if os.access(path, wanted, effective_ids=True) or not os.path.lexists(path):
             continue
-        me, about = os.geteuid(), path.lstat()
+        me = os.geteuid()
+        about = path.lstat()
         if os.statvfs(path).f_flag & os.ST_RDONLY:
             raise BadRequest(f"data directory {directory}: {path} is on a read-only file system")
         if about.st_uid != me:

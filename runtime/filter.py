@@ -183,12 +183,14 @@ def _syntax_error(error: lark.UnexpectedInput, expression: str) -> str:
     import lark
 
     if isinstance(error, lark.UnexpectedCharacters):
-        names, at = error.allowed or set(), error.pos_in_stream
+        names = error.allowed or set()
+        at = error.pos_in_stream
     else:
         names = error.accepts or error.expected if isinstance(error, lark.UnexpectedToken) else set()
         at = getattr(error, "pos_in_stream", None)
     at = len(expression) if at is None or at < 0 or getattr(error, "token", None) in ("", "$END") else at
-    line, column = expression.count("\n", 0, at) + 1, at - expression.rfind("\n", 0, at)
+    line = expression.count("\n", 0, at) + 1
+    column = at - expression.rfind("\n", 0, at)
     terminals = {terminal.name: terminal for terminal in _parser().terminals}
     expected = sorted(
         {_SHOWN_AS.get(n) or f'"{terminals[n].pattern.value}"' for n in names if n in terminals or n in _SHOWN_AS}
@@ -299,7 +301,8 @@ def _match(
     match: _Match, operands: list[lark.Token | lark.ParseTree], fields: Fields, clock: _Clock
 ) -> tuple[tuple[str, ...], Test]:
     """Compile one comparison. Return the path of the compared field, and the predicate."""
-    selector, value = operands[0], operands[-1]
+    selector = operands[0]
+    value = operands[-1]
     if not match.selector_first:
         selector, value = value, selector
     path = tuple(_names(selector))
@@ -347,7 +350,8 @@ class _Leaf:
 
     def test(self, kind: Kind | ByName | Each | Fields) -> Test:
         """Return the predicate for a field of this kind. Raises BadRequest if the operator does not apply to it."""
-        operator, wanted = self.match.operator, self.wanted
+        operator = self.match.operator
+        wanted = self.wanted
         allowed = _OPERATORS.get(kind if isinstance(kind, Kind) else type(kind), ())
         if operator not in allowed:
             name = operator if not self.match.is_inverted else _INVERTED.get(operator, f"Not {operator}")
@@ -382,7 +386,8 @@ class _Leaf:
             pattern(self.wanted)
         except BadRequest as e:
             raise BadRequest(f'Failed to compile regular expression "{self.wanted}": {e.message}') from None
-        clock, wanted = self.clock, self.wanted
+        clock = self.clock
+        wanted = self.wanted
 
         def test(value: str | None) -> bool:
             clock.check()
@@ -425,7 +430,8 @@ def _reach(path: tuple[str, ...], place: Kind | Fields | Each | ByName, leaf: _L
     # An absent entry is empty. It equals, contains and matches nothing.
     is_absent_meant = leaf.match.is_inverted != (leaf.match.operator == "Is Empty")
     if name.isdecimal() and (isinstance(place, Each) or place is Kind.TEXTS):
-        index, item_test = int(name), _reach(path, _item_of(place), leaf, at + 1)
+        index = int(name)
+        item_test = _reach(path, _item_of(place), leaf, at + 1)
         return lambda items: item_test(items[index]) if index < len(items or ()) else is_absent_meant
     if isinstance(place, Each):
         inner = _reach(path, place.fields, leaf, at)
@@ -440,7 +446,8 @@ def _reach(path: tuple[str, ...], place: Kind | Fields | Each | ByName, leaf: _L
 
 
 def _invalid_selector(path: tuple[str, ...], at: int, place: object) -> BadRequest:
-    name, selector = path[at], ".".join(path[: at + 1])
+    name = path[at]
+    selector = ".".join(path[: at + 1])
     known = list(place.of) if isinstance(place, Fields) else []
     near = difflib.get_close_matches(name, known, 1, 0.6) or [n for n in known if n.lower() == name.lower()]
     meant = f": did you mean {'.'.join((*path[:at], near[0]))}?" if near else ""

@@ -49,7 +49,8 @@ class InputError(ValueError):
         else:
             where = ", ".join(f"{word} {number}" for word, number in position)
         super().__init__(f"{where}: {reason}" if where else reason)
-        self.where, self.reason = where, reason
+        self.where = where
+        self.reason = reason
 
 
 def read_bytes(name: str, bytes_max: int) -> bytes:
@@ -75,7 +76,8 @@ def decode_text(data: bytes, name: str = "") -> str:
 
 def read_lines(name: str, line_chars_max: int = TEXT_CHARS_MAX) -> Iterator[str]:
     """Yield the lines of a text file of any length as they arrive, without their line ends."""
-    rest, number = "", 1
+    rest = ""
+    number = 1
     for piece in _checked(name, _decoded(_chunks(name))):
         lines = piece.split("\n")
         rest += lines[0]
@@ -83,7 +85,8 @@ def read_lines(name: str, line_chars_max: int = TEXT_CHARS_MAX) -> Iterator[str]
             if len(rest) > line_chars_max:
                 break
             yield rest
-            rest, number = following, number + 1
+            rest = following
+            number = number + 1
         if len(rest) > line_chars_max:
             raise InputError(name, f"the line has more than {line_chars_max} characters", number)
     if rest:
@@ -108,7 +111,8 @@ def parse_json(text: str, name: str = "") -> Any:
         raise InputError(name, "it is empty")
     depth = 0
     for token in re.finditer(_JSON_WORD, text):
-        word, problem = token[0], ""
+        word = token[0]
+        problem = ""
         if word[0] == '"':
             if "\\ud" in word or "\\uD" in word:
                 escapes = re.finditer(r"(?i)\\ud[89ab]..\\ud[c-f]..|(\\ud[89a-f]..)|\\.", word)
@@ -227,7 +231,8 @@ def _checked(name: str, pieces: Iterator[str]) -> Iterator[str]:
 
 
 def _joined(name: str, pieces: Iterator[str], chars_max: int) -> str:
-    found, size = [], 0
+    found = []
+    size = 0
     for piece in pieces:
         size += len(piece)
         if size > chars_max:

@@ -28,7 +28,8 @@ _TAGS = {"trace": "[TRACE]", "debug": "[DEBUG]", "info": "[INFO] ", "warn": "[WA
 _JSON_NAMES = {"warn": "warn", "err": "error"}
 
 #: Length limits of one field's value, and of a traceback.
-VALUE_CHARS_MAX, TRACE_CHARS_MAX = 4096, 8192
+VALUE_CHARS_MAX = 4096
+TRACE_CHARS_MAX = 8192
 
 _SECRET_NAMES = ("secret", "secretid", "token", "encrypt", "key_pem", "password", "authorization")
 #: Names that end like a secret's but hold what a person needs to see.
@@ -77,12 +78,15 @@ def only(level: str) -> Iterator[None]:
     """Log nothing below `level` during the block, and then restore the settings. For CLI commands."""
     global _own_threshold, _json, _stream, _bound
     root = logging.getLogger()
-    before, handlers, root_level = (_own_threshold, _json, _stream), root.handlers[:], root.level
+    before = (_own_threshold, _json, _stream)
+    handlers = root.handlers[:]
+    root_level = root.level
     configure(level)
     try:
         yield
     finally:
-        (_own_threshold, _json, _stream), _bound = before, None
+        _own_threshold, _json, _stream = before
+        _bound = None
         _settle_threshold()
         root.handlers[:] = handlers
         root.setLevel(root_level)
@@ -258,7 +262,8 @@ def _structlog() -> _Emitter:
     def tell(_logger: object, _method: str, fields: MutableMapping[str, object]) -> str:
         """Pass the line to each `follow` callback in that callback's format, and return the line for standard error."""
         level_name = str(fields["level"])
-        level, lines = LEVELS[level_name], dict[bool, str]()
+        level = LEVELS[level_name]
+        lines = dict[bool, str]()
         for follower in _followers:
             if level >= follower.threshold:
                 if follower.as_json not in lines:
@@ -309,8 +314,11 @@ def _render(fields: MutableMapping[str, object], as_json: bool) -> str:
 
 
 def _render_text(fields: MutableMapping[str, object]) -> str:
-    level, name, at = str(fields.pop("level")), fields.pop("logger"), str(fields.pop("timestamp"))
-    event, trace = fields.pop("event"), fields.pop("exception", None)
+    level = str(fields.pop("level"))
+    name = fields.pop("logger")
+    at = str(fields.pop("timestamp"))
+    event = fields.pop("event")
+    trace = fields.pop("exception", None)
     line = f"{at[:23]}Z {_TAGS[level]} {name}: {_one_line(str(event))}"
     if fields:
         line += ": " + " ".join(f"{k}={_text(v)}" for k, v in fields.items())
@@ -318,7 +326,9 @@ def _render_text(fields: MutableMapping[str, object]) -> str:
 
 
 def _render_json(fields: MutableMapping[str, object]) -> str:
-    level, name, at = str(fields.pop("level")), fields.pop("logger"), str(fields.pop("timestamp"))
+    level = str(fields.pop("level"))
+    name = fields.pop("logger")
+    at = str(fields.pop("timestamp"))
     head = {
         "@level": _JSON_NAMES.get(level, level),
         "@message": str(fields.pop("event")),

@@ -16,7 +16,8 @@ from rostra.wire.errors import Conflict
 
 log = logging.get("log")
 
-LINES_MAX, BYTES_MAX = 1024, 1 << 20
+LINES_MAX = 1024
+BYTES_MAX = 1 << 20
 #: Maximum number of followers, because each adds work to every line.
 FOLLOWERS_MAX = 8
 

@@ -24,7 +24,8 @@ from rostra.runtime import log as logging
 log = logging.get("log")
 
 #: The names are Consul's, so that log shippers and syslog filters keep matching.
-FILE_NAME, SYSLOG_TAG = "consul.log", "consul"
+FILE_NAME = "consul.log"
+SYSLOG_TAG = "consul"
 SYSLOG_SOCKET = "/dev/log"
 RETRY_S = 10.0
 _SYSTEM_FACILITIES = [
@@ -73,7 +74,8 @@ class _Output:
     """A log output, which is called with the level and text of each line, on any thread."""
 
     def __init__(self, now: Callable[[], float]) -> None:
-        self._now, self._lock = now, threading.RLock()
+        self._now = now
+        self._lock = threading.RLock()
         self._retry_at: float | None = None  # None while it works
 
     def __call__(self, level: str, line: str) -> None:

@@ -26,7 +26,8 @@ BUCKETS_MS = (0.25, 0.5, 1.0, 2.0, 3.0, 5.0, 10.0, 25.0, 50.0, 100.0, 250.0, 500
 BUCKETS_S = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0)
 
 #: The quantiles of a summary, and the minimum window that they cover. Totals since startup would hide the present.
-QUANTILES, RECENT_S = (0.5, 0.9, 0.99), 10.0
+QUANTILES = (0.5, 0.9, 0.99)
+RECENT_S = 10.0
 
 Labels = tuple[tuple[str, str], ...]
 Series = tuple[str, Labels]
@@ -104,11 +105,13 @@ class Histogram:
 
     def _quantile(self, quantile: float, buckets: list[int]) -> float:
         """Estimate a quantile by linear interpolation within its bucket."""
-        left, low = quantile * sum(buckets), 0.0
+        left = quantile * sum(buckets)
+        low = 0.0
         for high, n in zip((*self.bounds, self.high), buckets):
             if n and left <= n:
                 return low + max(0.0, high - low) * left / n
-            left, low = left - n, high
+            left = left - n
+            low = high
         return math.nan
 
     def by_bound(self) -> dict[str, int]:

@@ -16,7 +16,8 @@ import time
 from contextlib import suppress
 
 _address = os.environ.pop("NOTIFY_SOCKET", "")
-_watchdog_us, _watchdog_pid = os.environ.pop("WATCHDOG_USEC", ""), os.environ.pop("WATCHDOG_PID", "")
+_watchdog_us = os.environ.pop("WATCHDOG_USEC", "")
+_watchdog_pid = os.environ.pop("WATCHDOG_PID", "")
 _FIRST_FD = 3  # sd_listen_fds(3)
 
 

@@ -23,7 +23,8 @@ from rostra.wire.errors import RostraError
 
 T = TypeVar("T")
 
-AGAIN_MIN_S, AGAIN_MAX_S = 0.2, 10.0
+AGAIN_MIN_S = 0.2
+AGAIN_MAX_S = 10.0
 #: A task that ran this long before it exited resets its backoff, and its exit is logged again.
 STEADY_S = 30.0
 #: Repeated exits of a task for the same reason are logged once in this time.
@@ -101,7 +102,8 @@ class Tasks:
         self, name: str, work: Callable[[], Coroutine[object, object, object]], backoff: Backoff, steady_s: float
     ) -> None:
         loop = asyncio.get_running_loop()
-        said, said_at = "", 0.0
+        said = ""
+        said_at = 0.0
         while True:
             began = loop.time()
             try:
@@ -124,7 +126,8 @@ class Tasks:
             in_s = backoff.next_s()
             reason = str(error) or repr(error)
             if reason != said or now - said_at >= SAY_AGAIN_S:
-                said, said_at = reason, now
+                said = reason
+                said_at = now
                 is_ours = not isinstance(error, (TaskExited, OSError, RostraError))
                 fields = {"exc_info": error} if is_ours else {}
                 self._log.err("task exited; restarting", what=name, reason=reason, in_s=round(in_s, 2), **fields)

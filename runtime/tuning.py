@@ -109,7 +109,8 @@ class LeakDetector:
     """
 
     def __init__(self, rows: Callable[[], int], measure: Callable[[], MemoryUse] = MemoryUse.measure) -> None:
-        self._rows, self._measure = rows, measure
+        self._rows = rows
+        self._measure = measure
         self.reset()
 
     def reset(self) -> None:

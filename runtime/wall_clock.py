@@ -49,7 +49,8 @@ class WallClock:
 
     def _look(self) -> None:
         self._timer = None
-        now, loop = self.now(), asyncio.get_running_loop()
+        now = self.now()
+        loop = asyncio.get_running_loop()
         for limit, (begin, end) in list(self._waiting.items()):
             if not begin <= now < end:
                 del self._waiting[limit]

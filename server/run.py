@@ -185,7 +185,8 @@ class Server:
         self._make_parts()
         if self._bootstrap.committed is not None:
             await self._shared_barrier.outlast_previous()
-        context, has_server = self._identity.server_context, self._peers.has_server
+        context = self._identity.server_context
+        has_server = self._peers.has_server
         self._endpoint.listen_tcp(listener, context, has_server, s.node_networks, s.wan_networks)
         if s.wan_port:
             with contextlib.suppress(Conflict):  # the port is optional: the RPC port serves the same
@@ -212,8 +213,10 @@ class Server:
         return {"socket": str(path), "node_id": self._identity.node_id, "rpc_port": self.rpc_port, "pid": os.getpid()}
 
     def _make_parts(self) -> None:
-        s, store = self.settings, Store()
-        self._agents, self._wake_duties = Agents(asyncio.get_running_loop().time), asyncio.Event()
+        s = self.settings
+        store = Store()
+        self._agents = Agents(asyncio.get_running_loop().time)
+        self._wake_duties = asyncio.Event()
         authorizers = TokenAuthorizers(lambda: store, AclSettings(s.acl_default_allow, s.acl_lists_keys), s.datacenter)
         self._resolving = authorizers.resolving
         node = self.node = ServerNode(
@@ -231,12 +234,13 @@ class Server:
             on_outdated=lambda: self._exit(EXIT_DAMAGED),
         )
         self._shared_barrier = SharedBarrier(node)
-        cluster_ca, self._seal_keys = ClusterCa(node), SealKeys(node, self._directory)
+        cluster_ca = ClusterCa(node)
+        self._seal_keys = SealKeys(node, self._directory)
         self._token_secrets = TokenSecrets(node, self._seal_keys, s.acl_seals_secrets)
         node.seal_secrets_with(self._token_secrets.seal)
-        acls, logins = (
-            Acls(node, authorizers, self._token_secrets, s.acl_management),
-            Logins(node, authorizers, self._spawn, lambda caller: self._federation.replication.writes.log_out(caller)),
+        acls = Acls(node, authorizers, self._token_secrets, s.acl_management)
+        logins = Logins(
+            node, authorizers, self._spawn, lambda caller: self._federation.replication.writes.log_out(caller)
         )
         self._peers = Peers(
             me=self._identity.node_id,
@@ -319,7 +323,8 @@ class Server:
         )
 
     def _make_endpoint(self, more_handlers: dict[str, MethodHandler]) -> Endpoint:
-        node, s = self.node, self.settings
+        node = self.node
+        s = self.settings
         self._audit = Audit(node, None if s.dev else self._directory)
         archive = Archive(
             self._directory / "server" / "health-history.db",
@@ -488,7 +493,9 @@ class Server:
 
     def _refused(self, reason: str) -> None:
         """Exit because other servers have detected that this server lost part of its Raft log."""
-        name, node_id, directory = self.settings.node_name, self._identity.node_id, self._directory
+        name = self.settings.node_name
+        node_id = self._identity.node_id
+        directory = self._directory
         log.err(
             "this server has lost a part of its log, or runs on an older copy of its data: it stops and must not be"
             " started on it",
@@ -505,7 +512,8 @@ class Server:
 
         The record of starts is used to detect a server that runs on an outdated copy of its data.
         """
-        s, identity = self.settings, self._identity
+        s = self.settings
+        identity = self._identity
         self._incarnation.begin(self._cluster_id, identity.node_id, s.node_name, identity.key_hash)
         self._bootstrap.note_started()
 
@@ -515,7 +523,8 @@ class Server:
 
         If the log advances several times while one record is being written, only its newest position is recorded next.
         """
-        is_noting, self._place = self._place is not None, place
+        is_noting = self._place is not None
+        self._place = place
         if not is_noting and not self._tasks.stopped:
             self._tasks.start("note how far the log goes", self._keep_place())
 
@@ -635,7 +644,8 @@ class Server:
             self._raft.introduce(members)  # calls `_members_changed`
 
     def _follow_servers(self) -> None:
-        ids, keys = {m.id for m in self._members}, {m.key_hash for m in self._members}
+        ids = {m.id for m in self._members}
+        keys = {m.key_hash for m in self._members}
         heard = self._raft.accepted_peers if self._raft is not None else ()
         introduced = [m for m in heard if m.id not in ids and m.key_hash not in keys]
         servers = (*self._members, *introduced)
@@ -650,7 +660,8 @@ class Server:
 
     def _met(self, server_id: str, said: dict[str, object]) -> None:
         """Record the address, version and LAN port in the hello of a server that has connected."""
-        host, port = said.get("address"), said.get("rpc_port")
+        host = said.get("address")
+        port = said.get("rpc_port")
         if isinstance(host, str) and 0 < len(host) <= 253 and type(port) is int and 0 < port < 65536:
             self._peers.hint(server_id, host, port)
         self._roster.note_version(server_id, said)
@@ -681,10 +692,12 @@ class Server:
         Recently expired tokens also pass the handshake, so that a node with such a token can be told that it has
         expired.
         """
-        since_ms, tables = self.node.wall_ms() - EXPIRED_JOIN_TOKEN_MS, self.node.store.tables
+        since_ms = self.node.wall_ms() - EXPIRED_JOIN_TOKEN_MS
+        tables = self.node.store.tables
         cas = "".join(row.ca_pem for row in tables.join_tokens.rows.values() if row.expires_ms > since_ms)
         cas += "".join(row.ca_pem for row in tables.link_tokens.rows.values() if row.expires_ms > since_ms)
-        is_following, self._pending_cas = self._pending_cas is not None, cas
+        is_following = self._pending_cas is not None
+        self._pending_cas = cas
         if not is_following and not self._tasks.stopped:
             self._tasks.start("let nodes knock", self._load_join_token_cas())
 
@@ -761,7 +774,8 @@ class Server:
         )
         try:
             client = RpcClient(connection, answer)
-            connection.on_frame, connection.on_lost = client.on_frame, client.on_lost
+            connection.on_frame = client.on_frame
+            connection.on_lost = client.on_lost
             return await client.call(kind, args), key_hash
         finally:
             connection.close()

@@ -26,11 +26,14 @@ FORMAT = 101
 STATE_BYTES_MAX = 1 << 30
 
 PIECE_BYTES = 256 << 10
-_META, _STATE, _SUMS = "meta.json", "state.bin", "SHA256SUMS"
+_META = "meta.json"
+_STATE = "state.bin"
+_SUMS = "SHA256SUMS"
 _META_BYTES_MAX = 64 << 10
 _BLOCK = 512
 #: An empty member of a gzip file, and the SHA-256 in its comment.
-_SEAL_HEAD, _SEAL_END = b"\x1f\x8b\x08\x10\0\0\0\0\0\xffsha256:", b"\0\x03\0" + bytes(8)
+_SEAL_HEAD = b"\x1f\x8b\x08\x10\0\0\0\0\0\xffsha256:"
+_SEAL_END = b"\0\x03\0" + bytes(8)
 _SEAL_BYTES = len(_SEAL_HEAD) + 64 + len(_SEAL_END)
 
 
@@ -59,7 +62,8 @@ class ArchiveWriter:
         self._origin = origin
         self._left = origin.size
         self._gzip = zlib.compressobj(wbits=zlib.MAX_WBITS | 16)
-        self._state, self._all = hashlib.sha256(), hashlib.sha256()
+        self._state = hashlib.sha256()
+        self._all = hashlib.sha256()
         # The fields that Consul's tools show, followed by Rostra's own.
         shown = {"Version": FORMAT, "ID": origin.id, "Index": origin.at_index, "Term": origin.term, "Size": origin.size}
         self._meta = json.dumps({**shown, "Rostra": origin._asdict()}).encode() + b"\n"
@@ -89,7 +93,9 @@ class ArchiveWriter:
         import tarfile  # 0.4 MB, and most agents never save a snapshot
 
         head = tarfile.TarInfo(name)
-        head.size, head.mode, head.mtime = size, 0o600, self._origin.saved_at_ms // 1000
+        head.size = size
+        head.mode = 0o600
+        head.mtime = self._origin.saved_at_ms // 1000
         return head.tobuf(tarfile.USTAR_FORMAT)
 
     def _packed(self, data: bytes) -> bytes:
@@ -123,7 +129,8 @@ class Archive:
 
     def state(self) -> Iterator[bytes]:
         """Yield the state in pieces. Raises BadRequest."""
-        unpacked, left = self._unpacked(), self.origin.size
+        unpacked = self._unpacked()
+        left = self.origin.size
         with _refusing():
             _about(unpacked)
             if _size_of(unpacked, _STATE) != left:
@@ -171,7 +178,8 @@ def _size_of(unpacked: gzip.GzipFile, name: str) -> int:
 
 def _is_sealed(file: IO[bytes]) -> bool:
     """Return True if the file ends with the empty gzip member that holds the SHA-256 of all preceding bytes."""
-    left, found = file.seek(0, os.SEEK_END) - _SEAL_BYTES, hashlib.sha256()
+    left = file.seek(0, os.SEEK_END) - _SEAL_BYTES
+    found = hashlib.sha256()
     file.seek(0)
     while left > 0 and (piece := file.read(min(left, PIECE_BYTES))):
         left -= len(piece)

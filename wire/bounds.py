@@ -15,7 +15,10 @@ from rostra.wire.errors import BadRequest, TooLarge
 from rostra.wire.frames import ANSWER_FRAME_BYTES_MAX
 
 #: The limits of an agent's command or query.
-NAME_CHARS_MAX, TEXT_CHARS_MAX, ITEMS_MAX, DEPTH_MAX = 16 << 10, 128 << 10, 16 << 10, 32
+NAME_CHARS_MAX = 16 << 10
+TEXT_CHARS_MAX = 128 << 10
+ITEMS_MAX = 16 << 10
+DEPTH_MAX = 32
 #: The limits of a service with its checks, and of a node's checks: each is sent in one row, which is never split.
 INSTANCE_BYTES_MAX = ANSWER_FRAME_BYTES_MAX // 4
 #: The limits of a host's report of its proxies' connections.
@@ -50,7 +53,8 @@ def check_arguments(args: object, items_max: int = ITEMS_MAX) -> None:
             deeper.append(value)
         elif kind not in _PLAIN and kind is not bytes:
             raise BadRequest(f"a field is of type {kind.__name__}")
-    depth, count = 0, 0
+    depth = 0
+    count = 0
     while deeper:
         depth += 1
         if depth > DEPTH_MAX:

@@ -10,7 +10,10 @@ from dataclasses import dataclass
 
 from rostra.wire.errors import BadRequest
 
-TOKEN_CHARS_MAX, TRACE_CHARS_MAX, ADDRESS_CHARS_MAX, FIELDS_MAX = 255, 128, 64, 32
+TOKEN_CHARS_MAX = 255
+TRACE_CHARS_MAX = 128
+ADDRESS_CHARS_MAX = 64
+FIELDS_MAX = 32
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +56,9 @@ def read_caller(value: object) -> Caller:
         value = {"token": value}
     if type(value) is not dict or len(value) > FIELDS_MAX:
         raise BadRequest("the caller of a request is a small map")
-    token, trace, address = value.get("token", ""), value.get("trace", ""), value.get("address", "")
+    token = value.get("token", "")
+    trace = value.get("trace", "")
+    address = value.get("address", "")
     if type(token) is not str or len(token) > TOKEN_CHARS_MAX:
         raise BadRequest(f"a token is a text of at most {TOKEN_CHARS_MAX} characters")
     if type(trace) is not str or len(trace) > TRACE_CHARS_MAX:

@@ -150,7 +150,8 @@ class _Spec:
     __slots__ = ("cls", "is_strict", "kind", "required", "shapes")
 
     def __init__(self, kind: str, cls: type) -> None:
-        self.kind, self.cls = kind, cls
+        self.kind = kind
+        self.cls = cls
         self.is_strict = hasattr(cls, "apply")  # a command
         hints = typing.get_type_hints(cls)
         fields = dataclasses.fields(cls)

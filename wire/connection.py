@@ -159,7 +159,8 @@ class FrameConnection(asyncio.Protocol):
 
     def _handle(self) -> bool:
         """Handle buffered frames until the scheduler's time budget is spent. Return True if no frames remain."""
-        decoder, room = self._decoder, self.turns.has_budget
+        decoder = self._decoder
+        room = self.turns.has_budget
         try:
             while (payload := decoder.take()) is not None:
                 if self.on_frame is not None:  # a callback may replace `on_frame`

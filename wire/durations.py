@@ -8,8 +8,12 @@ from __future__ import annotations
 import re
 from time import gmtime, strftime
 
-NANOSECOND, MICROSECOND, MILLISECOND, SECOND = 1, 10**3, 10**6, 10**9
-MINUTE, HOUR = 60 * SECOND, 3600 * SECOND
+NANOSECOND = 1
+MICROSECOND = 10**3
+MILLISECOND = 10**6
+SECOND = 10**9
+MINUTE = 60 * SECOND
+HOUR = 3600 * SECOND
 
 _UNITS = {"ns": 1, "us": 10**3, "µs": 10**3, "μs": 10**3, "ms": 10**6, "s": SECOND, "m": MINUTE, "h": HOUR}
 _PART = re.compile(r"(\d+(?:\.\d*)?|\.\d+)([^\d.]*)")
@@ -20,7 +24,8 @@ def parse_duration(text: str) -> int:
     rest = text[1:] if text[:1] in ("+", "-") else text
     if rest == "0":
         return 0
-    total, at = 0, 0
+    total = 0
+    at = 0
     while at < len(rest):
         part = _PART.match(rest, at)
         if part is None:

@@ -21,8 +21,10 @@ from __future__ import annotations
 #: The feature level of a server that knows the verb.
 FETCH_LEVEL = 5
 #: The limits of a request: the number of its reads, and the size of each.
-READS_MAX, READ_BYTES_MAX = 64, 2048
+READS_MAX = 64
+READ_BYTES_MAX = 2048
 #: The limits of one answer. A larger result is streamed by the verb "read".
-ROWS_MAX, ROWS_BYTES_MAX = 32, 64 << 10
+ROWS_MAX = 32
+ROWS_BYTES_MAX = 64 << 10
 #: The rules of a token that has more than these are not sent, so it uses only its own results.
 RULES_MAX = 256

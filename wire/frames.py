@@ -17,9 +17,13 @@ import msgpack
 HEADER_BYTES = 4
 _length = struct.Struct(">I").unpack_from
 #: The limits on the containers and items of one request. Requests below the byte size are not counted.
-CONTAINERS_MAX, ITEMS_MAX, _COUNTED_BYTES = 20_000, 20_000, 16 << 10
+CONTAINERS_MAX = 20_000
+ITEMS_MAX = 20_000
+_COUNTED_BYTES = 16 << 10
 #: The same limits for a response of another site. Above the byte size, it is checked for completeness first.
-RESPONSE_CONTAINERS_MAX, RESPONSE_ITEMS_MAX, _CHECKED_BYTES = 50_000, 130_000, 1 << 10
+RESPONSE_CONTAINERS_MAX = 50_000
+RESPONSE_ITEMS_MAX = 130_000
+_CHECKED_BYTES = 1 << 10
 #: The frame size limit of RPC requests.
 RPC_FRAME_BYTES_MAX = 1 << 20
 #: The limit of a request that a server forwards, including the fields that it adds.
@@ -44,7 +48,8 @@ class FrameDecoder:
 
     def __init__(self, bytes_max: int = RPC_FRAME_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
-        self._data, self._at = b"", 0
+        self._data = b""
+        self._at = 0
         self._unfinished = bytearray()  # an incomplete frame; used only while `_data` has no frame left
 
     def feed(self, data: bytes) -> None:
@@ -57,11 +62,13 @@ class FrameDecoder:
             unfinished.clear()
         elif self._at < len(self._data):
             data = self._data[self._at :] + data
-        self._data, self._at = data, 0
+        self._data = data
+        self._at = 0
 
     def take(self) -> bytes | None:
         """Return the next payload, or None if it is incomplete. Raises FrameTooLarge."""
-        data, at = self._data, self._at
+        data = self._data
+        at = self._at
         if len(data) - at >= HEADER_BYTES:
             (length,) = _length(data, at)
             at += HEADER_BYTES
@@ -71,7 +78,8 @@ class FrameDecoder:
                 return data[at:end]
         if self._at < len(data):
             self._unfinished += data[self._at :] if self._at else data
-            self._data, self._at = b"", 0
+            self._data = b""
+            self._at = 0
         self._lacks(self._unfinished)
         return None
 
@@ -98,7 +106,8 @@ class FrameDecoder:
 
     def clear(self) -> None:
         """Discard the buffered bytes."""
-        self._data, self._at = b"", 0
+        self._data = b""
+        self._at = 0
         self._unfinished.clear()
 
     def raise_bound(self, bytes_max: int) -> None:
@@ -119,7 +128,8 @@ def _new_pack() -> Callable[[object], bytes]:
 
 
 #: One packer for all messages: creating one costs more than packing a short message.
-_pack, _KEPT_BYTES = _new_pack(), 1 << 20
+_pack = _new_pack()
+_KEPT_BYTES = 1 << 20
 
 
 def pack(message: object) -> bytes:
@@ -179,7 +189,8 @@ def is_complete(payload: bytes) -> bool:
 
 
 def _unpack_counting(payload: bytes, containers_max: int, items_max: int) -> Any:
-    containers, items = containers_max, items_max
+    containers = containers_max
+    items = items_max
 
     def count(container: Sized) -> Sized:
         nonlocal containers, items

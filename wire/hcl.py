@@ -53,7 +53,10 @@ class SyntaxProblem(ValueError):
 
     def __init__(self, file: str, line: int, column: int, message: str) -> None:
         super().__init__(f"{file}:{line}:{column}: {message}")
-        self.file, self.line, self.column, self.message = file, line, column, message
+        self.file = file
+        self.line = line
+        self.column = column
+        self.message = message
 
 
 class Document:
@@ -295,13 +298,15 @@ class _Hcl(_Scanner):
 
     def interpolated(self, start: int) -> str:
         """Scan a string token that contains `${…}`, inside which quotes and newlines do not end the string."""
-        depth, at = 0, start + 1
+        depth = 0
+        at = start + 1
         while at < len(self.text):
             c = self.text[at]
             if c == "\\":
                 at += 1
             elif self.text.startswith("${", at):
-                depth, at = depth + 1, at + 1
+                depth = depth + 1
+                at = at + 1
             elif c == "}" and depth:
                 depth -= 1
             elif c == '"' and not depth:

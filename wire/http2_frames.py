@@ -8,7 +8,10 @@ errors.
 from __future__ import annotations
 
 _HEAD_BYTES = 9
-_HEADERS, _SETTINGS, _PUSH_PROMISE, _CONTINUATION = 1, 4, 5, 9
+_HEADERS = 1
+_SETTINGS = 4
+_PUSH_PROMISE = 5
+_CONTINUATION = 9
 
 
 class Frames:
@@ -18,8 +21,10 @@ class Frames:
     """
 
     def __init__(self, block_bytes_max: int, preface_bytes: int = 0) -> None:
-        self._block_bytes_max, self._block_bytes = block_bytes_max, 0
-        self._head, self._left = b"", preface_bytes
+        self._block_bytes_max = block_bytes_max
+        self._block_bytes = 0
+        self._head = b""
+        self._left = preface_bytes
 
     def cut(self, data: memoryview) -> tuple[bytes, memoryview]:
         """Split `data` at the end of the current frame. Return the bytes up to there, and the rest.
@@ -38,7 +43,8 @@ class Frames:
         return piece, data[len(piece) :]
 
     def _begin(self, size_bytes: int, kind: int) -> None:
-        self._head, self._left = b"", size_bytes
+        self._head = b""
+        self._left = size_bytes
         if kind in (_HEADERS, _SETTINGS, _PUSH_PROMISE, _CONTINUATION):
             self._block_bytes = size_bytes + (self._block_bytes if kind == _CONTINUATION else 0)
             if self._block_bytes > self._block_bytes_max:

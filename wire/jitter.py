@@ -12,9 +12,11 @@ SPREAD_MAX_S = 20.0
 #: lost its connection, and its clients are waiting.
 FIRST_SPREAD_MAX_S = 2.0
 PATIENCE_MAX_S = 5.0
-SEARCHES_EACH_SECOND, SEARCH_PAUSE_MAX_S = 100, 60.0
+SEARCHES_EACH_SECOND = 100
+SEARCH_PAUSE_MAX_S = 60.0
 #: Above this many nodes, pings are further apart, by at most RESPITE_MAX_S: a dead node must still fail within 5 s.
-OFTEN_PINGING_MAX, RESPITE_MAX_S = 1000, 0.5
+OFTEN_PINGING_MAX = 1000
+RESPITE_MAX_S = 0.5
 
 
 def respite_s(fleet: int) -> float:

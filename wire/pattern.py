@@ -17,7 +17,8 @@ _MEMORY_BYTES_MAX = 256 << 10
 WORK_MAX = 500_000
 #: The limits on the program size and groups of an expression whose groups are extracted, which costs ten times as much
 #: as matching. `^web-(.*?)-([^-]+)$` has 24 steps and 2 groups. A text of 255 characters takes at most 2 ms.
-_STEPS_MAX, _GROUPS_MAX = 400, 16
+_STEPS_MAX = 400
+_GROUPS_MAX = 16
 #: Compiled expressions in the cache. With `_MEMORY_BYTES_MAX`, they take at most 32 MiB.
 _CACHED_MAX = 128
 
@@ -85,7 +86,8 @@ def _compiled(text: str) -> _Compiled:
     if text.lower().count("\\p") > _CLASSES_MAX:
         raise BadRequest(f"a regular expression with more than {_CLASSES_MAX} classes like \\pL")
     options = re2.Options()
-    options.log_errors, options.max_mem = False, _MEMORY_BYTES_MAX
+    options.log_errors = False
+    options.max_mem = _MEMORY_BYTES_MAX
     try:
         regexp = re2.compile(text, options)
     except re2.error as e:

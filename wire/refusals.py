@@ -5,7 +5,8 @@ from __future__ import annotations
 from rostra.wire.errors import BadRequest
 
 REPORT_EVERY_S = 10.0
-OF_NODE_MAX, TEXT_CHARS_MAX = 64, 512
+OF_NODE_MAX = 64
+TEXT_CHARS_MAX = 512
 
 #: The service's ID, its name, and the reason.
 Row = tuple[str, str, str]

@@ -22,7 +22,9 @@ from typing import NamedTuple
 from rostra.wire.errors import Internal
 from rostra.wire.rpc import Chunk, pack_rows
 
-STATUS, UNCHANGED, MISSING = 32, 64, 128
+STATUS = 32
+UNCHANGED = 64
+MISSING = 128
 MODES = ("default", "consistent", "stale")
 LAST_KNOWN = "last-known"
 VALIDATOR_BYTES = 16

@@ -42,7 +42,8 @@ class Response:
         body_bytes_max: int = BODY_BYTES_MAX,
         also: Collection[str] = (),
     ) -> None:
-        self.status, self.status_text = 0, ""
+        self.status = 0
+        self.status_text = ""
         #: The head is complete: the status is known.
         self.decided = False
         #: The parser needs no more bytes.
@@ -51,13 +52,19 @@ class Response:
         self.is_whole = False
         self.fields: dict[str, str] = {}
         self.tail = bytearray()
-        self._keep, self._has_body, self._unpacks, self._also = keep, has_body, unpacks, also
+        self._keep = keep
+        self._has_body = has_body
+        self._unpacks = unpacks
+        self._also = also
         self._data = bytearray()
         self._searched = 0  # `_data` has no line feed before this offset
         self._next: Callable[[], bool] = self._status_line
         self._head_left, self._left = HEAD_BYTES_MAX, 0  # `_left`: unread bytes of the body or its current chunk
         self._body_left = self._shown_left = body_bytes_max
-        self._interim, self._name, self._is_1_0, self._ends_by_close = 0, "", False, False
+        self._interim = 0
+        self._name = ""
+        self._is_1_0 = False
+        self._ends_by_close = False
         self._inflate: zlib._Decompress | None = None
 
     def feed(self, data: bytes) -> None:
@@ -158,7 +165,8 @@ class Response:
             self.status = 0
             self._next = self._status_line
             return
-        encoding, length = self.fields.get("transfer-encoding"), self.fields.get("content-length")
+        encoding = self.fields.get("transfer-encoding")
+        length = self.fields.get("content-length")
         if self._is_1_0:
             encoding = None
         if encoding is not None and encoding.lower() != "chunked":

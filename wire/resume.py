@@ -25,7 +25,8 @@ MARK_BYTES = 12
 ROWS_MAX = 75_000
 #: How many rows one step of the event loop hashes, and how many it sorts. Rows mostly arrive in order, and then
 #: sorting them takes linear time.
-_SLICE_ROWS, _SORTED_ROWS = 50, 4096
+_SLICE_ROWS = 50
+_SORTED_ROWS = 4096
 
 
 def mark_of(packed_row: bytes) -> bytes:
@@ -57,12 +58,14 @@ class Held:
         if self._rows is None or self._offer is not None:
             return self._offer
         # Sorted by key, so that agents with the same rows make the same offer, which a server compares only once.
-        keys, runs = list(self._rows), []
+        keys = list(self._rows)
+        runs = []
         for at in range(0, len(keys), _SORTED_ROWS):
             if at:
                 await get_scheduler().wait_turn()
             runs.append(sorted(keys[at : at + _SORTED_ROWS]))
-        rows, scheduler = self._rows, get_scheduler()
+        rows = self._rows
+        scheduler = get_scheduler()
         in_order = islice(runs[0] if len(runs) == 1 else heapq.merge(*runs), ROWS_MAX)
         offered: list[Any] = []
         marks: list[bytes] = []
@@ -88,8 +91,10 @@ class Held:
             self.is_resumed = bool(chunk.flags & RESUMED)
             self._came = [] if self.is_resumed else None
             if self._came is None or self._rows is None:
-                self._rows, self._offered = {}, []
-        rows, came = self._rows, self._came
+                self._rows = {}
+                self._offered = []
+        rows = self._rows
+        came = self._came
         if came is None:
             rows.update(chunk.rows)
             for key in chunk.removed:
@@ -101,5 +106,6 @@ class Held:
         for place in chunk.removed:
             del rows[self._offered[place]]
         rows.update(came)
-        self._came, self._offered = None, []
+        self._came = None
+        self._offered = []
         return Chunk(chunk.flags | FULL, chunk.index, chunk.watch_keys, rows.items(), ())

@@ -18,7 +18,9 @@ from rostra.wire.errors import NoLeader, RostraError
 T = TypeVar("T")
 
 #: The pause between the starts of overlapping calls, as a fraction of the latest call's duration, and its limits.
-GAP_SHARE, GAP_MIN_S, GAP_MAX_S = 0.1, 0.001, 0.025
+GAP_SHARE = 0.1
+GAP_MIN_S = 0.001
+GAP_MAX_S = 0.025
 #: The limit on calls in flight for one key.
 OVERLAP_MAX = 16
 
@@ -53,7 +55,8 @@ class Rounds(Generic[T]):
         if state.waiting is None:
             waiters: list[asyncio.Future[T]] = []
             task = self._spawn(self._round(state, waiters, run))
-            self._keys[key], state.waiting = state, waiters
+            self._keys[key] = state
+            state.waiting = waiters
             state.rounds += 1
             self._tasks.add(task)
             task.add_done_callback(partial(self._ended, key, waiters))

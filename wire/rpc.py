@@ -44,7 +44,11 @@ CHUNK_BYTES = 64 << 10
 CREDIT_CHUNKS = 8
 #: A byte stream that stalls for this long is aborted.
 STALL_S = 60.0
-FULL, DONE, END, HIDES, RESUMED = 1, 2, 4, 8, 16
+FULL = 1
+DONE = 2
+END = 4
+HIDES = 8
+RESUMED = 16
 
 #: The maximum number of requests in flight on one connection. Further ones are refused.
 REQUESTS_MAX = 16_384
@@ -90,7 +94,11 @@ class Chunk:
     __slots__ = ("flags", "watch_keys", "index", "removed", "rows")
 
     def __init__(self, flags: int, index: int, watch_keys: tuple[int, ...], rows: Any, removed: Any) -> None:
-        self.flags, self.index, self.watch_keys, self.rows, self.removed = flags, index, watch_keys, rows, removed
+        self.flags = flags
+        self.index = index
+        self.watch_keys = watch_keys
+        self.rows = rows
+        self.removed = removed
 
 
 # -- the two ends of a stream, in whichever direction it goes --------------------------------------------------------
@@ -190,7 +198,8 @@ class Stream(Taking):
 
     def __init__(self, client: RpcClient, request_id: int) -> None:
         super().__init__()
-        self._client, self.id = client, request_id
+        self._client = client
+        self.id = request_id
         self._taken = 0
 
     def close(self) -> None:
@@ -332,7 +341,8 @@ class RpcClient:
     def on_frame(self, payload: bytes) -> None:
         try:
             message = self.decode(payload)
-            request_id, kind = message[0], message[1]
+            request_id = message[0]
+            kind = message[1]
         except (ValueError, TypeError, IndexError):
             self._connection.abort("malformed answer")
             return
@@ -400,7 +410,8 @@ class ServedStream(Sending):
 
     def __init__(self, served: Served, request_id: int) -> None:
         super().__init__(CREDIT_CHUNKS)
-        self.served, self.id = served, request_id
+        self.served = served
+        self.id = request_id
         self.on_cancel: Callable[[], object] | None = None
 
     def send(self, packed_rest: bytes, *, end: bool = False) -> None:
@@ -499,7 +510,8 @@ class _Taken(Taking):
 
     def __init__(self, served: Served, request_id: int) -> None:
         super().__init__()
-        self.served, self._id = served, request_id
+        self.served = served
+        self._id = request_id
         self.room = 0
 
     async def next(self) -> bytes | None:
@@ -645,7 +657,8 @@ class Served:
         """
         arrivals = self.connection.arrivals
         if self._asked_in != arrivals:
-            self._asked_in, self._asked_at_once = arrivals, 0
+            self._asked_in = arrivals
+            self._asked_at_once = 0
         self._asked_at_once += 1
         if self._asked_at_once > QUESTIONS_AT_ONCE_MAX:
             self.connection.abort("too many pings and barriers that wait for no answer")

@@ -187,7 +187,8 @@ class Scheduler:
 
 #: Scheduler budgets. Cluster traffic (between servers, and between an agent and its trusted server) has its own, so
 #: client floods cannot delay a leader. It is longer, so that concurrent commands are batched into one log entry.
-GENERAL, CLUSTER = "everybody", "cluster"
+GENERAL = "everybody"
+CLUSTER = "cluster"
 CLUSTER_BUDGET_S = 0.004
 #: TLS handshakes in progress have their own budget, because one of them may be a server's.
 HANDSHAKES = "handshakes"

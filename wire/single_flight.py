@@ -29,7 +29,9 @@ class SingleFlight(Generic[T]):
         spawn: Callable[..., asyncio.Task[object]],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._run, self._spawn, self._clock = run, spawn, clock
+        self._run = run
+        self._spawn = spawn
+        self._clock = clock
         self._next: list[asyncio.Future[T]] = []  # the waiters of the next round
         self._since = 0.0
         self._task: asyncio.Task[object] | None = None
@@ -50,7 +52,8 @@ class SingleFlight(Generic[T]):
     async def _work(self) -> None:
         while waiters := self._next:
             self._next = []
-            answer, error = None, None
+            answer = None
+            error = None
             try:
                 answer = await self._run(self._since)
             except RostraError as e:

@@ -75,7 +75,8 @@ from rostra.wire.methods.acl import ACL_EXPLAIN, ACL_SECRETS, ACL_TOKEN, ACL_WHO
 from rostra.wire.reasons import Reason
 
 _NEVER = "0001-01-01T00:00:00Z"
-_TTL_MIN_S, _TTL_MAX_S = 60, 24 * 3600
+_TTL_MIN_S = 60
+_TTL_MAX_S = 24 * 3600
 #: Minimum length of a secret that a client chooses. Shorter ones can be guessed.
 SECRET_CHARS_MIN = 16
 ACCESSOR_CHARS_MAX = 256
@@ -92,7 +93,8 @@ _OLD_PARSER = (
 _ONLY_HASHED = (
     "Only the hash of this token's secret is available. Replace the token, or update it once with its own SecretID"
 )
-_QUESTIONS_MAX, _REMARKS_MAX = 64, 8
+_QUESTIONS_MAX = 64
+_REMARKS_MAX = 8
 
 _LINK = Table(fields(types.TEXT, "id name"), is_strict=False)
 _LINKS = (
@@ -485,12 +487,14 @@ async def delete_role(request: Request, agent: Agent) -> Response:
 
 async def tokens(request: Request, agent: Agent) -> Response:
     """Lists the tokens. With `acl.token_secrets = "sealed"`, callers with `acl:write` also get the tokens' secrets."""
-    policy_id, role_id = request.query.get("policy"), request.query.get("role")
+    policy_id = request.query.get("policy")
+    role_id = request.query.get("role")
     found = await rows_of(request, Tokens(linked_to=policy_id or role_id))
     rows = [read_row(TokenRow, row) for row in found.values()]
     known = await _for_list(request, Policies, {one for row in rows for one in row.policies})
     groups = await _for_list(request, Roles, {one for row in rows for one in row.roles})
-    method, service = request.query.get("authmethod"), request.query.get("servicename").lower()
+    method = request.query.get("authmethod")
+    service = request.query.get("servicename").lower()
     rows = [
         row
         for row in rows
@@ -705,7 +709,8 @@ def _expiration(body: Json) -> tuple[int, int]:
     Both are 0 for a token that never expires. If the body sets only a TTL, ExpirationTime is 0. If it sets both, the
     earlier one applies.
     """
-    ttl_ns, expires_ms = body["expiration_ttl"] or 0, _expiration_time_ms(body)
+    ttl_ns = body["expiration_ttl"] or 0
+    expires_ms = _expiration_time_ms(body)
     if ttl_ns and not _TTL_MIN_S * SECOND <= ttl_ns <= _TTL_MAX_S * SECOND:
         bound = "less than 1m0s" if ttl_ns < _TTL_MIN_S * SECOND else "more than 24h0m0s"
         raise HttpError(500, f"ExpirationTime cannot be {bound} in the future (was {format_duration(ttl_ns)})")
@@ -775,7 +780,8 @@ async def _accessor_of(agent: Agent, secret: str) -> str:
 async def clone_token(request: Request, agent: Agent) -> Response:
     """Creates a token with the same permissions and a new secret."""
     row = await _token_in_path(request)
-    old, body = read_row(TokenRow, row), read_body(request, _TOKEN, empty=True)
+    old = read_row(TokenRow, row)
+    body = read_body(request, _TOKEN, empty=True)
     if old.method:
         raise HttpError(500, "Cannot clone a token created from an auth method")
     given = {name: getattr(old, name) for name in ("policies", "roles", "identities", "is_local")}

@@ -161,7 +161,8 @@ async def connect(request: Request, agent: Agent) -> Response:
 async def _answer_instances(
     of: type[ServiceInstances] | type[ConnectInstances], request: Request, agent: Agent
 ) -> Response:
-    name, query = request.require("service", "Missing service name"), request.query
+    name = request.require("service", "Missing service name")
+    query = request.query
     view = _instances(tuple(query.all("tag")), tuple(query.all("node-meta")))
     if query.get("dc") == ALL_DATACENTERS:
         return await answer_all(request.reads, of(name), view)
@@ -259,7 +260,8 @@ async def register(request: Request, agent: Agent) -> Response:
     """
     body = read_body(request, _REGISTRATION)
     agent = await _agent_of(request, agent, body["datacenter"])
-    node_name, service = _node_of(body), body["service"]
+    node_name = _node_of(body)
+    service = body["service"]
     if not body["address"] and not body["skip_node_update"]:
         raise HttpError(500, "Must provide address if SkipNodeUpdate is not set")
     checks = [check for check in (body["check"], *(body["checks"] or ())) if check is not None]

@@ -195,7 +195,9 @@ async def changes_in(request: Request) -> ChangeEntries:
     """Decode the writes and deletions in the body of `apply`. Raises BadRequest and HttpError."""
     body = _body(request)
     given = body.pop("Write", None) or []
-    rest, writes, faults = _read(request, _BESIDE_WRITES, body), [], list[FieldError]()
+    rest = _read(request, _BESIDE_WRITES, body)
+    writes = []
+    faults = list[FieldError]()
     for i, one in enumerate(given if isinstance(given, list) else [given]):
         entry, found = await entry_in(request, one)
         writes.append(entry)

@@ -78,7 +78,8 @@ async def update(request: Request, agent: Agent) -> Response:
     body = read_body(request, _UPDATE)
     agent = await named_in_body(request, agent, body["datacenter"])
     given = body["coord"] or {}
-    vec, others = given.get("vec"), [given.get(name) or 0 for name in ("error", "adjustment", "height")]
+    vec = given.get("vec")
+    others = [given.get(name) or 0 for name in ("error", "adjustment", "height")]
     if type(vec) is not list or not all(type(number) in (int, float) for number in (*vec, *others)):
         raise BadRequest("Request decode failed: Coord must have a list of numbers Vec, and numbers")
     coordinate = CoordinateRow(body["node"], tuple(map(float, vec)), *map(float, others))

@@ -47,7 +47,8 @@ async def every(request: Request, agent: Agent) -> Response:
 
     Beyond Consul: it includes events from before the agent started.
     """
-    name, node = request.query.get("name"), agent.node_name
+    name = request.query.get("name")
+    node = agent.node_name
     services = tuple(sorted((service_id, service.row.tags) for service_id, service in agent.local.services.items()))
 
     def keep(key: Key, row: Row) -> bool:

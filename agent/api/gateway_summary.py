@@ -160,7 +160,8 @@ async def _presented(target: _Target, context: ssl.SSLContext) -> Json:
         presented = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
         writer.transport.abort()
         certificate = x509.load_der_x509_certificate(presented)
-        subject, expires = certificate.subject.rfc4514_string(), certificate.not_valid_after_utc
+        subject = certificate.subject.rfc4514_string()
+        expires = certificate.not_valid_after_utc
     except ssl.SSLError as error:
         return shown | {"Error": f"the TLS handshake failed: {describe(error)}"}
     except ConnectionResetError:

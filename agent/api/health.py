@@ -36,7 +36,8 @@ from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow, read_row
 from rostra.wire.sized_cache import sized_cache
 
 _SERVICE_ID = CheckRow._fields.index("service_id")
-_NAME, _ID = NodeRow._fields.index("name"), ServiceRow._fields.index("id")
+_NAME = NodeRow._fields.index("name")
+_ID = ServiceRow._fields.index("id")
 
 
 def named_instance(row: Row) -> Json:
@@ -75,7 +76,8 @@ async def connect(request: Request, agent: Agent) -> Response:
 
 
 async def _answer_instances(of: Callable[[str], Query[object]], request: Request, agent: Agent) -> Response:
-    name, query = request.require("service", "Missing service name"), request.query
+    name = request.require("service", "Missing service name")
+    query = request.query
     view = _instances(query.flag("passing"), tuple(query.all("tag")), tuple(query.all("node-meta")))
     if query.get("dc") == ALL_DATACENTERS:
         response = await answer_all(request.reads, of(name), view)

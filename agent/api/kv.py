@@ -36,7 +36,8 @@ async def read(request: Request, agent: Agent) -> Response:
 
     Beyond Consul: a blocking query on a key is woken only by changes to that key.
     """
-    prefix, query = request.params["key"], request.query
+    prefix = request.params["key"]
+    query = request.query
     if query.has("keys"):
         separator = query.get("separator")
         view = _names(len(prefix) if separator else 0, separator).all

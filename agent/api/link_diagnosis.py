@@ -128,7 +128,8 @@ async def _ask(servers: Servers, caller: Caller, primary: str) -> Json | None:
 
 async def _followers(agent: Agent, primary: str) -> list[str] | None:
     """Ask the primary which datacenters follow it. Return None if this site is no follower or gets no valid reply."""
-    link, site = agent.datacenters.links().get(primary), agent.datacenters.known_site(primary)
+    link = agent.datacenters.links().get(primary)
+    site = agent.datacenters.known_site(primary)
     if link is None or link.state != ACTIVE or site is None:
         return None
     try:

@@ -30,7 +30,8 @@ async def mesh_check(request: Request, agent: Agent) -> Response:
     the targets of that upstream in failover order. A link's reason needs `operator:read`, or `service:write` on the
     proxy's service.
     """
-    can, proxy_id = request.can, request.query.get("proxy")
+    can = request.can
+    proxy_id = request.query.get("proxy")
     proxy = agent.envoys.proxy(proxy_id)
     if proxy_id and proxy is None:
         raise NotFound(f"no sidecar or gateway {proxy_id[:NAME_CHARS_MAX]} is registered with this agent")

@@ -180,7 +180,8 @@ async def _or_empty(request: Request, agent: Agent, response: Awaitable[Response
 
 
 def _peering_json(key: Key, row: Row) -> Json:
-    link, own = read_row(LinkRow, row[0]), read_row(PeeringRow, row[1])
+    link = read_row(LinkRow, row[0])
+    own = read_row(PeeringRow, row[1])
     addresses = dict.fromkeys([*link.addresses, *(server[1:3] for server in link.servers)])
     optional = {"Meta": own.meta, "PeerID": own.peer_id, "PeerCAPems": link.ca_pems, "Reason": link.reason}
     if own.has_dialled:  # clients tell the dialling side by these
@@ -202,7 +203,8 @@ def _imported_json(key: Key, row: Row) -> Json:
     return {"Service": one.service, "SourcePeer": one.site}
 
 
-_PEERING, _IMPORTED = Shape(_peering_json), Shape(_imported_json)
+_PEERING = Shape(_peering_json)
+_IMPORTED = Shape(_imported_json)
 
 ROUTES = not_forwarded(
     Route("GET", "/v1/peerings", peerings, at_servers, query=read_parameters()),

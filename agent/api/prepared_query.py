@@ -41,7 +41,8 @@ from rostra.server.state.protocols import Query
 from rostra.server.state.rows import NodeRow, read_row
 
 _NOT_FOUND = "Query not found"
-_NAME, _ADDRESS = NodeRow._fields.index("name"), NodeRow._fields.index("address")
+_NAME = NodeRow._fields.index("name")
+_ADDRESS = NodeRow._fields.index("address")
 
 _TARGET = Table(fields(types.TEXT, "datacenter peer"), fields(types.PARTITION, "partition"))
 _FAILOVER = Table(
@@ -124,7 +125,8 @@ def _checked(body: dict[str, Any]) -> dict[str, object]:
     Fields that have their default value are omitted. Raises HttpError if the query is invalid.
     """
     service = body["service"]
-    template, failover = body.get("template") or {}, service.pop("failover")
+    template = body.get("template") or {}
+    failover = service.pop("failover")
     found = {name: body.get(name) for name in ("name", "session", "token")} | service
     found |= {
         "template": template.get("type"),

@@ -22,7 +22,8 @@ async def refused_registrations(request: Request, agent: Agent) -> Response:
 
     Beyond Consul: Consul shows the reason only in the log of the instance's agent.
     """
-    service, node = request.query.get("name"), agent.node_name
+    service = request.query.get("name")
+    node = agent.node_name
     if agent.is_remote:
         reported = await agent.servers.call(REFUSALS_LIST, {"service": service}, caller=request.caller)
         return json_response([dict(zip(_FIELDS, row)) for row in sorted(reported)])

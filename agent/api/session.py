@@ -54,10 +54,12 @@ async def create(request: Request, agent: Agent) -> Response:
     if not node_name:
         raise HttpError(500, "Must provide Node")
     node_checks, checks = _checks(body)
-    delay_ns, ttl = body.get("lock_delay"), body.get("ttl") or ""
+    delay_ns = body.get("lock_delay")
+    ttl = body.get("ttl") or ""
     if delay_ns is None:
         delay_ns = 15 * SECOND
-    delay_ms, ttl_ms = _round_up_ms(delay_ns), _ttl_ms(ttl, agent)
+    delay_ms = _round_up_ms(delay_ns)
+    ttl_ms = _ttl_ms(ttl, agent)
     command = CreateSession(
         id=str(uuid.uuid4()),
         node=node_name,

@@ -43,7 +43,8 @@ async def save(request: Request, agent: Agent) -> Response:
     mode = "stale" if request.query.has("stale") else "default"
     state = agent.servers.download(SNAPSHOT_SAVE, {"mode": mode}, caller=request.caller)
     about: dict[str, Any] = unpack(await anext(state))
-    known_leader, contact_ms = about.pop("known_leader"), about.pop("contact_ms")
+    known_leader = about.pop("known_leader")
+    contact_ms = about.pop("contact_ms")
     origin = Origin(**about, saved_at_ms=int(time.time() * 1000))
     headers = {
         "Content-Type": "application/x-gzip",
@@ -127,13 +128,15 @@ async def _gathered(pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
     """Combine small chunks into larger ones, because passing a small chunk to a thread costs more than
     processing it.
     """
-    gathered, size = list[bytes](), 0
+    gathered = list[bytes]()
+    size = 0
     async for piece in pieces:
         gathered.append(piece)
         size += len(piece)
         if size >= PIECE_BYTES:
             yield b"".join(gathered)
-            gathered, size = [], 0
+            gathered = []
+            size = 0
     yield b"".join(gathered)
 
 

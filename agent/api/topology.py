@@ -71,7 +71,8 @@ class _Mesh:
     """The catalog, configuration entries and intentions that the caller may read, keyed by lower-case name."""
 
     def __init__(self, datacenter: str, default_allow: bool, entries: dict[EntryKey, Json]) -> None:
-        self._datacenter, self._default_allow = datacenter, default_allow
+        self._datacenter = datacenter
+        self._default_allow = default_allow
         self._entries = entries
         self._intentions: dict[tuple[str, str], IntentionRow] = {}
         self._checks: defaultdict[tuple[str, str], list[CheckRow]] = defaultdict(list)
@@ -140,7 +141,8 @@ class _Mesh:
         if row.kind != SIDECAR:
             self.service(row.name).instances.append(row)
             return
-        proxy, service = row.proxy or {}, self.service(mesh_destination(row))
+        proxy = row.proxy or {}
+        service = self.service(mesh_destination(row))
         service.sidecars.append(row)
         service.transparent.append(merged(proxy | {"upstreams": ()}, self._entries.get).get("mode") == "transparent")
         service.upstreams.update(
@@ -209,7 +211,8 @@ async def topology(request: Request, agent: Agent) -> Response:
     """Returns the upstreams and downstreams of a service. `kind` is required: empty, `ingress-gateway` or
     `api-gateway`.
     """
-    name, kind = request.require("service", "Missing service name"), request.query.get("kind")
+    name = request.require("service", "Missing service name")
+    kind = request.query.get("kind")
     if not request.query.has("kind"):
         raise HttpError(400, "Missing service kind: add ?kind= for an ordinary service")
     if kind not in ("", INGRESS, API):

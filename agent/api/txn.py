@@ -72,7 +72,8 @@ async def transaction(request: Request, agent: Agent) -> Response:
             parts[at] = _PART_OF[what](given)
         except HttpError as e:
             invalid.append((at, e.message))
-    names, valid = [what for what, _ in operations], list(parts.values())
+    names = [what for what, _ in operations]
+    valid = list(parts.values())
     if invalid and all(map(_is_unconditional, valid)):  # no other operation can fail, so skip the Raft log
         denied = await _denied(request, agent, valid) if valid and agent.config.acl_enabled else ()
         return _answer(names, _with_errors((denied, ()), list(parts), invalid))
@@ -83,7 +84,8 @@ async def transaction(request: Request, agent: Agent) -> Response:
     answer = await agent.servers.call(TXN_READ, args, caller=request.caller)
     if invalid:
         return _answer(names, _with_errors(answer["outcome"], list(parts), invalid))
-    known, contact_ms = answer["known_leader"], answer["last_contact_ms"]
+    known = answer["known_leader"]
+    contact_ms = answer["last_contact_ms"]
     response = _answer(
         names, answer["outcome"], Index=0, LastContact=contact_ms, KnownLeader=known, ConsistencyLevel=""
     )

@@ -50,7 +50,8 @@ async def nodes(request: Request, agent: Agent) -> Response:
     is_meant = compile_filter(request, _NODE_FIELDS)
     found = await request.reads.all(Nodes(), Services(), Checks())
     of_nodes, of_services, of_checks = (entry.rows for entry in found)
-    services, checks = await _on_nodes(of_services, _service), await _on_nodes(of_checks, _check)
+    services = await _on_nodes(of_services, _service)
+    checks = await _on_nodes(of_checks, _check)
     every = (_node(row, services[name], checks[name]) async for name, row in in_turns(of_nodes))
     shown = [dump_json(one) async for one in every if is_meant(one)]
     return Response(200, as_array(shown), {"Content-Type": JSON_TYPE})
@@ -70,7 +71,8 @@ async def node(request: Request, agent: Agent) -> Response:
 
 async def services(request: Request, agent: Agent) -> Response:
     """Lists a summary of each service: its nodes, and the number of checks with each status."""
-    is_meant, is_filtered = compile_filter(request, INSTANCE_FIELDS), bool(request.query.get("filter"))
+    is_meant = compile_filter(request, INSTANCE_FIELDS)
+    is_filtered = bool(request.query.get("filter"))
     found = await request.reads.all(Services(), Checks(), Nodes())
     of_services, _, of_nodes = (entry.rows for entry in found)
     checks = await checks_by_owner(found[1])

@@ -44,7 +44,8 @@ def _member(key: Key, row: Row) -> dict[str, str]:
     return shown | {"Key": member.key_hash, "Issuer": member.issuer}
 
 
-_PROBLEM, _MEMBER = Shape(_problem), Shape(_member)
+_PROBLEM = Shape(_problem)
+_MEMBER = Shape(_member)
 
 
 async def access(request: Request, agent: Agent) -> Response:
@@ -80,7 +81,8 @@ async def totals(request: Request, agent: Agent) -> Response:
 
 async def _summed(request: Request, agent: Agent, asked: SummaryRequest) -> Response:
     asked["details"] = request.query.flag("details")
-    lists, parts = msgpack.Unpacker(), []
+    lists = msgpack.Unpacker()
+    parts = []
     async with (
         agent.summary_slots,
         aclosing(agent.servers.download(UI_SERVICES, asked, caller=request.caller)) as sent,

@@ -12,7 +12,10 @@ from typing import NamedTuple
 from rostra.agent.checks.spec import CheckSpec
 from rostra.server.state.rows import CheckRow, is_maintenance
 
-PASSING, WARNING, CRITICAL, MAINTENANCE = "passing", "warning", "critical", "maintenance"
+PASSING = "passing"
+WARNING = "warning"
+CRITICAL = "critical"
+MAINTENANCE = "maintenance"
 _ORDER = {PASSING: 0, WARNING: 1, CRITICAL: 2, MAINTENANCE: 3}
 
 

@@ -27,7 +27,8 @@ class ExposedChecks:
         self, ports: tuple[int, int], registered: Container[str], is_taken: Callable[[str, int], bool]
     ) -> None:
         self._range = range(max(ports[0], 1), ports[1] + 1)
-        self._registered, self._is_taken = registered, is_taken
+        self._registered = registered
+        self._is_taken = is_taken
         self._ports: dict[str, int] = {}  # by check ID
         #: By proxy: its host, and the checks that it exposes. A reconnecting Envoy briefly has two entries.
         self._served: dict[object, tuple[str, set[str]]] = {}

@@ -15,7 +15,9 @@ from dataclasses import dataclass
 from rostra.agent.checks.check import CRITICAL, PASSING, WARNING
 
 HALF_LIFE_S = 120.0
-HELD_ABOVE, FREE_AT, SCORE_MAX = 5.0, 3.0, 6.0
+HELD_ABOVE = 5.0
+FREE_AT = 3.0
+SCORE_MAX = 6.0
 _RANKS = {PASSING: 0, WARNING: 1, CRITICAL: 2}
 
 
@@ -41,7 +43,8 @@ class Flaps:
 
         While the check is being damped, that is its worst recent status. Otherwise it is `status`.
         """
-        was_held, has_fallen = self.is_held(now), _rank(status) > _rank(self.status)
+        was_held = self.is_held(now)
+        has_fallen = _rank(status) > _rank(self.status)
         if self.status == self._worst:
             self._worst_at = now
         self.status = status
@@ -50,7 +53,8 @@ class Flaps:
         if not was_held or is_past or _rank(status) > _rank(self._worst):
             self._worst = status
         if has_fallen:
-            self._score, self._scored_at = min(SCORE_MAX, self.score(now) + 1), now
+            self._score = min(SCORE_MAX, self.score(now) + 1)
+            self._scored_at = now
             if was_held or self._score > HELD_ABOVE:
                 self.held_until = now + HALF_LIFE_S * math.log2(self._score / FREE_AT)
         return self._worst

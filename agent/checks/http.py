@@ -32,7 +32,8 @@ _SECRET = frozenset(("authorization", "www-authenticate", "cookie", "cookie2"))
 async def run(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
     """Send the request and follow redirects. Network and protocol errors become a critical result."""
     method = asked = spec.method.upper() or "GET"
-    url, location = spec.http, ""
+    url = spec.http
+    location = ""
     try:
         parts = first = parse(url)
     except ValueError as error:
@@ -121,7 +122,8 @@ class Exchange(asyncio.Protocol):
         loop = asyncio.get_running_loop()
         self.decided: asyncio.Future[None] = loop.create_future()
         self.ended: asyncio.Future[None] = loop.create_future()
-        self._request, self._turns = request, get_scheduler()
+        self._request = request
+        self._turns = get_scheduler()
         self._transport: asyncio.Transport | None = None
         self._waits = self._is_closed = False
 
@@ -154,7 +156,8 @@ class Exchange(asyncio.Protocol):
 
     def _handle(self) -> bool:
         """Parse the received data until this time slice is used up. Return True if all of it was parsed."""
-        response, room = self.response, self._turns.has_budget
+        response = self.response
+        room = self._turns.has_budget
         is_all = True
         try:
             while is_all and response.step():

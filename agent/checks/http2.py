@@ -30,7 +30,9 @@ if TYPE_CHECKING:
 
 _PING = b"rostra!?"
 #: More than a server needs to send up to the end of its response.
-_BYTES_MAX, _HEADERS_BYTES_MAX, _PIECE_BYTES = 64 << 10, 4096, 4096
+_BYTES_MAX = 64 << 10
+_HEADERS_BYTES_MAX = 4096
+_PIECE_BYTES = 4096
 #: `ServingStatus` of grpc.health.v1, by number.
 _SERVING = {0: "UNKNOWN", 1: "SERVING", 2: "NOT_SERVING", 3: "SERVICE_UNKNOWN"}
 
@@ -137,7 +139,8 @@ async def _events(
     connection: H2Connection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
 ) -> AsyncGenerator[Event]:
     """Yield HTTP/2 events until the connection closes. Pending output is sent before each read."""
-    left, frames = _BYTES_MAX, Frames(_HEADERS_BYTES_MAX)
+    left = _BYTES_MAX
+    frames = Frames(_HEADERS_BYTES_MAX)
     while left > 0:
         writer.write(connection.data_to_send())
         await writer.drain()

@@ -85,7 +85,8 @@ def asked_for(given: Mapping[str, object]) -> Kind:
     said = {name for name, value in given.items() if _is_set(value)}
     asked = [kind for kind in KINDS if not said.isdisjoint(kind.asked_by) and said.issuperset(kind.also)]
     is_probed = any(kind.probe for kind in asked)
-    has_interval, has_ttl = "interval" in said, "ttl" in said
+    has_interval = "interval" in said
+    has_ttl = "ttl" in said
     if has_interval and has_ttl:
         raise _invalid("Interval and TTL cannot both be specified")
     if is_probed and not has_interval:

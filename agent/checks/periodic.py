@@ -36,7 +36,8 @@ async def run_periodically(
 
     `is_critical` returns whether the check's status, as opposed to its last result, is critical.
     """
-    loop, kind = asyncio.get_running_loop(), kinds.of(spec)
+    loop = asyncio.get_running_loop()
+    kind = kinds.of(spec)
     await asyncio.sleep(settles_s + random() * min(spec.interval_s, FIRST_RUN_WITHIN_S))
     due = loop.time()
     pause_s = spec.interval_s if kind.runs_programs else FIRST_PAUSE_S

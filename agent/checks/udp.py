@@ -16,7 +16,9 @@ _MESSAGE = b"rostra"
 
 async def run(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
     """Send one datagram, and wait up to the timeout for a refusal. Errors become a critical result."""
-    host, port, loop = "", 0, asyncio.get_running_loop()
+    host = ""
+    port = 0
+    loop = asyncio.get_running_loop()
     refused: OSError | ValueError
     try:
         host, name = tcp.split_address(spec.udp)

@@ -14,7 +14,9 @@ import sys
 
 
 def main(argv: list[str]) -> None:
-    lifeline, timeout_s, keep = int(argv[1]), float(argv[2]), int(argv[3])
+    lifeline = int(argv[1])
+    timeout_s = float(argv[2])
+    keep = int(argv[3])
     program = argv[4:]
     os.set_inheritable(lifeline, False)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -52,7 +54,10 @@ def _watch(lifeline: int, out: int, ended: int, timeout_s: float, keep: int) -> 
         poll.register(fd, select.POLLIN)
     clock = os.times
     deadline = clock().elapsed + timeout_s
-    tail, total, timed_out, running = b"", 0, False, True
+    tail = b""
+    total = 0
+    timed_out = False
+    running = True
     while running:
         left = deadline - clock().elapsed
         events = poll.poll(max(0, int(left * 1000) + 1)) if left > 0 else []

@@ -27,7 +27,8 @@ from rostra.wire.methods.acl import ACL_RESOLVE
 
 KNOWN_MAX = 4096
 #: How long to wait for the servers: if the token is cached, and if it is not.
-FRESH_S, ASK_S = 0.2, 2.0
+FRESH_S = 0.2
+ASK_S = 2.0
 _PERMISSIONS_HASH = watch_key_hash(PERMISSIONS_KEY)
 
 
@@ -42,7 +43,8 @@ class AgentAuthorizers:
 
         "deny" denies every request and "allow" allows every request. Any other value uses the cached permissions.
         """
-        self._servers, self._down_policy = servers, down_policy
+        self._servers = servers
+        self._down_policy = down_policy
         self._known: LimitedMap[str, Known] = LimitedMap(KNOWN_MAX)  # by token
         self._is_old = False  # the cached permissions may be outdated
         servers.on_invalidated(self._on_invalidated)

@@ -134,7 +134,8 @@ def azure(keys: dict[str, str]) -> Iterator[str]:
 
     if not (subscription := given("subscription_id", "ARM_SUBSCRIPTION_ID")):
         raise Incomplete("add subscription_id=, or set ARM_SUBSCRIPTION_ID")
-    tenant, client = given("tenant_id", "ARM_TENANT_ID"), given("client_id", "ARM_CLIENT_ID")
+    tenant = given("tenant_id", "ARM_TENANT_ID")
+    client = given("client_id", "ARM_CLIENT_ID")
     secret = given("secret_access_key", "ARM_CLIENT_SECRET")
     credential: Any
     if tenant and client and secret:

@@ -29,18 +29,23 @@ CONNECTING_S = 2.0
 #: The shortest of this many measurements is used, because noise only adds delay.
 KEPT = 5
 #: A coordinate stays unchanged if it moves less than this time, or this share of its largest component.
-STILL_S, STILL_SHARE = 1e-4, 0.1
+STILL_S = 1e-4
+STILL_SHARE = 0.1
 #: The reported error estimate. Distances between nodes are inexact: no server may be near either node.
 ERROR = 0.25
 #: Of the kernel's `struct tcp_info`: its size, and where the round-trip time is, in microseconds.
-_INFO_BYTES, _RTT_AT = 104, 68
+_INFO_BYTES = 104
+_RTT_AT = 68
 
 
 class CoordinateUpdater:
     """Measures this node's coordinate and reports it to the servers."""
 
     def __init__(self, node: str, session: Servers, known: KnownServers, tokens: Tokens | None = None) -> None:
-        self._node, self._session, self._known, self._tokens = node, session, known, tokens or Tokens()
+        self._node = node
+        self._session = session
+        self._known = known
+        self._tokens = tokens or Tokens()
         self._measured: dict[str, deque[float]] = {}  # by the server's key; infinite where none was reached
         self.coordinate: Coordinate | None = None
 

@@ -40,7 +40,9 @@ class RemoteServers(ServerRequests):
 
     def __init__(self, link: ServerLink, datacenter: str, is_active: Callable[[], bool]) -> None:
         super().__init__(random.uniform, ("dc", datacenter))
-        self._link, self.datacenter, self._is_active = link, datacenter, is_active
+        self._link = link
+        self.datacenter = datacenter
+        self._is_active = is_active
         self.trace_write = link.trace_write
 
     @property
@@ -82,7 +84,8 @@ class Datacenters:
     """The links of this site, from a watch. Without `link`, there are none."""
 
     def __init__(self, link: ServerLink | None = None, results: Results | None = None) -> None:
-        self._link, self._results = link, results
+        self._link = link
+        self._results = results
         self._live: Live[LinkRow] | None = None
         self._links: dict[str, LinkRow] = {}
         self._names: list[str] = []

@@ -63,7 +63,9 @@ class Discovery:
     """Caches the addresses of each `retry_join` entry. Stopping `tasks` cancels running lookups."""
 
     def __init__(self, tasks: Tasks, interval_s: float, *, now: Callable[[], float] = time.monotonic) -> None:
-        self._tasks, self._interval_s, self._now = tasks, interval_s, now
+        self._tasks = tasks
+        self._interval_s = interval_s
+        self._now = now
         self._states: dict[JoinSource, _State] = {}
         self._fleet = 0
         self._search_began_at = now()
@@ -108,7 +110,8 @@ class Discovery:
                     log.warn("discovered many addresses; trying samples", source=source.label, found=len(addresses))
             elif state.failure or set(addresses) != set(state.addresses):
                 log.info("discovered servers", source=source.label, addresses=" ".join(addresses))
-            state.addresses, state.failure = addresses, ""
+            state.addresses = addresses
+            state.failure = ""
         finally:
             state.due_at = self._now() + max(state.backoff.next_s(), self._round_s(source, state))
 
@@ -148,9 +151,13 @@ def _as_user(uid: int) -> dict[str, object]:
     try:
         user = pwd.getpwuid(uid)
     except KeyError:
-        group, groups, home = NO_GROUP, [], "/"
+        group = NO_GROUP
+        groups = []
+        home = "/"
     else:
-        group, groups, home = user.pw_gid, os.getgrouplist(user.pw_name, user.pw_gid), user.pw_dir
+        group = user.pw_gid
+        groups = os.getgrouplist(user.pw_name, user.pw_gid)
+        home = user.pw_dir
     environment = {"PATH": os.environ.get("PATH", os.defpath), "HOME": home}
     return {"user": uid, "group": group, "extra_groups": groups, "env": environment, "cwd": "/"}
 
@@ -163,7 +170,8 @@ async def _run(command: Sequence[str], given: bytes, timeout_s: float, options: 
     except OSError as e:
         raise LookupFailed(f"cannot run the program: {e.strerror}") from None
     assert process.stdout is not None
-    output, is_done = b"", False
+    output = b""
+    is_done = False
     try:
         async with asyncio.timeout(timeout_s):
             if process.stdin is not None:
@@ -173,7 +181,8 @@ async def _run(command: Sequence[str], given: bytes, timeout_s: float, options: 
                 output += chunk
                 if len(output) > OUTPUT_BYTES_MAX:
                     raise LookupFailed(f"the program printed more than {OUTPUT_BYTES_MAX} bytes")
-            status, is_done = await process.wait(), True
+            status = await process.wait()
+            is_done = True
     except TimeoutError:
         raise LookupFailed(f"the lookup did not finish within {timeout_s:g}s") from None
     finally:

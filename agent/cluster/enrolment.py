@@ -29,8 +29,10 @@ log = _log.get("enrolment")
 
 #: How often to check for a due renewal and to repeat the report.
 EVERY_S = 600.0
-RETRY_MIN_S, RETRY_MAX_S = 2.0, 300.0
-RELOAD_EVERY_S, RELOAD_AGAIN_S = 60.0, 0.5
+RETRY_MIN_S = 2.0
+RETRY_MAX_S = 300.0
+RELOAD_EVERY_S = 60.0
+RELOAD_AGAIN_S = 0.5
 
 
 class Certificate:
@@ -45,7 +47,10 @@ class Certificate:
         prove: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         """`prove` opens a new connection, and raises RostraError if the server rejects the new certificate."""
-        self._identity, self._servers, self._wall, self._prove = identity, servers, wall or WallClock(), prove
+        self._identity = identity
+        self._servers = servers
+        self._wall = wall or WallClock()
+        self._prove = prove
         self._wake = asyncio.Event()
         self._trust: TrustRow | None = None  # as the servers have said last
         self._is_proven = True  # some server has taken the present certificate
@@ -102,12 +107,14 @@ class Certificate:
 
     async def renew(self) -> None:
         """Renew the certificate if it is due, and report the trusted CAs. Raises RostraError."""
-        identity, trust = self._identity, self._trust
+        identity = self._identity
+        trust = self._trust
         if self._wall.now() >= identity.renew_at or not (trust is None or identity.trusts(*trust)):
             self._is_proven = not identity.is_enrolled
             answer = await self._servers.call(NODE_CERTIFICATE, {})
             try:
-                pem, anchors = str(answer["cert_pem"]), str(answer["anchors_pem"])
+                pem = str(answer["cert_pem"])
+                anchors = str(answer["anchors_pem"])
             except (TypeError, KeyError):
                 raise BadRequest("the server's response is not a certificate") from None
             trusts_secret = answer.get("trusts_secret") is not False

@@ -48,7 +48,8 @@ class Entry(RowSet[R]):
         self.rows = dict(sorted(answer.rows, key=itemgetter(0)))
         self.keys = list(self.rows)
         self.watch_keys = answer.watch_keys
-        self.reader, self.requires = reader, answer.requires
+        self.reader = reader
+        self.requires = answer.requires
         self.valid = True
         self.permissions_version = -1  # that of `Entries` when the result was read
         self.bytes_used = max(_ENTRY_BYTES_MIN, 256 + _estimate(answer.rows))
@@ -149,7 +150,8 @@ class Entries:
 
         It is not valid if a barrier has reported a later change of its data, or of any permissions.
         """
-        invalidated, floor = self._invalidated, self._floor
+        invalidated = self._invalidated
+        floor = self._floor
         if (
             not entry.watch_keys
             or entry.permissions_version != self.permissions_version
@@ -202,7 +204,8 @@ class Entries:
 
     def _drop(self, key: CacheKey) -> None:
         entry = self._entries.pop(key)
-        entry.valid, entry.on_grown = False, None
+        entry.valid = False
+        entry.on_grown = None
         self.bytes_used -= entry.bytes_used
         for watch_key in entry.watch_keys:
             keys = self._by_watch_key.get(watch_key)
@@ -213,7 +216,8 @@ class Entries:
 
     def _drop_all(self) -> None:
         for entry in self._entries.values():
-            entry.valid, entry.on_grown = False, None
+            entry.valid = False
+            entry.on_grown = None
         self._entries.clear()
         self._by_watch_key.clear()
         self._forget_rules()

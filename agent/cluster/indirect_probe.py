@@ -25,7 +25,8 @@ from rostra.wire.targets import ANYWHERE
 #: A server asks for fewer. More are dropped.
 PROBES_AT_ONCE = 32
 #: Pause before volunteering again: after a lost connection, and if the server has enough probers or is too old.
-AGAIN_S, UNWANTED_S = 1.0, 60.0
+AGAIN_S = 1.0
+UNWANTED_S = 60.0
 
 
 async def serve_indirect_probes(servers: Servers, identity: NodeIdentity) -> None:

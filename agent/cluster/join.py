@@ -97,8 +97,10 @@ class JoinListener:
         networks: Sequence[str] = (),
     ) -> None:
         self._networks = Networks(networks)
-        self._info, self._servers = info, servers
-        self._connections_max, self._idle_s = connections_max, idle_s
+        self._info = info
+        self._servers = servers
+        self._connections_max = connections_max
+        self._idle_s = idle_s
         self._prover = Prover(identity.key_path, identity.node_name)
         self._sockets: list[socket.socket] = []
         self._tasks = Tasks("join")
@@ -166,7 +168,9 @@ class _Asker(FrameConnection):
         self, info: Callable[[], AgentInfo], servers: Callable[[], Iterable[ServerHint]], prover: Prover
     ) -> None:
         super().__init__(self._answer, self._end, frame_bytes_max=REQUEST_BYTES_MAX)
-        self._info, self._servers, self._prover = info, servers, prover
+        self._info = info
+        self._servers = servers
+        self._prover = prover
         self._ended = asyncio.Event()
         self._asked = False
 
@@ -374,7 +378,8 @@ class _Asking(FrameConnection):
 def parse_address(address: str, port: int = PORT) -> tuple[str, int]:
     """Split `host`, `host:port`, `[v6]`, `[v6]:port` or a bare IPv6 address into host and port. Raises BadRequest."""
     text = address.strip()
-    host, given = text, ""
+    host = text
+    given = ""
     if text.startswith("["):
         host, bracket, rest = text[1:].partition("]")
         if not bracket or (rest and not rest.startswith(":")):

@@ -20,7 +20,8 @@ from rostra.wire.errors import RostraError
 from rostra.wire.methods.status import LIST_SERVERS
 
 #: How often the list is refreshed: on a client, and on a server, whose agent is local and is asked by joining nodes.
-EVERY_S, EVERY_AT_SERVER_S = 60.0, 2.0
+EVERY_S = 60.0
+EVERY_AT_SERVER_S = 2.0
 #: A cluster with fewer servers may still be growing, and could soon outlive all that the agent knows.
 REDUNDANT_SERVERS = 3
 #: The refresh interval in such a cluster. It is shorter than the default time until a new server votes.
@@ -41,7 +42,8 @@ class KnownServers:
     """The current list of servers. It is saved at `path`, if one is given."""
 
     def __init__(self, path: Path | None, *, every_s: float = EVERY_S) -> None:
-        self._path, self._every_s = path, every_s
+        self._path = path
+        self._every_s = every_s
         self.replicas: set[str] = set()  # the keys of those that never vote
         self.now: list[ServerAddress] = []  # as the servers said last
         self.fleet = 0  # the cluster's number of nodes; 0 from older servers

@@ -48,7 +48,10 @@ class ReadBatches:
     def __init__(
         self, servers: Servers, mode: Mode, entries: Entries, spawn: Callable[..., asyncio.Task[None]]
     ) -> None:
-        self._servers, self._mode, self._entries, self._spawn = servers, mode, entries, spawn
+        self._servers = servers
+        self._mode = mode
+        self._entries = entries
+        self._spawn = spawn
         self._queue: OrderedDict[_Key, _Queued] = OrderedDict()  # oldest first
         self._task: asyncio.Task[None] | None = None
 

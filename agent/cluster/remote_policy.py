@@ -24,7 +24,8 @@ class RemotePolicy:
 
     def __init__(self, site: Site, down_policy: str) -> None:
         """With the `down_policy` "deny", the last known permissions of a token are never used."""
-        self._site, self._keeps_permissions = site, down_policy != "deny"
+        self._site = site
+        self._keeps_permissions = down_policy != "deny"
         self._last: LimitedMap[str, Known] = LimitedMap(KNOWN_MAX)  # by token
         self._defaults: SiteDefaults | None = None
 

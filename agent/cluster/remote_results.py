@@ -61,7 +61,9 @@ class RemoteResults(Results):
         self, datacenter: str, servers: Servers, local: Results, connected_by: Callable[[float], Awaitable[RpcClient]]
     ) -> None:
         super().__init__(servers, bytes_max=BYTES_MAX, idle_s=local.idle_s)
-        self.datacenter, self.local, self.connected_by = datacenter, local, connected_by
+        self.datacenter = datacenter
+        self.local = local
+        self.connected_by = connected_by
         self._rounds: Rounds[tuple[Entry[Any], Barrier]] = Rounds(partial(self.tasks.start, "remote read"))
 
     async def fetch_with_barrier(
@@ -71,7 +73,8 @@ class RemoteResults(Results):
         return await self._rounds.join((key, mode), partial(self._revalidate, key, mode, token))
 
     async def _revalidate(self, key: tuple[Query[R], bytes], mode: Mode, token: str) -> tuple[Entry[R], Barrier]:
-        deadline, permissions_version = time.monotonic() + CONNECT_S, self.local.permissions_version
+        deadline = time.monotonic() + CONNECT_S
+        permissions_version = self.local.permissions_version
         while True:
             client = await self.connected_by(deadline)
             held = self.entries.get(key)
@@ -181,7 +184,8 @@ class RemoteLive(Live[R]):
             await asyncio.sleep(random.uniform(0.0, 0.01) if was_current else delays.next_s())  # noqa: S311 - jitter
 
     async def _receive(self, stream: Stream, held: Held) -> AsyncIterator[Delta[R]]:
-        outdated_at, has_result = None, False
+        outdated_at = None
+        has_result = False
         while (came := await stream.next()) is not None:
             if came.flags & STATUS:
                 status = read_status(came, self._remote.datacenter)
@@ -196,8 +200,11 @@ class RemoteLive(Live[R]):
                 self._seen = max(self._seen, chunk.index)
                 is_done = bool(chunk.flags & DONE)
                 if is_done:
-                    self._outdated_at, has_result = outdated_at, True
-                rows, removed, flags = list(chunk.rows), list(chunk.removed), chunk.flags
+                    self._outdated_at = outdated_at
+                    has_result = True
+                rows = list(chunk.rows)
+                removed = list(chunk.removed)
+                flags = chunk.flags
                 yield Delta(self._seen, bool(flags & FULL), is_done, (), rows, removed, bool(flags & HIDES))
                 if is_done:
                     self._report(outdated_at is not None)
@@ -216,5 +223,6 @@ class RemoteLive(Live[R]):
         """Tell the callbacks if the datacenter has become unreachable or reachable."""
         self._remote.last_barrier = Barrier(self.index, not is_unreachable, int(self.age_s * 1000))
         if is_unreachable != self._is_unreachable:
-            self._is_unreachable, self.changed_keys = is_unreachable, []
+            self._is_unreachable = is_unreachable
+            self.changed_keys = []
             self._tell()

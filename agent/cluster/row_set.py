@@ -111,9 +111,13 @@ class RowSet(Generic[R]):
         self._join(state)
 
     def _encode(self, state: ViewState, rows_max: int, seconds_max: float) -> None:
-        view, rows, parts, stale = state.view, self.rows, state.parts, state.stale
+        view = state.view
+        rows = self.rows
+        parts = state.parts
+        stale = state.stale
         shape = self._encoded.setdefault(view.shape, {}) if view.shape is not None else {}
-        keep, encode = view.keep, view.encode
+        keep = view.keep
+        encode = view.encode
         until = time.perf_counter() + seconds_max
         for _ in range(min(rows_max, len(stale))):
             # `popitem`, not `del`: after `del`, finding each next key would rescan the dict.

@@ -57,11 +57,13 @@ LAST_LOOK_S = 0.005
 LOCAL_PING_TIMEOUT_S = 5.0
 #: A server that has known no leader for so long may be cut off from the others while we are not.
 LEADERLESS_S = 3.0
-RECONNECT_MIN_S, RECONNECT_MAX_S = 0.05, 5.0
+RECONNECT_MIN_S = 0.05
+RECONNECT_MAX_S = 5.0
 #: How long to wait at most before the join addresses are asked again, while none of them knows a server.
 DISCOVER_MAX_S = 1.0
 #: Retry and log intervals after a rejection, which lasts until an operator acts or another node is declared dead.
-REFUSED_RETRY_S, REFUSED_TELL_S = 5.0, 60.0
+REFUSED_RETRY_S = 5.0
+REFUSED_TELL_S = 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +95,10 @@ class ServerLink(ServerRequests):
     ) -> None:
         """`addresses(has_failed)` returns the servers to try; `has_failed` is true if the last attempt failed."""
         super().__init__(jitter)
-        self._addresses, self._context, self._about, self._key_of = addresses, context, about, key_of
+        self._addresses = addresses
+        self._context = context
+        self._about = about
+        self._key_of = key_of
         self._spawn = spawn
         self._loop = asyncio.get_running_loop()
         self._connection: FrameConnection | None = None
@@ -214,7 +219,8 @@ class ServerLink(ServerRequests):
             connection, server = await self._dial(address)
             try:
                 trial = RpcClient(connection, server)
-                connection.on_frame, connection.on_lost = trial.on_frame, trial.on_lost
+                connection.on_frame = trial.on_frame
+                connection.on_lost = trial.on_lost
                 await by_deadline(trial.call("barrier", "default", 0), time.monotonic() + DIAL_S)
                 if self._connection is not None and self._may_move():
                     self._next = connection, server, address
@@ -258,8 +264,11 @@ class ServerLink(ServerRequests):
                     tried.insert(0 if isinstance(e, BadRequest) else len(tried), f"{address}: {e.message}")
                     continue
                 backoff.reset()
-                tried, told, self.last_error = [], 0.0, ""
-                refused, refusals = {}, RateLimited(log, REFUSED_TELL_S)
+                tried = []
+                told = 0.0
+                self.last_error = ""
+                refused = {}
+                refusals = RateLimited(log, REFUSED_TELL_S)
                 held = True
                 await self._hold(connection, server, address)
                 while (moved := self._next) is not None:
@@ -303,11 +312,14 @@ class ServerLink(ServerRequests):
                 self._client = None
             client.on_lost(reason)
 
-        connection.on_frame, connection.on_lost = client.on_frame, on_lost
+        connection.on_frame = client.on_frame
+        connection.on_lost = on_lost
         if not connection.open:
             return
         self.server_hello = server
-        self._client, self._connection, self._address = client, connection, address
+        self._client = client
+        self._connection = connection
+        self._address = address
         self._since = 0
         self.reconnects += 1
         self._invalidate(0, None)
@@ -352,7 +364,8 @@ class ServerLink(ServerRequests):
         except RostraError:
             pass
         finally:
-            self._left, self._address = address, None
+            self._left = address
+            self._address = None
             self._changed.clear()
             self._client = self._connection = self._shared = None
             if attaching is not None:

@@ -66,7 +66,8 @@ class ServerProcess:
                     f"{self._settings['data_dir']}/node-id is missing while a server process uses this directory: stop"
                     " that process; its next start reports what else is missing"
                 )
-            self._path, self.attached = path, True
+            self._path = path
+            self.attached = True
             log.info("attached to the running server process", socket=path)
         else:
             try:
@@ -121,7 +122,8 @@ class ServerProcess:
             log.info("the server process was restarted", pid=self.pid)
         child = self._child
         status = await child.wait()
-        self._child, self.is_up = None, False
+        self._child = None
+        self.is_up = False
         child.close()
         await self._not_again_if_damaged(status)
         raise TaskExited(f"exit status {status}")

@@ -45,7 +45,8 @@ class ServerRequests:
     """
 
     def __init__(self, jitter: Callable[[float, float], float], scope: tuple[str, ...] = ()) -> None:
-        self._jitter, self._scope = jitter, scope
+        self._jitter = jitter
+        self._scope = scope
         self._client_id = str(uuid.uuid4())
         self._sequence = 0
         #: The writes without a result, by sequence number. The value is None unless a subclass tracks the write.
@@ -113,7 +114,8 @@ class ServerRequests:
                     if client is None or not client.open:
                         client = await self.connected_by(deadline)
                     if kind in NEEDS and (needed := NEEDS.level(kind, args)) > max(client.level, FIRST_LEVEL):
-                        name, version = self.server_hello.get("name", ""), client.version or "an older version"
+                        name = self.server_hello.get("name", "")
+                        version = client.version or "an older version"
                         why = f"{kind} needs level {needed}: upgrade server {name}, which runs {version}"
                         raise Timeout(UNKNOWN) if is_unknown else Conflict(why, Reason.LEVEL_TOO_LOW)
                     origin = self._client_id, sequence, next(iter(self._outstanding))
@@ -247,7 +249,8 @@ class ServerRequests:
     def _of_older(self, refusal: BadRequest) -> BadRequest:
         if refusal.reason is not Reason.UNKNOWN_REQUEST:
             return refusal
-        version, what = self.server_hello.get("version", ""), refusal.message.partition(":")[0]
+        version = self.server_hello.get("version", "")
+        what = refusal.message.partition(":")[0]
         return BadRequest(
             f"the server runs version {version}, which does not support this: {what}", Reason.UNKNOWN_REQUEST
         )

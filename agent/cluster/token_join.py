@@ -73,7 +73,8 @@ async def _ask(server: str, key: str, identity: NodeIdentity, about: dict[str, s
                 raise NoLeader("the node at this address is not the server that the join token names")
             connection.send(hello("join", **about))
             client = RpcClient(connection, check_hello(await first))
-            connection.on_frame, connection.on_lost = client.on_frame, client.on_lost
+            connection.on_frame = client.on_frame
+            connection.on_lost = client.on_lost
             answer = await client.call("join")
     except ssl.SSLCertVerificationError:
         reason = "it is not a server of the cluster that created the join token, or the cluster CA was rotated"

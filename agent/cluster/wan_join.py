@@ -33,7 +33,8 @@ from rostra.wire.methods.links import (
 
 log = logging.get("link")
 
-CONSUL_WAN_PORT, CONSUL_RPC_PORT = 8302, 8300
+CONSUL_WAN_PORT = 8302
+CONSUL_RPC_PORT = 8300
 #: The timeout of one attempt, which may try each address of a link token.
 ATTEMPT_S = 45.0
 FIRST_PAUSE_S = 0.5
@@ -94,7 +95,10 @@ class ConfiguredLinks:
         config: Callable[[], Config],
         discovery: Discovery,
     ) -> None:
-        self._servers, self._results, self._tokens, self._config = servers, results, tokens, config
+        self._servers = servers
+        self._results = results
+        self._tokens = tokens
+        self._config = config
         self._discovery = discovery
         self._attempts: dict[str, list[LinkAttempt]] = {}  # the latest ones, by address
         self._finished: set[str] = set()  # link tokens
@@ -130,7 +134,8 @@ class ConfiguredLinks:
         states = await self._states()
 
         def is_settled(attempt: LinkAttempt) -> bool:
-            outcome, state = attempt["outcome"], states.get(attempt["datacenter"])
+            outcome = attempt["outcome"]
+            state = states.get(attempt["datacenter"])
             return outcome == "own" or state == ACTIVE or (outcome == "removed" and state not in ACCEPTED)
 
         if not states or any(state != ACTIVE for state in states.values()) or not self._found:
@@ -174,7 +179,9 @@ class ConfiguredLinks:
 
 
 def _report(attempt: LinkAttempt, source: str) -> None:
-    outcome, datacenter, reason = attempt["outcome"], attempt["datacenter"], attempt["reason"]
+    outcome = attempt["outcome"]
+    datacenter = attempt["datacenter"]
+    reason = attempt["reason"]
     if outcome == "waiting":
         log.warn("the other datacenter has not accepted the link yet", datacenter=datacenter, hint=reason)
     elif outcome == "removed":

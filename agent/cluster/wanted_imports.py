@@ -25,7 +25,8 @@ from rostra.wire.methods.imports import IMPORTS_WANT, WANT_EVERY_S, WANT_SERVICE
 log = get("agent.imports")
 
 #: The pause after a request has failed, and after the servers have refused it.
-RETRY_S, REFUSED_RETRY_S = 1.0, 15.0
+RETRY_S = 1.0
+REFUSED_RETRY_S = 15.0
 
 
 class _Want(NamedTuple):
@@ -45,7 +46,8 @@ class WantedImports:
         results.on_new_watch = self._note
 
     async def run(self) -> None:
-        clock, results = asyncio.get_running_loop().time, self._results
+        clock = asyncio.get_running_loop().time
+        results = self._results
         while True:
             await self._changed.wait()
             links = results.live(Links())
@@ -85,7 +87,9 @@ class WantedImports:
                 await self._ask(wants[at : at + WANT_SERVICES_MAX])
 
     async def _ask(self, wants: Sequence[_Want]) -> None:
-        site, services, pause_s = wants[0].query.site, [want.query.service for want in wants], WANT_EVERY_S
+        site = wants[0].query.site
+        services = [want.query.service for want in wants]
+        pause_s = WANT_EVERY_S
         try:
             caller = Caller(wants[0].token)
             await self._results.servers.call(IMPORTS_WANT, {"site": site, "services": services}, caller=caller)

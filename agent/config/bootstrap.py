@@ -90,7 +90,8 @@ def _usable_fields(found: LoadState, given: dict[str, tuple[str, object]]) -> di
     """Return the supported keys of `ca_config`, and warn about each of the others."""
     from rostra.server.ca.settings import CONFIG, OF_A_VAULT
 
-    provider, origin = found.values["ca_provider"], found.origin("ca_config")
+    provider = found.values["ca_provider"]
+    origin = found.origin("ca_config")
     names = [field.name for field in CONFIG.fields]
     of_other_provider = ("PrivateKey", "RootCert") if provider == "vault" else ("Token", *OF_A_VAULT)
     fields = {}

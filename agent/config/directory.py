@@ -24,9 +24,11 @@ def files_in(found: LoadState, directory: str, *, has_format: bool) -> list[str]
     except OSError as e:
         cannot_read(found, "directory", directory, why_not(directory, e))
         return []
-    files, skipped = [], []
+    files = []
+    skipped = []
     for name in names:
-        path, has_suffix = os.path.join(directory, name), name.endswith(SUFFIXES)
+        path = os.path.join(directory, name)
+        has_suffix = name.endswith(SUFFIXES)
         if name.startswith(".#") or (not has_suffix and is_hidden_or_backup(name)):
             continue  # `.#a.hcl` is the lock of Emacs, a link that leads nowhere
         if has_suffix and _is_masked(path):

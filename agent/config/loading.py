@@ -154,7 +154,8 @@ class Loading(LoadState):
         value = self.convert(kind.parse, kind, text, f"-{name}", "")
         if value is BAD:
             return
-        given, field_name = Given(value, f"-{name}", ""), _FIELD_OF_FLAG.get(name)
+        given = Given(value, f"-{name}", "")
+        field_name = _FIELD_OF_FLAG.get(name)
         if field_name is None:
             self.ignored[f"-{name}"] = given
             return
@@ -226,7 +227,8 @@ class Loading(LoadState):
 
     def take_settings(self, document: hcl.Document, value: Json, tree: Json, prefix: str) -> None:
         for name, raw, item, where in self.known(document, value, tree, prefix):
-            node, key = tree[name], prefix + name
+            node = tree[name]
+            key = prefix + name
             if node == _UNUSED_LEAF:
                 if item != [] or key not in self.ignored:  # lists are joined
                     self.ignored[key] = Given(item, where, prefix + raw if name.endswith("*") else key)
@@ -359,7 +361,8 @@ class _FileDecoder(Decoder):
 
     def __init__(self, loading: Loading, document: hcl.Document, where: str) -> None:
         super().__init__()
-        self._loading, self._document = loading, document
+        self._loading = loading
+        self._document = document
         self._positions: dict[Path, str] = {(): where}
 
     def members(self, table: Table, raw: object, at: Cursor) -> Iterator[tuple[str, object]]:

@@ -110,7 +110,8 @@ class LoadState:
                     value = setting.kind.combine(other.value, value)
                 elif other.value != value and other.key in setting.keys and _is_alias(other.key, chosen.key):
                     self.concern(other.where, other.key, f"overridden by {chosen.key} ({chosen.where}); remove one")
-            self.values[name], self.origins[name] = value, (chosen.where, chosen.key)
+            self.values[name] = value
+            self.origins[name] = (chosen.where, chosen.key)
 
     def watch(self, path: str) -> None:
         """Note a file or directory for `auto_reload_config`. Call it before reading, so that no change is missed."""

@@ -109,7 +109,8 @@ def _verdict(loading: Loading, key: _Key) -> Finding:
         return Finding(key.where, key.written, UNSUPPORTED if is_missed else IGNORED, row.reason)
     if key.name in loading.unused:
         return Finding(key.where, key.written, IGNORED, "it has no effect in this configuration, as on a client agent")
-    setting, last = SETTINGS[key.setting], loading.given.get(key.name)
+    setting = SETTINGS[key.setting]
+    last = loading.given.get(key.name)
     if last is not None and last.where != key.where and not setting.kind.combine:
         return Finding(key.where, key.written, OVERRIDDEN, f"it is set again at {last.where}")
     return Finding(key.where, key.written, APPLIED, setting.help)

@@ -27,7 +27,8 @@ _UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12
 #: The last label has a letter, so that a mistyped address is not taken for a name.
 _HOST_NAME = re.compile(r"(?:[\w-]{1,63}\.){0,32}(?=[\w-]*[A-Za-z])[\w-]{1,63}\.?", re.ASCII)
 RECURSORS_PER_NAME_MAX = 4
-TAGGED_ADDRESSES_MAX, TAGGED_CHARS_MAX = 64, 255
+TAGGED_ADDRESSES_MAX = 64
+TAGGED_CHARS_MAX = 255
 #: A valid response header. It must not allow header injection or response splitting.
 _HEADER = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+: [\t -~\xa0-\xff]*")
 
@@ -203,14 +204,16 @@ def _settle_federation(found: LoadState) -> None:
         for name in ("retry_join_wan", "start_join_wan", "link_token", "primary_gateways", "links_through_gateways"):
             if name in found.origins:
                 found.unused[found.origins[name][1]] = None
-    v["retry_join_wan"], v["primary_gateways"] = (*v["retry_join_wan"], *v["primary_gateways"]), ()
+    v["retry_join_wan"] = (*v["retry_join_wan"], *v["primary_gateways"])
+    v["primary_gateways"] = ()
     _settle_joins(found, "retry_join_wan", "join_wan_sources")
 
 
 def _settle_cloud(found: LoadState, source: JoinSource, setting: str) -> JoinSource:
     import json
 
-    keys, (where, key) = json.loads(source.details.reveal()), found.origin(setting)
+    keys = json.loads(source.details.reveal())
+    where, key = found.origin(setting)
     for name in CREDENTIALS:
         for kind in ("file", "env"):
             if (reference := keys.pop(f"{name}_{kind}", None)) is None:
@@ -265,7 +268,8 @@ def _settle_recursor(found: LoadState, recursor: str) -> list[str]:
 
 def _settle_acls(found: LoadState) -> None:
     v = found.values
-    is_explicit, legacy = "acl_enabled" in found.origins, found.given.get("acl_datacenter")
+    is_explicit = "acl_enabled" in found.origins
+    legacy = found.given.get("acl_datacenter")
     if legacy is not None and not is_explicit:
         v["acl_enabled"] = True  # in Consul this key enables ACLs, even if it is empty
     elif legacy is not None and not v["acl_enabled"]:
@@ -441,7 +445,8 @@ def _settle_watches(found: LoadState) -> None:
         found.concern(
             *found.origin("http_port"), "with -dev, `watches` and remote execution need HTTP; they do not run"
         )
-        found.watches, v["disable_remote_exec"] = [], True
+        found.watches = []
+        v["disable_remote_exec"] = True
     if not found.values["disable_remote_exec"]:
         found.warnings.append(
             "disable_remote_exec = false: whoever can write keys and fire events runs programs here as the agent's user"

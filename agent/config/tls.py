@@ -123,7 +123,8 @@ def _check_plain_grpc(found: LoadState) -> None:
 
 
 def _check(found: LoadState, listener: Listener) -> None:
-    v, prefix = found.values, listener.prefix
+    v = found.values
+    prefix = listener.prefix
     files = listener.files(v.__getitem__)
     if not files.cert and not files.key and v["dev"] and not files.verify:
         found.concern(*found.origin(listener.port), "this port stays closed: with -dev it needs cert_file and key_file")
@@ -171,7 +172,8 @@ def _check_certificate(found: LoadState, prefix: str, files: HttpsFiles) -> None
     now = datetime.now(UTC)
     try:
         files.context(now if found.is_reload else None)
-        expiry, is_readable = files.expiry(now), os.stat(files.key).st_mode & 0o004
+        expiry = files.expiry(now)
+        is_readable = os.stat(files.key).st_mode & 0o004
     except (ValueError, OSError) as e:
         is_of_key = files.key != files.cert and str(e).startswith(f"{files.key}: ")
         _complain_once(found, f"{prefix}_key_file" if is_of_key else f"{prefix}_cert_file", str(e))

@@ -124,7 +124,8 @@ def expand_sidecar_checks(sidecar: ServiceDefinition, *, listener: str, parent_i
 
 def with_gateway_check(gateway: ServiceDefinition, bind_address: str) -> ServiceDefinition:
     """Return a mesh gateway with its default check, a TCP check of its listener. `bind_address` is the agent's."""
-    row, bound = gateway.row, listener_address(gateway.row, bind_address)
+    row = gateway.row
+    bound = listener_address(gateway.row, bind_address)
     port = int(config_of(row.proxy).get("bind_port") or row.port)
     listener = check_address(bound, port)
     check = CheckSpec(
@@ -165,8 +166,12 @@ def _service(given: Json, node: str, *, parent: ServiceRow | None = None) -> Ser
         _complete_sidecar(given, parent)
     name = given["name"] or given["service"]
     location = location_fields(given)
-    service_id, kind, port, meta = given["id"] or name, given["kind"], location.get("port", 0), given["meta"]
-    weights, connect = given["weights"] or {"passing": 1, "warning": 1}, given["connect"] or {}
+    service_id = given["id"] or name
+    kind = given["kind"]
+    port = location.get("port", 0)
+    meta = given["meta"]
+    weights = given["weights"] or {"passing": 1, "warning": 1}
+    connect = given["connect"] or {}
     proxy = stored(given["proxy"], PROXY) if given["proxy"] is not None else None
     for upstream in (proxy or {}).get("upstreams", ()):
         upstream.setdefault("destination_type", "service")
@@ -238,7 +243,8 @@ def _complete_sidecar(given: Json, parent: ServiceRow) -> None:
 
 
 def _service_checks(given: Json, service_id: str, service_name: str) -> Iterator[CheckSpec]:
-    single, several = given["check"], given["checks"] or []
+    single = given["check"]
+    several = given["checks"] or []
     says_anything = single and (
         any(value for name, value in single.items() if name != "h2ping_use_tls")  # true by default
         or any(single[name] is not None for name in _DURATIONS)
@@ -259,7 +265,8 @@ def _check(given: Json, *, bad_status: str) -> CheckSpec:
     given["args"] = given["args"] or given["script_args"]
     given["failures_before_warning"] = given["failures_before_warning"] or given["failures_before_critical"]
     seconds = {name: (given[name] or 0) / SECOND for name in _DURATIONS}
-    timeout_s, deregister_after_s = seconds["timeout"], seconds["deregister_critical_service_after"]
+    timeout_s = seconds["timeout"]
+    deregister_after_s = seconds["deregister_critical_service_after"]
     output_bytes_max = given["output_max_size"] or OUTPUT_BYTES_MAX
     if given["status"] and given["status"] not in STATUSES:
         raise BadRequest(bad_status)
@@ -347,7 +354,9 @@ def _expose_problems(paths: tuple[Json, ...]) -> Iterator[str]:
     if len({path.get("listener_port", 0) for path in paths}) < len(paths):
         yield "expose.paths: duplicate listener ports exposed"
     for path in paths:
-        listener, local, protocol = path.get("listener_port", 0), path.get("local_path_port", 0), path.get("protocol")
+        listener = path.get("listener_port", 0)
+        local = path.get("local_path_port", 0)
+        protocol = path.get("protocol")
         if "path" not in path:
             yield "expose.paths: empty path exposed"
         if not 0 < listener <= 65535:
@@ -359,7 +368,8 @@ def _expose_problems(paths: tuple[Json, ...]) -> Iterator[str]:
 
 
 def _upstream_problems(upstream: Json, listeners: set[str], destinations: set[tuple[str, ...]]) -> Iterator[str]:
-    kind, name = upstream["destination_type"], upstream.get("destination_name", "")
+    kind = upstream["destination_type"]
+    name = upstream.get("destination_name", "")
     port = upstream.get("local_bind_port", 0)
     if kind not in {"service", "prepared_query"}:
         yield f'unknown upstream destination type: "{kind}"'
@@ -382,7 +392,8 @@ def _upstream_problems(upstream: Json, listeners: set[str], destinations: set[tu
     if port and listener in listeners:
         yield f'upstreams cannot contain duplicates by local bind address and port; "{listener}" is specified twice'
     listeners.add(listener)
-    peer, datacenter = upstream.get("destination_peer", ""), upstream.get("datacenter", "")
+    peer = upstream.get("destination_peer", "")
+    datacenter = upstream.get("datacenter", "")
     if peer and datacenter:
         yield "upstream cannot specify both destination peer and datacenter"
     if peer and kind == "prepared_query":

@@ -29,7 +29,9 @@ class _BodyDecoder(Decoder):
 
     def __init__(self, unread: list[str] | None, *, keeps_nulls: bool = False) -> None:
         super().__init__()
-        self._unread, self._is_json, self.keeps_nulls = unread, unread is not None, keeps_nulls
+        self._unread = unread
+        self._is_json = unread is not None
+        self.keeps_nulls = keeps_nulls
 
     def members(self, table: Table, raw: object, at: Cursor) -> Iterable[tuple[str, object]]:
         raw = raw if self._is_json else single_block(raw)

@@ -27,7 +27,9 @@ def location_fields(given: Json) -> Json:
     If the service has named `ports`, `port` is set to the default among them, for clients that support only one port.
     Raises BadRequest.
     """
-    port, ports, path = given["port"], tuple(given["ports"] or ()), given["socket_path"]
+    port = given["port"]
+    ports = tuple(given["ports"] or ())
+    path = given["socket_path"]
     if ports:
         default = _default_port(ports)
         if port not in (0, default):
@@ -64,7 +66,9 @@ def check_named_ports(ports: Sequence[Json], field: str) -> None:
         raise BadRequest(f"Invalid {field}: there are {len(ports)}; the limit is {PORTS_MAX}")
     names: set[str] = set()
     for at, one in enumerate(ports):
-        name, port, where = one.get("name", ""), one.get("port", 0), f"Invalid {field}[{at}]"
+        name = one.get("name", "")
+        port = one.get("port", 0)
+        where = f"Invalid {field}[{at}]"
         if not name.strip() or len(name) > PORT_NAME_CHARS_MAX or not name.isprintable():
             raise BadRequest(f"{where}.Name: it must have 1 to {PORT_NAME_CHARS_MAX} printable characters")
         if name.lower() in names:

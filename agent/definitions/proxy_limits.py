@@ -47,7 +47,8 @@ def sockets_of(row: ServiceRow) -> Iterator[tuple[str, str]]:
 
 
 def _socket_problems(row: ServiceRow) -> Iterator[str]:
-    proxy, seen = row.proxy or {}, set()
+    proxy = row.proxy or {}
+    seen = set()
     for field, path in sockets_of(row):
         if problem := socket_path_problem(path):
             yield f"{field} {problem}"
@@ -59,7 +60,8 @@ def _socket_problems(row: ServiceRow) -> Iterator[str]:
     if proxy.get("local_service_socket_path") and proxy.get("local_service_port"):
         yield "Proxy has both LocalServiceSocketPath and LocalServicePort: remove one"
     for n, upstream in enumerate(proxy.get("upstreams", ())):
-        where, path = f"Proxy.Upstreams[{n}]", upstream.get("local_bind_socket_path")
+        where = f"Proxy.Upstreams[{n}]"
+        path = upstream.get("local_bind_socket_path")
         if path and (upstream.get("local_bind_port") or upstream.get("local_bind_address")):
             yield f"{where} has both LocalBindSocketPath and a local address or port: remove one"
         if (mode := upstream.get("local_bind_socket_mode")) and not (path and re.fullmatch("0?[0-7]{3}", mode)):

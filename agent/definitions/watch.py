@@ -81,7 +81,8 @@ def read_watch(given: Mapping[str, Any]) -> Watch:
         query["name"] = given.get("name") or None
     if "filter" in said:
         query["filter"] = given["filter"]
-    datacenter, token = given.get("datacenter") or "", given.get("token") or ""
+    datacenter = given.get("datacenter") or ""
+    token = given.get("token") or ""
     title = f"{name} {given[needs]}" if needs else name
     return Watch(name, title, tuple(parts), query, datacenter, token, bool(given.get("stale")))
 
@@ -92,7 +93,8 @@ def _listed(needs: str, takes: tuple[str, ...]) -> str:
 
 def handler_problem(given: Mapping[str, Any]) -> str:
     """Return the error in the handler settings of a watch from a file, or ""."""
-    kind, http = given.get("handler_type") or "script", given.get("http_handler_config")
+    kind = given.get("handler_type") or "script"
+    http = given.get("http_handler_config")
     programs = [name for name in ("args", "handler") if given.get(name)]
     if kind not in ("script", "http"):
         return f"Handler type '{kind}' not recognized: script or http"

@@ -150,5 +150,6 @@ def _within(seconds: float, probes: Mapping[str, Callable[[], object]]) -> tuple
     until = time.monotonic() + seconds
     for thread in threads:
         thread.join(max(0.0, until - time.monotonic()))
-    finished, late = dict(found), f"its probe did not finish within {seconds:g} s"
+    finished = dict(found)
+    late = f"its probe did not finish within {seconds:g} s"
     return finished, {name: errors.get(name, late) for name in probes if name not in finished}

@@ -46,7 +46,9 @@ NAMED_MAX = 3
 #: At most this many clients that depend on `consul_api` get a note.
 CLIENTS_SHOWN_MAX = 10
 
-FAULT, HEALTHY, UNKNOWN = "fault", "healthy", "unknown"
+FAULT = "fault"
+HEALTHY = "healthy"
+UNKNOWN = "unknown"
 
 
 class Problem(NamedTuple):
@@ -277,7 +279,8 @@ def _disk_sync(facts: Facts) -> Verdict:
         return NotRun("a test file could not be written to the data directory")
     if facts.disk.sync_s == math.inf:
         return [Problem("a sync failed or did not finish", "look for disk errors in `dmesg`, and replace the disk")]
-    took, most = facts.disk.sync_s * 1000, SYNC_MAX_S * 1000
+    took = facts.disk.sync_s * 1000
+    most = SYNC_MAX_S * 1000
     return [Problem(f"the fastest sync took {took:.0f} ms (limit {most:.0f} ms)")] if took > most else []
 
 
@@ -392,7 +395,8 @@ def _consul_api(facts: Facts) -> Verdict:
 def _consul_api_clients(facts: Facts) -> Sequence[str]:
     if facts.api is None:
         return []
-    other, counts = LEGACY if facts.api.consul_api == CURRENT else CURRENT, facts.api.api_differences
+    other = LEGACY if facts.api.consul_api == CURRENT else CURRENT
+    counts = facts.api.api_differences
     notes = [
         f'consul_api = "{other}" would have changed {count} response{"s" * (count != 1)} to {route}'
         f" for {client or 'a client without User-Agent'} ({name})"
@@ -474,7 +478,8 @@ def _ages(certificates: Sequence[Certificate], now: float) -> list[Problem]:
 def _span(seconds: float) -> str:
     if seconds < 120:
         return f"{seconds:.0f} seconds"
-    days, hours = seconds / 86_400, seconds / 3600
+    days = seconds / 86_400
+    hours = seconds / 3600
     return f"{days:.0f} days" if days >= 2 else f"{hours:.0f} hours" if hours >= 2 else f"{seconds / 60:.0f} minutes"
 
 

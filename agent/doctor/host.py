@@ -24,20 +24,23 @@ from rostra.wire.address import host_port, is_own_address, parse_recursor
 #: Files examined in a data directory. If one has a wrong owner, others usually do too.
 FILES_MAX = 5000
 CONFIG_BYTES_MAX = 1 << 20
-SYNCS, SYNCS_S = 5, 1.0
+SYNCS = 5
+SYNCS_S = 1.0
 DNS_S = 1.5
 #: Files in the data directory that only the agent's user may read.
 _KEYS = frozenset({"node.key", "acl-tokens.json", "founding.key", "auto-encrypt.json"})
 #: Every agent resolves `HEX.addr.DOMAIN` to that address, whatever is registered and whichever token is used.
 KNOWN_ADDRESS = "192.0.2.1"
 _KNOWN_LABEL = socket.inet_aton(KNOWN_ADDRESS).hex() + ".addr."
-_TYPE_A, _TYPE_NS = 1, 2
+_TYPE_A = 1
+_TYPE_NS = 2
 #: Files that tell a host's resolvers where to forward each domain.
 _FORWARDERS = (
     *("/etc/systemd/resolved.conf", "/etc/systemd/resolved.conf.d/*", "/run/systemd/resolved.conf.d/*"),
     *("/etc/dnsmasq.conf", "/etc/dnsmasq.d/*", "/etc/unbound/unbound.conf", "/etc/unbound/unbound.conf.d/*"),
 )
-_LISTENS, _IS_UDP = "0A", "07"
+_LISTENS = "0A"
+_IS_UDP = "07"
 
 
 # -- files and disk ----------------------------------------------------------------------------------------------------
@@ -63,7 +66,8 @@ def config_files(paths: Iterable[str], secrets: Iterable[str]) -> tuple[File, ..
     for given in map(Path, paths):
         inside = sorted(given.iterdir()) if given.is_dir() else []
         for path in (given, *(one for one in inside if one.suffix in (".json", ".hcl") and one.is_file())):
-            about, text = path.stat(), b""
+            about = path.stat()
+            text = b""
             if path.is_file():
                 with path.open("rb") as file:
                     text = file.read(CONFIG_BYTES_MAX)
@@ -95,7 +99,8 @@ def disk(data_dir: str) -> Disk:
     while not place.exists():
         place = place.parent
     about = os.statvfs(place)
-    free, is_read_only = about.f_bavail * about.f_frsize, bool(about.f_flag & os.ST_RDONLY)
+    free = about.f_bavail * about.f_frsize
+    is_read_only = bool(about.f_flag & os.ST_RDONLY)
     free_files = about.f_favail if about.f_files else None
     return Disk(free, free_files, is_read_only)
 
@@ -207,7 +212,8 @@ def http_address(config: Config) -> str:
 
 def serves(addresses: Iterable[str], host: str) -> bool:
     """Return whether connections to `host` reach a listener on one of these local addresses. Raises OSError."""
-    bound, named = set(addresses), {str(at[0]) for *_, at in socket.getaddrinfo(host, None)}
+    bound = set(addresses)
+    named = {str(at[0]) for *_, at in socket.getaddrinfo(host, None)}
     return bool(bound & named) or (bool(bound & {"0.0.0.0", "::"}) and any(map(is_own_address, named)))
 
 

@@ -191,7 +191,8 @@ async def _greet(address: str, identity: NodeIdentity, protocol: str, about: Map
     Raises RostraError if the server refuses.
     """
     host, _, port = address.rpartition(":")
-    connection, is_tls = FrameConnection(), False
+    connection = FrameConnection()
+    is_tls = False
     first = connection.first_frame()
     try:
         async with asyncio.timeout(ANSWER_S):
@@ -209,7 +210,8 @@ async def _greet(address: str, identity: NodeIdentity, protocol: str, about: Map
         connection.close()
     off_s = None
     if isinstance(at_ms := said.get("at_ms"), int):
-        ahead_s, error_s = at_ms / 1000 - (asked + answered) / 2, (answered - asked) / 2
+        ahead_s = at_ms / 1000 - (asked + answered) / 2
+        error_s = (answered - asked) / 2
         off_s = max(0.0, abs(ahead_s) - error_s) * (1 if ahead_s > 0 else -1)
     return ServerStatus(
         address,

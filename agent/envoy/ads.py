@@ -44,14 +44,20 @@ from rostra.wire.http2_frames import Frames
 from rostra.wire.scheduler import get_scheduler
 
 #: Limits: unauthenticated connections; streams per connection; Envoys per proxy, including hot restart successors.
-UNAUTHENTICATED_MAX, STREAMS_MAX, OF_PROXY_MAX = 128, 4, 4
-HELLO_S, DUMP_S = 10.0, 10.0
+UNAUTHENTICATED_MAX = 128
+STREAMS_MAX = 4
+OF_PROXY_MAX = 4
+HELLO_S = 10.0
+DUMP_S = 10.0
 #: For an Envoy whose token is refused: the time it has to name its listeners and routes, and the most routes closed.
-CLOSING_S, CLOSED_ROUTES_MAX = 2.0, 1024
+CLOSING_S = 2.0
+CLOSED_ROUTES_MAX = 1024
 #: Envoy's headers take a few hundred bytes. A client's first frame follows the HTTP/2 preface.
-HEADERS_BYTES_MAX, _PREFACE_BYTES = 2048, 24
+HEADERS_BYTES_MAX = 2048
+_PREFACE_BYTES = 24
 #: Burst and sustained rate that a connection may send, because grpclib buffers a message of any size.
-BURST_BYTES, BYTES_PER_S = 1 << 20, 64 << 10
+BURST_BYTES = 1 << 20
+BYTES_PER_S = 64 << 10
 _SERVICE = "/envoy.service.discovery.v3.AggregatedDiscoveryService"
 _STATUSES = {Denied: Status.PERMISSION_DENIED, NotFound: Status.NOT_FOUND, BadRequest: Status.INVALID_ARGUMENT}
 
@@ -64,7 +70,8 @@ class Ads(Server):
     """The gRPC server for one ADS socket. `is_own` is true for the private socket of the agent's own Envoys."""
 
     def __init__(self, envoys: Envoys, is_own: bool) -> None:
-        self._envoys, self._is_own = envoys, is_own
+        self._envoys = envoys
+        self._is_own = is_own
         self._connections: dict[_LimitedConnection, None] = {}
         super().__init__([self])
 
@@ -101,7 +108,9 @@ class Ads(Server):
             raise GRPCError(_STATUSES.get(type(error), Status.UNAVAILABLE), why) from None  # type: ignore[arg-type]
 
     async def _feed(self, is_delta: bool, stream: Stream[Any, object], request: Any) -> None:
-        envoys, name, clock = self._envoys, request.node.id, asyncio.get_running_loop().time
+        envoys = self._envoys
+        name = request.node.id
+        clock = asyncio.get_running_loop().time
         if self._is_own:
             shares_ports = SHARES_PORTS in request.node.metadata.fields
             feed = _feed_of(envoys, partial(envoys.served_by, name), is_delta, name=name, shares_ports=shares_ports)
@@ -156,7 +165,8 @@ async def _close_listeners(stream: Stream[Any, object], session: Session, is_del
     Replacing the routes stops requests on connections that are still open. The responses reveal nothing to that Envoy:
     they contain only resource names that it has sent itself.
     """
-    clock, closed = asyncio.get_running_loop().time, set[str]()
+    clock = asyncio.get_running_loop().time
+    closed = set[str]()
     session.withdraw_all(clock())
     with suppress(TimeoutError):
         async with asyncio.timeout(CLOSING_S):
@@ -191,9 +201,11 @@ class _TokenCheck:
         Raises Denied if it may not. An unknown proxy ID raises NotFound only if the token has `node:write` on this
         node. Other tokens get Denied, so that they cannot learn which proxies exist.
         """
-        envoys, shown = self.envoys, repr(self.proxy_id[:128])
+        envoys = self.envoys
+        shown = repr(self.proxy_id[:128])
         self.known = await envoys.rights_of(Caller(self._in_force))
-        can, row = self.known.can, envoys.proxy(self.proxy_id)
+        can = self.known.can
+        row = envoys.proxy(self.proxy_id)
         if not (can.service_write(service_of(row)) if row else can.node_write(envoys.local.node)):
             raise Denied(f"{DENIED}: the token is not that of a proxy {shown} of this agent")
         if row is None:
@@ -214,7 +226,8 @@ class _TokenCheck:
 
         Raises Denied as soon as the servers refuse the token.
         """
-        configs, changed = self.envoys.configs, asyncio.Event()
+        configs = self.envoys.configs
+        changed = asyncio.Event()
         watches = configs.leaves.watches
         configs.tokens.on_change.append(changed.set)
         try:
@@ -325,10 +338,14 @@ class _LimitedConnection(asyncio.Protocol):
     """A wrapper that adds time, rate and memory limits to grpclib's protocol, which has none."""
 
     def __init__(self, inner: Any, open_ones: dict[_LimitedConnection, None], is_own: bool) -> None:
-        self._inner, self._open_ones, self._is_own = inner, open_ones, is_own
+        self._inner = inner
+        self._open_ones = open_ones
+        self._is_own = is_own
         self._burst_bytes = BURST_BYTES * (64 if is_own else 1)
-        self._loop, self._turns = asyncio.get_running_loop(), get_scheduler()
-        self._frames, self._waiting = Frames(HEADERS_BYTES_MAX, _PREFACE_BYTES), memoryview(b"")
+        self._loop = asyncio.get_running_loop()
+        self._turns = get_scheduler()
+        self._frames = Frames(HEADERS_BYTES_MAX, _PREFACE_BYTES)
+        self._waiting = memoryview(b"")
         self._context = copy_context()  # stream tasks inherit this context, not the scheduler's
         self._context.run(_connection.set, self)
         self.feeds = 0

@@ -92,7 +92,8 @@ class CanaryCounter:
 
         `is_denied` is true if the intentions deny all requests of this caller.
         """
-        last, self.last = now if self.last is None else self.last, now
+        last = now if self.last is None else self.last
+        self.last = now
         rise = now if now["completed"] < last["completed"] else now - last  # a restart resets the counters
         self.denied_rounds = _DENIED_ROUNDS if is_denied else max(0, self.denied_rounds - 1)
         if self.denied_rounds:

@@ -27,7 +27,8 @@ from rostra.wire.errors import Timeout
 if TYPE_CHECKING:
     from rostra.agent.envoy.stream import Feed
 
-LOOK_S, LOOK_WHILE_DRAINING_S = 0.1, 1.0
+LOOK_S = 0.1
+LOOK_WHILE_DRAINING_S = 1.0
 #: How long to wait for a step that may never be confirmed, such as by a process that has crashed.
 PATIENCE_S = 15.0
 
@@ -55,7 +56,9 @@ class Handover:
     """
 
     def __init__(self, host: Host, proxy_id: str, changed: Callable[[], None]) -> None:
-        self._host, self._id, self._changed = host, proxy_id, changed
+        self._host = host
+        self._id = proxy_id
+        self._changed = changed
         self._clock = asyncio.get_running_loop().time
         self.placement: Placement = {}
         self._wanted: Placement = {}
@@ -82,7 +85,8 @@ class Handover:
 
         With `at_once`, skip the intermediate steps. Use it when no running proxy has a listener to hand over.
         """
-        before, self._wanted = self.placement, wanted
+        before = self.placement
+        self._wanted = wanted
         self.placement = {key: step if at_once else before.get(key, step) for key, step in wanted.items()}
         if before and self.placement != before:
             self._changed()
@@ -97,7 +101,8 @@ class Handover:
     async def _run(self) -> None:
         try:
             while self.placement != self._wanted:
-                moves, look = {}, _Observation(self._host, self._id)
+                moves = {}
+                look = _Observation(self._host, self._id)
                 for key, step in list(self.placement.items()):
                     if key in self._wanted and (after := await self._next(key, step, look)) is not step:
                         moves[key] = step, after
@@ -120,7 +125,8 @@ class Handover:
             self._changed()
 
     async def _next(self, key: str, step: Step, look: _Observation) -> Step:
-        to_envoy, waited_s = self._wanted[key] is Step.ENVOY, self._clock() - self._entered_at.get(key, 0.0)
+        to_envoy = self._wanted[key] is Step.ENVOY
+        waited_s = self._clock() - self._entered_at.get(key, 0.0)
         is_late = waited_s > PATIENCE_S
         match step:
             case Step.BUILTIN if to_envoy:
@@ -170,7 +176,8 @@ class _Observation:
     """
 
     def __init__(self, host: Host, proxy_id: str) -> None:
-        self._host, self._id = host, proxy_id
+        self._host = host
+        self._id = proxy_id
         self._pages: dict[str, bytes | None] = {}
         self._is_builtin_idle: bool | None = None
 
@@ -218,7 +225,8 @@ class _Observation:
 
         Readiness is checked because a starting Envoy lists its listeners before it accepts connections on them.
         """
-        state, listeners = await self._ask("ready"), await self._ask("listeners", format="json")
+        state = await self._ask("ready")
+        listeners = await self._ask("listeners", format="json")
         if state is None or listeners is None:
             return None
         return bool(self._named(key, (one["name"] for one in json.loads(listeners).get("listener_statuses", ()))))

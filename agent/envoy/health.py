@@ -45,7 +45,8 @@ log = _log.get("agent.envoy")
 
 def status_of(envoys: Envoys, row: ServiceRow) -> Json:
     """Return a proxy's entry of `/v1/agent/connect/proxies`."""
-    feed, name = envoys.feed_of(row.id), envoys.name_of(row.id)
+    feed = envoys.feed_of(row.id)
+    name = envoys.name_of(row.id)
     fed = feed.proxies[row.id] if feed else None
     leaf = leaf_of(envoys, row.id)
     view = envoys.view_of(row.id)
@@ -102,7 +103,8 @@ def _unapplied(envoys: Envoys, row: ServiceRow) -> Report:
 
 def gateway_snapshot(envoys: Envoys, proxy_id: str) -> GatewaySnapshot | None:
     """Return a mesh gateway's current routes. This works for Envoy and for the built-in gateway."""
-    view, builtin = envoys.view_of(proxy_id), envoys.configs.gateways.by_id.get(proxy_id)
+    view = envoys.view_of(proxy_id)
+    builtin = envoys.configs.gateways.by_id.get(proxy_id)
     return view.traffic.mesh_gateway if view else builtin.followed.snapshot if builtin else None
 
 

@@ -65,7 +65,9 @@ class _Divided:
     """
 
     def __init__(self, owner: Envoys, row: ServiceRow, token: str, previous: _Divided | None) -> None:
-        self._owner, self.row, self.token = owner, row, token
+        self._owner = owner
+        self.row = row
+        self.token = token
         self.division: ProxyChoice | None = previous.division if previous else None
         self.handover: Handover = (
             previous.handover if previous else Handover(owner, row.id, partial(owner.moved, row.id))
@@ -101,7 +103,8 @@ class _Divided:
         if proxy is not None:
             proxy = self._owner.configs.with_agent_settings(proxy)
             division = divide(self.row.kind, proxy, self._owner.config().proxy_escape_hatches, not self._owner.lack)
-            is_other, self.division = division != self.division, division
+            is_other = division != self.division
+            self.division = division
             self.wanted = wanted_by(proxy) if self.row.kind == SIDECAR else {}
             self.place()
             if is_other:
@@ -199,7 +202,9 @@ class Envoys:
             self._names.clear()
             self._pages.clear()
         self.last_changed = proxy_ids
-        by_hand, can_run, is_needed = {*self.feeds.values()}, self._is_tried and not self.lack, False
+        by_hand = {*self.feeds.values()}
+        can_run = self._is_tried and not self.lack
+        is_needed = False
         for proxy_id in self._divided if proxy_ids is None else proxy_ids:
             self._names.pop(proxy_id, None)
             self._pages.pop(proxy_id, None)
@@ -321,7 +326,8 @@ class Envoys:
         return f"own-{mark}" if is_apart else f"{SHARED}-{mark}" if division.at_start else SHARED
 
     def _process(self, name: str, proxy_id: str) -> Json:
-        config, one = self.config(), self._divided[proxy_id]
+        config = self.config()
+        one = self._divided[proxy_id]
         service = "" if self.is_shared(name) else service_of(one.row)
         given = one.division.at_start if one.division else {}
         at_start = {key: value for key, value in given.items() if not key.endswith("_bind_addr")}  # sent by xDS
@@ -352,7 +358,8 @@ class Envoys:
         """Start, replace or stop the watches of these proxy IDs to match their registrations."""
         is_other = False
         for proxy_id in proxy_ids:
-            service, before = self.local.services.get(proxy_id), self._divided.get(proxy_id)
+            service = self.local.services.get(proxy_id)
+            before = self._divided.get(proxy_id)
             if service is not None and wants_supervision(service):
                 token = self.configs.token_of(service)
                 if before is not None and (before.row, before.token) == (service.row, token):

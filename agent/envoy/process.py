@@ -25,8 +25,10 @@ from rostra.runtime.tasks import TaskExited
 from rostra.wire.errors import Timeout
 
 #: How long connections drain after their listener changes, and how long a process outlives its successor's start.
-DRAIN_S, END_S = 60, 90
-STOP_WITHIN_S, LOOK_S = 1.0, 0.25
+DRAIN_S = 60
+END_S = 90
+STOP_WITHIN_S = 1.0
+LOOK_S = 0.25
 
 log = _log.get("agent.proxies")
 
@@ -45,7 +47,8 @@ class EnvoyProcess:
 
         If the newest Envoy process exits, stop the older ones that are still draining, and raise TaskExited.
         """
-        directory, base_id = Path(self.wanted["directory"]), 1 + secrets.randbelow(1 << 27)
+        directory = Path(self.wanted["directory"])
+        base_id = 1 + secrets.randbelow(1 << 27)
         directory.mkdir(0o700, exist_ok=True)
         async with AsyncExitStack() as lives:
             lives.callback(Path(f"/dev/shm/envoy_shared_memory_{base_id}0").unlink, missing_ok=True)  # noqa: S108

@@ -116,7 +116,8 @@ def _ends_of(descriptor: int) -> Ends | None:
         borrowed = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=descriptor)
         try:
             if borrowed.proto == socket.IPPROTO_TCP:
-                local, remote = borrowed.getsockname(), borrowed.getpeername()
+                local = borrowed.getsockname()
+                remote = borrowed.getpeername()
                 return (_plain(local[0]), local[1]), (_plain(remote[0]), remote[1])
         finally:
             borrowed.detach()

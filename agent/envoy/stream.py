@@ -132,7 +132,8 @@ class Feed:
 
     async def run(self, send: Callable[[Update], Awaitable[None]]) -> None:
         """Send xDS updates with `send` until cancelled. Errors raised by `send` or by `self.session` propagate."""
-        clock, session = asyncio.get_running_loop().time, self.session
+        clock = asyncio.get_running_loop().time
+        session = self.session
         with closing(self):
             while True:
                 self._woken.clear()
@@ -204,7 +205,8 @@ class Feed:
 
     def _close(self, fed: Fed, now: float) -> None:
         fed.followed.close()
-        compiled, fed.followed.view = fed.compiled, None
+        compiled = fed.compiled
+        fed.followed.view = None
         fed.view = fed.compiled = fed.held = None
         fed.since, fed.unfit = now - AGAIN_S, {}  # so that its watches restart as soon as its token is accepted
         self._want(dict.fromkeys(compiled.resources if compiled else ()), now)
@@ -218,7 +220,8 @@ class Feed:
         """
         # A shared Envoy may still have a closed proxy that is no longer assigned to it, as its protocol is unreadable.
         closed = [i for i in self.configs.revocations.closed if self.is_shared or i in self.proxies]
-        scopes, asked = tuple(map(self._scope_of, closed)), self.session.routes_asked()
+        scopes = tuple(map(self._scope_of, closed))
+        asked = self.session.routes_asked()
         names = {name for name in asked if name.startswith(scopes)} if scopes else set()
         for fed in self.proxies.values():
             if fed.view is not None and fed.view.traffic.kind == TERMINATING:
@@ -239,13 +242,16 @@ class Feed:
         return blake2b(proxy_id.encode(), digest_size=10).hexdigest() + "~" if self.is_shared else ""
 
     def _follow(self, proxy_ids: list[str], now: float) -> None:
-        services, setting, token = self.configs.services, self.setting(), self.process_token
+        services = self.configs.services
+        setting = self.setting()
+        token = self.process_token
         for proxy_id in self.proxies.keys() - proxy_ids:
             gone = self.proxies.pop(proxy_id)
             gone.followed.close()
             self._want(dict.fromkeys(gone.compiled.resources if gone.compiled else ()), now)
         for proxy_id in proxy_ids:
-            fed, service = self.proxies.get(proxy_id), services[proxy_id]
+            fed = self.proxies.get(proxy_id)
+            service = services[proxy_id]
             follow = EnvoyMeshGateway if service.row.kind == MESH else EnvoyProxy
             if fed is None:
                 followed = follow(self.configs, service, setting, self.wake, token)
@@ -257,7 +263,8 @@ class Feed:
                 or (fed.followed.closed and now > fed.since + AGAIN_S)
             ):
                 with closing(fed.followed):  # close it last, so that shared watches stay open
-                    fed.followed, fed.since = follow(self.configs, service, setting, self.wake, token), now
+                    fed.followed = follow(self.configs, service, setting, self.wake, token)
+                    fed.since = now
 
     def _acknowledge(self) -> None:
         if self.session.has_all(SECRETS):

@@ -41,10 +41,13 @@ T = TypeVar("T")
 BATCH_S = 0.25
 #: Time limit for a query to read files. The server's timeout is longer.
 READ_S = 5.0
-WAITING_BYTES_MAX, WAITING_CALLS_MAX, QUESTIONS_MAX = 16 << 20, 32_768, 32
+WAITING_BYTES_MAX = 16 << 20
+WAITING_CALLS_MAX = 32_768
+QUESTIONS_MAX = 32
 #: Maximum number of distinct denied flows that are logged per batch. The flow log has all of them.
 _DENIALS_SAID_MAX = 16
-_AGAIN_S, _AGAIN_OF_OLD_SERVER_S = 1.0, 60.0
+_AGAIN_S = 1.0
+_AGAIN_OF_OLD_SERVER_S = 60.0
 
 
 class FlowCollector:
@@ -54,12 +57,17 @@ class FlowCollector:
         config = envoys.config()
         directory = Path(config.data_dir, "flows") if config.data_dir and not config.dev else None
         bytes_max = config.ledger_mb << 20
-        self._servers, self._envoys, self._directory, self._is_on = servers, envoys, directory, bytes_max > 0
-        self._flow_log, self._lines = FlowLog(directory, bytes_max, self._warn), Lines({})
+        self._servers = servers
+        self._envoys = envoys
+        self._directory = directory
+        self._is_on = bytes_max > 0
+        self._flow_log = FlowLog(directory, bytes_max, self._warn)
+        self._lines = Lines({})
         self._thread = ThreadPoolExecutor(1, "ledger")
         self._tasks, self._pipes = Tasks("agent.flows"), Pipes(self._heard)
         self._warnings = logging.RateLimited(log, 60.0)
-        self._text, self._calls = bytearray(), list[tuple[Flow, Counts]]()
+        self._text = bytearray()
+        self._calls = list[tuple[Flow, Counts]]()
         self._has_news = asyncio.Event()
         self._dropped = self._questions = 0
         self._is_begun = False
@@ -137,9 +145,14 @@ class FlowCollector:
 
     async def _take(self) -> None:
         self._has_news.clear()
-        text, calls, self._text, self._calls = self._text, self._calls, bytearray(), []
+        text = self._text
+        calls = self._calls
+        self._text = bytearray()
+        self._calls = []
         services = dict(self._served()) if text else self._lines.services
-        denied, dropped, self._dropped = Counter[Flow](), self._dropped, 0
+        denied = Counter[Flow]()
+        dropped = self._dropped
+        self._dropped = 0
 
         def noted(those: Iterable[tuple[Flow, Counts]]) -> Iterator[tuple[Flow, Counts]]:
             for call in those:
@@ -214,7 +227,8 @@ def packed(answer: Answer) -> FlowBlocks:
     for row in answer.tallies.items():
         of_service.setdefault(row[0].own, []).append(row)
     rows = (row for turn in zip_longest(*of_service.values()) for row in turn if row)
-    blocks, room = [], RPC_FRAME_BYTES_MAX - (16 << 10)
+    blocks = []
+    room = RPC_FRAME_BYTES_MAX - (16 << 10)
     for block in blocks_of(islice(rows, FLOWS_MAX)):
         if (room := room - len(block)) < 0:
             break

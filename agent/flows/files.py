@@ -33,7 +33,9 @@ class FlowLogFiles:
     """
 
     def __init__(self, directory: Path | None, bytes_max: int, damaged: Callable[[str, str], None]) -> None:
-        self._directory, self._bytes_max, self._damaged = directory, bytes_max, damaged
+        self._directory = directory
+        self._bytes_max = bytes_max
+        self._damaged = damaged
         self._memory: dict[Slot, bytes] = {}
         self.sizes: dict[Slot, int] = {}
         #: Slots that have lost some of their flows.

@@ -21,9 +21,11 @@ from rostra.mesh.flows import DAY, FLOWS_MAX, MINUTE, OTHERS, SOURCE, Counts, Fl
 from rostra.runtime.metrics import Metrics
 
 #: Per pair of services and day: how many path classes are kept as they are, and how many more in a widened form.
-ROUTES_MAX, WIDER_MAX = 64, 32
+ROUTES_MAX = 64
+WIDER_MAX = 32
 #: Maximum flows per service and day. A flow with long names counts as several.
-OF_SERVICE_MAX, _FLOW_BYTES = 20_000, 128
+OF_SERVICE_MAX = 20_000
+_FLOW_BYTES = 128
 #: With more flows than this in memory, the current minute is stored early, in parts.
 PRESENT_MAX = 8192
 LIVE_MAX = 2048
@@ -45,7 +47,8 @@ class FlowLog:
     """
 
     def __init__(self, directory: Path | None, bytes_max: int, warn: Callable[..., object]) -> None:
-        self._files, self._warn = FlowLogFiles(directory, bytes_max, self._damaged), warn
+        self._files = FlowLogFiles(directory, bytes_max, self._damaged)
+        self._warn = warn
         self._minute = 0
         self._present: Tallies = {}
         self._live: deque[tuple[int, Flow, Counts]] = deque(maxlen=LIVE_MAX)
@@ -62,11 +65,14 @@ class FlowLog:
 
     def take(self, calls: Iterable[tuple[Flow, Counts]], now_s: float) -> None:
         """Count calls in the current minute. A finished minute is stored first, even if `calls` is empty."""
-        minute, now_ms, present = int(now_s) // MINUTE * MINUTE, int(now_s * 1000), self._present
+        minute = int(now_s) // MINUTE * MINUTE
+        now_ms = int(now_s * 1000)
+        present = self._present
         if minute != self._minute:
             self.store(now_s)
             if minute // DAY != self._minute // DAY:
-                self._routes, self._seen = {}, {}
+                self._routes = {}
+                self._seen = {}
             self._minute = minute
         for flow, counts in calls:
             if flow not in present:
@@ -102,7 +108,9 @@ class FlowLog:
         if question.is_live:
             return self._last_calls(question, now_s)
         found: Tallies = {}
-        span_s, is_partial, by_time = question.span_s, False, "time" in question.by
+        span_s = question.span_s
+        is_partial = False
+        by_time = "time" in question.by
         reduced = lru_cache(PRESENT_MAX)(lambda fields: question.reduced(Flow(*fields[: len(Flow._fields)])))
 
         def take(begin_s: int, rows: Iterable[Any]) -> None:
@@ -126,7 +134,8 @@ class FlowLog:
 
     def metrics(self) -> Metrics:
         """Return the metrics of each pair of services, accumulated since the agent started."""
-        found, pairs = Metrics("rostra"), dict[tuple[str, str, str], flows.Tally]()
+        found = Metrics("rostra")
+        pairs = dict[tuple[str, str, str], flows.Tally]()
         for flow, tally in self._with_present(dict(self._totals)).items():
             labels = dict(zip(("reporter", "source", "destination", "protocol", "class", "decision"), flow[:6]))
             found.count("mesh.requests_total", tally[flows.COUNT], labels | _site_label(flow))
@@ -135,7 +144,8 @@ class FlowLog:
             labels = dict(zip(Flow._fields, pair)) | _site_label(Flow(*pair))
             found.count("mesh.bytes_total", tally[flows.SENT], labels | {"direction": "sent"})
             found.count("mesh.bytes_total", tally[flows.RECEIVED], labels | {"direction": "received"})
-            times, buckets = found.histogram("mesh.request_seconds", labels), tally[flows.BUCKETS :]
+            times = found.histogram("mesh.request_seconds", labels)
+            buckets = tally[flows.BUCKETS :]
             buckets += [0] * (len(flows.BOUNDS_US) - len(buckets))
             times.bounds = _BOUNDS_S
             times.follow({"buckets": dict(enumerate(buckets)), "sum_s": tally[flows.TOOK_US] / 1e6})

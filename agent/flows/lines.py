@@ -53,7 +53,8 @@ class Lines:
     """
 
     def __init__(self, services: Mapping[str, Served]) -> None:
-        self.services, self.unreadable = services, 0
+        self.services = services
+        self.unreadable = 0
         self._origins = {domain: origin for one in services.values() for domain, origin in one.origins.items()}
         self._of_line, self._of_head = lru_cache(_KEPT_MAX)(self._flow), lru_cache(_KEPT_MAX)(self._head)
 
@@ -99,7 +100,8 @@ class Lines:
 
     def _head(self, *fields: bytes) -> Flow | None:
         kind, service, uri, port, status, detail = (field.decode("latin-1") for field in fields)
-        service, peer = unquote(service), _service_of(uri)
+        service = unquote(service)
+        peer = _service_of(uri)
         protocol = "http" if kind in ("request", "call") else "tcp"
         outcome = _class_of(status) if protocol == "http" else "failed" if _UNREACHED.search(status) else "ok"
         if kind in ("call", "dial"):
@@ -111,13 +113,16 @@ class Lines:
             reached = (peer or meant * bool(slash)).lower()  # after a failover, this is another service
             subset *= reached == meant.lower()
             return Flow(SOURCE, service, reached, protocol, outcome, subset=subset) if reached else None
-        service, is_denied = service.lower(), detail != "-" if kind == "request" else detail.startswith("rbac")
+        service = service.lower()
+        is_denied = detail != "-" if kind == "request" else detail.startswith("rbac")
         if kind == "plain":
             return Flow(DESTINATION, UNKNOWN, service, protocol, outcome, ALLOWED, "permissive", False, port=int(port))
         if kind == "handshake":
             refused = _REFUSED.search(detail)
             uri = refused[1] if refused else uri
-            peer, service, is_denied = _service_of(uri), self._named_by(service), True
+            peer = _service_of(uri)
+            service = self._named_by(service)
+            is_denied = True
             protocol = self.services.get(service, Served()).protocol
             if service and not (refused or peer) and _NOT_ACCEPTED.search(detail):  # Envoy 1.36 names no peer
                 return Flow(DESTINATION, UNKNOWN, service, protocol, "failed", DENIED, "the handshake", port=int(port))

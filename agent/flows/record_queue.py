@@ -9,16 +9,20 @@ from collections.abc import Callable, Container
 
 import orjson
 
-WAITING_BYTES_MAX, _ROW_BYTES_MAX, _SLICE_S = 8 << 20, 8 << 10, 0.0005
+WAITING_BYTES_MAX = 8 << 20
+_ROW_BYTES_MAX = 8 << 10
+_SLICE_S = 0.0005
 #: Number and maximum age of the recent spans that show whether an application propagates trace headers.
-RECENT_MAX, RECENT_S = 200, 3600
+RECENT_MAX = 200
+RECENT_S = 3600
 
 
 class RecordQueue:
     """Telemetry records that wait to be exported. `waiting` holds one record per line, and only whole lines."""
 
     def __init__(self) -> None:
-        self.waiting, self.has_news = bytearray(), asyncio.Event()
+        self.waiting = bytearray()
+        self.has_news = asyncio.Event()
         self._lost = 0
         self._recent: dict[str, deque[tuple[float, str]]] = {}
 
@@ -49,7 +53,9 @@ class RecordQueue:
         Return the number of lost records. That includes the lines for which `take` returned False, and the records that
         were dropped since the last call.
         """
-        until, lost, self._lost = time.monotonic() + _SLICE_S, self._lost, 0
+        until = time.monotonic() + _SLICE_S
+        lost = self._lost
+        self._lost = 0
         while time.monotonic() < until and (end := self.waiting.find(b"\n") + 1):
             line = bytes(self.waiting[:end])
             del self.waiting[:end]

@@ -94,7 +94,8 @@ class HttpServer:
         self._routes = list(routes)
         self.write_scheduler = WriteScheduler()
         self._deadlines = Deadlines()
-        self._unknown_token_throttle, self._denied_throttle = AuthThrottle(), AuthThrottle(per_second=DENIED_PER_SECOND)
+        self._unknown_token_throttle = AuthThrottle()
+        self._denied_throttle = AuthThrottle(per_second=DENIED_PER_SECOND)
         self._refusals = RateLimited(log, REFUSED_EVERY_S)
         self.fast_reads = FastReads(agent.results, agent.metrics)
         self._histograms: dict[str, Histogram] = {}
@@ -134,7 +135,8 @@ class HttpServer:
         self._blocking_queries.most = config.watches_per_token
         longest_s = max(config.default_query_time_s, config.max_query_time_s)
         self._blocking_s = longest_s * 17 / 16 + REQUEST_S  # a sixteenth is added as jitter
-        value, transaction = config.kv_max_value_bytes, config.txn_max_bytes
+        value = config.kv_max_value_bytes
+        transaction = config.txn_max_bytes
         sizes = {"/v1/kv/{key}": value, "/v1/txn": max(value, transaction)}
         self._router = Router(replace(r, body_bytes_max=sizes.get(r.path, r.body_bytes_max)) for r in self._routes)
         self._clear_fast_path()
@@ -400,7 +402,8 @@ class HttpServer:
 
         The time limit is `REQUEST_S` seconds per chunk, and `BODY_S` seconds for the whole body.
         """
-        until, size = time.monotonic() + BODY_S, 0
+        until = time.monotonic() + BODY_S
+        size = 0
         _expect_body(connection, head, route)
         while piece := await self._come(connection.read_body_piece()):
             size += len(piece)
@@ -429,7 +432,8 @@ class HttpServer:
 
         Accepted writes are not logged here, because the servers record them in the audit log.
         """
-        reason, shown = response.body.decode(errors="replace"), request[:PATH_SHOWN_MAX]
+        reason = response.body.decode(errors="replace")
+        shown = request[:PATH_SHOWN_MAX]
         self._refusals.info("refused a request", key=client, client=client or "local", request=shown, reason=reason)
 
     def _refused(self, error: Exception, client: str) -> bytes:

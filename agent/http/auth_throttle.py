@@ -12,7 +12,8 @@ from collections.abc import Callable
 from rostra.runtime.limited_map import LimitedMap
 
 #: Refusals sent without delay, and refusals per second after that: for unknown tokens, and for known ones.
-FREE, UNKNOWN_TOKEN_PER_SECOND = 10, 10.0
+FREE = 10
+UNKNOWN_TOKEN_PER_SECOND = 10.0
 DENIED_PER_SECOND = 100.0
 WAIT_MAX_S = 2.0
 ADDRESSES_MAX = 4096
@@ -22,7 +23,8 @@ class AuthThrottle:
     def __init__(
         self, clock: Callable[[], float] = time.monotonic, *, per_second: float = UNKNOWN_TOKEN_PER_SECOND
     ) -> None:
-        self._clock, self._per_second = clock, per_second
+        self._clock = clock
+        self._per_second = per_second
         self._due: LimitedMap[str, float] = LimitedMap(ADDRESSES_MAX)  # address -> when its last refusal is sent
 
     def wait_s(self, address: str) -> float:

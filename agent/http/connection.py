@@ -46,7 +46,9 @@ WRITE_S = 60.0
 PROGRESS_CHECK_S = 0.25
 #: TCP keepalive settings, in seconds. A half-closed client answers the probes. A departed one does not, or only while
 #: its kernel remembers the connection: a minute on Linux.
-PROBE_AFTER, PROBE_EVERY, PROBES = 5, 5, 3
+PROBE_AFTER = 5
+PROBE_EVERY = 5
+PROBES = 3
 
 _TOO_MANY = (
     b"HTTP/1.1 429 Too Many Requests\r\nContent-Type: text/plain\r\nRetry-After: 1\r\nConnection: close\r\n\r\n"
@@ -128,7 +130,8 @@ class Connection(asyncio.Protocol):
             self._is_idle = False
             if not self.is_writing_paused and self._take_fast_path(data):
                 return
-        self._buffer, self._at = self._buffer[self._at :] + data, 0
+        self._buffer = self._buffer[self._at :] + data
+        self._at = 0
         if len(self._buffer) > BUFFER_BYTES_MAX and not self._is_reading_paused:
             self._is_reading_paused = True
             self.transport.pause_reading()
@@ -282,7 +285,8 @@ class Connection(asyncio.Protocol):
 
     async def _read_head(self) -> RequestHead | None:
         """Return the head of the next request, or None if there will be none. Raises MalformedRequest."""
-        parser, connections = self._parser, self._server.connections
+        parser = self._parser
+        connections = self._server.connections
         while not self._is_shutting_down or self.has_input:
             if self._is_head_late:
                 raise MalformedRequest("the request's head did not arrive in time", 408)
@@ -345,7 +349,9 @@ class Connection(asyncio.Protocol):
 
     def _expect_input(self) -> asyncio.Future[None]:
         """Empty the buffer, and return a future for the next event on this connection."""
-        self._buffer, self._at, self._slice_ends = b"", 0, 0.0
+        self._buffer = b""
+        self._at = 0
+        self._slice_ends = 0.0
         wakeup = self._new_wakeup()
         if self._is_reading_paused:
             self._is_reading_paused = False
@@ -358,7 +364,9 @@ class Connection(asyncio.Protocol):
 
     def _wake(self) -> None:
         if self._wakeup is not None and not self._is_on_fast_path:
-            wakeup, self._wakeup, self._is_idle = self._wakeup, None, False
+            wakeup = self._wakeup
+            self._wakeup = None
+            self._is_idle = False
             if not wakeup.done():
                 wakeup.set_result(None)
 

@@ -37,7 +37,8 @@ STATUS = {
 OUTCOME_HEADER = "X-Rostra-Outcome"
 
 #: "false" if a change was applied locally but is not in the catalog yet. The second header has the reason.
-SYNCED_HEADER, SYNC_ERROR_HEADER = "X-Rostra-Synced", "X-Rostra-Sync-Error"
+SYNCED_HEADER = "X-Rostra-Synced"
+SYNC_ERROR_HEADER = "X-Rostra-Sync-Error"
 
 
 class HttpError(Exception):

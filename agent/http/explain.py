@@ -30,7 +30,9 @@ def explained(view: Rendering, expression: str, conditions: Sequence[tuple[str, 
 
     `expression` is the text of `?filter`. `conditions` holds each condition of that filter as a (text, predicate) pair.
     """
-    shape, rules, keep = view.shape, view.rules, view.keep
+    shape = view.shape
+    rules = view.rules
+    keep = view.keep
 
     def encode(key: Key, row: Row) -> bytes:
         if key == WHOLE_KEY:

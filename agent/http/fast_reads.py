@@ -67,11 +67,13 @@ class CachedResponse:
 
     def __init__(self, response: Response, request_bytes: int) -> None:
         read: FastRead = response.fast_path
-        self.source, self.mode = read.source, read.mode
+        self.source = read.source
+        self.mode = read.mode
         headers = response.headers | {"Content-Length": str(len(response.body))}
         for name in _CHANGING_HEADERS:
             headers.pop(name, None)
-        self._head, self._body = start_of_head(response.status, headers), response.body
+        self._head = start_of_head(response.status, headers)
+        self._body = response.body
         self.cost = request_bytes + len(self._head) + len(self._body) + _RESPONSE_BYTES
 
     def encode(self, current_headers: bytes) -> bytes:

@@ -30,7 +30,8 @@ FORMS_MAX = 4096
 REQUEST_BYTES_MAX = 16 << 10
 KEY_BYTES_MAX = 512
 
-_LINE_END, _HEAD_END = b" HTTP/1.1\r\n", b"\r\n\r\n"
+_LINE_END = b" HTTP/1.1\r\n"
+_HEAD_END = b"\r\n\r\n"
 #: Keys that need no decoding or path cleaning, and have no query string.
 _PLAIN_KEY = re.compile(rb"[A-Za-z0-9_~@:=-][A-Za-z0-9_.~@:=-]*(?:/[A-Za-z0-9_~@:=-][A-Za-z0-9_.~@:=-]*)*/?")
 
@@ -110,14 +111,17 @@ class _Write:
     __slots__ = ("_began", "_connection", "_form", "_writes")
 
     def __init__(self, writes: FastWrites, connection: FastPathConnection, form: Form) -> None:
-        self._writes, self._connection, self._form = writes, connection, form
+        self._writes = writes
+        self._connection = connection
+        self._form = form
         self._began = time.perf_counter()
 
     def done(self) -> bool:
         return False
 
     def set_result(self, result: object) -> None:
-        form, writes = self._form, self._writes
+        form = self._form
+        writes = self._writes
         writes.ended(self._connection, self._began, form.before + date_line() + form.after)
 
     def set_exception(self, error: Exception) -> None:

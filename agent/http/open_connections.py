@@ -117,7 +117,8 @@ class OpenConnections:
         while self._heads and (oldest := next(iter(self._heads.items())))[1] <= now:
             del self._heads[oldest[0]]
             oldest[0].time_out_head()
-        poll, by_fd = select.poll(), {fd: connection for connection, fd in self._half_closed.items()}
+        poll = select.poll()
+        by_fd = {fd: connection for connection, fd in self._half_closed.items()}
         for fd in by_fd:
             poll.register(fd, 0)  # POLLHUP and POLLERR are always reported
         for fd, _ in poll.poll(0):

@@ -23,11 +23,13 @@ from rostra.wire.errors import BadRequest
 WARNING_HEADER = "X-Rostra-Warning"
 #: Maximum number of names in the warning header.
 _SHOWN_MAX = 8
-_NAMESPACE_HEADER, _PARTITION_HEADER = "X-Consul-Namespace", "X-Consul-Partition"
+_NAMESPACE_HEADER = "X-Consul-Namespace"
+_PARTITION_HEADER = "X-Consul-Partition"
 
 #: Parameters of every route, and the additional ones of routes that read the state.
 EVERYWHERE = frozenset(("dc", "token", "pretty"))
-MODES, BLOCKING = frozenset(("stale", "consistent")), frozenset(("index", "wait"))
+MODES = frozenset(("stale", "consistent"))
+BLOCKING = frozenset(("index", "wait"))
 #: Accepted on every GET: clients add them to all reads, and `read_options` validates them.
 _OF_READS = MODES | BLOCKING | {"cached"}
 

@@ -31,7 +31,8 @@ class MalformedRequest(Exception):
 
     def __init__(self, reason: str, status: int = 400) -> None:
         super().__init__(reason)
-        self.reason, self.status = reason, status
+        self.reason = reason
+        self.status = status
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -96,7 +97,8 @@ class RequestParser:
             self.framing_bytes += len(piece)
             self._has_request_line = self.in_message and (self._has_request_line or b"\n" in piece)
             return None, end
-        self.framing_bytes, self._has_request_line = 0, False
+        self.framing_bytes = 0
+        self._has_request_line = False
         head.raw, head.body_bytes = raw, _body_length(head)
         self._body_left = head.body_bytes or 0
         if head.body_bytes != 0:
@@ -164,7 +166,8 @@ class RequestParser:
 
     def on_headers_complete(self) -> None:
         llhttp = self._llhttp
-        method, is_http_11 = llhttp.get_method().decode(), llhttp.get_http_version() == "1.1"
+        method = llhttp.get_method().decode()
+        is_http_11 = llhttp.get_http_version() == "1.1"
         self._is_too_long |= len(self._target) > LINE_BYTES_MAX
         self._head = RequestHead(method, self._target.decode(), self._headers, is_http_11, llhttp.should_keep_alive())
         self._target, self._headers = b"", CIMultiDict()

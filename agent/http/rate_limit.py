@@ -88,15 +88,20 @@ class RpcRateLimit:
 
     def __init__(self, rate: float, burst: int, *, clock: Callable[[], float] = time.monotonic) -> None:
         self.is_open = rate <= 0
-        self._rate, self._burst, self._clock = rate, burst, clock
-        self._left, self._at = float(burst), clock()
+        self._rate = rate
+        self._burst = burst
+        self._clock = clock
+        self._left = float(burst)
+        self._at = clock()
 
     def check(self, request: Request, path: str) -> None:
         """Count a request to the route `path`. Raises TooManyRequests if it is over the limit."""
         if self.is_open or path.startswith("/v1/agent/"):
             return
-        now, kind = self._clock(), kind_of(request, path)
-        self._left, self._at = min(self._burst, self._left + (now - self._at) * self._rate), now
+        now = self._clock()
+        kind = kind_of(request, path)
+        self._left = min(self._burst, self._left + (now - self._at) * self._rate)
+        self._at = now
         lacking = 1 + int(self._burst * RESERVED_SHARE[kind]) - self._left
         if lacking > 0:
             setting = f"limits.rpc_rate = {self._rate:g}"
@@ -125,7 +130,8 @@ class BlockingQueryLimit:
     """
 
     def __init__(self, evict_half_closed: Callable[[Container[object]], bool], most: int = 0) -> None:
-        self._evict_half_closed, self.most = evict_half_closed, most
+        self._evict_half_closed = evict_half_closed
+        self.most = most
         self._of: dict[str, set[object]] = {}
 
     @contextmanager

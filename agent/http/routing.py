@@ -32,7 +32,9 @@ TEXT_TYPE = "text/plain; charset=utf-8"
 #: Maximum nesting of a JSON body: processing uses stack for each level.
 JSON_DEPTH_MAX = 100
 #: Limits on a body's structure: 170,000 empty objects fit in 512 KiB and would block the loop for 0.3 s.
-JSON_CONTAINERS_MAX, JSON_ITEMS_MAX, _COUNTED_BYTES = 5_000, 20_000, 8 << 10
+JSON_CONTAINERS_MAX = 5_000
+JSON_ITEMS_MAX = 20_000
+_COUNTED_BYTES = 8 << 10
 #: Parameters of one request: a target of 64 KiB could name 30,000.
 PARAMETERS_MAX = 1_000
 _WRONG_ESCAPE = re.compile(r"%(?![0-9A-Fa-f]{2}).{0,2}", re.DOTALL)

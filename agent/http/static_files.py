@@ -68,7 +68,8 @@ class StaticFiles:
 def _read() -> dict[str, _File]:
     files = {}
     for path in filter(Path.is_file, STATIC.rglob("*")):
-        plain, kind = path.read_bytes(), _TYPES.get(path.suffix, "text/plain")
+        plain = path.read_bytes()
+        kind = _TYPES.get(path.suffix, "text/plain")
         own = {"Content-Type": f"{kind}; charset=utf-8", "ETag": f'W/"{hashlib.sha256(plain).hexdigest()[:16]}"'}
         files[str(path.relative_to(STATIC))] = _File(plain, gzip.compress(plain), _HEADERS | own)
     return files

@@ -23,7 +23,8 @@ from rostra.wire.methods.mesh import CONNECTIONS_QUERIES, CONNECTIONS_RESPOND, H
 if TYPE_CHECKING:
     from rostra.agent.context import Agent
 
-_AGAIN_S, _AGAIN_OF_OLD_SERVER_S = 1.0, 60.0
+_AGAIN_S = 1.0
+_AGAIN_OF_OLD_SERVER_S = 60.0
 _ROWS_MAX = 1000
 _OF_REPORT = ("direction", "source", "destination", "peer", "open", "bytes_sent", "bytes_received")
 COLUMNS = ("Proxy", "Direction", "Source", "Destination", "Peer", "Open", "BytesSent", "BytesReceived")
@@ -52,7 +53,8 @@ async def ask_proxies(agent: Agent, source: str, destination: str, ends: bool, m
 
     Only sidecars for which `may(service_name)` is true are asked.
     """
-    envoys, named = agent.envoys, {source.lower(), destination.lower()} - {"", "*"}
+    envoys = agent.envoys
+    named = {source.lower(), destination.lower()} - {"", "*"}
     proxies = [row for row in sidecars(agent) if may(service_of(row))]
     ids = [row.id for row in proxies if envoys.runs_builtin(row.id) or not envoys.feed_of(row.id)]
     of_envoy = [row.id for row in proxies if envoys.feed_of(row.id) and (not named or service_of(row).lower() in named)]
@@ -72,7 +74,8 @@ async def serve_connection_commands(agent: Agent) -> None:
 
     The RPC stream that delivers the commands is opened only once this host has a sidecar.
     """
-    has_sidecar, local = asyncio.Event(), agent.local
+    has_sidecar = asyncio.Event()
+    local = agent.local
 
     def look_at(service_ids: Iterable[str]) -> None:
         if any(i in local.services and local.services[i].row.kind == SIDECAR for i in service_ids):

@@ -32,7 +32,8 @@ from rostra.runtime.tasks import wait_at_most
 #: Reports are collected for this long before a reset, because each reset inspects all of Envoy's descriptors.
 BATCH_S = 0.1
 #: Limits on the connections in one batch, and on the callers that are draining. Further callers get no drain time.
-BATCH_MAX, DRAINING_MAX = 65_536, 65_536
+BATCH_MAX = 65_536
+DRAINING_MAX = 65_536
 #: A caller without a report for this long has no connections left.
 FORGET_S = 10.0
 
@@ -103,7 +104,8 @@ class Authorizer:
         source = Refusal("not_a_service") if "," in uri else rules.source(uri)
         if isinstance(source, Refusal):
             return Cause(proxy_id, source.reason)
-        decision, since_s = rules.decide(source), self._draining.pop((proxy_id, uri), (now_s,))[0]
+        decision = rules.decide(source)
+        since_s = self._draining.pop((proxy_id, uri), (now_s,))[0]
         if decision.allowed:
             return None
         if len(self._draining) < DRAINING_MAX:
@@ -115,7 +117,9 @@ class Authorizer:
 
 async def close_denied_connections(envoys: Envoys) -> None:
     """Read the reports of this host's Envoys and reset the denied connections, until cancelled."""
-    clock, due, is_due = asyncio.get_running_loop().time, dict[sockets.Ends, Cause](), asyncio.Event()
+    clock = asyncio.get_running_loop().time
+    due = dict[sockets.Ends, Cause]()
+    is_due = asyncio.Event()
     authorizer = Authorizer(
         lambda proxy_id: view.snapshot if (view := envoys.view_of(proxy_id)) else None,
         lambda proxy_id: proxy_id in envoys.configs.revocations.closed,

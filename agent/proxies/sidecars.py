@@ -86,5 +86,6 @@ class Sidecars:
                 self._builtin.pop(proxy_id, None)
                 self._gateways.pop(proxy_id, None)
         of_envoy = envoys.processes() if envoys else {}
-        sidecars, gateways = dict(self._builtin), dict(self._gateways)
+        sidecars = dict(self._builtin)
+        gateways = dict(self._gateways)
         self.processes.follow(Wanted(self.http_addr, self.log_level, sidecars, self.is_shared, of_envoy, gateways))

@@ -47,9 +47,11 @@ def report_of(roots: set[str], holders: Iterable[Holder]) -> SiteRootsReport:
 
     Programs that cannot report, such as Connect-native applications, are left out.
     """
-    trusted, behind = set(roots), ""
+    trusted = set(roots)
+    behind = ""
     for holder in holders:
         missing = {root for root in roots if SITE_ROOT + root not in holder.trusts}
         if holder.can_say and missing:
-            trusted, behind = trusted - missing, behind or holder.name
+            trusted = trusted - missing
+            behind = behind or holder.name
     return {"trusts": sorted(trusted), "behind": behind}

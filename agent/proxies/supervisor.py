@@ -33,7 +33,8 @@ from rostra.wire.errors import BadRequest, RostraError
 
 STOP_WITHIN_S = 1.0
 LOOK_EVERY_S = 0.25
-LOCK, FILE = "proxies.lock", "proxies.json"
+LOCK = "proxies.lock"
+FILE = "proxies.json"
 #: The proxy ID of the shared process, which serves all proxies. No service has an empty ID.
 SHARED = ""
 
@@ -76,7 +77,8 @@ class ProxyProcesses:
         most_delay_s: float = 30.0,
     ) -> None:
         self.command = command
-        self._first_delay_s, self._most_delay_s = first_delay_s, most_delay_s
+        self._first_delay_s = first_delay_s
+        self._most_delay_s = most_delay_s
         self._wanted = Wanted()
         self._secrets: dict[str, str] = {}
         self._running: dict[str, _Running] = {}
@@ -92,7 +94,8 @@ class ProxyProcesses:
         """
         secrets = wanted.by_process()
         kept = secrets.keys() - (wanted.gateways.keys() ^ self._wanted.gateways.keys())  # and of the same kind
-        self._wanted, self._secrets = wanted, secrets
+        self._wanted = wanted
+        self._secrets = secrets
         for running, proxy_id in self._all():
             if proxy_id in kept:
                 self._tell_token(proxy_id, running)
@@ -114,7 +117,8 @@ class ProxyProcesses:
                 pauses = {"first_s": self._first_delay_s, "most_s": self._most_delay_s}
                 envoy.task = self._tasks.supervise(f"Envoy {name}", envoy.live, **pauses)
             elif how != self._envoys[name].wanted:
-                self._envoys[name].wanted, self._envoys[name].is_stale = how, True
+                self._envoys[name].wanted = how
+                self._envoys[name].is_stale = True
 
     def renew(self) -> None:
         """Hot restart every proxy: a new process takes over the ports, and the old process finishes its connections."""
@@ -261,7 +265,9 @@ def main(argv: Sequence[str]) -> int:
 
 
 async def _serve(config: Config) -> None:
-    stop, loop, processes = asyncio.Event(), asyncio.get_running_loop(), ProxyProcesses(_command())
+    stop = asyncio.Event()
+    loop = asyncio.get_running_loop()
+    processes = ProxyProcesses(_command())
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, stop.set)
 
@@ -312,7 +318,8 @@ def read_wanted(data: bytes) -> Wanted:
     try:
         found: dict[str, Any] = json.loads(data)
         tokens = {str(proxy_id): str(token) for proxy_id, token in found["tokens"].items()}
-        is_shared, envoys = found.get("is_shared") is True, dict(found.get("envoys", {}))
+        is_shared = found.get("is_shared") is True
+        envoys = dict(found.get("envoys", {}))
         gateways = {str(proxy_id): str(token) for proxy_id, token in found.get("gateways", {}).items()}
         return Wanted(str(found["http_addr"]), str(found["log_level"]), tokens, is_shared, envoys, gateways)
     except (ValueError, KeyError, TypeError, AttributeError) as e:

@@ -24,7 +24,8 @@ CLOSED_HASH = "closed"
 #: Time for a process to find a new token. The unit and the shared process each poll a file four times a second.
 GRACE_S = 1.0
 #: Limits on the processes in their grace period. Any further process is closed without a grace period.
-REFUSED_MAX, REFUSED_KEPT_S = 1024, 60.0
+REFUSED_MAX = 1024
+REFUSED_KEPT_S = 60.0
 
 
 @dataclass(eq=False, repr=False)
@@ -49,7 +50,8 @@ class Closer:
             return False
         if self.revocations.is_closed_with(proxy_id, token):
             return True  # no other token of the process would help
-        now, refused_at = time.monotonic(), self._refused_at
+        now = time.monotonic()
+        refused_at = self._refused_at
         while refused_at and now - refused_at[oldest := next(iter(refused_at))] > REFUSED_KEPT_S:
             del refused_at[oldest]
         key = hashlib.sha256(repr((proxy_id, token, known_hash)).encode()).digest()
@@ -65,8 +67,10 @@ def closed_snapshot() -> bytes:
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec
 
-    key, pem = ec.generate_private_key(ec.SECP256R1()), serialization.Encoding.PEM
-    name, long_ago = x509.Name.from_rfc4514_string("CN=closed proxy"), datetime(2000, 1, 1, tzinfo=UTC)
+    key = ec.generate_private_key(ec.SECP256R1())
+    pem = serialization.Encoding.PEM
+    name = x509.Name.from_rfc4514_string("CN=closed proxy")
+    long_ago = datetime(2000, 1, 1, tzinfo=UTC)
     builder = x509.CertificateBuilder(name, name, key.public_key(), 1, long_ago, long_ago)
     cert_pem = builder.sign(key, hashes.SHA256()).public_bytes(pem).decode()
     key_pem = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()).decode()

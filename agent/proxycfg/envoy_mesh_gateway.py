@@ -42,7 +42,8 @@ class EnvoyMeshGateway(EnvoyProxy):
         gateway = self.gateway
         if gateway.snapshot is None:
             self._of_entries.lacks()
-        own, problems = self._own._replace(config=gateway.config), tuple(gateway.problems())
+        own = self._own._replace(config=gateway.config)
+        problems = tuple(gateway.problems())
         if dials_out(self.row.meta):
             problems += ("Envoy cannot dial out to other sites: let the agent run this gateway",)
         elif gateway.snapshot is not None and gateway.snapshot.tunnels is not None:

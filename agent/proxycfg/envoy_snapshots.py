@@ -143,7 +143,8 @@ class EnvoyProxy(FollowedProxy):
     ) -> None:
         super().__init__(owner, service)
         self._process_token = process_token
-        self.setting, self._tell = setting, changed
+        self.setting = setting
+        self._tell = changed
         self.view: View | None = None
         self._of_own = WatchSet(owner.results, self._changed, token=self.token)
         self._own = Inbound(self._destination, {}, (), {})
@@ -190,7 +191,8 @@ class EnvoyProxy(FollowedProxy):
             return None
         self._of_entries.is_stale |= own.entries != self._own.entries or bool(self._linked)
         self._own = own
-        answers, leaf = self._ask(), self.leaf()
+        answers = self._ask()
+        leaf = self.leaf()
         if answers is None or leaf is None:
             return None
         traffic = self._whole = self._with_endpoints(answers.resolved.traffic) or self._whole
@@ -220,7 +222,8 @@ class EnvoyProxy(FollowedProxy):
 
     def _resolve(self, trust_domain: str) -> Resolved:
         self._problems = []
-        kind, here = self.row.kind, Options(self._owner.datacenter, trust_domain, self._owner.datacenter)
+        kind = self.row.kind
+        here = Options(self._owner.datacenter, trust_domain, self._owner.datacenter)
         proxy = with_defaults(settings_of(self.row), self._of_entries)
         sites = Sites(self._of_entries, here, self._destination)
         config = self._usable(proxy_config.PROXY, proxy)
@@ -272,7 +275,8 @@ class EnvoyProxy(FollowedProxy):
         if is_leaving(proxy) and step(proxy).envoy_serves and previous.has_public:
             protocol = {"protocol": previous.own.protocol}
             traffic = traffic._replace(own=traffic.own._replace(config=traffic.own.config | protocol))
-        upstreams, kept = [], []
+        upstreams = []
+        kept = []
         for one in (one for one in upstreams_of(proxy) if step(one).envoy_serves):
             bind = bind_of(one)
             if is_leaving(one) and bind in chains and chains[bind].name.lower() == one["destination_name"].lower():
@@ -308,7 +312,8 @@ class EnvoyProxy(FollowedProxy):
         """
         is_registered = bool((self.row.proxy or {}).get("expose", {}).get("paths"))
         for path in proxy.get("expose", {}).get("paths", ()):
-            port, rows = path.get("listener_port"), (one.row for one in self._owner.services.values())
+            port = path.get("listener_port")
+            rows = (one.row for one in self._owner.services.values())
             if not port or "path" not in path:
                 self._problems.append("an exposed path needs a Path and a ListenerPort")
             elif not is_registered and path.get("local_path_port") not in (None, proxy.get("local_service_port")):
@@ -361,7 +366,8 @@ class EnvoyProxy(FollowedProxy):
 
         These are `upstreams`, plus every mesh service that intentions allow the proxy's service to call.
         """
-        own, watched = self._destination, self._of_entries
+        own = self._destination
+        watched = self._of_entries
         rules = [one for one in watched.each(Intentions(source=own), _intention) if one.source in (own, "*")]
         rules = [one._replace(action="allow") if one.permissions or one.jwt else one for one in rules]
         outside = entries_in(watched.rows_if_any(ConfigEntries(gateways.TERMINATING))).values()
@@ -398,14 +404,18 @@ class EnvoyProxy(FollowedProxy):
                 yield {"destination_name": server.service, "config": config, "authorizer": server.protocol}
 
     def _outbound(self, upstreams: Iterable[Json], here: Options, sites: Sites) -> tuple[Outbound, ...]:
-        found, before, self._chains = [], self._chains, {}
+        found = []
+        before = self._chains
+        self._chains = {}
         for given in (*upstreams, *self._authorizers()):
-            name, config = given["destination_name"], self._usable(proxy_config.UPSTREAM, given)
+            name = given["destination_name"]
+            config = self._usable(proxy_config.UPSTREAM, given)
             options = options_of(given, here)._replace(
                 protocol=config.get("protocol", ""),
                 connect_timeout_ns=config.get("connect_timeout_ms", 0) * MILLISECOND,
             )
-            source, variant = source_of(given, self._of_entries), variant_of(given)
+            source = source_of(given, self._of_entries)
+            variant = variant_of(given)
             previous, chain = before.get((name, variant, options), (None, {}))
             try:
                 chain = chain if previous == source else source.chain(options)
@@ -434,7 +444,8 @@ class EnvoyProxy(FollowedProxy):
     def _with_endpoints(self, traffic: Traffic) -> Traffic | None:
         """Return `traffic` with its endpoints filled in, or None while those of any target are unknown."""
         self._follow_instances({(one.name, one.bind or one.drained) for one in traffic.outbound})
-        general, whole = self._own.entries.get(GLOBAL, {}), []
+        general = self._own.entries.get(GLOBAL, {})
+        whole = []
         for one in traffic.outbound:
             its = self._instances[one.name, one.bind or one.drained]
             if its.watched.is_stale or its.made_of != (one.chain, general):
@@ -445,7 +456,8 @@ class EnvoyProxy(FollowedProxy):
         return traffic._replace(outbound=tuple(whole)) if len(whole) == len(traffic.outbound) else None
 
     def _follow_instances(self, upstreams: Iterable[tuple[str, Address | None]]) -> None:
-        before, new = self._instances, partial(WatchSet, self._owner.results, self._changed, token=self.token)
+        before = self._instances
+        new = partial(WatchSet, self._owner.results, self._changed, token=self.token)
         self._instances = {key: before.pop(key) if key in before else _Instances(new()) for key in upstreams}
         for gone in before.values():
             gone.watched.close()
@@ -503,7 +515,8 @@ class EnvoyProxy(FollowedProxy):
             return names - inside - {"consul", self.row.name}
 
         named = {one["Name"]: one for one in self._own.entry(self.row.kind).get("Services", ())}
-        links, leaves = self._expanded(named, outside), self._owner.leaves
+        links = self._expanded(named, outside)
+        leaves = self._owner.leaves
         for name in list(links):
             if reason := self._cannot_link(name):
                 self._problems.append(f"{name} is closed, because {reason}: grant the token that permission")

@@ -25,14 +25,16 @@ def gateway_of(row: Row) -> Gateway | None:
 
     The tagged addresses `lan` and `wan` take precedence. A gateway without an address of its own has those of its node.
     """
-    node, service = read_row(NodeRow, row[0]), read_row(ServiceRow, row[1])
+    node = read_row(NodeRow, row[0])
+    service = read_row(ServiceRow, row[1])
 
     def endpoint(tag: str, usual: str) -> Endpoint:
         tagged = {key.lower(): value for key, value in service.tagged_addresses.get(tag, {}).items()}
         return Endpoint(tagged.get("address") or service.address or usual, tagged.get("port") or service.port)
 
     try:
-        lan, wan = endpoint("lan", node.address), endpoint("wan", node.tagged_addresses.get("wan") or node.address)
+        lan = endpoint("lan", node.address)
+        wan = endpoint("wan", node.tagged_addresses.get("wan") or node.address)
     except (SnapshotError, AttributeError):  # the row may come from another site
         return None
     is_healthy = all(read_row(CheckRow, check).status != "critical" for check in row[2])

@@ -29,7 +29,8 @@ def servers_of(watched: WatchSet) -> tuple[Endpoint, ...]:
 
 
 def _server_of(row: Row) -> Endpoint | None:
-    node, service = read_row(NodeRow, row[0]), read_row(ServiceRow, row[1])
+    node = read_row(NodeRow, row[0])
+    service = read_row(ServiceRow, row[1])
     is_healthy = all(read_row(CheckRow, check).status != "critical" for check in row[2])
     with suppress(SnapshotError):
         return Endpoint(node.address, service.port, int(is_healthy)) if service.id == _SERVERS else None
@@ -48,13 +49,17 @@ class GatewayTunnels:
     """The tunnel configuration of one gateway. It holds a leaf certificate only while the gateway has a tunnel."""
 
     def __init__(self, leaves: Leaves, row: ServiceRow, token: str, changed: Callable[[], None]) -> None:
-        self._leaves, self._row, self._token, self._changed = leaves, row, token, changed
+        self._leaves = leaves
+        self._row = row
+        self._token = token
+        self._changed = changed
         self._leave_leaf: Callable[[], None] | None = None
         self.sites = TunnelSites()
 
     def gather(self, watched: WatchSet, trust_domain: str) -> TunnelSites:
         """Return the next value of `sites`. Call this within `watched.gather`."""
-        is_dialling, found = dials_out(self._row.meta), []
+        is_dialling = dials_out(self._row.meta)
+        found = []
         for site in sites_of(watched):
             gateways = watched.each(ImportedGateways(site.name), gateway_of)
             ends = [one for one in gateways if one.dials_out != is_dialling]

@@ -113,7 +113,9 @@ def destinations(watched: WatchSet, previous: Mapping[str, Destination]) -> Dest
             its.setdefault(variant, []).extend([endpoint] if endpoint and member.node not in outdated else ())
     for service, endpoints in _outside(watched, terminating).items():  # such a gateway applies subsets itself
         inside.setdefault(service, {(subset, ""): endpoints for subset in ("", *subsets.get(service, ()))})
-    found, room, left_out = dict[str, Destination](), DESTINATIONS_BYTES_MAX, 0
+    found = dict[str, Destination]()
+    room = DESTINATIONS_BYTES_MAX
+    left_out = 0
     for service, variants in inside.items():
         if service == NEVER_EXPORTED or not (service.isascii() and service.isprintable()) or len(service) > 200:
             continue  # no server name can name it
@@ -126,7 +128,8 @@ def destinations(watched: WatchSet, previous: Mapping[str, Destination]) -> Dest
             labels = f"{subset}.{service}" if subset else service
             if subset and labels in inside:
                 continue  # a service of that name comes first
-            key, kept = destination_key(labels, port), tuple(those[:ENDPOINTS_MAX])
+            key = destination_key(labels, port)
+            kept = tuple(those[:ENDPOINTS_MAX])
             known = previous.get(key)
             is_same = known is not None and (known.service, known.endpoints) == (service, kept)
             found[key] = known if known is not None and is_same else Destination(service, kept)

@@ -81,7 +81,8 @@ class _Held:
         self.wanted = True  # requested since the last renewal
         self.is_outdated = False
         self.holders = 0
-        self.failures, self.failure = 0, ""
+        self.failures = 0
+        self.failure = ""
         self.task: asyncio.Task[None] | None = None
         self.changed = asyncio.Event()  # replaced after each change
         self.callbacks: list[Callable[[], None]] = []
@@ -235,7 +236,8 @@ class Leaves:
                     self.watches.enable(self.servers)
                 held.failures, held.failure = held.failures + 1, type(error).__name__
                 if held.leaf is None or self._now_ms() >= held.leaf.valid_before_ms:
-                    held.leaf, held.error = None, error
+                    held.leaf = None
+                    held.error = error
                     self._held.pop(key, None) if not held.callbacks else None
                     held.tell()
                     if not held.callbacks:
@@ -243,7 +245,8 @@ class Leaves:
                 log.warn("cannot renew a leaf certificate, trying again", service=key[0], error=error.message)
                 await asyncio.sleep(delays.next_s())
                 continue
-            held.error, held.failures = None, 0
+            held.error = None
+            held.failures = 0
             held.wanted = False
             held.tell()
             due_ms = renewal_at_ms(held.leaf, self.random())

@@ -17,7 +17,8 @@ from rostra.connect_proxy.snapshot import ENDPOINTS_MAX, Endpoint
 from rostra.server.state.rows import NodeRow, ServiceRow
 
 _META = NodeRow._fields.index("meta")
-_OF_NODE, _OF_SERVICE = NodeRow._fields.index("locality"), ServiceRow._fields.index("locality")
+_OF_NODE = NodeRow._fields.index("locality")
+_OF_SERVICE = ServiceRow._fields.index("locality")
 _PLACES = ("region", "zone")
 
 #: An instance's distance from the caller, and its endpoint, or None while it is unhealthy.

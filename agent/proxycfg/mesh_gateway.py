@@ -46,7 +46,8 @@ if TYPE_CHECKING:
     from rostra.agent.cluster.cache import Results
 
 #: After a build, the next one waits this many times as long as that build took, but at most PAUSE_S_MAX.
-PAUSE_FACTOR, PAUSE_S_MAX = 4, 0.5
+PAUSE_FACTOR = 4
+PAUSE_S_MAX = 0.5
 
 log = _log.get("agent.proxycfg")
 
@@ -76,8 +77,11 @@ class FollowedGateway:
     """
 
     def __init__(self, owner: Owner, service: LocalService, changed: Callable[[], None]) -> None:
-        self._owner, self._tell = owner, changed
-        self.row, self.token, self.targets = service.row, owner.token_of(service), owner.targets
+        self._owner = owner
+        self._tell = changed
+        self.row = service.row
+        self.token = owner.token_of(service)
+        self.targets = owner.targets
         self.snapshot: GatewaySnapshot | None = None
         self.failure: RostraError | None = None
         self.closed = False
@@ -110,7 +114,8 @@ class FollowedGateway:
 
     def problems(self) -> list[str]:
         """Return the problems that an operator has to fix."""
-        found, state = self._tunnels.problems(), self._owner.leaves.watches.state(self.token)
+        found = self._tunnels.problems()
+        state = self._owner.leaves.watches.state(self.token)
         if state is not None and not (state.can.service_read_all("") and state.can.node_read_all("")):
             found.append(f"it routes only to what the {state.who} may read: grant service:read and node:read on all")
         if self._destinations is not None and (count := self._destinations.left_out):

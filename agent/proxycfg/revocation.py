@@ -73,7 +73,8 @@ class Revocations:
         if self._token_of.get(service_id) != token:
             unfollow = self.watches.follow(token, partial(self._told, service_id), of_proxy=True)
             self._unfollow.pop(service_id, lambda: None)()
-            self._token_of[service_id], self._unfollow[service_id] = token, unfollow
+            self._token_of[service_id] = token
+            self._unfollow[service_id] = unfollow
         self._set(service_id, self._problem(service, token))
 
     def compare_all(self) -> None:
@@ -143,7 +144,8 @@ class Revocations:
             self._tell()  # a terminating gateway may have lost or gained one of its services
 
     def _problem(self, proxy: LocalService, token: str) -> TokenProblem | None:
-        service, state = service_of(proxy.row), self.watches.state(token)
+        service = service_of(proxy.row)
+        state = self.watches.state(token)
         if state is None or not (reason := state.cannot_proxy(service)):
             return None
         fix = f"register the service again with a token that has service:write on {service} and may read its intentions"

@@ -30,7 +30,8 @@ LISTED_MAX = 64
 
 def linked_sites(watched: WatchSet) -> dict[str, Json]:
     """Return the state of each link, with the site's identity and its mesh gateways."""
-    found, trusts = {}, watched.rows_if_any(SiteTrusts())
+    found = {}
+    trusts = watched.rows_if_any(SiteTrusts())
     for link in (read_row(LinkRow, row) for row in watched.rows_if_any(Links()).values()):
         trust = read_row(SiteTrustRow, trusts[link.name]) if link.name in trusts else None
         found[link.name] = {
@@ -70,7 +71,9 @@ def upstream_path(watched: WatchSet, upstream: Json, here: Options, caller: str)
     protocol = (upstream.get("config") or {}).get("protocol", "")
     options = options_of(upstream, here)._replace(protocol=protocol if isinstance(protocol, str) else "")
     chain, problems = Sites(watched, here, caller).extended(source_of(upstream, watched).chain(options))
-    nodes, routes, timeouts_ns = chain["Nodes"], [], [0]
+    nodes = chain["Nodes"]
+    routes = []
+    timeouts_ns = [0]
     if any("SiteRoutes" in node for node in nodes.values()):
         for route in nodes[chain["StartNode"]].get("Routes", [{"NextNode": chain["StartNode"]}]):
             name = route["NextNode"]
@@ -93,7 +96,8 @@ def _longest_timeout_ns(node: Json) -> int:
 
 def _targets(watched: WatchSet, chain: Json, node: Json, here: Options) -> Iterator[Json]:
     """Yield the targets of a resolver node. A target that has no route, because its site is unusable, has no "Via"."""
-    resolver, ways = node["Resolver"], dict[tuple[str, str, str], list[Route]]()
+    resolver = node["Resolver"]
+    ways = dict[tuple[str, str, str], list[Route]]()
     named = [chain["Targets"][one] for one in (resolver["Target"], *resolver.get("Failover", {}).get("Targets", ()))]
     sites = [one.get("Peer") or one["Datacenter"] * (one["Datacenter"] != here.datacenter) for one in named]
     routes = node.get("SiteRoutes") or [Route(one, "", "", "", "", "", 0) for one in named]

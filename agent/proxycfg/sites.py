@@ -109,7 +109,9 @@ class Sites:
 
     def _at_peer(self, target: Json, protocol: str) -> Json | None:
         """Compile the chain of a peer's service from the peer's entries. Return None if they are invalid."""
-        peer, service, mode = target["Peer"], target["Service"], target["MeshGateway"].get("Mode", "")
+        peer = target["Peer"]
+        service = target["Service"]
+        mode = target["MeshGateway"].get("Mode", "")
         rows = self._watched.rows_if_any(ImportedChain(peer, service)).values()
         find = {key_of(entry): entry for entry in (read_row(ConfigEntryRow, row).entry for row in rows)}.get
         try:
@@ -122,7 +124,8 @@ class Sites:
 
     def _routes(self, chain: Json, resolver: Json) -> tuple[Route, ...]:
         """Return the routes of a resolver node, or () if all its targets are in this datacenter."""
-        named, failover = _targets(chain, resolver), resolver.get("Failover", {})
+        named = _targets(chain, resolver)
+        failover = resolver.get("Failover", {})
         others = [*self._of_query(named[0]), *self._nearest(named[0], failover.get("NearestSites", {}))]
         if not others and not any(map(self._site_of, named)):
             return ()
@@ -213,13 +216,17 @@ class Sites:
 
     def _ways(self, target: Json, timeouts: _Timeouts) -> Iterator[Route]:
         """Yield the routes to one target. There is none if its site is unknown."""
-        name, service, subset = self._site_of(target), target["Service"], target.get("ServiceSubset", "")
+        name = self._site_of(target)
+        service = target["Service"]
+        subset = target.get("ServiceSubset", "")
         site = self._sites.get(name)
         if name and (site is None or site.trust.is_peer != ("Peer" in target)):
             return
-        domain, datacenter = self._here.trust_domain, self._here.datacenter
+        domain = self._here.trust_domain
+        datacenter = self._here.datacenter
         if site is not None:
-            domain, datacenter = site.trust.trust_domain, site.trust.datacenter
+            domain = site.trust.trust_domain
+            datacenter = site.trust.datacenter
         try:
             identity = ServiceIdentity(domain, datacenter, service).uri
         except BadIdentity as error:
@@ -257,7 +264,8 @@ class Sites:
         other addresses are taken to be private, and only the gateways are used. A site whose gateways all dial out
         can be reached only through the local gateways, whatever the mode.
         """
-        mode, service = target["MeshGateway"].get("Mode", ""), target["Service"]
+        mode = target["MeshGateway"].get("Mode", "")
+        service = target["Service"]
         theirs = self._watched.each(ImportedGateways(site), gateway_of)
         if is_dialling := bool(theirs) and all(one.dials_out for one in theirs):
             mode = "local"

@@ -102,7 +102,8 @@ def rule_of(row: Row) -> Rule | None:
     i = read_row(IntentionRow, row)
     if len(i.source) > NAME_CHARS_MAX or not i.source.isprintable():
         return None
-    rank, short_id = precedence(i.source, i.destination), i.id[:NAME_CHARS_MAX]
+    rank = precedence(i.source, i.destination)
+    short_id = i.id[:NAME_CHARS_MAX]
     return Rule(i.source, i.action, rank, short_id, i.destination, i.drain_ms, is_local_deny=i.is_local_deny)
 
 
@@ -283,7 +284,8 @@ class FollowedProxy:
         While upstream queries are pending, the previous endpoints are reused, so that a new deny intention reaches the
         proxy without delay.
         """
-        watched, query = self._watched, IntentionsFor(self._destination)
+        watched = self._watched
+        query = IntentionsFor(self._destination)
         own = watched.gather(lambda: (watched.rows(Roots()), watched.each(query, rule_of)))
         if own is None or "" not in own[0]:
             return None
@@ -384,7 +386,9 @@ class FollowedProxy:
         return Holder(self.row.id, (*sorted(str(key) for key in answers.roots if key), *of_sites), leaf.root_id)
 
     def _snapshot(self, answers: _Answers, leaf: OwnLeaf) -> ProxySnapshot:
-        owner, row, merged = self._owner, self.row, answers.resolved.config
+        owner = self._owner
+        row = self.row
+        merged = answers.resolved.config
         proxy = row.proxy or {}
         config = config_of(proxy)
         named_ports = proxy.get("local_service_ports", ()) if row.kind == SIDECAR else ()
@@ -532,13 +536,15 @@ class ProxyConfigs:
         """Record which snapshot a proxy says it uses."""
         for sent_hash, holder, placement in self._sent.get(proxy_id, ()):
             if sent_hash == used_hash:
-                self._held[proxy_id], self._used[proxy_id] = holder, (used_hash, placement)
+                self._held[proxy_id] = holder
+                self._used[proxy_id] = (used_hash, placement)
 
     def uses_placement(self, proxy_id: str) -> bool:
         """Return whether the built-in proxy has acknowledged a snapshot with the current handover step of every
         listener.
         """
-        proxy, (used_hash, placement) = self._proxies.get(proxy_id), self._used.get(proxy_id, ("", {}))
+        proxy = self._proxies.get(proxy_id)
+        used_hash, placement = self._used.get(proxy_id, ("", {}))
         if proxy is not None and proxy.served is not None and proxy.served.hash == used_hash:
             placement = proxy.served.placement  # not every step changes the snapshot
         return placement == self.placement_of(proxy_id)

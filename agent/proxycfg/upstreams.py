@@ -79,7 +79,8 @@ _SERVICE_ADDRESS = ServiceRow._fields.index("address")
 _NODE_ADDRESS = NodeRow._fields.index("address")
 _MODES = ("none", "local", "remote")
 #: The part of a snapshot that the endpoints of other sites may take, and an endpoint's size besides its address.
-REMOTE_BYTES_MAX, _ENDPOINT_BYTES = DOCUMENT_BYTES_MAX // 2, 48
+REMOTE_BYTES_MAX = DOCUMENT_BYTES_MAX // 2
+_ENDPOINT_BYTES = 48
 
 _limited = _log.RateLimited(_log.get("agent.proxycfg"), 60.0)
 
@@ -222,7 +223,8 @@ def options_of(upstream: Json, here: Options) -> Options:
 
 
 def _chain_query(upstream: Json) -> ChainEntries | ImportedChain:
-    name, peer = upstream["destination_name"], upstream.get("destination_peer")
+    name = upstream["destination_name"]
+    peer = upstream.get("destination_peer")
     return ImportedChain(peer, name) if peer else ChainEntries(name)
 
 
@@ -241,7 +243,8 @@ def bind_of(upstream: Json) -> Address | None:
 
 def source_of(upstream: Json, watched: WatchSet) -> Source:
     """Return the inputs of an upstream's discovery chain. Call this within `watched.gather`."""
-    name, port = upstream["destination_name"], _port_of(upstream)
+    name = upstream["destination_name"]
+    port = _port_of(upstream)
     if not is_query(upstream):
         return Source(name, entries_in(watched.rows_if_any(_chain_query(upstream))), port)
     try:
@@ -278,7 +281,8 @@ def resolve(
     The argument `given` is the upstream's definition, with the central defaults already merged in. Return None if the
     upstream is not a valid mesh service, or has no local address to listen on.
     """
-    name, config = given["destination_name"], given.get("config") or {}
+    name = given["destination_name"]
+    config = given.get("config") or {}
     if config:  # decoded as for Envoy, but an invalid key in a block does not disable the others
         config = config | usable(UPSTREAM, config)
     options = options_of(given, here)._replace(
@@ -382,7 +386,8 @@ def instances_of(target: Json, watched: WatchSet) -> tuple[ConnectInstances | Ga
     If the service has no instance in the mesh, return the query for its terminating gateways instead. Their rows are
     not filtered, because a gateway applies the service's subsets itself.
     """
-    own, outside = ConnectInstances(target["Service"]), GatewayInstances(target["Service"])
+    own = ConnectInstances(target["Service"])
+    outside = GatewayInstances(target["Service"])
     if "Query" not in target and "Port" not in target and watched.is_empty(own) and watched.rows_if_any(outside):
         return outside, Subset()
     return own, _subset_of(target)
@@ -420,7 +425,8 @@ def _balancing(given: Json) -> Balancing:
 
 
 def _ejection(given: object) -> Ejection:
-    usual, time = Ejection(), _value(given, "base_ejection_time")
+    usual = Ejection()
+    time = _value(given, "base_ejection_time")
     try:
         ns = parse_duration(time) if isinstance(time, str) else whole_in(given, "base_ejection_time", most=2**63)
     except ValueError:

@@ -41,7 +41,8 @@ class WatchSet:
         self._token = token
         self._held: dict[object, _Watch] = {}
         self._asked: set[object] = set()
-        self._room, self._left_s = 0, 0.0
+        self._room = 0
+        self._left_s = 0.0
         self._is_lacking = False
 
     def __len__(self) -> int:
@@ -49,7 +50,9 @@ class WatchSet:
 
     def gather(self, compute: Callable[[], T]) -> T | None:
         """Return `compute()`, or None while a query that it read has no result. Raises the error of a failed query."""
-        self._asked, self._room, self._left_s = set(), ROWS_MAX, ROWS_S
+        self._asked = set()
+        self._room = ROWS_MAX
+        self._left_s = ROWS_S
         self._is_lacking = self.is_stale = False
         found = compute()
         for query in self._held.keys() - self._asked:
@@ -146,10 +149,12 @@ class _Watch:
         live = self.live
         if self._version == live.version:
             return room
-        rows, before = live.rows, self._of
+        rows = live.rows
+        before = self._of
         self._of = {}
         for key in live.keys:
-            row, known = rows[key], before.get(key)
+            row = rows[key]
+            known = before.get(key)
             if known is not None and known[0] is row:
                 self._of[key] = known
             elif room:

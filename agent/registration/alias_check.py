@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 
 def alias_result(node: str, service_id: str, checks: Iterable[CheckRow], *, service_exists: bool) -> Result:
     """Return the worst status among the node's own checks and, if `service_id` is set, those of that service."""
-    status, output = PASSING, "No checks found."
+    status = PASSING
+    output = "No checks found."
     for check in checks:
         if check.service_id and check.service_id != service_id:
             continue

@@ -200,7 +200,8 @@ def _removals(
     is_server: bool,
 ) -> Iterable[Step]:
     # A service whose local ID differs only by case is not removed: registering it updates the catalog's spelling.
-    ids, check_ids = {i.lower() for i in services}, {i.lower() for i in checks}
+    ids = {i.lower() for i in services}
+    check_ids = {i.lower() for i in checks}
     gone: dict[str, list[str]] = {  # service ID -> its checks
         i: [] for i in catalog.services if i.lower() not in ids and not (is_server and i == SERVERS_SERVICE)
     }
@@ -249,7 +250,8 @@ def _same_service(ours: ServiceRow, theirs: ServiceRow | None) -> bool:
 
 
 def _same_but_for_indexes(ours: tuple[object, ...], theirs: tuple[object, ...]) -> bool:
-    ours, theirs = _without_indexes(ours), _without_indexes(theirs)
+    ours = _without_indexes(ours)
+    theirs = _without_indexes(theirs)
     return ours == theirs or bool(frozen(ours) == frozen(theirs))
 
 
@@ -275,7 +277,9 @@ class _Watches:
     def __init__(
         self, services: Live[object], checks: Live[object], changed: Callable[[list[str], list[str]], None]
     ) -> None:
-        self._services, self._checks, self._changed = services, checks, changed
+        self._services = services
+        self._checks = checks
+        self._changed = changed
         self._service_ids: Index[str] = Index()  # by ID in lower case
         self._check_ids: Index[str] = Index()
         self._index(services.rows, checks.rows)
@@ -293,7 +297,8 @@ class _Watches:
 
     def picture(self, scope: Scope) -> NodeView:
         """Return the node, and the services and checks in `scope`."""
-        node_rows, check_rows = self._services.rows, self._checks.rows
+        node_rows = self._services.rows
+        check_rows = self._checks.rows
         keys = [("",), *(("s", i) for folded in scope.services for i in self._service_ids[folded])]
         return NodeView.of(
             {key: node_rows[key] for key in keys if key in node_rows},
@@ -301,7 +306,8 @@ class _Watches:
         )
 
     def _index(self, node_keys: Iterable[Key], check_keys: Iterable[Key]) -> None:
-        service_ids, check_ids = [key[1] for key in node_keys if key[0] == "s"], list(map(str, check_keys))
+        service_ids = [key[1] for key in node_keys if key[0] == "s"]
+        check_ids = list(map(str, check_keys))
         for i in service_ids:
             (self._service_ids.add if ("s", i) in self._services.rows else self._service_ids.discard)(i.lower(), i)
         for i in check_ids:
@@ -352,7 +358,8 @@ class _Written:
             self._put("check", check_id, ours.checks[check_id] if isinstance(command, Register) else None, WATCH_LAG_S)
 
     def _put(self, what: str, row_id: str, row: _Row | None, trusted_s: float) -> None:
-        key, until = (what, row_id.lower()), time.monotonic() + trusted_s
+        key = (what, row_id.lower())
+        until = time.monotonic() + trusted_s
         before = self._rows.get(key)
         if before is not None and before.until >= until and row is not None:
             until = before.until  # hidden from the agent's token: the watches will not show this write either
@@ -406,7 +413,9 @@ class _Written:
         Pass `hidden_s` if ACLs may have hidden rows from `read`. A written row that is missing from `read` is then
         assumed to exist for `hidden_s` more seconds.
         """
-        rows, self._rows, self._due = self._rows, {}, []
+        rows = self._rows
+        self._rows = {}
+        self._due = []
         shown = _by_folded_id(read)
         for (what, folded), (row_id, row, _) in rows.items():
             if _shows(shown.get((what, folded)), row):
@@ -543,7 +552,8 @@ class AntiEntropy:
     async def _run(self) -> None:
         while True:
             # The watches cover only this node. They also fire if a reconnection brings different rows.
-            token, self._full_due = self.tokens.agent, True
+            token = self.tokens.agent
+            self._full_due = True
             services = self.results.live(NodeServices(self.identity.name), token=token)
             checks = self.results.live(NodeChecks(self.identity.name), token=token)
             with closing(_Watches(services, checks, self._compare_soon)) as watches:
@@ -570,10 +580,12 @@ class AntiEntropy:
 
     async def _round(self, watches: _Watches) -> None:
         is_retry = self._retry_at is not None and self._retry_at <= time.monotonic()
-        is_full, self._full_due = self._full_due or is_retry, False
+        is_full = self._full_due or is_retry
+        self._full_due = False
         scope, self._scope = self._scope, Scope()
         if is_full or not self._written.expire(watches):
-            catalog, inventory = await self._read(is_full), self.local.inventory
+            catalog = await self._read(is_full)
+            inventory = self.local.inventory
             scope.add([*inventory.services, *catalog.services, *self._refusals], inventory.checks)
         else:
             catalog = self._complete(scope, watches)
@@ -595,7 +607,8 @@ class AntiEntropy:
         scope.add([""], [check.row.id for service in services for check in inventory.checks_of(service.row.id)])
         while True:
             scope.add(check.row.service_id for folded in scope.checks for check in inventory.checks_like(folded))
-            catalog, size = self._written.laid_over(watches.picture(scope), scope), len(scope)
+            catalog = self._written.laid_over(watches.picture(scope), scope)
+            size = len(scope)
             refused = [step for folded in scope.services for step, _ in self._refusals.get(folded, ())]
             scope.add(
                 (row.service_id for row in catalog.checks.values()), (i for one in refused for i in one.check_ids)
@@ -614,7 +627,8 @@ class AntiEntropy:
         for them.
         """
         self._through = change
-        self._failing_since, self._failure = None, ""
+        self._failing_since = None
+        self._failure = ""
         for waiter, awaited in self._waiting.items():
             if awaited <= change and not waiter.done():
                 waiter.set_result(None)
@@ -629,7 +643,8 @@ class AntiEntropy:
         token = self.tokens.agent
         services = await self.results.fetch(NodeServices(self.identity.name), token=token)
         checks = await self.results.fetch(NodeChecks(self.identity.name), token=token)
-        read, hidden_s = NodeView.of(services.rows, checks.rows), WATCH_LAG_S if is_full else self.full_every_s
+        read = NodeView.of(services.rows, checks.rows)
+        hidden_s = WATCH_LAG_S if is_full else self.full_every_s
         self._written.confirm(read, hidden_s if services.hides or checks.hides else None)
         return read if is_full else self._written.laid_over(read)
 
@@ -733,7 +748,8 @@ class AntiEntropy:
     async def _full_timer(self) -> None:
         """Request a full round periodically, and after each reconnection to the servers."""
         loop = asyncio.get_running_loop()
-        due, was_connected = loop.time() + self.full_every_s * (1.0 + self.random()), self.servers.connected
+        due = loop.time() + self.full_every_s * (1.0 + self.random())
+        was_connected = self.servers.connected
         while True:
             await asyncio.sleep(min(1.0, self.full_every_s))
             is_connected = self.servers.connected

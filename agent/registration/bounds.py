@@ -23,7 +23,8 @@ from rostra.wire.feature_level import newer_fields
 from rostra.wire.frames import RPC_FRAME_BYTES_MAX, pack
 
 #: Maximum checks, and characters of checks, in one command. A single larger check is sent alone.
-CHECKS_AT_ONCE, CHECK_CHARS_AT_ONCE = 64, 32 << 10
+CHECKS_AT_ONCE = 64
+CHECK_CHARS_AT_ONCE = 32 << 10
 SERVICE_BYTES_MAX = RPC_FRAME_BYTES_MAX // 2
 CHECK_BYTES_MAX = RPC_FRAME_BYTES_MAX // 4
 #: The service through which servers are discovered. The leader registers it.
@@ -38,7 +39,8 @@ def service_fields(row: ServiceRow) -> dict[str, object]:
 
     Newer fields are left out while they are empty, so that older servers accept the command.
     """
-    left_out, newer = ("node", "create_index", "modify_index"), newer_fields(ServiceRow)
+    left_out = ("node", "create_index", "modify_index")
+    newer = newer_fields(ServiceRow)
     return {n: v for n, v in row._asdict().items() if n not in left_out and (v or n not in newer)}
 
 
@@ -56,7 +58,8 @@ def in_commands(checks: Iterable[CheckRow]) -> Iterator[tuple[CheckRow, ...]]:
         own = len(check.id) + len(check.name) + len(check.notes) + len(check.output)
         if some and (len(some) >= CHECKS_AT_ONCE or chars + own > CHECK_CHARS_AT_ONCE):
             yield tuple(some)
-            some, chars = [], 0
+            some = []
+            chars = 0
         some.append(check)
         chars += own
     if some:

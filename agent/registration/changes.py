@@ -18,7 +18,8 @@ class ChangeFeed:
     """
 
     def __init__(self) -> None:
-        self.pending, self.last = Change(), Change()
+        self.pending = Change()
+        self.last = Change()
         self._listeners: dict[str | None, list[Callable[[], None]]] = {}  # by service ID; None: all changes
 
     def subscribe(self, callback: Callable[[], None], service_id: str | None) -> Callable[[], None]:

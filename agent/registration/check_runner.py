@@ -227,7 +227,8 @@ class CheckRunner:
             if self._settings.discard_output
             else cap_reported(output, self._settings.output_bytes_max, remark_bytes=REMARK_BYTES)
         )
-        row, loop = check.row, asyncio.get_running_loop()
+        row = check.row
+        loop = asyncio.get_running_loop()
         previous_result = check.flaps.status
         check.row = check.after(status, shown, loop.time(), may_hold=not self._settings.disable_flap_damping)
         if status != previous_result and check.row.definition and check.row.status == row.status:
@@ -255,7 +256,8 @@ class CheckRunner:
     def _log_status(self, check: LocalCheck, *, was: str) -> None:
         """Log a status change with the start of its output. Lines are rate limited unless flap damping limits them."""
         row = check.row
-        level, service = "info" if row.status == PASSING else "warn", {"service": row.service_id}
+        level = "info" if row.status == PASSING else "warn"
+        service = {"service": row.service_id}
         fields: dict[str, object] = {
             "check": row.id,
             **(service if row.service_id else {}),

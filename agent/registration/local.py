@@ -224,7 +224,8 @@ class LocalAgent:
         await self._started.wait()
         found = []
         for wanted, _ in self._with_sidecar(parse_service(definition, node=self.node), False, can):
-            row, before = with_ip_addresses(wanted.row), self.services.get(wanted.row.id)
+            row = with_ip_addresses(wanted.row)
+            before = self.services.get(wanted.row.id)
             refuse_too_large(self.node, row, wanted.checks)
             if before is None:
                 found.append(f"service {row.id}")
@@ -314,7 +315,8 @@ class LocalAgent:
 
     def report_proxy_problem(self, proxy_id: str, output: str) -> None:
         """Show a proxy's problem as a check of its service. An empty `output` removes the check."""
-        check_id, proxy = PROXY_PROBLEM + proxy_id, self.services.get(proxy_id)
+        check_id = PROXY_PROBLEM + proxy_id
+        proxy = self.services.get(proxy_id)
         before = self.checks.get(check_id)
         if proxy is not None and output:
             check = proxy_problem_check(self.node, check_id, self.services.get(proxy.sidecar_of, proxy), output)
@@ -508,7 +510,8 @@ class LocalAgent:
 
         If `service` is None, the checks belong to the node.
         """
-        service_id, inventory = service.id if service is not None else "", self.inventory
+        service_id = service.id if service is not None else ""
+        inventory = self.inventory
         same = (self.checks.get(check_id) for check_id in {spec.id for spec in specs})
         replaced = [check for check in same if check is not None and check.row.service_id == service_id]
         others = inventory.check_count(service_id) - len(replaced)
@@ -556,7 +559,8 @@ class LocalAgent:
         before = self.services.get(row.id)
         port = row.port or (before.row.port if before is not None else 0)
         if not port:
-            own, others = {port for _, port in upstream_listeners(row)}, self.inventory.services_by_port
+            own = {port for _, port in upstream_listeners(row)}
+            others = self.inventory.services_by_port
             port = self._ports.choose(row.id, row.address or self.bind_address, lambda p: p in own or p in others)
         sidecar = replace(sidecar, row=row._replace(port=port))
         if not sidecar.default_sidecar_checks:
@@ -589,7 +593,8 @@ class LocalAgent:
         """Deregister the services that have been critical for longer than `deregister_critical_service_after`."""
         now = time.monotonic()
         for check in list(self.checks.values()):
-            spec, since = check.spec, check.critical_since
+            spec = check.spec
+            since = check.critical_since
             if spec is None or not spec.deregister_after_s or since is None or not spec.service_id:
                 continue
             if now - since >= spec.deregister_after_s and spec.service_id in self.services:

@@ -129,7 +129,8 @@ class Files:
             await asyncio.gather(self._committing, return_exceptions=True)
         self._is_closed = True
         if self._thread is not None and self._recent is not None:
-            ended, until = self._thread.submit(self._recent.end), time.monotonic() + CLOSE_S
+            ended = self._thread.submit(self._recent.end)
+            until = time.monotonic() + CLOSE_S
             while not ended.done() and time.monotonic() < until:
                 await asyncio.sleep(0.005)
             self._thread.shutdown(wait=False)

@@ -70,7 +70,8 @@ class LocalCheck:
 
         While flap damping is in effect for the check, the row's status can get worse but not better.
         """
-        row, flaps = self.row, self.flaps
+        row = self.row
+        flaps = self.flaps
         if status != flaps.status:
             self.changes += 1
             self.critical_since = time.monotonic() if status == CRITICAL else None
@@ -126,7 +127,8 @@ class Change:
 
 def maintenance_row(node: str, what: str, check_id: str, reason: str) -> CheckRow:
     """Return the critical check that puts a "node" or a "service" into maintenance mode."""
-    name, notes = f"{what.capitalize()} Maintenance Mode", reason or _NO_REASON.format(what)
+    name = f"{what.capitalize()} Maintenance Mode"
+    notes = reason or _NO_REASON.format(what)
     return CheckRow(node, check_id, name, CRITICAL, notes, type="maintenance")
 
 

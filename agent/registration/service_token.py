@@ -42,7 +42,8 @@ class ServiceToken:
     @classmethod
     def of(cls, wanted: ServiceDefinition, local: LocalAgent) -> ServiceToken:
         """Describe the token for a service definition. Raises BadRequest if the definition cannot have one."""
-        row, node = wanted.row, local.node
+        row = wanted.row
+        node = local.node
         if wanted.token:
             raise BadRequest("the definition has a token already: remove it, or omit -create-token")
         names = tuple(sorted({row.name, mesh_destination(row) or row.name}))

@@ -21,7 +21,8 @@ class SidecarPorts:
     """
 
     def __init__(self, files: Files, ports: tuple[int, int], is_busy: Callable[[str, int], bool]) -> None:
-        self._files, self._is_busy = files, is_busy
+        self._files = files
+        self._is_busy = is_busy
         self._low, self._high = ports
         self._remembered: dict[str, int] = {}  # sidecar id -> port
 
@@ -67,7 +68,8 @@ def port_is_busy_here(address: str, port: int) -> bool:
     try:
         is_v6 = ipaddress.ip_address(address).version == 6
     except ValueError:
-        is_v6, address = False, "0.0.0.0"
+        is_v6 = False
+        address = "0.0.0.0"
     with socket.socket(socket.AF_INET6 if is_v6 else socket.AF_INET, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:

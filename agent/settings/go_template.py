@@ -15,7 +15,10 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
-CHARS_MAX, NESTING_MAX, STEPS_MAX, OUTPUT_CHARS_MAX = 4096, 16, 100_000, 65_536
+CHARS_MAX = 4096
+NESTING_MAX = 16
+STEPS_MAX = 100_000
+OUTPUT_CHARS_MAX = 65_536
 
 _STRING = r'"(?:[^"\\]|\\.)*"|`[^`]*`'
 _ACTION = re.compile(rf'(?:\s*\{{\{{-\s|\{{\{{)(/\*.*?\*/|(?:{_STRING}|[^"`])*?)(?:\s-\}}\}}\s*|\}}\}})', re.DOTALL)
@@ -86,7 +89,8 @@ def _parse_block(tokens: list[str], pieces: Iterator[str | list[str]], depth: in
     body, ended_by = _parse(pieces, depth)
     otherwise: list[str | _Action] = []
     if ended_by[:2] in (["else", "if"], ["else", "with"]):
-        otherwise, ended_by = [_parse_block(ended_by[1:], pieces, depth + 1)], ["end"]
+        otherwise = [_parse_block(ended_by[1:], pieces, depth + 1)]
+        ended_by = ["end"]
     elif ended_by == ["else"]:
         otherwise, ended_by = _parse(pieces, depth)
     if ended_by != ["end"]:
@@ -96,7 +100,8 @@ def _parse_block(tokens: list[str], pieces: Iterator[str | list[str]], depth: in
 
 class _Evaluation:
     def __init__(self, functions: Functions) -> None:
-        self._functions, self._steps = functions, 0
+        self._functions = functions
+        self._steps = 0
 
     def run(self, nodes: list[str | _Action], dot: object, variables: _Variables) -> str:
         return _limited("".join(n if isinstance(n, str) else self._act(n, dot, variables) for n in nodes))

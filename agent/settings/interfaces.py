@@ -13,10 +13,16 @@ from typing import NamedTuple
 #: Bits of `ifr_flags`, by the names and in the order that Go uses.
 FLAGS = {"up": 0x1, "broadcast": 0x2, "loopback": 0x8, "pointtopoint": 0x10, "multicast": 0x1000}
 _SIOCGIFFLAGS = 0x8913
-_RTM_NEWADDR, _RTM_GETADDR, _DUMP_REQUEST = 20, 22, 0x301
-_NLMSG_ERROR, _NLMSG_DONE = 2, 3
-_IFA_ADDRESS, _IFA_LOCAL = 1, 2
-_HEADER, _IFADDRMSG, _ATTRIBUTE = struct.Struct("=IHHII"), struct.Struct("=BBBBI"), struct.Struct("=HH")
+_RTM_NEWADDR = 20
+_RTM_GETADDR = 22
+_DUMP_REQUEST = 0x301
+_NLMSG_ERROR = 2
+_NLMSG_DONE = 3
+_IFA_ADDRESS = 1
+_IFA_LOCAL = 2
+_HEADER = struct.Struct("=IHHII")
+_IFADDRMSG = struct.Struct("=BBBBI")
+_ATTRIBUTE = struct.Struct("=HH")
 
 
 class InterfaceAddress(NamedTuple):
@@ -31,7 +37,8 @@ class InterfaceAddress(NamedTuple):
 
 def interface_addresses() -> list[InterfaceAddress]:
     """List every address, including those of interfaces that are down. Raises OSError."""
-    names, default = dict(socket.if_nameindex()), _default_interface()
+    names = dict(socket.if_nameindex())
+    default = _default_interface()
     found = []
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for index, address in sorted(_addresses(), key=lambda pair: pair[0]):

@@ -11,7 +11,8 @@ from typing import NamedTuple
 from rostra.agent.definitions.values import Secret
 from rostra.agent.settings.addresses import expand_hosts, list_of
 
-ENTRY_CHARS_MAX, SOURCES_MAX = 8192, 16
+ENTRY_CHARS_MAX = 8192
+SOURCES_MAX = 16
 _PAIR = re.compile(r"""\s*([\w-]+)\s*=\s*("(?:[^"\\]|\\.)*"|'[^']*'|[^\s"']\S*)(?=\s|$)""")
 
 

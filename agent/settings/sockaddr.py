@@ -84,7 +84,8 @@ def expand(template: str, interfaces: list[InterfaceAddress]) -> str:
     every = [_Address(*one) for one in interfaces]
     forwardable = _include("flag", "forwardable", every)
     usable = _sort("default,type,size", _include("flag", "up", forwardable))
-    private, public = _include("rfc", "6890", usable), _exclude("rfc", "6890", usable)
+    private = _include("rfc", "6890", usable)
+    public = _exclude("rfc", "6890", usable)
 
     def interface_ip(name: str) -> str:
         return _attr("address", _sort("type,size", _include("name", name, forwardable)))
@@ -152,7 +153,8 @@ def _tests(selector: str, value: str) -> list[_Test]:
     """
     alternatives = value.lower().split("|")
     if selector in ("name", "address", "port"):
-        matches, attribute = pattern(value), "string" if selector == "address" else selector
+        matches = pattern(value)
+        attribute = "string" if selector == "address" else selector
         return [lambda one: matches(_attr(attribute, one))]
     if selector in ("flag", "flags"):
         return [_flag_test(alternatives)]
@@ -248,7 +250,8 @@ def _sort(clauses: str, addresses: list[_Address]) -> list[_Address]:
         return False
 
     for one in addresses:
-        entry, at = (one, [key(one) for key in keys]), len(ordered)
+        entry = (one, [key(one) for key in keys])
+        at = len(ordered)
         while at and precedes(*entry, *ordered[at - 1]):
             at -= 1
         ordered.insert(at, entry)
@@ -305,7 +308,8 @@ def _math(operation: str, value: str, addresses: list[_Address]) -> list[_Addres
         raise ValueError(f'math "{operation}" needs a number {"with" if form else "without"} a sign, not "{value}"')
 
     def changed(address: IPv4Interface | IPv6Interface, number: int) -> IPv4Interface | IPv6Interface:
-        network, prefix = address.network, address.network.prefixlen
+        network = address.network
+        prefix = address.network.prefixlen
         if operation == "mask":
             return ip_interface((ip_network((address.ip, number), strict=False)[0], min(number, prefix)))
         if operation == "network":

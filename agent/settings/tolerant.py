@@ -69,7 +69,8 @@ def tolerant_texts(pattern: str, example: str) -> Kind:
     one = shaped(TEXT, pattern, example)
 
     def read(value: object) -> tuple[str, ...]:
-        kept, wrong = [], []
+        kept = []
+        wrong = []
         for text in TEXTS.read(value):
             try:
                 kept.append(one.read(text))

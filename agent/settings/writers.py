@@ -32,7 +32,8 @@ def writer_of(path: str) -> Writer | None:
 
     Return None if only root can.
     """
-    users, groups = set(), set()
+    users = set()
+    groups = set()
     try:
         for about in _along(Path(path).absolute(), LINKS_MAX):
             users.add(about.st_uid)
@@ -65,7 +66,8 @@ def acting_as(writer: Writer | None) -> Iterator[None]:
     if writer is None:
         yield
         return
-    gid, groups = os.getegid(), os.getgroups()
+    gid = os.getegid()
+    groups = os.getgroups()
     try:
         os.setgroups(_groups_of(writer))
         os.setegid(writer.gid)

@@ -104,8 +104,10 @@ def _row(held: Held, config: Config, now: float) -> Json | None:
         found = x509.load_pem_x509_certificate(pem)
     except (OSError, ValueError):
         return None
-    begins, ends = found.not_valid_before_utc.timestamp(), found.not_valid_after_utc.timestamp()
-    critical_s, warning_s = config.certificate_critical_days * _DAY_S, config.certificate_warning_days * _DAY_S
+    begins = found.not_valid_before_utc.timestamp()
+    ends = found.not_valid_after_utc.timestamp()
+    critical_s = config.certificate_critical_days * _DAY_S
+    warning_s = config.certificate_warning_days * _DAY_S
     if held.renews_itself:
         critical_s = warning_s = int(OVERDUE_SHARE * (ends - begins))
     left_s = ends - now

@@ -36,14 +36,18 @@ class ControlPlane:
         If the span is sampled, the returned caller is a copy of `caller` that carries the span's trace context.
         Otherwise it is `caller` itself.
         """
-        began_ns, came = time.monotonic_ns(), _TRACEPARENT.match(caller.trace)
+        began_ns = time.monotonic_ns()
+        came = _TRACEPARENT.match(caller.trace)
         is_sampled = bool(int(came[3], 16) & 1) if came else self._draw()
-        trace, parent, own = came[1] if came else new_id(32), came[2] if came else "", new_id()
+        trace = came[1] if came else new_id(32)
+        parent = came[2] if came else ""
+        own = new_id()
 
         def end(error: Exception | None) -> None:
             took_ns = time.monotonic_ns() - began_ns
             if is_sampled or isinstance(error, NoLeader | Timeout | Internal) or self._is_slow(took_ns):
-                times, why = (time.time_ns() - took_ns, took_ns), type(error).__name__ if error else ""
+                times = (time.time_ns() - took_ns, took_ns)
+                why = type(error).__name__ if error else ""
                 self.send(Span(ROSTRA, f"write {kind}", "server", trace, own, parent, *times, self._tags, why))
 
         return replace(caller, trace=f"00-{trace}-{own}-01") if is_sampled else caller, end
@@ -66,7 +70,8 @@ class ControlPlane:
         took_ns = int(took_s * 1e9)
         if is_refused or self._draw() or self._is_slow(took_ns):
             tags = self._tags | {"rostra.envoy": envoy, "rostra.resources": count}
-            ids, times = (new_id(32), new_id(), ""), (time.time_ns() - took_ns, took_ns)
+            ids = (new_id(32), new_id(), "")
+            times = (time.time_ns() - took_ns, took_ns)
             self.send(Span(ROSTRA, f"xds push {kind}", "client", *ids, *times, tags, "refused" * is_refused))
 
     @property

@@ -82,7 +82,8 @@ class Page:
     def add_envoy(self, process: str, text: bytes, shared_by: Sequence[str]) -> None:
         """Add an Envoy's Prometheus page. `text` is empty if that Envoy did not respond."""
         self._add("rostra_proxy_up", "gauge", {PROCESS: process, "engine": "envoy"}, bool(text))
-        own, lines = _opening({PROCESS: process}), list[bytes]()
+        own = _opening({PROCESS: process})
+        lines = list[bytes]()
         for line in io.BytesIO(text):
             if line.startswith(b"# TYPE "):
                 lines = self._families.setdefault(line.split()[2], [line])
@@ -128,7 +129,8 @@ class Page:
                 self._add_tunnels(own | {"role": direction, "site": site}, row)
                 continue
             for name, ours in _OF_GATEWAY.items() if is_traffic else ():
-                kind, labels = "counter" if name.endswith("_total") else "gauge", {"direction": direction, "site": site}
+                kind = "counter" if name.endswith("_total") else "gauge"
+                labels = {"direction": direction, "site": site}
                 self._add(f"rostra_gateway_{name}", kind, own | labels, row.get(ours, 0))
 
     def _add_tunnels(self, labels: dict[str, str], row: Mapping[str, int]) -> None:
@@ -178,9 +180,11 @@ def _parts(snapshot: ProxySnapshot) -> Iterator[tuple[str, str, dict[str, str]]]
         yield PUBLIC, "tcp", {"envoy_tcp_prefix": "public_listener"}
         yield PUBLIC, "cluster", {"envoy_cluster_name": "local_app"}
     for upstream in snapshot.upstreams:
-        key, datacenter = str(upstream.bind), upstream.datacenter or snapshot.datacenter
+        key = str(upstream.bind)
+        datacenter = upstream.datacenter or snapshot.datacenter
         if peer := _PEER.search(upstream.name):  # as in Envoy's stats, the peer stands for the datacenter
-            upstream, datacenter = replace(upstream, name=upstream.name.replace(peer[0], ""), server_name=""), peer[1]
+            upstream = replace(upstream, name=upstream.name.replace(peer[0], ""), server_name="")
+            datacenter = peer[1]
         to = {"service": upstream.name, "namespace": "default", "partition": "default", "datacenter": datacenter}
         yield key, "listener", _listener(upstream.bind)
         yield key, "tcp", {f"consul_upstream_{name}": to[name] for name in to} | {"envoy_tcp_prefix": "upstream"}

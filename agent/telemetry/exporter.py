@@ -35,21 +35,25 @@ from rostra.wire.scheduler import get_scheduler
 #: How long a stopping agent tries to flush the queues.
 LAST_S = 0.5
 #: Batch sizes: log lines per iteration of the event loop, and metric series per call of the worker thread.
-_LINES_MAX, _SERIES_MAX = 16, 200
+_LINES_MAX = 16
+_SERIES_MAX = 200
 
 
 class Exporter:
     """The exporter of spans, logs and metrics. `since_ns` is the start time of the agent's cumulative metrics."""
 
     def __init__(self, agent: Agent, link: ServerLink, since_ns: int) -> None:
-        self._agent, self._link, self._since_ns = agent, link, since_ns
+        self._agent = agent
+        self._link = link
+        self._since_ns = since_ns
         node = agent.node_name
         self._host = {"host.name": node, "service.instance.id": node, "rostra.datacenter": agent.datacenter}
         self._backend: Json = {}
         self._collector: Collector | None = None
         self._tracer = ""  # a key of formats.TRACES
         self._control: ControlPlane | None = None
-        self._backend_tasks, self._entry_tasks = Tasks("agent.telemetry"), Tasks("agent.telemetry")
+        self._backend_tasks = Tasks("agent.telemetry")
+        self._entry_tasks = Tasks("agent.telemetry")
         self._running: object = None  # the settings that `_entry_tasks` was started with
         limited = _log.RateLimited(_log.get("agent.telemetry"), 60.0)
         self._boxes = {
@@ -60,7 +64,9 @@ class Exporter:
     async def follow(self, entry: Json) -> None:
         if entry.get("Backend", {}) != self._backend:
             await self._change_backend(entry.get("Backend", {}))
-        tracing, metrics, logs = tracing_of(entry, {}), entry.get("Metrics", {}), entry.get("Logs", {})
+        tracing = tracing_of(entry, {})
+        metrics = entry.get("Metrics", {})
+        logs = entry.get("Logs", {})
         control = self._control = ControlPlane(tracing, self.span) if tracing else None
         self._link.trace_write = control.write if control else None
         self._agent.envoys.trace_push = control.pushed if control else None

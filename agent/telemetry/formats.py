@@ -25,7 +25,8 @@ ROSTRA = "rostra"
 _KINDS = {"internal": 1, "server": 2, "client": 3}
 _SEVERITIES = {"info": 9, "warn": 13, "error": 17}
 _CUMULATIVE = {"aggregationTemporality": 2}
-_SAMPLE, _LABEL = re.compile(r"([\w:]+)(?:\{(.*)\})? (\S+)"), re.compile(r'(\w+)="((?:[^"\\]|\\.)*)"')
+_SAMPLE = re.compile(r"([\w:]+)(?:\{(.*)\})? (\S+)")
+_LABEL = re.compile(r'(\w+)="((?:[^"\\]|\\.)*)"')
 
 
 class Span(NamedTuple):
@@ -148,7 +149,9 @@ def _series(page: str) -> dict[tuple[str, str, tuple[tuple[str, str], ...]], dic
     kinds = dict(re.findall(r"^# TYPE (\S+) (counter|gauge|histogram|summary)$", page, re.MULTILINE))
     found: dict[tuple[str, str, tuple[tuple[str, str], ...]], dict[str, float]] = {}
     for sample in filter(None, map(_SAMPLE.match, page.split("\n"))):
-        name, step, value = sample[1], "", float(sample[3])
+        name = sample[1]
+        step = ""
+        value = float(sample[3])
         labels = {
             key: re.sub(r"\\(.)", lambda escape: escape[1].replace("n", "\n"), text)
             for key, text in _LABEL.findall(sample[2] or "")

@@ -43,12 +43,14 @@ STATUSES = {"passing": 0, "warning": 1, "critical": 2}
 
 async def as_prometheus(agent: Agent) -> str:
     """Return all metrics of this host in the Prometheus text format."""
-    of_mesh, own = await _flow_log_metrics(agent), await seen_now(agent)
+    of_mesh = await _flow_log_metrics(agent)
+    own = await seen_now(agent)
     return await asyncio.to_thread(lambda: own.to_prometheus() + of_mesh.to_prometheus())
 
 
 async def as_json(agent: Agent) -> Json:
-    of_mesh, own = await _flow_log_metrics(agent), await seen_now(agent)
+    of_mesh = await _flow_log_metrics(agent)
+    own = await seen_now(agent)
     found, more = await asyncio.to_thread(lambda: (own.to_json(), of_mesh.to_json()))
     return found | {kind: found[kind] + more[kind] for kind in ("Gauges", "Counters", "Samples")}
 
@@ -58,7 +60,8 @@ async def seen_now(agent: Agent) -> Metrics:
 
     The copy is safe to render in a worker thread.
     """
-    config, core = agent.config, await server_stats(agent)
+    config = agent.config
+    core = await server_stats(agent)
     found = Metrics(config.metrics_prefix, config.metrics_filter, config.metrics_filter_default)
     found.take("server", {name: core[name] for name in core if name not in APART}, counters=COUNTERS)
     measure_server_process(core, agent.server_stats.timers, found)
@@ -99,7 +102,8 @@ async def measure_host(agent: Agent, found: Metrics) -> None:
             found.gauge("check.flap_score", score, labels)
     async for service in _in_turns(agent.local.services.values()):
         if service.row.kind in PROXIES:
-            labels, leaf = {"proxy": service.row.id}, leaf_of(agent.envoys, service.row.id)
+            labels = {"proxy": service.row.id}
+            leaf = leaf_of(agent.envoys, service.row.id)
             found.gauge("mesh.proxy.problems", len(list(problems_of(agent.envoys, service.row.id))), labels)
             for name, problem in agent.envoys.key_set_problems.get(service.row.id, {}).items():
                 found.gauge("mesh.proxy.jwks.failing", int(bool(problem)), labels | {"provider": name})
@@ -109,7 +113,8 @@ async def measure_host(agent: Agent, found: Metrics) -> None:
                 "mesh.proxy.configured", int(bool(leaf or gateway_snapshot(agent.envoys, service.row.id))), labels
             )
             if leaf is not None:
-                left_ms, life_ms = leaf.valid_before_ms - time.time() * 1000, leaf.valid_before_ms - leaf.valid_after_ms
+                left_ms = leaf.valid_before_ms - time.time() * 1000
+                life_ms = leaf.valid_before_ms - leaf.valid_after_ms
                 found.gauge("mesh.proxy.leaf.expiry", left_ms / 1000, labels)
                 found.gauge("mesh.proxy.leaf.life_left", left_ms / max(1, life_ms), labels)
     if place := agent.config.data_dir:

@@ -28,8 +28,11 @@ class Telemetry:
     """The telemetry task of an agent. The constructor starts it; create it before the Envoys start."""
 
     def __init__(self, agent: Agent, link: ServerLink) -> None:
-        self._agent, self._link, self._since_ns = agent, link, time.time_ns()
-        self._tasks, self._pipes = Tasks("agent.telemetry"), Pipes(agent.telemetry.hear)
+        self._agent = agent
+        self._link = link
+        self._since_ns = time.time_ns()
+        self._tasks = Tasks("agent.telemetry")
+        self._pipes = Pipes(agent.telemetry.hear)
         self._limited = _log.RateLimited(_log.get("agent.telemetry"), 60.0)
         agent.envoys.on_change.append(self._follow_envoys)
         self._tasks.supervise("telemetry", self._run)
@@ -50,7 +53,8 @@ class Telemetry:
     async def _run(self) -> None:
         inbox = self._agent.telemetry
         async with AsyncExitStack() as ends:
-            live, version = self._agent.results.live(ConfigEntries(*OF_ALL)), -1
+            live = self._agent.results.live(ConfigEntries(*OF_ALL))
+            version = -1
             ends.callback(live.on_change(inbox.has_news.set))
             while not (live.rows or inbox.waiting):
                 await inbox.news()

@@ -32,10 +32,14 @@ from rostra.runtime.log import RateLimited
 from rostra.runtime.metrics import Metrics
 from rostra.wire.targets import Targets
 
-WAITING_BYTES_MAX, BATCH_BYTES, BATCH_ITEMS_MAX = 4 << 20, 256 << 10, 512
+WAITING_BYTES_MAX = 4 << 20
+BATCH_BYTES = 256 << 10
+BATCH_ITEMS_MAX = 512
 #: The memory overhead of a queued item.
 _ITEM_BYTES = 128
-GATHER_S, AGAIN_S_MAX, ANSWER_S = 0.25, 5.0, 10.0
+GATHER_S = 0.25
+AGAIN_S_MAX = 5.0
+ANSWER_S = 10.0
 #: A longer `Retry-After` is shortened to this, so that one wrong response cannot stop telemetry for good.
 RETRY_AFTER_S_MAX = 3600.0
 _RESPONSE_BYTES_MAX = 64 << 10
@@ -74,9 +78,13 @@ class Outbox:
         now: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
     ) -> None:
-        self._now, self._sleep = now, sleep
+        self._now = now
+        self._sleep = sleep
         self._throttled_until = 0.0
-        self._signal, self._deliver, self._metrics, self._log = signal, deliver, metrics, log
+        self._signal = signal
+        self._deliver = deliver
+        self._metrics = metrics
+        self._log = log
         self._waiting: deque[tuple[str, bytes]] = deque()
         self._bytes = 0
         self._came = asyncio.Event()
@@ -146,7 +154,8 @@ class Outbox:
             self._log.warn(event, signal=self._signal, rejected=rejected, of=items, reason=partial.message)
 
     def _take(self) -> Batch:
-        batch, until = Batch(), max(0, self._bytes - BATCH_BYTES)
+        batch = Batch()
+        until = max(0, self._bytes - BATCH_BYTES)
         while self._bytes > until and len(batch) < BATCH_ITEMS_MAX:
             batch.append(self._pop())
         return batch
@@ -176,7 +185,8 @@ class Collector:
     """
 
     def __init__(self, targets: Callable[[], Targets], roots_pem: str) -> None:
-        self._targets, self._roots_pem = targets, roots_pem
+        self._targets = targets
+        self._roots_pem = roots_pem
         self._tls: ssl.SSLContext | None = None
         self._session = ClientSession(
             connector=TCPConnector(socket_factory=self._socket),

@@ -28,7 +28,8 @@ class Proxies:
     """
 
     def __init__(self, agent: Agent, exporter: Exporter) -> None:
-        self._agent, self._exporter = agent, exporter
+        self._agent = agent
+        self._exporter = exporter
         self._sink: Json = {}  # the same for all services
         self.lines = Outbox("access", self._write, agent.metrics, _log.RateLimited(_log.get("agent.telemetry"), 60.0))
 
@@ -64,7 +65,8 @@ class Proxies:
     def _log(self, record: Json, logs: Json) -> None:
         line = records.as_line(record, logs)
         if logs.get("Type") == "otlp":
-            level, ids = "warn" if record["error"] else "info", (record["trace_id"] or "", record["span_id"] or "")
+            level = "warn" if record["error"] else "info"
+            ids = (record["trace_id"] or "", record["span_id"] or "")
             fields = {} if "JSONFormat" in logs or "TextFormat" in logs else records.fields_of(record)
             told = otlp_line(1000 * record["start_us"], level, line.decode(), fields, *ids)
             self._exporter.line(record["service"], told)

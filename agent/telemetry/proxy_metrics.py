@@ -23,8 +23,11 @@ from rostra.wire.errors import RostraError
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 #: The page is cached for this long, so that untrusted clients cannot flood the proxies.
 KEPT_S = 0.5
-AGAIN_S, CONNECTION_S = 2.0, 15.0
-CONNECTIONS_MAX, HEAD_BYTES_MAX, _PIECE_BYTES = 16, 8192, 256 << 10
+AGAIN_S = 2.0
+CONNECTION_S = 15.0
+CONNECTIONS_MAX = 16
+HEAD_BYTES_MAX = 8192
+_PIECE_BYTES = 256 << 10
 
 
 async def text_of(envoys: Envoys, proxy_ids: Iterable[str]) -> bytes:
@@ -32,7 +35,9 @@ async def text_of(envoys: Envoys, proxy_ids: Iterable[str]) -> bytes:
 
     An Envoy that was started by hand is skipped, because it serves its metrics itself.
     """
-    page, adding, served = Page(), asyncio.Lock(), dict[str, set[str]]()
+    page = Page()
+    adding = asyncio.Lock()
+    served = dict[str, set[str]]()
     rows = [row for one in proxy_ids if (row := envoys.proxy(one)) and one not in envoys.feeds.values()]
     for row in rows:
         served.setdefault(envoys.name_of(row.id), set()).add(service_of(row))
@@ -65,14 +70,16 @@ async def serve_proxy_metrics(envoys: Envoys) -> None:
     """Serve `/metrics` at each address that a proxy configures, until cancelled. Retry addresses that cannot be
     bound.
     """
-    changed, ports = asyncio.Event(), dict[str, _Port]()
+    changed = asyncio.Event()
+    ports = dict[str, _Port]()
     tellers = envoys.on_change, envoys.configs.on_page
     for teller in tellers:
         teller.append(changed.set)
     try:
         while True:
             changed.clear()
-            wanted, problems = _wanted(envoys), dict[str, str]()
+            wanted = _wanted(envoys)
+            problems = dict[str, str]()
             for address in ports.keys() - wanted.keys():
                 await ports.pop(address).close()
             for address in wanted.keys() - ports.keys():
@@ -104,7 +111,8 @@ class _Port:
     """
 
     def __init__(self, envoys: Envoys, address: str) -> None:
-        self._envoys, self._address = envoys, address
+        self._envoys = envoys
+        self._address = address
         self._tasks = Tasks("agent.pages")
         self._connections: dict[asyncio.StreamWriter, asyncio.Task[None]] = {}
         self._text: asyncio.Task[bytes] | None = None
@@ -138,7 +146,8 @@ class _Port:
         # uvloop raises RuntimeError for a closed connection.
         with suppress(OSError, EOFError, RuntimeError, asyncio.LimitOverrunError):
             async with asyncio.timeout(CONNECTION_S):
-                status, body = "404 Not Found", b"there is /metrics\n"
+                status = "404 Not Found"
+                body = b"there is /metrics\n"
                 method, _, rest = (await reader.readuntil(b"\r\n\r\n")).partition(b" ")
                 if method in (b"GET", b"HEAD") and rest.startswith((b"/metrics ", b"/metrics?")):
                     self._text = self._text or self._tasks.start("ask the proxies", self._gather())

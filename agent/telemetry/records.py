@@ -49,12 +49,15 @@ _TAGS = {
 
 def of_envoy(told: Json, traffic: Traffic) -> Json:
     """Build a record from an entry of Envoy's access log, whose format `agent/xds/telemetry.py` defines."""
-    service, status = traffic.own.service, told["response_code"]
+    service = traffic.own.service
+    status = told["response_code"]
     trace, span, parent, flag = (told["span"] or "---").split("-")
-    source, (destination, subset) = service, map(unquote, (told["target"] or "/").split("/"))
+    source = service
+    destination, subset = map(unquote, (told["target"] or "/").split("/"))
     origin = HERE
     if told["direction"] == "inbound":
-        source, destination = _service(told["peer"] or told["handshake"]), _service(told["own"]) or service
+        source = _service(told["peer"] or told["handshake"])
+        destination = _service(told["own"]) or service
     judges = (traffic.own, *(linked.inbound for linked in traffic.linked))
     judge = next((one for one in judges if one.service.lower() == destination.lower()), None)
     if source and judge and told["direction"] == "inbound":
@@ -68,7 +71,8 @@ def of_envoy(told: Json, traffic: Traffic) -> Json:
         error = (not 0 < status < 500 and f"{status} {told['response_code_details']}") or ""
         error = error or f"gRPC {grpc}" * (grpc in GRPC_FAILURES)
     else:
-        error, told["response_code"] = told["handshake"] or told["response_flags"].strip("-"), None
+        error = told["handshake"] or told["response_flags"].strip("-")
+        told["response_code"] = None
     return told | {
         "service": service,
         "engine": "envoy",
@@ -98,7 +102,8 @@ def of_builtin(row: Any, service: str, policy: Policy) -> Json:
             dice, start_us, took_us, received, sent = (int(number) % 2**53 for number in rest[1][:5])
         case _:
             raise ValueError("no record")
-    (tracing, logs), ends = policy, (service, peer[:255] or None)
+    tracing, logs = policy
+    ends = (service, peer[:255] or None)
     is_sampled = dice < tracing.get("Sampling", 0) * 10_000
     least_ns = logs.get("MinDuration", 0)
     is_wanted = 1000 * took_us >= least_ns if least_ns else not logs.get("MinStatus")

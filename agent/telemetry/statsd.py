@@ -23,7 +23,9 @@ from rostra.agent.telemetry.gauges import seen_now
 from rostra.runtime import log as _log
 from rostra.runtime.metrics import Histogram, Labels, Metrics, Series
 
-EVERY_S, SEND_S, TELL_S = 10.0, 2.0, 60.0
+EVERY_S = 10.0
+SEND_S = 2.0
+TELL_S = 60.0
 #: Small enough for one Ethernet frame.
 PACKET_BYTES_MAX = 1400
 #: The pause after each packet. A burst would overflow the receive buffer of a daemon, which holds about 90 packets.
@@ -111,7 +113,9 @@ def _timer_samples(timers: list[_Timings]) -> Iterator[Change]:
 
 async def push_to_statsd(agent: Agent, every_s: float = EVERY_S) -> None:
     """Push the metrics to every configured statsd, statsite or DogStatsD address every `every_s`, until cancelled."""
-    config, changes, limited = agent.config, Changes(), _log.RateLimited(log, TELL_S)
+    config = agent.config
+    changes = Changes()
+    limited = _log.RateLimited(log, TELL_S)
     sinks = {"statsd": config.statsd_address, "statsite": config.statsite_address, "dogstatsd": config.dogstatsd_addr}
     sinks = {sink: address for sink, address in sinks.items() if address}
     if not sinks:

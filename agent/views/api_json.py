@@ -44,7 +44,10 @@ from rostra.wire.sized_cache import sized_cache
 Json = dict[str, Any]
 
 # The fields that `?filter=` can select. As in Consul, indexes, times and user-defined data are excluded.
-TEXT, WHOLE, SWITCH, TEXTS = Kind.TEXT, Kind.WHOLE, Kind.SWITCH, Kind.TEXTS
+TEXT = Kind.TEXT
+WHOLE = Kind.WHOLE
+SWITCH = Kind.SWITCH
+TEXTS = Kind.TEXTS
 _ADDRESSES = ByName(Fields(Address=TEXT, Port=WHOLE))
 _WEIGHTS = Fields(Passing=WHOLE, Warning=WHOLE)
 _CONNECT = Fields(Native=SWITCH)
@@ -220,7 +223,8 @@ def service_json(row: Row) -> Json:
 
 def catalog_service_json(node_row: Row, service_row: Row) -> Json:
     """Return an instance's JSON in the flat form of `catalog/service`."""
-    n, s = read_row(NodeRow, node_row), read_row(ServiceRow, service_row)
+    n = read_row(NodeRow, node_row)
+    s = read_row(ServiceRow, service_row)
     out: Json = {
         "ID": n.id,
         "Node": n.name,
@@ -472,7 +476,9 @@ class Shape:
         fields: Fields | None = None,
         named: Callable[[Key, Row, Any], Json] | None = None,
     ) -> None:
-        self.show, self.fields, self.named = show, fields, named
+        self.show = show
+        self.fields = fields
+        self.named = named
         self._join = join or as_array
         self.dump = dump or (lambda key, shown: orjson.dumps(shown))
         self._encode = (

@@ -40,9 +40,13 @@ class DnsDatacenters:
         open_source: Callable[[Site], ClosableSource],
         open_peer: Callable[[str], ClosableSource],
     ) -> None:
-        self._datacenters, self._name, self._own, self._open_source = datacenters, name, own, open_source
+        self._datacenters = datacenters
+        self._name = name
+        self._own = own
+        self._open_source = open_source
         self._sources: dict[str, tuple[Site, ClosableSource]] = {}
-        self._open_peer, self._peers = open_peer, dict[str, ClosableSource]()
+        self._open_peer = open_peer
+        self._peers = dict[str, ClosableSource]()
         self._by_lower: dict[str, str] = {}
         self._remove = datacenters.on_change(self._follow)  # before any callback of the resolver
         self._follow()

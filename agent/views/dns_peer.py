@@ -12,7 +12,9 @@ class AgedLive:
     """Stands in for `rows`, and counts the time for which the peer's imports have not been current as its age."""
 
     def __init__(self, rows: Live[object], statuses: Live[object], peer: str) -> None:
-        self._rows, self._statuses, self._peer = rows, statuses, peer
+        self._rows = rows
+        self._statuses = statuses
+        self._peer = peer
 
     def __getattr__(self, name: str) -> object:
         return getattr(self._rows, name)

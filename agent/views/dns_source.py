@@ -101,7 +101,8 @@ class CatalogSource:
     ) -> None:
         self.is_closed = False
         self._results = results
-        self._links, self._translates = datacenters or Datacenters(), translates
+        self._links = datacenters or Datacenters()
+        self._translates = translates
         self._datacenters: DnsDatacenters | None = None
         self._place = Place(datacenter)
         self._node = node
@@ -390,7 +391,8 @@ class _Nodes(_Watched):
         if not found:
             return None
         row = read_row(NodeRow, self._live.rows[found[0]])
-        address, tagged = row.address, row.tagged_addresses
+        address = row.address
+        tagged = row.tagged_addresses
         if self._place.is_translated:
             address, tagged = wan_address(address, tagged), _wan_ips(address, tagged)
         return Node(row.name, self._place.of(row), address, row.meta, tagged)
@@ -404,7 +406,8 @@ class _Nodes(_Watched):
             return
         rows = [read_row(NodeRow, row) for row in self._live.rows.values()]
         self._by_address = {pack_address(row.address): row.name.lower() for row in rows}
-        self._addresses, self._above = [], set()
+        self._addresses = []
+        self._above = set()
         for name in (row.name.lower() for row in rows if "." in row.name):
             while "." in name:
                 name = name.partition(".")[2]
@@ -421,7 +424,8 @@ class _Nodes(_Watched):
         self._update()
         addresses = self._addresses = self._addresses or sorted((len(ip), ip) for ip in self._by_address)
         size = len(subnet.ip)
-        number, rest = int.from_bytes(subnet.ip, "big"), (1 << 8 * size - subnet.bits) - 1
+        number = int.from_bytes(subnet.ip, "big")
+        rest = (1 << 8 * size - subnet.bits) - 1
         at = bisect_left(addresses, (size, (number & ~rest).to_bytes(size, "big")))
         is_there = at < len(addresses) and addresses[at] <= (size, (number | rest).to_bytes(size, "big"))
         return self._by_address[addresses[at][1]] if is_there else ""
@@ -453,9 +457,13 @@ class _Queries(_Watched):
         self, results: Results, node: str, token: str, nodes: Callable[[], _Nodes], peers: Callable[[], Sequence[str]]
     ) -> None:
         super().__init__(results.live(QueriesToRun(), token=token))
-        self._results, self._node, self._token, self._nodes = results, node, token, nodes
+        self._results = results
+        self._node = node
+        self._token = token
+        self._nodes = nodes
         self._peers = peers
-        self._distances_of, self._distances = -1, dict[str, Nearness]()
+        self._distances_of = -1
+        self._distances = dict[str, Nearness]()
 
     def find(self, name: str, client: Subnet | None = None) -> PreparedQuery | None:
         try:
@@ -474,7 +482,8 @@ class _Queries(_Watched):
         """
         coordinates = self._results.live(Coordinates(), token=self._token)
         if self._distances_of != (version := coordinates.version) or len(self._distances) >= ORIGINS_MAX:
-            self._distances_of, self._distances = version, {}
+            self._distances_of = version
+            self._distances = {}
         if node == CLIENTS_NODE and client is not None and not ipaddress.ip_address(client.ip).is_loopback:
             node = self._nodes().within(client)
         elif node in (OWN_NODE, CLIENTS_NODE):
@@ -489,11 +498,15 @@ class _Query:
     """One prepared query, with its template rendered."""
 
     def __init__(self, row: QueryRow, nearness: Callable[[str], Nearness], peers: Callable[[], Sequence[str]]) -> None:
-        self.service, self.is_connect, self.is_ordered = row.service.lower(), row.connect, bool(row.near)
+        self.service = row.service.lower()
+        self.is_connect = row.connect
+        self.is_ordered = bool(row.near)
         self.is_for_client = row.near == CLIENTS_NODE
         self.ttl_s = _ttl_s(row.dns_ttl)
         self.has_failover = bool(row.nearest_datacenters or row.datacenters)
-        self._row, self._nearness, self._peers = row, nearness, peers
+        self._row = row
+        self._nearness = nearness
+        self._peers = peers
 
     def failover(self, others: Sequence[str]) -> Sequence[str]:
         return failover_order(self._row, others, self._peers())
@@ -567,10 +580,12 @@ class _Service(_Watched):
 
 def make_instance(row: Row, place: Place) -> Instance:
     """Build an instance from a row of `health.service`: (node, service, checks of both)."""
-    node, service = read_row(NodeRow, row[0]), read_row(ServiceRow, row[1])
+    node = read_row(NodeRow, row[0])
+    service = read_row(ServiceRow, row[1])
     tagged: Mapping[str, object] = tagged_addresses(service) if service.address else node.tagged_addresses
     if place.is_translated:
-        lan, wan = service.address or node.address, wan_service(row[1])
+        lan = service.address or node.address
+        wan = wan_service(row[1])
         tagged = _wan_ips(lan, tagged_addresses(service) if wan.address else node.tagged_addresses)
         # As in Consul, the SRV target of a translated node is its address and not its name.
         address = wan.address or wan_address(node.address, node.tagged_addresses)

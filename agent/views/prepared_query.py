@@ -26,9 +26,12 @@ from rostra.wire.pattern import groups
 NAME_CHARS_MAX = 255
 ONLY_BY_NAME = "prepared query templates can only be resolved up by name, not by ID"
 
-_NAME, _TEMPLATE = QueryRow._fields.index("name"), QueryRow._fields.index("template")
-_CHECK_ID, _STATUS = CheckRow._fields.index("id"), CheckRow._fields.index("status")
-_TAGS, _SERVICE_META = ServiceRow._fields.index("tags"), ServiceRow._fields.index("meta")
+_NAME = QueryRow._fields.index("name")
+_TEMPLATE = QueryRow._fields.index("template")
+_CHECK_ID = CheckRow._fields.index("id")
+_STATUS = CheckRow._fields.index("status")
+_TAGS = ServiceRow._fields.index("tags")
+_SERVICE_META = ServiceRow._fields.index("meta")
 _NODE_META = NodeRow._fields.index("meta")
 
 #: Matches `$$`, `${expression}`, or an unclosed `${`.
@@ -231,7 +234,8 @@ def chooser(query: QueryRow) -> Callable[[Row], bool]:
     tags = [tag.lower() for tag in query.tags or ()]
     wanted = {tag for tag in tags if not tag.startswith("!")}
     unwanted = {tag[1:] for tag in tags if tag.startswith("!")}
-    node_meta, service_meta = (query.node_meta or {}).items(), (query.service_meta or {}).items()
+    node_meta = (query.node_meta or {}).items()
+    service_meta = (query.service_meta or {}).items()
     is_well = ("passing",) if query.only_passing else ("passing", "warning")
     ignored = query.ignore_check_ids or ()
 

@@ -25,8 +25,10 @@ from rostra.server.state.rows import (
 #: Maximum length of the quoted first line of a check's output.
 OUTPUT_CHARS_SHOWN = 200
 
-_STATUS, _DEFINITION = CheckRow._fields.index("status"), CheckRow._fields.index("definition")
-_SERVICE_TAGS, _NODE_META = ServiceRow._fields.index("tags"), NodeRow._fields.index("meta")
+_STATUS = CheckRow._fields.index("status")
+_DEFINITION = CheckRow._fields.index("definition")
+_SERVICE_TAGS = ServiceRow._fields.index("tags")
+_NODE_META = NodeRow._fields.index("meta")
 
 
 class Reason(NamedTuple):

@@ -40,10 +40,12 @@ def remote_coordinates(datacenters: Datacenters, own: Sequence[Coordinate]) -> d
     because the round-trip time between two other datacenters is not known here.
     """
     centre = [fmean(one.vec[axis] for one in own) if own else 0.0 for axis in range(DIMENSIONS)]
-    names, found = sorted(datacenters.names()), {}
+    names = sorted(datacenters.names())
+    found = {}
     for position, name in enumerate(names):
         if rtt_us := datacenters.links()[name].rtt_us:
-            distance, angle = max(0.0, rtt_us / 1e6 - 2 * HEIGHT_MIN_S), 2 * math.pi * position / len(names)
+            distance = max(0.0, rtt_us / 1e6 - 2 * HEIGHT_MIN_S)
+            angle = 2 * math.pi * position / len(names)
             vec = (*centre[:-2], centre[-2] + distance * math.cos(angle), centre[-1] + distance * math.sin(angle))
             found[name] = Coordinate(vec, _ERROR, 0.0, HEIGHT_MIN_S)
     return found

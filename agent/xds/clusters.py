@@ -25,7 +25,8 @@ _UNLIMITED = 2**32 - 1
 #: A pooled connection may lead to a built-in proxy that has since handed its listener over to Envoy. It must be
 #: replaced before that proxy closes it, which would fail the request in flight. Right after a change of protocol it is
 #: replaced sooner, because its requests bypass the destination's Envoy.
-_POOLED_S, _POOLED_AT_FIRST_S = int(DRAIN_S * 3 / 4), 1
+_POOLED_S = int(DRAIN_S * 3 / 4)
+_POOLED_AT_FIRST_S = 1
 #: Minimum retry concurrency. With less, one instance that hangs would fail a low-traffic caller's requests.
 _RETRIES_MIN = 32
 #: The default choice count of least-request balancing. With Envoy's 2, one of three instances that hangs would still
@@ -104,14 +105,16 @@ def _add_routes(compiled: Compiled, outbound: Outbound, node: Json) -> str:
     Envoy retries at the next member of an aggregate cluster only when all hosts of the earlier ones are ejected. No
     setting of a member depends on its position or on the endpoints, because a changed cluster forgets its ejections.
     """
-    target, protocol = outbound.chain["Targets"][node["Resolver"]["Target"]], outbound.chain["Protocol"]
+    target = outbound.chain["Targets"][node["Resolver"]["Target"]]
+    protocol = outbound.chain["Protocol"]
     at_peer = (target["Service"], target.get("ServiceSubset", ""), target.get("Peer", ""), compiled.own.trust_domain)
     name: str = _customized(outbound, target) + (target["Name"] or internal_name(*at_peer))
     if (CLUSTERS, compiled.own.scope + name) in compiled.resources:
         return compiled.own.scope + name
     if "envoy_cluster_json" in outbound.config:
         compiled.problems.append(f"envoy_cluster_json of {outbound.name} is ignored: it leads to another site")
-    limits, mark = outbound.config.get("limits", {}), blake2b(name.encode(), digest_size=4).hexdigest()
+    limits = outbound.config.get("limits", {})
+    mark = blake2b(name.encode(), digest_size=4).hexdigest()
     breakers = _breakers(limits, _RETRIES_MIN if "retry_budget_percent" in limits else remote.RETRIES_MIN)
     members = []
     for route in node["SiteRoutes"]:
@@ -182,7 +185,8 @@ def unlimited() -> Json:
 
 def balancing(balancer: Json, config: Json) -> Json:
     """Return a cluster's load balancing and outlier detection settings."""
-    policy, given = balancer.get("Policy", "least_request"), config.get("passive_health_check", {})
+    policy = balancer.get("Policy", "least_request")
+    given = config.get("passive_health_check", {})
     ejection = {"max_ejection_percent": 50, "always_eject_one_host": True}
     ejection |= {theirs: given[ours] for ours, theirs in _EJECTION.items() if ours in given}
     times = {name: duration(given[name]) for name in ("interval", "base_ejection_time") if name in given}

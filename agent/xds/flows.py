@@ -22,7 +22,8 @@ from rostra.mesh.paths import CHARS_MAX
 
 _SIZES = "%BYTES_RECEIVED%\t%BYTES_SENT%"
 _FROM = "%DOWNSTREAM_PEER_URI_SAN%\t%DOWNSTREAM_LOCAL_PORT%"
-_TO, _TARGET = "%UPSTREAM_PEER_URI_SAN%\t0", "%CLUSTER_METADATA(rostra:target)%"
+_TO = "%UPSTREAM_PEER_URI_SAN%\t0"
+_TARGET = "%CLUSTER_METADATA(rostra:target)%"
 _RULE = f"%DYNAMIC_METADATA({rbac.FILTER}:{rbac.RULE})%"
 #: `tcp_proxy` also logs a connection whose certificate was refused, which would count as allowed under that identity.
 _IS_VERIFIED = typed(
@@ -57,7 +58,8 @@ def of_requests(own: Own, protocol: str, into: str = "") -> Json:
 
 def of_connections(own: Own, into: str = "", *, is_plain: bool = False) -> Json:
     """Return the access log settings for `tcp_proxy`. `into` is the local service if the connections are inbound."""
-    status, kind = "%RESPONSE_FLAGS%", "plain" if is_plain else "connection"
+    status = "%RESPONSE_FLAGS%"
+    kind = "plain" if is_plain else "connection"
     ended = "%CONNECTION_TERMINATION_DETAILS%"
     about = (kind, _name(into), _FROM, status, ended) if into else ("dial", _name(own.service), _TO, status, _TARGET)
     settings = _log(own, "0", "1", _SIZES, *about, "", "")

@@ -47,7 +47,8 @@ def add_terminating(
     chains: list[Json] = []
     owners: dict[str, str] = {}
     for linked in sorted(services, key=lambda one: -len(one.inbound.service)):  # service a.b wins over b's subset a
-        service, free = linked.inbound.service, {}
+        service = linked.inbound.service
+        free = {}
         for subset, priorities in linked.endpoints.items():
             what = f"the subset {subset} of {service}" if subset else f"the service {service}"
             owner = owners.setdefault(f"{subset}.{service}".lstrip(".").lower(), what)
@@ -70,7 +71,9 @@ def add_terminating(
 
 
 def _of_linked(compiled: Compiled, own: Inbound, linked: Linked, roots: tuple[str, ...]) -> Iterator[Json]:
-    service, link, resolver = linked.inbound.service, linked.link, linked.inbound.entry("service-resolver")
+    service = linked.inbound.service
+    link = linked.link
+    resolver = linked.inbound.entry("service-resolver")
     tls.add_leaf(compiled, service, linked.leaf)
     secured = inbound.secured(compiled, linked.inbound, roots)
     timeout = shapes.duration((own.config.get("connect_timeout_ms") or CONNECT_TIMEOUT_MS) * MILLISECOND)
@@ -83,7 +86,8 @@ def _of_linked(compiled: Compiled, own: Inbound, linked: Linked, roots: tuple[st
     action = some(auto_host_rewrite="DisableAutoHostRewrite" not in link, hash_policy=routes.hash_policies(resolver))
     peers = [site.name for site in rbac.admitted_sites(compiled.own, linked.inbound) if site.is_peer]
     for subset, priorities in linked.endpoints.items():
-        target, datacenter = ".".join(filter(None, (subset, service, "default"))), compiled.own.datacenter
+        target = ".".join(filter(None, (subset, service, "default")))
+        datacenter = compiled.own.datacenter
         sni = f"{target}.{datacenter}.internal.{compiled.own.trust_domain}"
         to = action | {"cluster": clusters.add_cluster(compiled, sni, priorities, settings)}
         filters = inbound.filters(compiled, linked.inbound, f"upstream.{target}.default.{datacenter}", to)
@@ -97,7 +101,8 @@ def _of_linked(compiled: Compiled, own: Inbound, linked: Linked, roots: tuple[st
 def add_ingress(compiled: Compiled, own: Inbound, binds: tuple[Address, ...], upstreams: Upstreams) -> None:
     entry = own.entry(gateways.INGRESS)
     for listener in entry.get("Listeners", ()):
-        protocol, services = listener.get("Protocol", "tcp"), {one["Name"].lower(): one for one in listener["Services"]}
+        protocol = listener.get("Protocol", "tcp")
+        services = {one["Name"].lower(): one for one in listener["Services"]}
         if "*" in services:
             fitting = (name for name, one in upstreams.items() if one.chain["Protocol"] == protocol)
             services = dict.fromkeys(fitting, services["*"]) | services
@@ -188,7 +193,8 @@ def _server_names(compiled: Compiled, listener: Json, services: list[Json]) -> I
 
 
 def add_api(compiled: Compiled, own: Inbound, binds: tuple[Address, ...], upstreams: Upstreams) -> None:
-    entry, port = own.entry(gateways.API), itemgetter("Port")
+    entry = own.entry(gateways.API)
+    port = itemgetter("Port")
     known = [route for key, route in sorted(own.entries.items()) if key[0] in gateways.ROUTES]
     guards: dict[str, list[Json]] = {}
     for listener in entry.get("Listeners", ()):
@@ -197,7 +203,8 @@ def add_api(compiled: Compiled, own: Inbound, binds: tuple[Address, ...], upstre
                 guards.setdefault(service["Name"].lower(), []).extend(_tokens(listener, rule))
     for _, those in groupby(sorted(entry.get("Listeners", ()), key=port), port):
         listeners = list(those)
-        first, bound = listeners[0], [(one, route) for one in listeners for route in gateways.bound(entry, one, known)]
+        first = listeners[0]
+        bound = [(one, route) for one in listeners for route in gateways.bound(entry, one, known)]
         wanted = sorted({key for one in listeners for key in gateways.certificates_of(one)})
         if missing := ["/".join(key) for key in wanted if key not in own.entries]:
             compiled.problems.append(f"port {first['Port']} is closed: there is no {', '.join(missing)}")
@@ -349,7 +356,8 @@ def _of_rule(compiled: Compiled, rule: Json, match: Json, upstreams: Upstreams) 
         yield from routes.of_step(compiled, Step(match, to, ""), rest)
         return
     # Replace only whole segments. Otherwise /a../b could become /c/../b, and /a/b could become //b.
-    others, prefix = {name: value for name, value in match.items() if name != "PathPrefix"}, match["PathPrefix"]
+    others = {name: value for name, value in match.items() if name != "PathPrefix"}
+    prefix = match["PathPrefix"]
     below = {"PrefixRewrite": to["PrefixRewrite"].rstrip("/") + "/"}
     yield from routes.of_step(compiled, Step(others | {"PathExact": prefix}, to, ""), rest)
     yield from routes.of_step(compiled, Step(others | {"PathPrefix": prefix.rstrip("/") + "/"}, to | below, ""), rest)

@@ -38,7 +38,8 @@ def filters(compiled: Compiled, inbound: Inbound, name: str, action: Json) -> li
 
     `name` is the stat prefix and the name of the route configuration. `action` is a route action with a `cluster`.
     """
-    most, limit = inbound.config.get("max_inbound_connections"), "filters.network.connection_limit.v3.ConnectionLimit"
+    most = inbound.config.get("max_inbound_connections")
+    limit = "filters.network.connection_limit.v3.ConnectionLimit"
     limited = [extension(limit, stat_prefix="inbound_connection_limit", max_connections=most)] if most else []
     if inbound.protocol != "tcp":
         return [*limited, _of_requests(compiled, inbound, name, action)]
@@ -53,7 +54,9 @@ def filters(compiled: Compiled, inbound: Inbound, name: str, action: Json) -> li
 
 
 def _of_requests(compiled: Compiled, inbound: Inbound, name: str, action: Json) -> Json:
-    config, http, domain = inbound.config, compiled.own.mesh.get("HTTP", {}), compiled.own.trust_domain
+    config = inbound.config
+    http = compiled.own.mesh.get("HTTP", {})
+    domain = compiled.own.trust_domain
     action = action | {
         "timeout": duration(config.get("local_request_timeout_ms", 0) * MILLISECOND),
         "idle_timeout": duration(config.get("local_idle_timeout_ms", 0) * MILLISECOND),

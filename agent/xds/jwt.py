@@ -133,7 +133,8 @@ def _provider(compiled: Compiled, name: str, entry: Json) -> Json:
     def found_in(where: str) -> list[Json]:
         return [location[where] for location in entry.get("Locations", ()) if where in location]
 
-    keys, forwarding = entry["JSONWebKeySet"], entry.get("Forwarding", {})
+    keys = entry["JSONWebKeySet"]
+    forwarding = entry.get("Forwarding", {})
     local = keys.get("Local", {})
     inline = base64.b64decode(local.get("JWKS", "")).decode(errors="replace")
     return some(
@@ -155,8 +156,11 @@ def _provider(compiled: Compiled, name: str, entry: Json) -> Json:
 
 
 def _remote(compiled: Compiled, name: str, remote: Json) -> Json:
-    url, way, again = urlsplit(remote["URI"]), remote.get("JWKSCluster", {}), remote.get("RetryPolicy", {})
-    host, is_tls = url.hostname or "", url.scheme == "https"
+    url = urlsplit(remote["URI"])
+    way = remote.get("JWKSCluster", {})
+    again = remote.get("RetryPolicy", {})
+    host = url.hostname or ""
+    is_tls = url.scheme == "https"
     cluster = f"jwks_cluster_{name}"
     settings = {
         "connect_timeout": duration(way.get("ConnectTimeout", 5 * SECOND)),

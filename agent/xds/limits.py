@@ -22,7 +22,8 @@ from rostra.mesh.kinds.parts import can_be_service
 from rostra.mesh.kinds.routing import http_match
 
 SOURCE, _NOW = OWN_HEADERS = ("x-rostra-source", "x-rostra-now")
-_RATE, _FAULT = "filters.http.local_ratelimit.v3.LocalRateLimit", "filters.http.fault.v3.HTTPFault"
+_RATE = "filters.http.local_ratelimit.v3.LocalRateLimit"
+_FAULT = "filters.http.fault.v3.HTTPFault"
 #: Maximum number of sources with their own token bucket, for a rate limit on `*`.
 _BUCKETS_MAX = 1024
 #: A listener with a JWT filter writes the time with a leading zero. A header of its own would have to be removed from
@@ -50,7 +51,8 @@ def with_faults(inbound: Inbound, route: Json, trust_domain: str = "") -> Iterat
     entry = inbound.entry("fault-injection")
     for fault in entry.get("Faults", ()):
         until = {"name": _NOW, "range_match": {"end": int(datetime.fromisoformat(entry["Until"]).timestamp())}}
-        sources, some_of = fault.get("Sources", (ANY,)), share(fault.get("Percentage", 100))
+        sources = fault.get("Sources", (ANY,))
+        some_of = share(fault.get("Percentage", 100))
         effects = some(
             delay="Delay" in fault and {"fixed_delay": shapes.duration(fault["Delay"]), "percentage": some_of},
             abort="Abort" in fault and {"http_status": fault["Abort"], "percentage": some_of},
@@ -77,7 +79,8 @@ def rates(inbound: Inbound, trust_domain: str = "", *, trusts_hops: bool = False
         buckets += [(conditions, rate, is_any) for conditions, rate in _buckets(source, [who])]
     if not buckets:
         return {}
-    actions, descriptors = [], []
+    actions = []
+    descriptors = []
     key = "remote_address" if trusts_hops else "source"
     caller: Json = {key: {}} if trusts_hops else {"request_headers": {"header_name": SOURCE, "descriptor_key": key}}
     for i, (conditions, rate, is_for_each) in enumerate(buckets):

@@ -31,7 +31,9 @@ _Chains = tuple[tuple[str, str], ...]
 
 def parts(gateway: GatewaySnapshot) -> Iterator[tuple[str, Callable[..., object], tuple[object, ...]]]:
     """Yield the parts of a gateway's resources, as `resources.py` compiles them."""
-    names, sites, used = list[tuple[str, str]](), list[tuple[str, str]](), dict[str, tuple[Endpoint, ...]]()
+    names = list[tuple[str, str]]()
+    sites = list[tuple[str, str]]()
+    used = dict[str, tuple[Endpoint, ...]]()
     for route in gateway.routes:
         if route.kind == SITE:
             sites.append((route.suffix, f"site~{route.site}"))

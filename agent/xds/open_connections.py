@@ -53,7 +53,8 @@ def reported(own: Own, tcp_proxy: Json, *, is_inbound: bool) -> Json:
     """Return the TCP proxy filter with an access log that reports each open connection once a second."""
     if not own.connections_log:
         return tcp_proxy
-    config, fields = tcp_proxy["typed_config"], _INBOUND if is_inbound else _OUTBOUND
+    config = tcp_proxy["typed_config"]
+    fields = _INBOUND if is_inbound else _OUTBOUND
     form = {"json_format": {"proxy": own.proxy_id.encode().hex()} | fields}
     file = typed("access_loggers.file.v3.FileAccessLog", path=own.connections_log, log_format=form)
     logs = [

@@ -45,8 +45,11 @@ PACKAGED = "/usr/lib/rostra-envoy"
 _COUNTS_PENDING = "envoy.reloadable_features.least_request_lb_count_pending_requests"
 #: A key of `Start.config`: the agent needs access to this Envoy's sockets (`agent/envoy/sockets.py`).
 TRACEABLE = "rostra_traceable"
-_PR_SET_NO_NEW_PRIVS, _PR_CAP_AMBIENT, _PR_CAP_AMBIENT_CLEAR_ALL = 38, 47, 4
-_PR_SET_PTRACER, _PR_SET_PTRACER_ANY = 0x59616D61, -1
+_PR_SET_NO_NEW_PRIVS = 38
+_PR_CAP_AMBIENT = 47
+_PR_CAP_AMBIENT_CLEAR_ALL = 4
+_PR_SET_PTRACER = 0x59616D61
+_PR_SET_PTRACER_ANY = -1
 
 
 def find_envoy() -> str:
@@ -87,7 +90,8 @@ def unusable(path: str) -> str:
         result = subprocess.run([path, "--version"], capture_output=True, timeout=60, stdin=subprocess.DEVNULL)
     except (OSError, subprocess.TimeoutExpired) as error:
         return f"{path} cannot be run ({error}): {HOW_TO_GET}"
-    version, oldest = re.search(rb"/(\d+)\.(\d+)\.\d+", result.stdout), VERSIONS[-1].split(".")[:2]
+    version = re.search(rb"/(\d+)\.(\d+)\.\d+", result.stdout)
+    oldest = VERSIONS[-1].split(".")[:2]
     if version is None:
         return f"{path} does not say a version of Envoy: {HOW_TO_GET}"
     if [*map(int, version.groups())] < [*map(int, oldest)]:
@@ -179,7 +183,8 @@ def main(directory: str, memory_bytes: str, start_fd: str, *rest: str) -> None:
     try:
         start = Start(*json.loads(file.read_text()))._replace(features=features_of(find_envoy()), shares_ports=True)
         file.write_text(json.dumps(bootstrap(start)))
-        arguments, is_traceable = ["-c", str(file), *rest[:-2]], TRACEABLE in start.config
+        arguments = ["-c", str(file), *rest[:-2]]
+        is_traceable = TRACEABLE in start.config
         become_envoy(Path(directory), int(memory_bytes), arguments, int(rest[-1]), is_traceable=is_traceable)
     except (OSError, ValueError) as error:
         sys.exit(f"rostra: cannot start Envoy: {error}")

@@ -64,7 +64,8 @@ def asked(request: Any, is_delta: bool) -> Asked:
     found = Asked(_KINDS.get(request.type_url, ""), request.response_nonce, error)
     if not is_delta:
         return found._replace(names=tuple(request.resource_names))
-    names, dropped = tuple(request.resource_names_subscribe), tuple(request.resource_names_unsubscribe)
+    names = tuple(request.resource_names_subscribe)
+    dropped = tuple(request.resource_names_unsubscribe)
     return found._replace(names=names, dropped=dropped, has=dict(request.initial_resource_versions))
 
 

@@ -31,7 +31,8 @@ from rostra.mesh.fields import Json
 from rostra.mesh.kinds.parts import can_be_service
 
 #: The dynamic metadata that names the denying policy.
-FILTER, RULE = "envoy.filters.http.rbac", "shadow_effective_policy_id"
+FILTER = "envoy.filters.http.rbac"
+RULE = "shadow_effective_policy_id"
 #: The filter that denies requests from other sites unless the routes tell sites apart.
 _SITES_FILTER = "rostra.sites"
 #: The source that stands for all sites that are not admitted, or no longer linked.
@@ -44,7 +45,9 @@ _PAIRS_MAX = 4096
 #: Maximum total length of the names that one regular expression excludes. RE2 rejects much longer ones.
 _EXCLUDED_CHARS_MAX = 8192
 
-_SLASH, _DOT, _PARAMETERS = r"(?:[/\\]|%2[fF]|%5[cC])", r"(?:\.|%2[eE])", r"(?:(?:;|%3[bB])[^/]*)?"
+_SLASH = r"(?:[/\\]|%2[fF]|%5[cC])"
+_DOT = r"(?:\.|%2[eE])"
+_PARAMETERS = r"(?:(?:;|%3[bB])[^/]*)?"
 _CUT = r"(?:(?:[;#]|%3[bBfF]|%23|%00)\C*)?"
 #: Paths that some applications traverse upwards or decode twice, so that they can mean any path.
 ANY_PATH = (
@@ -135,7 +138,9 @@ def judging(*, allows: bool = False) -> list[Json]:
 
 def of_requests(compiled: Compiled, inbound: Inbound) -> Json:
     """Return the `typed_per_filter_config` that enforces intentions on a service's virtual host."""
-    policies, pairs, safe = [], 0, "*:/" if inbound.sites else "*"
+    policies = []
+    pairs = 0
+    safe = "*:/" if inbound.sites else "*"
     for source, who, one, default in _sources(compiled.own, inbound):
         actions = [permission["Action"] for permission in one.permissions] if one else []
         pairs += (cost := actions.count("allow") * actions.count("deny"))
@@ -172,7 +177,8 @@ def has_token(jwt: Json, *, with_claims: bool = True) -> Json:
         name = provider["Name"].lower()
         yield at(f"jwt_header_{name}", "alg", present_match=True)
         for claim in provider.get("VerifyClaims", ()) if with_claims else ():
-            path, value = (f"jwt_payload_{name}", *claim["Path"]), {"string_match": {"exact": claim.get("Value", "")}}
+            path = (f"jwt_payload_{name}", *claim["Path"])
+            value = {"string_match": {"exact": claim.get("Value", "")}}
             yield any_of([at(*path, **value), at(*path, list_match={"one_of": value})] if all(path) else [])
 
     return any_of([all_of(list(of_provider(provider))) for provider in jwt["Providers"]])
@@ -216,7 +222,8 @@ def _sources(own: Own, inbound: Inbound) -> Iterator[tuple[str, Json, HttpIntent
     """
     domains = []
     for site in (None, *admitted_sites(own, inbound)):
-        origin, domain = _origin(inbound, site), _of_domain(site.trust_domain if site else own.trust_domain)
+        origin = _origin(inbound, site)
+        domain = _of_domain(site.trust_domain if site else own.trust_domain)
         domains.append(domain)
         for name, who, one in _of_site(winners(inbound, origin)):
             principal = {"and_ids": {"ids": [domain, who]}} if inbound.sites else who
@@ -265,7 +272,8 @@ def _denials(default_allow: bool, one: HttpIntention | None) -> Iterator[tuple[s
 
 
 def _fits(permission: Json) -> Json:
-    match, is_deny = permission["HTTP"], permission["Action"] == "deny"
+    match = permission["HTTP"]
+    is_deny = permission["Action"] == "deny"
     rules = [{"header": test} for test in shapes.header_tests({"Methods": match.get("Methods", ())})]
     if path := match.get("PathExact") or match.get("PathPrefix"):
         surely = _spellings(plain_path(path), False) + r"\C*" * ("PathPrefix" in match)

@@ -32,14 +32,17 @@ class Compiler:
         self._marked_routes: dict[str, Json] = {}
 
     def compile(self, snapshot: ProxySnapshot, traffic: Traffic, *, is_behind: bool = False) -> Compiled:
-        s, mesh = snapshot, traffic.own.entries.get(("mesh", "mesh"), {})
+        s = snapshot
+        mesh = traffic.own.entries.get(("mesh", "mesh"), {})
         own = Own(s.service, s.trust_domain, s.datacenter, s.default_allow, mesh, s.targets, self._scope, is_behind)
         own = own._replace(flow_log=traffic.flow_log, shares_ports=traffic.shares_ports)
         if traffic.connections_log:
             own = own._replace(connections_log=traffic.connections_log, proxy_id=s.proxy_id)
         if is_observed := any(traffic.telemetry):
             own = own._replace(telemetry=traffic.telemetry, records=traffic.records, proxy_id=s.proxy_id)
-        whole, before, self._parts = Compiled(own, problems=list(traffic.problems)), self._parts, {}
+        whole = Compiled(own, problems=list(traffic.problems))
+        before = self._parts
+        self._parts = {}
         extensions = Extensions.of(traffic)
         for name, add, given in _parts(snapshot, traffic):
             previous, compiled = before.get(name, (None, whole))

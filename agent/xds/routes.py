@@ -92,7 +92,8 @@ def of_step(compiled: Compiled, step: Step, legs: list[Leg]) -> list[Json]:
 
     Those for streams come first, then one for requests with a safe method if they get extra retries, then the rest.
     """
-    to, match = step.to, shapes.route_match(step.match)
+    to = step.to
+    match = shapes.route_match(step.match)
     for leg in legs:  # even at weight 0, to keep connections and stats
         add_resolver(compiled, leg.outbound, leg.resolver)
     legs = _in_use(compiled, legs)
@@ -163,7 +164,8 @@ def of_connections(compiled: Compiled, outbound: Outbound) -> Json:
     """Return the TCP proxy filter for an upstream, and add its cluster."""
     start = outbound.chain["StartNode"]
     is_sticky = any("connection_properties" in one for one in hash_policies(outbound.chain["Nodes"][start]))
-    cluster, hashed = add_resolver(compiled, outbound, start), [{"source_ip": Json()}] * is_sticky
+    cluster = add_resolver(compiled, outbound, start)
+    hashed = [{"source_ip": Json()}] * is_sticky
     return shapes.tcp_proxy(
         stat_of(compiled, outbound),
         cluster,
@@ -184,7 +186,8 @@ def hash_policies(resolver: Json) -> list[Json]:
     """Return Envoy's hash policies for the `LoadBalancer` of a chain node or a config entry."""
     found = []
     for policy in resolver.get("LoadBalancer", {}).get("HashPolicies", ()):
-        name, cookie = policy.get("FieldValue"), policy.get("CookieConfig", {})
+        name = policy.get("FieldValue")
+        cookie = policy.get("CookieConfig", {})
         lives = ("Session" in cookie or "TTL" in cookie) and duration(cookie.get("TTL", 0))
         ways: Json = {
             "header": {"header_name": name},
@@ -232,7 +235,8 @@ def _clusters(compiled: Compiled, legs: list[Leg]) -> Json:
 
 def _retries(to: Json, usual: int) -> Json:
     """Return a retry policy. `usual` is the default number of retries of requests that never arrived."""
-    codes, each_ns = list(to.get("RetryOnStatusCodes", ())), to.get("PerTryTimeout")
+    codes = list(to.get("RetryOnStatusCodes", ()))
+    each_ns = to.get("PerTryTimeout")
     conditions = [*to.get("RetryOn", ()), *_NEVER_ARRIVED]
     conditions += ["retriable-status-codes"] * bool(codes) + ["reset"] * bool(each_ns)
     # This Envoy sees a reset by the application as a response from the destination's proxy.

@@ -24,8 +24,11 @@ WARMING_S = 5.0
 LINGER_S = 30.0
 #: How long a postponed update waits. Meanwhile, busy connections move from a replaced listener to its successor.
 POSTPONED_S = 1.0
-AGAIN_S, AGAIN_MAX_S = 0.1, 5.0
-NAMES_MAX, UNANSWERED_MAX, REASON_CHARS_MAX = 65_536, 16_384, 500
+AGAIN_S = 0.1
+AGAIN_MAX_S = 5.0
+NAMES_MAX = 65_536
+UNANSWERED_MAX = 16_384
+REASON_CHARS_MAX = 500
 #: Wildcard subscriptions: Envoy gets all resources of these kinds, and requests the others by name.
 _WHOLE = (CLUSTERS, LISTENERS)
 
@@ -85,7 +88,8 @@ class Session:
     """
 
     def __init__(self, is_delta: bool, took_ms: Callable[[float], None] = lambda ms: None) -> None:
-        self._is_delta, self._took_ms = is_delta, took_ms
+        self._is_delta = is_delta
+        self._took_ms = took_ms
         self._wanted: dict[str, dict[str, Encoded]] = {kind: {} for kind in KINDS}
         self._asked: dict[str, set[str]] = {}
         self._sent: dict[str, dict[str, str]] = {kind: {} for kind in KINDS}  # versions; "" means resend
@@ -135,7 +139,8 @@ class Session:
         if kind not in KINDS:
             return
         if kind not in self._asked:
-            self._asked[kind], self._sent[kind] = set(), dict(asked.has)
+            self._asked[kind] = set()
+            self._sent[kind] = dict(asked.has)
             self._owed |= {kind} & {*_WHOLE}
             for name in asked.has.keys() - self._wanted[kind].keys():
                 self._leave((kind, name), now)
@@ -213,7 +218,10 @@ class Session:
                 self.refused.pop(key, None)
 
     def _of_kind(self, kind: str, now: float) -> Iterator[Update]:
-        wanted, sent, asked, removed = self._wanted[kind], self._sent[kind], self._asked[kind], self._removed(kind, now)
+        wanted = self._wanted[kind]
+        sent = self._sent[kind]
+        asked = self._asked[kind]
+        removed = self._removed(kind, now)
         due = self._changed[kind] if kind in _WHOLE else self._changed[kind] & asked
         names = sorted(name for name in due if name in wanted and sent.get(name) != wanted[name].version)
         self._changed[kind] = {name for name in names if self._must_wait(kind, name, now)}
@@ -249,7 +257,8 @@ class Session:
         return tuple(told)
 
     def _update(self, kind: str, names: list[str], now: float, removed: tuple[str, ...] = ()) -> Update:
-        wanted, nonce = self._wanted[kind], str(next(self._nonces))
+        wanted = self._wanted[kind]
+        nonce = str(next(self._nonces))
         self._unanswered[nonce] = _Sent(kind, names, now)
         for name in names:
             self._sent[kind][name] = wanted[name].version
@@ -261,5 +270,6 @@ class Session:
 
 def _shortened(reason: str) -> str:
     """Return a NACK's message, shortened and without private keys: Envoy may quote a whole resource in it."""
-    line, half = "it quotes a key" if "PRIVATE KEY" in reason else " ".join(reason.split()), REASON_CHARS_MAX // 2
+    line = "it quotes a key" if "PRIVATE KEY" in reason else " ".join(reason.split())
+    half = REASON_CHARS_MAX // 2
     return line if len(line) <= 2 * half else f"{line[:half]} … {line[-half:]}"

@@ -24,9 +24,12 @@ BY_ADS = {"ads": {}, "resource_api_version": "V3"}
 #: A JWT filter's resource is named by its listener's stat prefix and this suffix.
 JWT_SUFFIX = "~jwt"
 #: Response headers: why Envoy itself generated the response, and which rule denied the request.
-REASON, DENIED = "x-rostra-reason", "x-rostra-denied"
+REASON = "x-rostra-reason"
+DENIED = "x-rostra-denied"
 #: A response header between proxies: the application surely never got the request, or closed without a response.
-UNSENT, SURELY, MAYBE = "x-rostra-unsent", "1", "maybe"
+UNSENT = "x-rostra-unsent"
+SURELY = "1"
+MAYBE = "maybe"
 #: `http_proxy` settings for untrusted clients. By default, one HTTP/2 connection can make Envoy buffer 16 GiB.
 FOR_UNTRUSTED: Json = {
     "request_headers_timeout": "30s",

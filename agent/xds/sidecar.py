@@ -29,7 +29,8 @@ def add_public(
     is_redirected: bool,
     ports: tuple[NamedPort, ...] = (),
 ) -> None:
-    config, secured = own.config, inbound.secured(compiled, own, roots)
+    config = own.config
+    secured = inbound.secured(compiled, own, roots)
     timeout = duration((config.get("local_connect_timeout_ms") or CONNECT_TIMEOUT_MS) * MILLISECOND)
     settings = {"connect_timeout": timeout} | clusters.speaking(own.protocol) | clusters.unlimited()
     cluster = _add_local(compiled, "local_app", local, settings)
@@ -84,7 +85,8 @@ def add_exposed(compiled: Compiled, paths: tuple[Json, ...], at: Address, local:
     Its clusters keep Envoy's default circuit breakers, because the clients are untrusted and a misconfigured path may
     lead back to this listener.
     """
-    name, found = re.sub(r"[^A-Za-z0-9]", "", paths[0]["path"]), []
+    name = re.sub(r"[^A-Za-z0-9]", "", paths[0]["path"])
+    found = []
     for path in paths:
         to = Address(local.host, path["local_path_port"]) if path.get("local_path_port") else local
         protocol = path.get("protocol", "http")

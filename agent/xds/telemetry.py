@@ -17,7 +17,8 @@ from rostra.mesh.fields import Json
 from rostra.mesh.flows import GRPC_FAILURES
 from rostra.wire.durations import MILLISECOND
 
-_HTTP, _TCP = "envoy.filters.network.http_connection_manager", "envoy.filters.network.tcp_proxy"
+_HTTP = "envoy.filters.network.http_connection_manager"
+_TCP = "envoy.filters.network.tcp_proxy"
 _OF_RECORD = {
     "start_us": "%START_TIME(%s%6f)%",
     "duration_us": "%COMMON_DURATION(DS_RX_BEG:DS_TX_END:us)%",
@@ -34,7 +35,8 @@ _OF_RECORD = {
 
 def observe(compiled: Compiled, is_edge: bool) -> None:
     """Add telemetry to the compiled listeners and routes. `is_edge` is true if untrusted clients call this proxy."""
-    own, tracing = compiled.own, compiled.own.records and compiled.own.telemetry.tracing
+    own = compiled.own
+    tracing = compiled.own.records and compiled.own.telemetry.tracing
     for (kind, name), body in compiled.resources.items():
         if kind == ROUTES and tracing:
             its = per_route("filters.http.lua.v3.LuaPerRoute", filter_context=_context(tracing, is_edge))
@@ -58,7 +60,8 @@ def _context(tracing: Json, is_edge: bool) -> Json:
 
 
 def _listener(own: Own, body: Json) -> Json:
-    logs, direction = own.telemetry.logs, body.get("traffic_direction", "").lower()
+    logs = own.telemetry.logs
+    direction = body.get("traffic_direction", "").lower()
     chains = [
         chain | some(filters=[_filter(own, one, direction) for one in chain.get("filters", ())])
         for chain in body.get("filter_chains", ())
@@ -76,10 +79,12 @@ def _filter(own: Own, one: Json, direction: str) -> Json:
 
     `direction` is "" for the listener of an exposed path, which gets access logs but no spans.
     """
-    config, is_http = dict(one.get("typed_config", {})), one.get("name") == _HTTP
+    config = dict(one.get("typed_config", {}))
+    is_http = one.get("name") == _HTTP
     if not ("rds" in config if is_http else one.get("name") == _TCP and config):
         return one
-    (tracing, logs), loggers = own.telemetry, [*config.get("access_log", ())]
+    tracing, logs = own.telemetry
+    loggers = [*config.get("access_log", ())]
     if is_http and tracing and own.records and direction and "tracing" not in config:
         config["http_filters"] = [_script(), *config["http_filters"]]
         sampled = _has("rostra.tracing", "span", {"string_match": {"suffix": "-1"}})

@@ -46,7 +46,9 @@ from bench.processes import (
 from bench.raft.write_path import cpu_us
 
 MANAGEMENT = str(uuid.uuid4())
-TOKENS, POLICIES, FLOODS = 200, 5, 6
+TOKENS = 200
+POLICIES = 5
+FLOODS = 6
 CLOSED = {
     "acl": {
         "enabled": True,
@@ -159,10 +161,12 @@ def throughput(fleets: dict[str, Fleet], load: Load, tokens: dict[str, Path], se
 
     def measure(name: str, where: str, what: str) -> tuple[float, float]:
         fleet = fleets[name]
-        node, before_us = fleet.leader() if where == "leader" else fleet["c1"], _cpu_us(fleet)
+        node = fleet.leader() if where == "leader" else fleet["c1"]
+        before_us = _cpu_us(fleet)
         assert node is not None
         if what == "DNS":
-            rate, refused = _dns_rate(node, questions, seconds), 0
+            rate = _dns_rate(node, questions, seconds)
+            refused = 0
         else:
             rate, refused = load.rate(
                 load.start(node, WORK[what], tokens=tokens[name], connections=64, seconds=seconds)
@@ -242,13 +246,17 @@ def flood(fleet: Fleet, load: Load, tokens: Path, seconds: float, verdicts: Verd
     """Measure writes at two agents, alternately with and without a flood of denied requests."""
     rightless = load.directory / "rightless"
     rightless.write_text(put(fleet["s1"], "/v1/acl/token", {"Description": "may do nothing"})["SecretID"] + "\n")
-    write, read = WORK["KV PUT"], WORK["KV GET"]
+    write = WORK["KV PUT"]
+    read = WORK["KV GET"]
     for name in ("s1", "c1"):
         node = fleet[name]
         able, _ = load.rate(load.start(node, read, tokens=tokens, connections=64, seconds=3))
         pids = [pid for each in fleet.nodes.values() for pid in each.tree()]
-        terms, memory = _terms(fleet), sum(map(rss_mb, pids))
-        calm, beside, answered = [], [], []
+        terms = _terms(fleet)
+        memory = sum(map(rss_mb, pids))
+        calm = []
+        beside = []
+        answered = []
         for _ in range(FLOODS):
             each = seconds / FLOODS
             calm.append(load.rate(load.start(node, write, tokens=tokens, connections=16, seconds=each))[0])
@@ -277,7 +285,8 @@ def first_steps(verdicts: Verdicts) -> None:
         for number, (what, bar) in enumerate(
             (("rostra init to a usable closed server", 3.0), ("a join with a token", 1.0)), 1
         ):
-            config, address = directory / str(number) / "config", f"127.0.4.{number}"
+            config = directory / str(number) / "config"
+            address = f"127.0.4.{number}"
             config.mkdir(parents=True)
             (config / "client.hcl").write_text(f'client_addr = "{address}"\n')
             words = [
@@ -327,7 +336,8 @@ def main() -> int:
         Fleet(prefix=options.network, keep=options.keep) as open_,
         Fleet(prefix=options.network, first=11, extra=CLOSED, keep=options.keep) as closed,
     ):
-        load, tokens = Load(Path(name)), {each: Path(name) / each for each in ("open", "closed")}
+        load = Load(Path(name))
+        tokens = {each: Path(name) / each for each in ("open", "closed")}
         tokens["open"].write_text("".join(f"{uuid.uuid4()}\n" for _ in range(TOKENS)))
         tokens["closed"].write_text("".join(f"{token}\n" for token in make_tokens(closed["s1"])))
         rates = throughput({"open": open_, "closed": closed}, load, tokens, options.seconds, options.turns)

@@ -19,7 +19,8 @@ from pathlib import Path
 
 from bench.processes import Failure, Fleet, Node, Verdicts, eventually, guarded, parser, rss_mb
 
-AT_REST, AT_REST_EVERY_S = 20, 10
+AT_REST = 20
+AT_REST_EVERY_S = 10
 ANSWER = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\nok"
 
 
@@ -59,7 +60,8 @@ def processor_s(pids: list[int]) -> float:
 
 def percent_of_a_core(agent: Node, seconds: int) -> float:
     pids = agent.tree()
-    before, began = processor_s(pids), time.monotonic()
+    before = processor_s(pids)
+    began = time.monotonic()
     time.sleep(seconds)
     return 100 * (processor_s(pids) - before) / (time.monotonic() - began)
 
@@ -68,7 +70,9 @@ def main() -> int:
     flags = parser(__doc__)
     flags.add_argument("--seconds", type=int, default=30, help="of each of the two measures")
     flags.add_argument("--services", type=int, default=200)
-    options, verdicts, target = flags.parse_args(), Verdicts("The checks of one agent"), Target()
+    options = flags.parse_args()
+    verdicts = Verdicts("The checks of one agent")
+    target = Target()
     with verdicts.kept(), Fleet(servers=1, prefix=options.network, keep=options.keep) as fleet:
         agent = fleet["c1"]
         register(agent, target, AT_REST, AT_REST_EVERY_S)

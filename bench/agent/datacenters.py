@@ -32,7 +32,12 @@ from tests.torture.hosts import Host
 from tests.torture.wan import Site, Wan, missing_tools
 
 HOSTS = {"dc1": ["dc1-s1"], "dc2": ["dc2-s1", "dc2-s2", "dc2-s3"]}
-ROUND_TRIP_MS, INSTANCES, SAMPLES, TOKENS, WATCHERS, CHANGES = 40, 10, 100, 30, 1000, 20
+ROUND_TRIP_MS = 40
+INSTANCES = 10
+SAMPLES = 100
+TOKENS = 30
+WATCHERS = 1000
+CHANGES = 20
 DNS = 8600
 #: Two machines' results must differ by more than this factor to count.
 NOISE = 1.15
@@ -69,7 +74,8 @@ async def connect(wan: Wan, here: Host, there: Host, port: int) -> socket.socket
 
 async def reads(wan: Wan, primary: Connection, far: Host, near: Host) -> dict[str, float]:
     """Measure the network's round trip, remote HTTP reads, and a remote DNS name."""
-    remote, loop = Connection(near, "dc1"), asyncio.get_running_loop()
+    remote = Connection(near, "dc1")
+    loop = asyncio.get_running_loop()
 
     async def handshake() -> None:
         (await connect(wan, near, far, HTTP)).close()
@@ -95,7 +101,9 @@ async def reads(wan: Wan, primary: Connection, far: Host, near: Host) -> dict[st
 
 async def new_tokens(primary: Connection, near: Host) -> dict[str, float]:
     """Measure the time from the request that creates a token at the primary until the token works at the follower."""
-    follower, samples, rng = Connection(near), [], random.Random(0)
+    follower = Connection(near)
+    samples = []
+    rng = random.Random(0)
     for _ in range(TOKENS):
         await asyncio.sleep(rng.uniform(1.0, 1.5))  # Consul replicates at most once a second
         began = time.perf_counter()
@@ -131,10 +139,12 @@ async def watch_bytes(wan: Wan, primary: Connection, hosts: Sequence[Host], watc
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(watch(n)) for n in range(watchers)]
         await all_current()
-        began, before = time.monotonic(), wan.bytes_crossed("dc1")
+        began = time.monotonic()
+        before = wan.bytes_crossed("dc1")
         await asyncio.sleep(10)
         idle_per_s = (wan.bytes_crossed("dc1") - before) / (time.monotonic() - began)
-        began, before = time.monotonic(), wan.bytes_crossed("dc1")
+        began = time.monotonic()
+        before = wan.bytes_crossed("dc1")
         for n in range(CHANGES):
             await register(primary, 0, 1000 * watchers + n)
             await all_current()
@@ -145,7 +155,8 @@ async def watch_bytes(wan: Wan, primary: Connection, hosts: Sequence[Host], watc
 
 
 async def measure(wan: Wan, dc1: Site, dc2: Site) -> dict[str, float]:
-    far, near = dc1.servers[0], dc2.servers[0]
+    far = dc1.servers[0]
+    near = dc2.servers[0]
     primary = Connection(far)
     for n in range(INSTANCES):
         await register(primary, n)
@@ -181,7 +192,8 @@ def run(program: Sequence[str]) -> dict[str, float]:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.split("\n\n")[0])
     parser.add_argument("--only", choices=("rostra", "consul"))
-    only, consul = parser.parse_args().only, os.environ.get("ROSTRA_CONSUL_BIN", "")
+    only = parser.parse_args().only
+    consul = os.environ.get("ROSTRA_CONSUL_BIN", "")
     if INSIDE not in os.environ:
         missing = "" if consul or only == "rostra" else "set ROSTRA_CONSUL_BIN"
         print(f"cannot run: {missing or missing_tools() or enter_namespaces('bench.agent.datacenters')}")
@@ -194,7 +206,9 @@ def main() -> int:
         print(f"{row:36}" + "".join(f"{found[row]:14,.1f}" for found in results.values()))
     if only:
         return 0
-    ours, theirs, verdicts = results["rostra"], results["consul"], Verdicts("Two datacenters")
+    ours = results["rostra"]
+    theirs = results["consul"]
+    verdicts = Verdicts("Two datacenters")
     round_trip_ms = ours["round trip, ms"]
     slowest_ms = max(ours["remote read, ms"], ours["remote read after a change, ms"])
     verdicts.most("a remote read", slowest_ms / round_trip_ms, 1.5, "round trips")

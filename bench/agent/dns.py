@@ -66,7 +66,9 @@ def judge(verdicts: Verdicts, what: str, asking: subprocess.Popen[str]) -> None:
         match = re.search(label + r" +([\d.]+)", said)
         return float(match[1]) if match else 0.0
 
-    sent, lost, good = number("Queries sent:"), number("Queries lost:"), number("NOERROR")
+    sent = number("Queries sent:")
+    lost = number("Queries lost:")
+    good = number("NOERROR")
     figure = f"{sent:.0f} at {number('Queries per second:'):.0f}/s: {sent - lost - good:.0f} / {lost:.0f}"
     verdicts.add(f"{what}: SERVFAIL or other / lost", figure, "0 / 0", 0 < sent == good)
 
@@ -94,7 +96,9 @@ def overflown(node: Node) -> int:
 
 def health(fleet: Fleet, verdicts: Verdicts, changes: int) -> None:
     """Time how soon DNS follows a check. Each change uses another service, to avoid flap damping."""
-    here, there, took_ms = fleet["c2"], fleet["c1"], []
+    here = fleet["c2"]
+    there = fleet["c1"]
+    took_ms = []
     services = [f"turn{n}" for n in range((changes + 1) // 2)]
     for one in services:
         here.put("/v1/agent/service/register", {"Name": one, "Port": 80, "Check": {"TTL": "1h", "Status": "passing"}})

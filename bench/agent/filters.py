@@ -31,7 +31,8 @@ def main() -> int:
     flags = parser(__doc__)
     flags.add_argument("--seconds", type=int, default=1)
     flags.add_argument("--turns", type=int, default=5)
-    options, verdicts = flags.parse_args(), Verdicts("A filter")
+    options = flags.parse_args()
+    verdicts = Verdicts("A filter")
     with Fleet(prefix=options.network, keep=options.keep) as fleet:
         agent = fleet["c1"]
         for i in range(INSTANCES):

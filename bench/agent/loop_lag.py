@@ -25,7 +25,8 @@ from typing import Any
 from bench.processes import ENVIRONMENT, Fleet, Node, Verdicts, eventually, guarded, parser
 
 SERVICE = "big"
-LIMIT_MS, TRIES = 50.0, 3
+LIMIT_MS = 50.0
+TRIES = 3
 changes = itertools.count()  # shared by all measurements, because an identical registration changes nothing
 
 
@@ -41,8 +42,10 @@ class Watcher:
         self.host = host
         self.socket = socket.create_connection((host, port))
         self.socket.setblocking(False)
-        self.index, self.answers = 0, 0
-        self._head, self._left = b"", 0
+        self.index = 0
+        self.answers = 0
+        self._head = b""
+        self._left = 0
 
     def ask(self) -> None:
         path = f"/v1/health/service/{SERVICE}?passing&index={self.index}&wait=120s"
@@ -88,7 +91,8 @@ def watch(host: str, port: int, watchers: int) -> None:
         poll.register(watcher.socket, select.EPOLLIN)
         watcher.ask()
     buffer = bytearray(1 << 20)
-    answered, first = 0, 0.0
+    answered = 0
+    first = 0.0
     while True:
         for fd, _ in poll.poll():
             if all_of_them[fd].read(buffer):
@@ -96,7 +100,8 @@ def watch(host: str, port: int, watchers: int) -> None:
                 first = first or time.monotonic()
                 if answered == watchers:
                     print(json.dumps({"first": first, "last": time.monotonic()}), flush=True)
-                    answered, first = 0, 0.0
+                    answered = 0
+                    first = 0.0
 
 
 # -- histograms -------------------------------------------------------------------------------------------------------
@@ -121,10 +126,12 @@ def all_steps(fleet: Fleet) -> dict[str, Buckets]:
 
 def between(before: Buckets, after: Buckets) -> dict[float, int]:
     """Return the non-cumulative number of steps per bucket between two histograms."""
-    out, below = {}, 0
+    out = {}
+    below = 0
     for bound in sorted(after):
         upto = after[bound] - before.get(bound, 0)
-        out[bound], below = upto - below, upto
+        out[bound] = upto - below
+        below = upto
     return out
 
 

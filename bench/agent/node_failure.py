@@ -39,7 +39,8 @@ def serf_health(asked: Node, name: str) -> tuple[str, int]:
 
 
 def cut_power(fleet: Fleet, network: Network, cuts: int, verdicts: Verdicts) -> None:
-    leader, times = eventually("a leader", 30, fleet.leader), []
+    leader = eventually("a leader", 30, fleet.leader)
+    times = []
     asked = next(server for server in fleet.servers if server is not leader)
     for n in range(cuts):
         name = fleet.clients[n % len(fleet.clients)].name
@@ -55,7 +56,8 @@ def cut_power(fleet: Fleet, network: Network, cuts: int, verdicts: Verdicts) -> 
 
 
 def lose_packets(fleet: Fleet, network: Network, kinds: list[str], seconds: float, verdicts: Verdicts) -> None:
-    lossy, probed = fleet["c1"], fleet["c2"]
+    lossy = fleet["c1"]
+    probed = fleet["c2"]
     fleet.settle()
     logged = {node: len(node.log.read_text()) for node in fleet.nodes.values()}
     if "loss" in kinds:

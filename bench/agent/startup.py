@@ -107,7 +107,9 @@ def main() -> int:
 
     def run() -> int:
         verdicts = Verdicts(f"Start and end, worst of {options.runs}")
-        firsts, healths, sizes = [], [], []
+        firsts = []
+        healths = []
+        sizes = []
         ends: dict[str, list[float]] = {"SIGINT": [], "SIGTERM": [], "SIGKILL": []}
         statuses: set[int] = set()
         for i in range(1 + max(options.runs, 3)):

@@ -45,7 +45,8 @@ class Sink:
 
 async def cost(options: argparse.Namespace, rights: int) -> float:
     """Return the CPU time per change in microseconds."""
-    store, sink = Store(), Sink()
+    store = Store()
+    sink = Sink()
     tasks: set[asyncio.Task[None]] = set()
 
     def spawn(work: Any) -> asyncio.Task[None]:
@@ -90,7 +91,8 @@ def main() -> int:
         arguments.add_argument(f"--{name}", type=int, default=default)
     options = arguments.parse_args()
     pairs = [(asyncio.run(cost(options, 1)), asyncio.run(cost(options, options.rights))) for _ in range(5)]
-    one, many = min(a for a, _ in pairs), min(b for _, b in pairs)
+    one = min(a for a, _ in pairs)
+    many = min(b for _, b in pairs)
     ok = many <= TIMES_MAX * one
     print(
         f"{options.watchers} watchers, one change: {one:.0f} µs with equal rights, {many:.0f} µs with {options.rights}"

@@ -63,7 +63,8 @@ def fresh(browser: Any, running: Processes) -> None:
     server, _, _, c1, c2, c3 = cluster.agents.values()
     allows_web = [intentions(name, web="allow", any="deny") for name in ("api", "db")]
     write(server, entry("service-defaults", "api", Protocol="http"), *allows_web)
-    visit, took = Visit(browser, server.api.address), []
+    visit = Visit(browser, server.api.address)
+    took = []
     with closing(App(c1.host, "db")) as db, closing(App(c1.host, "api")) as api, visit.context:
         api.status = cycle((200, 500)).__next__
         for app in (db, api):
@@ -110,7 +111,9 @@ def catalog(browser: Any, running: Processes) -> None:
         api.done("/v1/catalog/register", body)
 
     for view, where, what in (("", ".tiles[aria-busy=false]", "20,002"), ("services", ".pages", "5,002")):
-        took, sizes, followed = [], [], []
+        took = []
+        sizes = []
+        followed = []
         for n in range(4):
             register("passing", f"{view}{n}")
             visit = Visit(browser, api.address)

@@ -20,7 +20,9 @@ from tests.support.processes import descendants
 
 #: The lowest acceptable ratio to another build of Rostra. Smaller differences are noise.
 REGRESSION_RATIO = 0.85
-_QUIET_CORES, _QUIET_STEP_S, _QUIET_STEPS_MAX = 0.5, 0.1, 30
+_QUIET_CORES = 0.5
+_QUIET_STEP_S = 0.1
+_QUIET_STEPS_MAX = 30
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +55,8 @@ def measure(row: Row, plan: Plan) -> Result:
 
 
 def _alternate(result: Result, plan: Plan) -> None:
-    row, ours = result.row, plan.sides[0]
+    row = result.row
+    ours = plan.sides[0]
     turns = {side.name: row.measurement(side) for side in ([ours] if row.peer else plan.sides)}
     if row.peer:
         turns["Envoy"] = row.peer(ours)

@@ -107,7 +107,8 @@ class Cluster:
 @contextmanager
 def running_cluster(program: Path, network: str, *, is_consul: bool) -> Iterator[Cluster]:
     """Start a cluster on the addresses `network` + 1 to 4, and create the teams' tokens."""
-    management, dns = str(uuid4()), str(uuid4())
+    management = str(uuid4())
+    dns = str(uuid4())
     # Consul 1.8 has no DNS token, and answers DNS with the default token.
     tokens = {"master": management, "agent": management, "default": dns}
     settings = {"acl": {"enabled": True, "default_policy": "deny", "tokens": tokens}, "limits": LIMITS}

@@ -48,7 +48,8 @@ def _register(cluster: Cluster, sizes: Mapping[int, int]) -> None:
     # ACLs filter results without an error, so make sure that a team sees every instance.
     item = max(sizes, key=lambda item: (sizes[item], item))
     for node in cluster.fleet.nodes.values():
-        as_team, path = replace(node, token=teams.TOKENS[0]), health_read(teams.service(item)).path
+        as_team = replace(node, token=teams.TOKENS[0])
+        path = health_read(teams.service(item)).path
         eventually(f"{path} at {node.name}", PATIENCE_S, lambda at=as_team, path=path: len(at.get(path)) == sizes[item])
 
 

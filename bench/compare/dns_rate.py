@@ -43,7 +43,8 @@ class DnsRate:
         cluster.load(self.dataset)
 
         def sample(run: Run) -> Sample:
-            address, pids = cluster.node(Place.CLIENT).address, cluster.pids()
+            address = cluster.node(Place.CLIENT).address
+            pids = cluster.pids()
             items = Random(run.number).choices(self.services, k=_QUERIES_PREPARED)
             names = [f"{teams.service(item)}.service.consul" for item in items]
             if not self.updates_per_s:
@@ -83,7 +84,9 @@ class DnsRate:
 
         dnsperf reports no percentiles, and does not look into responses.
         """
-        latencies_ms, empty, end = [], 0, time.monotonic() + duration_s
+        latencies_ms = []
+        empty = 0
+        end = time.monotonic() + duration_s
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
             udp.settimeout(_TIMEOUT_S)
             udp.connect((address, DNS))

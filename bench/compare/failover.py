@@ -40,7 +40,8 @@ class _Writer:
     def write_until(self, stop: threading.Event) -> None:
         with closing(http.client.HTTPConnection(self.node.address, HTTP, timeout=20)) as connection:
             for number in count():
-                key, sent = f"{self.prefix}/{number}", time.monotonic()
+                key = f"{self.prefix}/{number}"
+                sent = time.monotonic()
                 if is_acknowledged := _put(connection, key):
                     self.writes.append(_Write(key, sent, time.monotonic()))
                 self.failed += not is_acknowledged
@@ -56,7 +57,9 @@ def failover(side: Side) -> Iterator[Sampler]:
 
 
 def _kill_leader(cluster: Cluster, run: Run) -> Sample:
-    leader, prefix, stop = cluster.leader(), f"app/{teams.name(0)}/failover{run.number}/", threading.Event()
+    leader = cluster.leader()
+    prefix = f"app/{teams.name(0)}/failover{run.number}/"
+    stop = threading.Event()
     nodes = [node for node in cluster.fleet.servers if node is not leader] + cluster.fleet.clients * 2
     writers = [_Writer(node, f"{prefix}{number}") for number, node in enumerate(nodes)]
     with ThreadPoolExecutor(len(writers)) as pool:

@@ -54,7 +54,8 @@ def repeated(request: Request) -> Load:
 
 def mixed(reads: Load, writes: Load, write_share: float) -> Load:
     def load(client: int, random: Random) -> Iterator[Request]:
-        reading, writing = reads(client, random), writes(client, random)
+        reading = reads(client, random)
+        writing = writes(client, random)
         while True:
             yield next(writing if random.random() < write_share else reading)
 
@@ -89,7 +90,8 @@ def check_updates(services: Items) -> Load:
 
     def load(client: int, random: Random) -> Iterator[Request]:
         for near in services.draw(random):
-            item, instance = teams.own_item(client, near, services.count), random.randrange(teams.INSTANCES)
+            item = teams.own_item(client, near, services.count)
+            instance = random.randrange(teams.INSTANCES)
             for status in ("critical", "passing"):
                 yield check_update(teams.check(item, instance, status, f"probe {random.getrandbits(32):08x}"))
 

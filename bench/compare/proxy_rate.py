@@ -42,7 +42,8 @@ class ProxyHttp:
 
     @contextmanager
     def __call__(self, side: Side) -> Iterator[Sampler]:
-        host, load = _host(side, self.proxies), loads.repeated(loads.Request("GET", "/"))
+        host = _host(side, self.proxies)
+        load = loads.repeated(loads.Request("GET", "/"))
         clients = wrk.Clients(load, [""] * self.connections, self.reconnects, is_shared=True)
         with self.proxies(side, host, self.resumes_sessions) as pids, _nginx(host, side.cluster.fleet.directory):
 
@@ -62,7 +63,9 @@ class ProxyBulk:
 
     @contextmanager
     def __call__(self, side: Side) -> Iterator[Sampler]:
-        host, directory, iperf = _host(side, self.proxies), side.cluster.fleet.directory, str(programs.find("iperf3"))
+        host = _host(side, self.proxies)
+        directory = side.cluster.fleet.directory
+        iperf = str(programs.find("iperf3"))
         client = [iperf, "--client", host, "--port", str(ENTRY_PORT), "--parallel", str(self.streams), "--json"]
 
         def transfer(run: Run, pids: list[int]) -> Sample | None:

@@ -32,8 +32,11 @@ from bench.processes import HTTP, Failure, eventually, guarded
 from tests.programs.nomad import CONTAINED, PREPARE, SECOND, task
 from tests.support.isolation import is_isolated, isolate
 
-HOST, RECORDER_PORT, NOMAD_PORT = "127.0.0.1", 8501, 4646
-_SECRETS, _INSTANCES = 4, 3
+HOST = "127.0.0.1"
+RECORDER_PORT = 8501
+NOMAD_PORT = 4646
+_SECRETS = 4
+_INSTANCES = 3
 _QUIET_S = 3
 #: UUIDs, hashes and encrypted names.
 _GENERATED = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9A-Za-z]{40,}")
@@ -122,7 +125,8 @@ def _record_vault(directory: Path) -> list[Recorded]:
     """An application gets a token, writes, updates, reads, lists and deletes secrets, and its token is revoked."""
 
     def work(root: vault.Vault, items: range) -> None:
-        app, random = vault.log_in(root), Random(0)
+        app = vault.log_in(root)
+        random = Random(0)
         for item in (*items, *items):
             app.send(vault.secret_write(item, random))
             app.send(Request("GET", f"/v1/secret/data/app{item}"))

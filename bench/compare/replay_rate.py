@@ -28,7 +28,8 @@ class ReplayRate:
 
     @contextmanager
     def __call__(self, side: Side) -> Iterator[Sampler]:
-        cluster, requests = side.cluster, recording.read(self.name)
+        cluster = side.cluster
+        requests = recording.read(self.name)
         agent = cluster.node(Place.CLIENT)
         address = f"{agent.address}:{HTTP}"
         session = json.loads(agent.put("/v1/session/create", {"Checks": [], "LockDelay": "1ms"}))["ID"]

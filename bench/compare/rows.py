@@ -31,8 +31,10 @@ TARGETS, VARIED, BASIC, IDLE, ENVOY = ((name,) for name in GROUPS)
 WRITE_SHARE = 0.05
 #: About 5% of the rate at which Consul answers DNS queries on two cores.
 DNS_UPDATES_PER_S = 200
-_KEYS, _SERVICES = Items(teams.KEYS), Items(teams.SERVICES)
-_ZIPF_KEYS, _ZIPF_SERVICES = Items(teams.KEYS, is_zipf=True), Items(teams.SERVICES, is_zipf=True)
+_KEYS = Items(teams.KEYS)
+_SERVICES = Items(teams.SERVICES)
+_ZIPF_KEYS = Items(teams.KEYS, is_zipf=True)
+_ZIPF_SERVICES = Items(teams.SERVICES, is_zipf=True)
 
 
 def select(patterns: Sequence[str]) -> list[Row]:

@@ -15,7 +15,9 @@ from bench.compare.side import Side
 from bench.processes import ENVIRONMENT, HTTP, Failure, eventually
 
 #: All on one address: the caller's upstream listener, the backend's sidecar, and the backend.
-ENTRY_PORT, SIDECAR_PORT, BACKEND_PORT = 19_000, 21_000, 28_000
+ENTRY_PORT = 19_000
+SIDECAR_PORT = 21_000
+BACKEND_PORT = 28_000
 _CALLER_SIDECAR_PORT = 21_001
 #: Rostra's proxy has no setting for this, because only a benchmark wants it.
 _WITHOUT_RESUMPTION = """

@@ -28,10 +28,13 @@ class Updates:
 @contextmanager
 def steady_updates(address: str, per_s: int, seed: str) -> Iterator[Updates]:
     """Send `per_s` updates a second, from all teams in turn. The counts are complete after the block."""
-    total, stop, started = Updates(), threading.Event(), time.monotonic()
+    total = Updates()
+    stop = threading.Event()
+    started = time.monotonic()
 
     def send(team: int) -> Updates:
-        counts, due = Updates(), started + team / per_s
+        counts = Updates()
+        due = started + team / per_s
         requests = check_updates(Items(teams.SERVICES))(team, Random(f"{seed} {team}"))
         with closing(http.client.HTTPConnection(address, HTTP, timeout=30)) as connection:
             while not stop.wait(max(0, due - time.monotonic())):

@@ -66,7 +66,8 @@ class VaultRate:
 
     @contextmanager
     def __call__(self, side: Side) -> Iterator[Sampler]:
-        vault, cluster = side.start_once(_filled_vault), side.cluster
+        vault = side.start_once(_filled_vault)
+        cluster = side.cluster
         clients = wrk.Clients(self.load, wrk.token_headers([vault.token] * CLIENTS, "X-Vault-Token"))
 
         def sample(run: Run) -> Sample:
@@ -110,7 +111,9 @@ def log_in(root: Vault) -> Vault:
 @contextmanager
 def _filled_vault(side: Side) -> Iterator[Vault]:
     """Give a Vault with `SECRETS` secrets. Its cache is disabled, or reads would never reach the storage."""
-    cluster, token, random = side.cluster, str(uuid4()), Random(0)
+    cluster = side.cluster
+    token = str(uuid4())
+    random = Random(0)
     cluster.create_token(f"vault-{uuid4()}", STORAGE_RULES, token)
     agent = cluster.node(Place.CLIENT)
     storage = {"address": f"{agent.address}:{HTTP}", "token": token, "path": f"vault/{uuid4().hex[:8]}/"}

@@ -32,8 +32,11 @@ def wake_time(side: Side) -> Iterator[Sampler]:
 
 
 def _wake(cluster: Cluster, run: Run) -> Sample:
-    agent, leader, pids = cluster.node(Place.CLIENT), cluster.leader(), cluster.pids()
-    path, output = loads.health_read(teams.service(datasets.WATCHED)).path, f"change {run.number}"
+    agent = cluster.node(Place.CLIENT)
+    leader = cluster.leader()
+    pids = cluster.pids()
+    path = loads.health_read(teams.service(datasets.WATCHED)).path
+    output = f"change {run.number}"
     query = loads.Request("GET", f"{path}&index={agent.ask('GET', path)[2]['X-Consul-Index']}&wait=60s")
     change = loads.check_update(teams.check(datasets.WATCHED, 0, output=output))
     headers = wrk.token_headers(teams.TOKENS)
@@ -46,7 +49,8 @@ def _wake(cluster: Cluster, run: Run) -> Sample:
         time.sleep(_SETTLE_S)
         early = len(selector.select(0))
         with ThreadPoolExecutor(1) as pool:
-            before_s, sent = cpu_s(pids), time.monotonic()
+            before_s = cpu_s(pids)
+            sent = time.monotonic()
             changing = pool.submit(leader.put, change.path, change.body)
             delays_ms = [(woken - sent) * 1000 for woken in _wake_times(selector)]
             changing.result()

@@ -129,7 +129,8 @@ def launch(argv: list[str], options: argparse.Namespace) -> tuple[int, dict[str,
 def compare(argv: list[str], options: argparse.Namespace) -> int:
     same = [f"--agents={options.agents}", f"--rate={options.rate}", "--no-dns"]
     same += ["steady" if word == "model" else word for word in argv]
-    (_, real), (_, virtual) = launch(same, options), launch([*same, "--virtual"], options)
+    _, real = launch(same, options)
+    _, virtual = launch([*same, "--virtual"], options)
     if not real or not virtual:
         return 2
     verdicts = Verdicts("The virtual clock beside real sockets")

@@ -100,8 +100,11 @@ class BusyLoop(FreeLoop):
         self._more_s += seconds
 
     def _turn(self, more_s: float) -> None:
-        world, ready = self.world, self._ready
-        world.running, self._now, self._is_busy = self, world.now, True
+        world = self.world
+        ready = self._ready
+        world.running = self
+        self._now = world.now
+        self._is_busy = True
         _set_running_loop(self)
         self._more_s, self._began = more_s, thread_time()
         for _ in range(len(ready)):
@@ -128,7 +131,10 @@ class Host:
     """A simulated host with a TLS `identity`. `accept(wire)` is called on `loop` for each incoming connection."""
 
     def __init__(self, address: str, loop: FreeLoop, identity: Any, accept: Callable[[Wire], None]) -> None:
-        self.address, self.loop, self.identity, self.accept = address, loop, identity, accept
+        self.address = address
+        self.loop = loop
+        self.identity = identity
+        self.accept = accept
         self.is_cut = False
         self.wires: dict[Wire, None] = {}
         self._places = asyncio.Semaphore(HANDSHAKES_AT_ONCE)
@@ -139,8 +145,11 @@ class Host:
         await asyncio.sleep(2 * ONE_WAY_S)
         if there.loop.is_dead:
             raise ConnectionRefusedError(f"nobody listens at {there.address}")
-        near, far, opened = Wire(self, there), Wire(there, self), self.loop.create_future()
-        near.far, far.far = far, near
+        near = Wire(self, there)
+        far = Wire(there, self)
+        opened = self.loop.create_future()
+        near.far = far
+        far.far = near
 
         def accepted() -> None:
             if costs := there.loop.costs:
@@ -183,7 +192,9 @@ class Wire:
     """One end of a connection: asyncio's transport, its socket and its TLS object in one."""
 
     def __init__(self, here: Host, there: Host) -> None:
-        self.here, self.there, self.loop = here, there, here.loop
+        self.here = here
+        self.there = there
+        self.loop = here.loop
         self.far: Wire
         self.on_open: Callable[[], Any]
         self._protocol: Any = None

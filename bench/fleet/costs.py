@@ -21,8 +21,10 @@ from rostra.runtime.tls.contexts import Handshakes, peer_key_hash, peer_node, pe
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.secret import generate_secret
 
-CONNECTIONS, ROUNDS = 200, 10
-SMALL, LARGE = b"s" * 16, b"l" * 16_000
+CONNECTIONS = 200
+ROUNDS = 10
+SMALL = b"s" * 16
+LARGE = b"l" * 16_000
 
 
 class Echo(asyncio.Protocol):
@@ -75,7 +77,9 @@ def measure(address: Any, identity: NodeIdentity, server: int) -> dict[str, floa
     before = used_s()
     lines = [dial() for _ in range(CONNECTIONS)]
     handshake_s = (used_s() - before) / CONNECTIONS
-    receive_s, both_s, large_s = burst(b"-", 0), burst(SMALL, len(SMALL)), burst(b"+", len(LARGE))
+    receive_s = burst(b"-", 0)
+    both_s = burst(SMALL, len(SMALL))
+    large_s = burst(b"+", len(LARGE))
     before = used_s()
     for line in lines * ROUNDS:
         line.sendall(SMALL)

@@ -32,12 +32,14 @@ WRITES_AT_ONCE = 128
 
 class Crowd:
     def __init__(self, layout: Layout, numbers: Iterable[int], make: Callable[[int, Tally], LightAgent]) -> None:
-        self._layout, self._tally = layout, Tally()
+        self._layout = layout
+        self._tally = Tally()
         self._agents = {number: make(number, self._tally) for number in numbers}
         self._tasks = Tasks("crowd")
         self._operator = Caller(MANAGEMENT if layout.has_acls else "")
         self._made: dict[str, float] = {}  # stamp -> when
-        self._late_s, self._sessions = 0.0, 0
+        self._late_s = 0.0
+        self._sessions = 0
         self._tasks.supervise("how late the loop is", self._feel_pulse)
 
     # -- the start
@@ -151,10 +153,12 @@ class Crowd:
 
     async def current(self, until: float) -> list[float]:
         """Return the time at which each agent's views showed the beacons. Omit agents that did not by `until`."""
-        ends, behind = [], list(self._agents.values())
+        ends = []
+        behind = list(self._agents.values())
         while behind and time.monotonic() < until:
             await asyncio.sleep(2 * LOOK_S)
-            before, behind = len(behind), [agent for agent in behind if not _is_current(agent)]
+            before = len(behind)
+            behind = [agent for agent in behind if not _is_current(agent)]
             ends += [time.monotonic()] * (before - len(behind))
         return ends
 
@@ -182,7 +186,8 @@ class Crowd:
 
     async def set_beacons(self, not_at: str = "", last: bool = False) -> None:
         """Register a beacon instance of each watched service, avoiding the server `not_at`."""
-        link, layout = self._link(not_at, last), self._layout
+        link = self._link(not_at, last)
+        layout = self._layout
         names = {BEACON}.union(*map(layout.watched_by, range(layout.agents)))
         beacons = (Register(BEACON, "192.0.2.1", service={"id": n, "name": n}) for n in sorted(names))
         await _write_all(link, beacons, self._operator)
@@ -195,7 +200,8 @@ class Crowd:
         """Register the instances with these numbers on nodes without an agent."""
 
         def register(n: int) -> Register:
-            node, service_id = n // per_node, f"instance-{n}"
+            node = n // per_node
+            service_id = f"instance-{n}"
             name = f"filled-{n % services}"
             service = {"id": service_id, "name": name, "port": 8000, "tags": ("v1", "zone-a"), "meta": {"v": "1.2.3"}}
             check = {"id": service_id, "name": "alive", "status": status, "service_id": service_id, "output": "200 OK"}

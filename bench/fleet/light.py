@@ -51,7 +51,8 @@ class Tally:
 
     def begin(self, *, is_on: bool = True, judges: bool = False) -> None:
         """Reset the statistics. With `judges`, also check each delta for being empty."""
-        self.is_on, self.judges = is_on, judges
+        self.is_on = is_on
+        self.judges = judges
         self.counts: Counter[str] = Counter()
         self.arrivals: dict[str, dict[int, float]] = {}  # stamp -> agent -> when it first had it
 
@@ -66,7 +67,8 @@ class LightAgent(wiring.RunningAgent):
 
     def __init__(self, number: int, config: Config, tally: Tally) -> None:
         super().__init__(config, None, lambda: None, read=lambda config: config, hang_up=asyncio.Event())
-        self.number, self.tally = number, tally
+        self.number = number
+        self.tally = tally
         self.queries: set[Any] = set()  # all that it has watched
         self._hearsay: list[Any] = []
 
@@ -148,7 +150,8 @@ class _Link(ServerLink):
             return await super()._dial(address)
 
     async def watch(self, query: Any, **how: Any) -> AsyncIterator[Delta]:
-        agent, tally = self._of, self._of.tally
+        agent = self._of
+        tally = self._of.tally
         agent.queries.add(query)
         async for delta in super().watch(query, **how):
             if tally.judges and not delta.full and not self._says_something(query, delta):

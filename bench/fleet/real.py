@@ -50,11 +50,13 @@ class Servers(Fleet):
 
     def __init__(self, layout: Layout) -> None:
         super().__init__(servers=layout.voters, clients=0, keep=True, extra=SERVER_SETTINGS if layout.has_acls else {})
-        self._voters, self._replicas = self.servers, layout.servers[layout.voters :]
+        self._voters = self.servers
+        self._replicas = layout.servers[layout.voters :]
         own = ("-node=", "-bind=", "-client=", "-data-dir=", "-bootstrap-expect=")
         common = [argument for argument in self["s1"].arguments if not argument.startswith(own)]
         for number, name in enumerate(self._replicas, layout.voters + 1):
-            address, data_dir = f"127.0.2.{number}", self.directory / name
+            address = f"127.0.2.{number}"
+            data_dir = self.directory / name
             arguments = [f"-node={name}", f"-bind={address}", f"-client={address}", f"-data-dir={data_dir}"]
             self.nodes[name] = Node(name, address, True, self.directory, [*arguments, *common, "-non-voting-server"])
 
@@ -69,10 +71,12 @@ class Servers(Fleet):
 class Real:
     """A `Stage` of real processes and sockets."""
 
-    now, sleep = staticmethod(time.monotonic), staticmethod(time.sleep)
+    now = staticmethod(time.monotonic)
+    sleep = staticmethod(time.sleep)
 
     def __init__(self, layout: Layout, fleet: Fleet) -> None:
-        self.layout, self.fleet = layout, fleet
+        self.layout = layout
+        self.fleet = fleet
         self.servers = list(fleet.nodes)
         self.workers: list[subprocess.Popen[str]] = []
         self._operator = Caller(MANAGEMENT if layout.has_acls else "").packed()

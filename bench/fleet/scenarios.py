@@ -57,7 +57,8 @@ class Window:
 
     def steps_over(self, server: str, bound_ms: float) -> tuple[int, str]:
         """Return how many sampled steps of a server's loop exceeded the limit, and the upper bound of the longest."""
-        before, after = self._before[server]["steps"]["buckets"], self.after[server]["steps"]["buckets"]
+        before = self._before[server]["steps"]["buckets"]
+        after = self.after[server]["steps"]["buckets"]
         more = {bound: count - before.get(bound, 0) for bound, count in after.items()}
         longest = max((bound for bound, count in more.items() if count), key=float, default="0")
         return sum(count for bound, count in more.items() if float(bound) > bound_ms), longest
@@ -89,7 +90,8 @@ def rest(stage: Stage, options: Namespace, to: Verdicts) -> None:
     """Measure an idle fleet."""
     empty = {name: stage.used(name).rss_mb for name in stage.servers}
     _populate(stage)
-    window, agents = Window(stage), stage.layout.agents
+    window = Window(stage)
+    agents = stage.layout.agents
     stage.sleep(options.seconds)
     window.close().judge_cpu(to, 0.15)
     each_us = 1e6 * sum(window.shares().values()) / agents
@@ -171,7 +173,8 @@ def flap(stage: Stage, options: Namespace, to: Verdicts) -> None:
 def intention(stage: Stage, options: Namespace, to: Verdicts) -> None:
     """Change the intentions of one service for which every agent builds a proxy snapshot."""
     _populate(stage)
-    window, count = Window(stage), max(1, round(options.seconds * options.rate))
+    window = Window(stage)
+    count = max(1, round(options.seconds * options.rate))
     for n in range(count):
         stage.ask("deny", stamp=f"{STAMP}{n}")
         stage.sleep(max(0.0, window.began + (n + 1) / options.rate - stage.now()))
@@ -184,13 +187,15 @@ def _changes(
     stage: Stage, options: Namespace, to: Verdicts, rate: float, of: Callable[[str], bool], bar_ms: float | None = None
 ) -> tuple[Window, list[float]]:
     """Return changes that set each check to warning once, which avoids flap damping and the health guard."""
-    layout, agents = stage.layout, range(stage.layout.agents)
+    layout = stage.layout
+    agents = range(stage.layout.agents)
     instances = [(n, i, name) for n in agents for i, name in layout.instances_on(n).items() if of(name)]
     count = max(1, round(rate * options.seconds))
     if count > len(instances):
         raise Failure(f"{count} changes need as many instances, and there are {len(instances)}: lower --seconds")
     watchers = Counter(name for n in agents for name in layout.watched_by(n))
-    chosen, window = random.sample(instances, count), Window(stage)
+    chosen = random.sample(instances, count)
+    window = Window(stage)
     plan = [
         (window.began + (k + random.random() / 2) * options.seconds / count, agent, check_id, "warning", f"{STAMP}{k}")
         for k, (agent, check_id, _) in enumerate(chosen)
@@ -235,7 +240,8 @@ def kill_leader(stage: Stage, options: Namespace, to: Verdicts) -> None:
 
 
 def _lose(stage: Stage, options: Namespace, to: Verdicts, server: str) -> None:
-    health, held = stage.ask("health"), sum(one.get(server, 0) for one in stage.tell("where"))
+    health = stage.ask("health")
+    held = sum(one.get(server, 0) for one in stage.tell("where"))
     window = Window(stage)
     stage.kill(server)
     stage.ask("set_beacons", not_at=server)
@@ -248,7 +254,9 @@ def _lose(stage: Stage, options: Namespace, to: Verdicts, server: str) -> None:
 def restart(stage: Any, options: Namespace, to: Verdicts) -> None:
     """Kill all servers with SIGKILL and restart them."""
     _populate(stage)
-    health, window, servers = stage.ask("health"), Window(stage), list(stage.servers)
+    health = stage.ask("health")
+    window = Window(stage)
+    servers = list(stage.servers)
     for do in (stage.kill, stage.start, window.restarted):
         for server in servers:
             do(server)
@@ -261,7 +269,8 @@ def restart(stage: Any, options: Namespace, to: Verdicts) -> None:
 def cut(stage: Stage, options: Namespace, to: Verdicts) -> None:
     """Drop all packets of 30% of the agents for --seconds."""
     _populate(stage)
-    health, window = stage.ask("health"), Window(stage)
+    health = stage.ask("health")
+    window = Window(stage)
     count = round(stage.layout.agents * (options.share or 0.3))
     stage.cut(count)
     stage.ask("set_beacons", last=True)
@@ -279,7 +288,8 @@ def cut(stage: Stage, options: Namespace, to: Verdicts) -> None:
 def stall(stage: Any, options: Namespace, to: Verdicts) -> None:
     """Give half of the agents' processes no CPU time for --seconds, as on overloaded hosts."""
     _populate(stage)
-    health, window = stage.ask("health"), Window(stage)
+    health = stage.ask("health")
+    window = Window(stage)
     processes = math.ceil(len(stage.workers) * (options.share or 0.5))
     stage.stall(processes, options.seconds)
     resumed = stage.now()
@@ -300,7 +310,8 @@ def _judge_views(
 def _judge_fault(stage: Stage, to: Verdicts, window: Window, before: dict[str, Any], has_bars: bool = False) -> None:
     """Check the recovery from a failure. `before` is the earlier health of the unaffected nodes."""
     after = stage.ask("health")
-    failed, full = sum(after.get(name) != one for name, one in before.items()), window.counts["full"]
+    failed = sum(after.get(name) != one for name, one in before.items())
+    full = window.counts["full"]
     to.add(f"live nodes that were failed within {window.seconds:.0f} s", str(failed), "0", not failed)
     figure = f"{full}; {window.counts['resumed']} resumed; {window.bytes / 1e6:.1f} MB were sent in all"
     to.add("full answers of watches", figure, *(("0", not full) if has_bars else ()))
@@ -317,7 +328,8 @@ def _judge_fault(stage: Stage, to: Verdicts, window: Window, before: dict[str, A
 def cold(stage: Stage, options: Namespace, to: Verdicts) -> None:
     """Start all agents within --seconds; each enrolls, registers and watches."""
     stage.tell("make_keys")
-    window, agents = Window(stage), stage.layout.agents
+    window = Window(stage)
+    agents = stage.layout.agents
     ends = stage.tell("start", at_once=agents, over_s=options.seconds, is_cold=True)
     to.add("until enrolled and registered", _spread([at - window.began for one in ends for at in one], "s"))
     stage.tell("watch", at_once=agents)
@@ -330,7 +342,8 @@ def cold(stage: Stage, options: Namespace, to: Verdicts) -> None:
 def certificates(stage: Stage, options: Namespace, to: Verdicts) -> None:
     """Rotate the cluster CA: every node trusts the new one, gets a certificate from it, and drops the previous one."""
     _populate(stage)
-    health, former = stage.ask("health"), stage.ask("act", kind="cluster-ca.status")["ca"]
+    health = stage.ask("health")
+    former = stage.ask("act", kind="cluster-ca.status")["ca"]
     window = Window(stage)
     stage.ask("act", kind="cluster-ca.rotate")
 
@@ -346,7 +359,8 @@ def certificates(stage: Stage, options: Namespace, to: Verdicts) -> None:
 
 
 def _judge_work(stage: Stage, to: Verdicts, window: Window) -> None:
-    agents, entries = stage.layout.agents, window.grown(lambda numbers: numbers["index"])
+    agents = stage.layout.agents
+    entries = window.grown(lambda numbers: numbers["index"])
     figure = f"{1000 * sum(window.cpu_s.values()) / agents:.1f} ms, {entries / agents:.1f} log entries"
     to.add("all servers together, for each agent", f"{figure}, {window.bytes / agents / 1000:.0f} kB sent")
     window.judge_cpu(to)
@@ -357,7 +371,8 @@ def catalog(stage: Any, options: Namespace, to: Verdicts) -> None:
     """Write a large catalog of nodes without agents, then kill and restart a follower."""
     empty = {name: stage.used(name).rss_mb for name in stage.servers}
     _populate(stage)
-    count, window = options.filled, Window(stage)
+    count = options.filled
+    window = Window(stage)
     stage.ask("fill", first=0, last=count, services=max(1, count // 100), per_node=20)
     to.add(f"{count} instances in {count // 100} services are written in", f"{window.close().seconds:.1f} s")
     window.judge_cpu(to)
@@ -367,7 +382,8 @@ def catalog(stage: Any, options: Namespace, to: Verdicts) -> None:
         to.most(
             f"{name}: {(now - empty[name]) * 2**20 / count:.0f} bytes an instance; its core", now, 2000, "MB", digits=0
         )
-    follower, window = _a_server(stage, leads=False), Window(stage)
+    follower = _a_server(stage, leads=False)
+    window = Window(stage)
     index = max(stage.metrics(name)["index"] for name in stage.servers)
     stage.kill(follower)
     stage.start(follower)

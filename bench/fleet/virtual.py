@@ -54,7 +54,8 @@ from rostra.wire.frames import pack
 from tests.sim.disk import EXECUTOR, OpenDisk, VirtualDisk
 from tests.sim.world import World
 
-RPC_PORT, JOIN_PORT = 8300, 8301
+RPC_PORT = 8300
+JOIN_PORT = 8301
 #: The agents start within so long, and so their pings are spread evenly.
 STARTS_S = 0.5
 LOOK_S = 0.02
@@ -129,7 +130,8 @@ class Server:
 
     def _accept(self, wire: Wire) -> None:
         """Hand a connection to the RPC endpoint as if its TLS handshake had just finished."""
-        endpoint, shown = self.core._endpoint, wire.there.identity
+        endpoint = self.core._endpoint
+        shown = wire.there.identity
         connection, first = endpoint._expecting(wire.there.address)
         wire.carry(connection)
         known = {"key_hash": shown.key_hash, "node_id": shown.node_id, "name": shown.node_name}
@@ -140,10 +142,12 @@ class Agent(LightAgent):
     """A simulated agent that is already enrolled, with a certificate that never expires."""
 
     def __init__(self, stage: Virtual, number: int, tally: Tally) -> None:
-        name, address = name_of(number), address_of(number)
+        name = name_of(number)
+        address = address_of(number)
         config = replace(stage.config, node_name=name, bind_addr=address, advertise_addr=address)
         super().__init__(number, with_token(config, number) if stage.layout.has_acls else config, tally)
-        self._stage, self._identity = stage, _identity_of(number)
+        self._stage = stage
+        self._identity = _identity_of(number)
         self.host = stage.hosts[address] = Host(address, stage.loop, self._identity, self._answer_probe)
 
     async def _search(self) -> list[ServerHint]:
@@ -175,7 +179,9 @@ class Virtual:
     """A `Stage` on the virtual clock."""
 
     def __init__(self, layout: Layout, costs: Costs, directory: Path) -> None:
-        self.layout, self._costs, self.servers = layout, costs, layout.servers
+        self.layout = layout
+        self._costs = costs
+        self.servers = layout.servers
         self.world = Hands.world = World(0)
         self.world.now = 1000.0
         run.RaftLog = lambda **given: RaftLog(**given | asyncio.get_running_loop().process)
@@ -192,7 +198,8 @@ class Virtual:
         return self.world.now
 
     def sleep(self, seconds: float) -> None:
-        world, ends = self.world, self.world.now + seconds
+        world = self.world
+        ends = self.world.now + seconds
         while world.now < ends:
             world.run(lambda: False, min(ends, world.now + 0.5))
             if world.violation is not None:
@@ -251,7 +258,8 @@ async def _enrol(node: Any, layout: Layout) -> None:
     """Write all members at once. Real enrollment would write them one by one, at a cost that grows with the fleet."""
 
     async def enrol(number: int) -> None:
-        one, address = _identity_of(number), address_of(number)
+        one = _identity_of(number)
+        address = address_of(number)
         check = {"id": SERF_HEALTH, "name": "Serf Health Status", "status": "passing"}
         await node.own_write(Register(one.node_name, address, one.node_id, checks=(check,)))
         about = {"node_id": one.node_id, "serf_port": JOIN_PORT, "version": __version__}

@@ -38,7 +38,8 @@ def gather(layout: dict[str, Any], numbers: list[int], config_file: str, directo
     common = load([f"-config-file={config_file}", f"-data-dir={directory}", "-bind=127.0.0.1", "-retry-interval=1s"])
 
     def make(number: int, tally: Tally) -> LightAgent:
-        name, address = name_of(number), address_of(number)
+        name = name_of(number)
+        address = address_of(number)
         config = replace(
             common,
             node_name=name,
@@ -54,7 +55,8 @@ def gather(layout: dict[str, Any], numbers: list[int], config_file: str, directo
 
 
 async def obey() -> None:
-    loop, orders = asyncio.get_running_loop(), asyncio.StreamReader(limit=64 << 20)
+    loop = asyncio.get_running_loop()
+    orders = asyncio.StreamReader(limit=64 << 20)
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(orders), sys.stdin)
     # A real agent has a whole scheduler budget to itself. Here, one budget would be shared by all agents.
     unhurried = scheduler.Scheduler(loop.call_soon, turn_s=0.05, backlog_s=0.05, slice_s=0.05, backlog_every_turns=1)

@@ -19,7 +19,9 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from bench.processes import DNS, Failure, Fleet, Node, Verdicts, eventually, guarded, median, parser, spread
 
-UPSTREAM, BACKEND, HEALTH = 9191, 9001, 9002
+UPSTREAM = 9191
+BACKEND = 9001
+HEALTH = 9002
 INTERVAL_S = 1.0
 
 
@@ -151,7 +153,8 @@ def main() -> int:
     def run() -> int:
         verdicts = Verdicts("Intentions and health")
         with Fleet(clients=2, keep=options.keep, prefix=options.network, first=31, log_level="warn") as fleet:
-            web, api = fleet["c1"], fleet["c2"]
+            web = fleet["c1"]
+            api = fleet["c2"]
             backend = Backend(api.address)
             register(web, api)
             denials = [deny_once(fleet.servers[i % 3], web.address) for i in range(options.rounds)]

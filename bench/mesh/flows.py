@@ -47,7 +47,9 @@ Ports = dict[tuple[str, str], int]
 
 
 def mesh(fleet: Fleet, ends: ExitStack) -> Ports:
-    pages, bulk, ports = free_port(), free_port(), {}
+    pages = free_port()
+    bulk = free_port()
+    ports = {}
     (fleet.directory / "nginx.conf").write_text(NGINX.format(f"server {{ listen 127.0.0.1:{pages}; return 200 x; }}"))
     for argv in (f"nginx -p {fleet.directory} -c nginx.conf -e stderr", f"iperf3 -s -B 127.0.0.1 -p {bulk}"):
         ends.callback(ends.enter_context(subprocess.Popen(argv.split(), stdout=subprocess.DEVNULL)).terminate)
@@ -89,7 +91,8 @@ def agent(fleet: Fleet, verdicts: Verdicts) -> None:
     line = "End\t{}\t1\t0\t{}\trequest\tapi\tspiffe://x.consul/ns/default/dc/dc1/svc/s{}\t21000\t200\t-\tGET\t/{}/{}\n"
     busy.cpu_percent(), idle.cpu_percent()
     with open(fleet["c1"].data_dir / "envoy/shared.flows", "w") as pipe:
-        began, some = time.monotonic(), random.randrange
+        began = time.monotonic()
+        some = random.randrange
         for half in range(120):
             lines = (line.format(some(9000), some(9000), i, "abcd"[some(4)], some(10**6)) for i in range(500))
             print("".join(lines), end="", file=pipe, flush=True)
@@ -125,7 +128,8 @@ async def many(fleet: Fleet, verdicts: Verdicts) -> None:
         async def addresses(has_failed: bool) -> list[ServerAddress]:
             return [ServerAddress(host=fleet.servers[i % 3].address, port=8300)]
 
-        about, spawn = {"name": f"h{i}", "role": "client", "address": "127.0.0.1"}, partial(tasks.start, "session")
+        about = {"name": f"h{i}", "role": "client", "address": "127.0.0.1"}
+        spawn = partial(tasks.start, "session")
         session = ServerLink(
             addresses=addresses, context=lambda: context, about=about.copy, key_of=peer_key_hash, spawn=spawn
         )
@@ -146,7 +150,8 @@ async def many(fleet: Fleet, verdicts: Verdicts) -> None:
         deny = {"Write": [{"Kind": "service-intentions", "Name": "*", "Sources": [{"Name": "*", "Action": "deny"}]}]}
         began = time.monotonic()
         _, body, _ = await asyncio.to_thread(fleet["s1"].ask, "POST", "/v1/connect/flows/simulate", deny, timeout_s=60)
-        took_s, told = time.monotonic() - began, json.loads(body)
+        took_s = time.monotonic() - began
+        told = json.loads(body)
         verdicts.most(f"simulate over {told['Hosts']} hosts, {len(told['Changes'])} changes", took_s, 10)
 
 
@@ -172,7 +177,8 @@ def sizes(verdicts: Verdicts) -> None:
 
 
 def main() -> int:
-    arguments, verdicts = parser(__doc__), Verdicts("The flow ledger")
+    arguments = parser(__doc__)
+    verdicts = Verdicts("The flow ledger")
     arguments.add_argument("--turns", type=int, default=5)
     arguments.add_argument("parts", nargs="*", default=["speed", "agent", "fleet", "sizes"])
     options = arguments.parse_args()

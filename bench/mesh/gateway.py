@@ -65,8 +65,10 @@ def envoy(state: Path, sidecars: dict[str, int], names: dict[str, str], port: in
 
 
 def set_up(state: Path, started: Processes) -> dict[str, Way]:
-    apps, ca = dict(zip(("web", "bulk"), applications(state), strict=True)), MeshCA()
-    sidecars, gateways = {name: free_port() for name in apps}, {"builtin": free_port(), "envoy": free_port()}
+    apps = dict(zip(("web", "bulk"), applications(state), strict=True))
+    ca = MeshCA()
+    sidecars = {name: free_port() for name in apps}
+    gateways = {"builtin": free_port(), "envoy": free_port()}
     pid, names = builtin(started, sidecars, gateways["builtin"])
     pids = {"builtin": pid, "envoy": envoy(state, sidecars, names, gateways["envoy"])}
     ways = {way: Way(pids[way], {name: free_port() for name in apps}) for way in gateways}
@@ -89,7 +91,8 @@ def compare(name: str, ways: dict[str, Way], seconds: int, turns: int) -> float:
     cpu = dict.fromkeys(ways, 0.0)
     for turn in range(turns):
         for way in sorted(ways, reverse=bool(turn % 2)):
-            entries, before = ways[way].entries, cpu_s(ways[way].pid)
+            entries = ways[way].entries
+            before = cpu_s(ways[way].pid)
             found = (
                 iperf(entries["bulk"], 1, seconds) if name == "bulk" else wrk(entries["web"], int(name[1:]), seconds)
             )

@@ -133,14 +133,16 @@ def main() -> int:
     arguments = parser(__doc__)
     for name, default in (("rounds", 10), ("open", 1000), ("services", 5000), ("entries", 2000)):
         arguments.add_argument(f"--{name}", type=int, default=default)
-    options, verdicts = arguments.parse_args(), Verdicts("Mesh policy")
+    options = arguments.parse_args()
+    verdicts = Verdicts("Mesh policy")
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
 
     def longest(what: str, took_ms: Any, bar_ms: int) -> None:
         verdicts.most(f"{what}, longest (median {median(took_ms):.0f} ms)", max(took_ms), bar_ms, "ms", digits=0)
 
     with Fleet(clients=3, keep=options.keep, prefix=options.network, extra={"proxy": {"shared": True}}) as fleet:
-        at, hosts = fleet["s1"], [fleet[name] for name in ("c1", "c2", "c3")]
+        at = fleet["s1"]
+        hosts = [fleet[name] for name in ("c1", "c2", "c3")]
         threading.Thread(target=echo, args=([host.address for host in hosts],), daemon=True).start()
         for host in hosts:
             upstream = {"DestinationName": "api", "LocalBindAddress": host.address, "LocalBindPort": UPSTREAM}

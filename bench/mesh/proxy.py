@@ -139,7 +139,8 @@ def main() -> None:
 
 def applications(state: Path) -> tuple[int, int]:
     """Start nginx and iperf3, and return their ports."""
-    app_http, app_tcp = free_port(), free_port()
+    app_http = free_port()
+    app_tcp = free_port()
     conf = state / "nginx.conf"
     temp = "".join(f"{n}_temp_path {state}/{n};" for n in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
     conf.write_text(
@@ -183,7 +184,8 @@ def measure(state: Path, arguments: argparse.Namespace) -> None:
     }
     for name in arguments.only.split(","):
         unit, run, server = measures[name]
-        values, detail = [], {}
+        values = []
+        detail = {}
         before = {n: cpu_s(p) for n, p in pids.items()}
         spies = []
         if arguments.profile:

@@ -44,7 +44,9 @@ class Load:
     """A client that opens connections at a steady rate, catching up when late, and verifies each with an echo."""
 
     def __init__(self, hosts: list[Node], rate: int) -> None:
-        self._ended, self._began, self._every_s = threading.Event(), time.monotonic(), CALLERS / rate
+        self._ended = threading.Event()
+        self._began = time.monotonic()
+        self._every_s = CALLERS / rate
         self._pool = ThreadPoolExecutor(CALLERS)
         callers = [(hosts[n % len(hosts)], n / rate) for n in range(CALLERS)]
         self._calls = [
@@ -115,7 +117,9 @@ def rotate(fleet: Fleet, network: Network, idle: int, verdicts: Verdicts) -> Non
         eventually(what, 90, look, every_s=0.25)
         verdicts.add(what, f"after {time.monotonic() - began:.0f} s", "", True)
 
-    stopped, began, (first,) = ("c1", "idle-sidecar-proxy"), time.monotonic(), status()["Roots"]
+    stopped = ("c1", "idle-sidecar-proxy")
+    began = time.monotonic()
+    (first,) = status()["Roots"]
     send(idle, signal.SIGSTOP)
     network.nft("c2", CUT)
     fleet["s1"].put("/v1/connect/ca/rotation")
@@ -147,7 +151,8 @@ def main() -> int:
     arguments = parser(__doc__)
     arguments.add_argument("--rate", type=int, default=500, help="new connections a second")
     arguments.add_argument("--open", type=int, default=64, help="connections that stay open")
-    options, verdicts = arguments.parse_args(), Verdicts("Rotation of the mesh's root")
+    options = arguments.parse_args()
+    verdicts = Verdicts("Rotation of the mesh's root")
     require_namespaces("bench.mesh.rotation")
     with ExitStack() as stack:
         network = Network(["s1", "s2", "s3", "c1", "c2"])
@@ -169,12 +174,14 @@ def main() -> int:
             stack.enter_context(eventually("api", 30, partial(in_namespace, h.namespace, partial(reach, h.address))))
             for h in hosts * (options.open // 2)
         ]
-        before, load = failures(hosts), Load(hosts, options.rate)
+        before = failures(hosts)
+        load = Load(hosts, options.rate)
         try:
             rotate(fleet, network, idle, verdicts)
         finally:
             counted, took_s = load.end()
-        rate, made = counted.total() / took_s, counted.total()
+        rate = counted.total() / took_s
+        made = counted.total()
         verdicts.add("new connections a second", f"{rate:.0f}", f"{options.rate}", rate >= 0.99 * options.rate)
         del counted["ok"]
         verdicts.add(f"of {made} new connections failed", f"{dict(counted) or 0}", "0", not counted)

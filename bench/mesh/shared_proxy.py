@@ -16,7 +16,8 @@ from functools import partial
 from bench.mesh.proxy import applications, free_port, iperf, stop_all, wrk
 from bench.processes import Fleet, Node, Verdicts, eventually, guarded, median, parser, spread
 
-SHARED, BAR = 20, 0.95
+SHARED = 20
+BAR = 0.95
 
 
 def register(node: Node, name: str, port: int, **proxy: object) -> None:
@@ -26,7 +27,9 @@ def register(node: Node, name: str, port: int, **proxy: object) -> None:
 
 def entries(fleet: Fleet, ports: tuple[int, int], is_shared: bool) -> tuple[int, int]:
     """Return the caller's upstream addresses for the two applications."""
-    here, there, found = fleet["c1"], fleet["s1"], (free_port(), free_port())
+    here = fleet["c1"]
+    there = fleet["s1"]
+    found = (free_port(), free_port())
     for name, port in zip(("web", "bulk"), ports):
         register(there, name, port)
     upstreams = [{"DestinationName": name, "LocalBindPort": port} for name, port in zip(("web", "bulk"), found)]
@@ -43,7 +46,8 @@ def main() -> int:
     arguments = parser(__doc__)
     arguments.add_argument("--runs", type=int, default=3)
     arguments.add_argument("--dur", type=int, default=2)
-    options, verdicts = arguments.parse_args(), Verdicts("A shared proxy's share of what a proxy of its own does")
+    options = arguments.parse_args()
+    verdicts = Verdicts("A shared proxy's share of what a proxy of its own does")
     measures: dict[str, Callable[[int, int], dict[str, float]]] = {
         "HTTP, 64 connections": lambda web, _: wrk(web, 64, options.dur),
         "new connections": lambda web, _: wrk(web, 16, options.dur, close=True),

@@ -15,7 +15,10 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable
 
-WEB, ECHO, WEB_UPSTREAM, ECHO_UPSTREAM = 8080, 8081, 9190, 9191
+WEB = 8080
+ECHO = 8081
+WEB_UPSTREAM = 9190
+ECHO_UPSTREAM = 9191
 #: How long a caller waits for a response.
 TIMEOUT_S = 15.0
 _ERRORS = (OSError, TimeoutError, asyncio.IncompleteReadError)

@@ -31,8 +31,12 @@ from tests.torture.hosts import Host
 from tests.torture.wan import PRIMARY, Site, Wan, missing_tools
 
 HOSTS = {name: [f"{name}-s1", f"{name}-c1"] for name in ("dc1", "dc2", "dc3")}
-GATEWAY_PORT, ROUND_TRIP_MS, CONNECTIONS_PER_S, LONG_CONNECTIONS = 8443, 40, 10, 10
-ROTATION, GATEWAY = "every site rotates its root", "one of two gateways is killed"
+GATEWAY_PORT = 8443
+ROUND_TRIP_MS = 40
+CONNECTIONS_PER_S = 10
+LONG_CONNECTIONS = 10
+ROTATION = "every site rotates its root"
+GATEWAY = "one of two gateways is killed"
 ENTRIES = (
     {"Kind": "proxy-defaults", "Name": "global", "MeshGateway": {"Mode": "local"}},
     {"Kind": "service-defaults", "Name": "web", "Protocol": "http"},
@@ -72,7 +76,8 @@ class MeshSite(Site):
         return config | {"services": services}
 
     def start_apps(self) -> None:
-        argv, namespace = [sys.executable, "-m", "bench.mesh.site_load", self.name], self.clients[0].name
+        argv = [sys.executable, "-m", "bench.mesh.site_load", self.name]
+        namespace = self.clients[0].name
         self.apps = self.processes.start(argv, cwd=REPO, preexec_fn=lambda: enter(self.network.fd(namespace)))
 
     def put(self, path: str, body: object = None) -> bool:
@@ -147,7 +152,8 @@ async def scenario(sites: dict[str, MeshSite], callers: Callers, rate: int, phas
         await phase(ROTATION, *(site.rotate_root for site in sites.values()))
         await phase(GATEWAY, sites[callers.last_site].kill_gateway, sites[PRIMARY].kill_gateway)
         await phase("the site in use loses power", sites[callers.last_site].lose_power)
-        began, callers.phase = time.monotonic(), "the local instances return"
+        began = time.monotonic()
+        callers.phase = "the local instances return"
         sites[PRIMARY].start_apps()
         while callers.last_site != PRIMARY and time.monotonic() - began < 120:
             await asyncio.sleep(0.1)
@@ -167,7 +173,8 @@ def report(callers: Callers, home_s: float, failed_handshakes: int) -> int:
     for phase, requests in callers.requests.items():
         print(f"{phase}\n  requests     {dict(requests)}\n  connections  {dict(callers.connections[phase])}")
         print(f"  slowest {callers.slowest_s[phase]:.1f} s; long connections ended: {callers.broken[phase]}")
-    verdicts, requests = Verdicts("The mesh across three sites"), sum(callers.requests.values(), Counter())
+    verdicts = Verdicts("The mesh across three sites")
+    requests = sum(callers.requests.values(), Counter())
     connections = sum(callers.connections.values(), Counter())
     verdicts.most(
         f"failed of {requests.total()} requests", 100 * failures(requests) / requests.total(), 0.1, "%", digits=3
@@ -194,7 +201,8 @@ def main() -> int:
     wan = Wan(processes, HOSTS, ROUND_TRIP_MS)
     sites = {name: MeshSite(processes, wan, name, hosts, ()) for name, hosts in HOSTS.items()}
     hosts = [host for site in sites.values() for host in site.hosts.values()]
-    callers, status = Callers(lambda: wan.socket_of(HOSTS[PRIMARY][1])), 1
+    callers = Callers(lambda: wan.socket_of(HOSTS[PRIMARY][1]))
+    status = 1
     try:
         for name in sites:
             wan.refuse_inbound(name, except_port=GATEWAY_PORT)

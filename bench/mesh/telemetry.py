@@ -31,7 +31,8 @@ def main() -> None:
         agent = processes.dev("bench", f'-hcl=access_log_dir="{processes.directory}/access"')
         answers = entry("fault-injection", "api", Faults=[{"Abort": 200}], Until="2100-01-01T00:00:00Z")
         write(agent, all_http(), answers)
-        there, hangs = App(agent.host, "there"), App(agent.host, "hangs")
+        there = App(agent.host, "there")
+        hangs = App(agent.host, "hangs")
         hangs.status = lambda: None
         serve(agent, "api", there)
         (at,) = caller(agent, "web", "api")
@@ -67,10 +68,12 @@ def measured(agent: Agent, at: At) -> str:
         counts = (re.findall(rf"telemetry_{name}{{.*}} (\S+)", page) for name in ("sent", "dropped"))
         return [*(sum(one.cpu_times()[:2]) for one in (own, envoy)), *(sum(map(float, its)) for its in counts)]
 
-    before, url = totals(), f"http://{at[0]}:{at[1]}/"
+    before = totals()
+    url = f"http://{at[0]}:{at[1]}/"
     said = subprocess.check_output(["wrk", "-t1", "-c16", f"-d{SECONDS}", "--latency", url], text=True)
     own_s, envoy_s, sent, dropped = ((now - then) / SECONDS for now, then in zip(totals(), before))
-    rate, p99 = float(re.findall(r"Requests/sec: +(\S+)", said)[0]), re.findall(r" 99% +(\S+)", said)[0]
+    rate = float(re.findall(r"Requests/sec: +(\S+)", said)[0])
+    p99 = re.findall(r" 99% +(\S+)", said)[0]
     return (
         f"{rate:6.0f}/s  p99 {p99:>8}  Envoy {1e6 * envoy_s / rate:4.0f} µs  agent {own_s:4.0%} "
         f"{own.memory_info().rss >> 20} MiB  sent {sent:5.0f}/s  dropped {dropped:5.0f}/s"

@@ -47,8 +47,14 @@ from rostra.agent.xds.program import find_envoy
 from rostra.agent.xds.shapes import address, extension
 from tests.support.processes import descendants
 
-GOOD, FAILING, HANGING, UPSTREAM, STATIC = 9001, 9002, 9003, 9191, 9192
-BARE, TURN_S, WINDOW_S = "ours without the ledger", 2, 5
+GOOD = 9001
+FAILING = 9002
+HANGING = 9003
+UPSTREAM = 9191
+STATIC = 9192
+BARE = "ours without the ledger"
+TURN_S = 2
+WINDOW_S = 5
 SUBSETS = {name: {"Filter": f"Service.Meta.version == {name}"} for name in ("v1", "v2")}
 NGINX = """daemon off; master_process off; pid nginx.pid; events {{ worker_connections 4096; }}
 http {{ client_body_temp_path t; proxy_temp_path t; fastcgi_temp_path t; uwsgi_temp_path t; scgi_temp_path t;
@@ -57,7 +63,9 @@ access_log off; keepalive_requests 100000000; split_clients $request_id $fails {
 
 class Mesh:
     def __init__(self, fleet: Fleet, verdicts: Verdicts, ends: ExitStack) -> None:
-        self.fleet, self.verdicts, self.hosts = fleet, verdicts, fleet.clients
+        self.fleet = fleet
+        self.verdicts = verdicts
+        self.hosts = fleet.clients
         self.units = units_of(fleet, ends)
         servers = [f"server {{ listen {h.address}:{GOOD}; return 200 {h.name}; }}" for h in self.hosts]
         servers += [
@@ -86,7 +94,9 @@ class Mesh:
 
     def load(self, goes_on: Callable[[int], bool], per_s: float = math.inf, method: str = "POST") -> Counter[str]:
         """Send requests from web on c1 over 16 connections, without retries. Count them by responding instance."""
-        found, began, sent = Counter[str](), time.monotonic(), 0
+        found = Counter[str]()
+        began = time.monotonic()
+        sent = 0
 
         async def call() -> None:
             nonlocal sent
@@ -155,7 +165,8 @@ def failed(found: Counter[str]) -> int:
 
 def static(node: Node, service: str, peer: str, port: int, to_port: int) -> str:
     """Return a handwritten Envoy configuration: mutual TLS with identity checks, RBAC, and a caller header."""
-    leaf, roots = node.get(f"/v1/agent/connect/ca/leaf/{service}"), node.get("/v1/connect/ca/roots")["Roots"][0]
+    leaf = node.get(f"/v1/agent/connect/ca/leaf/{service}")
+    roots = node.get("/v1/connect/ca/roots")["Roots"][0]
     identity = {"exact": leaf["ServiceURI"].removesuffix(service) + peer}
     own = {
         "certificate_chain": {"inline_string": leaf["CertPEM"]},
@@ -178,7 +189,8 @@ def static(node: Node, service: str, peer: str, port: int, to_port: int) -> str:
         "route_config": {"virtual_hosts": [host]},
         "http_filters": [extension("filters.http.router.v3.Router")],
     }
-    chain, cluster = {}, {"name": "to", "load_assignment": only}
+    chain = {}
+    cluster = {"name": "to", "load_assignment": only}
     if service == "web":
         cluster["transport_socket"] = extension("transport_sockets.tls.v3.UpstreamTlsContext", common_tls_context=tls)
     else:
@@ -198,7 +210,8 @@ def static(node: Node, service: str, peer: str, port: int, to_port: int) -> str:
 
 def speed(fleet: Fleet, verdicts: Verdicts, ends: ExitStack, turns: int) -> None:
     """Compare Rostra's Envoys with static ones. Only c1 has a flow log. Rostra's CPU time includes the agent's."""
-    start, (c1, c2) = partial(started, fleet, ends), fleet.clients
+    start = partial(started, fleet, ends)
+    c1, c2 = fleet.clients
     units = units_of(fleet, ends)
     ends.enter_context(fleet)
     (fleet.directory / "nginx.conf").write_text(NGINX.format(f"server {{ listen {c1.address}:{GOOD}; return 200 a; }}"))
@@ -226,7 +239,8 @@ def speed(fleet: Fleet, verdicts: Verdicts, ends: ExitStack, turns: int) -> None
     found: dict[str, list[tuple[float, float, float]]] = {name: [] for name in urls}
     for turn in range(turns):
         for name in ([*urls] * 2)[turn % 3 :][:3]:
-            before_s, (rate, p99_ms) = cpu_s(name), wrk(urls[name], TURN_S)
+            before_s = cpu_s(name)
+            rate, p99_ms = wrk(urls[name], TURN_S)
             time.sleep(0.6)  # the agent counts the last lines of the flow log
             found[name].append((rate, p99_ms, (cpu_s(name) - before_s) / (rate * TURN_S) * 1e6))
     for name, its in found.items():
@@ -242,7 +256,8 @@ def wrk(url: str, seconds: int) -> tuple[float, float]:
     """Run wrk. Return the requests per second and the p99 in milliseconds. Raises Failure."""
     argv = ["wrk", "-t1", "-c64", f"-d{seconds}s", "--latency", f"http://{url}/"]
     said = subprocess.run(argv, capture_output=True, text=True).stdout
-    rate, p99 = re.search(r"Requests/sec: +([1-9]\S*)", said), re.search(r"99% +([0-9.]+)(us|ms|s)", said)
+    rate = re.search(r"Requests/sec: +([1-9]\S*)", said)
+    p99 = re.search(r"99% +([0-9.]+)(us|ms|s)", said)
     if not (rate and p99) or "Non-2xx" in said:
         raise Failure(f"wrk at {url}: {said}")
     return float(rate[1]), float(p99[1]) * {"us": 0.001, "ms": 1, "s": 1000}[p99[2]]
@@ -258,7 +273,8 @@ def obey(mesh: Mesh) -> None:
                     time.sleep(0.002)
         return (time.monotonic() - began) * 1000
 
-    entries, checks = [], []
+    entries = []
+    checks = []
     for i in range(100):
         began = time.monotonic()
         mesh.write("service-resolver", Subsets={f"s{i}": SUBSETS[f"v{1 + i % 2}"]}, DefaultSubset=f"s{i}")
@@ -306,10 +322,8 @@ def auto(mesh: Mesh) -> None:
     began = time.monotonic()
 
     def shift() -> float:
-        status, windows = (
-            mesh.shift("100", "-auto", "-step=10", f"-every={WINDOW_S}s", "-max-error=1%"),
-            (time.monotonic() - began) / WINDOW_S,
-        )
+        status = mesh.shift("100", "-auto", "-step=10", f"-every={WINDOW_S}s", "-max-error=1%")
+        windows = (time.monotonic() - began) / WINDOW_S
         time.sleep(max(0, 3 - windows) * WINDOW_S)
         return windows if status == 2 else math.inf
 
@@ -331,7 +345,8 @@ def hang(mesh: Mesh) -> None:
 
 
 def many(fleet: Fleet, verdicts: Verdicts) -> None:
-    server, host = fleet["s1"], fleet["c1"]
+    server = fleet["s1"]
+    host = fleet["c1"]
 
     def place(n: int, port: int) -> None:
         proxy = {
@@ -361,14 +376,17 @@ def many(fleet: Fleet, verdicts: Verdicts) -> None:
 
 
 def main() -> int:
-    arguments, parts = parser(__doc__), (obey, weights, canary, auto, hang)
+    arguments = parser(__doc__)
+    parts = (obey, weights, canary, auto, hang)
     names = ["speed", *(part.__name__ for part in parts), "many"]
     arguments.add_argument("--turns", type=int, default=9, help="of the part speed")
     arguments.add_argument("parts", nargs="*", default=names)
-    options, verdicts = arguments.parse_args(), Verdicts("Mesh traffic")
+    options = arguments.parse_args()
+    verdicts = Verdicts("Mesh traffic")
     if unknown := {*options.parts} - {*names}:
         arguments.error(f"there is no part {min(unknown)}; there are {', '.join(names)}")
-    new_fleet, apart = partial(Fleet, keep=options.keep, prefix=options.network), {"proxy": {"shared": False}}
+    new_fleet = partial(Fleet, keep=options.keep, prefix=options.network)
+    apart = {"proxy": {"shared": False}}
     if "speed" in options.parts:
         fleet = new_fleet(servers=1, clients=2, extra=apart)
         fleet["c2"].arguments.append("-hcl=proxy { ledger_mb = 0 }")

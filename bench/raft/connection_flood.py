@@ -26,7 +26,9 @@ from rostra.runtime.tls.secret import parse_secrets
 from tests.support import rpc_attack
 from tests.support.rpc_attack import Outcome, Target
 
-GROWTH_MB, BOUND_S, WARM_UP = 5.0, 6.0, 500
+GROWTH_MB = 5.0
+BOUND_S = 6.0
+WARM_UP = 500
 #: These attacks only wait for the server's timeout, which another test covers.
 SLOW = ("no bytes", "half a TLS hello", "a TLS hello and silence", "no hello", "half a hello", "a Raft message on")
 
@@ -43,7 +45,8 @@ class Tries:
     """Runs attacks in turn, several at once."""
 
     def __init__(self, target: Target, kinds: dict[str, Attack]) -> None:
-        self._target, self._kinds = target, itertools.cycle(kinds.items())
+        self._target = target
+        self._kinds = itertools.cycle(kinds.items())
         self._lock = threading.Lock()
         self.count: Counter[str] = Counter()
         self.longest_s = 0.0
@@ -89,12 +92,15 @@ def main() -> int:
             pid = leader.server_pid()
             tries.run(WARM_UP, options.at_once)
             time.sleep(1.0)
-            before, rss, began = results(fleet), rss_mb(pid), time.monotonic()
+            before = results(fleet)
+            rss = rss_mb(pid)
+            began = time.monotonic()
             lines = len(rejections(leader.log))
             tries.run(options.tries, options.at_once)
             took_s = time.monotonic() - began
             time.sleep(2.0)
-            after, rss_after = results(fleet), rss_mb(pid)
+            after = results(fleet)
+            rss_after = rss_mb(pid)
             new_lines = len(rejections(leader.log)) - lines
             log = leader.log.read_text(errors="replace")
             if fleet.leader() is not leader or leader.server_pid() != pid:

@@ -23,7 +23,8 @@ from bench.processes import Failure, Fleet, Node, Verdicts, eventually, guarded,
 from tests.support.isolation import require_namespaces
 from tests.support.network import Network
 
-KILL_BAR_S, DROP_BAR_S = 0.6, 1.0
+KILL_BAR_S = 0.6
+DROP_BAR_S = 1.0
 #: Applies to an agent that was connected to the lost server: it takes up to 1.25 s to leave a silent server.
 CLIENT_BAR_S = 1.5
 DROP = "table inet rsb { chain in { type filter hook input priority -10; policy accept; iif != lo drop; }; "
@@ -39,7 +40,8 @@ class Writer(threading.Thread):
 
     def __init__(self, node: Node, name: str) -> None:
         super().__init__(daemon=True)
-        self._node, self._name = node, name
+        self._node = node
+        self._name = name
         self.acknowledged: list[str] = []
         self.ending = False
 

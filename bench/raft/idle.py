@@ -52,7 +52,8 @@ def watch(fleet: Fleet, options: argparse.Namespace, disks: dict[str, SlowSync])
     time.sleep(5)  # let the startup work finish
     leader = eventually("one leader", 20, fleet.leader)
     first = last = standing(fleet)
-    leaders, stalls = [leader.name], {"loop": 0, "disk": 0}
+    leaders = [leader.name]
+    stalls = {"loop": 0, "disk": 0}
     began = time.monotonic()
     until = began + options.minutes * 60
     next_stall = began + options.every_s
@@ -103,7 +104,8 @@ def main() -> int:
 
     def run() -> int:
         with tempfile.TemporaryDirectory(prefix="rostra-idle-") as name:
-            directory, disks = Path(name), {}
+            directory = Path(name)
+            disks = {}
             if options.stall:
                 library = compiled(directory)
                 if library is None:

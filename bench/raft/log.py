@@ -174,7 +174,8 @@ async def load(raft: RaftLog, callers: int, seconds: float) -> dict[str, object]
             took.append(time.perf_counter() - started)
 
     async def reader() -> int:
-        reads, end = 0, time.perf_counter() + 1.0
+        reads = 0
+        end = time.perf_counter() + 1.0
         while time.perf_counter() < end:
             await raft.read_index()
             reads += 1
@@ -210,7 +211,10 @@ def say(message: dict[str, object]) -> None:
 
 class Server:
     def __init__(self, node: str, port: int, options: argparse.Namespace, directory: Path) -> None:
-        self.node, self.port, self.options, self.directory = node, port, options, directory
+        self.node = node
+        self.port = port
+        self.options = options
+        self.directory = directory
         self.is_leader = False
 
     async def start(self) -> None:

@@ -44,7 +44,8 @@ from rostra.wire.frames import FrameDecoder, frame, pack, unpack
 SMALL = 100_000
 CAUGHT_UP_S = 10.0  # with so many keys
 #: The writes that trigger Raft snapshots: few keys with large values.
-FILLER_BYTES, FILLERS = 16 << 10, 64
+FILLER_BYTES = 16 << 10
+FILLERS = 64
 AT_ONCE = 256
 RAFT = "consul_server_raft_"
 
@@ -89,7 +90,8 @@ def number(node: Node, name: str) -> int:
 
 
 def fill(leader: Node, options: argparse.Namespace) -> float:
-    writer, began = Writer(leader), time.monotonic()
+    writer = Writer(leader)
+    began = time.monotonic()
     writer.write((f"bulk/{i % 100:02d}/{i:07d}", random.randbytes(options.value)) for i in range(options.keys))
     writer.close()
     return time.monotonic() - began
@@ -98,7 +100,8 @@ def fill(leader: Node, options: argparse.Namespace) -> float:
 def take(fleet: Fleet, leader: Node) -> None:
     """Write until every server has taken one more Raft snapshot."""
     taken = {node.name: number(node, "snapshots_taken") for node in fleet.servers}
-    writer, began = Writer(leader), time.monotonic()
+    writer = Writer(leader)
+    began = time.monotonic()
     while any(number(node, "snapshots_taken") == taken[node.name] for node in fleet.servers):
         writer.write((f"filler/{i}", random.randbytes(FILLER_BYTES)) for i in range(FILLERS))
         if time.monotonic() - began > 120:
@@ -135,9 +138,11 @@ def judge_steps(
     bar = 5.0 if options.keys <= SMALL else 25.0
     fewest: dict[str, int] = {}
     for n in range(options.snapshots):
-        before, began = steps_of_all(fleet), time.monotonic()
+        before = steps_of_all(fleet)
+        began = time.monotonic()
         do(fleet, leader)
-        took_s, after = time.monotonic() - began, steps_of_all(fleet)
+        took_s = time.monotonic() - began
+        after = steps_of_all(fleet)
         steps = {loop: between(before[loop], after[loop]) for loop in after}
         print(f"\n{what} ({n + 1}): {took_s:.1f} s")
         show(steps)
@@ -167,7 +172,8 @@ def judge_new_disk(fleet: Fleet, leader: Node, keys: int, verdicts: Verdicts) ->
     )
     caught_up = time.monotonic()
     follower.tree()
-    what, took_s = "a follower with a new disk: from its start until it has all", caught_up - began
+    what = "a follower with a new disk: from its start until it has all"
+    took_s = caught_up - began
     if keys <= SMALL:
         verdicts.most(what, took_s, CAUGHT_UP_S)
     else:
@@ -185,7 +191,8 @@ def done(at: Node, method: str, what: str) -> bool:
 
 def judge_memory(fleet: Fleet, verdicts: Verdicts) -> None:
     for node in fleet.servers:
-        peak, bound = number(node, "log_bytes_peak"), number(node, "log_bytes_max")
+        peak = number(node, "log_bytes_peak")
+        bound = number(node, "log_bytes_max")
         verdicts.add(
             f"{node.name}: the log in memory, peak",
             f"{peak / 2**20:.1f} MiB (core's RSS {rss_mb(node.server_pid()):.0f} MB)",

@@ -18,7 +18,8 @@ import time
 
 from bench.processes import HTTP, Failure, Fleet, Node, Verdicts, eventually, guarded, parser
 
-READERS_PER_AGENT, WRITERS = 6, 3
+READERS_PER_AGENT = 6
+WRITERS = 3
 
 
 class Client:
@@ -49,7 +50,8 @@ class Client:
 
 class Run:
     def __init__(self, fleet: Fleet, reads: int) -> None:
-        self.fleet, self.wanted = fleet, reads
+        self.fleet = fleet
+        self.wanted = reads
         self.latest: dict[str, int] = {}  # by key: the highest number whose write was acknowledged
         self.keys: list[str] = []
         self.writes = self.write_errors = self.read_errors = 0
@@ -62,7 +64,8 @@ class Run:
         return sum(self.reads.values())
 
     async def write(self, writer: int) -> None:
-        client, life = Client(self.fleet["c1"]), 0
+        client = Client(self.fleet["c1"])
+        life = 0
         while self.done < self.wanted:
             key = f"stale/{writer}-{life}"
             for n in range(1, 1 << 30):
@@ -71,7 +74,8 @@ class Run:
                 try:
                     status, body = await client.ask("PUT", f"/v1/kv/{key}", b"%d" % n)
                 except (OSError, TimeoutError, asyncio.IncompleteReadError):
-                    status, body = 0, b""
+                    status = 0
+                    body = b""
                 if (status, body) != (200, b"true"):
                     # The write may still be applied, even after a later one, so this key can no longer be checked.
                     self.write_errors += 1
@@ -96,7 +100,8 @@ class Run:
             try:
                 status, body = await client.ask("GET", f"/v1/kv/{key}" + ("?raw" if raw else ""))
             except (OSError, TimeoutError, asyncio.IncompleteReadError):
-                status, body = 0, b""
+                status = 0
+                body = b""
             if status not in (200, 404):
                 if node.name not in self.down:
                     self.read_errors += 1

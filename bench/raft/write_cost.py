@@ -27,7 +27,8 @@ TOKENS = {"initial_management": MANAGEMENT, "agent": MANAGEMENT, "default": MANA
 ACLS = {"acl": {"enabled": True, "default_policy": "deny", "tokens": TOKENS}}
 HEARTBEATS = 400
 #: The cluster is idle when it uses less than this share of a core for this long.
-IDLE_SHARE, IDLE_S = 0.03, 0.7
+IDLE_SHARE = 0.03
+IDLE_S = 0.7
 
 Request = tuple[str, str, Any]  # method, path, JSON body
 _libc = ctypes.CDLL(None)
@@ -97,7 +98,8 @@ ROWS = {
 
 def cpu_s(pids: Iterable[int]) -> float:
     """Return the CPU time of these processes from their CPU clocks; /proc counts only in ticks of 10 ms."""
-    total, clock = 0.0, ctypes.c_int()
+    total = 0.0
+    clock = ctypes.c_int()
     for pid in pids:
         if _libc.clock_getcpuclockid(pid, ctypes.byref(clock)):
             raise Failure(f"process {pid} exited during the benchmark")
@@ -138,7 +140,8 @@ def cost_s(row: Row, size: int, *, network: str, keep: bool) -> float:
 def main() -> int:
     flags = parser(__doc__)
     flags.add_argument("rows", nargs="*", metavar="ROW", help=f"any of: {', '.join(ROWS)} (default: all)")
-    options, verdicts = flags.parse_args(), Verdicts("CPU time of small writes, agent and server together")
+    options = flags.parse_args()
+    verdicts = Verdicts("CPU time of small writes, agent and server together")
     if unknown := [name for name in options.rows if name not in ROWS]:
         flags.error(f"unknown row {unknown[0]!r}; choose from {', '.join(ROWS)}")
     with verdicts.kept():

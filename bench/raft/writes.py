@@ -168,7 +168,8 @@ class Load:
 
     def run(self, what: str, callers: int, seconds: float) -> list[float]:
         """Run the load and return each write's latency in seconds."""
-        sock, tails = self._line.socket, self._tails[what]
+        sock = self._line.socket
+        tails = self._tails[what]
         sock.setblocking(False)
         poll = select.poll()
         poll.register(sock, select.POLLIN)
@@ -235,7 +236,9 @@ def raw_sync(directory: Path, seconds: float = 0.5, size: int = 256) -> tuple[fl
     try:
         os.pwrite(fd, bytes(4 << 20), 0)
         os.fsync(fd)
-        data, took, at = os.urandom(size), [], 0
+        data = os.urandom(size)
+        took = []
+        at = 0
         until = time.perf_counter() + seconds
         while (started := time.perf_counter()) < until:
             os.pwrite(fd, data, at)
@@ -282,7 +285,9 @@ async def run(options: argparse.Namespace) -> int:
                     ops = len(took)
                     batches = _batches(servers, leader) - batches
                     used = [(b - a) / ops * 1e6 for a, b in zip(before, after)]
-                    rate, p50, p99 = ops / lasted, took[ops // 2] * 1e3, took[int(ops * 0.99)] * 1e3
+                    rate = ops / lasted
+                    p50 = took[ops // 2] * 1e3
+                    p99 = took[int(ops * 0.99)] * 1e3
                     bar = BARS.get((what, callers), 0)
                     ok = rate >= bar and (callers > 1 or p50 <= SEQUENTIAL_MS)
                     missed += not ok

@@ -97,7 +97,8 @@ def _list(call: Call, kind: str) -> None:
 
 def _id(call: Call, kind: str) -> str:
     """Return the full ID of the object that -id (possibly a prefix) or -name selects. Raises Failed."""
-    given, name = call.flags.get("accessor-id") or call["id"] or "", call.flags.get("name") if kind != "token" else ""
+    given = call.flags.get("accessor-id") or call["id"] or ""
+    name = call.flags.get("name") if kind != "token" else ""
     if not given and not name:
         raise Failed(f"Must specify the -id{'' if kind == 'token' else ' or -name'} parameter")
     if len(given) == 36:
@@ -190,7 +191,8 @@ def _templated_policies(templates: list[str], variables: list[str]) -> list[Json
     """Build the API's list of templated policies. The -var values go, in order, to the templates that take a name."""
     from rostra.acl.templates import problem
 
-    names, found = [_variable(one) for one in variables], []
+    names = [_variable(one) for one in variables]
+    found = []
     if len(templates) == 1 and len(names) > 1:
         note(f"Warning: -var is repeated for one templated policy; name:{names[-1]} applies")
         del names[:-1]
@@ -247,7 +249,8 @@ def _create(call: Call, kind: str) -> None:
 
 
 def _update(call: Call, kind: str) -> None:
-    given, appended = _given(call, kind), _links(call, "append-") if kind != "policy" else {}
+    given = _given(call, kind)
+    appended = _links(call, "append-") if kind != "policy" else {}
     for name in appended:
         if name in given:
             what = _PERMISSION_LISTS[name].replace("-", " ")
@@ -441,14 +444,16 @@ def _template(call: Call, kind: str) -> None:
     """Show a templated policy. For `preview`, substitute the name from -var or -file."""
     from rostra.acl.templates import problem
 
-    template, name = call["name"], _variable(call["var"][-1]) if call.flags.get("var") else ""
+    template = call["name"]
+    name = _variable(call["var"][-1]) if call.flags.get("var") else ""
     if file := call.flags.get("file"):
         if template or name:
             raise UsageError("cannot combine -file with -name or -var")
         link, *others = read_templated_policies(file)
         if others:
             raise Failed(f"{file}: it has {len(others) + 1} templated policies; only one can be previewed at a time")
-        template, name = link["TemplateName"], link["TemplateVariables"]["Name"]
+        template = link["TemplateName"]
+        name = link["TemplateVariables"]["Name"]
     if not template:
         raise UsageError("-name is required; `rostra acl templated-policy list` lists the names")
     with failing(f"Error reading templated policy {template!r}"):

@@ -60,7 +60,8 @@ def _described_actors(call: Call, actors: set[str]) -> dict[str, str]:
 def _export(call: Call) -> None:
     if not call.args:
         raise Failed("Missing FILE argument: rostra audit export FILE")
-    target, count = Path(call.args[0]), -1
+    target = Path(call.args[0])
+    count = -1
     partial = target.with_name(f"{target.name}.partial")
     try:
         with partial.open("wb") as file:

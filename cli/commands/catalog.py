@@ -36,7 +36,8 @@ def _nodes(call: Call) -> None:
     if call["detailed"]:
         table = [["Node", "ID", "Address", "DC", "TaggedAddresses", "Meta"]]
         for n in nodes:
-            addresses, meta = pairs(n.get("TaggedAddresses") or {}), pairs(n.get("Meta") or {})
+            addresses = pairs(n.get("TaggedAddresses") or {})
+            meta = pairs(n.get("Meta") or {})
             table.append([n["Node"], n.get("ID") or "", n["Address"], n.get("Datacenter") or "", addresses, meta])
     else:
         table = [["Node", "ID", "Address", "DC"]]

@@ -88,7 +88,8 @@ def _of_flags(command: Command, previous: str, last: str) -> Iterator[tuple[str,
     flags = {flag.name: flag for flag in command.all_flags}
     if command.program:  # it parses its own flags, so read them from its help
         flags = {name: Flag(name, "") for name in re.findall(r"^  -([\w-]+)", help_text(command), re.MULTILINE)}
-    dashes, name = "--" if last.startswith("--") else "-", previous.lstrip("-")
+    dashes = "--" if last.startswith("--") else "-"
+    name = previous.lstrip("-")
     if previous.startswith("-") and name in flags and flags[name].values:
         yield from ((value, "") for value in flags[name].values)
     elif "=" in last:

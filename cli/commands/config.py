@@ -33,13 +33,15 @@ def _write(call: Call) -> None:
 
 
 def _read(call: Call) -> None:
-    kind, name = _needed(call, "kind"), _needed(call, "name")
+    kind = _needed(call, "kind")
+    name = _needed(call, "name")
     with failing(f"Error reading config entry {kind}/{name}"):
         say(as_json(call.client.get(path("config", kind, name)), 4))
 
 
 def _list(call: Call) -> None:
-    kinds, query = [call["kind"]] if call["kind"] else KINDS, {"filter": call["filter"]}
+    kinds = [call["kind"]] if call["kind"] else KINDS
+    query = {"filter": call["filter"]}
     with failing("Error listing config entries"):
         entries = [entry for kind in kinds for entry in call.client.get(path("config", kind), query) or ()]
     if not call.print_if_json(entries):
@@ -109,7 +111,8 @@ def _changes(call: Call) -> Json:
     diffs: list[Json] = []
     changes: Json = {"Write": [], "Delete": [], "CAS": {}}
     for key in sorted(present.keys() | after.keys()):
-        old, new = entry_lines(present, key), entry_lines(after, key)
+        old = entry_lines(present, key)
+        new = entry_lines(after, key)
         if old != new:
             name = "/".join(key)
             ends = (name if old else "(new)", name if new else "(deleted)")

@@ -58,7 +58,9 @@ def compare(
     """
     there, here = lists or lists_of(resource)
     done = 0
-    written, differ, names = 0, dict[str, str](), iter(sorted(there))
+    written = 0
+    differ = dict[str, str]()
+    names = iter(sorted(there))
     while batch := list(islice(names, resource.batch)):
         if time.monotonic() > until:
             raise Failed("the time limit of -within was reached; run the command again to resume")

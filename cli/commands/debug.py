@@ -28,7 +28,10 @@ _DURATION_MAX_S = 24 * 3600
 
 def _debug(call: Call) -> int:
     directory = Path(call["output"] or time.strftime("rostra-debug-%Y%m%dT%H%M%SZ", time.gmtime()))
-    seconds, targets, client, missing = _duration(call), _targets(call), call.client, 0
+    seconds = _duration(call)
+    targets = _targets(call)
+    client = call.client
+    missing = 0
     archive = Path(f"{directory}.tar.gz")
     if call["archive"] and os.path.lexists(archive):
         raise Failed(f"{archive} already exists; choose another name with -output")
@@ -54,7 +57,8 @@ def _debug(call: Call) -> int:
         keep(f"{page}.json", _page(call, page))
     if call["state"]:
         keep("state.snap", client.follow(path("snapshot")))
-    until, stopped = time.monotonic() + seconds, threading.Event()
+    until = time.monotonic() + seconds
+    stopped = threading.Event()
     with ThreadPoolExecutor(1) as pool:
         interval_s = call["interval"] if "metrics" in targets else None
         samples = pool.submit(_sample_metrics, call, keep, interval_s, until, stopped) if interval_s else None

@@ -23,7 +23,8 @@ from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import block, note, say
 
 #: Timeouts for a command to finish, and for a restarted resolver to respond.
-RUN_S, PROOF_S = 60.0, 10.0
+RUN_S = 60.0
+PROOF_S = 10.0
 RESOLVED = "systemd-resolved"
 _DOMAIN = re.compile(r"[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*")
 
@@ -74,7 +75,8 @@ class Target(NamedTuple):
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
     def text_for(self, resolver: str) -> str:
-        told, values = RESOLVERS[resolver], {"host": self.host, "port": self.port, "address": self.address}
+        told = RESOLVERS[resolver]
+        values = {"host": self.host, "port": self.port, "address": self.address}
         parts = [told.once.format(**values), *(told.each.format(domain=one, **values) for one in self.domains)]
         return "# Written by rostra dns setup.\n" + "".join(parts)
 
@@ -131,12 +133,14 @@ class Host:
 
 
 def _setup(call: Call) -> None:
-    target, host = _target(call), Host(call["root"] or "/")
+    target = _target(call)
+    host = Host(call["root"] or "/")
     if call["root"] and not call["resolver"]:
         raise UsageError("-root needs -resolver, because the resolver of an image cannot be detected")
     with failing("Error setting up DNS"):
         name = call["resolver"] or choose(host)
-        file, text = RESOLVERS[name].file, target.text_for(name)
+        file = RESOLVERS[name].file
+        text = target.text_for(name)
         is_changed = host.read(file) != text
         if call["apply"] and call["root"]:
             host.write(file, text)
@@ -157,7 +161,8 @@ def _setup(call: Call) -> None:
 
 def _target(call: Call) -> Target:
     """Return the DNS address and domains from the flags. Missing values are read from the agent."""
-    address, domains = call["dns-addr"], call["domain"]
+    address = call["dns-addr"]
+    domains = call["domain"]
     if not address or not domains:
         with failing("Error reading the agent's DNS settings (you can give -dns-addr and -domain instead)"):
             told = call.client.get(path("agent", "self"))["DebugConfig"]
@@ -209,7 +214,8 @@ def _runs(host: Host, name: str) -> bool:
 def apply(host: Host, name: str, target: Target, *, within_s: float = PROOF_S) -> bool:
     """Configure, restart and test a resolver. Return whether anything changed. On failure, restore its file."""
     resolver = RESOLVERS[name]
-    before, text = host.read(resolver.file), target.text_for(name)
+    before = host.read(resolver.file)
+    text = target.text_for(name)
     if not _runs(host, name):
         raise Failed(f"{name} is not running: start it, and point /etc/resolv.conf at it")
     if name == RESOLVED:

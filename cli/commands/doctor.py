@@ -30,7 +30,8 @@ if TYPE_CHECKING:
 CONFIG_DIR = "/etc/rostra.d"
 #: Timeout of one request to the agent.
 ANSWER_S = 2.0
-FAILED, CANNOT_RUN = 1, 2
+FAILED = 1
+CANNOT_RUN = 2
 _CONFIG = (".json", ".hcl")
 
 
@@ -156,7 +157,8 @@ def _client(config: Config, flags: Mapping[str, Any]) -> Client | None:
     from rostra.agent.cluster.node_settings import api_socket
     from rostra.agent.doctor.host import http_address, listens
 
-    own, socket = dict(flags), api_socket(config.data_dir)
+    own = dict(flags)
+    socket = api_socket(config.data_dir)
     given = own["http-addr"]
     if (not given or _is_address_of(config, parse_address(given))) and config.data_dir and listens(socket):
         own["http-addr"] = f"unix://{socket}"
@@ -339,7 +341,8 @@ def _with_entries(api: AgentStatus, client: Client) -> AgentStatus:
 def _with_proxies(api: AgentStatus, client: Client) -> AgentStatus:
     api = _with_entries(api, client)
     try:
-        found, is_filtered = proxies_of(client), client.was_filtered
+        found = proxies_of(client)
+        is_filtered = client.was_filtered
         services = client.get(path("agent", "services")).values()
     except Failed as e:
         return api._replace(proxies_skipped=f"the proxies could not be listed: {e}")

@@ -123,7 +123,8 @@ def _bootstrap(call: Call, proxy: Json, features: tuple[str, ...] = ()) -> objec
     config = {} if call["no-central-config"] else usable(PROXY, settings.get("Config"))
     config |= {key: os.path.expandvars(value) for key, value in config.items() if key.endswith("statsd_url")}
     service = settings.get("DestinationServiceName") or proxy["Service"]
-    datacenter, agent = call.client.get(path("catalog", "datacenters"))[0], _grpc_address(call)
+    datacenter = call.client.get(path("catalog", "datacenters"))[0]
+    agent = _grpc_address(call)
     start = Start(proxy["ID"], service, datacenter, agent, call["admin-bind"], config, call.client.secret)
     if roots := _roots(call, is_needed=agent.startswith("https://")):
         name = call["tls-server-name"] or os.environ.get("CONSUL_TLS_SERVER_NAME")

@@ -83,9 +83,13 @@ class _Answers:
     def __init__(self, call: Call, above: str, session: Session) -> None:
         self.acks: set[str] = set()
         self.exits: dict[str, int] = {}
-        self._call, self._client, self._above, self._session = call, call.client, above + "/", session
+        self._call = call
+        self._client = call.client
+        self._above = above + "/"
+        self._session = session
         self._lines: dict[str, bytes] = {}  # each node's incomplete last line
-        self._seen, self._index = {f"{above}/job"}, 0
+        self._seen = {f"{above}/job"}
+        self._index = 0
 
     def collect(self, wait_s: float) -> None:
         """Show the nodes' results as they arrive.
@@ -93,7 +97,8 @@ class _Answers:
         Stop when all live nodes have finished, or when nothing has arrived for `wait_s` seconds. That timeout is
         doubled while a node is still running the command.
         """
-        nodes, until = self._nodes(), time.monotonic() + wait_s
+        nodes = self._nodes()
+        until = time.monotonic() + wait_s
         while (left := until - time.monotonic()) > 0 and len(self.exits) < nodes:
             try:
                 if self._read_new_keys(min(left, WAIT_S)):

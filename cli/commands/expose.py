@@ -9,10 +9,12 @@ from rostra.cli.output import say
 
 
 def _expose(call: Call) -> None:
-    gateway, service = _name(call, "ingress-gateway"), _name(call, "service")
+    gateway = _name(call, "ingress-gateway")
+    service = _name(call, "service")
     if not 1 <= call["port"] <= 65535:
         raise UsageError("-port is required, and must be from 1 to 65535")
-    pair, exact = {"source": gateway, "destination": service}, path("connect", "intentions", "exact")
+    pair = {"source": gateway, "destination": service}
+    exact = path("connect", "intentions", "exact")
     with failing("Error looking up existing intention"):
         intention = call.client.find(exact, pair) or {}
     with failing("Error fetching existing ingress gateway configuration"):

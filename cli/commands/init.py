@@ -234,11 +234,9 @@ def start_in_background(call: Call, file: Path, data_dir: Path, node: str, token
 
     `token` is the agent's ACL token, which is used to read the catalog.
     """
-    client, log, pid_file = (
-        _client_of(call, _load(file)).with_token(token),
-        data_dir / "agent.log",
-        data_dir / "agent.pid",
-    )
+    client = _client_of(call, _load(file)).with_token(token)
+    log = data_dir / "agent.log"
+    pid_file = data_dir / "agent.pid"
     agent = _spawn(file, log, f"-pid-file={pid_file.absolute()}", detached=True)
 
     def is_registered() -> None:

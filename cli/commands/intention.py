@@ -29,7 +29,8 @@ def _create(call: Call) -> None:
     if call["allow"] and call["deny"]:
         raise Failed("Only one of -allow or -deny may be specified.")
     for wanted in _wanted(call):
-        source, destination = _source(wanted), wanted["DestinationName"]
+        source = _source(wanted)
+        destination = wanted["DestinationName"]
         title = f"{source} => {destination} ({_action(wanted)})"
         with failing(f'Error creating intention "{title}"'):
             old = _find(call.client, source, destination)

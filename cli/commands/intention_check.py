@@ -132,11 +132,13 @@ def _plan(call: Call) -> int:
         raise UsageError("give -against or -snapshot, not both")
     files = read_files(call.args)
     call = Call({**call.flags, "force": True}, call.args)  # a plan writes nothing, so skip the ownership checks
-    wanted, default_allow = files.entries, call["default"] == "allow"
+    wanted = files.entries
+    default_allow = call["default"] == "allow"
     denies: dict[tuple[str, str], str] = {}
     origins: dict[str, Origin] = {}
     if call["against"]:
-        before, after = read_files(call["against"]).entries, wanted
+        before = read_files(call["against"]).entries
+        after = wanted
     elif call["snapshot"]:
         before = read_snapshot(call["snapshot"])
         after = applied(call, wanted, before)

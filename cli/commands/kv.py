@@ -37,7 +37,8 @@ def _get(call: Call) -> int | None:
     for i, row in enumerate(rows):
         value = (row["Value"] or "").encode() if call["base64"] else binascii.a2b_base64(row["Value"] or "")
         # A value from a file ends with a line break. It cannot forge a line, so it is printed as Consul prints it.
-        text, end = value.removesuffix(b"\n").decode(errors="surrogateescape"), [""] * value.endswith(b"\n")
+        text = value.removesuffix(b"\n").decode(errors="surrogateescape")
+        end = [""] * value.endswith(b"\n")
         if call["detailed"]:
             say(*([""] if i else []), _details(row, text), *end)
         elif call["recurse"]:
@@ -152,7 +153,8 @@ def _checked(entries: object) -> list[tuple[str, int, bytes]]:
         try:
             entry = {name.lower(): given for name, given in entry.items()}  # the API's "Key" is export's "key"
             value = binascii.a2b_base64(entry.get("value") or "", strict_mode=True)
-            key, flags = entry["key"], entry.get("flags") or 0
+            key = entry["key"]
+            flags = entry.get("flags") or 0
             if not key or type(key) not in (str, int):
                 raise ValueError
         except (AttributeError, KeyError, TypeError, ValueError):

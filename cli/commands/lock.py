@@ -40,7 +40,8 @@ def _lock(call: Call) -> int:
         raise Failed("Key prefix and child command must be specified")
     if not call["n"]:
         raise Failed("Lock holder limit must be positive")
-    prefix, words = call.args[0].removeprefix("/"), call.args[1:]
+    prefix = call.args[0].removeprefix("/")
+    words = call.args[1:]
     _on_stop(signal.default_int_handler)
     client = client_for({**call.flags, "stale": False})  # a stale read does not prove that we hold the lock
     client.timeout_s = TTL_S
@@ -91,7 +92,8 @@ def _set_up(call: Call, client: Client, prefix: str, session: Session) -> Lock |
 
 def _acquire(mutex: Lock | Semaphore, timeout_s: float) -> int | None:
     """Wait for the lock. Return the index at which it was acquired, or None on timeout. Raises Failed."""
-    until, index = time.monotonic() + timeout_s, 0
+    until = time.monotonic() + timeout_s
+    index = 0
     while True:
         rows, index = mutex.read(index, min(WAIT_S, until - time.monotonic()))
         is_taken = mutex.take(rows)
@@ -148,7 +150,9 @@ def _hold(call: Call, mutex: Lock | Semaphore, words: list[str], index: int) -> 
 
 def _watch(mutex: Lock | Semaphore, retries: int, stop_writer: int) -> None:
     """Renew the session and monitor the lock until it is lost. Then write the reason to the pipe."""
-    why, index, failures = "monitoring stopped", 0, 0
+    why = "monitoring stopped"
+    index = 0
+    failures = 0
     try:
         while True:
             left_s = mutex.session.renewed_at + TTL_S - time.monotonic()  # nobody else can acquire it before then
@@ -161,7 +165,8 @@ def _watch(mutex: Lock | Semaphore, retries: int, stop_writer: int) -> None:
                     why = "this session no longer holds it"
                     return
             except Failed as e:
-                failures, index = failures + 1, 0
+                failures = failures + 1
+                index = 0
                 if failures > retries or left_s < 1:
                     why = str(e)
                     return

@@ -12,7 +12,9 @@ _SERVICE_CHECK = "_service_maintenance:"
 
 
 def _maint(call: Call) -> None:
-    enable, disable, service = call["enable"], call["disable"], call["service"]
+    enable = call["enable"]
+    disable = call["disable"]
+    service = call["service"]
     if enable and disable:
         raise Failed("Only one of -enable or -disable may be provided")
     if call["reason"] and not enable:

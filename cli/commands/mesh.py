@@ -65,7 +65,8 @@ def run_check(call: Call, service: str, upstream: str = "") -> list[Result]:
     if call["path"] and not (re.fullmatch(r"/[!-~]*", call["path"]) and len(call["path"]) <= PATH_CHARS_MAX):
         raise UsageError(f"-path must start with / and have at most {PATH_CHARS_MAX} ASCII characters, without spaces")
     call.client.notes_filtering = False  # a test that depends on hidden rows is reported as skipped
-    is_text, results = call.flags.get("format") != "json", []
+    is_text = call.flags.get("format") != "json"
+    results = []
     for result in _results(call, service, upstream):
         results.append(result)
         if is_text:
@@ -158,7 +159,8 @@ def _is_updating(proxy: Json) -> bool:
 
 
 def _state(proxy: Json) -> Iterator[Result]:
-    service, expires = proxy["Service"], proxy["LeafValidBefore"]
+    service = proxy["Service"]
+    expires = proxy["LeafValidBefore"]
     yield Result(
         OK, "registration", f"{proxy['ID']}, served by {' + '.join(proxy['Engines']) or 'an external process'}"
     )
@@ -289,7 +291,8 @@ def _inbound(check: _Check, settings: Json) -> Iterator[Result]:
     if check.no_probe:
         yield check.no_probe._replace(name="application and inbound listener")
         return
-    port, socket_path = settings.get("LocalServicePort", 0), settings.get("LocalServiceSocketPath", "")
+    port = settings.get("LocalServicePort", 0)
+    socket_path = settings.get("LocalServiceSocketPath", "")
     if port or socket_path:
         address = settings.get("LocalServiceAddress") or "127.0.0.1"
         yield mesh_probes.application(mesh_probes.Listener(address, port, socket_path))
@@ -305,7 +308,8 @@ def _inbound(check: _Check, settings: Json) -> Iterator[Result]:
 def _of_gateway(check: _Check) -> Iterator[Result]:
     from rostra.cli.commands import mesh_gateway
 
-    call, proxy = check.call, check.proxy
+    call = check.call
+    proxy = check.proxy
     rows = call.client.get(path("catalog", "gateway-services", proxy["Service"])) or ()
     if call.client.was_filtered:
         yield Result(SKIP, "upstreams", "the token may not read all services behind the gateway", _OTHER_TOKEN)
@@ -365,13 +369,16 @@ def _of_remote_upstream(check: _Check, upstream: Json, facts: Json) -> Iterator[
 
 
 def _of_query(check: _Check, upstream: Json) -> Iterator[Result]:
-    client, name = check.call.client, upstream["DestinationName"]
+    client = check.call.client
+    name = upstream["DestinationName"]
     found = client.find(path("query", name, "execute"), {"connect": "true"})
     if found is None:
         fix = "create the prepared query, or correct the upstream's name"
         yield Result(FAIL, f"query {name}", "there is no such prepared query", fix)
         return
-    service, count, is_filtered = found["Service"], len(found["Nodes"] or ()), client.was_filtered
+    service = found["Service"]
+    count = len(found["Nodes"] or ())
+    is_filtered = client.was_filtered
     chain = client.get(path("discovery-chain", service))["Chain"]
     yield from _guarded("intention", _intention(check, service, chain["Protocol"]))
     if count:
@@ -396,13 +403,15 @@ def _of_chain(check: _Check, name: str, chain: Json) -> Iterator[Result]:
     yield Result(OK, f"discovery chain of {name}", f"{chain['Protocol']} to {', '.join(chain['Targets'])}")
     for service in sorted({target["Service"] for target in targets}):
         yield from _guarded("intention", _intention(check, service, chain["Protocol"]))
-    counts, is_filtered = {}, False
+    counts = {}
+    is_filtered = False
     for target in targets:
         counts[target["ID"]] = healthy(check.call, target)
         if not counts[target["ID"]]:
             check.call.client.get(path("health", "connect", target["Service"]))
             is_filtered |= check.call.client.was_filtered
-    nodes, title = chain["Nodes"], f"endpoints of {name}"
+    nodes = chain["Nodes"]
+    title = f"endpoints of {name}"
     for route in nodes[chain["StartNode"]].get("Routes", [{"NextNode": chain["StartNode"]}]):
         splits = nodes[route["NextNode"]].get("Splits", [route | {"Weight": 100}])
         resolvers = [nodes[split["NextNode"]]["Resolver"] for split in splits if split.get("Weight")]
@@ -418,8 +427,10 @@ def _of_chain(check: _Check, name: str, chain: Json) -> Iterator[Result]:
 
 
 def _intention(check: _Check, destination: str, protocol: str) -> Iterator[Result]:
-    client, source = check.call.client, check.proxy["Service"]
-    title, pair = f"intention {source} => {destination}", {"source": source, "destination": destination}
+    client = check.call.client
+    source = check.proxy["Service"]
+    title = f"intention {source} => {destination}"
+    pair = {"source": source, "destination": destination}
     if client.get(path("connect", "intentions", "check"), pair)["Allowed"]:
         yield Result(OK, title, "allowed")
         return
@@ -442,7 +453,9 @@ def healthy_nodes(call: Call, target: Json) -> list[str]:
 
     If the service has no instance in the mesh, use the healthy instances of the terminating gateways that serve it.
     """
-    client, service, subset = call.client, target["Service"], target["Subset"]
+    client = call.client
+    service = target["Service"]
+    subset = target["Subset"]
     rows = client.get(path("health", "connect", service), {"filter": subset.get("Filter")})
     for gateway in (
         () if client.get(path("health", "connect", service)) else client.get(path("config", "terminating-gateway"))
@@ -458,8 +471,10 @@ def _through_listener(check: _Check, upstream: Json, chain: Json, service: str) 
     from rostra.cli.commands.mesh_probes import Listener, Request, send
     from rostra.wire.durations import SECOND, parse_duration
 
-    name, config = f"request to {service}", upstream.get("Config") or {}
-    port, socket_path = upstream.get("LocalBindPort", 0), upstream.get("LocalBindSocketPath", "")
+    name = f"request to {service}"
+    config = upstream.get("Config") or {}
+    port = upstream.get("LocalBindPort", 0)
+    socket_path = upstream.get("LocalBindSocketPath", "")
     if check.no_probe:
         return check.no_probe._replace(name=name)
     if not port and not socket_path:

@@ -26,7 +26,8 @@ from rostra.mesh.flows import OTHERS, UNKNOWN
 from rostra.mesh.plan import Policy
 
 _FLOWS = path("connect", "flows")
-_EVERY_S, _TOP_ROWS = 2.0, 20
+_EVERY_S = 2.0
+_TOP_ROWS = 20
 
 
 def _percent(share: float | None) -> str:
@@ -85,7 +86,8 @@ def _show(name: str, call: Call) -> None:
         if call["follow"]:
             clear_screen()
         if not call.print_if_json(answer):
-            rows, is_wide = answer["Flows"], call.flags.get("wide")
+            rows = answer["Flows"]
+            is_wide = call.flags.get("wide")
             rows = _with_identities(call, rows) if is_wide else rows
             if not rows:
                 say(f"no {'denied ' * call['denied']}traffic in the last {call['since']}")
@@ -102,7 +104,9 @@ def _show(name: str, call: Call) -> None:
 
 
 def _tap(call: Call) -> None:
-    by, seen, said = "time,node,source,destination,subset,method,route,class,decision,rule", set[str](), set[str]()
+    by = "time,node,source,destination,subset,method,route,class,decision,rule"
+    seen = set[str]()
+    said = set[str]()
     while True:
         answer = _ask(call, by=by, since=call["since"], live="")
         rows = {repr(list(row.values())[: by.count(",") + 1]): row for row in answer["Flows"]}
@@ -174,8 +178,10 @@ def _with_identities(call: Call, rows: list[Json]) -> list[Json]:
 
 
 def _explained(row: Json, by: str, answer: Json) -> Iterator[str]:
-    is_http, end = row["Protocol"] == "http", "destination" if row["CountedBy"] == "destination" else "source"
-    calls, n = "requests" if is_http else "connections", row["Requests"]
+    is_http = row["Protocol"] == "http"
+    end = "destination" if row["CountedBy"] == "destination" else "source"
+    calls = "requests" if is_http else "connections"
+    n = row["Requests"]
     yield " ".join(f"{word}={value}" for word, value in zip(by.split(","), row.values()))
     yield f"  counted  {n} {calls} by proxies of the {end}, from {row['First'][:19]}Z to {row['Last'][:19]}Z"
     yield f"  rate     {_rate(row['Rate'])} per second, over {answer['Seconds']} s and {answer['Hosts']} host(s)"
@@ -212,7 +218,8 @@ def _simulate(call: Call) -> int:
 def _suggest(call: Call) -> None:
     query = {"since": call["since"], "by": ",".join(replay.BY), "destination": call["service"]}
     answer = call.client.get(_FLOWS, query)
-    rows, gaps = answer["Flows"], list(_gaps(answer, with_clocks=False))
+    rows = answer["Flows"]
+    gaps = list(_gaps(answer, with_clocks=False))
     gaps += sorted(
         {f"{row['Destination']} had too many flows to name all callers" for row in rows if row["Source"] == OTHERS}
     )

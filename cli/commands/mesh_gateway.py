@@ -69,7 +69,8 @@ def _requests(listener: Json, resources: Json, path: str, services: set[str]) ->
 
     A listener without routes gives a single pair, whose service is "".
     """
-    chains, found = listener.get("filter_chains", ()), dict[tuple[str, str], Request]()
+    chains = listener.get("filter_chains", ())
+    found = dict[tuple[str, str], Request]()
     uses_tls = any("transport_socket" in chain for chain in chains)
     timeouts = {one["name"]: float(one.get("connect_timeout", "5s").rstrip("s")) for one in resources["clusters"]}
     tables = {one["name"]: one for one in resources["routes"]}

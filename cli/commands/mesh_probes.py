@@ -140,11 +140,13 @@ def send(name: str, at: Listener, request: Request, destination: str) -> Result:
     """
     if problem := _listener_problem(name, at):
         return problem
-    fix, step = f"run `rostra mesh check {destination}` on a host of that service", f"the connection to {at}"
+    fix = f"run `rostra mesh check {destination}` on a host of that service"
+    step = f"the connection to {at}"
     progress(f"Testing {name}")
     try:
         with closing(_connect(at)) as plain:
-            connection, secured = plain, ""
+            connection = plain
+            secured = ""
             if request.uses_tls:
                 step = f"the TLS handshake with {at}"
                 # Only the gateway's clients know which CAs to trust, and nothing secret is sent.
@@ -194,7 +196,8 @@ def _get(name: str, connection: socket.socket, at: Listener, request: Request, f
 
 
 def _judge(name: str, found: str, status: int, headers: HTTPMessage, request: Request, fix: str) -> Result:
-    rule, reason = headers["x-rostra-denied"], headers["x-rostra-reason"] or ""
+    rule = headers["x-rostra-denied"]
+    reason = headers["x-rostra-reason"] or ""
     # A policy that refuses the default path may be intended, but the rest of the path is then untested.
     refused = FAIL if request.is_chosen else SKIP
     if rule:

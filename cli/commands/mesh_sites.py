@@ -40,7 +40,8 @@ class Caller(NamedTuple):
 
 def of_upstream(caller: Caller, name: str) -> Iterator[Result]:
     """Test each route of the upstream `name`, and each of its failover targets."""
-    routes, shown = caller.facts["Routes"], set[Result]()
+    routes = caller.facts["Routes"]
+    shown = set[Result]()
     targets = dict.fromkeys(_label(one) for splits in routes for split in splits for one in split)
     yield Result(OK, f"discovery chain of {name}", f"{caller.facts['Protocol']} to {', '.join(targets)}")
     for splits in routes:
@@ -88,7 +89,9 @@ def _label(target: Json) -> str:
 
 def _steps(facts: Json, target: Json) -> Iterator[Result]:
     """Yield the tests of one target, except for its intention. Read them only up to the first failure."""
-    name, service, title = target["Site"], target["Service"], f"endpoints of {_label(target)}"
+    name = target["Site"]
+    service = target["Service"]
+    title = f"endpoints of {_label(target)}"
     see = f"see `rostra explain service {service}`"
     if name:
         yield from of_link(facts, name, "peer" if target["IsPeer"] else "datacenter")
@@ -112,14 +115,16 @@ def _steps(facts: Json, target: Json) -> Iterator[Result]:
 
 def of_link(facts: Json, name: str, named_as: str = "") -> Iterator[Result]:
     """Test the link to a site and its trust bundle. `named_as` is "peer" or "datacenter", or "" if either is right."""
-    site, title = facts["Sites"].get(name), f"link to {name}"
+    site = facts["Sites"].get(name)
+    title = f"link to {name}"
     if site is None:
         known = f"the linked sites are {', '.join(sorted(facts['Sites']))}" if facts["Sites"] else "there are no links"
         commands = {"peer": f"peering generate-token -name={name}", "datacenter": f"link create {name}"}
         ways = (f"as a {kind} with `rostra {command}`" for kind, command in commands.items() if named_as in ("", kind))
         yield Result(FAIL, title, f"unknown site: {known}", f"correct the name, or link it {', or '.join(ways)}")
         return
-    kind, reason = "peer" if site["IsPeer"] else "datacenter", site["Reason"]
+    kind = "peer" if site["IsPeer"] else "datacenter"
+    reason = site["Reason"]
     if named_as not in ("", kind):
         field = (
             "destination_peer in an upstream, or Peer" if site["IsPeer"] else "datacenter in an upstream, or Datacenter"
@@ -140,8 +145,11 @@ def of_link(facts: Json, name: str, named_as: str = "") -> Iterator[Result]:
 
 
 def _import(facts: Json, target: Json) -> Iterator[Result]:
-    name, service, state = target["Site"], target["Service"], target.get("Import")
-    title, ours = f"import of {service} from {name}", facts["Sites"][name]["OurName"]
+    name = target["Site"]
+    service = target["Service"]
+    state = target.get("Import")
+    title = f"import of {service} from {name}"
+    ours = facts["Sites"][name]["OurName"]
     if state is None:
         yield Result(SKIP, title, f"the token lacks service:read on {service}", _READS_ALL)
     elif state == "imported":
@@ -158,7 +166,8 @@ def _import(facts: Json, target: Json) -> Iterator[Result]:
 
 
 def _gateways(facts: Json, target: Json) -> Iterator[Result]:
-    name, via = target["Site"], target["Via"]
+    name = target["Site"]
+    via = target["Via"]
     needed = {"this site": facts["Gateways"]} if "local" in via else {}
     needed |= {name: facts["Sites"][name]["Gateways"]} if via != ["direct"] else {}
     if "direct" in via:
@@ -207,13 +216,12 @@ def fix_for_request(facts: Json, source: str) -> str:
 
 
 def _intention(caller: Caller, target: Json) -> Iterable[Result]:
-    name, service = target["Site"], target["Service"]
+    name = target["Site"]
+    service = target["Service"]
     if not name:
         return caller.local_intention(service)
-    title, there = (
-        f"intention {caller.service} => {service} at {name}",
-        command_there(caller.facts, caller.service, target),
-    )
+    title = f"intention {caller.service} => {service} at {name}"
+    there = command_there(caller.facts, caller.service, target)
     if target["IsPeer"]:
         return [Result(NOTE, title, f"the intentions of {name} decide, and a peer does not share them", there)]
     source = qualified(caller.facts["Sites"][name]["OurName"], caller.service)
@@ -249,7 +257,8 @@ def of_source(
 
     `healthy(target)` returns the node of each healthy instance of a target of a discovery chain. Raises ApiError.
     """
-    facts, name = client.get(FACTS, {"destination": destination}), qualified(site, source)
+    facts = client.get(FACTS, {"destination": destination})
+    name = qualified(site, source)
     yield from of_link(facts, site)
     targets = client.get(path("discovery-chain", destination))["Chain"]["Targets"].values()
     local = [one for one in targets if "Peer" not in one and one["Datacenter"] not in facts["Sites"]]

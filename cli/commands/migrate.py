@@ -36,7 +36,8 @@ _SHOWN_MAX = 20
 
 
 def _cluster(call: Call) -> int:
-    source, until = source_client(call), time.monotonic() + call["within"]
+    source = source_client(call)
+    until = time.monotonic() + call["within"]
     check_sides(source, call.client)
     resources: list[Resource[Any, Any]] = [of(source, call.client) for of in RESOURCES]
     record = Record(call["record"], [source.address, call.client.get(path("connect", "ca", "roots"))["TrustDomain"]])

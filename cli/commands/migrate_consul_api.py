@@ -32,7 +32,8 @@ def setting_for(source: Client, file: str) -> dict[str, str]:
 def _is_set_beside(file: str) -> bool:
     from rostra.agent.config.loading import Loading
 
-    loading, own = Loading(), os.path.abspath(file)
+    loading = Loading()
+    own = os.path.abspath(file)
     for other in loading.config_paths([("config-dir", os.path.dirname(own))]):
         if other != own:
             loading.read_file(other, "")
@@ -41,7 +42,8 @@ def _is_set_beside(file: str) -> bool:
 
 def advice(source: Client, target: Client) -> list[str]:
     """Return a hint for the operator if the target agent's `consul_api` does not match the source's Consul version."""
-    wanted, present = closest_to(source), closest_to(target)
+    wanted = closest_to(source)
+    present = closest_to(target)
     if None in (wanted, present) or wanted == present:
         return []
     return [(f'To respond like this Consul version, agents need consul_api = "{wanted}"; this agent has "{present}".')]

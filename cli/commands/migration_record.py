@@ -27,7 +27,8 @@ class Record:
     """
 
     def __init__(self, file: str, sides: list[str]) -> None:
-        self._file, self._sides = file, sides
+        self._file = file
+        self._sides = sides
         self.of: dict[str, dict[str, str]] = defaultdict(dict)
         try:
             found = read_json(file, _CHARS_MAX) if file and Path(file).exists() else {}

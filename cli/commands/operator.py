@@ -73,7 +73,8 @@ def _state_of(server: Mapping[str, object]) -> str:
 
 
 def _remove_peer(call: Call) -> None:
-    address, server_id = call["address"], call["id"]
+    address = call["address"]
+    server_id = call["id"]
     if call.args and (address or server_id):
         raise Failed("Error removing peer: give exactly one of a name, -id and -address")
     server_id = server_id or "".join(call.args)  # agents accept a name as the ID

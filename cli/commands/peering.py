@@ -32,7 +32,8 @@ def _generate_token(call: Call) -> None:
 
 
 def _establish(call: Call) -> None:
-    name, given = _required(call, "name"), _required(call, "peering-token")
+    name = _required(call, "name")
+    given = _required(call, "peering-token")
     token = read_secret(given.removeprefix("@")) if given == STDIN or given.startswith("@") else given
     asked = {"PeerName": name, "PeeringToken": token, "Meta": call["meta"]}
     with failing(f"Error establishing peering for {name}"):

@@ -117,7 +117,8 @@ def _action(route: Json) -> tuple[str, str, str]:
         f"{100 * one['weight'] / sum(leg['weight'] for leg in legs):.4g}% {short_name(one['name'])}" for one in legs
     ]
     fault = " with a fault" * ("envoy.filters.http.fault" in route.get("typed_per_filter_config", ()))
-    timeout, retries = action.get("timeout", "15s"), action.get("retry_policy", {}).get("num_retries", "-")
+    timeout = action.get("timeout", "15s")
+    retries = action.get("retry_policy", {}).get("num_retries", "-")
     return (
         (", ".join(shares) or short_name(action["cluster"])) + fault,
         "-" if timeout == "0s" else timeout,

@@ -73,8 +73,10 @@ def _execute(call: Call) -> None:
         return
     rows = [["Node", "ID", "Address", "Port", "Tags"]]
     for instance in found:
-        node, service = instance["Node"], instance["Service"]
-        address, tags = service["Address"] or node["Address"], ",".join(service["Tags"] or ())
+        node = instance["Node"]
+        service = instance["Service"]
+        address = service["Address"] or node["Address"]
+        tags = ",".join(service["Tags"] or ())
         rows.append([node["Node"], service["ID"], address, str(service["Port"]), tags])
     say(columns(rows))
 

@@ -48,17 +48,23 @@ def _rebuild(call: Call) -> None:
         raise UsageError("give the recovery key and the snapshot: -recovery-key=FILE SNAPSHOT")
     with failing("Nothing was changed"), _reported():
         saved = opened_with_key(call)
-        origin, rebuild = saved.origin, Rebuild(saved)
+        origin = saved.origin
+        rebuild = Rebuild(saved)
         config, new_text = _configuration(call, rebuild, origin.datacenter)
         _check_configuration(call, config, rebuild, origin.datacenter)
-        directory, name, address = Path(config.data_dir), config.node_name, config.advertise_addr or config.bind_addr
+        directory = Path(config.data_dir)
+        name = config.node_name
+        address = config.advertise_addr or config.bind_addr
         check_empty(directory)
         if call["start"] and directory.exists() and directory.stat().st_uid != os.geteuid():
             raise Failed(f"{directory} belongs to another user: omit -start, and start the agent as that user")
         rebuild.check_name(name)
         _check_no_server_runs(rebuild, origin.cluster_id)
         about_sites = _compare_with_linked_sites(rebuild, force=call["force"])
-        management, own, token_file, files = "", "", call["management-token-file"], {}
+        management = ""
+        own = ""
+        token_file = call["management-token-file"]
+        files = {}
         if rebuild.tables.acl.rows:
             management = _management_secret(call)
             rebuild.add_management_token(management)
@@ -139,7 +145,8 @@ def _hcl(settings: Mapping[str, object], indent: str = "") -> str:
 
 def _check_configuration(call: Call, config: Config, rebuild: Rebuild, datacenter: str) -> None:
     """Refuse a configuration with which the server would not start, or would lose or expose data."""
-    where, tables = f"the configuration in {call['config-dir']}", rebuild.tables
+    where = f"the configuration in {call['config-dir']}"
+    tables = rebuild.tables
     for flag, value in (("node", config.node_name), ("bind", config.bind_addr), ("data-dir", config.data_dir)):
         given = os.path.abspath(call[flag]) if flag == "data-dir" else call[flag]
         if flag in call.given and given != (os.path.abspath(value) if flag == "data-dir" else value):

@@ -67,7 +67,8 @@ def ruleset(how: Redirect, trial_s: int) -> str:
     replace only earlier trial rules.
     """
     table = _table(how.outbound_port)
-    of, lines = f"inet {table}", [] if trial_s else [_removal(table)]
+    of = f"inet {table}"
+    lines = [] if trial_s else [_removal(table)]
     lines += [f"add table {of}", f"add set {of} trial {{ type inet_proto; flags timeout; }}"]
     for v in (4, 6):
         lines += [f"add set {of} plain{v} {{ type ipv{v}_addr; flags dynamic, timeout; timeout 1d; size 4096; }}"]
@@ -190,7 +191,8 @@ def _status(call: Call, table: str) -> None:
 
 def _files(call: Call, table: str) -> tuple[Path, Path, Path]:
     """Return the paths of the rules, the unit that loads them at boot, and the link that enables the unit."""
-    units, name = Path(call["unit-dir"]).absolute(), table.replace("_", "-")
+    units = Path(call["unit-dir"]).absolute()
+    name = table.replace("_", "-")
     return units / f"{name}.nft", units / f"{name}.service", units / "multi-user.target.wants" / f"{name}.service"
 
 

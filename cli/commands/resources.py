@@ -30,7 +30,8 @@ Listed = TypeVar("Listed")  # an object as `listed` returns it
 Value = TypeVar("Value")  # its normalized value
 
 #: Limits of one transaction: operations, and bytes of values, which must fit into its body as base64.
-BATCH, BATCH_BYTES = 64, 256 * 1024
+BATCH = 64
+BATCH_BYTES = 256 * 1024
 BUILT_IN = "00000000-0000-0000-0000-00000000000"
 HIDDEN = "<hidden>"
 _OF_A_CLUSTER = ("CreateIndex", "ModifyIndex", "Hash")
@@ -46,7 +47,8 @@ class Resource(Generic[Listed, Value]):
     batch = BATCH
 
     def __init__(self, source: Client, target: Client) -> None:
-        self.source, self.target = source, target
+        self.source = source
+        self.target = target
         self.written: set[str] = set()  # in this run
 
     def listed(self, client: Client) -> dict[str, Listed]:
@@ -304,11 +306,13 @@ class Keys(Resource[None, tuple[int, str]]):
 
 
 def _batches(wanted: Mapping[str, tuple[int, str]]) -> Iterator[list[str]]:
-    batch, size = list[str](), 0
+    batch = list[str]()
+    size = 0
     for key, (_, value) in wanted.items():
         if batch and size + len(value) > BATCH_BYTES:
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
         batch.append(key)
         size += len(value)
     if batch:

@@ -15,7 +15,8 @@ ATTEMPTS = 5
 
 
 def _export(call: Call) -> None:
-    name, peers = call["name"], [one.strip() for one in (call["consumer-peers"] or "").split(",")]
+    name = call["name"]
+    peers = [one.strip() for one in (call["consumer-peers"] or "").split(",")]
     if not name:
         raise Failed("Missing the required -name flag")
     if not all(peers):

@@ -55,7 +55,8 @@ def _with_appended(call: Call, file: Path) -> Path:
         raise UsageError(f'-append-filename takes version, dc, node and status, not "{min(unknown)}"')
     with failing("Error querying the agent"):
         about = call.client.get(path("agent", "self"))
-    config, is_leader = about["Config"], about["Stats"].get("consul", {}).get("leader") == "true"
+    config = about["Config"]
+    is_leader = about["Stats"].get("consul", {}).get("leader") == "true"
     parts = {"version": config["Version"], "dc": call["datacenter"] or config["Datacenter"], "node": config["NodeName"]}
     parts["status"] = "leader" if is_leader else "follower"
     appended = "".join(f"-{text}" for name, text in parts.items() if name in wanted).replace("/", "_")
@@ -165,7 +166,8 @@ def _verify(call: Call) -> None:
         with _reporting_errors(Path(call.args[0])):
             rebuild = Rebuild(saved)  # in memory, as a trial
     assert saved.recovery is not None
-    origin, tables = saved.origin, rebuild.tables
+    origin = saved.origin
+    tables = rebuild.tables
     found: dict[str, object] = {
         "ID": origin.id,
         "SaveTime": show_time(origin.saved_at_ms / 1000),

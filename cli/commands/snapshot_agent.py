@@ -18,7 +18,8 @@ from rostra.runtime.backoff import NO_JITTER, Backoff
 from rostra.wire.errors import RostraError
 
 #: First and longest delay before a failed save is retried.
-RETRY_MIN_S, RETRY_MAX_S = 5.0, 300.0
+RETRY_MIN_S = 5.0
+RETRY_MAX_S = 300.0
 
 _NAME = "rostra-%Y%m%dT%H%M%SZ.snap"
 _OURS = f"rostra-{'[0-9]' * 8}T{'[0-9]' * 6}Z.snap"

@@ -64,7 +64,8 @@ def key_stats(saved: Saved, depth: int, prefix: str) -> list[Json]:
 
 
 def _stats(sizes: Iterable[tuple[str, int]]) -> list[Json]:
-    counts, sums = Counter[str](), Counter[str]()
+    counts = Counter[str]()
+    sums = Counter[str]()
     for name, size in sizes:
         counts[name] += 1
         sums[name] += size

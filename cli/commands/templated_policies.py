@@ -35,7 +35,8 @@ def read_templated_policies(file: str) -> list[dict[str, Any]]:
         for templates in blocks(document.value, key):
             for template in templates:
                 for variables in blocks(templates, template):
-                    where, name = document.where(templates, template), ""
+                    where = document.where(templates, template)
+                    name = ""
                     for variable, name in variables.items():
                         if variable.lower() != "name" or not isinstance(name, str):
                             raise Failed(f"{where}: {variable}: the only variable is Name, which is a string")

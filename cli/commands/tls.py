@@ -20,7 +20,8 @@ if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
     from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPrivateKeyTypes
 
-_CA, _CA_KEY = "{}-agent-ca.pem", "{}-agent-ca-key.pem"
+_CA = "{}-agent-ca.pem"
+_CA_KEY = "{}-agent-ca-key.pem"
 _SEALED = b"rostra tls seal v1"
 _SEALED_BYTES_MAX = 64 << 10
 _DAYS_MAX = 1_000_000
@@ -67,8 +68,11 @@ def _create_cert(call: Call) -> None:
     kinds = [kind for kind in ("server", "client", "cli") if call[kind]]
     if len(kinds) != 1:
         raise Failed("Please provide either -server, -client, or -cli")
-    (kind,), domain, dc = kinds, call["domain"], call["dc"]
-    ca_file, key_file = call["ca"] or _CA.format(domain), call["key"] or _CA_KEY.format(domain)
+    (kind,) = kinds
+    domain = call["domain"]
+    dc = call["dc"]
+    ca_file = call["ca"] or _CA.format(domain)
+    key_file = call["key"] or _CA_KEY.format(domain)
     try:
         ca = x509.load_pem_x509_certificate(_pem(ca_file, _NO_CA))
         ca_key: Any = load_pem_private_key(_pem(key_file, _NO_CA), None)
@@ -108,7 +112,8 @@ def _new_certificate(
 
     if days > _DAYS_MAX:
         raise UsageError(f"-days must be at most {_DAYS_MAX}")
-    key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
+    key = ec.generate_private_key(ec.SECP256R1())
+    now = datetime.now(UTC)
     builder = x509.CertificateBuilder().subject_name(name).public_key(key.public_key()).serial_number(serial)
     # Backdate the certificate to allow for clock skew.
     builder = builder.not_valid_before(now - timedelta(minutes=5)).not_valid_after(now + timedelta(days=days))

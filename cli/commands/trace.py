@@ -13,7 +13,9 @@ from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import note, say
 from rostra.runtime.inputs import InputError, read_lines
 
-_BAR_CHARS, _LABEL_CHARS_MAX, _DEPTH_MAX = 30, 70, 20
+_BAR_CHARS = 30
+_LABEL_CHARS_MAX = 70
+_DEPTH_MAX = 20
 _LINE_CHARS_MAX = 64 << 20
 
 
@@ -43,7 +45,8 @@ def _show(call: Call) -> None:
     trace, spans = traces[-1]
     if call.print_if_json(_summary(trace, spans) | {"Spans": [_span_as_json(span) for span in spans]}):
         return
-    start_ns, by_id = spans[0].start_ns, {span.id: span for span in spans}
+    start_ns = spans[0].start_ns
+    by_id = {span.id: span for span in spans}
     scale = _BAR_CHARS / max(1, max(span.end_ns for span in spans) - start_ns)
     rows = [(("  " * min(depth, _DEPTH_MAX) + span.label)[:_LABEL_CHARS_MAX], span) for depth, span in _tree(spans)]
     width = max(len(label) for label, _ in rows)
@@ -64,7 +67,9 @@ def _show(call: Call) -> None:
 
 def _tree(spans: list[_Span]) -> Iterator[tuple[int, _Span]]:
     """Yield each span once with its depth, after its parent, even if the parent links form a cycle."""
-    ids, seen, children = {span.id for span in spans}, set(), dict[str, list[_Span]]()
+    ids = {span.id for span in spans}
+    seen = set()
+    children = dict[str, list[_Span]]()
     for span in spans:
         children.setdefault(span.parent, []).append(span)
     left = [(0, span) for span in sorted(spans, key=lambda span: span.parent in ids)][::-1]
@@ -80,7 +85,9 @@ def _traces(call: Call, prefix: str) -> list[tuple[str, list[_Span]]]:
     """Read the traces whose IDs start with `prefix`. Traces and their spans are sorted oldest first."""
     if not call.args:
         raise UsageError("give the file that the collector's `file` exporter writes, or - for stdin")
-    name, found, unread = call.args[0], dict[str, set[_Span]](), 0
+    name = call.args[0]
+    found = dict[str, set[_Span]]()
+    unread = 0
     try:
         for line in filter(str.strip, read_lines(name, _LINE_CHARS_MAX)):
             try:
@@ -103,7 +110,8 @@ def _spans(request: Any) -> Iterator[tuple[str, _Span]]:
         service = dict(_tags(resource.get("resource", {}))).get("service.name", "unknown")
         for span in (span for scope in resource.get("scopeSpans", ()) for span in scope.get("spans", ())):
             start_ns, end_ns = (int(span[f"{which}TimeUnixNano"]) % 2**64 for which in ("start", "end"))
-            status, ids = span.get("status", {}), (span["spanId"].lower(), span.get("parentSpanId", "").lower())
+            status = span.get("status", {})
+            ids = (span["spanId"].lower(), span.get("parentSpanId", "").lower())
             error = str(status.get("message") or "failed") if status.get("code") in (2, "STATUS_CODE_ERROR") else ""
             label = f"{service}: {span.get('name', '')}"
             yield span["traceId"].lower(), _Span(start_ns, max(start_ns, end_ns), *ids, label, error, _tags(span))

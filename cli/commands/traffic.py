@@ -31,7 +31,8 @@ class _Splitter:
     """The service-splitter entry of one service, as last read or written."""
 
     def __init__(self, client: Client, service: str) -> None:
-        self._client, self.service = client, service
+        self._client = client
+        self.service = service
         self._path = path("config", "service-splitter", service)
         self.entry: Json = client.find(self._path) or {"Kind": "service-splitter", "Name": service, "Splits": []}
 
@@ -72,7 +73,9 @@ class _Splitter:
 def _shift(call: Call) -> int:
     if len(call.args) != 3:
         raise UsageError("expected a service, a subset and a percentage, such as: web v2 10%")
-    service, subset, goal = call.args[0], call.args[1], _percent(call.args[2], "the percentage")
+    service = call.args[0]
+    subset = call.args[1]
+    goal = _percent(call.args[2], "the percentage")
     step = _percent(call["step"], "-step") if call["auto"] else 100
     bounds = Bounds(_percent(call["max-error"], "-max-error"), 1000 * call["max-latency"], call["min-requests"])
     if not step or call["every"] < 1:
@@ -82,7 +85,8 @@ def _shift(call: Call) -> int:
     splitter = _Splitter(call.client, service)
     base, before = _beginning(call, splitter, subset, goal)
     now = sum(one["Weight"] for one in before if is_leg(one, service, subset))
-    number, steps = 0, max(1, math.ceil(round((goal - now) / step, 6)))
+    number = 0
+    steps = max(1, math.ceil(round((goal - now) / step, 6)))
     while True:
         number += 1
         now = min(goal, round(now + step, 2))
@@ -107,7 +111,8 @@ def _beginning(call: Call, splitter: _Splitter, subset: str, goal: float) -> tup
     The first list gives the proportions in which the remaining traffic is divided. The second is restored by a
     rollback.
     """
-    service, source = splitter.service, call["from"]
+    service = splitter.service
+    source = call["from"]
     resolver = call.client.find(path("config", "service-resolver", service)) or {}
     if not resolver:
         _require_service(call.client, service)
@@ -130,11 +135,14 @@ def _beginning(call: Call, splitter: _Splitter, subset: str, goal: float) -> tup
 
 def _watch(call: Call, splitter: _Splitter, subset: str, bounds: Bounds, step: str, *, is_first: bool) -> int:
     """Observe one step of a canary. Return 0 if it passed, 2 after a rollback, or 3 if it got too few requests."""
-    window, callers, last = Window(), Callers(subset), _counts(call.client, splitter.service) or _NO_COUNTS
+    window = Window()
+    callers = Callers(subset)
+    last = _counts(call.client, splitter.service) or _NO_COUNTS
     # Ignore the subset's traffic between those reports and this shift.
     stale = last["Counts"] if is_first else []
     for extension in range(_QUIET_MAX):
-        ends, is_over = time.monotonic() + call["every"], False
+        ends = time.monotonic() + call["every"]
+        is_over = False
         while not is_over:
             left = f"{max(0, ends - time.monotonic()):.0f}s left"
             waits = f", extended until {bounds.requests_min} requests" * bool(extension)
@@ -143,7 +151,8 @@ def _watch(call: Call, splitter: _Splitter, subset: str, bounds: Bounds, step: s
             if counts := _counts(call.client, splitter.service):
                 before = last | {"Counts": [row for row in last["Counts"] if row not in stale]}
                 callers.add(before, counts)
-                window, last = window.plus(before["Counts"], counts["Counts"], subset), counts
+                window = window.plus(before["Counts"], counts["Counts"], subset)
+                last = counts
             is_over = time.monotonic() >= ends
             if why := bounds.broken_by(window, is_over=is_over):
                 say(f"{subset} is rolled back: {why}", *(f"  {line}" for line in callers.lines()))
@@ -186,9 +195,12 @@ def _status(call: Call) -> None:
     if before:
         progress(f"Measuring for {call['for']:g}s")
         time.sleep(call["for"])
-    before, after, legs = before or _NO_COUNTS, _counts(call.client, service) or _NO_COUNTS, list[Json]()
+    before = before or _NO_COUNTS
+    after = _counts(call.client, service) or _NO_COUNTS
+    legs = list[Json]()
     for leg, weight in splitter.weights(splitter.splits).items():
-        window, callers = Window().plus(before["Counts"], after["Counts"], leg), Callers(leg)
+        window = Window().plus(before["Counts"], after["Counts"], leg)
+        callers = Callers(leg)
         callers.add(before, after)
         times = {f"P{p}Ms": round(window.latency_ms(p / 100), 1) for p in (50, 99)}
         counts = {"Requests": window.requests, "Failures": window.failures}
@@ -216,7 +228,8 @@ def _rollback(call: Call) -> None:
 
 
 def _fault(call: Call) -> None:
-    client, service = call.client, _service(call)
+    client = call.client
+    service = _service(call)
     entry_path = path("config", "fault-injection", service)
     if call["stop"]:
         if client.find(entry_path) is None:
@@ -232,7 +245,8 @@ def _fault(call: Call) -> None:
         )
     if not healthy(call, {"Service": service, "Subset": {}}):
         raise Failed(f"{service} has no healthy instance in the mesh, and only its own proxies inject faults")
-    percent, until = _percent(call["percent"], "-percent"), datetime.now(UTC) + timedelta(seconds=call["for"] + 1)
+    percent = _percent(call["percent"], "-percent")
+    until = datetime.now(UTC) + timedelta(seconds=call["for"] + 1)
     fault = {"Delay": round(call["delay"] * 1e9), "Abort": call["abort"], "Percentage": percent}
     fault |= {"Sources": call["source"], "Match": {"HTTP": {"PathPrefix": call["path"]}}}
     entry = {"Kind": "fault-injection", "Name": service, "Faults": [fault], "Until": f"{until:%Y-%m-%dT%H:%M:%SZ}"}

@@ -17,7 +17,8 @@ from rostra.runtime.backoff import Backoff
 
 #: Timeout of each blocking query.
 _WAIT = {"wait": "60s"}
-AGAIN_FIRST_S, AGAIN_MOST_S = 0.5, 60.0
+AGAIN_FIRST_S = 0.5
+AGAIN_MOST_S = 60.0
 #: Minimum interval between queries, in case the agent does not block.
 _LEAST_S = 1.0
 
@@ -55,7 +56,8 @@ def watch_updates(client: Client, watch: Watch, failed: Callable[[Failed, float]
             time.sleep(pause_s)
             continue
         backoff.reset()
-        index, content = int(answer.headers.get("X-Consul-Index") or 0), answer.headers.get("X-Consul-ContentHash")
+        index = int(answer.headers.get("X-Consul-Index") or 0)
+        content = answer.headers.get("X-Consul-ContentHash")
         # A lower index means that the state was replaced, as by a restore. An event index is a hash, and has no order.
         is_back = watch.parts[0] != "event" and index < int(since.get("index", 0))
         since = {} if is_back else {"hash": content, **_WAIT} if content else {"index": str(index), **_WAIT}

@@ -46,7 +46,8 @@ class HandlersProgram:
     """
 
     def __init__(self, settings: Mapping[str, Any], send: Callable[[list[object]], None]) -> None:
-        self._settings, self._send = settings, send
+        self._settings = settings
+        self._send = send
         self._log_lock = threading.Lock()
         self._jobs = threading.Semaphore(_JOBS_MAX)
 
@@ -87,7 +88,8 @@ class HandlersProgram:
     def _run(self, name: str, given: Mapping[str, Any], change: WatchUpdate) -> tuple[str, str]:
         """Run a script handler. Return the error ("" for success) and the end of its output."""
         argv = list(given.get("args") or by_shell(given["handler"]))
-        tail, slow_at = b"", time.monotonic() + _SLOW_S
+        tail = b""
+        slow_at = time.monotonic() + _SLOW_S
         try:
             with started(argv, stdin=change.json, env={"CONSUL_INDEX": str(change.at_index)}) as program:
                 for data in program.output(_SLOW_S):

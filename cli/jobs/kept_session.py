@@ -23,7 +23,8 @@ class Session:
         `behavior` is "release" or "delete", and says what happens to the session's keys when the session is
         invalidated.
         """
-        self._client, self.renewed_at = client, time.monotonic()
+        self._client = client
+        self.renewed_at = time.monotonic()
         body: dict[str, object] = {"Name": name, "TTL": f"{TTL_S}s", "Behavior": behavior}
         if client.is_for_other_datacenter():  # the agent's node is not in that catalog, so only the TTL applies
             body |= {"Node": _healthy_server(client), "NodeChecks": []}

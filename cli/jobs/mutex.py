@@ -23,7 +23,8 @@ from rostra.cli.errors import Failed
 from rostra.cli.jobs.kept_session import Session
 from rostra.runtime.inputs import parse_json
 
-LOCK_FLAGS, SEMAPHORE_FLAGS = 0x2DDCCBC058A50C18, 0xE0F69A2BAA414DE0
+LOCK_FLAGS = 0x2DDCCBC058A50C18
+SEMAPHORE_FLAGS = 0xE0F69A2BAA414DE0
 
 
 class SemaphoreState(TypedDict):
@@ -40,7 +41,8 @@ class Lock:
     retry_s = 1.0
 
     def __init__(self, client: Client, prefix: str, session: Session) -> None:
-        self.client, self.session = client, session
+        self.client = client
+        self.session = session
         self.key = below(prefix, ".lock")
 
     def read(self, index: int, wait_s: float, **how: str) -> tuple[list[KvEntry], int]:
@@ -81,8 +83,11 @@ class Semaphore:
     retry_s = 0.02  # after a lost check-and-set
 
     def __init__(self, client: Client, prefix: str, session: Session, limit: int) -> None:
-        self.client, self.session, self.limit = client, session, limit
-        self.key, self._prefix = below(prefix, ".lock"), below(prefix, "")
+        self.client = client
+        self.session = session
+        self.limit = limit
+        self.key = below(prefix, ".lock")
+        self._prefix = below(prefix, "")
         _put(client, self._own_key, b"", acquire=session.id, flags=SEMAPHORE_FLAGS)
 
     @property

@@ -67,7 +67,8 @@ class Program:
     def output(self, within_s: float) -> Iterator[bytes]:
         """Yield the program's output until it exits. Yield b"" whenever it has been silent for `within_s` seconds."""
         assert self._process.stdout is not None
-        out, ended = self._process.stdout.fileno(), os.pidfd_open(self._process.pid)
+        out = self._process.stdout.fileno()
+        ended = os.pidfd_open(self._process.pid)
         poll = select.poll()
         poll.register(out, select.POLLIN)
         poll.register(ended, select.POLLIN)

@@ -26,13 +26,16 @@ from rostra.wire.durations import SECOND
 
 EVENT = "_rexec"
 #: Output is sent in chunks of this size, or after this delay.
-_PIECE_BYTES, _PIECE_S = 32 << 10, 0.5
+_PIECE_BYTES = 32 << 10
+_PIECE_S = 0.5
 #: The rest is dropped, and the output says so.
 OUTPUT_BYTES_MAX = 16 << 20
-_BEAT_S_MIN, _BEAT_S_MAX = 0.5, 30.0
+_BEAT_S_MIN = 0.5
+_BEAT_S_MAX = 30.0
 _NOT_STARTED = 255
 #: Writes are retried for long enough to outlast an election.
-_AWAY_S, _AGAIN_S = 10.0, 0.5
+_AWAY_S = 10.0
+_AGAIN_S = 0.5
 
 
 class Abandoned(Exception):
@@ -45,7 +48,8 @@ def run_job(client: Client, node: str, event: Mapping[str, str], log: Callable[.
     Raises Failed if the results cannot be stored. A malformed job, which anyone may write, can raise any exception.
     """
     payload = json.loads(binascii.a2b_base64(event["Payload"]))
-    session, above = str(payload["Session"]), f"{payload['Prefix']}/{payload['Session']}"
+    session = str(payload["Session"])
+    above = f"{payload['Prefix']}/{payload['Session']}"
     rows = client.find(key_path(f"{above}/job"))
     if not rows:
         raise Failed("the job no longer exists")
@@ -75,7 +79,8 @@ def run_job(client: Client, node: str, event: Mapping[str, str], log: Callable[.
                     _send_output(program, beat_s, put)
                     status = program.wait()
         except (OSError, ValueError) as e:
-            what, why = getattr(e, "filename", None) or "it", getattr(e, "strerror", None) or e
+            what = getattr(e, "filename", None) or "it"
+            why = getattr(e, "strerror", None) or e
             put(f"out/{0:05x}", f"cannot start {what}: {why}\n".encode())
             status = _NOT_STARTED
         put("exit", str(status).encode())
@@ -91,19 +96,25 @@ def _program(job: Mapping[str, Any]) -> Iterator[list[str]]:
         yield by_shell(str(job.get("Command") or ""))
     else:
         with tempfile.TemporaryDirectory(prefix="rexec") as directory:
-            path, script = os.path.join(directory, "script"), binascii.a2b_base64(job["Script"])
+            path = os.path.join(directory, "script")
+            script = binascii.a2b_base64(job["Script"])
             with starting, open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o700), "wb") as file:
                 file.write(script)
             yield [path] if script.startswith((b"#!", b"\x7fELF")) else ["/bin/sh", path]
 
 
 def _send_output(program: Program, beat_s: float, put: Callable[[str, bytes], None]) -> None:
-    waiting, total, number, sent_at = b"", 0, 0, time.monotonic()
+    waiting = b""
+    total = 0
+    number = 0
+    sent_at = time.monotonic()
 
     def send(size: int) -> None:
         nonlocal waiting, number, sent_at
         put(f"out/{number:05x}", waiting[:size])
-        waiting, number, sent_at = waiting[size:], number + 1, time.monotonic()
+        waiting = waiting[size:]
+        number = number + 1
+        sent_at = time.monotonic()
 
     for data in program.output(_PIECE_S / 2):
         if total <= OUTPUT_BYTES_MAX < total + len(data):

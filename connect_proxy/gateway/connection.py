@@ -75,7 +75,9 @@ class Connection:
 
     def __init__(self, owner: Owner, client: socket.socket, host: str, *, is_tunnelled: bool = False) -> None:
         self.is_tunnelled = is_tunnelled  # the client's socket is a tunnel's connection, which this gateway has dialled
-        self._owner, self._client, self.host = owner, client, host
+        self._owner = owner
+        self._client = client
+        self.host = host
         self.state = State.READING
         self.hello = Hello("", b"")
         self.found: Found | None = None
@@ -114,7 +116,8 @@ class Connection:
         """Close both sockets. A connection that was still relaying is reset, so that neither side takes it as ended."""
         if self.state is State.CLOSED:
             return
-        is_reset, self.state = self.state is State.RELAYING and reason != "done", State.CLOSED
+        is_reset = self.state is State.RELAYING and reason != "done"
+        self.state = State.CLOSED
         self._owner.loop.relieve(self)
         for pump in self._pumps:
             pump.stop()
@@ -139,7 +142,8 @@ class Connection:
             self.close("client_left")
 
     def _read_hello(self) -> None:
-        reader, hello = self._reader, None
+        reader = self._reader
+        hello = None
         try:
             while hello is None:
                 if not (data := self._client.recv(HELLO_BYTES_MAX - len(reader.received))):
@@ -174,7 +178,8 @@ class Connection:
 
     def _hand_over(self) -> None:
         """Give the socket to the tunnels, because the client is a gateway that dials out."""
-        owner, self.state = self._owner, State.CLOSED
+        owner = self._owner
+        self.state = State.CLOSED
         owner.loop.relieve(self)
         owner.loop.remove(self._client.fileno())
         owner.connection_closed(self, "tunnel")
@@ -188,7 +193,9 @@ class Connection:
         return self.found.cluster.balancer
 
     def _dial(self) -> None:
-        owner, balancer, found = self._owner, self._balancer, self.found
+        owner = self._owner
+        balancer = self._balancer
+        found = self.found
         assert found is not None
         if found.direction == OUTBOUND and not balancer.targets and owner.tunnels.pools.has_site(found.site):
             self._pair(found.site)
@@ -198,7 +205,8 @@ class Connection:
             self.close("endpoints_failed" if self._tried else "no_endpoint")
             return
         self._tried.append(target)
-        self.state, self._unsent = State.CONNECTING, self._header + self._reader.received
+        self.state = State.CONNECTING
+        self._unsent = self._header + self._reader.received
         try:
             address = owner.address_of(target.endpoint)
             sock = self._server = socket.socket(family_of(address, ""), socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
@@ -215,7 +223,9 @@ class Connection:
         if self._pairings >= PAIRINGS_MAX:
             self.close("endpoints_failed")
             return
-        self.state, self._unsent, self._pairings = State.CONNECTING, b"", self._pairings + 1
+        self.state = State.CONNECTING
+        self._unsent = b""
+        self._pairings = self._pairings + 1
         self._owner.loop.relieve(self)  # the pool has its own deadline
         self._caller = self._owner.tunnels.pools.pair(site, bytes(self._reader.received), self._paired)
 
@@ -223,7 +233,8 @@ class Connection:
         if sock is None:
             self.close(reason)
             return
-        self._server, self.state = sock, State.WAITING
+        self._server = sock
+        self.state = State.WAITING
         keep_alive(sock)
         self._owner.loop.add(sock.fileno(), self._on_server)
         self._owner.loop.expect(self, self._owner.handshake_timeout_s)
@@ -272,13 +283,17 @@ class Connection:
     # -- relaying -----------------------------------------------------------------------------------------------------
 
     def _relay(self, server: socket.socket) -> None:
-        loop, buffers, client = self._owner.loop, self._owner.buffers, self._client
+        loop = self._owner.loop
+        buffers = self._owner.buffers
+        client = self._client
         keep_alive(client)
         up, down = self._pumps = (
             Pump(loop, buffers, client, server, self._pump_ended),
             Pump(loop, buffers, server, client, self._pump_ended),
         )
-        up.reverse, down.reverse, up.moved = down, up, len(self._reader.received)
+        up.reverse = down
+        down.reverse = up
+        up.moved = len(self._reader.received)
         self.state, self._reader = State.RELAYING, HelloReader()
         loop.expect(self, CHECK_S)
         down.run()

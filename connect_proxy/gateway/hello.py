@@ -44,7 +44,8 @@ class HelloReader:
 
     def feed(self, data: bytes) -> Hello | None:
         """Add bytes from the client. Return None until the ClientHello is complete. Raises BadHello."""
-        received, message = self.received, self._message
+        received = self.received
+        message = self._message
         received += data
         while len(received) > (at := self._parsed):
             if received[at] != _HANDSHAKE:
@@ -59,7 +60,8 @@ class HelloReader:
             if end > len(received):
                 break
             message += received[at + _RECORD_HEADER_BYTES : end]
-            self._parsed, self._records = end, self._records + 1
+            self._parsed = end
+            self._records = self._records + 1
             if message[0] != _CLIENT_HELLO:
                 raise BadHello("not_tls")
             if len(message) >= 4 and len(message) >= 4 + (length := int.from_bytes(message[1:4])):
@@ -70,10 +72,12 @@ class HelloReader:
 
 
 def _parse(body: bytes) -> Hello:
-    random, at = body[2:34], 34
+    random = body[2:34]
+    at = 34
     for length_bytes in (1, 2, 1):  # the session ID, the cipher suites and the compression methods
         _, at = _vector(body, at, length_bytes)
-    extensions, at = (_vector(body, at, 2)[0] if at < len(body) else b""), 0
+    extensions = _vector(body, at, 2)[0] if at < len(body) else b""
+    at = 0
     for _ in range(PARTS_MAX + 1):
         if at == len(extensions):
             return Hello("", random)

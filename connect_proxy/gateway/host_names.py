@@ -47,7 +47,8 @@ class HostNames:
         queue: dict[str, None] = {}  # the name whose last lookup is oldest comes first
         while not self._is_stopped:
             self._changed.clear()
-            names, wait_s = self._names, REFRESH_S
+            names = self._names
+            wait_s = REFRESH_S
             self._addresses = {name: self._addresses[name] for name in names if name in self._addresses}
             queue = dict.fromkeys(
                 [*(one for one in names if one not in queue), *(one for one in queue if one in names)]

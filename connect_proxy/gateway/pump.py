@@ -65,7 +65,11 @@ class Pump:
     def __init__(
         self, loop: Loop, buffers: Buffers, source: socket.socket, sink: socket.socket, ended: Callable[[bool], None]
     ) -> None:
-        self._again, self._buffers, self._source, self._sink, self._ended = loop.again, buffers, source, sink, ended
+        self._again = loop.again
+        self._buffers = buffers
+        self._source = source
+        self._sink = sink
+        self._ended = ended
         self._held: memoryview | None = None
         self._is_bulk = self._is_queued = self.is_done = False
         self._at_end = True  # EOF may follow the data, so a short read does not prove that the socket is drained
@@ -96,7 +100,8 @@ class Pump:
             return
         try:
             if self._is_bulk:
-                count, has_more = self._splice(), True
+                count = self._splice()
+                has_more = True
             else:
                 scratch = self._buffers.scratch
                 count = self._source.recv_into(scratch)

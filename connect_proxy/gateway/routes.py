@@ -17,9 +17,13 @@ from rostra.connect_proxy.snapshot import SnapshotError, port_name_in
 from rostra.wire.link_routing import is_link_name
 
 #: Why a server name is refused.
-UNKNOWN_NAME, NOT_EXPORTED, NOT_LOCAL = "unknown_name", "not_exported", "client_not_local"
+UNKNOWN_NAME = "unknown_name"
+NOT_EXPORTED = "not_exported"
+NOT_LOCAL = "client_not_local"
 #: The direction of a connection: to an instance of this site, to another site, or to a server of this site.
-INBOUND, OUTBOUND, LINK = "inbound", "outbound", "link"
+INBOUND = "inbound"
+OUTBOUND = "outbound"
+LINK = "link"
 _MAPPED: Final = "::ffff:"
 
 
@@ -118,7 +122,8 @@ class RouteTable:
                 destination = Destination.read(given)
             except (SnapshotError, AttributeError):
                 return UNKNOWN_NAME
-            cluster.name, cluster.made_of = destination.service, given
+            cluster.name = destination.service
+            cluster.made_of = given
             cluster.balancer.update(destination.endpoints)
             self._services[key] = cluster
         return Found(cluster, INBOUND, route.site) if self._is_exported(route, cluster.name) else NOT_EXPORTED
@@ -139,7 +144,8 @@ class RouteTable:
             return NOT_LOCAL
         cluster = self._sites.get(route.suffix) or Cluster(route.site, Balancer((), self._chance))
         if cluster.made_of is not route:
-            cluster.made_of, self._sites[route.suffix] = route, cluster
+            cluster.made_of = route
+            self._sites[route.suffix] = cluster
             cluster.balancer.update(route.endpoints)
         return Found(cluster, OUTBOUND, route.site)
 

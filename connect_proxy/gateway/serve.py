@@ -44,7 +44,8 @@ class Gateway(ListenerOwner):
         """Create a gateway. In a hot restart, `succeeded` is called once, when it listens on all its ports."""
         self.log, self.loop, self.buffers = log, Loop(self._fault), Buffers()
         self.snapshot: GatewaySnapshot | None = None
-        self.handshake_timeout_s, self.connect_timeout_s = limits.handshake_timeout_s, CONNECT_TIMEOUT_MS / 1000
+        self.handshake_timeout_s = limits.handshake_timeout_s
+        self.connect_timeout_s = CONNECT_TIMEOUT_MS / 1000
         self._connections_max = limits.connections_max or connections_allowed()
         self._succeeded = succeeded
         self._table = RouteTable(random.random)
@@ -126,7 +127,8 @@ class Gateway(ListenerOwner):
             self.log.info("listener closed", listener="gateway", address=address)
         for address in () if self._is_retired else snapshot.listeners:
             if address not in self._listeners:
-                key, fix = ("gateway", address), "the gateway's port"
+                key = ("gateway", address)
+                fix = "the gateway's port"
                 self._listeners[address] = Listener(self, key, self._accept, fix, ConnectionStats(), "")
         self.listening()
         if old is None:
@@ -210,7 +212,8 @@ class Gateway(ListenerOwner):
     def endpoint_failed(self, connection: Connection, endpoint: Endpoint, reason: str) -> None:
         if (found := connection.found) is not None:
             self._traffic[found.direction, found.site].dials_failed += 1
-            at, to = Address(endpoint.address, endpoint.port), found.cluster.name
+            at = Address(endpoint.address, endpoint.port)
+            to = found.cluster.name
             self.log.limited("warn", "endpoint failed", str(at), upstream=to, address=at, reason=reason)
 
     def destination_closed(self, connection: Connection) -> None:
@@ -230,7 +233,9 @@ class Gateway(ListenerOwner):
         self._stop_if_drained()
 
     def _count_closed(self, connection: Connection, found: Found, reason: str) -> None:
-        traffic, (sent, received), to = self._traffic[found.direction, found.site], connection.moved, found.cluster.name
+        traffic = self._traffic[found.direction, found.site]
+        sent, received = connection.moved
+        to = found.cluster.name
         traffic.sent += sent
         traffic.received += received
         self._closed[reason] += 1

@@ -33,7 +33,8 @@ HOST_NAMES_MAX: Final = 256
 #: Shorter than a caller's timeout, so that a second endpoint can be tried before the caller gives up.
 CONNECT_TIMEOUT_MS: Final = 2000
 #: The kinds of routes. SERVICES leads to this site's instances, and SITE to the gateways of another site.
-SERVICES, SITE = "services", "site"
+SERVICES = "services"
+SITE = "site"
 
 
 @dataclass(frozen=True, slots=True)

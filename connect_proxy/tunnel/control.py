@@ -35,7 +35,11 @@ class Control:
     def __init__(
         self, loop: Loop, sock: socket.socket, contexts: TlsContexts, tls: TlsChannel, owner: ControlOwner
     ) -> None:
-        self._loop, self._sock, self._contexts, self._tls, self._owner = loop, sock, contexts, tls, owner
+        self._loop = loop
+        self._sock = sock
+        self._contexts = contexts
+        self._tls = tls
+        self._owner = owner
         self._unsent = self._unparsed = b""
         self._is_read_queued = False
         self.certificate: PeerCertificate | None = None
@@ -107,7 +111,8 @@ class Control:
         is_secure = self.certificate is not None or self._tls.handshake()
         self._write(self._tls.output())
         if is_secure and self.certificate is None:
-            self.certificate, self.heard_at = self._contexts.peer_certificate(self._tls, time.time()), self._loop.now
+            self.certificate = self._contexts.peer_certificate(self._tls, time.time())
+            self.heard_at = self._loop.now
             self._loop.expect(self, HEARTBEAT_S)
             self._owner.identified(self, self.certificate)
         if not is_secure or self.is_closed or not self._tls.has_input:

@@ -29,7 +29,8 @@ from rostra.runtime.backoff import NO_JITTER, Backoff
 from rostra.wire.address import host_port
 
 #: The first and the longest pause between attempts. The longest is well below `pools.FIRST_CONTACT_S`.
-RETRY_S, RETRY_MAX_S = 0.05, 1.0
+RETRY_S = 0.05
+RETRY_MAX_S = 1.0
 #: An idle connection that the other gateway has neither used nor replaced for this long is closed.
 ABANDONED_S: Final = 60.0
 
@@ -50,7 +51,9 @@ class DialOut:
     """The tunnels that begin at this gateway."""
 
     def __init__(self, loop: Loop, log: Log, gateway: Gateway) -> None:
-        self.loop, self.log, self.gateway = loop, log, gateway
+        self.loop = loop
+        self.log = log
+        self.gateway = gateway
         #: Counters by (site, event).
         self.events: Counter[tuple[str, str]] = Counter()
         self._dialers: dict[tuple[str, Endpoint], _Dialer] = {}
@@ -85,7 +88,10 @@ class _Dialer:
     """Keeps a tunnel to one gateway. After a change of the leaf, the old tunnel serves until the new one is up."""
 
     def __init__(self, owner: DialOut, endpoint: Endpoint, site: TunnelSite, contexts: SiteContexts) -> None:
-        self.owner, self._endpoint, self.site, self._contexts = owner, endpoint, site, contexts
+        self.owner = owner
+        self._endpoint = endpoint
+        self.site = site
+        self._contexts = contexts
         self.address = endpoint.address, endpoint.port  # resolved at each dial, and then used for the idle connections
         self.current: Control | None = None
         self.idle: dict[_Idle, Control] = {}
@@ -98,7 +104,9 @@ class _Dialer:
 
     def configure(self, site: TunnelSite, contexts: SiteContexts, server_name: str) -> None:
         is_new = contexts is not self._contexts or server_name != self._server_name
-        self.site, self._contexts, self._server_name = site, contexts, server_name
+        self.site = site
+        self._contexts = contexts
+        self._server_name = server_name
         if self.current is not None and self.current.certificate is not None:
             self.identified(self.current, self.current.certificate)
         if is_new and self._next is not None:
@@ -133,11 +141,15 @@ class _Dialer:
             control.close(f"{certificate.uri[:256]!r} is not a mesh gateway of {self.site.name}")
 
     def received(self, control: Control, kind: bytes, ticket: bytes) -> None:
-        owner, where = self.owner, host_port(*self.address)
+        owner = self.owner
+        where = host_port(*self.address)
         if kind == REFUSAL:
             control.close(f"{self.site.name} does not know this gateway as one that dials out; is the link active?")
         elif control is self._next:
-            previous, self.current, self._next, self._accepted_at = self.current, control, None, owner.loop.now
+            previous = self.current
+            self.current = control
+            self._next = None
+            self._accepted_at = owner.loop.now
             if previous is not None:
                 previous.close("replaced")
             else:
@@ -151,7 +163,8 @@ class _Dialer:
                 self.idle_failed(_reason(error))
 
     def idle_failed(self, reason: str) -> None:
-        site, where = self.site.name, host_port(*self.address)
+        site = self.site.name
+        where = host_port(*self.address)
         self.owner.events[site, "idle_failed"] += 1
         self.owner.log.limited("warn", "cannot refill a tunnel", where, site=site, gateway=where, reason=reason)
 
@@ -170,7 +183,9 @@ class _Dialer:
             self._retry(reason)
 
     def _retry(self, reason: str) -> None:
-        owner, site, where = self.owner, self.site.name, host_port(*self.address)
+        owner = self.owner
+        site = self.site.name
+        where = host_port(*self.address)
         owner.events[site, "dial_failed"] += 1
         pause_s = self._backoff.next_s()
         if pause_s >= RETRY_MAX_S:  # earlier failures are normal while the other site learns of this gateway
@@ -182,7 +197,9 @@ class _Idle:
     """An idle connection, from its dial until a caller's ClientHello arrives on it."""
 
     def __init__(self, dialer: _Dialer, sock: socket.socket, ticket: bytes) -> None:
-        self._dialer, self._sock, self._loop = dialer, sock, dialer.owner.loop
+        self._dialer = dialer
+        self._sock = sock
+        self._loop = dialer.owner.loop
         self._preamble = idle_preamble(ticket)
         self.deadline_s = 0.0
         self._loop.add(sock.fileno(), self._on_event)

@@ -13,7 +13,8 @@ class Tunnels:
     """The tunnels that end at this gateway (`pools`), and those that it dials. Without a configuration it is idle."""
 
     def __init__(self, loop: Loop, log: Log, gateway: Gateway) -> None:
-        self.pools, self._dial_out = Pools(loop, log), DialOut(loop, log, gateway)
+        self.pools = Pools(loop, log)
+        self._dial_out = DialOut(loop, log, gateway)
         self._config: TunnelConfig | None = None
         self._contexts: SiteContexts | None = None
 

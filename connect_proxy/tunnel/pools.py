@@ -28,9 +28,12 @@ from rostra.connect_proxy.tunnel.protocol import (
 from rostra.connect_proxy.tunnel.sites import SiteContexts, TunnelSite
 
 #: The size of a pool at rest. It doubles when a caller finds it empty, and halves after `SHRINK_S` without that.
-POOL_MIN, SHRINK_S = 8, 30.0
+POOL_MIN = 8
+SHRINK_S = 30.0
 #: The limits per site: control connections, idle and requested connections, and callers that wait for one.
-TUNNELS_MAX, SITE_POOL_MAX, WAITING_MAX = 16, 512, 1024
+TUNNELS_MAX = 16
+SITE_POOL_MAX = 512
+WAITING_MAX = 1024
 #: The limit on unfinished handshakes of control connections. Beyond it, the host with the most loses its oldest.
 HANDSHAKES_MAX: Final = 64
 #: No handshake begins while this many steps wait for the loop, which accepts connections faster than it runs steps.
@@ -71,7 +74,8 @@ class Pools:
     """The tunnels that end at this gateway."""
 
     def __init__(self, loop: Loop, log: Log) -> None:
-        self.loop, self.log = loop, log
+        self.loop = loop
+        self.log = log
         self.tickets: dict[str, _Tunnel] = {}  # by the ticket in hexadecimal
         self.handshakes: dict[Control, str] = {}  # with the client's address; oldest first
         #: Counters by (site, event). The site is "" for a connection that is not authenticated.
@@ -82,10 +86,13 @@ class Pools:
 
     def configure(self, contexts: SiteContexts | None, sites: Iterable[TunnelSite]) -> None:
         """Accept tunnels from these sites only, and close those of any other site or gateway."""
-        before, self._pools, self._contexts = self._pools, {}, contexts
+        before = self._pools
+        self._pools = {}
+        self._contexts = contexts
         for site in sites:
             pool = before.pop(site.name) if site.name in before else _SitePool(site, self.loop.now)
-            self._pools[site.name], pool.site = pool, site
+            self._pools[site.name] = pool
+            pool.site = site
         for pool in before.values():
             pool.site, pool.known_at = replace(pool.site, identities=()), float("-inf")
         for pool in (*before.values(), *self._pools.values()):
@@ -134,7 +141,8 @@ class Pools:
 
         To give up, set `is_cancelled` of the result. `done` is then not called.
         """
-        caller, pool = Caller(hello, done, self.loop.now + PAIR_S), self._pools.get(site)
+        caller = Caller(hello, done, self.loop.now + PAIR_S)
+        pool = self._pools.get(site)
         if pool is None:
             done(None, "no_tunnel")
         elif len(pool.waiting) >= WAITING_MAX:
@@ -153,7 +161,8 @@ class Pools:
         now = self.loop.now
         usable = [one for one in pool.tunnels if one.is_responsive] or pool.tunnels
         while pool.waiting:
-            caller, tunnel = next(iter(pool.waiting)), max(usable, key=_readiness, default=None)
+            caller = next(iter(pool.waiting))
+            tunnel = max(usable, key=_readiness, default=None)
             is_hopeless = tunnel is None and now - pool.known_at > FIRST_CONTACT_S
             if not (caller.is_cancelled or is_hopeless or now >= caller.until or (tunnel and tunnel.idle)):
                 break
@@ -216,13 +225,16 @@ class _Tunnel:
     control: Control
 
     def __init__(self, pools: Pools, pool: _SitePool, host: str) -> None:
-        self.pools, self.pool, self._host = pools, pool, host
+        self.pools = pools
+        self.pool = pool
+        self._host = host
         self.identity = ""
         self.idle: dict[_Connection, None] = {}  # oldest first
         self.used_at = 0.0
         self.failed_at = float("-inf")
         self._requested: dict[str, float] = {}  # when each unused ticket was sent
-        self._size, self._resized_at = POOL_MIN, 0.0
+        self._size = POOL_MIN
+        self._resized_at = 0.0
 
     @property
     def is_responsive(self) -> bool:
@@ -230,7 +242,8 @@ class _Tunnel:
         return self.control.heard_at > max(self.failed_at, self.pools.loop.now - _LATE_S)
 
     def identified(self, control: Control, certificate: PeerCertificate) -> None:
-        pools, pool = self.pools, self.pool
+        pools = self.pools
+        pool = self.pool
         if certificate.uri.lower() not in pool.site.identities:
             control.send(REFUSAL)
             control.close(f"{certificate.uri[:256]!r} is not a gateway of {pool.site.name} that dials out")
@@ -248,7 +261,8 @@ class _Tunnel:
         """Ignore the message, which only shows that the other gateway is alive."""
 
     def closed(self, control: Control, reason: str) -> None:
-        pools, site = self.pools, self.pool.site.name
+        pools = self.pools
+        site = self.pool.site.name
         if not self.identity:
             del pools.handshakes[control]
             pools.refused(self._host, "not_authenticated", reason)
@@ -273,14 +287,16 @@ class _Tunnel:
         next(iter(self.idle)).offer(caller)
 
     def grow(self) -> None:
-        self._size, self._resized_at = min(POOL_MAX, 2 * self._size), self.pools.loop.now
+        self._size = min(POOL_MAX, 2 * self._size)
+        self._resized_at = self.pools.loop.now
         self.refill()
 
     def refill(self) -> None:
         size = min(self._size, SITE_POOL_MAX // len(self.pool.tunnels))
         tickets = tuple(os.urandom(TICKET_BYTES) for _ in range(size - len(self.idle) - len(self._requested)))
         for ticket in tickets:
-            self._requested[ticket.hex()], self.pools.tickets[ticket.hex()] = self.pools.loop.now, self
+            self._requested[ticket.hex()] = self.pools.loop.now
+            self.pools.tickets[ticket.hex()] = self
         if tickets:
             self.control.send(TICKET, tickets)
 
@@ -290,14 +306,17 @@ class _Tunnel:
         for ticket in [ticket for ticket, sent_at in self._requested.items() if now - sent_at > CONNECT_S]:
             del self._requested[ticket], self.pools.tickets[ticket]
         if now - self._resized_at > SHRINK_S:
-            self._size, self._resized_at = max(POOL_MIN, self._size // 2), now
+            self._size = max(POOL_MIN, self._size // 2)
+            self._resized_at = now
 
 
 class _Connection:
     """A connection of a pool, from its arrival until it is acknowledged or discarded."""
 
     def __init__(self, tunnel: _Tunnel, sock: socket.socket) -> None:
-        self._tunnel, self._sock, self._loop = tunnel, sock, tunnel.pools.loop
+        self._tunnel = tunnel
+        self._sock = sock
+        self._loop = tunnel.pools.loop
         self._caller: Caller | None = None
         self.deadline_s = 0.0
         self._loop.add(sock.fileno(), self._on_event)
@@ -314,7 +333,8 @@ class _Connection:
 
     def expired(self) -> None:
         """Discard the connection, and let its caller try another one."""
-        tunnel, caller = self._tunnel, self._caller
+        tunnel = self._tunnel
+        caller = self._caller
         self.discard()
         if caller is not None:
             tunnel.failed_at = self._loop.now

@@ -10,7 +10,9 @@ CONTROL_SUFFIX: Final = ".control.v1.tunnel.rostra"
 #: The server name of an idle connection is its ticket with this suffix.
 IDLE_SUFFIX: Final = ".idle.v1.tunnel.rostra"
 #: A message on a control connection is one byte for its type and a ticket, which is zero in the other types.
-HEARTBEAT, TICKET, REFUSAL = b"H", b"T", b"R"
+HEARTBEAT = b"H"
+TICKET = b"T"
+REFUSAL = b"R"
 TICKET_BYTES: Final = 16
 ACKNOWLEDGEMENT: Final = b"\x06"
 

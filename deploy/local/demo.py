@@ -58,7 +58,8 @@ HERE = Path(__file__).resolve().parent
 APPLICATIONS = {"web": ("c1", 9090), "api-1": ("c1", 9001), "api-2": ("c2", 9001)}
 KEYS = 200
 
-PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
+PR_SET_PDEATHSIG = 1
+PR_SET_CHILD_SUBREAPER = 36
 #: The time that processes have to exit after SIGTERM, before they are killed.
 STOP_TIMEOUT_S = 20
 
@@ -133,7 +134,8 @@ def descendants(root: int) -> list[int]:
                 continue
             if fields[0] != "Z":
                 children.setdefault(int(fields[1]), []).append(int(entry))
-    found, todo = [], [root]
+    found = []
+    todo = [root]
     while todo:
         below = children.get(todo.pop(), [])
         found += below

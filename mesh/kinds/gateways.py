@@ -49,8 +49,10 @@ def _host(host: str) -> Iterator[str]:
 
 
 def _ingress_listener(listener: Json) -> Iterator[str]:
-    port, services = listener.get("Port", 0), listener.get("Services", ())
-    is_tcp, on = "Protocol" not in listener, f"(listener on port {port})"
+    port = listener.get("Port", 0)
+    services = listener.get("Services", ())
+    is_tcp = "Protocol" not in listener
+    on = f"(listener on port {port})"
     if not services:
         yield f"No service declared for listener with port {port}"
     if is_tcp and len(services) > 1:
@@ -368,7 +370,8 @@ class _Test(Table):
     def read(self, given: object, at: Cursor) -> Json | None:
         test: Json | None = super().read(given, at)
         if test:
-            way, value = test.get("Match"), test.get("Value", "")
+            way = test.get("Match")
+            value = test.get("Value", "")
             if way is None:
                 at.reject("Match is required")
             elif way == "regex":

@@ -29,7 +29,8 @@ from rostra.wire.durations import HOUR, MILLISECOND, format_duration, parse_dura
 
 #: Limited because each source stores a copy of the entry's JWT requirement.
 SOURCES_MAX = 2048
-_JWT_CHARS_MAX, _JWT_COPIES_CHARS_MAX = 2048, 256 << 10
+_JWT_CHARS_MAX = 2048
+_JWT_COPIES_CHARS_MAX = 256 << 10
 _NO_ACTION = "Action must be set to 'allow' or 'deny'"
 _ACTION = Text("allow deny", _NO_ACTION)
 _OF_REQUESTS = Support(RECEIVERS & HTTP, denies=RECEIVERS & ~HTTP, protects=RECEIVERS)
@@ -41,7 +42,8 @@ def intentions_of(entry: Json) -> list[HttpIntention]:
     """Return one intention for each source of a service-intentions entry."""
     found = []
     for source in entry["Sources"]:
-        action, permissions = source.get("Action", ""), source.get("Permissions", ())
+        action = source.get("Action", "")
+        permissions = source.get("Permissions", ())
         jwt = entry.get("JWT", {}) if action != "deny" else {}
         one = HttpIntention(source["Name"], entry["Name"], connection_action(action, jwt), permissions, jwt)
         if "Peer" in source:
@@ -119,7 +121,8 @@ def _peer(name: str) -> Iterator[str]:
 def _intentions(entry: Json) -> Iterator[str]:
     seen = set()
     for i, source in enumerate(entry.get("Sources", ())):
-        peer, name = source.get("Peer", ""), source.get("Name", "")
+        peer = source.get("Peer", "")
+        name = source.get("Name", "")
         if name and (peer, name.lower()) in seen:
             yield f'Sources[{i}] defines "{qualified(peer, name)}" more than once'
         seen.add((peer, name.lower()))

@@ -60,9 +60,13 @@ class Kind:
         takes_wildcard: bool = False,
         services: Callable[[Json], Iterable[str]] = lambda _: (),
     ) -> None:
-        self.name, self.help, self.fields, self.since = name, help, fields, since
+        self.name = name
+        self.help = help
+        self.fields = fields
+        self.since = since
         self.may_read, self.may_write = permissions
-        self.only_name, self.takes_wildcard = only_name, takes_wildcard
+        self.only_name = only_name
+        self.takes_wildcard = takes_wildcard
         self.services = services
         self.table = Table(
             Field("Kind", Text(name), "The kind of this entry.", required="Kind is required", support=CONTROL_PLANE),

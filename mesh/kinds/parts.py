@@ -63,9 +63,16 @@ class _Default(Text):
         return ""
 
 
-TEXT, LONG_TEXT, NAME, SWITCH = Text(), Text(chars_max=64 << 10), _Name(chars_max=255), Switch()
-COUNT, PORT, PERCENT, SHARE = Number(), Number(0, 65535), Number(0, 100), Number(0, 100, digits=4)
-DURATION, TIMEOUT = Duration(), Duration(negative="")
+TEXT = Text()
+LONG_TEXT = Text(chars_max=64 << 10)
+NAME = _Name(chars_max=255)
+SWITCH = Switch()
+COUNT = Number()
+PORT = Number(0, 65535)
+PERCENT = Number(0, 100)
+SHARE = Number(0, 100, digits=4)
+DURATION = Duration()
+TIMEOUT = Duration(negative="")
 PROTOCOL = Text("tcp http http2 grpc", 'protocol "{}" is not supported', str.lower)
 
 TENANCY = (
@@ -180,7 +187,8 @@ def _changeable(headers: Json | tuple[str, ...]) -> Iterator[str]:
 
 def tries_fit(retries: Json, timeouts: Json) -> Iterator[str]:
     """Require PerTryTimeout to be shorter than RequestTimeout, so that there is time for a retry."""
-    each, whole = retries.get("PerTryTimeout", 0), timeouts.get("RequestTimeout", 0)
+    each = retries.get("PerTryTimeout", 0)
+    whole = timeouts.get("RequestTimeout", 0)
     if each and not whole:  # otherwise a resolver's timeout would apply, which can change later
         yield "PerTryTimeout requires a RequestTimeout, which limits all attempts together"
     if 0 < whole <= each:

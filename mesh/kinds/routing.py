@@ -162,7 +162,8 @@ def _subset_names(subsets: Json) -> Iterator[str]:
 
 
 def _resolver(entry: Json) -> Iterator[str]:
-    name, subsets = entry.get("Name", ""), entry.get("Subsets", {})
+    name = entry.get("Name", "")
+    subsets = entry.get("Subsets", {})
 
     def own_subset(label: str, to: Json) -> Iterator[str]:
         subset = to.get("ServiceSubset")

@@ -44,15 +44,19 @@ def policy_of(service: str, find: Callable[[tuple[str, str]], Json]) -> Policy:
     `find` looks up a configuration entry, and returns {} if it does not exist. The service's own entry is looked up
     only if a tracing backend or access logs are configured globally.
     """
-    general, defaults = find(OF_ALL), find(("proxy-defaults", "global"))
-    logs, backend = general.get("AccessLogs", defaults.get("AccessLogs")), general.get("Backend")
+    general = find(OF_ALL)
+    defaults = find(("proxy-defaults", "global"))
+    logs = general.get("AccessLogs", defaults.get("AccessLogs"))
+    backend = general.get("Backend")
     own = find(("telemetry", service)) if backend or logs is not None else {}
     logs = {} if logs is None else {"Sampling": 100} | logs | own.get("AccessLogs", {})
     return Policy(tracing_of(general, own), logs if logs.get("Enabled") else {})
 
 
 def tracing_of(general: Json, own: Json) -> Json:
-    backend, first, second = general.get("Backend", {}), general.get("Tracing", {}), own.get("Tracing", {})
+    backend = general.get("Backend", {})
+    first = general.get("Tracing", {})
+    second = own.get("Tracing", {})
     formats = ("w3c", *["b3multi"] * ("Zipkin" in backend), *["datadog"] * ("Datadog" in backend))
     found: Json = {"Sampling": 1, "Slow": SECOND, "Propagation": formats} | first | second
     return found | {"Tags": second.get("Tags", {}) | first.get("Tags", {})} if backend and found.get("Enabled") else {}

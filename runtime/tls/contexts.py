@@ -152,7 +152,8 @@ class Reloading(_Handing):
         """
         with self._making:
             version = self._identity.version
-            self._current, self._version = self._make(self.protocol, self._identity), version
+            self._current = self._make(self.protocol, self._identity)
+            self._version = version
 
     def _newest(self) -> ssl.SSLContext:
         if self._identity.version != self._version:
@@ -378,7 +379,10 @@ class Handshakes:
         timeout_s: float = HANDSHAKE_S,
         closing_s: float | None = None,
     ) -> None:
-        self._context, self._pace, self._timeout_s, self._closing_s = context, pace, timeout_s, closing_s
+        self._context = context
+        self._pace = pace
+        self._timeout_s = timeout_s
+        self._closing_s = closing_s
         self._places = asyncio.Semaphore(pace.at_once)
         self._buffers = Buffers()
         soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)  # files and members need descriptors too

@@ -255,7 +255,8 @@ class NodeIdentity:
         write_if_changed(self.cert_path, chain.encode())
         # Do not rely on a change of the files: the other process of this node may have written them first.
         if (anchors, chain) != (self.anchors_pem, self._chain_pem):
-            self.anchors_pem, self._chain_pem = anchors, chain
+            self.anchors_pem = anchors
+            self._chain_pem = chain
             self.version += 1
         # Set this last, because other threads may read meanwhile.
         self._cluster_pem, self._trusts_secret, self.issuer = tuple(cluster_pem), trust["enrolment"], issuer
@@ -339,7 +340,8 @@ def _renew_at(certificate: x509.Certificate) -> float:
 
     The rest of the lifetime leaves time to fix a failing renewal.
     """
-    begin, end = certificate.not_valid_before_utc.timestamp(), certificate.not_valid_after_utc.timestamp()
+    begin = certificate.not_valid_before_utc.timestamp()
+    end = certificate.not_valid_after_utc.timestamp()
     return begin + (end - begin) * (0.6 + 0.3 * (certificate.serial_number % 1000) / 1000)
 
 

@@ -18,7 +18,10 @@ from rostra.wire.errors import BadRequest
 from rostra.wire.frames import pack, unpack_first
 
 PREFIX = "rostra1."
-SECRET_BYTES, KEY_BYTES, CHARS_MAX, SERVERS_MAX = 32, 16, 4096, 7
+SECRET_BYTES = 32
+KEY_BYTES = 16
+CHARS_MAX = 4096
+SERVERS_MAX = 7
 
 
 @dataclass(frozen=True, slots=True)

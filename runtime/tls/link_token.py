@@ -24,8 +24,12 @@ from rostra.wire.errors import BadRequest
 from rostra.wire.frames import pack, unpack_first
 
 PREFIX = "rostra-link1."
-SECRET_BYTES, KEY_BYTES, CHECKSUM_BYTES = 32, 16, 4
-CHARS_MAX, ADDRESSES_MAX, KEYS_MAX = 8192, 8, 16
+SECRET_BYTES = 32
+KEY_BYTES = 16
+CHECKSUM_BYTES = 4
+CHARS_MAX = 8192
+ADDRESSES_MAX = 8
+KEYS_MAX = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +103,8 @@ def token_context(token: LinkToken, identity: NodeIdentity) -> ssl.SSLContext:
     certificate = issue_enrolment(link_token_authority(token.secret), key, identity.node_id, identity.node_name)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     with in_memory(pem(certificate)) as path:
         context.load_cert_chain(path, identity.key_path)
     return context

@@ -15,7 +15,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 NONCE_BYTES = 16
 #: A public key of P-256 has 91 bytes, and a signature 72 at most.
-_KEY_BYTES, PROOF_BYTES_MAX = 91, 91 + 72
+_KEY_BYTES = 91
+PROOF_BYTES_MAX = 91 + 72
 #: Timeout of a probe, equal to that of the failure check that it is part of.
 PROBE_S = 2.5
 
@@ -27,7 +28,8 @@ class Prover:
         key = serialization.load_pem_private_key(key_path.read_bytes(), None)
         if not isinstance(key, ec.EllipticCurvePrivateKey):
             raise ValueError(f"{key_path}: not a node key")
-        self._key, self._name = key, name
+        self._key = key
+        self._name = name
         form = serialization.PublicFormat.SubjectPublicKeyInfo
         self._public = key.public_key().public_bytes(serialization.Encoding.DER, form)
 

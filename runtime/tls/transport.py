@@ -24,7 +24,8 @@ from rostra.wire.scheduler import HANDSHAKES, Scheduler, get_scheduler
 #: A peer that does not close its side within this time after ours is disconnected.
 CLOSING_S = 1.0
 #: Maximum size of a TLS record, and how much is encrypted before it is written.
-_RECORD_BYTES, _WRITE_BYTES = 16 << 10, 256 << 10
+_RECORD_BYTES = 16 << 10
+_WRITE_BYTES = 256 << 10
 #: One read may hold ten thousand one-byte or key-update records. So the time budget is checked after each piece of this
 #: size, and the rest waits for the next turn.
 _PIECE_BYTES = 8 << 10
@@ -38,7 +39,8 @@ class Buffers:
     """The buffers that all connections of one listener share, on one loop."""
 
     def __init__(self) -> None:
-        self.incoming, self.outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self.incoming = ssl.MemoryBIO()
+        self.outgoing = ssl.MemoryBIO()
 
 
 class TlsLayer(asyncio.Protocol):
@@ -71,7 +73,8 @@ class TlsLayer(asyncio.Protocol):
         closing_s: float | None = None,
     ) -> None:
         self._tls = context.wrap_bio(buffers.incoming, buffers.outgoing, server_side=True)
-        self._buffers, self._closing_s = buffers, CLOSING_S if closing_s is None else closing_s
+        self._buffers = buffers
+        self._closing_s = CLOSING_S if closing_s is None else closing_s
         self._above: Any = above  # a factory until the handshake ends, then its protocol
         self._below: Any = None
         self._shaken: asyncio.Future[None] | None = shaken
@@ -110,7 +113,8 @@ class TlsLayer(asyncio.Protocol):
     def _take(self, left: memoryview) -> None:
         if self._is_closing:
             return
-        incoming, was_open = self._buffers.incoming, self._is_open
+        incoming = self._buffers.incoming
+        was_open = self._is_open
         plain: list[bytes] = []
         is_ended = False
         try:
@@ -151,7 +155,8 @@ class TlsLayer(asyncio.Protocol):
         try:
             if not self._is_open:
                 self._tls.do_handshake()
-                self._above, self._is_open = self._above(), True
+                self._above = self._above()
+                self._is_open = True
             while self._buffers.incoming.pending:  # OpenSSL takes one record at a time, and gives all of it
                 plain.append(self._tls.read(_RECORD_BYTES))
                 if not plain[-1]:
@@ -189,7 +194,8 @@ class TlsLayer(asyncio.Protocol):
             self._above.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        above, error = self._above, self._error or exc
+        above = self._above
+        error = self._error or exc
         self._above = self._error = None
         self._is_closing = True
         if self._is_open:

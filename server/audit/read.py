@@ -170,10 +170,12 @@ def found(query: Query) -> Iterable[Line]:
 def verified(directory: Path, is_ours: Callable[[bytes, bytes], bool]) -> Iterator[Line]:
     """Yield each segment's integrity state. `is_ours(signature, data)` verifies this server's signature."""
     trail = directory / "server" / "audit"
-    link, present = "", {path.name: path for path in segments_in(trail)}
+    link = ""
+    present = {path.name: path for path in segments_in(trail)}
     oldest = min(present, default="")  # only the oldest segments are deleted to make room
     for line in read_chain(trail):
-        name, expected = str(line.get("segment")), next_link(link, {"segment": "", "at": "", "sha256": "", **line})
+        name = str(line.get("segment"))
+        expected = next_link(link, {"segment": "", "at": "", "sha256": "", **line})
         path = present.pop(name, None)
         if expected != line.get("link"):
             problem = "the line of this segment in `chain`, or the one before, was changed"
@@ -210,9 +212,11 @@ def chained(lines: Iterable[Line], sign: Callable[[bytes], bytes], certificate_p
     """Yield the lines as JSON, each with a hash that chains it to the previous line. A signed final line
     follows them.
     """
-    chain, count = "", 0
+    chain = ""
+    count = 0
     for line in lines:
-        chain, count = _next_chain(chain, line), count + 1
+        chain = _next_chain(chain, line)
+        count = count + 1
         yield json.dumps({**line, "Chain": chain}).encode() + b"\n"
     end: Line = {"End": count, "Certificate": certificate_pem}
     chain = _next_chain(chain, end)
@@ -229,7 +233,8 @@ def check_lines(lines: Iterable[bytes]) -> tuple[int, str]:
 
     Raises ValueError, which names the first invalid line.
     """
-    chain, number = "", 0
+    chain = ""
+    number = 0
     end: Line = {}
     for number, text in enumerate(lines, 1):
         if end:

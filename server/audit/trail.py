@@ -36,7 +36,9 @@ class Trail:
     """
 
     def __init__(self, directory: Path, sign: Callable[[bytes], bytes], wall: Callable[[], float]) -> None:
-        self._directory, self._sign, self._wall = directory, sign, wall
+        self._directory = directory
+        self._sign = sign
+        self._wall = wall
 
     def retire(self, segment: Path) -> None:
         """Move a segment file that the Raft log no longer needs into the archive. Any other kind of file is deleted.

@@ -63,7 +63,8 @@ def sealed(dump: Dump, secrets: Sequence[Secret], *, with_ca: bool = True) -> Du
         for name in CA_TABLES:
             rows.pop(name, None)
     if not (secrets and rows["token-keys"]):
-        rows["token-keys"], rows["token-secrets"] = [], []
+        rows["token-keys"] = []
+        rows["token-secrets"] = []
     for name, prefix in (("secrets", ""), ("token-keys", TOKEN_KEY)):
         if keys := rows.get(name):
             from rostra.server.ca.sealing import seal
@@ -93,7 +94,8 @@ class DumpReader:
             max_map_len=ITEMS_MAX,
         )
         self._skips_history = level < HISTORY_LEVEL  # some servers lack its tables
-        self._keep, self._open_with = keep, secrets
+        self._keep = keep
+        self._open_with = secrets
         self.for_the_log: Callable[[str, str], str] = lambda name, key: key  # a server seals the key again
         self.has_lost_token_key = False  # the tokens are restored, but their secrets cannot be shown
         self._inactive: set[str] = set()  # the next root and previous ones
@@ -116,7 +118,8 @@ class DumpReader:
                     chunk = self._unpacker.unpack()
                 except msgpack.OutOfData:
                     return
-                taken, self._offset = self._checked(chunk), self._unpacker.tell()
+                taken = self._checked(chunk)
+                self._offset = self._unpacker.tell()
                 if taken:
                     yield taken
         except RostraError:
@@ -170,7 +173,8 @@ class DumpReader:
             self.recovery.pieces.append(piece)
 
     def _check(self, table: str, row: Any) -> None:
-        make, width = self._tables[table].make, self._widths[table]
+        make = self._tables[table].make
+        width = self._widths[table]
         if make is None:
             name, index = row
             fields: dict[str, Any] = {"name": name, "modify_index": index}

@@ -109,7 +109,8 @@ class Rebuild:
     """
 
     def __init__(self, saved: Saved) -> None:
-        self._origin, self._now_ms = saved.origin, int(time.time() * 1000)
+        self._origin = saved.origin
+        self._now_ms = int(time.time() * 1000)
         self.tables = tables = saved.tables
         self.lost = lost_servers(tables)
         age_ms = max(0, self._now_ms - saved.origin.saved_at_ms)
@@ -228,7 +229,8 @@ class Rebuild:
         return stored_hash(self.tables, secret)
 
     def _add_token(self, secret: str, token: dict[str, object]) -> None:
-        accessor, sealed = str(uuid.uuid4()), ""
+        accessor = str(uuid.uuid4())
+        sealed = ""
         if (key := next(iter(self.tables.token_keys.rows.values()), None)) is not None:
             sealed = f"{key.id}:{seal(Secret(key.sealed.encode()), accessor, secret)}"  # the key is still in the clear
         if followed(self.tables):  # replication would delete a global token that the primary does not have
@@ -249,7 +251,8 @@ class Rebuild:
 
         Raft's files must never hold these secrets in plain text.
         """
-        sealer, tables = first_sealer(directory), self.tables
+        sealer = first_sealer(directory)
+        tables = self.tables
         for name, secret in list(tables.secrets.of_users().items()):
             tables.secrets.put(name, sealer(name, secret))
         for row in list(tables.token_keys.rows.values()):
@@ -257,7 +260,8 @@ class Rebuild:
 
     def _write_raft_snapshot(self, directory: Path, cluster: bootstrap_file.Membership) -> None:
         directory.mkdir(mode=0o700)
-        disk, errors = DirectoryDisk(directory / "raft", inline=True), list[Exception | None]()
+        disk = DirectoryDisk(directory / "raft", inline=True)
+        errors = list[Exception | None]()
         try:
             writer = SnapshotWriter(
                 disk,

@@ -47,7 +47,8 @@ class RecoveryData:
         Raises BadRequest if `dump` differs from the dump that the recovery data was saved with.
         """
         plain = key.decrypt(b"".join(self.pieces))
-        found, left = hashlib.sha256(), self.offset
+        found = hashlib.sha256()
+        left = self.offset
         for piece in dump:
             found.update(piece[:left])
             left = max(0, left - len(piece))
@@ -73,7 +74,8 @@ async def with_recovery_data(dump: Dump, private: Mapping[str, list[Any]]) -> Du
     from rostra.runtime.recovery_key import encrypt
 
     key = RecoveryKeyRow(*private["recovery-key"][0])
-    digest, last = hashlib.sha256(), b""
+    digest = hashlib.sha256()
+    last = b""
     for chunk in dump.chunks():
         digest.update(last)  # all but the end, which the recovery data precedes
         last = chunk

@@ -97,7 +97,8 @@ def open_with_key(file: IO[bytes], key: RecoveryKey) -> Saved:
     TooLarge.
     """
     saved = look(file)
-    cluster_id, data = saved.origin.cluster_id, saved.recovery
+    cluster_id = saved.origin.cluster_id
+    data = saved.recovery
     if data is None:
         raise BadRequest(
             f"the snapshot of cluster {cluster_id} was saved before that cluster had a recovery key; key {key.id}"

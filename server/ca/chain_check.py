@@ -76,7 +76,8 @@ def _shake_hands(root: RootRow, key_pem: str, cross_pem: str, trusted_pem: str, 
     leaf_key_pem, csr_pem = create_csr(uri)
     leaf = issue.sign_leaf(root, key_pem, csr_pem, uri=uri, now_ms=now_ms, serial=1, ttl_s=600)
     shown = "".join((leaf.cert_pem, *root.intermediates_pem, cross_pem, leaf_key_pem))
-    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    there = ssl.MemoryBIO()
+    back = ssl.MemoryBIO()
     try:
         client = _context(ssl.PROTOCOL_TLS_CLIENT, shown, trusted_pem).wrap_bio(back, there)
         server = _context(ssl.PROTOCOL_TLS_SERVER, shown, trusted_pem).wrap_bio(there, back, server_side=True)
@@ -91,7 +92,8 @@ def _shake_hands(root: RootRow, key_pem: str, cross_pem: str, trusted_pem: str, 
 
 def _context(protocol: int, shown_pem: str, trusted_pem: str) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_REQUIRED
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_REQUIRED
     context.load_verify_locations(cadata=trusted_pem)
     with in_memory(shown_pem) as path:  # ssl reads keys from files only
         context.load_cert_chain(path)

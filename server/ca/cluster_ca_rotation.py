@@ -69,7 +69,8 @@ class ClusterCa:
     async def status(self, peer: Peer, args: NoArguments, caller: Caller | None) -> ClusterCaStatus:
         await self._node.barrier("default")
         tables = self._node.store.tables
-        row, members = tables.cluster_ca.get("") or ClusterCaRow(), list(tables.members.rows.values())
+        row = tables.cluster_ca.get("") or ClusterCaRow()
+        members = list(tables.members.rows.values())
         waits_for = [one async for some in in_slices(members) for one in awaited(tables, some)]
         return {
             "ca": hash_of(trust_of(tables).ca_pem),

@@ -61,7 +61,8 @@ async def _initialize_mesh_ca(node: ServerNode, mesh_ca: MeshCa) -> None:
     while not all(server.level for server in node.level.announced()) and node.clock() < deadline:
         await asyncio.sleep(0.02)
     await node.level.raise_it()
-    trust_domain, is_sealed = mesh_ca.first_trust_domain(), node.level.in_force >= SetAuthority.since
+    trust_domain = mesh_ca.first_trust_domain()
+    is_sealed = node.level.in_force >= SetAuthority.since
     if mesh_ca.first_config and not (is_sealed and _is_built_in(mesh_ca.first_config)):
         return  # left to `MeshCa.keep`: an unreachable provider must not block the leader's duties
     if is_sealed:

@@ -117,7 +117,8 @@ def intermediate_request(key_pem: str, trust_domain: str) -> str:
 
 def sign_intermediate(root_pem: str, root_key_pem: str, csr_pem: str, *, now_ms: int, ttl_s: int) -> str:
     """Sign the CSR of an intermediate. The certificate expires no later than the root."""
-    root, request = x509.load_pem_x509_certificate(root_pem.encode()), x509.load_pem_x509_csr(csr_pem.encode())
+    root = x509.load_pem_x509_certificate(root_pem.encode())
+    request = x509.load_pem_x509_csr(csr_pem.encode())
     begin, end = _validity(now_ms, ttl_s)
     certificate = _issue(
         root,
@@ -351,7 +352,8 @@ def _issue(
     identifier: x509.SubjectKeyIdentifier | None = None,
 ) -> x509.Certificate:
     """Build and sign a certificate. It is self-signed if `issuer` is None."""
-    is_ca, own = usage == CA_USES, identifier or _key_identifier(public)
+    is_ca = usage == CA_USES
+    own = identifier or _key_identifier(public)
     authority = own if issuer is None else _identifier_of(issuer)
     builder = (
         x509.CertificateBuilder()

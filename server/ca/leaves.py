@@ -53,7 +53,9 @@ class LeafSigner:
     """
 
     def __init__(self, node: ServerNode, keys: SealKeys, *, signs_agents: bool = False) -> None:
-        self._node, self._keys, self._signs_agents = node, keys, signs_agents
+        self._node = node
+        self._keys = keys
+        self._signs_agents = signs_agents
         self._asking = self._signing = 0
         self._free_at = 0.0
         self._done = asyncio.Event()
@@ -63,7 +65,8 @@ class LeafSigner:
         )
 
     async def sign(self, peer: Peer, args: ServiceCsr, caller: Caller | None) -> SignedLeaf:
-        service, csr_pem = text_in(args, "service", 255), text_in(args, "csr_pem", CSR_BYTES_MAX)
+        service = text_in(args, "service", 255)
+        csr_pem = text_in(args, "csr_pem", CSR_BYTES_MAX)
         ca = await present_ca(self._node)
         ingress = find_entry(self._node.tables, (INGRESS, service.lower()))
         hosts = certificate_names(ingress, self._node.datacenter) if ingress and ingress["Name"] == service else []
@@ -76,7 +79,8 @@ class LeafSigner:
         member = self._node.tables.members.get(peer.name)
         if peer.local or peer.join_token or member is None or member.key_hash != peer.key_hash:
             raise Denied("only a client agent that is a member of the cluster gets a certificate for auto_encrypt")
-        csr_pem, names = text_in(args, "csr_pem", CSR_BYTES_MAX), args.get("names", ())
+        csr_pem = text_in(args, "csr_pem", CSR_BYTES_MAX)
+        names = args.get("names", ())
         if not isinstance(names, list | tuple) or len(names) > 2 * SANS_MAX or not all(type(n) is str for n in names):
             raise BadRequest(f"names: must be a list of at most {2 * SANS_MAX} strings")
         hosts = [name for name in dict.fromkeys(["localhost", *names]) if not is_address(name)]
@@ -90,7 +94,9 @@ class LeafSigner:
     async def _issue(
         self, ca: Authority, csr_pem: str, uri: str, hosts: Sequence[str], addresses: Sequence[str] = ()
     ) -> SignedLeaf:
-        root, settings, name = ca.active, settings_of(ca.config), signing_key_name(ca.active)
+        root = ca.active
+        settings = settings_of(ca.config)
+        name = signing_key_name(ca.active)
         began = self._node.clock()
         async with self._turn(settings):
             if not (key := await self._keys.opened([(name, ca.secrets[name])])):

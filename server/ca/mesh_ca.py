@@ -82,7 +82,8 @@ log = get("mesh-ca")
 
 LOOK_S = 1.0
 #: Retry intervals after a provider has failed: for the first root, and for renewing an intermediate.
-FIRST_ROOT_RETRY_S, RENEWAL_AGAIN_S = 5.0, 600.0
+FIRST_ROOT_RETRY_S = 5.0
+RENEWAL_AGAIN_S = 600.0
 ALARM_AGAIN_S = 3600.0
 _T = TypeVar("_T")
 
@@ -124,8 +125,12 @@ class MeshCa:
         trust_domain: str,
         token_dirs: Sequence[str],
     ) -> None:
-        self._node, self._keys, self._bound, self.first_config = node, keys, bound, first_config
-        self._trust_domain, self._token_dirs = trust_domain, token_dirs
+        self._node = node
+        self._keys = keys
+        self._bound = bound
+        self.first_config = first_config
+        self._trust_domain = trust_domain
+        self._token_dirs = token_dirs
         self._alarms = RateLimited(log, ALARM_AGAIN_S)
         self._renewal_at = 0.0
         self._have_reported: set[str] = set()  # nodes whose reports are being rate limited
@@ -246,14 +251,16 @@ class MeshCa:
 
     async def status(self, peer: Peer, args: CaStatusRequest, caller: Caller | None) -> CaHealth:
         ca = await present_ca(self._node)
-        opened, now_ms = await self._keys.opened(ca.secrets.items()), self._node.wall_ms()
+        opened = await self._keys.opened(ca.secrets.items())
+        now_ms = self._node.wall_ms()
         if args.get("only_health"):
             return health_of(ca, opened, now_ms)
         async with self._walking:
             return await self._with_nodes(status_of, ca, opened, now_ms)
 
     async def configure(self, peer: Peer, args: CaChange, caller: Caller | None) -> CaChanged | bool:
-        (config, supplied), forced = read_config(args["config"]), self._forced(args)
+        config, supplied = read_config(args["config"])
+        forced = self._forced(args)
         self._check_level(config)
         async with self._changing:
             ca = await self._to_change()
@@ -279,7 +286,8 @@ class MeshCa:
         A new remote Vault address must use TLS. Naming a file on the servers as a credential requires acl:write, and
         `secret_files.py` restricts which files may be named.
         """
-        fields, files = provider_config(config), login_files(config, supplied)
+        fields = provider_config(config)
+        files = login_files(config, supplied)
         if is_unencrypted(config) and fields["Address"] != provider_config(present).get("Address"):
             raise BadRequest(ADDRESS_RULE)
         if not _is_same_vault(present, config):
@@ -297,7 +305,8 @@ class MeshCa:
 
         If the provider's root is unchanged, "begin" only renews the intermediate.
         """
-        step, forced = text_in(args, "step", 16), self._forced(args)
+        step = text_in(args, "step", 16)
+        forced = self._forced(args)
         async with self._changing:
             ca = await self._to_change()
             if step == "begin":
@@ -327,7 +336,8 @@ class MeshCa:
             return await call_provider(issue.intermediate_request, key_pem, ca.active.trust_domain)
 
     async def import_chain(self, peer: Peer, args: CaChange, caller: Caller | None) -> CaChanged | bool:
-        provider, forced = External(text_in(args, "chain_pem", CHAIN_CHARS_MAX)), self._forced(args)
+        provider = External(text_in(args, "chain_pem", CHAIN_CHARS_MAX))
+        forced = self._forced(args)
         async with self._changing:
             ca = await self._to_change()
             key_pem = (await self._keys.opened(ca.secrets.items())).get(REQUEST_KEY)
@@ -379,7 +389,8 @@ class MeshCa:
         begins a rotation to that root. If `may_rotate` is false, Conflict is raised instead of beginning the rotation.
         """
         root, key_pem = await call_provider(self._intermediate, provider, config, ca.active.trust_domain, key_pem)
-        now_ms, warnings = self._node.wall_ms(), warnings_of(config, root)
+        now_ms = self._node.wall_ms()
+        warnings = warnings_of(config, root)
         if root.id == ca.active.id:
             renewed = rotation.with_root(ca, root, await self._sealed(root, provider, key_pem))
             await self._write("intermediate renewed", rotation.configure(renewed, config, now_ms))
@@ -406,7 +417,8 @@ class MeshCa:
         self, provider: Provider, config: dict[str, object], trust_domain: str, key_pem: str
     ) -> tuple[RootRow, str]:
         """Return the provider's root with a new, tested intermediate, and the intermediate's private key. Blocks."""
-        settings, now_ms = settings_of(config), self._node.wall_ms()
+        settings = settings_of(config)
+        now_ms = self._node.wall_ms()
         key_pem = key_pem or issue.create_key(*settings.key)
         chain_pem = provider.sign(
             issue.intermediate_request(key_pem, trust_domain), now_ms, settings.intermediate_ttl_s
@@ -440,7 +452,8 @@ class MeshCa:
         return signing_key_name(ca.active).removesuffix(ca.active.id) in await self._of_active(ca)
 
     async def _sealed(self, root: RootRow, provider: Provider, key_pem: str) -> dict[str, str]:
-        seal, secrets = await self._keys.sealer(), provider.secrets() | {INTERMEDIATE_KEY: key_pem}
+        seal = await self._keys.sealer()
+        secrets = provider.secrets() | {INTERMEDIATE_KEY: key_pem}
         return {kind + root.id: seal(kind + root.id, secret) for kind, secret in secrets.items()}
 
     async def _with_nodes(self, work: Callable[..., _T], ca: Authority, *args: object) -> _T:
@@ -492,7 +505,8 @@ def _keeps_root(config: dict[str, object], other: dict[str, object]) -> bool:
     """Return whether the CA configuration can change from `config` to `other` without a new certificate from a
     provider.
     """
-    old, new = settings_of(config), settings_of(other)
+    old = settings_of(config)
+    new = settings_of(other)
     has_same_key = old.key == new.key or new.provider == "external"
     return old.provider == new.provider and has_same_key and _is_same_vault(config, other)
 

@@ -69,7 +69,8 @@ class NodeCertificates:
         from rostra.server.ca.issue import sign_node
 
         store = self._node.store
-        cluster, key_pem = store.tables.cluster.get(""), store.secret(CLUSTER_CA_KEY)
+        cluster = store.tables.cluster.get("")
+        key_pem = store.secret(CLUSTER_CA_KEY)
         if cluster is None or not cluster.ca_cert_pem or not key_pem:
             raise NoLeader("the cluster CA is not ready yet: the first leader creates it")
         address = address if is_address(address) else ""
@@ -103,13 +104,15 @@ class NodeCertificates:
             "trusts_secret": trust.trusts_secret,
         }
         self._certificates[wanted] = (time.time(), answer)
-        kept, too_old = self._certificates, time.time() - CERTIFICATE_AGAIN_S
+        kept = self._certificates
+        too_old = time.time() - CERTIFICATE_AGAIN_S
         while kept and next(iter(kept.values()))[0] < too_old:
             kept.popitem(last=False)
         return answer
 
     async def node_report(self, peer: Peer, args: AnchorReport, caller: Caller | None) -> bool:
-        anchors, issuer = args["anchors"], args.get("issuer", "")
+        anchors = args["anchors"]
+        issuer = args.get("issuer", "")
         if type(anchors) is not tuple or len(anchors) > ANCHORS_MAX:
             raise BadRequest(f"anchors are a list of at most {ANCHORS_MAX}")
         for anchor in (*anchors, *([issuer] if issuer else ())):

@@ -25,14 +25,18 @@ log = logging.get("server")
 #: How often the server checks whether its certificate needs renewal and its report is still current.
 EVERY_S = 60.0
 #: Retries start fast: a node that joins with a token needs a new server to have its certificate right after bootstrap.
-RETRY_MIN_S, RETRY_S = 0.05, 1.0
+RETRY_MIN_S = 0.05
+RETRY_S = 1.0
 
 
 class OwnCertificate:
     """The renewal task for this server's certificate. `name` is the server's node name."""
 
     def __init__(self, identity: NodeIdentity, node: ServerNode, certificates: NodeCertificates, name: str) -> None:
-        self._identity, self._node, self._certificates, self._name = identity, node, certificates, name
+        self._identity = identity
+        self._node = node
+        self._certificates = certificates
+        self._name = name
         self._trust_changed = asyncio.Event()
 
     def trust_changed(self) -> None:
@@ -64,8 +68,10 @@ class OwnCertificate:
         """Renew the certificate if due, and report which CAs this server trusts. Return False if it is too early."""
         if self._node.raft is None:  # the replay of the Raft log passes through CAs that have since been retired
             return False
-        identity, tables = self._identity, self._node.store.tables
-        cluster, member = tables.cluster.get(""), tables.members.get(self._name)
+        identity = self._identity
+        tables = self._node.store.tables
+        cluster = tables.cluster.get("")
+        member = tables.members.get(self._name)
         if cluster is None or not cluster.ca_cert_pem or member is None or member.key_hash != identity.key_hash:
             return False
         if time.time() >= identity.renew_at or not identity.trusts(*trust_of(tables)):

@@ -116,7 +116,9 @@ def stragglers(ca: Authority, nodes: Nodes) -> Iterator[Straggler]:
     holders that may still present a leaf of a previous root. Outside a rotation, yield the nodes that would delay the
     next one: those that are unreachable, or run a version too old to report their certificates.
     """
-    edition, active_id, rotation = edition_of(ca.roots), ca.active.id, ca.rotation
+    edition = edition_of(ca.roots)
+    active_id = ca.active.id
+    rotation = ca.rotation
     yield from _site_stragglers(ca, nodes)
     for member in nodes.members:
         report = nodes.bundles.get(member.name)

@@ -57,7 +57,8 @@ class SealKeys:
     """
 
     def __init__(self, node: ServerNode, data_dir: Path) -> None:
-        self._node, self._directory = node, data_dir / DIRECTORY
+        self._node = node
+        self._directory = data_dir / DIRECTORY
         self._keys: dict[str, bytes] = {}
         self._fetching = asyncio.Lock()
         self.table = method_table(
@@ -71,7 +72,8 @@ class SealKeys:
 
         Raises NoLeader if too few servers have stored the key.
         """
-        key, raft = os.urandom(_KEY_BYTES), self._node.raft
+        key = os.urandom(_KEY_BYTES)
+        raft = self._node.raft
         voting = voters(raft.members) if raft is not None else frozenset()
         has_it = {self._node.node_id, *await self.ask_others(SEAL_KEY_STORE, {"key": key})}
         if 2 * len(has_it & voting) <= len(voting):
@@ -87,7 +89,8 @@ class SealKeys:
         A secret is omitted if no reachable server has its key. A secret that version 0.1 stored in plain text is
         returned unchanged.
         """
-        found, lost = {}, set()
+        found = {}
+        lost = set()
         for name, stored in secrets:
             if not (sealed := _SEALED.match(stored)):
                 found[name] = stored

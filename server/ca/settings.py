@@ -26,7 +26,8 @@ ADDRESS_RULE = "Address must be https://HOST[:PORT], or http:// on loopback: the
 _HANDED = ("Token", "PrivateKey", "RootCert")
 #: The feature level from which a stored configuration may have `cluster_id`.
 CLUSTER_ID_SINCE = 4
-_HOUR_S, _YEAR_S = 3600, 8760 * 3600
+_HOUR_S = 3600
+_YEAR_S = 8760 * 3600
 
 
 class Settings(NamedTuple):
@@ -150,7 +151,8 @@ class _Lifetime(Duration):
 
 
 def _together(config: Json) -> Iterator[str]:
-    settings, given = settings_of(config), config.get("Config", {})
+    settings = settings_of(config)
+    given = config.get("Config", {})
     if settings.leaf_ttl_s < _HOUR_S:
         yield "leaf cert TTL must be greater or equal than 1h0m0s"
     if settings.leaf_ttl_s > _YEAR_S:

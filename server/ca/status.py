@@ -76,10 +76,12 @@ def health_of(ca: Authority, opened: Container[str], now_ms: int) -> CaHealth:
 
 def warnings_of(config: dict[str, object], root: RootRow) -> list[str]:
     """Return warnings about a Vault configuration that works but is probably unintended. They do not affect health."""
-    settings, given = settings_of(config), provider_config(config)
+    settings = settings_of(config)
+    given = provider_config(config)
     if settings.provider != "vault":
         return []
-    found, life = [], lives(root)[-1]
+    found = []
+    life = lives(root)[-1]
     if (hours := (life.ends_ms - life.begins_ms) // 3_600_000) < settings.intermediate_ttl_s / 3600 / 2:
         found.append(
             f"the intermediate is valid for only {hours}h, but IntermediateCertTTL is"
@@ -129,7 +131,8 @@ def _bundles(ca: Authority, nodes: Nodes) -> list[dict[str, object]]:
     """
     holding: dict[tuple[str, ...], list[str]] = {}
     for member in nodes.members:
-        report, trusted = nodes.bundles.get(member.name), set(ca.roots)
+        report = nodes.bundles.get(member.name)
+        trusted = set(ca.roots)
         if len(trusted) > 1:
             holders = [Holder(*fields) for fields in report.holders] if report else [Holder("")]
             trusted.intersection_update(*(holder.trusts for holder in holders if holder.can_say))

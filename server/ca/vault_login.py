@@ -64,7 +64,8 @@ def params_problems(kind: str, params: Mapping[str, object]) -> Iterator[str]:
     """Yield what is missing or malformed in an auth method's `Params`. The messages never quote a value, which may be
     secret.
     """
-    method, files = METHODS[kind], credential_files(kind, params)
+    method = METHODS[kind]
+    files = credential_files(kind, params)
     for name, value in params.items():
         if type(value) not in (str, int, bool) or len(str(value)) > CREDENTIAL_CHARS_MAX:
             yield f"AuthMethod.Params.{name[:64]} must be a text of at most {CREDENTIAL_CHARS_MAX} characters"

@@ -20,7 +20,9 @@ from rostra.wire.errors import RostraError
 
 log = get("mesh-ca")
 
-LOOK_S, AFTER_FAILURE_S, BETWEEN_S_MAX = 1.0, 15.0, 3600.0
+LOOK_S = 1.0
+AFTER_FAILURE_S = 15.0
+BETWEEN_S_MAX = 3600.0
 _FIX = "set a new token with `rostra connect ca set-config`"
 
 

@@ -42,7 +42,8 @@ def diagnosis_methods(node: ServerNode) -> dict[str, MethodHandler]:
 
 def gateway_counts(tables: Tables) -> dict[str, tuple[int, int]]:
     """Return (healthy, all) for each site that has mesh gateways. This site is "". Without links, return {}."""
-    found, view = {}, View(tables)
+    found = {}
+    view = View(tables)
     for site in ("", *tables.links.rows) if tables.links.rows else ():
         query = ImportedGateways(site) if site else MeshGateways()
         rows = [row for key in query.keys(view)[:COUNTED_MAX] if (row := query.row(view, key))]

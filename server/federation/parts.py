@@ -72,7 +72,8 @@ class Federation:
         self.tasks |= self.connections.tasks
         self.metrics += [self.connections.metrics, lambda: diagnosis_samples(node)]
         self.router = Router(node, self.connections, authorizers if settings.acl_enabled else None)
-        self.outbound, self.inbound = Outbound(node, self.router, spawn), Inbound(node)
+        self.outbound = Outbound(node, self.router, spawn)
+        self.inbound = Inbound(node)
         self.connections.verbs["dc"] = self.inbound.handle
         self.metrics += [self.outbound.samples, self.inbound.samples]
         self.linking = Linking(node, settings, identity, self.connections, spawn)
@@ -103,11 +104,13 @@ class Federation:
 
     def attach(self, dispatcher: Dispatcher) -> None:
         """Connect forwarding to the dispatcher of this server's requests. Call this before the listeners start."""
-        dispatcher.forward, self.inbound.dispatcher = self.outbound.handle, dispatcher
+        dispatcher.forward = self.outbound.handle
+        self.inbound.dispatcher = dispatcher
 
     def _add_imports(self, node: ServerNode, spawn: Spawn, directory: Path | None) -> None:
         imports = self.imports = Imports(node, self.connections, spawn, directory)
-        self.connections.verbs[IMPORT], self.outbound.verbs[IMPORT] = imports.exporter.serve, imports.relay
+        self.connections.verbs[IMPORT] = imports.exporter.serve
+        self.outbound.verbs[IMPORT] = imports.relay
         self.connections.peer_verbs.add(IMPORT)
         self.table |= imports.wants.table
         self.tasks["confirmations of imports"] = imports.confirmations.run
@@ -118,7 +121,8 @@ class Federation:
         self.tasks["trust bundles"] = trust.run
 
     def _add_failover(self, node: ServerNode, peers: Peers, authorizers: TokenAuthorizers | None) -> None:
-        connections, replication = self.connections, self.replication
+        connections = self.connections
+        replication = self.replication
         overrides = Overrides(node, connections, replication.follower)
         succession = self.succession = Succession(node, connections, replication, has_acls=authorizers is not None)
         promotions = Promotions(node, connections, self.router, self.outbound, replication, authorizers)

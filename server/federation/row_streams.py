@@ -25,7 +25,8 @@ def in_chunks(items: Iterable[T], size_of: Callable[[T], int], count_max: int, b
     for item in items:
         if chunk and (len(chunk) >= count_max or size + size_of(item) > bytes_max):
             yield chunk
-            chunk, size = [], 0
+            chunk = []
+            size = 0
         chunk.append(item)
         size += size_of(item)
     if chunk:

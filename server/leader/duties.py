@@ -34,9 +34,11 @@ TOMBSTONE_S = 15 * 60.0
 #: The interval at which the current index is sampled, to date tombstones.
 NOTED_EVERY_S = 60.0
 #: The number of tombstones that one log entry reaps (0.6 ms), and the number of such entries per round.
-REAPED_AT_ONCE, REAPS_AT_ONCE = 128, 16
+REAPED_AT_ONCE = 128
+REAPS_AT_ONCE = 16
 #: The interval and the batch size for writing coordinates, which nobody waits for.
-COORDINATES_EVERY_S, COORDINATES_AT_ONCE = 5.0, 256
+COORDINATES_EVERY_S = 5.0
+COORDINATES_AT_ONCE = 256
 #: A staged restore is dropped after this long without a new chunk.
 STAGED_S = 120.0
 
@@ -76,8 +78,12 @@ class LeaderDuties:
 
         Setting `wake` starts a round early.
         """
-        self._node, self._wake, self.health, self.sessions = node, wake, health, sessions
-        self._ensure_roots, self._duties = ensure_roots, tuple(duties)
+        self._node = node
+        self._wake = wake
+        self.health = health
+        self.sessions = sessions
+        self._ensure_roots = ensure_roots
+        self._duties = tuple(duties)
         self._leading = False
         self._prepared = False
         #: True once this server, as the leader, has written whatever was missing of the initial state.
@@ -96,7 +102,8 @@ class LeaderDuties:
 
     def locate(self, coordinate: CoordinateRow) -> bool:
         """Queue a node's coordinate for the next batch. Return False if there is no such node."""
-        node, tables = self._node, self._node.store.tables
+        node = self._node
+        tables = self._node.store.tables
         if not node.is_leader:
             raise NoLeader
         node.level.check(UpdateCoordinates.kind, {})
@@ -173,7 +180,9 @@ class LeaderDuties:
     async def _log_coordinates(self, now: float) -> None:
         if not self._coordinates or now - self._coordinates_at < COORDINATES_EVERY_S:
             return
-        told, self._coordinates_at, self._coordinates = self._coordinates, now, {}
+        told = self._coordinates
+        self._coordinates_at = now
+        self._coordinates = {}
         news: list[CoordinateRow] = []
         async for rows in in_slices(told.values()):
             news += [row for row in rows if self._node.store.tables.coordinates.get(row.node.lower()) != row]

@@ -32,23 +32,29 @@ SILENT_S = 2.0
 BACK_S = 1.5
 #: A trial's number of probe rounds, their interval, and the wait after the last. Probes overlap, because on a lossy
 #: link a handshake takes longer than a round.
-ROUNDS, ROUND_S, VERDICT_S = 4, 0.45, 0.7
+ROUNDS = 4
+ROUND_S = 0.45
+VERDICT_S = 0.7
 #: The number of other agents that probe indirectly in each round, besides the leader.
 WITNESSES = 3
 #: The rate and burst of probe rounds across all trials, since each may cost the leader a handshake. The burst lets a
 #: leader that plans only twice a second reach the rate.
-ROUNDS_EACH_SECOND, ROUNDS_AT_ONCE = 200.0, 100.0
+ROUNDS_EACH_SECOND = 200.0
+ROUNDS_AT_ONCE = 100.0
 #: If more than this share of the fleet is suspect, the network is the likely cause, so each gets a second trial after
 #: RETRY_S.
-SUSPECTS_MAX_SHARE, RETRY_S = 0.05, 2.0
+SUSPECTS_MAX_SHARE = 0.05
+RETRY_S = 2.0
 #: Above both that share and this number of suspects, the probes themselves are a significant load.
 CROWD = 50
 #: This many silent nodes suggest overload, until CALM_S after their number has fallen.
-SEVERAL, CALM_S = 10, 10.0
+SEVERAL = 10
+CALM_S = 10.0
 #: A node that has been silent for this long no longer counts as slow, even if its port is open.
 SLOW_MAX_S = 60.0
 #: The rate and burst of port checks before trials. Each costs the leader about a tenth of a probe.
-CHECKS_EACH_SECOND, CHECKS_AT_ONCE = 400.0, 200.0
+CHECKS_EACH_SECOND = 400.0
+CHECKS_AT_ONCE = 200.0
 #: A longer gap between plans means that the leader stalled. Its probes were late, and responses may be unread.
 STALL_S = 1.0
 #: After an election every agent gets this long to be heard again: its server may be the one that died.
@@ -152,7 +158,8 @@ class FailureDetector:
         or if the node is a server.
         """
         if at > self.heard_at.get(node, -math.inf):
-            self.heard_at[node], self._via[node] = at, server
+            self.heard_at[node] = at
+            self._via[node] = server
 
     def answered(self, node: Node, now: float) -> None:
         """Record that `node` responded to a probe.
@@ -219,10 +226,13 @@ class FailureDetector:
         Return how many of `members` have the status "alive". `fleet` is the total number of members in the cluster.
         """
         self._respite_s = respite_s(fleet)
-        alive, lately, heard_at = 0, now - SILENT_S - self._respite_s, self.heard_at
+        alive = 0
+        lately = now - SILENT_S - self._respite_s
+        heard_at = self.heard_at
         has_suspects = bool(self.suspects)
         for member in members:
-            node, is_alive = (member.name, member.key_hash), member.status == "alive"
+            node = (member.name, member.key_hash)
+            is_alive = member.status == "alive"
             alive += is_alive
             if is_alive and heard_at.get(node, -math.inf) < lately and now > self._excused_until(node, fleet, now):
                 self._suspect(node, member, fleet, now)
@@ -248,7 +258,8 @@ class FailureDetector:
         A node gets this grace period if it announced a restart, is new to this leader, or is reconnecting to another
         server.
         """
-        last, until = self.heard_at.get(node, -math.inf), -math.inf
+        last = self.heard_at.get(node, -math.inf)
+        until = -math.inf
         announced = self._restarting.get(node[1])
         if announced is not None and last < announced + PARTING_S:  # otherwise the restarted agent was heard
             until = announced + RESTART_S
@@ -278,7 +289,8 @@ class FailureDetector:
             self._doubted_at = now
         if self.suspects >= SEVERAL:
             self._several_at = now
-        self._planned_at, self._is_crowded = now, too_many > CROWD
+        self._planned_at = now
+        self._is_crowded = too_many > CROWD
         plan = Plan([], [], [], too_many)
         # Serve running trials first, or none would finish while more nodes fall silent.
         self._continue_trials(plan, servers, now)
@@ -337,11 +349,14 @@ class TokenBucket:
     __slots__ = ("_at", "_at_once", "_each_second", "_left")
 
     def __init__(self, each_second: float, at_once: float) -> None:
-        self._each_second, self._at_once = each_second, at_once
-        self._left, self._at = at_once, -math.inf
+        self._each_second = each_second
+        self._at_once = at_once
+        self._left = at_once
+        self._at = -math.inf
 
     def takes(self, now: float) -> bool:
-        self._left, self._at = min(self._at_once, self._left + (now - self._at) * self._each_second), now
+        self._left = min(self._at_once, self._left + (now - self._at) * self._each_second)
+        self._at = now
         if self._left < 1:
             return False
         self._left -= 1
@@ -349,7 +364,8 @@ class TokenBucket:
 
 
 #: Per server: the number of agents that act as indirect probers, and the most probes per second for each.
-WITNESSES_MAX, ASKED_EACH_SECOND = 64, 8.0
+WITNESSES_MAX = 64
+ASKED_EACH_SECOND = 8.0
 
 
 class ProberRotation:

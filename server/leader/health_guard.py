@@ -38,7 +38,8 @@ class Ages:
 
         Return None if no failure is that old.
         """
-        losses, seen = store.tables.losses_by_age, self._seen
+        losses = store.tables.losses_by_age
+        seen = self._seen
         if losses and losses[-1][0] > self._newest:
             self._newest = losses[-1][0]
             seen.append((now, self._newest))
@@ -54,10 +55,12 @@ class Ages:
 
 
 async def keep_guard(node: ServerNode) -> None:
-    ages, told = Ages(), RateLimited(log, TELL_EVERY_S)
+    ages = Ages()
+    told = RateLimited(log, TELL_EVERY_S)
     while True:
         await asyncio.sleep(LOOK_EVERY_S)
-        due, tables = ages.due(node.store, node.clock()), node.tables
+        due = ages.due(node.store, node.clock())
+        tables = node.tables
         if not node.is_leader:
             continue
         if tables.held:

@@ -88,19 +88,27 @@ class NodeHealth:
         `start_port_check` a port check (`Probing.check_port`). `has_agent` tells whether an agent has ever run on this
         host.
         """
-        self._node, self._wake, self._sessions, self._probe = node, wake, sessions, probe
-        self._remove_server, self._is_leaving = remove_server, is_leaving
-        self._has_agent, self._start_round, self._start_port_check = has_agent, start_round, start_port_check
+        self._node = node
+        self._wake = wake
+        self._sessions = sessions
+        self._probe = probe
+        self._remove_server = remove_server
+        self._is_leaving = is_leaving
+        self._has_agent = has_agent
+        self._start_round = start_round
+        self._start_port_check = start_port_check
         self._liveness = FailureDetector()
         self._followers: dict[str, tuple[bool, bool]] = {}  # id -> (has_agent, has_witnesses)
         self._compared = self._looked_at = 0  # the slice to compare next; the last round's index
-        self._doubted, self._postponed = RateLimited(log, 60.0), RateLimited(log, 60.0)
+        self._doubted = RateLimited(log, 60.0)
+        self._postponed = RateLimited(log, 60.0)
         self._parting: dict[str, float] = {}  # key of a leaving node -> until when it is ignored
         self._replaced = (0, math.inf)  # the index of the last restore; when its grace period ends
         self._last_report = 0.0
         self._changing = asyncio.Lock()  # keeps a duty's write about a member from following its leave
         self._unused_since: dict[str, float] = {}  # by the hash of the key
-        self._refused, self._forgotten = RateLimited(log, 60.0), RateLimited(log, 60.0)
+        self._refused = RateLimited(log, 60.0)
+        self._forgotten = RateLimited(log, 60.0)
         self._refused_until: dict[str, float] = {}  # by member name
 
     def became_leader(self, now: float) -> None:
@@ -260,7 +268,9 @@ class NodeHealth:
     # -- on the leader ----------------------------------------------------------------------------------------
 
     async def check(self) -> None:
-        node, liveness, now = self._node, self._liveness, self._node.clock()
+        node = self._node
+        liveness = self._liveness
+        now = self._node.clock()
         self._parting = {key: until for key, until in self._parting.items() if now < until}
         async for ages in in_slices(self._sessions()):
             self.heard_ago(ages)
@@ -268,11 +278,13 @@ class NodeHealth:
         members = list(node.store.tables.members.rows.values())
         changes: list[_Change] = []
         unused: list[MemberRow] = []
-        alive, slices = 0, len(members) // SLICE + 1
+        alive = 0
+        slices = len(members) // SLICE + 1
         turn = self._compared = (self._compared + COMPARED_SLICES) % slices
         index, self._looked_at = self._looked_at, node.store.index
         async for part in in_slices(members):
-            now, turn = node.clock(), turn + 1
+            now = node.clock()
+            turn = turn + 1
             alive += liveness.look(part, len(members), now)
             if turn % slices >= COMPARED_SLICES:
                 part = [m for m in part if m.modify_index > index or m.status != "alive"]
@@ -429,7 +441,8 @@ class NodeHealth:
             await self._register(member, status == "alive")
 
     async def _register(self, member: MemberRow, alive: bool) -> None:
-        tables, service = self._node.store.tables, None
+        tables = self._node.store.tables
+        service = None
         if member.role == "server":
             service = {
                 "id": "consul",

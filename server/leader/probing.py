@@ -43,7 +43,9 @@ class Probing:
     def __init__(
         self, node: ServerNode, context: Callable[[], ssl.SSLContext], is_heard: Callable[[Peer], bool]
     ) -> None:
-        self._node, self._context, self._is_heard = node, context, is_heard
+        self._node = node
+        self._context = context
+        self._is_heard = is_heard
         self._rota = ProberRotation()
         self._witnesses: dict[str, tuple[Peer, ServedBytes]] = {}
         self._awaited: dict[tuple[str, bytes], asyncio.Future[bytes]] = {}  # by witness and nonce
@@ -63,7 +65,8 @@ class Probing:
         Call `alive` when the first response arrives. If the node is about to be declared failed, also check its port,
         and call `port_is_open` if the port accepts connections.
         """
-        member, has_answered = round_.member, False
+        member = round_.member
+        has_answered = False
         self._node.counts["probe_rounds"] += 1
 
         def answered() -> None:
@@ -105,7 +108,8 @@ class Probing:
         """
         if peer.role != "server":
             raise Denied("only servers may request a probe")
-        member, nonce = self._node.store.tables.members.get(args["name"]), args["nonce"]
+        member = self._node.store.tables.members.get(args["name"])
+        nonce = args["nonce"]
         if type(nonce) is not bytes or len(nonce) != NONCE_BYTES:
             raise BadRequest(f"a nonce has {NONCE_BYTES} bytes")
         return b"" if member is None else await self._order(member, nonce)

@@ -30,7 +30,8 @@ class SessionExpiry:
     """The leader's session TTL timers. `wake` makes the leader's task loop run again early."""
 
     def __init__(self, node: ServerNode, wake: Callable[[], None]) -> None:
-        self._node, self._wake = node, wake
+        self._node = node
+        self._wake = wake
         self._renewed: dict[str, None] = {}
 
     def renew(self, session_id: str) -> SessionRow | None:
@@ -55,8 +56,10 @@ class SessionExpiry:
         a TTL. `closed_ms` is the remaining lock-delay.
         """
         node = self._node
-        about, now = about_lock(node.store.tables, key), node.clock()
-        session, ends_in_ms = about["session"], None
+        about = about_lock(node.store.tables, key)
+        now = node.clock()
+        session = about["session"]
+        ends_in_ms = None
         if session is not None and session.ttl_ms:
             unseen_ms = (now - node.session_seen.get(session.id, now)) * 1000
             ends_in_ms = max(0, round(session.ttl_ms * TTL_FACTOR - unseen_ms))
@@ -66,11 +69,13 @@ class SessionExpiry:
     async def log_renewals(self) -> None:
         """Write the session renewals since the previous call to the Raft log."""
         if self._renewed:
-            ids, self._renewed = tuple(self._renewed), {}
+            ids = tuple(self._renewed)
+            self._renewed = {}
             await self._node.own_write(RenewSessions(ids=ids), hold_s=2)
 
     async def expire(self, now: float) -> None:
-        node, expired = self._node, list[SessionRow]()
+        node = self._node
+        expired = list[SessionRow]()
         if phase_of(node.store.tables).is_consul_home:  # the renewals go there
             return
         async for rows in in_slices(list(node.store.tables.sessions.rows.values())):

@@ -131,7 +131,8 @@ def _removals(
     dead = [h.seen.member for h in servers if h.dead_since is not None and now - h.dead_since >= stable_s]
     dead_voters = [m for m in dead if m.votes]
     steps = [_step("remove", m) for m in dead if not m.votes]
-    count, lost = sum(h.seen.member.votes for h in servers), len(dead_voters)
+    count = sum(h.seen.member.votes for h in servers)
+    lost = len(dead_voters)
     # Never remove more than a minority at once: a leader that cannot hear the others may itself be partitioned.
     if not lost or lost > (count - 1) // 2 or count - lost < config.min_quorum:
         return steps
@@ -201,8 +202,11 @@ class Autopilot:
         now: Callable[[], float] = time.monotonic,
         wall: Callable[[], float] = time.time,
     ) -> None:
-        self._node, self._roster, self._heartbeat_s = node, roster, heartbeat_s
-        self._now, self._wall = now, wall
+        self._node = node
+        self._roster = roster
+        self._heartbeat_s = heartbeat_s
+        self._now = now
+        self._wall = wall
         self._health: dict[str, Health] = {}
         self.rounds = 0  # health evaluations in this term
         self._refused = RateLimited(log, 60.0)
@@ -233,7 +237,8 @@ class Autopilot:
         await self._roster.sync_rows()
         servers = self._update_health()
         self.rounds += 1
-        waiting, rows = self._roster.waiting(), self._node.store.tables.members.rows
+        waiting = self._roster.waiting()
+        rows = self._node.store.tables.members.rows
         if not raft.members_committed:
             return
         invited = self._node.store.tables.invited_servers()
@@ -266,14 +271,16 @@ class Autopilot:
         return list(self._health.values())
 
     def _observe(self) -> list[Observation]:
-        raft, rows = self._node.raft, self._node.store.tables.members
+        raft = self._node.raft
+        rows = self._node.store.tables.members
         if raft is None or not raft.is_leader:
             raise NoLeader
         peers = {p.id: p for p in raft.peers()}
         last = max((p.match_index + p.lag_entries for p in peers.values()), default=raft.commit_index)
         found = []
         for member in raft.members:
-            row, peer = rows.get(member.name), peers.get(member.id)
+            row = rows.get(member.name)
+            peer = peers.get(member.id)
             known = row is not None and row.key_hash == member.key_hash
             found.append(
                 Observation(

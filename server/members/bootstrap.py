@@ -192,7 +192,8 @@ class Bootstrap:
                 for c in wanted:
                     state = self._call_state(c.address, c.kind)
                     if not state.busy and state.due <= self._now():
-                        state.busy, state.due = True, 0.0
+                        state.busy = True
+                        state.due = 0.0
                         tasks.start(f"{c.kind} {c.address}", self._ask(c, call, state, period_s, call_timeout_s))
                 if self.committed is None:
                     await self._sleep(period_s)
@@ -230,7 +231,8 @@ class Bootstrap:
         write_durably(self._path, dump(stored))
 
     async def _ask(self, c: Call, call: Ask, state: _CallState, period_s: float, timeout_s: float) -> None:
-        began, delay_s = self._now(), period_s
+        began = self._now()
+        delay_s = period_s
         try:
             # The timeout grows, or servers that start together on a busy machine would time out and retry forever.
             async with asyncio.timeout(timeout_s * 2 ** min(state.failures, LONGER_MAX)):
@@ -265,7 +267,8 @@ class Bootstrap:
             reason = e.message if isinstance(e, RostraError) else explain(e)
             level("server cannot be reached", key=c.address, address=c.address, reason=reason)
         finally:
-            state.busy, state.tried = False, True
+            state.busy = False
+            state.tried = True
             # A hello that became due during the call stays due.
             state.due = 0.0 if state.due < 0 else self._now() + delay_s
             self._wake.set()

@@ -34,7 +34,8 @@ REFUSE = "bootstrap.refuse"
 KINDS = (HELLO, PREPARE, COMMIT, REFUSE)
 #: The join request. `roster.py` answers it, not this protocol.
 JOIN = "bootstrap.join"
-WAITING, MEMBER = "waiting", "member"
+WAITING = "waiting"
+MEMBER = "member"
 #: How long a server counts as present after it responded, or three times its response time if that is longer.
 FRESH_S = 2.0
 #: After this long, the other members take over from a silent proposer. If other servers could bootstrap the cluster
@@ -118,7 +119,8 @@ class BootstrapProtocol:
         self.existing: Peer | None = None  # a server of an existing cluster; if set, never bootstrap
         self.leader = ""  # the address of that cluster's leader, as its servers report it
         self.counted_on = ""  # a server of that cluster that lists us as a voter although we have no Raft log
-        self._suffrage, self._version = suffrage, version
+        self._suffrage = suffrage
+        self._version = version
         self.twin = ""  # address of another process with our node id
         self._has_data = has_data
         self.instance = instance or str(uuid.uuid4())
@@ -173,7 +175,9 @@ class BootstrapProtocol:
         if address:
             peer.reached_at, peer.address, peer.fresh_s = now, address, max(FRESH_S, 3 * took_s)
         elif before is not None:
-            peer.reached_at, peer.address, peer.fresh_s = before.reached_at, before.address, before.fresh_s
+            peer.reached_at = before.reached_at
+            peer.address = before.address
+            peer.fresh_s = before.fresh_s
         self.peers[key_hash] = peer
         if peer.cluster_id and not self._is_mine(peer.cluster_id) and peer.info.datacenter == self.me.datacenter:
             self.existing = peer
@@ -213,7 +217,8 @@ class BootstrapProtocol:
         return stored, {**self.hello(stored), "ok": not reason, "reason": reason}
 
     def _answer_prepare(self, proposal: Membership, key_hash: str) -> tuple[Stored, str]:
-        stored, cluster_id = self.stored, proposal.cluster_id
+        stored = self.stored
+        cluster_id = proposal.cluster_id
         if not proposal.has_key(key_hash):
             raise Denied("only a member of the proposed cluster may propose it")
         if not proposal.has_key(self.me.key_hash):
@@ -286,8 +291,10 @@ class BootstrapProtocol:
 
     def handle_join_reply(self, reply: Mapping[str, object], key_hash: str) -> Stored:
         """Return the state to store after a response to JOIN. Raises BadRequest if the response is inconsistent."""
-        self.leader, self.counted_on = text(reply, "leader") if reply.get("leader") else "", ""
-        existing, stored = self.existing, self.stored
+        self.leader = text(reply, "leader") if reply.get("leader") else ""
+        self.counted_on = ""
+        existing = self.existing
+        stored = self.stored
         if reply.get("state") != MEMBER or existing is None or stored.prepared or stored.committed:
             return stored
         membership = parse_membership(reply.get("membership"))
@@ -458,7 +465,8 @@ class BootstrapProtocol:
             )
         fresh = [p for p in self.peers.values() if self._is_fresh(p, now)]
         for peer in fresh:
-            info, where = peer.info, peer.address
+            info = peer.info
+            where = peer.address
             if info.datacenter != me.datacenter:
                 event = "ignoring a server of another datacenter"
                 obstacle(

@@ -42,10 +42,12 @@ REFUSED_S = 1.0
 REFUSED_MAX = 1024
 #: The burst and the rate per second of new names from one address, on each server. A whole datacenter may be deployed
 #: at once from behind one NAT address.
-BURST, EACH_SECOND = 256, 1.0
+BURST = 256
+EACH_SECOND = 1.0
 SOURCES_MAX = 4096
 #: The cluster-wide limit on names that were enrolled but never used, and the interval at which they are counted.
-UNUSED_MAX, COUNT_EVERY_S = 1024, 1.0
+UNUSED_MAX = 1024
+COUNT_EVERY_S = 1.0
 #: The number of previous holders of names that are remembered, to tell them why they are refused.
 TAKEN_MAX = 1024
 #: The timeout for asking other servers whether a node is connected to them.
@@ -87,11 +89,17 @@ class Enrolment:
         on_enrolled: Callable[[], None],
         now: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._node, self._settings, self._now = node, settings, now
-        self._server_id, self._on_enrolled = server_id, on_enrolled
-        self._holds, self._others, self._probe = holds, others, probe
+        self._node = node
+        self._settings = settings
+        self._now = now
+        self._server_id = server_id
+        self._on_enrolled = on_enrolled
+        self._holds = holds
+        self._others = others
+        self._probe = probe
         self._pace = EnrolmentLimiter()
-        self._unused, self._counted_at = 0, float("-inf")
+        self._unused = 0
+        self._counted_at = float("-inf")
         # (name, previous key) -> (new key, time of the change in ms)
         self._taken: LimitedMap[tuple[str, str], tuple[str, int]] = LimitedMap(TAKEN_MAX)
         # (name, key) -> (expiry, reason). Caching the exception itself would keep connections alive through its frames.
@@ -103,7 +111,8 @@ class Enrolment:
         Before a name passes to another key, its current holder is normally probed, to make sure that it is down. Pass
         the holder's key hash as `gone` to skip that probe, if `displace_holder` has just found it down.
         """
-        s, about = self._settings, self._about(peer)
+        s = self._settings
+        about = self._about(peer)
         if peer.local:
             if peer.name != s.node_name:
                 raise Conflict(f"the server of this host is called {s.node_name}, not {peer.name}")

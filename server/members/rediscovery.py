@@ -64,10 +64,18 @@ class Rediscovery:
         accept_introduction: Callable[[ServerInfo, Mapping[str, object], str], bool],
         now: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._node, self._raft, self._peers = node, raft, peers
-        self._host, self._port = host, port
-        self._candidates, self._join_request, self._ask = candidates, join_request, ask
-        self._moved, self._introduce, self._accept_introduction, self._now = moved, introduce, accept_introduction, now
+        self._node = node
+        self._raft = raft
+        self._peers = peers
+        self._host = host
+        self._port = port
+        self._candidates = candidates
+        self._join_request = join_request
+        self._ask = ask
+        self._moved = moved
+        self._introduce = introduce
+        self._accept_introduction = accept_introduction
+        self._now = now
         self._lacks_leader_since: float | None = None
         self._follows_since = self._all_reachable_at = self._searched_at = now()
         self._has_asked = False
@@ -121,7 +129,8 @@ class Rediscovery:
     def _should_search(self) -> bool:
         """Return whether it is time to search for an unreachable member."""
         now = self._now()
-        me, caller = self._node.node_id, self._peers.client
+        me = self._node.node_id
+        caller = self._peers.client
         if self._raft.leader_id is not None and all(m.id == me or caller(m.id) for m in self._raft.members):
             self._all_reachable_at = now
         return self.misses_others() and now - self._searched_at > SEARCH_EVERY_S
@@ -129,7 +138,8 @@ class Rediscovery:
     # -- address changes ----------------------------------------------------------------------------------------
 
     async def _report_address(self) -> None:
-        me, leader_id = self._me(), self._raft.leader_id
+        me = self._me()
+        leader_id = self._raft.leader_id
         if me is None or leader_id is None or (me.host, me.port) == (self._host, self._port):
             return
         try:

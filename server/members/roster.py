@@ -137,15 +137,22 @@ class Roster:
         introduce: Callable[[Members], None],
         now: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._node, self._serf_port, self._version = node, serf_port, version
+        self._node = node
+        self._serf_port = serf_port
+        self._version = version
         self._serf_ports: dict[str, int] = {}  # by server id
-        self._hello, self._hint, self._where, self._introduce, self._now = hello, hint, where, introduce, now
+        self._hello = hello
+        self._hint = hint
+        self._where = where
+        self._introduce = introduce
+        self._now = now
         self._waiting: dict[str, Waiting] = {}
         # by autopilot: id -> (name, address, when)
         self._removed: LimitedMap[str, tuple[str, str, float]] = LimitedMap(REMOVED_MAX)
         self._change = ""  # describes the change in progress
         self._removing = asyncio.Lock()  # serializes removals, which have several steps
-        self._refused, self._announced = RateLimited(log, 60.0), RateLimited(log, 1.0)
+        self._refused = RateLimited(log, 60.0)
+        self._announced = RateLimited(log, 1.0)
         self._versions: dict[str, str] = {node.node_id: version}
         #: The names of servers that an operator is removing. Hearing from them must not mark them alive.
         self.leaving: set[str] = set()
@@ -195,7 +202,8 @@ class Roster:
 
         They are sent to a peer whose Raft configuration may not list this server.
         """
-        raft, ca_key_pem = self._node.raft, self._node.store.secret(CLUSTER_CA_KEY)
+        raft = self._node.raft
+        ca_key_pem = self._node.store.secret(CLUSTER_CA_KEY)
         if raft is None or not ca_key_pem:
             return {}
         return introduce(self._membership(raft), self._hello()["key_hash"], ca_key_pem)
@@ -205,7 +213,8 @@ class Roster:
 
         Call this only while there is no leader. Return whether the proof was valid. Raises BadRequest.
         """
-        me, cluster_id = self._hello()["key_hash"], self._node.cluster_id
+        me = self._hello()["key_hash"]
+        cluster_id = self._node.cluster_id
         # During a CA rotation, one of the two servers may be a step ahead of the other.
         keys = [key for name in (CLUSTER_CA_KEY, NEXT_CA_KEY, FORMER_CA_KEY) if (key := self._node.store.secret(name))]
         found = (introduced(message, key_hash, me=me, cluster_id=cluster_id, ca_key_pem=key) for key in keys)
@@ -262,7 +271,8 @@ class Roster:
             del self._waiting[key_hash]
 
     def _admission_problem(self, new: Waiting) -> str:
-        raft, name = self._leading(), new.name
+        raft = self._leading()
+        name = new.name
         for member in raft.members:
             if member.name == name:
                 return (
@@ -305,7 +315,8 @@ class Roster:
 
     async def admit(self, *, name: str = "", node_id: str = "") -> Member:
         """Admit a waiting server as a learner or a replica. Raises NotFound, Conflict, NoLeader or Timeout."""
-        raft, until = self._leading(), self._now() + SOON_S
+        raft = self._leading()
+        until = self._now() + SOON_S
         if not (name or node_id):
             raise BadRequest("specify the server to admit by its name or id")
         while not (found := [w for w in self.waiting() if name in ("", w.name) and node_id in ("", w.node_id)]):
@@ -477,7 +488,8 @@ class Roster:
 
         Raises NoLeader.
         """
-        raft, rows = self._leading(), self._node.store.tables.members
+        raft = self._leading()
+        rows = self._node.store.tables.members
         if not raft.members_committed or not self._node.store.cluster_id:
             return
         keys = {m.name: m.key_hash for m in raft.members}

@@ -44,7 +44,8 @@ RESET_FILE = "acl-bootstrap-reset"
 #: Expired tokens that are deleted in one round of the leader's duties.
 ENDED_AT_ONCE = 64
 #: Rows that `who_can` evaluates before it yields to the event loop, and rows of each kind in its reply.
-ROWS_AT_ONCE, SHOWN_MAX = 16, 1000
+ROWS_AT_ONCE = 16
+SHOWN_MAX = 1000
 
 
 def reset_index(directory: Path) -> int:
@@ -71,7 +72,9 @@ class Acls:
     def __init__(
         self, node: ServerNode, authorizers: TokenAuthorizers, token_secrets: TokenSecrets, management: str = ""
     ) -> None:
-        self._node, self._authorizers, self._management = node, authorizers, management
+        self._node = node
+        self._authorizers = authorizers
+        self._management = management
         self._token_secrets = token_secrets
         self.table = method_table(
             handle(ACL_RESOLVE, self.resolve_token, anyone),
@@ -84,7 +87,8 @@ class Acls:
         """Initialize ACLs, create the management token, and delete expired tokens. The leader calls this
         periodically.
         """
-        node, tables = self._node, self._node.store.tables
+        node = self._node
+        tables = self._node.store.tables
         if node.level.in_force < BeginAcls.since:
             return
         state = tables.acl.get("")
@@ -127,7 +131,8 @@ class Acls:
         }
 
     async def own_token(self, peer: Peer, args: NoArguments, caller: Caller | None) -> OwnToken:
-        row, tables = self._authorizers.token(caller or Caller()), self._node.store.tables
+        row = self._authorizers.token(caller or Caller())
+        tables = self._node.store.tables
         found = [tables.policies.get(i) for i in row.policies] + [tables.roles.get(i) for i in row.roles]
         return {"token": tuple(row._replace(hash="")), "names": {one.id: one.name for one in found if one is not None}}
 
@@ -138,7 +143,8 @@ class Acls:
         row = tables.tokens.get(accessor) if accessor else self._authorizers.token(caller or Caller())
         if row is None:
             raise NotFound(f"no token has the AccessorID {accessor[:64]!r}")
-        authorizer, found = self._authorizers.rights(tables, row), list(granted(tables, row, self._node.datacenter))
+        authorizer = self._authorizers.rights(tables, row)
+        found = list(granted(tables, row, self._node.datacenter))
         winner = authorizer.decides(resource, name)
         return {
             "accessor": row.accessor,

@@ -46,7 +46,8 @@ class Audit:
     """
 
     def __init__(self, node: ServerNode, directory: Path | None) -> None:
-        self._node, self._directory = node, directory
+        self._node = node
+        self._directory = directory
         self._trail = None
         self.retire: Callable[[Path], None] = delete
         if directory is not None:

@@ -10,7 +10,9 @@ from rostra.server.methods.node_reports import LatestReports
 from rostra.wire.errors import BadRequest
 
 KEPT_S = 30.0
-ROWS_MAX, OF_NODE_MAX, COUNTS_MAX = 20_000, 256, 32
+ROWS_MAX = 20_000
+OF_NODE_MAX = 256
+COUNTS_MAX = 32
 
 #: The service that was called, its subset, a name for the proxy's process, and its counters.
 Row = tuple[str, str, str, tuple[int, ...]]

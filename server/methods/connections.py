@@ -41,7 +41,8 @@ log = get("connections")
 #: Timeout for one host's response.
 HOST_S = 5.0
 #: Concurrent queries per server (listing and closing count separately), and hosts that one query asks at a time.
-AT_ONCE_MAX, HOSTS_AT_ONCE = 8, 64
+AT_ONCE_MAX = 8
+HOSTS_AT_ONCE = 64
 #: Limit on the total size of the rows from one server's agents.
 _ROWS_BYTES_MAX = 1 << 20
 #: Replaces the name of a node that the caller may not read.
@@ -57,7 +58,8 @@ class Connections:
         servers: Callable[[], Sequence[tuple[str, RpcClient]]],
         is_heard: Callable[[Peer], bool],
     ) -> None:
-        self._node, self._servers = node, servers
+        self._node = node
+        self._servers = servers
         self._hosts = Hosts(is_heard, host_s=HOST_S, at_once=HOSTS_AT_ONCE)
         self._under_way = Counter[bool]()  # by `ends`, so that listing cannot block closing
         self.table = method_table(
@@ -81,12 +83,16 @@ class Connections:
 
         If the request comes from another server, query only the agents that are connected to this server.
         """
-        source, destination, only, ends = args["source"], args["destination"], args["node"], args["ends"]
+        source = args["source"]
+        destination = args["destination"]
+        only = args["node"]
+        ends = args["ends"]
         if type(ends) is not bool or any(type(one) is not str or len(one) > 255 for one in (source, destination, only)):
             raise BadRequest("source, destination and node are names of at most 255 characters")
         if self._under_way[ends] >= AT_ONCE_MAX:
             raise Timeout("the server is handling too many queries about connections; try again")
-        can, responses = self._node.can(caller), ConnectionsByNode()
+        can = self._node.can(caller)
+        responses = ConnectionsByNode()
         self._under_way[ends] += 1
         try:
             services, hides = await self._services_by_host(can, only, ends)
@@ -126,7 +132,9 @@ class Connections:
         """
         if only and not can.node_read(only):
             raise Denied(f"{DENIED}: this needs node:read on {only}")
-        tables, found, hides = self._node.tables, dict[str, set[str]](), False
+        tables = self._node.tables
+        found = dict[str, set[str]]()
+        hides = False
         only = tables.node_name(only)
         may = can.service_write if ends else can.service_read
         for name in list(tables.meshed_for):

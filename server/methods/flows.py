@@ -39,7 +39,9 @@ from rostra.wire.scheduler import get_scheduler
 #: Timeout for one host's response.
 HOST_S = 7.0
 #: A query costs every host some work. Limits on running queries, admitted queries, and hosts asked at a time.
-AT_ONCE_MAX, WAITING_MAX, HOSTS_AT_ONCE = 4, 64, 32
+AT_ONCE_MAX = 4
+WAITING_MAX = 64
+HOSTS_AT_ONCE = 32
 #: A smaller clock skew is ignored.
 SKEW_MS = 2000
 _ANSWER_BYTES_MAX = 4 << 20
@@ -66,7 +68,8 @@ class _Merged:
 
         Raises ValueError, TypeError or KeyError if the response is malformed.
         """
-        tallies, question = self.tallies, self.question
+        tallies = self.tallies
+        question = self.question
         node = host if "node" in question.by and self.can.node_read(host) else ""
         unit_ms = 1 if question.is_live else question.span_s * 1000
         self.is_partial |= reply["is_partial"] is True
@@ -93,7 +96,8 @@ class _Merged:
 
         Yields to the event loop after each block.
         """
-        blocks, room = [], _ANSWER_BYTES_MAX
+        blocks = []
+        room = _ANSWER_BYTES_MAX
         for block in blocks_of(self.tallies.popitem() for _ in range(len(self.tallies))):
             room -= len(block)
             blocks += [block] * (room >= 0)
@@ -110,9 +114,11 @@ class Flows:
         servers: Callable[[], Sequence[tuple[str, RpcClient]]],
         is_heard: Callable[[Peer], bool],
     ) -> None:
-        self._node, self._servers = node, servers
+        self._node = node
+        self._servers = servers
         self._hosts = Hosts(is_heard, host_s=HOST_S, at_once=HOSTS_AT_ONCE)
-        self._room, self._waiting = asyncio.Semaphore(AT_ONCE_MAX), 0
+        self._room = asyncio.Semaphore(AT_ONCE_MAX)
+        self._waiting = 0
         self.table = method_table(
             handle_stream(FLOWS_QUERIES, self._hosts.hold, by_node_key),
             handle(FLOWS_RESPOND, self.answer, by_node_key),
@@ -145,7 +151,8 @@ class Flows:
             named = [*filter(can.node_read, sorted(silent)[:256])]
             hides = not sees_any or not sees_all(can, merged.question) or len(named) < min(len(silent), 256)
             skews = {node: skew_ms for node, skew_ms in merged.hosts.items() if skew_ms and can.node_read(node)}
-            now_ms, answered = self._node.wall_ms(), len(merged.hosts)
+            now_ms = self._node.wall_ms()
+            answered = len(merged.hosts)
             return GatheredFlows(
                 **await merged.packed(), hosts=skews, answered=answered, silent=named, now_ms=now_ms, hides=hides
             )
@@ -166,7 +173,9 @@ class Flows:
 
         The nodes are those that run a proxy of a service that the caller may read.
         """
-        tables, found, sees_any = self._node.store.tables, set[str](), can.service_read("")
+        tables = self._node.store.tables
+        found = set[str]()
+        sees_any = can.service_read("")
         # Only a destination's hosts know the authorization decisions about it.
         only = question.destination.lower() if question.only_denied or "decision" in question.by else ""
         for name in [only] if only in tables.meshed_for else list(tables.meshed_for):

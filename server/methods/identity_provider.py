@@ -26,13 +26,17 @@ from rostra.runtime.log import RateLimited, get
 PROVIDER_S = 8.0
 #: Keys and the discovery document are cached for KEYS_FRESH_S. While they cannot be fetched, the last copy is used
 #: until it is KEYS_STALE_S old.
-KEYS_FRESH_S, KEYS_STALE_S = 300.0, 24 * 3600.0
+KEYS_FRESH_S = 300.0
+KEYS_STALE_S = 24 * 3600.0
 #: A signature that no cached key verifies causes a fetch at once. Anybody can send one, so the rate is limited.
-REFETCH_BURST, REFETCH_EVERY_S = 5, 2.0
+REFETCH_BURST = 5
+REFETCH_EVERY_S = 2.0
 #: After a failed fetch, the URL is not requested for REST_S, or for STALE_REST_S if there is a copy to use meanwhile.
-REST_S, STALE_REST_S = 2.0, 10.0
+REST_S = 2.0
+STALE_REST_S = 10.0
 _CACHED_MAX = 256
-_BASIC, _POST = "client_secret_basic", "client_secret_post"
+_BASIC = "client_secret_basic"
+_POST = "client_secret_post"
 _SIGNATURE_ONLY = {f"verify_{what}": False for what in ("aud", "exp", "iat", "iss", "jti", "nbf", "sub")}
 
 
@@ -147,7 +151,8 @@ class Providers:
         secrets = settings.client_secret, quote_plus(settings.client_secret), basic.decode()
         errors = []
         for method in methods:
-            form, headers = dict(grant), {"Content-Type": "application/x-www-form-urlencoded"}
+            form = dict(grant)
+            headers = {"Content-Type": "application/x-www-form-urlencoded"}
             if method == _BASIC:
                 headers["Authorization"] = f"Basic {basic.decode()}"
             else:
@@ -220,10 +225,13 @@ class Providers:
 
         if settings.keys:
             return [_static_key(at, pem) for at, pem in enumerate(settings.keys)]
-        url, ca_pem = settings.jwks_url, settings.jwks_ca
+        url = settings.jwks_url
+        ca_pem = settings.jwks_ca
         if settings.discovery_url:
-            url, ca_pem = str(self.discovery(settings, deadline).get("jwks_uri", "")), settings.discovery_ca
-        listed, known = self._document(url, ca_pem, "keys", deadline, refetch=refetch)["keys"], []
+            url = str(self.discovery(settings, deadline).get("jwks_uri", ""))
+            ca_pem = settings.discovery_ca
+        listed = self._document(url, ca_pem, "keys", deadline, refetch=refetch)["keys"]
+        known = []
         for entry in listed if isinstance(listed, list) else ():
             with suppress(jwt.PyJWTError, AttributeError, LookupError, TypeError, ValueError):  # RFC 7517, 5: skip it
                 known.append(jwt.PyJWK(entry))
@@ -238,7 +246,8 @@ class Providers:
         If the provider is unreachable, an outdated cached copy is returned. `refetch` means that the caller has already
         tried the cached copy without success. In that case a failed fetch raises Unreachable instead.
         """
-        now, key = self._clock(), (url, ca_pem, required)
+        now = self._clock()
+        key = (url, ca_pem, required)
         with self._lock:
             cached = self._cache.setdefault(key, _Cached())
             age_s = now - cached.fetched_at
@@ -256,7 +265,8 @@ class Providers:
             except Unreachable as e:
                 cached.error, cached.rests_until = str(e), self._clock() + (STALE_REST_S if fallback else REST_S)
             else:
-                cached.document, cached.fetched_at = document, now
+                cached.document = document
+                cached.fetched_at = now
                 return document
         if fallback is None:
             raise Unreachable(cached.error)
@@ -315,7 +325,8 @@ def _oauth_error(body: bytes, secrets: tuple[str, ...]) -> str:
         found = _json_object("", body)
     except Unreachable:
         return ""
-    error, description = found.get("error"), found.get("error_description")
+    error = found.get("error")
+    description = found.get("error_description")
     if not error or not isinstance(error, str):
         return ""
     text = f"{error}: {description}" if description and isinstance(description, str) else error

@@ -51,7 +51,8 @@ from rostra.wire.rpc import RpcClient
 log = get("joining")
 
 #: Join attempts that each server remembers for `rostra join why`, and the timeout for asking another server.
-ATTEMPTS_MAX, ASK_S = 256, 2.0
+ATTEMPTS_MAX = 256
+ASK_S = 2.0
 TOO_MANY = "too many nodes have come from {} in a short time: try again in a moment"
 
 
@@ -68,9 +69,14 @@ class Joining:
         others: Callable[[], Iterable[tuple[str, RpcClient]]],
         has_acls: bool,
     ) -> None:
-        self._node, self._enrolment, self._certificates = node, enrolment, certificates
-        self._servers, self._others, self._has_acls = servers, others, has_acls
-        self._pace, self._refusals = EnrolmentLimiter(), RateLimited(log, 10.0)
+        self._node = node
+        self._enrolment = enrolment
+        self._certificates = certificates
+        self._servers = servers
+        self._others = others
+        self._has_acls = has_acls
+        self._pace = EnrolmentLimiter()
+        self._refusals = RateLimited(log, 10.0)
         self._attempts: deque[JoinAttempt] = deque(maxlen=ATTEMPTS_MAX)
         self.table = method_table(
             handle(NODE_JOIN, self.join, checked_by_handler),

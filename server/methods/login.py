@@ -67,9 +67,11 @@ if TYPE_CHECKING:
 log = get("acl")
 T = TypeVar("T")
 
-BEARER_CHARS_MAX, META_MAX = 16_384, 32
+BEARER_CHARS_MAX = 16_384
+META_MAX = 32
 #: Logins of one auth method that may be pending, and the size of the thread pool that only logins use.
-WAITING_MAX, THREADS = 64, 8
+WAITING_MAX = 64
+THREADS = 8
 #: How long a login waits for a thread. An agent gives up after 10 s.
 TURN_S = 6.0
 #: Logouts within this time are batched into one Raft entry, because each entry invalidates all agents' caches.
@@ -94,7 +96,9 @@ class Logins:
         log_out_at_primary: Callable[[Caller], Awaitable[None]],
         wall: Callable[[], float] = time.time,
     ) -> None:
-        self._node, self._authorizers, self._wall = node, authorizers, wall
+        self._node = node
+        self._authorizers = authorizers
+        self._wall = wall
         self._log_out_at_primary = log_out_at_primary
         self._providers = Providers()
         self._threads = ThreadPoolExecutor(THREADS, "login")
@@ -159,13 +163,15 @@ class Logins:
     async def oidc_url(self, peer: Peer, args: OidcStart, caller: Caller | None) -> str:
         method = self._method(args, "oidc")
         settings = read_settings(method.type, method.config or {})
-        redirect, meta = _text(args, "redirect", 2048), args.get("meta") or {}
+        redirect = _text(args, "redirect", 2048)
+        meta = args.get("meta") or {}
         if not _text(args, "nonce", 1024):
             raise BadRequest("missing ClientNonce: without it, anyone who sees the response could complete the login")
         if not _is_allowed(redirect, settings.redirects):
             raise BadRequest(f"unauthorized redirect_uri: {redirect[:200]}: it is not in AllowedRedirectURIs")
         provider = await self._claims(method, self._providers.discovery, settings)
-        verifier, nonce = secrets.token_urlsafe(48), secrets.token_urlsafe(24)
+        verifier = secrets.token_urlsafe(48)
+        nonce = secrets.token_urlsafe(24)
         kept = [method.name, redirect, verifier, nonce, _digest(_text(args, "nonce", 1024)), _checked(meta)]
         asked = {
             "response_type": "code",

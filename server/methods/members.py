@@ -62,7 +62,10 @@ class MemberMethods:
         learn_candidates: Callable[[list[str]], bool],
         holds: Callable[[str, str, float], bool],
     ) -> None:
-        self._node, self._leader, self._learn, self._holds = node, leader, learn_candidates, holds
+        self._node = node
+        self._leader = leader
+        self._learn = learn_candidates
+        self._holds = holds
         self.table = method_table(
             handle(REPORT_AGENTS, self.report_agents, by_node_key),
             handle(IS_AGENT_CONNECTED, self.is_agent_connected, by_node_key),

@@ -87,7 +87,8 @@ def _of_state(node: ServerNode) -> dict[str, float]:
 
 
 def _of_ca(active: RootRow, now_ms: int) -> dict[str, float]:
-    found, chain = {}, lives(active)
+    found = {}
+    chain = lives(active)
     for name, life in (("root", chain[0]), ("signing", chain[-1])):
         found[f"mesh.active-{name}-ca.expiry"] = (life.ends_ms - now_ms) / 1000
         found[f"mesh.active-{name}-ca.life_left"] = life.share_left(now_ms)

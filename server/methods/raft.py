@@ -35,7 +35,9 @@ from rostra.wire.methods.raft import (
 
 class RaftMethods:
     def __init__(self, node: ServerNode, roster: Roster, autopilot: Autopilot) -> None:
-        self._node, self._roster, self._autopilot = node, roster, autopilot
+        self._node = node
+        self._roster = roster
+        self._autopilot = autopilot
         self.table = method_table(
             handle(RAFT_CONFIGURATION, self.configuration, operator_read),
             handle(RAFT_WAITING, self.waiting, operator_read),
@@ -94,7 +96,8 @@ class RaftMethods:
     async def moved(self, peer: Peer, args: NewAddress, caller: Caller | None) -> Done:
         if peer.role != "server":
             raise Denied("only servers may report an address change")
-        host, port = text_in(args, "host", 253), args["port"]
+        host = text_in(args, "host", 253)
+        port = args["port"]
         about_node({"address": host}, "", "")
         if type(port) is not int or not 0 < port < 65536:
             raise BadRequest("invalid port")

@@ -13,7 +13,8 @@ from rostra.server.methods.node_reports import LatestReports
 from rostra.wire.refusals import REPORT_EVERY_S, Row
 
 KEPT_S = 3 * REPORT_EVERY_S
-ROWS_MAX, LISTED_MAX = 4096, 256
+ROWS_MAX = 4096
+LISTED_MAX = 256
 
 
 class Refusals(LatestReports[Row]):

@@ -35,7 +35,9 @@ def _service_read(can: Authorizer, tables: Tables, args: Arguments) -> bool:
 
 class ReportMethods:
     def __init__(self, node: ServerNode) -> None:
-        self._node, self._stats, self._refusals = node, canary_stats.CanaryStats(), Refusals()
+        self._node = node
+        self._stats = canary_stats.CanaryStats()
+        self._refusals = Refusals()
         self.table = method_table(
             handle(CANARY_REPORT, self.report_stats, by_node_key),
             handle(CANARY_STATS, self.list_stats, _service_read),
@@ -44,7 +46,8 @@ class ReportMethods:
         )
 
     async def report_stats(self, peer: Peer, args: NodeReport, caller: Caller | None) -> None:
-        member, rows = calling_node(self._node, peer, args), canary_stats.checked(args.get("rows"))
+        member = calling_node(self._node, peer, args)
+        rows = canary_stats.checked(args.get("rows"))
         take = partial(self._stats.take, member["name"], rows, time.monotonic())
         await self._node.forwarder.call(CANARY_REPORT, NodeReport(**member, rows=rows), caller, take, timeout_s=2.0)
 
@@ -53,7 +56,8 @@ class ReportMethods:
         return await self._node.forwarder.call(CANARY_STATS, args, caller, show, timeout_s=2.0)
 
     async def report_refusals(self, peer: Peer, args: NodeReport, caller: Caller | None) -> None:
-        member, rows = calling_node(self._node, peer, args), refusals.checked(args.get("rows"))
+        member = calling_node(self._node, peer, args)
+        rows = refusals.checked(args.get("rows"))
         take = partial(self._refusals.take, member["name"], rows, time.monotonic())
         await self._node.forwarder.call(REFUSALS_REPORT, NodeReport(**member, rows=rows), caller, take, timeout_s=2.0)
 

@@ -44,7 +44,8 @@ def _lock_read(can: Authorizer, tables: Tables, args: Arguments) -> bool:
 
 class SessionMethods:
     def __init__(self, node: ServerNode, leader: LeaderDuties) -> None:
-        self._node, self._leader = node, leader
+        self._node = node
+        self._leader = leader
         self.table = method_table(
             handle(SESSION_RENEW, self.renew, _session_write),
             handle(LOCK_STATE, self.lock_state, _lock_read),

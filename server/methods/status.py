@@ -38,7 +38,10 @@ class StatusMethods:
         startup: Startup,
     ) -> None:
         self._startup = startup
-        self._node, self._servers, self._metrics, self._settings = node, servers, metrics, settings
+        self._node = node
+        self._servers = servers
+        self._metrics = metrics
+        self._settings = settings
         self.table = method_table(
             handle(PING, self.ping, anyone),
             handle(STATUS_LEADER, self.leader, anyone),  # as in Consul

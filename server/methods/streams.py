@@ -50,7 +50,9 @@ class Streams:
     """Handlers for logs and snapshots. `secrets` are the cluster secrets, which seal private keys in snapshots."""
 
     def __init__(self, node: ServerNode, keys: SealKeys, secrets: Sequence[Secret]) -> None:
-        self._node, self._keys, self._secrets = node, keys, secrets
+        self._node = node
+        self._keys = keys
+        self._secrets = secrets
         self._may_copy = asyncio.Semaphore()
         self.table = method_table(
             handle_stream(SERVER_LOG, self.follow_log, self._agent_read),

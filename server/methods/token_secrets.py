@@ -43,7 +43,9 @@ class TokenSecrets:
     """
 
     def __init__(self, node: ServerNode, keys: SealKeys, wants_sealed: bool) -> None:
-        self._node, self._keys, self._wants_sealed = node, keys, wants_sealed
+        self._node = node
+        self._keys = keys
+        self._wants_sealed = wants_sealed
         self._opened: dict[TokenKeyRow, Secret] = {}
         self._is_outvoted = False  # when last asked, another server's setting was "hashed"
         self._settling = asyncio.Lock()
@@ -94,7 +96,8 @@ class TokenSecrets:
     async def _settle(self) -> None:
         async with self._settling:
             await self._open_keys()
-            node, tables = self._node, self._node.tables
+            node = self._node
+            tables = self._node.tables
             if not node.is_leader or not tables.acl.rows:
                 return
             has_sealed = bool(tables.token_keys.rows or tables.token_secrets.rows)
@@ -154,14 +157,16 @@ class TokenSecrets:
         return self._is_sealing_wanted
 
     async def _reveal(self, peer: Peer, args: Accessors, caller: Caller | None) -> dict[str, str] | None:
-        accessors, node = args["accessors"], self._node
+        accessors = args["accessors"]
+        node = self._node
         if len(accessors) > SECRETS_AT_ONCE_MAX:
             raise BadRequest(f"at most {SECRETS_AT_ONCE_MAX} secrets can be read at once")
         await node.barrier("default")  # a follower may not have a new token yet
         if not node.tables.token_keys.rows:
             return None
         await self._open_keys()
-        keys, found = {row.id: key for row, key in self._opened.items()}, {}
+        keys = {row.id: key for row, key in self._opened.items()}
+        found = {}
         for at, accessor in enumerate(accessors, 1):
             if at % SECRETS_PER_TURN == 0:
                 await asyncio.sleep(0)

@@ -41,8 +41,10 @@ from rostra.wire.scheduler import get_scheduler
 T = TypeVar("T")
 HOUR_MS = 3_600_000
 CHANGES_MAX = 200
-ASK_S, DIALS_MAX = 2.0, 4
-_AT_ONCE, _NAME_CHARS_MAX = 250, 256
+ASK_S = 2.0
+DIALS_MAX = 4
+_AT_ONCE = 250
+_NAME_CHARS_MAX = 256
 TAGS_MAX = 32
 
 
@@ -76,8 +78,11 @@ class UiSummaries:
         others: Callable[[], list[tuple[str, RpcClient]]],
         identity: NodeIdentity,
     ) -> None:
-        self._node, self._directory, self._others = node, directory, others
-        self._identity, self._dialling = identity, asyncio.Semaphore(DIALS_MAX)
+        self._node = node
+        self._directory = directory
+        self._others = others
+        self._identity = identity
+        self._dialling = asyncio.Semaphore(DIALS_MAX)
         self.table = method_table(
             handle(UI_CERTIFICATE, self.certificate, operator_read),
             handle(UI_CHANGES, self.changes, checked_by_handler),
@@ -104,7 +109,9 @@ class UiSummaries:
     async def _summaries(self, can: Authorizer, *, has_tags: bool, has_details: bool) -> dict[str, _Service]:
         """Summarize the readable services by name. A sidecar is not listed, but affects the health of its service."""
         await self._node.watches.until_fully_applied()
-        tables, sees_node, sees_service = self._node.tables, cache(can.node_read), cache(can.service_read)
+        tables = self._node.tables
+        sees_node = cache(can.node_read)
+        sees_service = cache(can.service_read)
         instances = list(tables.services.rows.values())
         ailing: dict[str, dict[str, int]] = {}  # by node, then by instance; "" is the node itself
         async for keys in self._in_slices(tables.ailing):
@@ -116,7 +123,8 @@ class UiSummaries:
             for row in rows:
                 if not (sees_node(row.node) and sees_service(row.name)):
                     continue
-                is_sidecar, on_node = row.kind == "connect-proxy", ailing.get(row.node)
+                is_sidecar = row.kind == "connect-proxy"
+                on_node = ailing.get(row.node)
                 name = mesh_destination(row) if is_sidecar else row.name
                 one = found.get(name) or found.setdefault(name, _Service())
                 if health := on_node and max(on_node.get("", 0), on_node.get(row.id, 0)):
@@ -142,7 +150,8 @@ class UiSummaries:
             yield items[at : at + _AT_ONCE]
 
     async def changes(self, peer: Peer, args: NoArguments, caller: Caller | None) -> Sequence[RowFields]:
-        can, since_ms = self._node.can(caller), self._node.wall_ms() - HOUR_MS
+        can = self._node.can(caller)
+        since_ms = self._node.wall_ms() - HOUR_MS
         found: list[RowFields] = []
         async for some in self._in_slices(reversed(self._node.store.recent)):
             for change in some:

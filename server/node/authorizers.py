@@ -106,7 +106,10 @@ class TokenAuthorizers:
     def __init__(
         self, store: Callable[[], Store], settings: AclSettings, datacenter: str, wall: Callable[[], float] = time.time
     ) -> None:
-        self._store, self._settings, self._datacenter, self._wall = store, settings, datacenter, wall
+        self._store = store
+        self._settings = settings
+        self._datacenter = datacenter
+        self._wall = wall
         self._of: tuple[Tables | None, int] = (None, -1)  # the state for which `_known` is valid
         # secret -> (authorizer, expiry, accessor)
         self._known: LimitedMap[str, tuple[PolicyAuthorizer, int, str]] = LimitedMap(KNOWN_MAX)

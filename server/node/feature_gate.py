@@ -63,7 +63,8 @@ class ClusterLevel:
 
     def announced(self) -> list[Announced]:
         """Return the feature level that each server announces, sorted by name."""
-        found, node = [], self._node
+        found = []
+        node = self._node
         for member in node.raft.members if node.raft is not None else ():
             peer = node.peer(member.id)
             if member.id == node.node_id:
@@ -79,7 +80,8 @@ class ClusterLevel:
 
         Runs on the leader. Raises RostraError if the write fails.
         """
-        common, before = self._common(), self.in_force
+        common = self._common()
+        before = self.in_force
         if common > before and common >= RaiseLevel.since:
             await self._node.own_write(RaiseLevel(level=common), hold_s=2)
             log.info("feature level raised", now=common, before=before)
@@ -91,11 +93,13 @@ class ClusterLevel:
     def check(self, kind: str, args: Mapping[str, Any]) -> None:
         """Raise Conflict if some server could not apply this command. The leader calls this before appending it."""
         if kind == RaiseLevel.kind:  # this command raises the level, so check what the servers announce now
-            needed, allowed = args["level"], self._common()
+            needed = args["level"]
+            allowed = self._common()
             if allowed < RaiseLevel.since:
                 raise self.too_early(kind, RaiseLevel.since)
         else:
-            needed, allowed = NEEDS.level(kind, args), self.in_force
+            needed = NEEDS.level(kind, args)
+            allowed = self.in_force
         if needed > allowed:
             raise self.too_early(kind, needed)
 

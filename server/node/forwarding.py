@@ -93,7 +93,8 @@ class Forwarder:
     """Runs a request on the leader, whether that is this server or another."""
 
     def __init__(self, node: Node, spawn: Spawn) -> None:
-        self._node, self._spawn = node, spawn
+        self._node = node
+        self._spawn = spawn
         self._loop = asyncio.get_running_loop()
         self._leader_changed = asyncio.Event()
         self._index_calls: list[asyncio.Future[int]] = []  # at most one for each consistency mode
@@ -289,8 +290,12 @@ class Write:
         `caller` is None for a server's own write. `hold_s` limits how long the write is retried.
         """
         self._node = node
-        self.origin, self.kind, self.args = origin, kind, args
-        self.actor, self.source, self.caller = actor, source, caller
+        self.origin = origin
+        self.kind = kind
+        self.args = args
+        self.actor = actor
+        self.source = source
+        self.caller = caller
         self.deadline = node.clock() + hold_s
         self.is_unknown = False  # an earlier attempt may have been applied
         self._refusal = _NO_LEADER  # why the last attempt failed

@@ -60,7 +60,8 @@ log = get("server")
 #: Expired lock-delays are purged only once there are this many.
 LOCK_DELAYS_MIN = 1024
 #: How long a replaced state is kept, and how many of its rows are freed per event loop step.
-FREED_AFTER_S, FREED_AT_ONCE = 60.0, 1000
+FREED_AFTER_S = 60.0
+FREED_AT_ONCE = 1000
 
 
 #: The AccessorID of the caller that the current task works for. Log entries name it beside the writing server.
@@ -102,13 +103,19 @@ class ServerNode:
         `acl_reset` returns the index in the ACL bootstrap reset file. `on_outdated` must end the process; it is called
         if this version cannot apply a log entry. `awaits_primary` rules out `is_unconnected`.
         """
-        self._authorize, self._who, self._accessor, self._spawn = authorize, who, accessor, spawn
+        self._authorize = authorize
+        self._who = who
+        self._accessor = accessor
+        self._spawn = spawn
         self.acl_reset = acl_reset
         self.seal_secret: Callable[[str, str], str] = lambda accessor, secret: ""
-        self.node_id, self.name, self.datacenter = node_id, name, datacenter
+        self.node_id = node_id
+        self.name = name
+        self.datacenter = datacenter
         self._configured_primary = primary_datacenter
         self._awaits_primary = awaits_primary
-        self.clock, self._wall = clock, wall
+        self.clock = clock
+        self._wall = wall
         self.store = Store() if store is None else store
         #: The cluster id for new entries. It comes from the bootstrap file, before the state knows it.
         self.cluster_id = ""
@@ -232,7 +239,8 @@ class ServerNode:
         Session timers restart, so a session may expire late but never early. Lock-delays are estimated from the
         leader's wall clock times in the state.
         """
-        now, wall_ms = self.clock(), self._wall() * 1000
+        now = self.clock()
+        wall_ms = self._wall() * 1000
         self.session_seen = dict.fromkeys(self.store.tables.sessions.rows, now)
         self.lock_delays = {
             hold.key: now + min(left_ms, hold.lock_delay_ms) / 1000
@@ -328,7 +336,8 @@ class ServerNode:
 
     def check_query(self, query: Query[object], caller: Caller | None) -> Authorizer:
         """Authorize a query and return the authorizer that filters its rows. Raises Denied."""
-        can, tables = self.can(caller), self.store.tables
+        can = self.can(caller)
+        tables = self.store.tables
         if can is not EVERYTHING and not query.allowed(can, tables):
             raise self.refused(caller, can, lambda can: query.allowed(can, tables), repr(query))
         return can
@@ -404,7 +413,8 @@ class ServerNode:
         The command's result is delivered to `outcome`. Raises NoLeader if this server is not the leader. Any other
         error means that the command was refused.
         """
-        raft, store = self.raft, self.store
+        raft = self.raft
+        store = self.store
         if raft is None or not raft.is_leader or not (store.cluster_id or kind == "cluster.bootstrap"):
             raise NoLeader
         if self.is_initializing and caller is not None:
@@ -440,7 +450,8 @@ class ServerNode:
                 command, args = logged, encode_value(logged)[1]
         if kind in TIMED:
             outcome = TimedOutcome(outcome, [self.timers[name] for name in TIMED[kind]])
-        cluster_id, at_ms = self.cluster_id, int(self._wall() * 1000)
+        cluster_id = self.cluster_id
+        at_ms = int(self._wall() * 1000)
         entry = pack_entry((ENTRY_FORMAT, cluster_id, origin, at_ms, actor, source, kind, args))
         if caller is not None and caller.trace:
             self.spans.proposed(entry, kind, caller.trace)
@@ -516,7 +527,8 @@ class ServerNode:
 
     def _reached(self) -> None:
         """Wake the waiters whose index the state has reached."""
-        index, ahead = self.store.index, self._ahead
+        index = self.store.index
+        ahead = self._ahead
         for waiter, min_index in ahead.items():
             if min_index <= index and not waiter.done():
                 waiter.set_result(None)

@@ -30,10 +30,12 @@ log = get("peers")
 
 #: The initial and the maximum dial timeout. It doubles after each timeout, or servers on a busy machine would keep
 #: restarting their handshakes.
-DIAL_S, DIAL_MOST_S = 2.0, 8.0
+DIAL_S = 2.0
+DIAL_MOST_S = 8.0
 #: The retry interval, and its maximum after refusals. Each refusal costs a handshake, and a removed server is refused
 #: permanently.
-RETRY_S, REFUSED_MOST_S = 0.2, 2.0
+RETRY_S = 0.2
+REFUSED_MOST_S = 2.0
 PING_EVERY_S = 0.5
 PING_TIMEOUT_S = 1.5
 
@@ -117,7 +119,10 @@ class Peers:
         or "".
         """
         self._refusal = refusal
-        self._me, self._context, self._about, self._spawn = me, context, about, spawn
+        self._me = me
+        self._context = context
+        self._about = about
+        self._spawn = spawn
         self._members: dict[str, Member] = {}
         self._tasks: dict[str, asyncio.Task[object]] = {}
         self._clients: dict[str, RpcClient] = {}
@@ -202,7 +207,8 @@ class Peers:
                 if known.get(member.id) == place:
                     del known[member.id]
         patience_s = self._patience.pop(member.id, DIAL_S)
-        began, context = time.monotonic(), self._context()
+        began = time.monotonic()
+        context = self._context()
         try:
             return await dial(
                 member.host, member.port, context, greeting, key_hash=member.key_hash, timeout_s=patience_s
@@ -231,7 +237,8 @@ class Peers:
     async def _session(self, member: Member) -> None:
         connection, answer = await self._dial(member, "peer")
         client = RpcClient(connection, answer, request_bytes_max=PEER_FRAME_BYTES_MAX)
-        connection.on_frame, connection.on_lost = client.on_frame, client.on_lost
+        connection.on_frame = client.on_frame
+        connection.on_lost = client.on_lost
         self._clients[member.id] = client
         try:
             while client.open:

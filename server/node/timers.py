@@ -39,7 +39,9 @@ class TimedOutcome:
     __slots__ = ("_began", "_outcome", "_timers")
 
     def __init__(self, outcome: Outcome, timers: list[Histogram]) -> None:
-        self._outcome, self._timers, self._began = outcome, timers, time.perf_counter()
+        self._outcome = outcome
+        self._timers = timers
+        self._began = time.perf_counter()
 
     def done(self) -> bool:
         return self._outcome.done()

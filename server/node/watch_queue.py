@@ -27,14 +27,17 @@ from rostra.wire.rpc import CHUNK_BYTES, DONE, END, FULL, HIDES, RESUMED, Served
 #: The number of rows processed in one slice of work: about 0.3 ms for joined rows.
 SLICE_ROWS = 100
 #: A queue's time budget per loop iteration, and how many waiters are woken to use it.
-BUDGET_S, WOKEN_AT_ONCE = 0.0005, 8
+BUDGET_S = 0.0005
+WOKEN_AT_ONCE = 8
 #: The number of long responses sent concurrently on one connection. Further ones wait without holding a chunk.
 LONG_AT_ONCE = 4
 #: Limits on the bytes of pending offers, in total and per node. A request over the limit gets a full response. An offer
 #: takes ten times its size while it is compared.
-OFFERED_BYTES_MAX, OFFERED_BYTES_OF_A_NODE_MAX = 128 << 20, 4 << 20
+OFFERED_BYTES_MAX = 128 << 20
+OFFERED_BYTES_OF_A_NODE_MAX = 4 << 20
 #: The lifetime and the size in bytes of the cache of encoded rows.
-PACKED_S, PACKED_BYTES_MAX = 30.0, 16 << 20
+PACKED_S = 30.0
+PACKED_BYTES_MAX = 16 << 20
 #: The size in bytes of the cache of responses to resume offers. It also expires after PACKED_S.
 COMPARED_BYTES_MAX = 8 << 20
 _MARKS_AT_ONCE = 1000
@@ -52,7 +55,8 @@ class WorkQueue:
     """
 
     def __init__(self, share_s: float = BUDGET_S, clock: Callable[[], float] = time.perf_counter) -> None:
-        self._share_s, self._clock = share_s, clock
+        self._share_s = share_s
+        self._clock = clock
         self._waiting: list[tuple[int, asyncio.Future[None]]] = []
         self._ends: float | None = None  # the end of this iteration's budget; None until it is first used
         self._is_armed = False
@@ -85,7 +89,8 @@ class WorkQueue:
             asyncio.get_running_loop().call_soon(self._next_turn)
 
     def _next_turn(self) -> None:
-        self._ends, self._is_armed = None, False
+        self._ends = None
+        self._is_armed = False
         if self._waiting:
             for _ in range(min(WOKEN_AT_ONCE, len(self._waiting))):
                 _, woken = heapq.heappop(self._waiting)
@@ -103,7 +108,9 @@ class Offer:
     __slots__ = ("_answers", "_node", "marks")
 
     def __init__(self, answers: Answers, marks: bytes, node: str) -> None:
-        self._answers, self.marks, self._node = answers, marks, node
+        self._answers = answers
+        self.marks = marks
+        self._node = node
         answers.count_offered(node, len(marks))
 
     def __del__(self) -> None:
@@ -136,7 +143,8 @@ class Answers:
 
     def __init__(self) -> None:
         self.counts = dict.fromkeys(COUNTS, 0)
-        self.short, self.long = WorkQueue(), WorkQueue()
+        self.short = WorkQueue()
+        self.long = WorkQueue()
         self.filling = WorkQueue()  # for the first evaluation of large watches
         self.tickets = itertools.count()
         self.offered_bytes = 0
@@ -221,7 +229,8 @@ class Answers:
         watches at another server with identical fingerprints. Without the cache, N agents that each watch N nodes would
         cost N² row comparisons.
         """
-        key, chunks = (answer.edition, marks), self._chunks(answer)
+        key = (answer.edition, marks)
+        chunks = self._chunks(answer)
         made: list[tuple[int, bytes]] = []
         made_bytes = 0
         while made_bytes or key not in self._compared:  # another requester may finish first
@@ -246,14 +255,19 @@ class Answers:
             # Keep the first slice small: a long response holds its memory while it waits for a slot.
             if place % _MARKS_AT_ONCE == SLICE_ROWS:
                 yield 0, b""
-        flags, hides = FULL | (RESUMED if answer.offer is not None else 0), HIDES if answer.hides else 0
-        visible, known = answer.visible, self._packed.get
+        flags = FULL | (RESUMED if answer.offer is not None else 0)
+        hides = HIDES if answer.hides else 0
+        visible = answer.visible
+        known = self._packed.get
         part: list[bytes] = []
         looked_at = packed_bytes = 0
         for key, row in answer.rows.items():
             if looked_at >= SLICE_ROWS or packed_bytes >= CHUNK_BYTES:
                 yield flags, join_rows(flags, answer.index, answer.hashes, part, ()) if part else b""
-                flags, part, looked_at, packed_bytes = 0 if part else flags, [], 0, 0
+                flags = 0 if part else flags
+                part = []
+                looked_at = 0
+                packed_bytes = 0
             looked_at += 1
             if visible is not None and not visible(key, row):
                 hides = HIDES

@@ -83,7 +83,12 @@ class _Subscriber:
         caller: Caller | None,
         offer: Offer | None,
     ) -> None:
-        self.watch, self.stream, self.can, self.once, self.caller, self.offer = watch, stream, can, once, caller, offer
+        self.watch = watch
+        self.stream = stream
+        self.can = can
+        self.once = once
+        self.caller = caller
+        self.offer = offer
         #: The authorizer that filters its rows. Agents have a token each, and can share encoded results only if
         #: they all get the same authorizer here.
         self.sees = EVERYTHING if isinstance(watch.query, CatalogQuery) and watch.query.sees_all(can) else can
@@ -118,7 +123,8 @@ class SharedWatch:
     """
 
     def __init__(self, hub: Watches, query: Query[object]) -> None:
-        self._hub, self.query = hub, query
+        self._hub = hub
+        self.query = query
         self.rows: dict[object, object] = {}
         self._copy: dict[object, object] | None = None  # a copy of `rows`, shared by first results
         self._revision = object()  # replaced after each refresh; see `Answer.edition`
@@ -250,7 +256,8 @@ class SharedWatch:
                         if key not in fresh:
                             before.setdefault(key, row)
                     self.rows = fresh
-                dirty, self._dirty = list(self._dirty), set()
+                dirty = list(self._dirty)
+                self._dirty = set()
                 for at in range(0, len(dirty), SLICE_ROWS):
                     if at:  # not after the last slice, or constant writes would keep this from ending
                         await self._hub.turns.wait_turn()
@@ -314,7 +321,9 @@ class SharedWatch:
 
     def _reevaluate(self, keys: Iterable[object]) -> tuple[Changes, Removals]:
         """Update `rows` for the given keys. Return the changed and the removed rows."""
-        view, rows, query = self._hub.store.view(), self.rows, self.query
+        view = self._hub.store.view()
+        rows = self.rows
+        query = self.query
         changed: Changes = []
         removed: Removals = []
         for key in keys:
@@ -431,7 +440,8 @@ class SharedWatch:
             self._copy = self.rows.copy()
         visible = None if subscriber.sees is EVERYTHING else partial(self.query.visible, subscriber.sees)
         offer, subscriber.offer = subscriber.offer, None
-        hashes, is_shared = hashes_of(self.watch_keys), len(self.subscribers) > 1
+        hashes = hashes_of(self.watch_keys)
+        is_shared = len(self.subscribers) > 1
         edition = self._revision, subscriber.sees
         answer = Answer(self._copy, self.index, hashes, visible, offer, subscriber.once, is_shared, edition)
         subscriber.answering = self._hub.spawn(self._first_answer(subscriber, answer))
@@ -488,7 +498,8 @@ def _slices(rows: list[tuple[Any, object]]) -> Iterable[list[tuple[object, objec
         size += 100 + len(key) + bytes_of(row)
         if size >= CHUNK_BYTES or n % SLICE_ROWS == 0:
             yield part
-            part, size = [], 0
+            part = []
+            size = 0
     if part:
         yield part
 
@@ -511,7 +522,9 @@ class Watches:
     """All shared watches of a server, indexed by query and by watch key."""
 
     def __init__(self, store: Store, spawn: Spawn, may_see: MaySee = lambda *_: EVERYTHING) -> None:
-        self.store, self.spawn, self.may_see = store, spawn, may_see
+        self.store = store
+        self.spawn = spawn
+        self.may_see = may_see
         self.turns = get_scheduler()
         self.defects = RateLimited(get("watches"), 60.0)
         self._by_query: dict[object, SharedWatch] = {}

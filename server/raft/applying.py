@@ -22,7 +22,8 @@ from rostra.wire.errors import Internal, NoLeader, Timeout
 
 #: Time limit for applying in one turn, and the number of proposals between two checks of it. A registration takes 0.1
 #: to 0.3 ms.
-APPLY_TURN_S, APPLY_SLICE = 0.001, 4
+APPLY_TURN_S = 0.001
+APPLY_SLICE = 4
 
 
 class Applier:
@@ -45,8 +46,14 @@ class Applier:
         perf: Callable[[], float],
         schedule: Callable[[], None],
     ) -> None:
-        self._syncobj, self._journal, self._proposals, self._snapshots = syncobj, journal, proposals, snapshots
-        self._apply, self._members_committed, self._perf, self._schedule = apply, members_committed, perf, schedule
+        self._syncobj = syncobj
+        self._journal = journal
+        self._proposals = proposals
+        self._snapshots = snapshots
+        self._apply = apply
+        self._members_committed = members_committed
+        self._perf = perf
+        self._schedule = schedule
         self._partly: tuple[int, list[bytes], int, list[object]] | None = None  # (index, proposals, done, results)
         self._waiters: list[tuple[int, int, asyncio.Future[None]]] = []
         self._sequence = itertools.count()

@@ -19,7 +19,9 @@ MEMBERSHIP = b"\x02"
 FORMAT = 1
 MEMBERS_MAX = 31
 
-VOTER, LEARNER, REPLICA = "voter", "learner", "replica"
+VOTER = "voter"
+LEARNER = "learner"
+REPLICA = "replica"
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,14 +21,18 @@ class ConfigurationChanges:
     """The leader's membership changes. At most one is uncommitted at a time."""
 
     def __init__(self, syncobj: SyncObjAdapter, journal: Journal, membership: Membership, node_id: str) -> None:
-        self._syncobj, self._journal, self._membership, self._node_id = syncobj, journal, membership, node_id
+        self._syncobj = syncobj
+        self._journal = journal
+        self._membership = membership
+        self._node_id = node_id
         self._waiting: dict[int, asyncio.Future[None]] = {}  # by index
 
     def check(self, new: Members) -> None:
         """Raise NoLeader, BadRequest or Conflict if the leader may not append the member list `new` to the Raft log
         now.
         """
-        syncobj, membership = self._syncobj, self._membership
+        syncobj = self._syncobj
+        membership = self._membership
         check_change(membership.members, new)
         if new == membership.members:
             raise Conflict("the list of servers is unchanged")

@@ -95,7 +95,9 @@ class Driver:
         if self.stalls.was_paused():
             self._loop.call_later(self.timing.heartbeat_s / 5, self.turns.schedule)
             return
-        syncobj, journal, replication = self.syncobj, self.journal, self.replication
+        syncobj = self.syncobj
+        journal = self.journal
+        replication = self.replication
         # A follower syncs before it applies, because the leader waits only for the sync. It does so in at most every
         # second turn.
         self._disk_first = not self._disk_first and not syncobj.is_leader() and journal.start_sync()
@@ -109,7 +111,8 @@ class Driver:
             self._late.cancel()
             self._late = None
         replication.release_held()
-        commit, last = syncobj.commit_index(), journal.last_index
+        commit = syncobj.commit_index()
+        last = journal.last_index
         # As the sole voter, pysyncobj would commit on append, so tick it only when the journal is durable.
         if replication.has_other_voters or journal.is_durable:
             syncobj.doTick(0)

@@ -17,7 +17,8 @@ from rostra.server.raft.messages import Message
 from rostra.server.raft.persistence.journal import Journal
 from rostra.server.raft.pysyncobj_adapter import SyncObjAdapter, Timing
 
-STICKINESS, LEASE = 0.9, 0.8
+STICKINESS = 0.9
+LEASE = 0.8
 
 #: After granting a pre-vote, a server waits this long before requesting its own. Simultaneous elections split the
 #: votes, which costs a whole election timeout.
@@ -49,9 +50,13 @@ class Elections:
         send: Callable[[str, Message], None],
         lease_valid: Callable[[], bool],
     ) -> None:
-        self._syncobj, self._journal = syncobj, journal
+        self._syncobj = syncobj
+        self._journal = journal
         self._node_id = node_id
-        self._timing, self._clock, self._send, self._lease_valid = timing, clock, send, lease_valid
+        self._timing = timing
+        self._clock = clock
+        self._send = send
+        self._lease_valid = lease_valid
         self._chance = chance
         self._voters: list[str] = []
         self._sticky_ns = int(timing.election_min_s * STICKINESS * 1e9)

@@ -33,7 +33,8 @@ class RunState:
     def fail(self, reason: str) -> None:
         """Stop the process. Memory and disk may differ now, so this server must send and apply nothing more."""
         if not self._has_failed:
-            self._has_failed, self.is_running = True, False
+            self._has_failed = True
+            self.is_running = False
             self._exit_process(reason)
 
 

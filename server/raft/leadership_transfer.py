@@ -33,8 +33,12 @@ class LeadershipTransfer:
         timing: Timing,
         on_offer: Callable[[], None],
     ) -> None:
-        self._syncobj, self._journal, self._links, self._replication = syncobj, journal, links, replication
-        self._timing, self._on_offer = timing, on_offer
+        self._syncobj = syncobj
+        self._journal = journal
+        self._links = links
+        self._replication = replication
+        self._timing = timing
+        self._on_offer = on_offer
         self.in_progress = False
         self.offers: dict[str, tuple[int, int]] = {}  # transferee -> (term, last round before the offer)
         self.begun = 0
@@ -44,10 +48,14 @@ class LeadershipTransfer:
 
         Raises Timeout if this server still leads after two election timeouts.
         """
-        syncobj, journal, loop, term = self._syncobj, self._journal, asyncio.get_running_loop(), self._syncobj.term()
+        syncobj = self._syncobj
+        journal = self._journal
+        loop = asyncio.get_running_loop()
+        term = self._syncobj.term()
         deadline = loop.time() + 2 * self._timing.election_max_s
         node = self._replication.followers[transferee].node
-        self.in_progress, offer_at = True, 0.0
+        self.in_progress = True
+        offer_at = 0.0
         try:
             while loop.time() < deadline and leads() and syncobj.term() == term:
                 last = journal.last_index

@@ -96,17 +96,25 @@ class RaftLog:
         perf: Callable[[], float] = time.perf_counter,
         chance: random.Random | None = None,
     ) -> None:
-        self._node_id, self._cluster_id = node_id, cluster_id
+        self._node_id = node_id
+        self._cluster_id = cluster_id
         self._storage = Storage(
             directory, disk, sync_inline=sync_inline, reached=reached, on_position=on_position, retire=retire
         )
         self._membership = Membership(0, tuple(members))
-        self._state, self._dial, self._timing, self._limits = state, dial, timing, limits
+        self._state = state
+        self._dial = dial
+        self._timing = timing
+        self._limits = limits
         self._clock, self._perf, self._chance = clock, perf, chance or random.Random()  # noqa: S311
-        self._on_role_change, self._on_members, self._on_opened = on_role_change, on_members, on_opened
+        self._on_role_change = on_role_change
+        self._on_members = on_members
+        self._on_opened = on_opened
         self._on_read_state = on_read_state
-        self.run_state, self._on_log_lost = RunState(fail_stop), on_log_lost or fail_stop
-        self._starts, self._lineage = starts, lineage
+        self.run_state = RunState(fail_stop)
+        self._on_log_lost = on_log_lost or fail_stop
+        self._starts = starts
+        self._lineage = lineage
         self._is_started = False
 
     # -- start and stop
@@ -174,9 +182,16 @@ class RaftLog:
         """Build the components in dependency order, and then set the callbacks from earlier components to later
         ones.
         """
-        journal, links, snapshots, membership = self._journal, self._links, self._snapshots, self._membership
-        node_id, timing, clock, turns = self._node_id, self._timing, self._clock, self._turns
-        send, deliver = links.post, links._onMessageReceived
+        journal = self._journal
+        links = self._links
+        snapshots = self._snapshots
+        membership = self._membership
+        node_id = self._node_id
+        timing = self._timing
+        clock = self._clock
+        turns = self._turns
+        send = links.post
+        deliver = links._onMessageReceived
         syncobj = self._syncobj = SyncObjAdapter(node_id, [], journal=journal, transport=links, timing=timing)
         replication = self._replication = Replication(
             syncobj, journal, clock=clock, send=send, deliver=deliver, needs_snapshot=snapshots.send_to
@@ -274,9 +289,14 @@ class RaftLog:
             self._on_members,
         )
 
-        syncobj.owner, turns.on_turn, journal.on_durable = role, driver.run_turn, driver.on_durable
-        links.on_message, links.on_link, links.rewrite = events.on_message, events.on_link, self._filter.rewrite
-        snapshots.is_idle, snapshots.on_installed = lambda: applying.is_between_entries, applying.wake
+        syncobj.owner = role
+        turns.on_turn = driver.run_turn
+        journal.on_durable = driver.on_durable
+        links.on_message = events.on_message
+        links.on_link = events.on_link
+        links.rewrite = self._filter.rewrite
+        snapshots.is_idle = lambda: applying.is_between_entries
+        snapshots.on_installed = applying.wake
         membership.on_change = events.on_members_changed
 
     async def stop(self) -> None:

@@ -46,9 +46,14 @@ class MessageFilter:
         send: Callable[[str, Message], None],
         deliver: Callable[[Node, Message], None],
     ) -> None:
-        self._syncobj, self._journal = syncobj, journal
-        self._elections, self._replication, self._membership = elections, replication, membership
-        self._has_room, self._send, self._deliver = has_room, send, deliver
+        self._syncobj = syncobj
+        self._journal = journal
+        self._elections = elections
+        self._replication = replication
+        self._membership = membership
+        self._has_room = has_room
+        self._send = send
+        self._deliver = deliver
         self._handlers: dict[str, Callable[[str, Message], None]] = {
             "append_entries": self._on_append,
             "next_node_idx": self._on_answer,
@@ -94,7 +99,8 @@ class MessageFilter:
                 "Is the data directory of a server in use twice?"
             )
         self._elections.heard_leader()
-        self._round, self._answer_next = message["r"], None
+        self._round = message["r"]
+        self._answer_next = None
         fits = False
         self._is_beyond = message.get("prevLogIdx", 0) > self._journal.last_index
         if "prevLogIdx" in message:
@@ -121,8 +127,10 @@ class MessageFilter:
         (hazard H2).
         """
         journal = self._journal
-        first, last = journal.first_index, journal.last_index
-        prev, entries = message["prevLogIdx"], message["entries"]
+        first = journal.first_index
+        last = journal.last_index
+        prev = message["prevLogIdx"]
+        entries = message["entries"]
         if journal.term_at(prev) != message["prevLogTerm"]:
             if first <= prev <= self._syncobj.commit_index():
                 raise BrokenInvariant(f"committed entry {prev} differs from the leader's")

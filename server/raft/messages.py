@@ -20,7 +20,8 @@ _INT_MAX = 1 << 62
 SNAPSHOT_ID_CHARS_MAX = 200
 TEXT_CHARS_MAX = 300
 #: Maximum number of start IDs in a "lived" message, and maximum length of an ID.
-LINEAGE_MAX, PROCESS_CHARS_MAX = 64, 64
+LINEAGE_MAX = 64
+PROCESS_CHARS_MAX = 64
 
 _FIELDS: dict[str, tuple[int, dict[str, type]]] = {
     # The dialling side is ready to receive; nothing is sent to it before.
@@ -118,7 +119,8 @@ def _check_entries(message: Message) -> None:
     """Check that the entries' indexes follow `prevLogIdx`, and that their terms never fall or exceed the message's
     term.
     """
-    index, term = message["prevLogIdx"], message["prevLogTerm"]
+    index = message["prevLogIdx"]
+    term = message["prevLogTerm"]
     for entry in message["entries"]:
         if type(entry) is not tuple or len(entry) != 3 or type(entry[0]) is not bytes or not entry[0]:
             raise BadMessage("append_entries with a bad entry")

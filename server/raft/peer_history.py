@@ -49,7 +49,8 @@ class PeerHistory:
 
         Return a description of the loss. If nothing was lost, record the peer's current start ID and return "".
         """
-        starts, lineage = message["starts"], message["lineage"]
+        starts = message["starts"]
+        lineage = message["lineage"]
         seen_starts, seen_process = self._seen.get(key_hash, (0, ""))
         # If this server was down for long, the start that it saw last may be too old to be listed.
         if seen_process not in lineage and seen_starts > starts - len(lineage):
@@ -90,7 +91,8 @@ class PeerHistory:
         self._is_due = self._is_writing
         if not self._is_writing:
             self._is_writing = True
-            disk, data = self._disk, json.dumps({"format": FORMAT, "seen": self._seen}).encode()
+            disk = self._disk
+            data = json.dumps({"format": FORMAT, "seen": self._seen}).encode()
             disk.submit(SNAPSHOT, lambda: disk.create(FILE_NAME, data).close(), self._saved)
 
     def _saved(self, _result: object, error: Exception | None) -> None:

@@ -23,7 +23,8 @@ from rostra.wire.outcome import Outcome
 log = logging.get("raft")
 
 #: One Raft entry carries up to this many proposals and bytes; a single larger proposal has an entry of its own.
-BATCH_ENTRIES_MAX, BATCH_BYTES_MAX = 1024, 512 << 10
+BATCH_ENTRIES_MAX = 1024
+BATCH_BYTES_MAX = 512 << 10
 PROPOSAL_BYTES_MAX = 2 << 20
 #: Limit on queued bytes, above which proposals are refused.
 PENDING_BYTES_MAX = 64 << 20
@@ -56,7 +57,8 @@ class Proposals:
     """The leader's queue of proposals and its unapplied batches. `perf` is a clock in seconds."""
 
     def __init__(self, journal: Journal, perf: Callable[[], float]) -> None:
-        self._journal, self._perf = journal, perf
+        self._journal = journal
+        self._perf = perf
         self.pending: deque[tuple[bytes, Outcome]] = deque()
         self._pending_bytes = 0
         self._batches: dict[int, _Batch] = {}  # by index
@@ -75,7 +77,10 @@ class Proposals:
 
     def write(self, term: int) -> None:
         """Append the next batch of queued proposals to the log."""
-        pending, entries, outcomes, size = self.pending, list[bytes](), list[Outcome](), 0
+        pending = self.pending
+        entries = list[bytes]()
+        outcomes = list[Outcome]()
+        size = 0
         while pending and len(entries) < BATCH_ENTRIES_MAX:
             entry, outcome = pending[0]
             size += len(entry)
@@ -121,7 +126,9 @@ class Proposals:
     def abandon(self, why: str) -> None:
         """Fail appended proposals with Timeout and queued ones with NoLeader, because leadership has ended."""
         batches, self._batches = self._batches, {}
-        pending, self.pending, self._pending_bytes = self.pending, deque(), 0
+        pending = self.pending
+        self.pending = deque()
+        self._pending_bytes = 0
         for batch in batches.values():
             fail_all(batch.outcomes, partial(Timeout, f"{why}: the write may or may not have been done"))
         fail_all((outcome for _, outcome in pending), NoLeader)

@@ -36,9 +36,12 @@ LIBRARY_SHA256 = "e8bdf06797085d734df86e24ab4802fe87893dff77268565ec036f7ad4a1cf
 
 # First byte of an entry's command, as pysyncobj defines it; configuration.py has MEMBERSHIP (2). H16: pysyncobj applies
 # VERSION (3) twice, so it is never written.
-BATCH, NO_OP = b"\x00", b"\x01"
+BATCH = b"\x00"
+NO_OP = b"\x01"
 
-FOLLOWER, CANDIDATE, LEADER = 0, 1, 2
+FOLLOWER = 0
+CANDIDATE = 1
+LEADER = 2
 
 
 def check_library() -> None:
@@ -266,8 +269,10 @@ class SyncObjAdapter(library.SyncObj):  # type: ignore[misc]
         """Tell pysyncobj which other servers exist. `voters` are the voting peers; `others` are the learners and
         replicas.
         """
-        deciding, told = {server(each) for each in voters}, {server(each) for each in others}
-        now, last = library.monotonicTime(), self._SyncObj__raftLog[-1][1]
+        deciding = {server(each) for each in voters}
+        told = {server(each) for each in others}
+        now = library.monotonicTime()
+        last = self._SyncObj__raftLog[-1][1]
         present = self._SyncObj__otherNodes | self._SyncObj__readonlyNodes
         for node in (deciding | told) - present:
             self._SyncObj__raftNextIndex[node] = last + 1

@@ -21,7 +21,8 @@ class ReadIndex:
     """The reads that wait for a heartbeat round on the leader."""
 
     def __init__(self, syncobj: SyncObjAdapter, replication: Replication) -> None:
-        self._syncobj, self._replication = syncobj, replication
+        self._syncobj = syncobj
+        self._replication = replication
         self.waiting: list[asyncio.Future[int]] = []  # for the next round
         self.rounds: deque[tuple[int, int, list[asyncio.Future[int]]]] = deque()  # (round, index, waiters)
         self.begun = 0
@@ -42,7 +43,8 @@ class ReadIndex:
         """Complete the reads whose heartbeat round a majority has acknowledged, and whose read index is applied."""
         if not self.rounds:
             return
-        answered, applied = self._replication.quorum_round(), self._syncobj.applied_index()
+        answered = self._replication.quorum_round()
+        applied = self._syncobj.applied_index()
         while self.rounds and self.rounds[0][0] <= answered and self.rounds[0][1] <= applied:
             _, index, waiters = self.rounds.popleft()
             for waiter in waiters:

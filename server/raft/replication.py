@@ -21,7 +21,8 @@ from rostra.server.raft.persistence.journal import Journal
 from rostra.server.raft.pysyncobj_adapter import SyncObjAdapter, server
 
 #: Size limits for one append (which has at least one entry), and for unacknowledged data per follower.
-MESSAGE_BYTES, WINDOW_BYTES = 128 << 10, 512 << 10
+MESSAGE_BYTES = 128 << 10
+WINDOW_BYTES = 512 << 10
 
 NEVER = -1
 
@@ -77,7 +78,11 @@ class Replication:
         deliver: Callable[[Node, Message], None],
         needs_snapshot: Callable[[str], None],
     ) -> None:
-        self._syncobj, self._journal, self._clock, self._send, self._deliver = syncobj, journal, clock, send, deliver
+        self._syncobj = syncobj
+        self._journal = journal
+        self._clock = clock
+        self._send = send
+        self._deliver = deliver
         self._needs_snapshot = needs_snapshot
         self.followers: dict[str, Follower] = {}
         self._other_voters = 0
@@ -109,7 +114,8 @@ class Replication:
         self._began_alone = not self._other_voters
         for follower in self.followers.values():
             follower.echoed = follower.reset_floor = NEVER
-            follower.told_commit, follower.streaming = 0, ""
+            follower.told_commit = 0
+            follower.streaming = ""
             follower.forget_flight()
 
     def link_up(self, peer_id: str) -> None:
@@ -117,7 +123,8 @@ class Replication:
         if follower is None:  # a non-member, see `RaftLog.introduce`
             return
         follower.up = True
-        follower.told_commit, follower.streaming = 0, ""
+        follower.told_commit = 0
+        follower.streaming = ""
         follower.forget_flight()
         if self._syncobj.is_leader():
             matched = self._syncobj.match_index(follower.node)
@@ -128,7 +135,8 @@ class Replication:
     def link_down(self, peer_id: str) -> None:
         follower = self.followers.get(peer_id)
         if follower is not None:
-            follower.up, follower.streaming = False, ""
+            follower.up = False
+            follower.streaming = ""
             follower.forget_flight()
 
     # -- sending
@@ -157,7 +165,8 @@ class Replication:
         return current
 
     def _send_to(self, peer_id: str, follower: Follower, current: int) -> None:
-        syncobj, journal = self._syncobj, self._journal
+        syncobj = self._syncobj
+        journal = self._journal
         last = journal.last_index
         next_index = syncobj.next_index(follower.node)
         if 1 < journal.first_index >= next_index and not follower.streaming:

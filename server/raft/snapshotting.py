@@ -129,9 +129,16 @@ class Snapshots:
         schedule: Callable[[], None],
         failed: Callable[[Exception], None],
     ) -> None:
-        self._disk, self._journal, self._membership, self._state = disk, journal, membership, state
-        self._cluster_id, self._node_id, self._limits = cluster_id, node_id, limits
-        self._send, self._schedule, self._failed = send, schedule, failed
+        self._disk = disk
+        self._journal = journal
+        self._membership = membership
+        self._state = state
+        self._cluster_id = cluster_id
+        self._node_id = node_id
+        self._limits = limits
+        self._send = send
+        self._schedule = schedule
+        self._failed = failed
         self.is_idle: Callable[[], bool]
         self.on_installed: Callable[[], None]
         self._syncobj: SyncObjAdapter
@@ -145,7 +152,8 @@ class Snapshots:
         self._is_taking = False
         self._applied_bytes = self._taken_bytes = 0  # log bytes since the last snapshot; in the one being taken
         self._retry_s = 0.0
-        self._had_room_s, self._told_full = self._loop.time(), False
+        self._had_room_s = self._loop.time()
+        self._told_full = False
         self._full = logging.RateLimited(log, 60.0, now=self._loop.time)
         self._sending: dict[str, _Sending] = {}
         self._incoming: Incoming | None = None
@@ -163,7 +171,8 @@ class Snapshots:
         """
         if self._disk is None:
             return
-        disk, journal = self._disk, self._journal
+        disk = self._disk
+        journal = self._journal
         found, problems = await self._in_lane(lambda: newest(disk, self._cluster_id))
         for problem in problems:
             log.err("a snapshot cannot be used", problem=problem)
@@ -194,7 +203,8 @@ class Snapshots:
         self._adopt(found)
 
     def attach(self, syncobj: SyncObjAdapter, replication: Replication) -> None:
-        self._syncobj, self._replication = syncobj, replication
+        self._syncobj = syncobj
+        self._replication = replication
         if self.newest is not None:
             syncobj.set_applied_index(self.newest.index)
             if syncobj.commit_index() < self.newest.index:
@@ -325,7 +335,8 @@ class Snapshots:
 
     async def _take_file(self) -> Snapshot:
         assert self._disk is not None
-        syncobj, journal = self._syncobj, self._journal
+        syncobj = self._syncobj
+        journal = self._journal
         index = syncobj.applied_index()
         term = journal.term_at(index)
         members_index, members = self._membership.at(index)
@@ -358,7 +369,8 @@ class Snapshots:
         if self.newest is None or self.newest.index <= snapshot.index:
             self.newest = snapshot
             self._membership.forget_before(snapshot.index)
-        disk, keep = self._disk, self.newest
+        disk = self._disk
+        keep = self.newest
         await self._in_lane(lambda: remove_older(disk, keep))
         self._taken += 1
         log.debug("snapshot taken", index=index, bytes=snapshot.size)
@@ -366,7 +378,8 @@ class Snapshots:
 
     async def _trim(self) -> None:
         """Compact the log in memory, but keep trailing entries for followers that lag a little."""
-        journal, syncobj = self._journal, self._syncobj
+        journal = self._journal
+        syncobj = self._syncobj
         kept = self._limits.log_bytes_max // 3
         while journal.log_bytes > kept:
             floor = syncobj.applied_index() if self._disk is None else self.newest.index if self.newest else 0
@@ -374,7 +387,8 @@ class Snapshots:
                 for sending in self._sending.values():  # these followers resume from there
                     floor = min(floor, sending.snapshot.index)
             first = journal.first_index
-            base, size = first, journal.log_bytes
+            base = first
+            size = journal.log_bytes
             while base < min(floor, first + TRIM_ENTRIES) and size > kept:
                 size -= journal.cost(base)
                 base += 1
@@ -448,7 +462,8 @@ class Snapshots:
             self._replication.has_snapshot(peer_id, message["index"])
             self._schedule()
             return
-        offset, size = message["offset"], sending.snapshot.size
+        offset = message["offset"]
+        size = sending.snapshot.size
         if sending.is_reading or offset >= size:
             return
         if offset == 0 and sending.offset + self._limits.chunk_bytes >= size > self._limits.chunk_bytes:
@@ -457,7 +472,8 @@ class Snapshots:
             self._stop_waiting(peer_id, sending.snapshot.id)
             self.take()
             return
-        sending.is_reading, sending.offset = True, offset
+        sending.is_reading = True
+        sending.offset = offset
         count = min(self._limits.chunk_bytes, size - offset)
 
         def read(data: bytes | None, error: Exception | None) -> None:
@@ -506,7 +522,8 @@ class Snapshots:
         if self.has_room:
             if self._told_full:
                 log.warn("the Raft log accepts entries again", seconds=round(now - self._had_room_s, 1))
-            self._had_room_s, self._told_full = now, False
+            self._had_room_s = now
+            self._told_full = False
         elif now - self._had_room_s > FULL_NOTICE_S and not self._told_full:
             self._told_full = self._full.err(
                 "the Raft log is full: it accepts no entries until a snapshot has compacted it",
@@ -592,7 +609,8 @@ class Snapshots:
         try:
             while self._is_taking:
                 await asyncio.sleep(0.001)
-            syncobj, journal = self._syncobj, self._journal
+            syncobj = self._syncobj
+            journal = self._journal
             if snapshot.index > syncobj.commit_index():
                 try:
                     loader = self._state.loader()
@@ -618,7 +636,8 @@ class Snapshots:
                     self.on_installed()
             if self.newest is None or self.newest.index < snapshot.index:
                 self.newest = snapshot
-            disk, keep = self._disk, self.newest
+            disk = self._disk
+            keep = self.newest
             assert disk is not None
             await self._in_lane(lambda: remove_older(disk, keep))
             await self._trim()
@@ -658,7 +677,8 @@ class Snapshots:
         self._schedule()
 
     def metrics(self) -> dict[str, object]:
-        journal, newest = self._journal, self.newest
+        journal = self._journal
+        newest = self.newest
         return {
             "first_index": journal.first_index,
             "log_bytes": journal.log_bytes,

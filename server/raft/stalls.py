@@ -27,7 +27,9 @@ class StallDetector:
     """
 
     def __init__(self, journal: Journal, pause_s: float, on_pause: Callable[[], None]) -> None:
-        self._journal, self._pause_s, self._on_pause = journal, pause_s, on_pause
+        self._journal = journal
+        self._pause_s = pause_s
+        self._on_pause = on_pause
         self._loop = asyncio.get_running_loop()
         self._stood_still = self._disk_hangs = False
         self._disk_lsn = 0  # the last durable record that was seen
@@ -41,7 +43,8 @@ class StallDetector:
         server would make no progress.
         """
         now = self._loop.time()
-        since_s, self._looked_s = now - self._looked_s, now
+        since_s = now - self._looked_s
+        self._looked_s = now
         self._stood_still = since_s >= self._pause_s and not self._stood_still
         if self._stood_still:
             self.pauses += 1
@@ -54,10 +57,12 @@ class StallDetector:
 
         `others_vote` is True if the cluster has other voters; it only affects the message.
         """
-        journal, now = self._journal, self._loop.time()
+        journal = self._journal
+        now = self._loop.time()
         still_s = now - self._disk_moved_s
         if journal.is_durable or journal.durable_lsn != self._disk_lsn:
-            self._disk_lsn, self._disk_moved_s = journal.durable_lsn, now
+            self._disk_lsn = journal.durable_lsn
+            self._disk_moved_s = now
             if self._disk_hangs:
                 log.warn("the Raft log's disk responds again", seconds=round(still_s, 1))
             self._disk_hangs = False

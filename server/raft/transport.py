@@ -35,7 +35,8 @@ _NEED_NO_SYNC = frozenset(
     {"append_entries", "pre_vote", "ready", "lived", "outlived", "ping", "snapshot", "timeout_now"}
 )
 
-DIAL_AGAIN_MIN_S, DIAL_AGAIN_MAX_S = 0.02, 0.5
+DIAL_AGAIN_MIN_S = 0.02
+DIAL_AGAIN_MAX_S = 0.5
 
 
 Dial = Callable[[Member], Awaitable[FrameConnection]]
@@ -74,7 +75,10 @@ class Links(Transport):  # type: ignore[misc]
         chance: random.Random,
     ) -> None:
         super().__init__(None, None, [])
-        self._node_id, self._cluster_id, self._journal, self._dial = node_id, cluster_id, journal, dial
+        self._node_id = node_id
+        self._cluster_id = cluster_id
+        self._journal = journal
+        self._dial = dial
         self.on_message: Callable[[str, Message], None]
         self.on_link: Callable[[str, bool], None]
         self.rewrite: Callable[[Message], tuple[Message, bool]]

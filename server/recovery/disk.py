@@ -218,7 +218,8 @@ def _append(disk: DirectoryDisk, change: Change) -> tuple[int, int]:
     This takes a single write. So a crash leaves either the old log, or a log with the new list, which the server
     commits after it starts.
     """
-    keep, failures = change.keep, list[str]()
+    keep = change.keep
+    failures = list[str]()
     with closing(Journal.open(disk, cluster_id=keep.cluster_id, node_id=keep.node_id)) as journal:
         journal.on_failed = failures.append
         snapshot = keep.snapshot

@@ -31,7 +31,8 @@ from rostra.wire.errors import BadRequest, Conflict
 Entry = tuple[bytes, int, int]
 
 # First bytes of a batch of commands and of a no-op.
-_BATCH, _NO_OP = b"\x00", b"\x01"
+_BATCH = b"\x00"
+_NO_OP = b"\x01"
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,13 +170,15 @@ class Shared:
 
 def compare(a: Found, b: Found) -> Shared:
     """Compare two logs entry by entry, by index, term and command."""
-    low, high = max(a.first_index, b.first_index), min(a.last_index, b.last_index)
+    low = max(a.first_index, b.first_index)
+    high = min(a.last_index, b.last_index)
     known = min(a.committed, b.committed, low - 1)  # committed on both: equal by Raft's promise
     if a.is_empty or b.is_empty:
         return Shared(0, 0)
     if low > high:
         return Shared(min(a.committed, b.committed, high), high)
-    ours, theirs = a.entries_between(low, high), b.entries_between(low, high)
+    ours = a.entries_between(low, high)
+    theirs = b.entries_between(low, high)
     for mine, other in zip(ours, theirs, strict=True):
         _, index, term = mine
         if mine == other:
@@ -382,7 +385,8 @@ class _Cluster:
         """
         texts = []
         for a, b in combinations(self.found, 2):
-            shared, names = self.shared(a, b), f"{a.path} and {b.path}"
+            shared = self.shared(a, b)
+            names = f"{a.path} and {b.path}"
             if shared.contradiction:
                 texts.append(f"entry {shared.contradiction} of {names} has the same term and not the same content")
             elif shared.unknown_to < min(a.committed, b.committed):
@@ -412,7 +416,8 @@ class _Cluster:
     # -- what a choice costs
 
     def _choice(self, keep: Found) -> Choice:
-        losses, followers = [], []
+        losses = []
+        followers = []
         for other in self.found:
             if other is keep:
                 continue
@@ -527,7 +532,8 @@ def choose(plan: RecoveryPlan, keep: Found, wanted: Sequence[Member], lose: Iter
             )
     if unknown := given_up - {n for f in plan.found for n in (names[id(f)], f.path)}:
         raise BadRequest(f"-lose={sorted(unknown)[0]}: no directory given is that server's")
-    followers, remarks = [], []
+    followers = []
+    remarks = []
     for member in wanted:
         if member.id == keep.node_id:
             continue
@@ -648,7 +654,8 @@ def _peer(item: object, where: str) -> tuple[str, str, str]:
         return "", item, VOTER
     if not isinstance(item, dict) or not isinstance(item.get("address"), str):
         raise BadRequest(f'{where}: a server must be "ip:port" or {{"id": …, "address": "ip:port"}}')
-    node_id, non_voter = item.get("id", ""), item.get("non_voter", False)
+    node_id = item.get("id", "")
+    non_voter = item.get("non_voter", False)
     if not isinstance(node_id, str) or not isinstance(non_voter, bool):
         raise BadRequest(f"{where}: id must be a text and non_voter true or false")
     return node_id.lower(), item["address"], REPLICA if non_voter else VOTER
@@ -683,7 +690,8 @@ def _known(plan: RecoveryPlan, keep: Found) -> list[Member]:
     for found in sorted(plan.found, key=lambda f: (f.members_index, f.order)):
         known.update((m.id, m) for m in found.members)
     known.update((m.id, m) for m in plan.members)
-    present, in_force = {f.node_id for f in plan.found}, {m.id for m in plan.members}
+    present = {f.node_id for f in plan.found}
+    in_force = {m.id for m in plan.members}
     return sorted(
         known.values(), key=lambda m: (m.id != keep.node_id, m.id not in in_force, m.id not in present, m.name)
     )

@@ -23,7 +23,8 @@ from rostra.server.recovery.plan import (
 )
 
 #: Limits on how much of the lost data is listed.
-KEYS_SHOWN, KEY_CHARS = 8, 64
+KEYS_SHOWN = 8
+KEY_CHARS = 64
 
 
 def describe(found: Found, others: Sequence[Found]) -> Iterator[str]:

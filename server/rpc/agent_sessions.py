@@ -77,7 +77,8 @@ class Agents:
         """Return whether an agent with this name and key has an open connection that was used in the last `within_s`
         seconds.
         """
-        since, of_name = self._now() - within_s, self._of.get(name, {})
+        since = self._now() - within_s
+        of_name = self._of.get(name, {})
         return any(peer.key_hash == key_hash and one.connection.heard_at >= since for one, peer in of_name.items())
 
     def close_displaced(self, name: str, key_hash: str) -> None:

@@ -83,7 +83,8 @@ def caller_of_peer(caller: Sequence[object]) -> Caller | None:
 
 def coordinate_in(args: NodeCoordinate) -> CoordinateRow:
     """Parse a network coordinate. Raises BadRequest if it is invalid, and KeyError if a field is missing."""
-    node, vec = args["node"], args["vec"]
+    node = args["node"]
+    vec = args["vec"]
     numbers = (*vec, args["error"], args["adjustment"], args["height"])
     if type(node) is not str or not all(type(n) in (int, float) and math.isfinite(n) for n in numbers):
         raise BadRequest("a coordinate is the name of a node and finite numbers")

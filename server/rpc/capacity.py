@@ -20,7 +20,8 @@ from rostra.runtime.log import RateLimited, get
 log = get("capacity")
 
 NEAR = 0.8
-LOOK_S, SAY_AGAIN_S = 10.0, 600.0
+LOOK_S = 10.0
+SAY_AGAIN_S = 600.0
 #: CPU usage is averaged over this many samples, so that a burst causes no warning.
 BUSY_LOOKS = 12
 #: The approximate number of open files besides connections.
@@ -50,7 +51,9 @@ class Bound(NamedTuple):
 
 
 def bounds_of(use: Use) -> list[Bound]:
-    files, memory_mb, most_mb = use.connections + _OTHER_FILES, use.memory_bytes >> 20, use.memory_bytes_max >> 20
+    files = use.connections + _OTHER_FILES
+    memory_mb = use.memory_bytes >> 20
+    most_mb = use.memory_bytes_max >> 20
     return [
         Bound(
             "open_files",
@@ -106,7 +109,8 @@ class Capacity:
     def look(self, connections: int, members: int, members_max: int, streams: int, streams_max: int) -> None:
         times = self._times
         times.append((time.monotonic(), time.thread_time()))
-        (first_s, first_busy_s), (now_s, busy_s) = times[0], times[-1]
+        first_s, first_busy_s = times[0]
+        now_s, busy_s = times[-1]
         busy = (busy_s - first_busy_s) / max(now_s - first_s, BUSY_LOOKS * LOOK_S)
         files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         use = Use(connections, files_max, *_memory_bytes(), busy, members, members_max, streams, streams_max)
@@ -122,7 +126,8 @@ def _memory_bytes() -> tuple[int, int]:
     The limit is the machine's physical memory or the cgroup's limit, whichever is lower.
     """
     page = os.sysconf("SC_PAGE_SIZE")
-    used, most = 0, os.sysconf("SC_PHYS_PAGES") * page
+    used = 0
+    most = os.sysconf("SC_PHYS_PAGES") * page
     with suppress(OSError, ValueError):  # unknown, perhaps because no file descriptor is left
         used = int(Path("/proc/self/statm").read_text().split()[1]) * page
         group = Path(Path("/proc/self/cgroup").read_text().rpartition("0::/")[2].strip())

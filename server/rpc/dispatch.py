@@ -82,7 +82,10 @@ class Dispatcher:
         bootstrap: Callable[[str, dict[str, object], Peer], object],
         mesh_enabled: bool,
     ) -> None:
-        self._node, self._spawn, self._handlers, self._bootstrap = node, spawn, handlers, bootstrap
+        self._node = node
+        self._spawn = spawn
+        self._handlers = handlers
+        self._bootstrap = bootstrap
         self._disabled = frozenset() if mesh_enabled else _OF_MESH_CA
         self._rejects = RateLimited(log, 10.0)
         #: Serves the verb "dc", a request for another datacenter: see `server/federation/requests/outbound.py`.
@@ -97,7 +100,8 @@ class Dispatcher:
             raise NoLeader("No cluster leader: this server has not read its log yet")
         elif verb == "read":
             kind, args, min_index, caller = arguments
-            query, min_index = _query(served, kind, args), index_in(min_index)
+            query = _query(served, kind, args)
+            min_index = index_in(min_index)
             may_see = partial(self._node.check_query, query, read_caller(caller))
             can = may_see() if self._node.store.index >= min_index else None
             self._node.counts["reads"] += 1
@@ -112,7 +116,8 @@ class Dispatcher:
             self._fetch(served, request_id, mode, index_in(since), check_reads(reads))
         elif verb == "watch":
             kind, args, caller, *seen = arguments
-            query, min_index = _query(served, kind, args), index_in(seen[0]) if seen else 0
+            query = _query(served, kind, args)
+            min_index = index_in(seen[0]) if seen else 0
             caller = read_caller(caller)
             may_see = partial(self._node.check_query, query, caller)
             can = may_see() if self._node.store.index >= min_index else None
@@ -172,7 +177,9 @@ class Dispatcher:
 
     def _write(self, served: Served, request_id: int, arguments: Sequence[Any]) -> None:
         origin, kind, args, caller = arguments
-        origin, caller, clients = origin_in(origin), read_caller(caller), served.peer.clients
+        origin = origin_in(origin)
+        caller = read_caller(caller)
+        clients = served.peer.clients
         self.check_write(served, kind, args)
         if origin[0] not in clients:
             if len(clients) >= CLIENTS_OF_A_CONNECTION_MAX:
@@ -198,7 +205,8 @@ class Dispatcher:
         self, served: Served, request_id: int, origin: Origin, kind: str, args: dict[str, object], caller: Caller
     ) -> None:
         """Start a write that `check_write` has passed, and send its outcome to the peer."""
-        node, peer = self._node, served.peer
+        node = self._node
+        peer = served.peer
         source = peer.address if not caller.address else f"{caller.address} via {peer.address or peer.name}"
         if kind in OWNED_KINDS and node.tables.handover.rows:
             held = partial(write_after_handover, node, origin, kind, args, caller, peer.name, source, peer.link)
@@ -309,7 +317,8 @@ class Dispatcher:
             self._reply_barrier(served, request_id, since)
 
     def _barrier_later(self, served: Served, request_id: int, mode: str, since: int) -> None:
-        fail, work = partial(served.fail, request_id), partial(self._node.barrier, mode)
+        fail = partial(served.fail, request_id)
+        work = partial(self._node.barrier, mode)
         self._spawn(settle(lambda _: self._reply_barrier(served, request_id, since), fail, work))
 
     def _reply_barrier(self, served: Served, request_id: int, since: int) -> None:
@@ -364,7 +373,8 @@ class Dispatcher:
         peer: Peer,
         *stream: ServedBytes,
     ) -> object:
-        can, tables = self._node.can(caller), self._node.store.tables
+        can = self._node.can(caller)
+        tables = self._node.store.tables
         if can is not EVERYTHING and not handler.may(can, tables, args):
             raise self._node.refused(caller, can, lambda can: handler.may(can, tables, args), repr(args))
         # A node that is authenticated by its key and sends no token does not act as the anonymous token.

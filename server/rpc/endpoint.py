@@ -125,12 +125,14 @@ class Endpoint:
         site_protocols: Mapping[str, Serve] | None = None,
         links: LinkListener | None = None,
     ) -> None:
-        self._node, self._spawn = node, spawn
+        self._node = node
+        self._spawn = spawn
         self.dispatcher = Dispatcher(node, spawn, handlers, bootstrap, mesh_enabled)
         self._met = met  # called with (server id, hello) when a server connects
         self._server_key = server_key  # key hash -> server id in the replicated member list, or None
         self._introduced_key = introduced_key  # the same for introduced servers, which may only use Raft
-        self._enrol, self._accept_raft = enrol, accept_raft
+        self._enrol = enrol
+        self._accept_raft = accept_raft
         self._refusal = refusal  # returns why a node would not be admitted, or ""
         self._about = about
         self._installed_cas = installed_cas
@@ -180,7 +182,9 @@ class Endpoint:
         """
         listener.setblocking(False)
         self._sockets.append(listener)
-        servers, others, outsiders = Handshakes(context), Handshakes(context, pace=OF_AGENTS), Handshakes(context)
+        servers = Handshakes(context)
+        others = Handshakes(context, pace=OF_AGENTS)
+        outsiders = Handshakes(context)
         self._networks, self._wan_networks = Networks(networks), Networks(wan_networks)
         self._has_wan_networks = bool(wan_networks)
 
@@ -245,7 +249,8 @@ class Endpoint:
             connection.abort("silent")
         if self.capacity.is_due:
             streams = max([len(served.streams) for served in self.agents.sessions.values()], default=0)
-            members, members_max = len(self._node.tables.members.rows), clients_max(self._node.tables.level)
+            members = len(self._node.tables.members.rows)
+            members_max = clients_max(self._node.tables.level)
             self.capacity.look(self.connections, members, members_max, streams, STREAMS_MAX)
 
     async def _accept(self, listener: socket.socket, serve: Callable[[socket.socket, str], Awaitable[None]]) -> None:
@@ -288,7 +293,8 @@ class Endpoint:
         def forwarded(source: str) -> None:
             """Judge the connection by its source. Only a gateway's claim is believed."""
             nonlocal address, is_of_a_site
-            address, is_of_a_site = source if is_gateway else address, True
+            address = source if is_gateway else address
+            is_of_a_site = True
             if address not in self._wan_networks:
                 raise PermissionError(f"{OUTSIDE_WAN}: it comes through a mesh gateway, from {address}")
             if address not in self._networks and not self._admits_outsider(address):
@@ -319,7 +325,8 @@ class Endpoint:
             await self._greet(connection, first, Peer(key_hash="", address=address, role="link"), serve_link)
             return
         try:
-            public_key, (node_id, name) = peer_public_key(ssl_object), peer_node(ssl_object)
+            public_key = peer_public_key(ssl_object)
+            node_id, name = peer_node(ssl_object)
             key_hash = peer_key_hash(ssl_object)
         except ValueError as e:
             connection.abort("not a node")
@@ -433,9 +440,11 @@ class Endpoint:
         ours = self._node.cluster_id
         if cluster and ours and cluster != ours and not is_of_a_site:
             raise Denied(f"the peer belongs to cluster {cluster}, this server to {ours}", Reason.OTHER_CLUSTER)
-        name, node_id = text_in(message, "name", 64), text_in(message, "node_id", 64)
+        name = text_in(message, "name", 64)
+        node_id = text_in(message, "node_id", 64)
         if peer.local:
-            peer.name, peer.node_id = name, node_id
+            peer.name = name
+            peer.node_id = node_id
         elif name != peer.name or (node_id and node_id != peer.node_id):
             raise Denied(f"the handshake names node {name!r}, but the certificate belongs to {peer.name!r}")
         if not is_node_name(peer.name):

@@ -25,7 +25,8 @@ from rostra.wire.rpc import RpcClient, ServedBytes
 from rostra.wire.scheduler import get_scheduler
 
 #: The timeouts for all hosts of this server, and for another server that queries its own hosts.
-HOSTS_S, SERVER_S = 20.0, 25.0
+HOSTS_S = 20.0
+SERVER_S = 25.0
 
 
 async def call_servers(
@@ -57,7 +58,9 @@ class Hosts:
     """
 
     def __init__(self, is_heard: Callable[[Peer], bool], *, host_s: float, at_once: int) -> None:
-        self._is_heard, self._host_s, self._at_once = is_heard, host_s, at_once
+        self._is_heard = is_heard
+        self._host_s = host_s
+        self._at_once = at_once
         self.streams: dict[str, tuple[Peer, ServedBytes]] = {}  # by node
         self._awaited: dict[tuple[str, int], asyncio.Future[object]] = {}
         self._numbers = itertools.count(secrets.randbits(48))  # a response may be meant for another server process

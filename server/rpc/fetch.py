@@ -69,7 +69,8 @@ def _answer(node: ServerNode, query: Query[object], caller: Caller, wants_rules:
     evaluation = node.store.evaluate(query, can)
     if len(evaluation.keys) > ROWS_MAX:
         return None
-    rows, size = [], 0
+    rows = []
+    size = 0
     for row in evaluation.step(ROWS_MAX):
         rows.append(pack(row))
         size += len(rows[-1])

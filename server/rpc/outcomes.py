@@ -47,7 +47,8 @@ class Proposed:
     __slots__ = ("_request_id", "_served")
 
     def __init__(self, served: Served, request_id: int) -> None:
-        self._served, self._request_id = served, request_id
+        self._served = served
+        self._request_id = request_id
 
     def done(self) -> bool:
         return False
@@ -65,7 +66,8 @@ class AgentWrite(Write):
     __slots__ = ("_request_id", "_served")
 
     def answer(self, served: Served, request_id: int) -> None:
-        self._served, self._request_id = served, request_id
+        self._served = served
+        self._request_id = request_id
         self.submit()
 
     def completed(self, result: Result) -> None:

@@ -63,14 +63,16 @@ class SharedBarrier:
         except (OSError, AttributeError) as e:  # AttributeError: this Python was built without memfd_create
             log.warn("cannot share memory with this host's agent; its reads will be slower", reason=str(e))
             return False
-        self._memory, self.record_id = memory, record_id
+        self._memory = memory
+        self.record_id = record_id
         return True
 
     def close(self) -> None:
         """Withdraw the record, and remove the socket."""
         if self._memory is not None:
             self._memory[:] = WITHDRAWN
-        self._memory, self.record_id = None, ""
+        self._memory = None
+        self.record_id = ""
         self._resources.close()
 
     async def serve(self) -> None:
@@ -97,14 +99,16 @@ class SharedBarrier:
 
     def publish(self) -> None:
         """Make the record agree with the Raft log and the state. It is withdrawn while entries wait to be applied."""
-        node, memory = self._node, self._memory
+        node = self._node
+        memory = self._memory
         raft = node.raft
         if memory is None or raft is None:
             return
         if not raft.run_state.is_running or not raft.applied_all:
             memory[:] = WITHDRAWN
             return
-        now_ns, store = boottime_ns(), node.store
+        now_ns = boottime_ns()
+        store = node.store
         until_ns = now_ns + _RECORD_NS
         known_leader, contact_ms = node.contact()
         record = BarrierRecord(

@@ -39,7 +39,8 @@ from rostra.wire.feature_level import Since
 PERMISSIONS_KEY = "table:rights"
 NO_ACLS = "this cluster has no ACLs yet: servers need acl.enabled = true"
 #: Built in, with Consul's ids.
-MANAGEMENT, READ_ONLY = "00000000-0000-0000-0000-000000000001", "00000000-0000-0000-0000-000000000002"
+MANAGEMENT = "00000000-0000-0000-0000-000000000001"
+READ_ONLY = "00000000-0000-0000-0000-000000000002"
 ANONYMOUS = "00000000-0000-0000-0000-000000000002"
 #: The secret of the anonymous token, if one must be named.
 ANONYMOUS_SECRET = "anonymous"  # noqa: S105
@@ -49,7 +50,9 @@ HIDDEN = "<hidden>"
 TOKEN_KEY = "token-key:"  # noqa: S105
 #: How many sealed secrets an agent may ask for in one request.
 SECRETS_AT_ONCE_MAX = 1000
-RULES_CHARS_MAX, TEXT_CHARS_MAX, LINKS_MAX = 65_536, 1024, 256
+RULES_CHARS_MAX = 65_536
+TEXT_CHARS_MAX = 1024
+LINKS_MAX = 256
 _NAME = re.compile(r"[A-Za-z0-9_/-]{1,128}")
 #: Not shared with `acl/rules.py`: a log entry must have the same effect in every version.
 _NAMED = ("agent", "event", "key", "node", "query", "service", "session")
@@ -187,7 +190,8 @@ class BootstrapAcls:
         return True
 
     def before_log(self, leader: Leader) -> BootstrapAcls:
-        hashed, sealed = leader.hash_of(self.secret), leader.seal_secret(self.accessor, self.secret)
+        hashed = leader.hash_of(self.secret)
+        sealed = leader.seal_secret(self.accessor, self.secret)
         return replace(self, secret="", hash=hashed, reset=leader.acl_reset(), sealed=sealed)
 
     def apply(self, tx: Tx) -> WireRow[TokenRow]:
@@ -628,7 +632,8 @@ class AclResource(
             self.role_ids[new.name] = key
 
     def _token_changed(self, key: str, old: TokenRow | None, new: TokenRow | None) -> None:
-        before, after = old or _NO_TOKEN, new or _NO_TOKEN
+        before = old or _NO_TOKEN
+        after = new or _NO_TOKEN
         regroup(self.tokens_linked_to, key, before.policies + before.roles, after.policies + after.roles)
         regroup(self.tokens_of_method, key, filter(None, [before.method]), filter(None, [after.method]))
         if old is not None:

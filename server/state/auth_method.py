@@ -28,7 +28,8 @@ from rostra.wire.errors import BadRequest, Conflict
 from rostra.wire.feature_level import Since
 
 SELECTOR_CHARS_MAX = 2048
-_TTL_MIN_MS, _TTL_MAX_MS = 60_000, 86_400_000
+_TTL_MIN_MS = 60_000
+_TTL_MAX_MS = 86_400_000
 
 
 class MethodRow(NamedTuple):

@@ -18,7 +18,8 @@ from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Conflict
 
 #: Prefixes of secret names, like ROOT_KEY. The ID of a root follows.
-INTERMEDIATE_KEY, PROVIDER_TOKEN = "intermediate:", "provider:"
+INTERMEDIATE_KEY = "intermediate:"
+PROVIDER_TOKEN = "provider:"  # noqa: S105
 #: The prefix for the private key of an intermediate that an external CA is asked to sign.
 REQUEST_KEY = "request:"
 SECRETS = (ROOT_KEY, INTERMEDIATE_KEY, PROVIDER_TOKEN, REQUEST_KEY)
@@ -143,7 +144,8 @@ class SetAuthority(ServerCommand):
     secrets: dict[str, str]
 
     def apply(self, tx: Tx) -> None:
-        tables, old = tx.tables, authority_of(tx.tables)
+        tables = tx.tables
+        old = authority_of(tx.tables)
         if self.cas != old.index:
             raise Conflict("the CA has changed meanwhile: look at `rostra connect ca status`, and try again")
         roots = {}

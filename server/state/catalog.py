@@ -331,7 +331,9 @@ class NodeServices(PublicQuery):
 #: From this feature level on, a change invalidates `table:services`. All servers must do the same.
 SERVICES_SINCE = 3
 #: The kind of a mesh gateway, the watch key of all of them, and the feature level from which that key is invalidated.
-MESH_GATEWAY, MESH_GATEWAYS_KEY, MESH_GATEWAYS_SINCE = MESH, "table:mesh-gateways", 5
+MESH_GATEWAY = MESH
+MESH_GATEWAYS_KEY = "table:mesh-gateways"
+MESH_GATEWAYS_SINCE = 5
 #: The watch key of all instances to which a mesh gateway passes connections. It needs the same feature level.
 MESH_INSTANCES_KEY = "table:mesh-instances"
 
@@ -625,7 +627,8 @@ def _row(row_type: type[R], tx: Tx, fields: dict[str, Any], old: R | None) -> R 
     if old is None:
         fields["create_index"] = fields["modify_index"] = tx.index
         return row_type(**fields)
-    fields["create_index"], fields["modify_index"] = old.create_index, old.modify_index
+    fields["create_index"] = old.create_index
+    fields["modify_index"] = old.modify_index
     if row_type(**fields) == old:
         return None
     fields["modify_index"] = tx.index

@@ -24,7 +24,9 @@ from rostra.wire.errors import BadRequest, Conflict, NotFound
 from rostra.wire.feature_level import FIRST_LEVEL, LEVEL, Since, width_at
 
 #: Secrets: the key of the cluster CA, and during a rotation those of the next and the previous CA.
-CLUSTER_CA_KEY, NEXT_CA_KEY, FORMER_CA_KEY = "cluster-ca", "cluster-ca:next", "cluster-ca:former"
+CLUSTER_CA_KEY = "cluster-ca"
+NEXT_CA_KEY = "cluster-ca:next"
+FORMER_CA_KEY = "cluster-ca:former"
 STATUSES = ("alive", "failed", "left")
 ROLES = ("server", "client")
 

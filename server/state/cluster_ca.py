@@ -48,7 +48,8 @@ class TrustRow(NamedTuple):
 
 
 def trust_of(tables: Tables) -> TrustRow:
-    cluster, row = tables.cluster.get(""), tables.cluster_ca.get("") or ClusterCaRow()
+    cluster = tables.cluster.get("")
+    row = tables.cluster_ca.get("") or ClusterCaRow()
     ca_pem = cluster.ca_cert_pem if cluster is not None else ""
     anchors = tuple(pem for pem in (ca_pem, row.next_pem, row.former_pem) if pem)
     return TrustRow(ca_pem, anchors, row.trusts_secret)
@@ -122,7 +123,8 @@ class GoOnWithClusterCa(ServerCommand):
 
     def apply(self, tx: Tx) -> bool:
         tables = tx.tables
-        row, cluster = tables.cluster_ca.get("") or ClusterCaRow(), tables.cluster.rows[""]
+        row = tables.cluster_ca.get("") or ClusterCaRow()
+        cluster = tables.cluster.rows[""]
         secrets = tables.secrets
         if self.used and row.former_pem:
             tx.delete(secrets, FORMER_CA_KEY)

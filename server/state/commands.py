@@ -9,7 +9,8 @@ from __future__ import annotations
 from rostra.server.state.tables import Tables
 from rostra.wire.codec import Vocabulary
 
-COMMANDS, QUERIES = Tables.commands, Tables.queries
+COMMANDS = Tables.commands
+QUERIES = Tables.queries
 EDGE_COMMANDS = tuple(command for command in COMMANDS if not getattr(command, "servers_only", False))
 
 COMMAND_VOCABULARY = Vocabulary(COMMANDS)

@@ -42,7 +42,8 @@ OF_ALL_GATEWAYS = "table:gateways"
 EXPORTS_KEY = "table:exports"
 ROUTING_KINDS = ("service-router", "service-splitter", "service-resolver")
 #: The values of `ChangeEntries.peer_sources`.
-ALSO, ONLY = "also", "only"
+ALSO = "also"
+ONLY = "only"
 _WITH_STATUS = (API, *ROUTES)
 
 
@@ -122,7 +123,8 @@ class ChangeEntries:
         The first part is None if the follower's copy shows that it would change nothing.
         """
         own_writes = tuple(entry for entry in self.writes if entry.get("Kind") == INTENTIONS)
-        writes, deletes = [entry for entry in self.writes if entry not in own_writes], [*self.deletes]
+        writes = [entry for entry in self.writes if entry not in own_writes]
+        deletes = [*self.deletes]
         for entry in map(checked, own_writes):
             local = with_sources(entry, of_peers=False)
             old = entry_row(tables, key_of(entry))
@@ -188,7 +190,8 @@ class ConfigEntries:
         return not self.name or (self.of_kind in KINDS and KINDS[self.of_kind].may_read(can, self.name))
 
     def keys(self, view: View) -> list[EntryKey]:
-        kind, name = self.of_kind, self.name.lower()
+        kind = self.of_kind
+        name = self.name.lower()
         if kind in _WITH_STATUS:
             view.reads(OF_ALL_GATEWAYS)
         if self.with_peers:
@@ -262,7 +265,8 @@ class ProxyEntries(UnfilteredQuery):
         return can.service_write(self.service)
 
     def keys(self, view: View) -> list[EntryKey]:
-        tables, name = view.tables, self.service.lower()
+        tables = view.tables
+        name = self.service.lower()
         keys = {(kind, name) for kind in ("service-defaults", "service-resolver", "fault-injection", "rate-limit")}
         keys |= {GLOBAL, ("mesh", "mesh"), *(("jwt-provider", one.lower()) for one in self.providers)}
         for watch_key in sorted({f"config:{named}" for _, named in keys}):
@@ -333,7 +337,8 @@ def whole_entry_row(tables: Tables, key: EntryKey) -> ConfigEntryRow | None:
 
     At a follower, an entry with other sources keeps the primary's ModifyIndex, with which `?cas` is compared.
     """
-    row, of_peers = entry_row(tables, key), peer_entry_row(tables, key[1]) if key[0] == INTENTIONS else None
+    row = entry_row(tables, key)
+    of_peers = peer_entry_row(tables, key[1]) if key[0] == INTENTIONS else None
     if row is None or of_peers is None:
         return row or of_peers
     entry = row.entry | {"Sources": (*row.entry["Sources"], *of_peers.entry["Sources"])}
@@ -414,9 +419,11 @@ def _put(tx: Tx, key: EntryKey, entry: Json | None) -> None:
 
 
 def _set_intentions(tx: Tx, key: EntryKey, entry: Json | None) -> None:
-    tables, kept = tx.tables, set()
+    tables = tx.tables
+    kept = set()
     if entry is not None:
-        head, old = {name: value for name, value in entry.items() if name != "Sources"}, tables.entries.get(key)
+        head = {name: value for name, value in entry.items() if name != "Sources"}
+        old = tables.entries.get(key)
         if is_other := old is None or old.entry != head:
             _put(tx, key, head)
         for source in entry["Sources"]:

@@ -14,7 +14,8 @@ from typing import Any
 #: Results that a client may leave unacknowledged; further writes are refused until it reports progress.
 OUTSTANDING_MAX = 8192
 #: The number of clients remembered from feature level 3 on, and before. All servers must evict the same clients.
-CLIENTS_MAX, CLIENTS_AT_FIRST_MAX = 32_768, 16_384
+CLIENTS_MAX = 32_768
+CLIENTS_AT_FIRST_MAX = 16_384
 
 Result = tuple[Any, ...]
 

@@ -76,7 +76,8 @@ def _admits_any_source(tables: Tables, destination: str) -> bool:
 
 def _covering(tables: Tables, key: Pair) -> DenyRow | None:
     """Return the most specific local deny that matches every connection that an intention with this key matches."""
-    source, destination = key[0], key[1].lower()
+    source = key[0]
+    destination = key[1].lower()
     for pair in ((source, destination), (ANY, destination), (source, ANY), (ANY, ANY)):
         if (deny := tables.denies.get(pair)) is not None:
             return deny

@@ -19,7 +19,8 @@ from rostra.wire.errors import BadRequest
 
 def local_targets(tables: Tables, service: str) -> set[str]:
     """Return the lower-case names of this site's services to which the chain of `service` can send calls."""
-    datacenter, found = tables.cluster.rows[""].datacenter, set()
+    datacenter = tables.cluster.rows[""].datacenter
+    found = set()
     for protocol in ("", "tcp"):  # a caller may override the protocol, which disables routers and splitters
         try:
             chain = compile_chain(service, partial(find_entry, tables), Options(datacenter, protocol=protocol)).chain
@@ -51,7 +52,9 @@ class ExportedPeers(UnfilteredQuery):
         return list(view.tables.links.order or ())
 
     def row(self, view: View, key: str) -> tuple[str] | None:
-        tables, name, link = view.tables, self.service.lower(), view.tables.links.get(key)
+        tables = view.tables
+        name = self.service.lower()
+        link = view.tables.links.get(key)
         if link is None or link.state not in ACCEPTED or name == NEVER_EXPORTED:
             return None
         exported = exported_to(tables, key)
@@ -61,7 +64,8 @@ class ExportedPeers(UnfilteredQuery):
 
 def _routed_to(tables: Tables, service: str) -> Iterator[str]:
     """Yield the services whose routers, splitters or resolvers lead to `service`, directly or through others."""
-    found, seen = [service], {service}
+    found = [service]
+    seen = {service}
     for name in found:
         for kind, other in tables.entries_needing.get(("service", name), ()):
             if kind in ROUTING_KINDS and other not in seen:

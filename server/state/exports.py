@@ -40,7 +40,8 @@ def exported_to(tables: Tables, peer: str) -> Exported:
 
 def exported_services(tables: Tables, peer: str) -> list[str]:
     """Return the sorted names of the services that are exported to `peer`, with "*" expanded."""
-    exported, listed = exported_to(tables, peer), (name for name, _ in _listed(tables))
+    exported = exported_to(tables, peer)
+    listed = (name for name, _ in _listed(tables))
     registered = (name for name in tables.service_name_order if _is_ordinary(tables, name)) if exported.is_all else ()
     routed = (entry["Name"] for entry in entries_of(tables, *ROUTING_KINDS)) if exported.is_all else ()
     spelled = {name.lower(): name for name in (*listed, *routed, *registered) if name != "*" and exported.has(name)}

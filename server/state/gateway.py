@@ -61,7 +61,8 @@ class GatewayInstances(PublicQuery):
         return f"{self.service.lower()}-sidecar-proxy"
 
     def _leads(self, tables: Tables, gateway: Json) -> bool:
-        name, protocol = self.service.lower(), protocol_of(self.service, partial(find_entry, tables))[0]
+        name = self.service.lower()
+        protocol = protocol_of(self.service, partial(find_entry, tables))[0]
         keys = (key for key in tables.entries_needing.get(("service", name), ()) if key[0] in ROUTES)
         fits_wildcard = (self._sidecar_name in tables.instances_of) == self.is_ingress
         return gateway["Kind"] in self._kinds and any(
@@ -91,7 +92,8 @@ class GatewayServices:
         return sorted([*((kind, self.gateway.lower()) for kind in GATEWAYS), *routes])
 
     def row(self, view: View, key: Pair) -> tuple[Json, ...] | None:
-        gateway, entry = gateway_named(view.tables, self.gateway), find_entry(view.tables, key)
+        gateway = gateway_named(view.tables, self.gateway)
+        entry = find_entry(view.tables, key)
         if gateway is None or entry is None or (entry is not gateway and gateway["Kind"] != API):
             return None
         stored = view.tables.entries.rows[key_of(gateway)]

@@ -174,7 +174,8 @@ class HealthResource(Resource, queries=(ServiceInstances, ConnectInstances, Node
         """Return a service's checks, sorted by ID. The service ID "" selects the node's own checks."""
         found = self._checks_for.get(owner)
         if found is None:
-            rows, node = self.checks.rows, owner[0]
+            rows = self.checks.rows
+            node = owner[0]
             found = tuple([rows[(node, check_id)] for check_id in self.check_ids.get(owner, ())])
             if found:
                 self._checks_for[owner] = found

@@ -24,7 +24,8 @@ from rostra.server.state.rows import CheckRow, ServiceRow
 from rostra.server.state.transaction import OperatorCommand, OperatorQuery, ServerCommand, Tx, View
 from rostra.wire.errors import BadRequest
 
-WINDOW_MS_MIN, WINDOW_MS_MAX = 1000, 3_600_000
+WINDOW_MS_MIN = 1000
+WINDOW_MS_MAX = 3_600_000
 AT_LEAST_MAX = 1_000_000
 #: The number of losses that one part of a command expires: about a millisecond of work.
 PART_LOSSES = 96
@@ -87,7 +88,8 @@ class ReleaseGuard(OperatorCommand):
 
     def apply(self, tx: Tx) -> int:
         """Return the number of released instances."""
-        tables, name = tx.tables, self.service.lower()
+        tables = tx.tables
+        name = self.service.lower()
         if tx.left is None:
             meant = {*tables.instances_of.get(name, ()), *tables.meshed_for.get(name, ())}
             keys = sorted(tables.losses.rows.keys() & meant if name else tables.losses.rows)
@@ -117,7 +119,8 @@ class AgeLosses(ServerCommand):
     through: int
 
     def apply(self, tx: Tx) -> None:
-        tables, through = tx.tables, min(self.through, tx.index - 1)
+        tables = tx.tables
+        through = min(self.through, tx.index - 1)
         keys = [key for index, key in islice(tables.losses_by_age, PART_LOSSES) if index <= through]
         for key in keys:
             loss = tables.losses.rows[key]

@@ -74,7 +74,8 @@ def check_changed(tx: Tx, old: CheckRow | None, new: CheckRow | None) -> None:
     elif tables.losses.rows:
         for check in filter(None, (old, new)):
             fails = check is new and check.status != "passing"
-            is_meant, is_added = fails and is_maintenance(check.id), fails and old is None
+            is_meant = fails and is_maintenance(check.id)
+            is_added = fails and old is None
             for key in tables.checked_by(check):
                 if is_meant or (is_added and key in tables.held) or not tables.ailments_of(key):
                     forget_loss(tx, key)
@@ -118,7 +119,8 @@ def _lose(tx: Tx, keys: Iterable[Pair]) -> None:
         registered = len(tables.instances_of[name])
         if settings.allows(registered) >= registered:
             continue  # all instances may fail, so no loss needs to be tracked
-        out, held = tables.lost[name, False], tables.lost[name, True]
+        out = tables.lost[name, False]
+        held = tables.lost[name, True]
         # The percentage is of the instances that served within the window: long-dead ones do not raise the limit.
         passing = registered - len(tables.down.get(name, ()))
         allowed = settings.allows(passing + out + held + len(failed))

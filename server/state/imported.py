@@ -27,9 +27,16 @@ from rostra.wire.errors import Conflict
 
 #: The parts of an import: a service's instances, its mesh endpoints, the entries of its discovery chain, its state, and
 #: the site's mesh gateways, whose service name is "".
-SERVICE, CONNECT, CHAIN, STATE, GATEWAYS = "service", "connect", "chain", "state", "gateways"
+SERVICE = "service"
+CONNECT = "connect"
+CHAIN = "chain"
+STATE = "state"
+GATEWAYS = "gateways"
 #: The states of a service. It is unknown if the other site has not answered yet, or has no mesh endpoint of it.
-IMPORTED, NOT_EXPORTED, UNKNOWN, OVER_QUOTA = "imported", "not exported", "unknown", "over quota"
+IMPORTED = "imported"
+NOT_EXPORTED = "not exported"
+UNKNOWN = "unknown"
+OVER_QUOTA = "over quota"
 #: The row key within a topic of the part STATE.
 STATE_KEY = ("", "")
 #: The ID of an imported instance's only check is the service ID, a colon, and this name.
@@ -37,7 +44,8 @@ OVERALL_CHECK = "overall-check"
 #: The limit on the services that this site's agents may want from one federated datacenter.
 WANTED_MAX = 2048
 
-SERVICES_KEY, STATUS_KEY = "table:imports", "table:import-status"
+SERVICES_KEY = "table:imports"
+STATUS_KEY = "table:import-status"
 #: Topics share this many watch keys, so that a deleted topic leaves no tombstone to reap.
 _WATCH_KEYS = 16_384
 
@@ -112,7 +120,8 @@ class ClaimImports(ServerCommand):
 
     def apply(self, tx: Tx) -> None:
         tables = tx.tables
-        link, old = tables.links.get(self.site), tables.import_status.get(self.site)
+        link = tables.links.get(self.site)
+        old = tables.import_status.get(self.site)
         if link is None or link.state not in ACCEPTED:
             raise Conflict(f"there is no accepted link to {self.site}")
         if old is None and self.site in tables.imported_of:
@@ -196,7 +205,8 @@ class WantImports(ServerCommand):
 
     def apply(self, tx: Tx) -> None:
         """Raises Conflict if there is no such datacenter, or if more than WANTED_MAX services would be wanted."""
-        tables, link = tx.tables, tx.tables.links.get(self.site)
+        tables = tx.tables
+        link = tx.tables.links.get(self.site)
         if link is None or not link.is_datacenter:
             raise Conflict(f"{self.site} is not a federated datacenter: see `rostra link list`")
         for name in self.removed:
@@ -326,7 +336,8 @@ class ImportedServices(PublicQuery):
         return sorted(listed.union((site, name) for site in sites for name in tables.wanted_of.get(site, ())))
 
     def row(self, view: View, key: Pair) -> ImportedService | None:
-        (site, name), tables = key, view.tables
+        site, name = key
+        tables = view.tables
         if self.site not in ("", site) or self.service.lower() not in ("", name):
             return None
         if (row := _row(view, (site, STATE, name), STATE_KEY)) is not None:
@@ -336,7 +347,8 @@ class ImportedServices(PublicQuery):
             return ImportedService(site, spelled, state, _reason(state, site, spelled), is_exported)
         if key not in tables.wanted_imports.rows and not (self.site and self.service):
             return None
-        link, status = tables.links.get(site), tables.import_status.get(site)
+        link = tables.links.get(site)
+        status = tables.import_status.get(site)
         if link is None or link.state not in ACCEPTED:
             return ImportedService(site, name, UNKNOWN, f"there is no accepted link to {site}: see `rostra link list`")
         if status is None or not status.confirmed_ms or link.is_datacenter:
@@ -387,7 +399,8 @@ def instance_of(row: ImportedRow | None) -> Instance | None:
         return None
     node_fields, service_fields, status, is_in_maintenance = _unpack(row.data)
     indexes: dict[str, Any] = {"create_index": row.create_index, "modify_index": row.modify_index}
-    node, service = NodeRow(**node_fields, **indexes), ServiceRow(**service_fields, **indexes)
+    node = NodeRow(**node_fields, **indexes)
+    service = ServiceRow(**service_fields, **indexes)
     if not status:
         return node, service, ()
     check = CheckRow(
@@ -442,7 +455,8 @@ class ImportResource(
 
     def _imported_changed(self, key: tuple[str, ...], old: ImportedRow | None, new: ImportedRow | None) -> None:
         site, part, name, first, second = key
-        topic, usage = (site, part, name), self.import_usage
+        topic = (site, part, name)
+        usage = self.import_usage
         cast("Tables", self).index_import(key, old, new)
         if part != STATE:
             usage[site, "bytes"] += (len(new.data) if new else 0) - (len(old.data) if old else 0)

@@ -117,7 +117,8 @@ class SetIntention:
         before proposing, and `apply` does not, because Raft logs of release 0.1 may exceed them. A change that adds
         nothing always passes.
         """
-        rows, pairs = tables.intentions.rows, tables.intentions_for.get(self.destination.lower(), ())
+        rows = tables.intentions.rows
+        pairs = tables.intentions_for.get(self.destination.lower(), ())
         replaced = {*tables.intentions_like(self.source, self.destination), *tables.intentions_by_id.get(self.id, ())}
         own = [pair for pair in replaced if pair[1].lower() == self.destination.lower()]
         chars = tables.intention_sizes.get(self.destination.lower(), _Size()).source_chars
@@ -135,7 +136,8 @@ class SetIntention:
             pairs = tx.tables.intentions_like(self.source, self.destination)
             check_unchanged(tx.tables.intentions.rows[pairs[0]] if pairs else None, self.cas, self.destination)
         _keep_head(tx, self.destination.lower())
-        made, tables = self.put(tx), tx.tables
+        made = self.put(tx)
+        tables = tx.tables
         if self.permissions:  # a destination's intentions are shown as one entry
             size = tables.intention_sizes[self.destination.lower()]
             for problem in size_problems(1 + size.permission_values, size.permission_chars):  # 1: the list of sources
@@ -146,7 +148,8 @@ class SetIntention:
         """Store the intention without validating it, and return its ID. The caller must have validated it already."""
         head = tx.tables.entries.get((INTENTIONS, self.destination.lower()))
         jwt = head.entry.get("JWT", {}) if head is not None and self.action != "deny" else {}
-        key, table = (self.source, self.destination), tx.tables.intentions
+        key = (self.source, self.destination)
+        table = tx.tables.intentions
         former = tx.tables.intentions_like(*key)
         if self.id:
             for other in [table.rows[pair] for pair in former]:
@@ -328,7 +331,8 @@ class IntentionResource(Resource, commands=(SetIntention, DeleteIntention), quer
         return sorted(self.intentions_by_fold.get((source.lower(), destination.lower()), ()), key=lambda k: k != key)
 
     def _intention_changed(self, key: Pair, old: IntentionRow | None, new: IntentionRow | None) -> None:
-        source, destination = key[0].lower(), key[1].lower()
+        source = key[0].lower()
+        destination = key[1].lower()
         if old is None:
             add(self.intentions_for, destination, key)
             add(self.intentions_from, source, key)

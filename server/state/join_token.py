@@ -26,7 +26,8 @@ from rostra.server.state.transaction import (
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Denied
 
-TOKENS_MAX, USES_MAX = 256, 1024
+TOKENS_MAX = 256
+USES_MAX = 1024
 TTL_MAX_MS = 30 * 86_400_000
 #: How long an expired token is kept, so that errors can say that it expired.
 REMEMBERED_MS = 86_400_000

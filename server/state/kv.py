@@ -72,7 +72,8 @@ class SetKey:
                 return False
             if not session:
                 # A fencing token: higher than any that this key had before a restore.
-                session, lock_index = self.acquire, max(lock_index, tx.tables.replaced.get("", 0)) + 1
+                session = self.acquire
+                lock_index = max(lock_index, tx.tables.replaced.get("", 0)) + 1
         elif self.release is not None:
             if not self.release:
                 raise BadRequest("missing session")
@@ -322,7 +323,8 @@ class KVResource(Resource, commands=(SetKey, DeleteKey, DeleteTree), queries=(Ge
             raise ValueError("a key is there twice")
 
     def _load_tombstones(self, rows: Sequence[tuple[str, int]]) -> None:
-        keys, tombstones = self.kv.rows, self.tombstones.rows
+        keys = self.kv.rows
+        tombstones = self.tombstones.rows
         self.kv_names.update([key for key in dict(rows) if key not in keys and key not in tombstones])
         for key, index in rows:
             tombstones[key] = index

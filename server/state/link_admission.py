@@ -30,10 +30,14 @@ from rostra.wire.errors import BadRequest, Conflict, Denied, NotFound
 
 TTL_MAX_MS = 30 * 86_400_000
 #: The limits on links that wait for an operator, on remembered removals, and on the extra addresses of a link.
-WAITING_MAX, REMOVED_MAX, ADDRESSES_MAX = 16, 256, 8
+WAITING_MAX = 16
+REMOVED_MAX = 256
+ADDRESSES_MAX = 8
 
 #: How a link was made: with a link token, with the shared `encrypt`, or by the primary that both sites follow.
-BY_TOKEN, BY_WAN, BY_PRIMARY = "token", "wan", "primary"
+BY_TOKEN = "token"  # noqa: S105
+BY_WAN = "wan"
+BY_PRIMARY = "primary"
 #: What `AdmitLink` returns instead of a state if an operator has removed the link.
 REMOVED = "removed"
 
@@ -159,7 +163,8 @@ class AdmitLink(ServerCommand):
 
     def plan(self, tables: Tables) -> tuple[str, LinkRow | None]:
         """Return the result of `apply` and the row that it stores, or None if it changes nothing. Raises Conflict."""
-        name, new = self.name, decode_row(LinkRow, self.link, "link", name=self.name)
+        name = self.name
+        new = decode_row(LinkRow, self.link, "link", name=self.name)
         old = tables.links.get(name)
         is_same = old is not None and old.cluster_id == new.cluster_id
         if self.is_automatic and is_removed(tables, name, new.cluster_id):
@@ -213,7 +218,8 @@ class RemoveLink(ServerCommand):
     force: bool = False
 
     def apply(self, tx: Tx) -> None:
-        row, origins = _existing(tx.tables, self.name), tx.tables.link_origins
+        row = _existing(tx.tables, self.name)
+        origins = tx.tables.link_origins
         if row.state in ACCEPTED and self.name == followed(tx.tables) and not self.force:
             raise Conflict(
                 f"{self.name} is the primary that this datacenter follows, and without the link no ACL token, policy or"
@@ -232,7 +238,8 @@ class RemoveLink(ServerCommand):
 
 def is_removed(tables: Tables, name: str, cluster_id: str) -> bool:
     """Return whether an operator of either site has removed the link to this cluster."""
-    row, origin = tables.links.get(name), tables.link_origins.get(name)
+    row = tables.links.get(name)
+    origin = tables.link_origins.get(name)
     if row is not None and row.cluster_id == cluster_id:
         return row.state == TERMINATED
     return origin is not None and origin.removed_index > 0 and origin.cluster_id == cluster_id

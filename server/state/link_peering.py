@@ -62,7 +62,8 @@ class SetPeeringToken(ServerCommand):
     def apply(self, tx: Tx) -> str:
         """Return the ID of the peering. Raises Conflict."""
         tables = tx.tables
-        link, old = check_peer_name(tables, self.name), tables.peerings.get(self.name)
+        link = check_peer_name(tables, self.name)
+        old = tables.peerings.get(self.name)
         if link is None or old is None or link.state not in ACCEPTED:
             peering = PeeringRow(self.name, old.id if old else self.id, self.meta)
             replace_link(tx, LinkRow(self.name, PENDING, grants=(EXPORTS,), reason=self.reason))
@@ -104,7 +105,8 @@ class UsePeeringToken(ServerCommand):
 
     def check(self, tables: Tables, now_ms: int) -> LinkTokenRow:
         """Return the token's row. Raises Denied or Conflict, whose text goes to the other cluster."""
-        token, cluster_id = token_with_id(tables, self.token_id), str(self.link.get("cluster_id"))
+        token = token_with_id(tables, self.token_id)
+        cluster_id = str(self.link.get("cluster_id"))
         if token is None:
             raise Denied(f"{NEW_TOKEN}: this one was replaced, or its peering was deleted")
         link = tables.links.rows[token.name]
@@ -188,7 +190,8 @@ def check_peer_cluster(tables: Tables, name: str, cluster_id: str) -> None:
 
 def check_dialling(tables: Tables, name: str, cluster_id: str) -> None:
     """Raise Conflict unless this site may use a token of the cluster `cluster_id` for the peering `name`."""
-    link, old = check_peer_name(tables, name), tables.peerings.get(name)
+    link = check_peer_name(tables, name)
+    old = tables.peerings.get(name)
     check_peer_cluster(tables, name, cluster_id)
     if link is not None and old is not None and not old.has_dialled and link.state in (PENDING, *ACCEPTED):
         raise Conflict(
@@ -199,7 +202,8 @@ def check_dialling(tables: Tables, name: str, cluster_id: str) -> None:
 
 def _connect(tx: Tx, row: LinkRow) -> None:
     """Store the link to a peer. One that already leads to this cluster keeps its state and its imports."""
-    old, row = tx.tables.links.get(row.name), row._replace(grants=(EXPORTS,), state=ESTABLISHING)
+    old = tx.tables.links.get(row.name)
+    row = row._replace(grants=(EXPORTS,), state=ESTABLISHING)
     if old is not None and old.state in ACCEPTED and old.cluster_id == row.cluster_id:
         put_link(tx, row._replace(state=old.state, reason=old.reason, rtt_us=old.rtt_us))
     elif old is not None and old.state == PENDING:

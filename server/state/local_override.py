@@ -24,7 +24,8 @@ OVERRIDES_MAX = 256
 SERVICE_BYTES_MAX = 256
 
 #: The kinds of override, which are the first part of a key in `LocalOverrides`.
-TOKEN, INTENTION = "token", "intention"
+TOKEN = "token"  # noqa: S105
+INTENTION = "intention"
 
 
 class BlockRow(NamedTuple):
@@ -111,7 +112,8 @@ class AddLocalDeny(IntentionCommand):
         for label, name in (("source", self.source), ("destination", self.destination)):
             if problem := name_problem(name):
                 raise BadRequest(f"the {label} {problem}")
-        table, key = tx.tables.denies, (self.source, self.destination.lower())
+        table = tx.tables.denies
+        key = (self.source, self.destination.lower())
         if key in table.rows:
             return False
         _check_room(len(table.rows), "local denies")

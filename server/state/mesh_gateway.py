@@ -96,7 +96,8 @@ class SiteExports(UnfilteredQuery):
         view.reads(WATCH_KEY)
         if not self.targets:
             return [*(view.tables.links.order or ())]
-        tables, entry = view.tables, find_entry(view.tables, ("exported-services", "default")) or {}
+        tables = view.tables
+        entry = find_entry(view.tables, ("exported-services", "default")) or {}
         names = sorted({service["Name"].lower() for service in entry.get("Services", ())})
         routed = [name for name in names if any(find_entry(tables, (kind, name)) for kind in ROUTING_KINDS)]
         return [("targets", name) for name in routed]

@@ -15,12 +15,14 @@ STATUSES = ("passing", "warning", "critical")
 
 _EMPTY: dict[str, object] = {}
 #: The limits of the cache of shared strings: their number, and their length.
-_SHARED_MAX, _SHARED_CHARS_MAX = 4096, 64
+_SHARED_MAX = 4096
+_SHARED_CHARS_MAX = 64
 
 
 def service_fields(node: str, given: Mapping[str, object]) -> dict[str, Any]:
     """Validate a service's fields and return those of its ServiceRow, without the indexes. Raises BadRequest."""
-    name, service_id = given.get("name"), given.get("id")
+    name = given.get("name")
+    service_id = given.get("id")
     if not name:
         raise BadRequest("Must provide service name with ID" if service_id else "Must provide service name")
     fields = decode_fields(ServiceRow, given, "service")
@@ -64,9 +66,12 @@ def check_fields(tables: Tables, node: str, given: Mapping[str, object]) -> dict
                     f'Missing service registration: check {check_id!r} names service {service_id!r} on node "{node}"'
                 )
             service = tables.services.rows[like[0]]
-        fields["service_id"], fields["service_name"], fields["service_tags"] = service.id, service.name, service.tags
+        fields["service_id"] = service.id
+        fields["service_name"] = service.name
+        fields["service_tags"] = service.tags
     else:
-        fields["service_name"], fields["service_tags"] = "", ()
+        fields["service_name"] = ""
+        fields["service_tags"] = ()
     status = fields.get("status")
     if not status:
         like = tables.checks_like(node, check_id)

@@ -14,7 +14,8 @@ from rostra.server.state.transaction import OperatorCommand, OperatorQuery, Tx, 
 from rostra.wire.errors import BadRequest, Denied
 
 #: The upper limit of times and counts: a day, or more servers or entries than there will be.
-MILLISECONDS_MAX, COUNT_MAX = 86_400_000, 1 << 31
+MILLISECONDS_MAX = 86_400_000
+COUNT_MAX = 1 << 31
 
 
 @dataclass(frozen=True, slots=True)

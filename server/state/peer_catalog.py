@@ -224,7 +224,8 @@ class PeerCatalogResource(
         site, part, _, node, service_id = key
         if part != SERVICE:
             return
-        index, node = self.peer_indexes.setdefault(site, _Index()), node.lower()
+        index = self.peer_indexes.setdefault(site, _Index())
+        node = node.lower()
         ids = index.on_node.setdefault(node, {})
         ids.setdefault(service_id, set()).add(key)
         for service, step in ((_service(new), 1), (_service(old), -1)):

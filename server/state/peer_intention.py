@@ -120,7 +120,8 @@ def peer_entry_row(tables: Tables, destination: str) -> ConfigEntryRow | None:
 
     If the destination has other sources too, the fields stored with them, such as `JWT`, apply to all sources.
     """
-    row, head = tables.peer_intentions.get(destination), tables.entries.get((INTENTIONS, destination))
+    row = tables.peer_intentions.get(destination)
+    head = tables.entries.get((INTENTIONS, destination))
     return row._replace(entry=row.entry | head.entry) if row and head else row
 
 
@@ -146,7 +147,8 @@ def check_unchanged(row: ConfigEntryRow | IntentionRow | None, cas: int | None, 
 
 def as_intention_row(tables: Tables, key: tuple[str, ...]) -> IntentionRow | None:
     """Return the peer intention with a key from `peer_keys`, or None. Only the key names the peer."""
-    (name, destination, peer), row = key, peer_entry_row(tables, key[1].lower())
+    name, destination, peer = key
+    row = peer_entry_row(tables, key[1].lower())
     if row is None:
         return None
     source = peer_source(row, peer, name)
@@ -169,7 +171,8 @@ def as_intention_row(tables: Tables, key: tuple[str, ...]) -> IntentionRow | Non
 
 def set_peer_entry(tx: Tx, destination: str, entry: Json | None) -> None:
     """Replace a destination's peer intentions with the sources of `entry`, which must all have a `Peer`."""
-    table, name = tx.tables.peer_intentions, destination.lower()
+    table = tx.tables.peer_intentions
+    name = destination.lower()
     old = table.get(name)
     if entry is None or not entry["Sources"]:
         if tx.delete(table, name) is None:

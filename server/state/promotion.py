@@ -49,7 +49,8 @@ class ChangePrimary(ServerCommand):
 
     def apply(self, tx: Tx) -> bool:
         """Return True if the site now recognizes that primary."""
-        old, new = tx.tables.primary.get("") or (), PrimaryRow(self.datacenter, self.federation_id, self.epoch)
+        old = tx.tables.primary.get("") or ()
+        new = PrimaryRow(self.datacenter, self.federation_id, self.epoch)
         if old == tuple(self.expected):
             _change(tx, new, self.discarded)
         return tx.tables.primary.get("") == new

@@ -111,7 +111,8 @@ class ClaimStream(ServerCommand):
             raise Conflict(f"this datacenter does not follow {self.datacenter}")
         for number in list(tables.replication_staged.rows):
             tx.delete(tables.replication_staged, number)
-        old, primary = tables.replication.get("") or ReplicationRow(), tables.primary.rows[""]
+        old = tables.replication.get("") or ReplicationRow()
+        primary = tables.primary.rows[""]
         index = old.primary_index if old.primary[0] == self.datacenter else 0
         tx.put(tables.replication, "", ReplicationRow(self.stream, primary, index, old.at_ms))
 
@@ -159,10 +160,12 @@ class ApplyReplicated(ServerCommand):
         if tx.left is None:
             self._check(tables)
         number, acl_changes = tx.left or (0, tables.acl_changes)
-        tx.left, tables.is_partly_replicated = None, False
+        tx.left = None
+        tables.is_partly_replicated = False
         if number < self.staged:
             _store(tx, tx.delete(tables.replication_staged, number) or b"")
-            tx.left, tables.is_partly_replicated = (number + 1, acl_changes), True
+            tx.left = (number + 1, acl_changes)
+            tables.is_partly_replicated = True
             return
         _store(tx, self.changes)
         if tables.acl_changes != acl_changes:

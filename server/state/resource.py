@@ -78,7 +78,8 @@ class Table(Generic[K, R]):
         self.key = key
         self.load = load or self._load  # takes rows as they were captured
         self.changed = changed
-        self.stays, self.part = stays, part
+        self.stays = stays
+        self.part = part
         self.rows: dict[K, R] = {}
         self.get = self.rows.get
         self.order: list[K] | None = [] if ordered else None
@@ -248,7 +249,8 @@ class Resource:
                 gone.add((index, watch_key))
 
     def _load_watch_keys(self, rows: Iterable[tuple[str, int]]) -> None:
-        known, spelling = self.watch_keys.rows, self.spelling
+        known = self.watch_keys.rows
+        spelling = self.spelling
         for watch_key, index in rows:
             family = watch_key.partition(":")[0]
             spelled = spelling[family](watch_key) if family in spelling else watch_key
@@ -292,7 +294,8 @@ def move(groups: dict[K, list[R]], item: R, before: K | None, after: K | None) -
 
 def regroup(groups: dict[str, dict[K, None]], item: K, before: Iterable[str], after: Iterable[str]) -> None:
     """Move `item` from the groups `before` to the groups `after`. Each group keeps its items in insertion order."""
-    before, after = set(before), set(after)
+    before = set(before)
+    after = set(after)
     for name in before - after:
         del groups[name][item]
         if not groups[name]:

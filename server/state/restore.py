@@ -92,7 +92,8 @@ class ReplaceState(ServerCommand):
             return 0
         loaded: Loader = tables.coming
         _drop_staged(tx)
-        index, new = max(tx.index, loaded.index + 1, self.index), loaded.tables
+        index = max(tx.index, loaded.index + 1, self.index)
+        new = loaded.tables
         if self.followers is not None and not followed(tables):
             earlier = only_for(lineage_of(tables, tx.index - 1).spans, self.followers)
             tx.put(tables.lineage, "", new_span(earlier, index))

@@ -94,10 +94,12 @@ class CheckRow(NamedTuple):
 
 #: Keys of a check's `definition`, which every version stores and passes on. The agent sets FLAP_SCORE while the check
 #: flaps. GUARDED occurs only in query results: the true status of a check that the health guard shows as passing.
-FLAP_SCORE, GUARDED = "FlapScore", "Guarded"
+FLAP_SCORE = "FlapScore"
+GUARDED = "Guarded"
 #: Top-level check field -> the key of `definition` that stores it.
 BESIDE_DEFINITION = {"ExposedPort": "CheckExposedPort", "Interval": "CheckInterval", "Timeout": "CheckTimeout"}
-NODE_MAINTENANCE, SERVICE_MAINTENANCE = "_node_maintenance", "_service_maintenance:"
+NODE_MAINTENANCE = "_node_maintenance"
+SERVICE_MAINTENANCE = "_service_maintenance:"
 #: The ID prefix of the check in which an agent reports a proxy's problems. The proxy's ID follows.
 PROXY_PROBLEM = "_envoy:"
 

@@ -250,7 +250,8 @@ def end_session(tx: Tx, session_id: str, ending: Ending) -> None:
     Checks of type `session` whose `SessionName` is this session's name become critical. That in turn ends the sessions
     that depend on those checks.
     """
-    tables, due = tx.tables, [(session_id, ending)]
+    tables = tx.tables
+    due = [(session_id, ending)]
     for one, why in due:  # the list grows; recursion would limit the length of such a chain
         if (row := tables.sessions.get(one)) is None:
             continue

@@ -78,7 +78,8 @@ class SetSiteTrust(ServerCommand):
 
     def apply(self, tx: Tx) -> bool:
         """Return False if the link has changed, or if the trust domain is taken or is not the pinned one."""
-        tables, link = tx.tables, tx.tables.links.get(self.site)
+        tables = tx.tables
+        link = tx.tables.links.get(self.site)
         if link is None or link.state not in ACCEPTED or link.cluster_id != self.cluster_id:
             return False
         old = tables.site_trusts.get(self.site)

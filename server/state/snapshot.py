@@ -57,7 +57,8 @@ def capture(store: State) -> Iterator[bytes | None]:
 
     No log entry may be applied until the first chunk is yielded.
     """
-    index, history = store.index, store.history
+    index = store.index
+    history = store.history
     copies = yield from _copied(store, lambda table: table.rows)
     clients: list[tuple[str, int, int, list[object]]] = []
     copied_rows = 0
@@ -100,7 +101,8 @@ def dump(store: State) -> Iterator[Dump | None]:
 
     The rows that describe the cluster itself, such as its members, are not part of the dump's chunks.
     """
-    index, history = store.index, store.history
+    index = store.index
+    history = store.history
     rows = dict((yield from _copied(store, lambda table: table.of_users())))
     own = (yield from _copied(store, _own_rows)) if store.tables.recovery_key.rows else []
     yield Dump(index, history, rows, {name: found for name, found in own if found})
@@ -123,10 +125,12 @@ def _copied(
 
     The generator returns a list of (table name, rows in snapshot form).
     """
-    index, tables = store.index, store.tables
+    index = store.index
+    tables = store.tables
     copies: list[tuple[str, list[object]]] = []
     for table in tables.all:
-        rows, copied = rows_of(table), list[object]()
+        rows = rows_of(table)
+        copied = list[object]()
         copies.append((table.name, copied))
         # A table whose rows do not contain their key is stored as (key, row) pairs.
         source = iter(rows.items() if table.make is None else rows.values())
@@ -163,7 +167,8 @@ def _chunks(name: str, rows: Iterable[object]) -> Iterator[bytes]:
         data = _pack(row)
         if packed and (size + len(data) > CHUNK_BYTES or len(packed) >= CHUNK_ROWS):
             yield b"".join((head, b"\xdd", len(packed).to_bytes(4, "big"), *packed))
-            packed, size = [], 0
+            packed = []
+            size = 0
         packed.append(data)
         size += len(data)
     if packed:

@@ -40,7 +40,8 @@ CHECKPOINT_ENTRIES = 10_000
 #: Items packed at a time for the history checksum. The array header has 1 byte below 16 items, and 3 below 65,536.
 _FOLD_ITEMS = 192
 #: The leader caches the decoded commands that it proposes, up to this entry size and this number of entries.
-_EXPECTED_BYTES_MAX, _EXPECTED_MAX = 4096, 8192
+_EXPECTED_BYTES_MAX = 4096
+_EXPECTED_MAX = 8192
 
 #: The limits of the ring buffer that `invalidated_since` reads, in log entries and in invalidations.
 _RING_ENTRIES = 4096
@@ -82,7 +83,8 @@ class Evaluation(Generic[R]):
 
     def step(self, max_rows: int = 256) -> list[tuple[Key, R]]:
         """Return the next rows in key order, at most `max_rows`. The list is empty only if there are no more."""
-        row_of, view = self.query.row, self.view
+        row_of = self.query.row
+        view = self.view
         while not self.done:
             keys = self.keys[self._at : self._at + max_rows]
             self._at += len(keys)
@@ -142,7 +144,8 @@ class Store:
             if (result := apply(data)) is None:
                 break
             results.append(result)
-        invalidations, effects = self._invalidations, self._effects
+        invalidations = self._invalidations
+        effects = self._effects
         if invalidations:
             self._invalidations = []
             ring = self._ring
@@ -295,7 +298,9 @@ class Store:
 
     def _commit_invalidations(self, tx: Tx) -> None:
         """Raise the indexes of the watch keys that the command invalidated, and record the invalidations."""
-        index, tables, keys = tx.index, self.tables, tx.keys
+        index = tx.index
+        tables = self.tables
+        keys = tx.keys
         invalidated: tuple[tuple[str, Key | None], ...] = ()
         if tx.invalidated:
             invalidated = tuple(dict.fromkeys(tx.invalidated))
@@ -448,8 +453,10 @@ class Store:
         """Replace the state with a loaded snapshot. Queries that are already in progress keep reading the previous
         state.
         """
-        self.tables, self.clients = loaded.tables, loaded.clients
-        self.index, self.history = loaded.index, loaded.history
+        self.tables = loaded.tables
+        self.clients = loaded.clients
+        self.index = loaded.index
+        self.history = loaded.history
         self._tx = Tx(self.tables)
         row = self.tables.cluster.rows.get("")
         self.cluster_id = row.cluster_id if row is not None else ""

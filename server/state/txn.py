@@ -30,7 +30,8 @@ PARTS_MAX = 128
 #: The limit at feature level 3, and so of every command without `is_large`.
 SMALL_PARTS_MAX = 64
 #: The limits of a transaction's results. Every server stores a result until its client acknowledges it.
-SHOWN_ROWS_MAX, SHOWN_BYTES_MAX = 2048, 1 << 20
+SHOWN_ROWS_MAX = 2048
+SHOWN_BYTES_MAX = 1 << 20
 #: Keys that one read-only transaction may skip because the caller may not read them. It runs without yielding.
 SKIPPED_ROWS_MAX = 16_384
 
@@ -68,7 +69,8 @@ class LookAtKey:
         return can.key_read(self.key)
 
     def apply(self, tx: Tx) -> Sequence[Row]:
-        row, name = tx.tables.kv.get(self.key), f'key "{self.key}"'
+        row = tx.tables.kv.get(self.key)
+        name = f'key "{self.key}"'
         if self.is_absent:
             if row is not None:
                 raise Conflict(f"{name} exists")

@@ -69,7 +69,8 @@ def parent_directories(key: str) -> tuple[str, ...]:
     return found
 
 
-_REMEMBERED_MAX, _REMEMBERED_CHARS_MAX = 16384, 256
+_REMEMBERED_MAX = 16384
+_REMEMBERED_CHARS_MAX = 256
 _remembered: dict[str, tuple[str, ...]] = {}
 
 

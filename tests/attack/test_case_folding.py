@@ -69,13 +69,15 @@ class Ours:
     def __init__(self, api: Api, mesh: Mesh, directory: Path) -> None:
         self.api = api
         self.ask = Asked(api.host, api.port)
-        self._mesh, self._directory = mesh, directory
+        self._mesh = mesh
+        self._directory = directory
         self._app = mesh.app(_greet)
         self._proxies: dict[str, RunningProxy] = {}
         self._callers: dict[str, ssl.SSLContext] = {}
 
     def proxy_allows(self, source: str, destination: str) -> bool:
-        leaf, rules = Leaf("cert", "key"), self._rules(destination)
+        leaf = Leaf("cert", "key")
+        rules = self._rules(destination)
         snapshot = ProxySnapshot(
             "p", destination, TRUST_DOMAIN, "dc1", leaf, ("root",), default_allow=True, intentions=rules
         )
@@ -88,10 +90,12 @@ class Ours:
         """Whether a connection over mutual TLS gets through the destination's proxy to the application."""
         if destination not in self._proxies:
             self._proxies[destination] = self._mesh.server(self._app, destination)
-        proxy, rules = self._proxies[destination], self._rules(destination)
+        proxy = self._proxies[destination]
+        rules = self._rules(destination)
         if proxy.snapshot.intentions != rules:
             assert proxy.change(intentions=rules), proxy.log
-        caller, address = self._caller(source), proxy.address()
+        caller = self._caller(source)
+        address = proxy.address()
         try:
             with socket.create_connection(address, 60) as plain:
                 plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -105,7 +109,8 @@ class Ours:
             context = self._callers[service] = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             context.check_hostname = False
             context.load_verify_locations(cadata=self._mesh.ca.cert_pem)
-            leaf, path = self._mesh.ca.leaf(service), self._directory / "leaf.pem"
+            leaf = self._mesh.ca.leaf(service)
+            path = self._directory / "leaf.pem"
             path.write_text(leaf.cert_pem + leaf.key_pem)
             context.load_cert_chain(path)
         return self._callers[service]

@@ -35,7 +35,8 @@ class Target:
     """A target that sends to every client as fast as the client reads."""
 
     def __init__(self, head: bytes, again: bytes) -> None:
-        self._head, self._again = head, again
+        self._head = head
+        self._again = again
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port = self._listener.getsockname()[1]
         self.asked = 0

@@ -20,7 +20,8 @@ from tests.support.processes import Agent, Processes
 
 pytestmark = pytest.mark.e2e
 
-AGENT_MIB_MAX, SERVER_MIB_MAX = 256, 64
+AGENT_MIB_MAX = 256
+SERVER_MIB_MAX = 64
 LONG = "x" * 15_000
 
 

@@ -52,7 +52,8 @@ def unhurt(agent: Agent) -> Iterator[None]:
     def reads() -> float:
         return metric(agent, "server.counts.reads") + metric(agent, "server.counts.watches_opened")
 
-    before, began = reads(), time.monotonic()
+    before = reads()
+    began = time.monotonic()
     yield
     # A flood has thousands of queries. The agent's own work, such as anti-entropy, reads occasionally.
     assert reads() - before <= 3 + (time.monotonic() - began) / 20

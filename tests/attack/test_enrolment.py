@@ -42,7 +42,8 @@ async def enter(server: Server, identity: NodeIdentity) -> RpcClient:
         "127.0.0.1", server.rpc_port, identity.client_context(), hello("rpc", **said), key_hash=None, timeout_s=30.0
     )
     caller = RpcClient(connection)
-    connection.on_frame, connection.on_lost = caller.on_frame, caller.on_lost
+    connection.on_frame = caller.on_frame
+    connection.on_lost = caller.on_lost
     return caller
 
 
@@ -114,7 +115,8 @@ async def leader_and_others(cluster: Cluster) -> tuple[Server, list[Server]]:
 async def test_failed_nodes_name_stays_taken_while_it_is_connected(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         first, (second, third) = await leader_and_others(cluster)
-        victim, thief = identity_of(cluster, "c2", "victim"), identity_of(cluster, "c2", "thief")
+        victim = identity_of(cluster, "c2", "victim")
+        thief = identity_of(cluster, "c2", "thief")
         session = await enter(second, victim)  # and it says nothing more: its loop stands still
         await fails(cluster, "c2")
         for server in (first, second, third):
@@ -132,7 +134,8 @@ async def test_name_takeover_ends_the_old_keys_connection_and_writes(
 ) -> None:
     async with Cluster(tmp_path) as cluster:
         first, (second, _) = await leader_and_others(cluster)
-        victim, thief = identity_of(cluster, "c2", "victim"), identity_of(cluster, "c2", "thief")
+        victim = identity_of(cluster, "c2", "victim")
+        thief = identity_of(cluster, "c2", "thief")
         session = await enter(second, victim)
         await fails(cluster, "c2")
 
@@ -264,7 +267,9 @@ async def test_refusal_for_too_many_unused_names_gives_the_limit(
 @pytest.mark.long
 async def test_thousand_enrolments_from_one_address_keep_only_the_burst(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
-        server, refused, began = cluster.servers["s1"], 0, time.monotonic()
+        server = cluster.servers["s1"]
+        refused = 0
+        began = time.monotonic()
         for n in range(1000):
             try:
                 (await enter(server, identity_of(cluster, f"x{n}", f"x{n}")))._connection.abort("gone")

@@ -28,7 +28,8 @@ def frame(kind: int, flags: int = 0, stream: int = 0, payload: bytes = b"") -> b
     return len(payload).to_bytes(3, "big") + bytes((kind, flags)) + stream.to_bytes(4, "big") + payload
 
 
-PREFACE, SETTINGS = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", frame(4)
+PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+SETTINGS = frame(4)
 #: One block in many frames. Each byte sets the size of the table, and so counts against no limit of the headers.
 LONG_HEADERS = frame(1, 0, 1, b" " * 1000) + frame(9, 0, 1, b" " * 1000) * 30 + frame(9, 4, 1)
 #: The counter's turn begins elsewhere than the readers', and a task may finish the piece that it has begun.
@@ -98,7 +99,9 @@ def test_first_check_imports_its_library_in_a_thread() -> None:
 async def callers(sent: bytes, how_many: int = 1, *, is_own: bool = False) -> AsyncIterator[list[Any]]:
     """The agent's transports of so many callers of xDS. Their bytes arrive in one turn."""
     nobody: Any = None
-    ads, loop, transports = Ads(nobody, is_own), asyncio.get_running_loop(), []
+    ads = Ads(nobody, is_own)
+    loop = asyncio.get_running_loop()
+    transports = []
     with ExitStack() as stack:
         pairs = [socket.socketpair() for _ in range(how_many)]
         for ours, theirs in pairs:

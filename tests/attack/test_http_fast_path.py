@@ -22,7 +22,8 @@ def get(key: str, more: str = "") -> bytes:
 
 class Client:
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.reader, self.writer = reader, writer
+        self.reader = reader
+        self.writer = writer
 
     @classmethod
     async def of(cls, api: Api) -> Client:
@@ -50,7 +51,8 @@ async def api() -> AsyncIterator[Api]:
 
 
 async def test_pipelining_behind_a_slow_request_mixes_up_no_responses(api: Api) -> None:
-    victim, attacker = await Client.of(api), await Client.of(api)
+    victim = await Client.of(api)
+    attacker = await Client.of(api)
     attacker.writer.write(get("nothing", "&index=99999&wait=100ms"))
     for key in ("a", "b"):
         await asyncio.sleep(0.01)
@@ -68,7 +70,8 @@ async def test_two_pipelined_requests_mix_up_no_responses(api: Api) -> None:
     victim = await Client.of(api)
     for n in range(300):
         attacker = await Client.of(api)
-        first, second = get("a", f"&n={n}"), get("b", f"&n={n}")
+        first = get("a", f"&n={n}")
+        second = get("b", f"&n={n}")
         await attacker.ask(get("a"))
         attacker.writer.write(first)
         for _ in range(n % 12):
@@ -82,7 +85,8 @@ async def test_two_pipelined_requests_mix_up_no_responses(api: Api) -> None:
 
 @pytest.mark.parametrize("digits", [1, 12, 13, 20, 300])
 async def test_body_is_never_parsed_as_a_request(api: Api, digits: int) -> None:
-    client, inner = await Client.of(api), get("secret", "&smuggle")
+    client = await Client.of(api)
+    inner = get("secret", "&smuggle")
     head = get("a", "&s").replace(b"\r\n\r\n", b"\r\nContent-Length: %0*d\r\n\r\n" % (digits, len(inner)))
     await client.ask(inner)  # so that it takes the fast path
     for _ in range(4):

@@ -82,7 +82,8 @@ def _encodings() -> list[bytes]:
 
 
 def _chunks() -> list[bytes]:
-    n, head = b"%x" % N, PUT + b"Transfer-Encoding: chunked\r\n\r\n"
+    n = b"%x" % N
+    head = PUT + b"Transfer-Encoding: chunked\r\n\r\n"
     sizes = [
         n,
         b"0" + n,

@@ -140,7 +140,8 @@ FLOODS = {
 def flood(connection: ssl.SSLSocket, blobs: Iterator[bytes], until: float) -> bool:
     """Send frames and read the responses. Return True if the server closed the connection."""
     connection.setblocking(False)  # in one thread: a connection of OpenSSL does not bear two
-    left, poll = memoryview(b""), select.poll()
+    left = memoryview(b"")
+    poll = select.poll()
     poll.register(connection, select.POLLIN | select.POLLOUT)
     try:
         while time.monotonic() < until:
@@ -162,10 +163,12 @@ class Honest:
     """Somebody else who writes and reads all the while."""
 
     def __init__(self, victim: Victim) -> None:
-        self._api, self._stop = victim.agent.api, threading.Event()
+        self._api = victim.agent.api
+        self._stop = threading.Event()
         self._core = victim.agent.server_pid()
         self._thread = threading.Thread(target=self._run)
-        self.slowest_s, self.done = 0.0, 0
+        self.slowest_s = 0.0
+        self.done = 0
         self.failed: list[str] = []
 
     def __enter__(self) -> Honest:

@@ -77,7 +77,8 @@ def came_back(agent: Agent, old_pid: int) -> bool:
 
 def test_server_process_restarts_after_descriptor_shortage(processes: Processes) -> None:
     agent = processes.dev()
-    asking, pid = KeptConnection(agent), agent.server_pid()
+    asking = KeptConnection(agent)
+    pid = agent.server_pid()
     assert (asking.core_up(), asking.core_state()) == (1.0, "up")
     with no_descriptors(agent.process.pid):
         send(pid, signal.SIGKILL)
@@ -109,7 +110,8 @@ def moved_away(directory: Path) -> Iterator[None]:
 
 
 def test_server_process_restarts_after_its_program_returns(processes: Processes) -> None:
-    python, host = _python_that_can_move(processes.directory / "program"), new_host()
+    python = _python_that_can_move(processes.directory / "program")
+    host = new_host()
     ports = Ports.free(host)
     argv = ["agent", "-dev", "-node=moved", f"-bind={host}", f"-client={host}", *ports.flags]
     process = processes.start([python, "-P", "-m", "rostra.cli.main", *argv])

@@ -50,7 +50,9 @@ class Client:
     """Sends requests, and counts the lines that agent and server execute for each."""
 
     def __init__(self, api):
-        self.api, self.lines, self.step = api, Counter(), ""
+        self.api = api
+        self.lines = Counter()
+        self.step = ""
 
     async def __call__(self, method, path, body=None, *, status=200, token=MANAGEMENT_TOKEN):
         self.step, before = f"{len(self.lines)}: {method} {re.sub(ID, 'ID', path)}", sys.gettrace()
@@ -82,7 +84,8 @@ def is_called_by_duty(frame):
 
 
 async def use_intentions(ask):
-    pair, deny = "source=web&destination=db", {"SourceName": "web", "DestinationName": "db", "Action": "deny"}
+    pair = "source=web&destination=db"
+    deny = {"SourceName": "web", "DestinationName": "db", "Action": "deny"}
     by_id = "connect/intentions/" + (await ask("POST", "connect/intentions", deny))["ID"]
     assert "duplicate" in await ask("POST", "connect/intentions", deny | {"SourceName": "WEB"}, status=500)
     assert (await ask("GET", by_id))["SourceName"] == "web"

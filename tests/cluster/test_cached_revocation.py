@@ -49,7 +49,9 @@ async def world(tmp_path, monkeypatch):
 
 class World:
     def __init__(self, core, api, other):
-        self.core, self.api, self.other = core, api, other
+        self.core = core
+        self.api = api
+        self.other = other
         self.made = 0
 
     async def new_token(self):
@@ -111,7 +113,11 @@ async def test_blocking_query_works_as_soon_as_a_permission_is_granted_again(wor
 
 async def test_no_read_shows_the_old_rows_once_the_token_has_expired(world, monkeypatch):
     await world.new_token()
-    node, later = world.core.node, lambda: time.time() + 7200
+    node = world.core.node
+
+    def later():
+        return time.time() + 7200
+
     removing = asyncio.Event()
 
     async def never_write(command, **_):
@@ -131,15 +137,19 @@ async def test_cached_reads_stay_hits_on_the_fast_path_when_another_token_is_del
     token = await manage(world.other, "PUT", "acl/token", {})
     await manage(world.other, "DELETE", f"acl/token/{token['AccessorID']}")
     assert (await world.read(READS[0])).headers["X-Cache"] == "HIT"
-    reads, hot = world.core.node.counts["reads"], world.hot_reads()
+    reads = world.core.node.counts["reads"]
+    hot = world.hot_reads()
     assert await world.showing(READS[:1] * 3) == [READS[0]] * 3
     assert (world.core.node.counts["reads"], world.hot_reads()) == (reads, hot + 3)
 
 
 async def test_cached_reads_go_on_without_a_leader_and_are_checked_again_afterwards(world, monkeypatch):
     await world.new_token()
-    link, cached = world.api.agent.servers, READS[:8]
-    barrier, back, asked = link.barrier, asyncio.Event(), []
+    link = world.api.agent.servers
+    cached = READS[:8]
+    barrier = link.barrier
+    back = asyncio.Event()
+    asked = []
 
     async def stalled(mode):
         asked.append(mode)
@@ -163,7 +173,8 @@ async def test_cached_reads_go_on_without_a_leader_and_are_checked_again_afterwa
 
 async def test_a_watch_gets_no_change_that_is_newer_than_the_revocation(world, monkeypatch):
     await world.new_token()
-    watches, go_on = world.core.node.watches, asyncio.Event()
+    watches = world.core.node.watches
+    go_on = asyncio.Event()
     monkeypatch.setattr(watches, "_recheck_permissions", go_on.wait)  # as if many other subscribers came first
     source = CatalogSource(world.api.agent.results, token=world.secret)
     assert await source.ready(30)

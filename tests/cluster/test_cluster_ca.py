@@ -131,7 +131,8 @@ async def test_replaying_server_does_not_return_to_the_previous_ca(replaying):
 
 
 async def test_replaying_server_refuses_only_the_previous_ca(replaying):
-    node, previous_ca = replaying.node, replaying.previous_ca
+    node = replaying.node
+    previous_ca = replaying.previous_ca
     node.install_certificate(_issued(replaying.stopped, node, ca=previous_ca), previous_ca[0])
     with pytest.raises(Denied, match="of a former cluster CA"):
         async with line(replaying.server, node):

@@ -45,7 +45,8 @@ def server_of(cluster: Cluster) -> tuple[Server, Any, duties.LeaderDuties]:
 def status(server: Server, node: str) -> tuple[str, str]:
     """(of the member, of its serfHealth)."""
     tables = server.node.store.tables
-    member, check = tables.members.get(node), tables.checks.get((node, "serfHealth"))
+    member = tables.members.get(node)
+    check = tables.checks.get((node, "serfHealth"))
     return member.status if member else "", check.status if check else ""
 
 
@@ -110,7 +111,8 @@ async def test_session_renewed_during_expiry_round_survives(tmp_path: Path, monk
         ids = sorted(str(uuid.uuid4()) for _ in range(2))
         for session_id in ids:
             await node.own_write(CreateSession(id=session_id, node="s1", ttl_ms=30_000, node_checks=()))
-        real, expired = node.own_write, []
+        real = node.own_write
+        expired = []
 
         async def own_write(command: Any, **how: Any) -> Any:
             if isinstance(command, ExpireSession):
@@ -266,7 +268,8 @@ async def test_restart_grace_ends_when_node_returns(tmp_path: Path, monkeypatch:
 async def test_last_server_stays_a_member_and_local_agent_configures_logging(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         server, _, _ = server_of(cluster)
-        own, other = cluster.session(server), cluster.session(server, "c1")
+        own = cluster.session(server)
+        other = cluster.session(server, "c1")
         await eventually(lambda: status(server, "s1") == ("alive", "passing"))
         await own.call("member.leave", {})
         assert status(server, "s1") == ("alive", "passing")
@@ -332,7 +335,8 @@ async def test_old_tombstones_are_reaped_and_indexes_never_decrease(
             await node.own_write(DeleteKey(f"d/{i}"))
             await node.own_write(CreateSession(id=f"gone-{i}", node="s1", node_checks=()))
             await node.own_write(DestroySession(f"gone-{i}"))
-        tables, queries = node.store.tables, (ListKeys("d"), SessionInfo("gone-7"))
+        tables = node.store.tables
+        queries = (ListKeys("d"), SessionInfo("gone-7"))
         deletions = [tables.deletions[floor] for floor in ("kv", "sessions")]
         assert all(list(each.oldest()) for each in deletions)  # not at once
         before = [node.store.evaluate(query).index for query in queries]

@@ -17,7 +17,8 @@ from rostra.wire.frames import unpack
 from tests.support.servers import Cluster
 from tests.support.waiting import POLL_S
 
-FLOW, HOUR_MS = Flow("destination", "web", "api"), 3_600_000
+FLOW = Flow("destination", "web", "api")
+HOUR_MS = 3_600_000
 BROKEN = {
     "bomb": [zlib.compress(bytes(100 << 20), 1)],
     "negative": [*blocks_of([(FLOW, [0, 0, -5, 0, 0, 0, 0])])],
@@ -40,7 +41,8 @@ async def test_clock_skew_is_corrected_and_invalid_response_is_isolated(tmp_path
             await session.call("flows.answer", told)
 
     async with Cluster(tmp_path, 1) as cluster, Tasks("hosts") as tasks, asyncio.timeout(120):
-        names, told = {"right", "ahead", *BROKEN}, dict[str, Any]()
+        names = {"right", "ahead", *BROKEN}
+        told = dict[str, Any]()
         for name in names:
             session = cluster.session(cluster.servers["s1"], name)
             tasks.supervise(name, partial(host, session, name))

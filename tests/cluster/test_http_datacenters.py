@@ -43,7 +43,8 @@ async def linked(directory: Path, *with_acls: str, **more: object) -> AsyncItera
         await sites.link("dc1", "dc2")
         await eventually(lambda: all(tables(sites, name).accessors for name in with_acls))
         link: Any = sites["dc1"].session(await sites["dc1"].leading())
-        results, has_acls = Results(link), "dc1" in with_acls
+        results = Results(link)
+        has_acls = "dc1" in with_acls
         agent = partial_agent(
             link,
             results,

@@ -61,12 +61,15 @@ def stored(server: Server, site: str) -> int:
 
 async def test_datacenter_imports_what_its_agents_watch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Sites(tmp_path, {"dc1": 1, "dc2": 1}) as sites:
-        here, there = await sites["dc1"].leading(), await sites["dc2"].leading()
+        here = await sites["dc1"].leading()
+        there = await sites["dc2"].leading()
         for name in ("web", "db"):
             await register_proxy(there, name)
         await register(there, "gateway", kind="mesh-gateway", tagged_addresses={"wan": {"address": "gw", "port": 443}})
-        session, tasks = sites["dc1"].session(here), Tasks("agent")
-        results, web = Results(session), ImportedInstances("dc2", "web", connect=True)
+        session = sites["dc1"].session(here)
+        tasks = Tasks("agent")
+        results = Results(session)
+        web = ImportedInstances("dc2", "web", connect=True)
         tasks.supervise("wants", WantedImports(results).run)
         try:
             live = results.live(web)  # before the link exists
@@ -106,7 +109,8 @@ async def test_datacenter_imports_what_its_agents_watch(tmp_path: Path, monkeypa
 
 async def test_peer_gets_only_what_is_exported(tmp_path: Path) -> None:
     async with Sites(tmp_path, {"dc1": 1, "dc2": 1}) as sites:
-        here, there = await sites["dc1"].leading(), await sites["dc2"].leading()
+        here = await sites["dc1"].leading()
+        there = await sites["dc2"].leading()
         for name in ("web", "canary", "db"):
             await register(there, name)
             await register_proxy(there, name)
@@ -164,7 +168,8 @@ async def test_peer_gets_only_what_is_exported(tmp_path: Path) -> None:
 
 async def test_exports_beyond_the_quota_are_withheld_until_there_is_room(tmp_path: Path) -> None:
     async with Sites(tmp_path, {"dc1": 1, "dc2": 1}) as sites:
-        here, there = await sites["dc1"].leading(), await sites["dc2"].leading()
+        here = await sites["dc1"].leading()
+        there = await sites["dc2"].leading()
         here._federation.imports.quota = Quota(services=2, rows=3)
         for name, node in (("a", "n1"), ("a", "n2"), ("b", "n1"), ("b", "n2"), ("c", "n1")):
             await register(there, name, node=node)
@@ -185,7 +190,8 @@ async def test_imports_pass_through_a_neighbour_and_outlive_the_leader(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Sites(tmp_path, {"dc1": 3, "dc2": 1}) as sites:
-        leader, there = await sites["dc1"].leading(), await sites["dc2"].leading()
+        leader = await sites["dc1"].leading()
+        there = await sites["dc2"].leading()
         monkeypatch.setattr(connections(leader), "control", lambda site: None)
         await register(there, "web")
         await export(there, "dc1", "web")
@@ -219,7 +225,8 @@ async def test_wanting_a_service_needs_permission_to_read_it(tmp_path: Path, mon
 
 async def test_chain_is_exported_as_far_as_it_stays_in_the_datacenter(tmp_path: Path) -> None:
     async with Sites(tmp_path, {"dc1": 1, "dc2": 1}) as sites:
-        here, there = await sites["dc1"].leading(), await sites["dc2"].leading()
+        here = await sites["dc1"].leading()
+        there = await sites["dc2"].leading()
         resolver = {"Kind": "service-resolver", "ConnectTimeout": "3s"}
         await write_entries(
             there,

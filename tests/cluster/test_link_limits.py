@@ -34,7 +34,9 @@ class MockSite:
     """A site that has a link CA and announces no servers, so that it is never dialled."""
 
     def __init__(self, server: Server, name: str) -> None:
-        self.server, self.name, self.ca = server, name, create_link_ca()
+        self.server = server
+        self.name = name
+        self.ca = create_link_ca()
         self.lineage = (self.ca[0],)
         self.opened: list[FrameConnection] = []
         self.reasons: list[str] = []  # why the server's end of each connection was lost
@@ -123,7 +125,8 @@ async def test_certificate_opens_only_its_own_link(mock: MockSite) -> None:
 
 
 async def test_previous_ca_is_not_trusted_once_the_new_one_is_pinned(mock: MockSite) -> None:
-    previous, links = mock.context(), mock.server.node.tables.links
+    previous = mock.context()
+    links = mock.server.node.tables.links
     of_previous = await mock.connect(reverse=True)
     mock.ca = create_link_ca(mock.ca)
     mock.lineage = (mock.ca[0], *mock.lineage)
@@ -208,7 +211,8 @@ async def test_request_flood_is_throttled_while_local_writes_go_on(mock: MockSit
         connection.reply(request_id, ())
 
     connections(mock.server).verbs["count"] = count
-    connection, flood = await mock.connect(), 200_000
+    connection = await mock.connect()
+    flood = 200_000
     for n in range(flood):
         connection.send(pack((n + 1, "count")))
     await eventually(lambda: served)

@@ -111,13 +111,16 @@ async def test_token_links_once_and_only_the_named_datacenter(tmp_path: Path) ->
 
 async def test_retry_after_a_lost_response_succeeds_but_cannot_change_the_link(tmp_path: Path) -> None:
     async with operating(tmp_path, dc1={}, dc2={}, dc3={}) as at:
-        token, server = parse_link_token(await at.token("dc1", "dc2")), at.server("dc2")
+        token = parse_link_token(await at.token("dc1", "dc2"))
+        server = at.server("dc2")
         await server._federation.linking.present(token, LinkRequest(await connections(server).card()))
         assert (at.states("dc1"), at.states("dc2")) == ({"dc2": "establishing"}, {})
 
-        pinned, own = at.sites.row("dc1", "dc2").ca_pems, await connections(server).card()
+        pinned = at.sites.row("dc1", "dc2").ca_pems
+        own = await connections(server).card()
         other = {**own, "ca_pems": (await connections(at.server("dc3")).card())["ca_pems"]}
-        context, greeter = token_context(token, server._identity), server._federation.linking._greeter
+        context = token_context(token, server._identity)
+        greeter = server._federation.linking._greeter
         async with reach(*token.addresses[0], context, greeter, token.keys) as asked:
             await asked.request(LinkRequest(other))
         assert at.sites.row("dc1", "dc2").ca_pems == pinned
@@ -129,7 +132,8 @@ async def test_retry_after_a_lost_response_succeeds_but_cannot_change_the_link(t
 async def test_unusable_tokens_and_requests_get_clear_errors(tmp_path: Path, monkeypatch: Any) -> None:
     async with operating(tmp_path, dc1={}, dc2={}) as at:
         monkeypatch.setattr("rostra.server.federation.admission.linking.AGAIN_AFTER_S", (0.1,))
-        replaced, token = await at.token("dc1", "dc2"), parse_link_token(await at.token("dc1", "dc2"))
+        replaced = await at.token("dc1", "dc2")
+        token = parse_link_token(await at.token("dc1", "dc2"))
         with pytest.raises((Conflict, BadRequest), match="was replaced"):
             await at.call("dc2", "link.establish", token=replaced)
         with pytest.raises(BadRequest, match="the link token expired at"):
@@ -154,7 +158,8 @@ async def test_unusable_tokens_and_requests_get_clear_errors(tmp_path: Path, mon
                 await at.token("dc1", name, ttl_ms)
 
         server = at.server("dc2")
-        context, greeter = token_context(token, server._identity), server._federation.linking._greeter
+        context = token_context(token, server._identity)
+        greeter = server._federation.linking._greeter
         card = await connections(server).card()
         for bad in (None, [1], {**card, "servers": [[1]]}, {**card, "ca_pems": ["x"]}, {**card, "level": 9}):
             with pytest.raises((BadRequest, Conflict), match=r"dc1 refused the link: .*(card|feature level 9)"):
@@ -165,7 +170,8 @@ async def test_unusable_tokens_and_requests_get_clear_errors(tmp_path: Path, mon
 
 async def test_link_tokens_and_join_tokens_do_not_replace_each_other(tmp_path: Path) -> None:
     async with operating(tmp_path, dc1={}, dc2={}) as at:
-        text, server = await at.token("dc1", "dc2"), at.server("dc1")
+        text = await at.token("dc1", "dc2")
+        server = at.server("dc1")
         join_text = (await at.call("dc1", "join-token.create", ttl_ms=60_000))["token"]
         await eventually(lambda: server._identity.join_token_cas_pem.count("BEGIN") == 2 and not server._pending_cas)
         with pytest.raises(BadRequest, match="this is a link token"):
@@ -187,7 +193,8 @@ async def test_link_tokens_and_join_tokens_do_not_replace_each_other(tmp_path: P
 
 async def test_changing_links_needs_operator_write_and_acl_write(tmp_path: Path) -> None:
     async with operating(tmp_path, dc1=ACLS) as at:
-        node, calls = at.server("dc1").node, ("token", "establish", "join", "accept", "remove")
+        node = at.server("dc1").node
+        calls = ("token", "establish", "join", "accept", "remove")
         for resource in ("operator", "acl"):
             await node.own_write(SetPolicy(resource, {"name": resource, "rules": f'{resource} = "write"'}))
             await node.own_write(SetToken(resource, {"policies": (resource,)}, secret=f"secret-{resource}"))
@@ -217,7 +224,8 @@ async def test_shared_secret_links_sites_without_acls_and_introduces_them(tmp_pa
 
 async def test_certificate_without_the_shared_secret_is_refused(tmp_path: Path) -> None:
     async with operating(tmp_path, dc1=SHARED, dc2=SHARED) as at:
-        identity, card = at.server("dc2")._identity, await connections(at.server("dc2")).card()
+        identity = at.server("dc2")._identity
+        card = await connections(at.server("dc2")).card()
         greeter = Greeter(lambda: {"name": "s1"}, identity.key_hash, ())
         with pytest.raises(Denied, match="do not have the same `encrypt`"):
             async with reach("127.0.0.1", at.server("dc1").rpc_port, identity.client_context(), greeter) as asked:
@@ -292,7 +300,8 @@ async def test_primary_introduces_its_followers_and_its_link_needs_force(tmp_pat
 
 async def test_three_servers_may_use_the_same_configured_token_at_once(tmp_path: Path) -> None:
     async with operating(tmp_path, size=3, dc1={}, dc2={}) as at:
-        token, dc2 = await at.token("dc1", "dc2"), at.sites["dc2"]
+        token = await at.token("dc1", "dc2")
+        dc2 = at.sites["dc2"]
         calls = [dc2.call("link.establish-configured", {"token": token}, at=name) for name in dc2.names]
         assert [attempt["outcome"] for attempt in await asyncio.gather(*calls)] == ["linked"] * 3
         await at.sites.connected("dc1", "dc2")
@@ -317,7 +326,8 @@ async def test_cluster_that_is_still_forming_is_not_reported_as_a_refusal(tmp_pa
 async def test_link_keeps_every_address_of_its_token_and_reports_a_dead_forwarder(tmp_path: Path) -> None:
     forwarder = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
     async with forwarder, operating(tmp_path, dc1={"advertise_wan": "wan.invalid"}, dc2={}) as at:
-        dead, live = forwarder.sockets[0].getsockname(), ("127.0.0.1", at.server("dc1").rpc_port)
+        dead = forwarder.sockets[0].getsockname()
+        live = ("127.0.0.1", at.server("dc1").rpc_port)
         assert parse_link_token(await at.token("dc1", "dc2")).addresses == (("wan.invalid", live[1]),)
         with pytest.raises(NoLeader, match="closed the connection before the TLS handshake"):
             await at.call("dc2", "link.establish", token=await at.token("dc1", "dc2", addresses=[dead]))
@@ -332,7 +342,9 @@ async def test_replication_token_goes_only_to_the_current_primary_until_it_has_a
     tmp_path: Path, monkeypatch: Any
 ) -> None:
     async with operating(tmp_path, dc1=SHARED, dc2=SHARED | {"primary_datacenter": "dc1"}) as at:
-        sent, node, request = [], at.server("dc2").node, link_request.AskedServer.request
+        sent = []
+        node = at.server("dc2").node
+        request = link_request.AskedServer.request
 
         async def record(server: link_request.AskedServer, asked: LinkRequest) -> Any:
             sent.append(asked.replication_token)

@@ -72,7 +72,9 @@ async def test_one_reachable_site_is_enough(tmp_path: Path, fast: None) -> None:
 async def test_steady_link_writes_nothing_and_silent_cut_is_noticed(tmp_path: Path, fast: None) -> None:
     async with Sites(tmp_path, TWO, delay_s=0.01) as sites:
         await sites.link("dc1", "dc2")
-        here, there, seen = only(sites, "dc1"), only(sites, "dc2"), []
+        here = only(sites, "dc1")
+        there = only(sites, "dc2")
+        seen = []
         connections(here).on_card(lambda datacenter, card: 1 / 0)  # a failing hook affects nothing else
         connections(here).on_card(lambda datacenter, card: seen.append((datacenter, card)))
         before = sites.row("dc1", "dc2")
@@ -118,7 +120,8 @@ async def test_link_survives_restart_at_new_addresses(tmp_path: Path, fast: None
 
 async def rotate(server: Server) -> None:
     """Rotate the cluster CA without waiting for the nodes, and wait for the new link CA."""
-    node, before = server.node, server.node.tables.link_ca.rows[""]
+    node = server.node
+    before = server.node.tables.link_ca.rows[""]
     await node.own_write(BeginClusterCa(*create_cluster_ca(node.wall_ms())))
     await node.own_write(GoOnWithClusterCa(False))
     await node.own_write(GoOnWithClusterCa(True))
@@ -128,7 +131,8 @@ async def rotate(server: Server) -> None:
 async def test_link_follows_rotations_that_it_missed(tmp_path: Path, fast: None) -> None:
     async with Sites(tmp_path, TWO) as sites:
         await sites.link("dc1", "dc2")
-        one, two = only(sites, "dc1"), only(sites, "dc2")
+        one = only(sites, "dc1")
+        two = only(sites, "dc2")
 
         def is_pinned() -> bool:
             pinned = sites.row("dc1", "dc2").ca_pems, sites.row("dc2", "dc1").ca_pems

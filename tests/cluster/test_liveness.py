@@ -47,7 +47,8 @@ def identity_of(cluster: Cluster, name: str) -> NodeIdentity:
 
 async def listening(cluster: Cluster, name: str) -> tuple[JoinListener, MemberRow]:
     """A member that answers probes, and has no session."""
-    identity, server = identity_of(cluster, name), cluster.servers["s1"]
+    identity = identity_of(cluster, name)
+    server = cluster.servers["s1"]
     listener = JoinListener(identity, lambda: AgentInfo(identity.node_id, name, "client", "dc1"), tuple, timeout_s=60)
     port = await listener.start("127.0.0.1", 0)
     bind = BindNode(name, identity.key_hash, "client", "127.0.0.1", identity.node_id, serf_port=port)
@@ -92,10 +93,12 @@ async def test_indirect_probe_reaches_node_that_leader_cannot(tmp_path: Path, mo
 
 async def test_prober_cannot_forge_proofs_or_order_probes(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster, Tasks("test") as tasks:
-        server, liar = cluster.servers["s1"], cluster.session(cluster.servers["s1"])
+        server = cluster.servers["s1"]
+        liar = cluster.session(cluster.servers["s1"])
         listener, member = await listening(cluster, "dead")
         await listener.stop()
-        stale, told = listener._prover.prove(b"an earlier nonce"), []
+        stale = listener._prover.prove(b"an earlier nonce")
+        told = []
 
         async def lie() -> None:
             while True:
@@ -118,7 +121,8 @@ async def test_prober_cannot_forge_proofs_or_order_probes(tmp_path: Path) -> Non
 
 async def test_open_port_of_stalled_agent_shows_host_is_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(tmp_path, 1) as cluster:
-        server, told = cluster.servers["s1"], list[str]()
+        server = cluster.servers["s1"]
+        told = list[str]()
         monkeypatch.setattr(server._probing, "answers", never)
 
         async def probed(port: socket.socket) -> list[str]:
@@ -147,7 +151,8 @@ async def test_leader_postpones_the_trials_of_many_silent_nodes_with_open_ports(
 ) -> None:
     monkeypatch.setattr(failure_detector, "GRACE_S", 0.0)
     async with Cluster(tmp_path, 1) as cluster:
-        server, names = cluster.servers["s1"], [f"n{n}" for n in range(failure_detector.SEVERAL)]
+        server = cluster.servers["s1"]
+        names = [f"n{n}" for n in range(failure_detector.SEVERAL)]
         await eventually(lambda: status(server, "s1"))
         with socket.create_server(("127.0.0.1", 0), backlog=512) as port:  # and nobody accepts
             binds = (BindNode(name, name, "client", "127.0.0.1", serf_port=port.getsockname()[1]) for name in names)
@@ -234,7 +239,8 @@ async def test_members_in_all_slices_are_registered_and_repaired(
         monkeypatch.setattr(node_health, name, value)
     monkeypatch.setattr(duties, "TICK_S", 0.02)
     async with Cluster(tmp_path, 1) as cluster:
-        server, names = cluster.servers["s1"], [f"n{n}" for n in range(39)]
+        server = cluster.servers["s1"]
+        names = [f"n{n}" for n in range(39)]
         await eventually(lambda: status(server, "s1"))
         await asyncio.gather(*(server.node.own_write(BindNode(name, name, "client", "127.0.0.1")) for name in names))
         await eventually(lambda: all(status(server, name) == ("alive", "passing") for name in names))

@@ -181,7 +181,8 @@ async def test_a_replica_gets_everything_and_never_votes(tmp_path: Path) -> None
             await cluster.call("raft.transfer-leader", {"name": "r1"})
         await cluster.stop("s1")
         assert replica.node.raft is not None
-        raft, term = replica.node.raft, replica.node.raft.term
+        raft = replica.node.raft
+        term = replica.node.raft.term
         await eventually(lambda: raft.last_heard_age_s() > 3 * replica.settings.election_max_s)
         assert not replica.node.is_leader
         assert raft.term == term
@@ -259,8 +260,10 @@ async def test_waiting_list_is_limited_and_drops_silent_servers(tmp_path: Path) 
 
 async def test_member_gets_uncommitted_configuration(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
-        server, away = await cluster.leading(), cluster.followers()[0]
-        raft, introduced = server.node.raft, list[Members]()
+        server = await cluster.leading()
+        away = cluster.followers()[0]
+        raft = server.node.raft
+        introduced = list[Members]()
         assert raft is not None
         assert away._raft is not None
         newcomer = Member("id-s4", "127.0.0.1", 1, "4" * 64, "s4", LEARNER)
@@ -508,7 +511,9 @@ async def test_server_removed_during_row_sync_stays_left(tmp_path: Path, monkeyp
         await looked_at(cluster)  # a round that still writes the first rows could be past `gone` when it is held
         lead = await cluster.leading()
         *_, gone = [name for name in members(lead) if name != lead.settings.node_name]
-        reached, go_on, after = asyncio.Event(), asyncio.Event(), list[Any]()
+        reached = asyncio.Event()
+        go_on = asyncio.Event()
+        after = list[Any]()
         own_write = lead.node.own_write
 
         async def late(command: Any, **options: Any) -> Any:

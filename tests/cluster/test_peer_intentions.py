@@ -24,7 +24,8 @@ from tests.support.waiting import eventually
 from tests.unit.agent.conftest import Api
 
 ENTRY = "config/service-intentions/db"
-WEB, PEERS_WEB = {"Name": "web", "Action": "allow"}, {"Name": "web", "Peer": "p", "Action": "allow"}
+WEB = {"Name": "web", "Action": "allow"}
+PEERS_WEB = {"Name": "web", "Peer": "p", "Action": "allow"}
 EXPORT = {"Kind": "exported-services", "Name": "default", "Services": [{"Name": "db", "Consumers": [{"Peer": "p"}]}]}
 
 
@@ -139,10 +140,8 @@ async def test_each_site_of_a_federation_has_its_own_peer_intentions(tmp_path: P
             await sites.converged("dc2")
             assert await sources(follower) == [("", "web", "allow")]
 
-            own, index = (
-                {"Name": "api", "Peer": "p", "Action": "allow"},
-                (await ask(follower, "GET", ENTRY))["ModifyIndex"],
-            )
+            own = {"Name": "api", "Peer": "p", "Action": "allow"}
+            index = (await ask(follower, "GET", ENTRY))["ModifyIndex"]
             assert not await write(follower, WEB, own, cas=index - 1)
             assert await write(follower, WEB | {"Action": "deny"}, own, cas=index)
             assert await sources(follower) == [("", "web", "deny"), ("p", "api", "allow")]

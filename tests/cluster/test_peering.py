@@ -43,7 +43,8 @@ async def test_peers_with_the_same_datacenter_get_nothing_but_their_own_verbs_an
     async with operating(tmp_path, a=primary | ACLS, b=primary, c=DC1, dc2={}) as at:
         await at.call("dc2", "link.establish", token=await at.token("a", "dc2"))
         await eventually(lambda: at.server("a").node.tables.primary.rows)
-        ours, theirs = connections(at.server("a")), connections(at.server("b"))
+        ours = connections(at.server("a"))
+        theirs = connections(at.server("b"))
         for own in (ours, theirs):
             own.card_keys |= {"shared": lambda name: name, "private": lambda name: name}
         ours.peer_card_keys.add("shared")
@@ -75,7 +76,8 @@ async def test_peers_with_the_same_datacenter_get_nothing_but_their_own_verbs_an
 
 async def test_a_cluster_has_one_link_and_a_token_one_use(tmp_path: Path) -> None:
     async with operating(tmp_path, a=SHARED, b=SHARED, c={}) as at:
-        replaced, token = await generate(at, "a", "b"), await generate(at, "a", "b")
+        replaced = await generate(at, "a", "b")
+        token = await generate(at, "a", "b")
         with pytest.raises(BadRequest, match="cannot create a peering within the same cluster"):
             await establish(at, "a", "self", token)
         with pytest.raises(BadRequest, match="a new peering token must be generated: this one was replaced"):
@@ -94,7 +96,8 @@ async def test_a_cluster_has_one_link_and_a_token_one_use(tmp_path: Path) -> Non
             await at.token("a", "b")
         assert (await at.join("b", "a"))["outcome"] == "refused"
 
-        created, token = at.sites.row("a", "b").create_index, await generate(at, "a", "b")
+        created = at.sites.row("a", "b").create_index
+        token = await generate(at, "a", "b")
         with pytest.raises(Conflict, match="active peering of that name with another cluster"):
             await establish(at, "c", "a", token)
         await establish(at, "b", "a", token)

@@ -29,7 +29,8 @@ from tests.support.waiting import eventually
 from tests.unit.agent.conftest import Api
 
 MANAGER = {"X-Consul-Token": MANAGEMENT_TOKEN}
-PROMOTE, FOLLOW = "operator/primary/promote", "operator/primary/follow"
+PROMOTE = "operator/primary/promote"
+FOLLOW = "operator/primary/follow"
 
 
 @pytest.fixture(autouse=True)
@@ -55,7 +56,8 @@ async def test_overrides_apply_while_cut_off_and_are_offered_to_the_primary(tmp_
         await sites.follow("dc2")
         token = await new_manager(dc2)
         await manage(dc2, "POST", "connect/intentions", {"SourceName": "*", "DestinationName": "db", "Action": "allow"})
-        blocked, check = {"X-Consul-Token": token["SecretID"]}, "connect/intentions/check?source=web&destination=db"
+        blocked = {"X-Consul-Token": token["SecretID"]}
+        check = "connect/intentions/check?source=web&destination=db"
         block = f"operator/overrides/token/{token['AccessorID']}"
         index = (await dc2.call("GET", "/v1/kv/a", None, blocked)).headers["X-Consul-Index"]
         waiting = asyncio.create_task(dc2.call("GET", f"/v1/kv/a?index={index}", None, blocked))
@@ -139,7 +141,8 @@ async def test_outdated_card_of_the_new_primary_does_not_undo_a_switch(
         await asyncio.gather(sites.follow("dc2"), sites.follow("dc3"))
         await sites.link("dc2", "dc3")
         server = await sites["dc3"].leading()
-        node, federation = server.node, server._federation
+        node = server.node
+        federation = server._federation
         before = node.tables.primary.rows[""]
         promoted = before._replace(datacenter="dc2", epoch=2)
         await eventually(lambda: federation.succession.next_after(promoted) == before, what="dc2's card names dc1")
@@ -169,7 +172,8 @@ async def test_primary_takes_writes_again_if_a_handover_is_abandoned(
     monkeypatch.setattr(promotion, "SUSPEND_S", 0.2)
     async with Following(tmp_path, {"dc1": 1, "dc2": 1}) as sites, sites.api("dc1") as dc1:
         await sites.follow("dc2")
-        primary, follower = await sites["dc1"].leading(), await sites["dc2"].leading()
+        primary = await sites["dc1"].leading()
+        follower = await sites["dc2"].leading()
         behind = {"federation_id": primary.node.cluster_id, "epoch": 1, "index": 1}
         hand_over = partial(follower._federation.outbound.call, "dc1", PRIMARY_HAND_OVER, behind)
         with pytest.raises(Denied):
@@ -232,7 +236,8 @@ async def test_site_that_only_claims_the_federation_does_not_take_over(tmp_path:
     async with Following(tmp_path, {"dc1": 1, "dc2": 1, "dc9": 1}, own) as sites:
         await sites.follow("dc2")
         await sites.link("dc2", "dc9")
-        follower, claimant = await sites["dc2"].leading(), await sites["dc9"].leading()
+        follower = await sites["dc2"].leading()
+        claimant = await sites["dc9"].leading()
         followed = follower.node.tables.primary.rows[""]
         await eventually(lambda: claimant.node.tables.acl.rows)
 
@@ -254,7 +259,8 @@ async def test_follower_that_missed_a_promotion_switches_only_when_it_loses_its_
         await manage(dc2, "POST", PROMOTE, {"Force": True})
         await sites.link("dc2", "dc3")
         follower = await sites["dc3"].leading()
-        succession, followed = follower._federation.succession, follower.node.tables.primary.rows[""]
+        succession = follower._federation.succession
+        followed = follower.node.tables.primary.rows[""]
         await eventually(lambda: succession.next_after(followed), what="the proof of dc2 holds")
         await succession._switch(followed)
         assert primary_of(sites, "dc3") == ("dc1", 1)

@@ -61,7 +61,9 @@ class Server(AppliedEntries):
 
     def __init__(self, cluster: Cluster, node: str, directory: Path) -> None:
         super().__init__()
-        self.cluster, self.node, self.directory = cluster, node, directory
+        self.cluster = cluster
+        self.node = node
+        self.directory = directory
         self.raft: RaftLog | None = None
         self.stops: list[str] = []
 
@@ -73,7 +75,8 @@ class Server(AppliedEntries):
 
     def wire(self, **more: Any) -> Wire:
         wire = Wire(**more)
-        wire.network, wire.here = self.cluster.network, self.node
+        wire.network = self.cluster.network
+        wire.here = self.node
         return wire
 
     def _greeted(self) -> Wire:
@@ -402,7 +405,8 @@ async def test_writes_during_restarts_are_applied_once_and_in_order(cluster: Clu
 async def test_under_load_heartbeats_are_in_time_to_keep_the_leader(cluster: Cluster) -> None:
     leader = await cluster.leader()
     assert leader.raft is not None
-    term, until = leader.raft.term, time.monotonic() + 1.0
+    term = leader.raft.term
+    until = time.monotonic() + 1.0
 
     async def caller() -> None:
         while time.monotonic() < until:

@@ -24,7 +24,9 @@ READ_ALL = 'key_prefix "" { policy = "read" }\n'
 
 class World:
     def __init__(self, server, api):
-        self.server, self.api, self.link = server, api, api.agent.servers
+        self.server = server
+        self.api = api
+        self.link = api.agent.servers
         self.results: Results = api.agent.results
         self.policies = 0
 
@@ -57,7 +59,8 @@ async def world(tmp_path, monkeypatch):
 @pytest.mark.parametrize("mode", ["default", "stale", "consistent"])
 async def test_misses_that_arrive_together_take_one_round_trip(world, mode):
     await asyncio.gather(*(world.put(f"k{n}", b"%d" % n) for n in range(READS_MAX)))
-    barriers, reads = world.server.node.counts["barriers"], world.reads
+    barriers = world.server.node.counts["barriers"]
+    reads = world.reads
     asked = [GetKey(f"k{n}") for n in range(READS_MAX)] * 2
     entries = await asyncio.gather(*(world.results.fetch(q, mode=mode, token=MANAGEMENT_TOKEN) for q in asked))
     assert [entry.rows[q.key][1] for q, entry in zip(asked, entries)] == [q.key[1:].encode() for q in asked]
@@ -133,7 +136,8 @@ async def test_a_failed_round_trip_fails_the_reads_that_were_queued_before_it(wo
 
 
 async def test_a_token_uses_the_results_of_others_once_its_rules_are_known(world):
-    one, two = await world.secret(READ_ALL), await world.secret(READ_ALL + 'key "c" { policy = "deny" }')
+    one = await world.secret(READ_ALL)
+    two = await world.secret(READ_ALL + 'key "c" { policy = "deny" }')
     for key in "abc":
         await world.put(key)
     a, b, _ = [await world.get(key, one) for key in "abc"]
@@ -148,7 +152,8 @@ async def test_a_token_uses_the_results_of_others_once_its_rules_are_known(world
 async def test_a_token_with_very_many_rules_has_its_own_results(world):
     rules = READ_ALL + "".join(f'key "own/{n}" {{ policy = "write" }}\n' for n in range(RULES_MAX))
     token = await world.secret(rules)
-    shared, own = await world.get("a"), await world.get("a", token)
+    shared = await world.get("a")
+    own = await world.get("a", token)
     assert own is not shared
     assert await world.get("a", token) is own
 
@@ -164,7 +169,8 @@ async def test_a_token_that_loses_its_permission_loses_shared_results_at_once(wo
     elif how == "deletion":
         await manage(world.api, "DELETE", f"acl/token/{made['AccessorID']}")
     else:
-        node, later = world.server.node, time.time() + 3601
+        node = world.server.node
+        later = time.time() + 3601
         monkeypatch.setattr(node, "wall_ms", lambda: int(later * 1000))
         monkeypatch.setattr(node._authorize, "_wall", lambda: later)
         monkeypatch.setattr(world.link, "barrier_now", lambda mode: None)  # that reads the real clock
@@ -187,7 +193,8 @@ async def test_every_token_gets_what_the_server_would_send_it(world):
         )
 
     async def register():
-        node, service = rng.choice(("a", "b")), rng.choice(("web", "db"))
+        node = rng.choice(("a", "b"))
+        service = rng.choice(("web", "db"))
         check = {"Name": service, "ServiceID": service, "Status": rng.choice(("passing", "critical"))}
         body = {"Node": node, "Address": "192.0.2.1", "Service": {"Service": service}, "Check": check}
         await manage(world.api, "PUT", "catalog/register", body)
@@ -206,7 +213,8 @@ async def test_every_token_gets_what_the_server_would_send_it(world):
     for step in range(1500):
         if step % 50 == 0:
             await (world.put(rng.choice(names), b"%d" % step) if step % 100 else register())
-        query, token = rng.choice(queries), rng.choice(tokens)
+        query = rng.choice(queries)
+        token = rng.choice(tokens)
         cached = await outcome(world.results.fetch(query, token=token))
         direct = await outcome(world.link.read(query, token=token))
         if isinstance(direct, str):
@@ -227,7 +235,8 @@ async def test_a_fetch_beyond_the_limits_is_refused(world, reads):
 
 
 async def test_the_fast_path_shares_a_response_only_with_tokens_that_may_read_it(world):
-    one, two = await world.token(READ_ALL), await world.token(READ_ALL + 'key "b" { policy = "deny" }')
+    one = await world.token(READ_ALL)
+    two = await world.token(READ_ALL + 'key "b" { policy = "deny" }')
 
     async def get(key, token):
         """Return the status, and whether the fast path answered."""

@@ -57,7 +57,8 @@ async def write(cluster: Cluster, at: str, prefix: str, count: int = 20) -> set[
 async def has_all(cluster: Cluster, name: str) -> None:
     """Server `name` has applied what is committed."""
     leader = await eventually(cluster.leader)
-    ours, theirs = cluster.servers[name].node.raft, leader.node.raft
+    ours = cluster.servers[name].node.raft
+    theirs = leader.node.raft
     assert ours is not None
     assert theirs is not None
     await eventually(lambda: ours.applied_index >= theirs.commit_index)

@@ -47,7 +47,8 @@ from tests.unit.agent.conftest import Api
 
 #: In every name, value and text that is stored; the addresses that are stored begin with the other one.
 #: It is so long that no certificate has it by chance.
-MARK, ADDRESSES = "zq9xw7k", "192.0.2."
+MARK = "zq9xw7k"
+ADDRESSES = "192.0.2."
 SESSION = "5f0b9a1e-0000-4000-8000-00000000009f"
 #: What stands for each placeholder of a path.
 PARAMETERS = {
@@ -225,7 +226,8 @@ async def refusing(tmp_path: Path) -> AsyncIterator[Refusing]:
 
 async def test_no_route_leaks_data_to_denied_caller(tmp_path: Path) -> None:
     async with refusing(tmp_path) as world:
-        api, before = world.api, world.stored()
+        api = world.api
+        before = world.stored()
         for route in all_routes():
             for query in QUERIES if route.method == "GET" else QUERIES[:1]:
                 target = path_of(route.path) + f"?{query}"

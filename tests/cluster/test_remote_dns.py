@@ -43,7 +43,8 @@ async def ask(resolver: Resolver, service: str) -> tuple[str, list[str], bool]:
 
 async def test_remote_name_follows_changes_a_cut_and_the_removal_of_the_link(tmp_path: Path) -> None:
     async with Sites(tmp_path, {"dc1": 1, "dc2": 1}) as sites, AsyncExitStack() as stack:
-        near, far = sites["dc1"].servers["s1"].node, sites["dc2"].servers["s1"].node
+        near = sites["dc1"].servers["s1"].node
+        far = sites["dc2"].servers["s1"].node
         await sites.link("dc1", "dc2")
         await far.own_write(Register("n", "10.2.0.1", service={"id": "web", "name": "web"}))
         resolver = await start_agent(sites, stack)

@@ -50,7 +50,8 @@ async def new_token(sites: Sites, *datacenters: str) -> tuple[str, str]:
 async def test_token_check_during_a_large_replicated_change_does_not_stop_the_server(tmp_path: Path) -> None:
     async with federated(tmp_path, **ACLS) as both:
         accessor, secret = await new_token(both.sites, "dc1", "dc2")
-        live, near = await ready(await both.agent(), token=secret), both.near
+        live = await ready(await both.agent(), token=secret)
+        near = both.near
         near.node.tables.is_partly_replicated = True
         try:
             near._federation.watches._needs_check = True
@@ -69,7 +70,8 @@ async def test_failed_write_loses_neither_deletions_nor_other_results(
     async with federated(tmp_path, **ACLS) as both:
         accessor, secret = await new_token(both.sites, "dc2")
         await both.register("a")
-        results, store = await both.agent(), both.near._federation.last_known
+        results = await both.agent()
+        store = both.near._federation.last_known
         directory = tmp_path / "dc1" / "s1" / "server" / "last-known"
         await results.fetch(WEB, token=secret)
         (revoked,) = await eventually(lambda: list(directory.glob("*/[!.]*")))
@@ -112,7 +114,8 @@ def test_last_known_result_has_an_age_after_the_clock_was_set_back() -> None:
 async def test_blocking_query_never_returns_older_rows_from_a_lagging_watch(tmp_path: Path) -> None:
     async with federated(tmp_path) as both:
         await both.register("a")
-        port, path = await both.http(), "health/service/web?dc=dc2"
+        port = await both.http()
+        path = "health/service/web?dc=dc2"
         old = (await get(port, path))[1]["X-Consul-Index"]
         await get(port, f"{path}&index={old}&wait=10ms")
         await eventually(both.watches)
@@ -151,7 +154,8 @@ async def test_own_token_can_be_read_from_a_site_without_a_mesh(tmp_path: Path) 
 
 async def test_slow_subscriber_is_dropped_without_delaying_the_others(tmp_path: Path) -> None:
     async with federated(tmp_path) as both:
-        results, query = await both.agent(), ListKeys("k")
+        results = await both.agent()
+        query = ListKeys("k")
         live = await ready(results, query)
         client = await results.connected_by(asyncio.get_running_loop().time() + 10)
         slow = client.stream("dc", "dc2", "watch", *encode_value(query), ANONYMOUS.packed(), 0, None)

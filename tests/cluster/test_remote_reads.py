@@ -41,7 +41,8 @@ class Federated:
     """The sites dc1, which asks, and dc2, which has the data."""
 
     def __init__(self, sites: Sites, stack: AsyncExitStack) -> None:
-        self.sites, self._stack = sites, stack
+        self.sites = sites
+        self._stack = stack
 
     @property
     def near(self) -> Server:
@@ -132,7 +133,8 @@ async def ready(results: Results, query: Any = WEB, token: str = "") -> Live[Any
 
 async def test_reads_are_conditional_and_show_every_acknowledged_write(tmp_path: Path) -> None:
     async with federated(tmp_path) as both:
-        results, counts = await both.agent(), both.far.node.counts
+        results = await both.agent()
+        counts = both.far.node.counts
         for mode in ("default", "consistent", "stale"):
             await both.write(SetKey("k", mode.encode()))
             entry, barrier = await results.fetch_with_barrier(GetKey("k"), mode=mode)
@@ -144,7 +146,9 @@ async def test_reads_are_conditional_and_show_every_acknowledged_write(tmp_path:
 
         await asyncio.gather(*(both.write(SetKey(f"big/{n}", bytes(300))) for n in range(2500)))
         assert len((await results.fetch(ListKeys("big/"))).rows) == 2500
-        other, received, reads = await both.agent(), both.received(), counts["reads"]
+        other = await both.agent()
+        received = both.received()
+        reads = counts["reads"]
         entries = await asyncio.gather(*(other.fetch(ListKeys("big/")) for _ in range(100)))
         assert {len(entry.rows) for entry in entries} == {2500}
         assert counts["reads"] == reads + 1
@@ -170,11 +174,13 @@ async def test_read_does_not_join_a_round_that_began_before_it(tmp_path: Path) -
 async def test_blocking_queries_of_a_site_share_one_watch_and_cause_no_reads(tmp_path: Path) -> None:
     async with federated(tmp_path, servers=3) as both:
         await both.register("a")
-        ports, counts = [await both.http(name) for name in ("s1", "s2", "s3")], both.far.node.counts
+        ports = [await both.http(name) for name in ("s1", "s2", "s3")]
+        counts = both.far.node.counts
         servers = both.sites["dc1"].servers.values()
         await eventually(lambda: all(len(connections(one).neighbours("dc2")) == 2 for one in servers))
         index = (await get(ports[0], "health/service/web?dc=dc2"))[1]["X-Consul-Index"]
-        reads, opened = counts["reads"], counts["watches_opened"]
+        reads = counts["reads"]
+        opened = counts["watches_opened"]
 
         async def poll(seen: str, wait: str) -> set[tuple[str, int]]:
             path = f"health/service/web?dc=dc2&index={seen}&wait={wait}"
@@ -203,7 +209,8 @@ async def test_unreachable_site_is_served_from_the_last_known_state_of_any_serve
     async with federated(tmp_path, servers=3) as both:
         await both.register(*(f"i{n}" for n in range(300)))
         await both.write(SetKey("k", b"v"))
-        results, elsewhere = await both.agent("s1"), await both.agent("s2")
+        results = await both.agent("s1")
+        elsewhere = await both.agent("s2")
         live = await ready(results)
         await results.fetch(GetKey("k"))
         await both.cut()
@@ -237,7 +244,8 @@ async def test_unreachable_site_is_served_from_the_last_known_state_of_any_serve
 async def test_watch_resumes_with_the_differences(tmp_path: Path) -> None:
     async with federated(tmp_path) as both:
         await both.register(*(f"i{n}" for n in range(300)))
-        live, counts = await ready(await both.agent()), both.far.node.watches.counts
+        live = await ready(await both.agent())
+        counts = both.far.node.watches.counts
         await both.cut()
         await both.register("new")
         await both.heal()
@@ -331,7 +339,8 @@ async def test_results_follow_the_permissions_of_both_sites(tmp_path: Path) -> N
             await ready(await both.agent(), token=secret)
 
 
-NODE, SERVICE = ("n", "", "10.0.0.1", "dc2"), ("n", "a", "web")
+NODE = ("n", "", "10.0.0.1", "dc2")
+SERVICE = ("n", "a", "web")
 MALFORMED = {
     "key": (FULL | DONE, 5, (), [("a", (NODE, SERVICE, ()))], ()),
     "row": (FULL | DONE, 5, (), [(("n", "a"), (NODE, (*SERVICE, "", "80"), ()))], ()),
@@ -346,12 +355,15 @@ async def test_malformed_and_oversized_results_fail_only_their_query(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with federated(tmp_path) as both:
-        results, verbs = await both.agent(), both.far._federation.inbound.verbs
+        results = await both.agent()
+        verbs = both.far._federation.inbound.verbs
         await both.register("a")
-        good, real = await ready(results), dict(verbs)
+        good = await ready(results)
+        real = dict(verbs)
 
         def respond(served: Any, request_id: int, sender: str, arguments: Any) -> None:
-            stream, (flags, *rest) = served.open_stream(request_id), MALFORMED[arguments[1]["name"]]
+            stream = served.open_stream(request_id)
+            flags, *rest = MALFORMED[arguments[1]["name"]]
             stream.send(Status(b"v").packed())
             stream.send(pack_rows(flags | END, *rest), end=True)
 

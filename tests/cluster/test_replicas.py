@@ -22,7 +22,8 @@ from tests.support.waiting import eventually
 async def test_agent_moves_to_preferred_replica_and_resumes_watch(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         session = cluster.session(cluster.servers["s1"], "a1")
-        results, known = Results(session), KnownServers(None)
+        results = Results(session)
+        known = KnownServers(None)
         await eventually(lambda: session.write(SetKey("k", b"1")))
         live = results.live(GetKey("k"))
         await eventually(lambda: live.rows["k"])

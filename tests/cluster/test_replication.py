@@ -53,7 +53,8 @@ async def add_tokens(server: Server, count: int) -> None:
 async def test_follower_uses_and_changes_what_the_primary_owns(tmp_path: Path) -> None:
     first_entries = {"dc2": {"first_entries": '[{"Kind": "service-defaults", "Name": "early"}]'}}
     async with Following(tmp_path, {"dc1": 1, "dc2": 1}, first_entries) as sites, sites.api("dc2") as dc2:
-        primary, follower = await sites["dc1"].leading(), await sites["dc2"].leading()
+        primary = await sites["dc1"].leading()
+        follower = await sites["dc2"].leading()
         await sites.problem("dc2", "no accepted link")
         await eventually(lambda: follower.node.tables.acl.rows)
         assert "Run `rostra acl bootstrap` in dc1" in (await dc2.call("PUT", "/v1/acl/bootstrap")).text
@@ -63,7 +64,8 @@ async def test_follower_uses_and_changes_what_the_primary_owns(tmp_path: Path) -
 
         await sites.follow("dc2")
         assert follower.node.tables.primary.rows[""] == PrimaryRow("dc1", primary.node.cluster_id, 1)
-        token, elsewhere = await new_token(dc2), await new_token(dc2, Datacenters=["dc1"])
+        token = await new_token(dc2)
+        elsewhere = await new_token(dc2, Datacenters=["dc1"])
         local = await new_token(dc2, Local=True)
         assert [await may_write(dc2, one["SecretID"]) for one in (token, elsewhere, local)] == [True, False, True]
         assert token["AccessorID"] in primary.node.tables.tokens.rows
@@ -97,7 +99,8 @@ async def test_follower_uses_and_changes_what_the_primary_owns(tmp_path: Path) -
 async def test_retried_writes_are_applied_once(tmp_path: Path) -> None:
     async with Following(tmp_path, {"dc1": 1, "dc2": 1}) as sites:
         await sites.follow("dc2")
-        node, caller = (await sites["dc2"].leading()).node, Caller(MANAGEMENT_TOKEN)
+        node = (await sites["dc2"].leading()).node
+        caller = Caller(MANAGEMENT_TOKEN)
         create = encode_value(SetToken("global", {}, secret="a secret"))
         results = [await node.divert_write(("client", 1, 1), *create, caller, "")() for _ in range(2)]
         assert results[0] == results[1]
@@ -150,7 +153,8 @@ async def test_follower_that_is_cut_off_keeps_working_and_catches_up(
 async def test_tokens_of_every_primary_work_after_a_promotion(tmp_path: Path) -> None:
     async with Following(tmp_path, {"dc1": 1, "dc2": 1, "dc3": 1}) as sites, sites.api("dc2") as dc2:
         await sites.follow("dc2")
-        old, local = await new_token(dc2), await new_token(dc2, Local=True)
+        old = await new_token(dc2)
+        local = await new_token(dc2, Local=True)
         promoted = (await sites["dc2"].leading()).node
         primary = PrimaryRow("dc2", promoted.tables.primary.rows[""].federation_id, 2)
         await promoted.own_write(SetPrimary(*primary))
@@ -167,7 +171,8 @@ async def test_tokens_of_every_primary_work_after_a_promotion(tmp_path: Path) ->
 async def test_stream_stops_without_the_grant_and_at_an_unknown_field(tmp_path: Path) -> None:
     async with Following(tmp_path, {"dc1": 1, "dc2": 1}) as sites:
         await sites.follow("dc2")
-        primary, follower = (await sites["dc1"].leading()).node, (await sites["dc2"].leading()).node
+        primary = (await sites["dc1"].leading()).node
+        follower = (await sites["dc2"].leading()).node
         key = ("service-defaults", "web")
         primary.tables.entries.put(key, ConfigEntryRow(WEB | {"FutureField": True}))
         await primary.own_write(SetPolicy("later", {"name": "later"}))
@@ -215,7 +220,8 @@ async def test_leader_without_a_connection_replicates_through_a_neighbour(
 async def test_global_login_token_logs_out_at_the_primary_and_expires_without_it(tmp_path: Path) -> None:
     async with Following(tmp_path, {"dc1": 1, "dc2": 1}) as sites, sites.api("dc2") as dc2:
         await sites.follow("dc2")
-        primary, follower = (await sites["dc1"].leading()).node, (await sites["dc2"].leading()).node
+        primary = (await sites["dc1"].leading()).node
+        follower = (await sites["dc2"].leading()).node
         for node in (primary, follower):
             node.tables.methods.put("sso", MethodRow("sso", "jwt", locality="global"))
         await primary.own_write(SetToken("login", {"method": "sso"}, secret="of a login"))
@@ -278,7 +284,8 @@ async def test_unlinked_site_with_its_own_data_keeps_what_only_a_primary_may_do(
     async with Following(tmp_path, {"dc2": 1}, {"dc2": {"primary_datacenter": ""}}) as sites:
         await eventually(lambda: sites["dc2"].servers["s1"].node.tables.accessors)
         await sites["dc2"].stop("s1")
-        rotated, entries = str(uuid.uuid4()), '[{"Kind": "service-defaults", "Name": "early"}]'
+        rotated = str(uuid.uuid4())
+        entries = '[{"Kind": "service-defaults", "Name": "early"}]'
         server = await sites["dc2"].start("s1", primary_datacenter="dc1", acl_management=rotated, first_entries=entries)
         await sites.problem("dc2", "is independent")
         server.node.tables.methods.put("sso", MethodRow("sso", "jwt", locality="global"))
@@ -293,7 +300,8 @@ async def test_unlinked_site_with_its_own_data_keeps_what_only_a_primary_may_do(
 async def test_revoking_a_node_at_a_follower_blocks_its_global_agent_token(tmp_path: Path) -> None:
     async with Following(tmp_path, {"dc1": 1, "dc2": 1}) as sites:
         await sites.follow("dc2")
-        primary, follower = await sites["dc1"].leading(), await sites["dc2"].leading()
+        primary = await sites["dc1"].leading()
+        follower = await sites["dc2"].leading()
         for datacenter in ("dc1", "dc2"):  # each has a node c1, which joined while its site was the primary
             token = {"description": of_agent("c1", "id"), "identities": (("node", "c1", (datacenter,)),)}
             await primary.node.own_write(SetToken(datacenter, token, secret=f"of c1 in {datacenter}"))

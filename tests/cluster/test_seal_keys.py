@@ -63,7 +63,8 @@ async def test_log_without_seal_key_cannot_sign_until_rotation(tmp_path: Path) -
 
 async def test_the_leader_renews_an_intermediate_in_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
-        first, node = await leaf(cluster, "s1"), cluster.servers["s1"].node
+        first = await leaf(cluster, "s1")
+        node = cluster.servers["s1"].node
         before = authority_of(node.tables).active
         monkeypatch.setattr("rostra.server.ca.rotation.RENEWAL_SHARE", 1.0)
         await eventually(lambda: authority_of(node.tables).active.intermediates_pem != before.intermediates_pem)

@@ -28,7 +28,8 @@ async def test_a_write_through_any_server_is_seen_by_a_default_read_through_any_
     async with Cluster(tmp_path) as cluster:
         sessions = [cluster.session(server) for server in cluster.servers.values()]
         for i in range(30):
-            writer, reader = sessions[i % 3], sessions[(i + 1) % 3]
+            writer = sessions[i % 3]
+            reader = sessions[(i + 1) % 3]
             assert await writer.write(SetKey("k", b"%d" % i)) is True
             barrier = await reader.barrier("default")
             answer = await reader.read(GetKey("k"), min_index=barrier.index)
@@ -101,9 +102,11 @@ async def test_a_watch_gets_a_first_answer_and_then_only_what_changed(tmp_path: 
             await session.write(Register(node=f"n{i:03}", address="10.0.0.1", service=service))
         await session.barrier("default")
         watch = session.watch(ServiceInstances("web"))
-        rows, chunks = 0, 0
+        rows = 0
+        chunks = 0
         async for delta in watch:
-            rows, chunks = rows + len(delta.rows), chunks + 1
+            rows = rows + len(delta.rows)
+            chunks = chunks + 1
             if delta.done:
                 break
         assert rows == 150
@@ -232,7 +235,8 @@ async def test_concurrent_increments_by_compare_and_set_lose_none_over_a_change_
 async def test_leader_keeps_node_fields_that_agent_registered(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         leader = await cluster.leading()
-        session, tables = cluster.session(leader), leader.node.tables
+        session = cluster.session(leader)
+        tables = leader.node.tables
 
         def has_its_service() -> bool:
             return bool(leader.node.store.evaluate(ServiceInstances("consul")).rows())

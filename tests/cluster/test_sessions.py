@@ -30,7 +30,8 @@ from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
-ANSWERED, HUNG_UP = 10, 11
+ANSWERED = 10
+HUNG_UP = 11
 #: Connects to a socket as a user, sends these bytes, and tells by its exit status what came of it.
 CALL_AS = f"""
 import os, socket, sys
@@ -121,7 +122,8 @@ async def test_replaying_server_does_not_serve_empty_state(tmp_path: Path, monke
     async with Cluster(tmp_path, 1) as cluster:
         await cluster.session(cluster.servers["s1"]).write(SetKey("k", b"1"))
         await cluster.stop("s1")
-        start, opened = RaftLog.start, asyncio.Event()
+        start = RaftLog.start
+        opened = asyncio.Event()
 
         async def start_later(log: RaftLog) -> None:
             await opened.wait()
@@ -257,7 +259,9 @@ async def test_a_cached_default_read_is_never_older_than_an_acknowledged_write(t
         for session in sessions:
             await session.barrier("default")
         caches = [Results(session) for session in sessions]
-        stop, acknowledged, reads = False, 0, 0
+        stop = False
+        acknowledged = 0
+        reads = 0
 
         async def write() -> None:
             nonlocal acknowledged

@@ -84,8 +84,10 @@ def before(patch: pytest.MonkeyPatch, owner: object, method: str, look: Callable
 
 async def test_only_the_leaders_own_agent_gets_default_barriers_from_memory(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
-        leader, follower = await cluster.leading(), cluster.followers()[0]
-        own, beside_follower = cluster.session(leader), cluster.session(follower)
+        leader = await cluster.leading()
+        follower = cluster.followers()[0]
+        own = cluster.session(leader)
+        beside_follower = cluster.session(follower)
         remote = cluster.session(leader, "client")
         assert own.barrier_now("default") is None, "it is not connected yet"
 
@@ -120,7 +122,8 @@ async def test_a_stale_barrier_reports_the_time_since_the_last_contact(tmp_path:
 async def test_a_write_needs_a_barrier_that_reports_it(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         server = await cluster.leading()
-        reader, writer = cluster.session(server), cluster.session(server)
+        reader = cluster.session(server)
+        writer = cluster.session(server)
         earlier = await shared(reader)
 
         await writer.write(SetKey("k", b""))
@@ -135,7 +138,8 @@ async def test_the_record_is_withdrawn_before_an_entry_is_applied(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int
 ) -> None:
     async with Cluster(tmp_path, size) as cluster:
-        link, seen = cluster.session(await cluster.leading()), []
+        link = cluster.session(await cluster.leading())
+        seen = []
         for server in cluster.servers.values():
             before(monkeypatch, server.node.store, "apply_all", lambda _, at=server: seen.append(record_of(at)))
 
@@ -151,7 +155,8 @@ async def test_no_record_while_a_follower_is_ahead_of_the_leaders_state(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Cluster(tmp_path) as cluster:
-        leader, follower = await cluster.leading(), cluster.followers()[0]
+        leader = await cluster.leading()
+        follower = cluster.followers()[0]
         link = cluster.session(leader)
         await shared(link)
 
@@ -170,7 +175,8 @@ async def test_the_lease_is_withdrawn_before_leadership_is_offered(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Cluster(tmp_path) as cluster:
-        leader, granted = await cluster.leading(), []
+        leader = await cluster.leading()
+        granted = []
 
         def look(_peer: str, message: dict[str, Any]) -> None:
             if message["type"] == "timeout_now":
@@ -200,7 +206,8 @@ async def test_the_lease_is_withdrawn_when_the_leader_steps_down(tmp_path: Path)
 async def test_the_record_expires_with_the_lease(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         leader = await cluster.leading()
-        link, raft = cluster.session(leader), leader.node.raft
+        link = cluster.session(leader)
+        raft = leader.node.raft
 
         async with sharing(link):
             end_ns = raft.lease_end_ns()
@@ -225,7 +232,8 @@ async def test_a_restarted_server_waits_until_the_previous_record_has_expired(
 ) -> None:
     monkeypatch.setattr(publishing, "_RECORD_NS", 300_000_000)  # longer than a start takes
     async with Cluster(tmp_path, size=1) as cluster:
-        server, started = await cluster.leading(), []
+        server = await cluster.leading()
+        started = []
         last = await eventually(lambda: record_of(server))  # a killed process would leave this behind
         await cluster.stop("s1")
         before(monkeypatch, RaftLog, "start", lambda _: started.append(boottime_ns()))
@@ -270,7 +278,8 @@ async def test_the_record_follows_a_snapshot_from_the_leader(tmp_path: Path) -> 
 async def test_the_record_names_the_first_expiry_of_a_token(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         server = await cluster.leading()
-        link, expiry_ms = cluster.session(server), server.node.wall_ms() + 3_600_000
+        link = cluster.session(server)
+        expiry_ms = server.node.wall_ms() + 3_600_000
         server.node.tables.ends.update([(expiry_ms + 1000, "later"), (expiry_ms, "first")])
         server._shared_barrier.publish()
 
@@ -311,7 +320,8 @@ async def test_barriers_are_sent_if_the_memory_cannot_be_shared(
             next(tmp_path.rglob(SOCKET_NAME)).unlink()
         elif obstacle == "another process or clock":
             monkeypatch.setattr(shared_barrier, "greeting", lambda record_id: b"another")
-        link, warned = cluster.session(server), []
+        link = cluster.session(server)
+        warned = []
         monkeypatch.setattr(link._quiet, "warn", lambda event, **_: warned.append(event))
 
         assert (await eventually(lambda: link.barrier("default"))).known_leader

@@ -28,11 +28,14 @@ def roots(server: Server) -> list[str]:
 async def test_rotation_waits_for_a_linked_site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mesh_ca, "LOOK_S", 0.05)
     async with Sites(tmp_path, {"dc1": 1, "dc2": 1}) as sites:
-        here, there = await sites["dc1"].leading(), await sites["dc2"].leading()
-        operator, agent = sites["dc1"].session(here), sites["dc2"].session(there)
+        here = await sites["dc1"].leading()
+        there = await sites["dc2"].leading()
+        operator = sites["dc1"].session(here)
+        agent = sites["dc2"].session(there)
         await sites.link("dc1", "dc2")
         await eventually(lambda: ask(there, SiteTrusts()))
-        domain, [first] = here.node.tables.ca.rows[""].trust_domain, roots(here)
+        domain = here.node.tables.ca.rows[""].trust_domain
+        [first] = roots(here)
         assert ask(there, SiteTrusts()) == {"dc1": SiteTrustRow("dc1", False, domain, "dc1", (first,), "dc2")}
 
         async def rotate(step: str, *forced: str) -> None:
@@ -73,10 +76,12 @@ async def test_bundle_with_our_trust_domain_is_refused_with_a_reason(tmp_path: P
 async def test_stored_bundle_stays_if_a_later_one_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(exchange, "OLDER_CARD_S", 0.0)
     async with Sites(tmp_path, {"dc1": 1, "dc2": 1}) as sites:
-        here, there = await sites["dc1"].leading(), await sites["dc2"].leading()
+        here = await sites["dc1"].leading()
+        there = await sites["dc2"].leading()
         await sites.link("dc1", "dc2")
         await eventually(lambda: ask(here, SiteTrusts()))
-        stored, honest = ask(here, SiteTrusts()), own_trust_card(there.node.tables, "dc1")
+        stored = ask(here, SiteTrusts())
+        honest = own_trust_card(there.node.tables, "dc1")
         assert honest is not None
 
         async def announce(card: object, reason: str) -> None:

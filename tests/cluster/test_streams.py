@@ -35,7 +35,8 @@ from tests.support.waiting import eventually
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 #: More than one entry of the log may hold.
-VALUE, VALUES = b"v" * 300_000, 12
+VALUE = b"v" * 300_000
+VALUES = 12
 RESTORE: dict[str, Any] = {"level": LEVEL, "cluster_id": "another", "keep": ()}
 
 
@@ -91,8 +92,10 @@ async def keys(session: ServerLink) -> Iterable[Any]:
 
 async def test_a_state_is_replaced_on_all_servers_at_one_index(tmp_path: Path) -> None:
     async with servers(tmp_path) as cluster:
-        leading, follower = await cluster.leading(), cluster.followers()[0]
-        session, other = cluster.session(follower), cluster.session(leading)
+        leading = await cluster.leading()
+        follower = cluster.followers()[0]
+        session = cluster.session(follower)
+        other = cluster.session(leading)
         await fill(session)
         data = await dump(session)
         assert len(data) > VALUES * len(VALUE)
@@ -120,7 +123,8 @@ async def test_a_state_is_replaced_on_all_servers_at_one_index(tmp_path: Path) -
 
 async def test_leader_may_fail_during_restore(tmp_path: Path) -> None:
     async with servers(tmp_path) as cluster:
-        leading, follower = await cluster.leading(), cluster.followers()[0]
+        leading = await cluster.leading()
+        follower = cluster.followers()[0]
         session = cluster.session(follower)
         await fill(session)
         data = await dump(session)
@@ -173,7 +177,8 @@ async def test_restored_nodes_that_are_not_members_are_removed(tmp_path: Path, m
     async with servers(tmp_path, 1) as cluster:
         (server,) = cluster.servers.values()
         session = cluster.session(server)
-        web, heard = {"name": "web"}, {"id": node_health.SERF_HEALTH, "status": "passing"}
+        web = {"name": "web"}
+        heard = {"id": node_health.SERF_HEALTH, "status": "passing"}
         await session.write(Register("gone", "10.0.0.1", service=web, checks=(heard,)))
         await session.write(Register("outside", "10.0.0.2", service=web))
         await replace(session, await dump(session))

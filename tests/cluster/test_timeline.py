@@ -164,7 +164,8 @@ async def test_node_that_leaves_is_not_attributed_to_the_anonymous_token(tmp_pat
     async with AclCluster(tmp_path, 1) as cluster:
         server = await cluster.leading()
         await eventually(lambda: server.node.tables.accessors and server.node.level.in_force == LEVEL)
-        session, operator = cluster.session(server, "c1"), cluster.session(server)
+        session = cluster.session(server, "c1")
+        operator = cluster.session(server)
         await eventually(lambda: "c1" in server.node.tables.nodes.rows)
         caller = Caller(MANAGEMENT_TOKEN)
         await session.write(Register("c1", skip_node_update=True, service={"name": "web"}), caller=caller)

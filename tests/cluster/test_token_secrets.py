@@ -35,7 +35,9 @@ def on_disk(directory: Path) -> bytes:
 
 
 async def new_token(cluster):
-    accessor, secret, server = str(uuid4()), str(uuid4()), await cluster.leading()
+    accessor = str(uuid4())
+    secret = str(uuid4())
+    server = await cluster.leading()
     await eventually(lambda: server.node.tables.accessors)
     await server.node.own_write(SetToken(accessor, {}, secret=secret))
     return accessor, secret
@@ -60,7 +62,8 @@ async def test_secret_is_shown_to_acl_write_only_and_is_on_no_disk(tmp_path):
     async with acl_cluster(tmp_path, acl_seals_secrets=True) as (server, (api,)):
         await manage(api, "PUT", "acl/policy", {"Name": "reader", "Rules": 'acl = "read"'})
         made = await manage(api, "PUT", "acl/token", {"Policies": [{"Name": "reader"}]})
-        path, secret = f"acl/token/{made['AccessorID']}", made["SecretID"]
+        path = f"acl/token/{made['AccessorID']}"
+        secret = made["SecretID"]
         assert (await manage(api, "GET", path))["SecretID"] == secret
         assert (await manage(api, "PUT", path, {**made, "SecretID": ""}))["SecretID"] == secret
         listed = {one["SecretID"] for one in await manage(api, "GET", "acl/tokens")}
@@ -129,7 +132,8 @@ async def test_snapshot_carries_secrets_under_the_cluster_secret(tmp_path, has_s
     async with AclCluster(tmp_path / "a", size=1, acl_seals_secrets=True) as source:
         accessor, secret = await new_token(source)
         state = source.session(await source.leading()).download("snapshot.save", {"mode": "default"}, caller=ADMIN)
-        about, data = unpack(await anext(state)), b"".join([piece async for piece in state])
+        about = unpack(await anext(state))
+        data = b"".join([piece async for piece in state])
         (key,) = source.servers["s1"]._token_secrets._opened.values()
     target = AclCluster(tmp_path / "b", size=1, acl_seals_secrets=True)
     if has_same_encrypt:

@@ -50,7 +50,8 @@ class Client:
     """A client agent's part in this: identity, session, certificate."""
 
     def __init__(self, cluster: Cluster, name: str, secrets: list[str] | None = None, **options: Any) -> None:
-        said, wall = options.pop("about", {}), options.pop("wall", None)
+        said = options.pop("about", {})
+        wall = options.pop("wall", None)
         directory = cluster.directory / f"client-{options.pop('directory', name)}"
         known = parse_secrets([cluster.secret] if secrets is None else secrets)
         self.identity = NodeIdentity.open(directory, name, known, **options)
@@ -94,7 +95,8 @@ async def line(server: Server, identity: NodeIdentity, protocol: str = "rpc", **
         "127.0.0.1", server.rpc_port, identity.client_context(), hello(protocol, **said), key_hash=None
     )
     caller = RpcClient(connection)
-    connection.on_frame, connection.on_lost = caller.on_frame, caller.on_lost
+    connection.on_frame = caller.on_frame
+    connection.on_lost = caller.on_lost
     try:
         yield caller
     finally:
@@ -131,7 +133,8 @@ async def test_a_client_gets_a_certificate_keeps_it_and_needs_no_secret_any_more
         async with Client(cluster, "c1") as client:
             await eventually(lambda: client.identity.is_enrolled)
             await eventually(lambda: members["c1"].anchors == client.identity.anchor_hashes)
-            version, pem = client.identity.version, client.identity.cert_path.read_text()
+            version = client.identity.version
+            pem = client.identity.cert_path.read_text()
         async with Client(cluster, "c1") as again:
             assert again.identity.is_enrolled
             assert again.identity.cert_path.read_text() == pem
@@ -309,10 +312,12 @@ async def test_node_ids_and_names_that_clash_are_refused_with_what_to_do(tmp_pat
 
 
 async def test_a_configured_node_id_is_the_clients_also_when_it_is_changed(tmp_path: Path) -> None:
-    first, second = "11111111-2222-3333-4444-555555555555", "21111111-2222-3333-4444-555555555555"
+    first = "11111111-2222-3333-4444-555555555555"
+    second = "21111111-2222-3333-4444-555555555555"
     async with Cluster(tmp_path, size=1) as cluster:
         tables = (await cluster.leading()).node.store.tables
-        members, nodes = tables.members.rows, tables.nodes.rows
+        members = tables.members.rows
+        nodes = tables.nodes.rows
         for node_id in (first, second):
             async with Client(cluster, "c1", node_id=node_id) as client:
                 await eventually(lambda: client.identity.is_enrolled, 20)
@@ -604,7 +609,8 @@ async def test_silent_connection_is_not_alive_and_is_dropped(tmp_path: Path, mon
     monkeypatch.setattr("rostra.server.rpc.agent_sessions.FRESH_S", 0.3)
     monkeypatch.setattr("rostra.server.rpc.endpoint.SILENT_S", 1.0)
     async with Cluster(tmp_path, size=1) as cluster:
-        server, identity = await cluster.leading(), enrolled(cluster, "c1")
+        server = await cluster.leading()
+        identity = enrolled(cluster, "c1")
         async with line(server, identity) as caller:
             await caller.call("ping")  # its hello is as old as the disk took to enrol it
             assert "c1" in dict(server._endpoint.agents.heard())
@@ -636,7 +642,8 @@ async def test_join_port_reveals_nothing_to_unauthenticated_peer(tmp_path: Path)
             assert not found
             assert "is `encrypt` the same" in reasons[0]
             plain = ssl.create_default_context()
-            plain.check_hostname, plain.verify_mode = False, ssl.CERT_NONE
+            plain.check_hostname = False
+            plain.verify_mode = ssl.CERT_NONE
             reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=plain)
             with contextlib.suppress(OSError):
                 assert await asyncio.wait_for(reader.read(), 60) == b""
@@ -651,7 +658,9 @@ async def test_a_server_that_has_stopped_writes_no_certificate_any_more(
     async with Cluster(tmp_path, 1) as cluster:
         server = cluster.servers["s1"]
         await eventually(lambda: server._identity.renew_at > time.time())
-        begun, may_end, written = threading.Event(), threading.Event(), []
+        begun = threading.Event()
+        may_end = threading.Event()
+        written = []
 
         def install(*_: Any, **__: Any) -> None:
             begun.set()

@@ -31,7 +31,8 @@ def vault(tmp_path_factory):
 
 class Mesh:
     def __init__(self, cluster, vault):
-        self.cluster, self.vault = cluster, vault
+        self.cluster = cluster
+        self.vault = vault
 
     @property
     def ca(self):
@@ -175,7 +176,8 @@ async def test_jwt_is_read_from_its_file_at_each_login(mesh, vault, tmp_path):
     vault.write("auth/jwt/config", jwt_validation_pubkeys=[public.decode()])
     policy = vault.documented_policy(path)
     vault.write("auth/jwt/role/mesh", role_type="jwt", user_claim="sub", bound_subject="server", policies=policy)
-    file, valid = tmp_path / "jwt", {"iat": int(time.time()), "exp": int(time.time()) + 600}
+    file = tmp_path / "jwt"
+    valid = {"iat": int(time.time()), "exp": int(time.time()) + 600}
     file.write_text(jwt.encode({"sub": "server", **valid}, key, "ES256") + "\n")
     await mesh.use(path, AuthMethod={"Type": "jwt", "Params": {"role": "mesh", "path": str(file)}})
     assert await mesh.signs_under(root)

@@ -50,7 +50,8 @@ async def test_credential_files_need_acl_write_and_respect_token_dirs(tmp_path, 
 
 
 async def test_token_renewal_is_started_with_token_dirs(tmp_path, monkeypatch):
-    allowed, started_with = (str(tmp_path / "allowed"),), []
+    allowed = (str(tmp_path / "allowed"),)
+    started_with = []
 
     async def renew(node, keys, token_dirs=()):
         started_with.append(token_dirs)
@@ -96,7 +97,8 @@ async def test_api_cannot_name_any_file_or_address_without_token_dirs(tmp_path, 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can open a socket for another user")
 def test_only_a_listener_of_root_or_the_servers_user_may_get_any_file():
-    host, files = new_host(), {"KeyFile": "/etc/vault/key.pem"}
+    host = new_host()
+    files = {"KeyFile": "/etc/vault/key.pem"}
     with socket.create_server((host, 0)) as listener:
         address = f"http://{host}:{listener.getsockname()[1]}"
         check_named_by_api(files, address)

@@ -28,7 +28,9 @@ from tests.support.processes import ROSTRA, eventually
 HOSTS = {"s1": "server", "s2": "server", "s3": "server", "c1": "client", "c2": "client"}
 EVERY_PROTOCOL = 0x0003  # ETH_P_ALL
 FRAME_BYTES_MAX = 1 << 16
-VALUE, NOTE, META = "marker-of-a-value", "marker-of-a-check", "marker-of-a-service"
+VALUE = "marker-of-a-value"
+NOTE = "marker-of-a-check"
+META = "marker-of-a-service"
 
 
 class Capture:
@@ -48,7 +50,8 @@ class Capture:
             for ready in select.select(self._sockets, (), (), 0.1)[0]:
                 with contextlib.suppress(BlockingIOError):
                     while frame := ready.recv(FRAME_BYTES_MAX):
-                        self.frames, self.bytes = self.frames + 1, self.bytes + len(frame)
+                        self.frames = self.frames + 1
+                        self.bytes = self.bytes + len(frame)
                         self._kept.append(frame)
 
     def stop(self) -> list[str]:
@@ -79,7 +82,9 @@ def _listener(namespace: int | None) -> socket.socket:
 
 class Host:
     def __init__(self, name: str, address: str, root: Path) -> None:
-        self.name, self.address, self.root = name, address, root / name
+        self.name = name
+        self.address = address
+        self.root = root / name
         (self.root / "config").mkdir(parents=True)
         self.socket = f"{self.root}/http.sock"
         settings = f'ports {{ dns = -1 }}\naddresses {{ http = "unix://{self.socket}" }}\n'
@@ -115,7 +120,8 @@ def _ports_that_answer_unauthenticated(network: Network, hosts: dict[str, Host])
     for host in hosts.values():
         for port in host.listening():
             for said in (b"GET /v1/agent/self HTTP/1.1\r\nHost: x\r\n\r\n", b"\0\0\0\x02\x81\xa1"):
-                line, heard = network.socket_of("c2" if host.name != "c2" else "c1"), b""
+                line = network.socket_of("c2" if host.name != "c2" else "c1")
+                heard = b""
                 line.settimeout(10)
                 with line, contextlib.suppress(OSError):
                     line.connect((host.address, port))

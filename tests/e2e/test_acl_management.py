@@ -24,7 +24,9 @@ LOCKOUT = "would leave no token with acl:write"
 
 class AclApi:
     def __init__(self, host, port, token=MANAGEMENT):
-        self.host, self.port, self.token = host, port, token
+        self.host = host
+        self.port = port
+        self.token = token
 
     def __call__(self, method, path, body=None, token=None):
         ask = Asked(self.host, self.port)
@@ -169,7 +171,8 @@ def test_binding_rule_update_removes_the_selector_only_when_told_to(api, acl):
 
 def test_token_update_accepts_the_tokens_own_secret_and_no_other(api):
     token = api.put("token")
-    path, own = f"acl/token/{token['AccessorID']}", {"SecretID": token["SecretID"], "Description": "b"}
+    path = f"acl/token/{token['AccessorID']}"
+    own = {"SecretID": token["SecretID"], "Description": "b"}
     assert api("PUT", path, own)[1]["Description"] == "b"
     for other in (str(uuid.uuid4()), MANAGEMENT, "anonymous"):
         assert api("PUT", path, {"SecretID": other}) == (500, "Changing a token's SecretID is not permitted")
@@ -315,8 +318,11 @@ def test_no_write_takes_acl_write_from_the_last_token_that_has_it(processes):
     api.token = first["SecretID"]
     assert LOCKOUT in api("PUT", f"acl/token/{first['AccessorID']}", {"Description": "no policies"})[1]
 
-    policy, other, deny = api.policy('acl = "write"'), api.policy(), api.policy('acl = "deny"')
-    role, method = api.put("role", Name="admins", Policies=[policy, other]), api.method()
+    policy = api.policy('acl = "write"')
+    other = api.policy()
+    deny = api.policy('acl = "deny"')
+    role = api.put("role", Name="admins", Policies=[policy, other])
+    method = api.method()
     api.put("binding-rule", AuthMethod=method, BindType="role", BindName="admins")
     last = api.login(method, {})
     api.put(f"token/{first['AccessorID']}", Description="demoted, since another token can manage ACLs")

@@ -28,7 +28,8 @@ def founded(module_processes: Processes) -> Founded:
 
 
 def test_audit_log_records_the_token_of_each_write_and_export_verifies(founded: Founded, tmp_path: Path) -> None:
-    server, token = founded.server, founded.management
+    server = founded.server
+    token = founded.management
     assert server.rostra("kv", "put", "config/db", "s3cret-value", token=token).status == 0
     own = json.loads(server.rostra("acl", "token", "read", "-self", "-format=json", token=token).out)["AccessorID"]
     done = server.rostra("audit", "tail", "-name=config/", "-format=json", token=token)

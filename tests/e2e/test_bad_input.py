@@ -136,7 +136,8 @@ def test_unreachable_join_address_is_logged_once_per_interval_and_retried(proces
     began = time.monotonic()
     agent = processes.agent("x", *flags, data_dir=processes.directory / "x")
     eventually("it is told again", lambda: len(_warnings(agent, f"address={nobody}")) >= 3, 15)
-    lines, elapsed = agent.process.lines, time.monotonic() - began
+    lines = agent.process.lines
+    elapsed = time.monotonic() - began
     assert len(lines) <= elapsed + 2, lines
     assert "connection refused" in lines[0]
     assert "retrying" in lines[0]

@@ -43,7 +43,8 @@ def test_reload_applies_changed_files(processes: Processes, tmp_path: Path) -> N
 
 
 def test_reload_applies_tokens_limits_watches_and_log_settings(processes: Processes, tmp_path: Path) -> None:
-    secret, seen = str(uuid.uuid4()), tmp_path / "seen"
+    secret = str(uuid.uuid4())
+    seen = tmp_path / "seen"
     closed = f'acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{secret}" }} }}'
     agent = processes.agent("r2", "-dev", f"-config-dir={tmp_path}", f"-hcl={closed}")
     eventually("nobody may write", lambda: agent.api.put("/v1/kv/a", b"1").status == 403, 20)
@@ -76,7 +77,8 @@ def test_join_connects_an_agent_that_knows_no_server(cluster: Cluster, module_pr
 
 
 def test_a_client_that_leaves_is_out_of_the_catalog_until_it_comes_back(cluster: Cluster) -> None:
-    client, server = cluster.agents["c1"], cluster.agents["s1"]
+    client = cluster.agents["c1"]
+    server = cluster.agents["s1"]
     client.api.done("/v1/agent/service/register", {"Name": "web"})
     eventually("the catalog has it", lambda: server.api.passing("web") == ["web"])
     assert client.said("leave") == "Graceful leave complete\n"

@@ -147,7 +147,8 @@ def test_debug_saves_metrics_and_log_readable_only_by_the_owner(agent: Agent, tm
 
 
 def test_keygen_prints_32_random_bytes_that_an_agent_accepts(processes: Processes) -> None:
-    first, second = processes.rostra("keygen").out.strip(), processes.rostra("keygen").out.strip()
+    first = processes.rostra("keygen").out.strip()
+    second = processes.rostra("keygen").out.strip()
     assert len(first) == 44
     assert first != second
     assert processes.dev("keyed", f"-encrypt={first}").answers()
@@ -281,7 +282,8 @@ def test_the_real_consul_runs_our_agent(consul: Consul, agent: Agent) -> None:
     assert _said(consul("maint", "-disable")) == "Node maintenance is now disabled\n"
     assert _said(consul("info")).splitlines()[0] == "agent:"
     for words in (["keyring", "-list"], ["force-leave", "nope"], ["join", "127.0.0.1:1"]):
-        theirs, ours = consul(*words), agent.rostra(*words)
+        theirs = consul(*words)
+        ours = agent.rostra(*words)
         assert (theirs.status, theirs.out) == (ours.status, ours.out) == (1, ours.out)
 
 

@@ -87,7 +87,8 @@ def test_output_and_exit_status_match_consul(consul: str, words: str) -> None:
     theirs = subprocess.run([CONSUL, *words.split()], capture_output=True, env=environment(consul), timeout=30)
     ours = rostra(*words.split(), stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment(consul))
     out, err = ours.communicate(timeout=30)
-    expected, found = theirs.stdout.decode(), out.decode()
+    expected = theirs.stdout.decode()
+    found = out.decode()
     if words == "info":  # Consul counts on: numbers are compared that stood still meanwhile
         again = subprocess.run([CONSUL, "info"], capture_output=True, env=environment(consul), timeout=30)
         moved = set(expected.splitlines()) ^ set(again.stdout.decode().splitlines())

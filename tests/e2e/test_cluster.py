@@ -41,7 +41,8 @@ class Writer:
     """Threads that write keys through `agents` until stopped; `acknowledged` is what was promised to be kept."""
 
     def __init__(self, prefix: str, agents: list[Agent]) -> None:
-        self.prefix, self.refused = prefix, 0
+        self.prefix = prefix
+        self.refused = 0
         self.acknowledged: dict[str, str] = {}
         self._stop = threading.Event()
         self._threads = [threading.Thread(target=self._write, args=(i, a)) for i, a in enumerate(agents)]
@@ -49,7 +50,8 @@ class Writer:
     def _write(self, i: int, agent: Agent) -> None:
         n = 0
         while not self._stop.is_set():
-            key, value = f"{self.prefix}/{i}/{n}", f"{i}-{n}"
+            key = f"{self.prefix}/{i}/{n}"
+            value = f"{i}-{n}"
             try:
                 agent.api.write_key(key, value)
                 self.acknowledged[key] = value
@@ -170,7 +172,8 @@ def test_killing_all_servers_at_once_loses_nothing_acknowledged(cluster: Cluster
 
 
 def test_killed_nodes_turn_critical_and_pass_when_they_are_back(cluster: Cluster) -> None:
-    client, server = cluster.agents["c1"], cluster.leading()
+    client = cluster.agents["c1"]
+    server = cluster.leading()
     follower = cluster.others(server)[0]
     client.api.done("/v1/agent/service/register", {"Name": "on-c1", "Port": 80})
     eventually("its service passes", lambda: server.api.passing("on-c1") == ["on-c1"], 5)
@@ -221,7 +224,8 @@ def _term(agent: Agent) -> int:
 
 
 def test_agent_attaches_to_a_separate_server_unit_and_leaves_it_running(processes: Processes) -> None:
-    host, data = new_host(), processes.directory / "s1"
+    host = new_host()
+    data = processes.directory / "s1"
     ports = Ports.free(host)
     flags = ["-node=s1", f"-bind={host}", f"-client={host}", *ports.flags, f"-data-dir={data}", "-bootstrap-expect=1"]
     server = processes.start([*ROSTRA, "server", *flags])
@@ -252,7 +256,8 @@ def test_agent_attaches_to_a_separate_server_unit_and_leaves_it_running(processe
 
 
 def test_a_separate_server_takes_a_snapshot_before_it_stops_if_its_log_is_long(processes: Processes) -> None:
-    host, data = new_host(), processes.directory / "s1"
+    host = new_host()
+    data = processes.directory / "s1"
     ports = Ports.free(host)
     flags = ["-node=s1", f"-bind={host}", f"-client={host}", *ports.flags, f"-data-dir={data}", "-bootstrap-expect=1"]
     server = processes.start([*ROSTRA, "server", *flags])

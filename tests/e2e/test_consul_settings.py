@@ -81,7 +81,8 @@ def test_server_with_the_usual_files_of_consul(tmp_path, processes):
 
 
 def test_servers_with_connect_disabled_and_allowed_networks(processes):
-    host, of_client = new_host(), new_host()
+    host = new_host()
+    of_client = new_host()
     text = f'connect {{ enabled = false }} serf_lan_allowed_cidrs = ["{host}/32", "127.0.0.1/32", "{of_client}/32"]'
     server = processes.server("s1", f"-hcl={text}", host=host)
     client = processes.agent(

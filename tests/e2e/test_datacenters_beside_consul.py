@@ -29,7 +29,8 @@ from tests.support.site_pair import MANAGEMENT, SitePair
 pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(300)]
 
 STORIES = Path(__file__).with_name("datacenters_beside_consul")
-FILES, UNREACHABLE = sorted(STORIES.glob("[0-9]*.txt")), STORIES / "unreachable.txt"
+FILES = sorted(STORIES.glob("[0-9]*.txt"))
+UNREACHABLE = STORIES / "unreachable.txt"
 #: Consul puts this before an error that another datacenter returned.
 _FORWARDED = re.compile(r"(rpc error making call: )+")
 
@@ -112,7 +113,8 @@ def _allow_remote_exec(pair: SitePair) -> None:
 def test_commands_and_configured_watches_act_on_the_other_datacenter(
     pairs: list[SitePair], module_processes: Processes
 ) -> None:
-    pair, side = pairs[0], Side(pairs[0])
+    pair = pairs[0]
+    side = Side(pairs[0])
 
     def output(words: str) -> str:
         status, text = side("CLI", "dc1", words)
@@ -144,7 +146,8 @@ def test_commands_and_configured_watches_act_on_the_other_datacenter(
 def test_prometheus_follows_the_instances_of_the_other_datacenter(
     pairs: list[SitePair], module_processes: Processes
 ) -> None:
-    pair, directory = pairs[0], module_processes.directory
+    pair = pairs[0]
+    directory = module_processes.directory
 
     def register(datacenter: str, instance: str) -> None:
         service = {"Service": "scraped", "ID": instance, "Port": pair.ports.http}

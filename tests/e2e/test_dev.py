@@ -188,7 +188,8 @@ def test_every_acknowledged_key_survives_kill_9_of_both_processes_under_load(pro
     def write(worker: int) -> None:
         n = 0
         while not stop.is_set():
-            key, value = f"load/{worker}/{n}", f"{worker}-{n}"
+            key = f"load/{worker}/{n}"
+            value = f"{worker}-{n}"
             try:
                 agent.api.write_key(key, value)
             except (OSError, AssertionError):

@@ -123,7 +123,8 @@ class Recursor:
                 return
             question = dnslib.DNSRecord.parse(data)
             reply = question.reply(aa=0)
-            name, qtype = str(question.q.qname).lower(), dnslib.QTYPE[question.q.qtype]
+            name = str(question.q.qname).lower()
+            qtype = dnslib.QTYPE[question.q.qtype]
             if name == "alias.example.com.":
                 reply.add_answer(*dnslib.RR.fromZone("alias.example.com. 0 CNAME www.example.com."))
                 name = "www.example.com."
@@ -190,7 +191,8 @@ def test_response_matches_consul_or_has_a_known_difference(name: str, both: Any)
     consul, ours = both
     wrong = {}
     for qtype in TYPES:
-        expected, found = ask(consul, name, qtype), ask(ours, name, qtype)
+        expected = ask(consul, name, qtype)
+        found = ask(ours, name, qtype)
         if reason(name, qtype):
             assert found["rcode"] in ("NOERROR", "REFUSED", "NXDOMAIN"), (name, qtype, found)
         elif expected != found:

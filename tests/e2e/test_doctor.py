@@ -60,7 +60,8 @@ class Hosts:
     """Three servers and the client c1, each with an address, a configuration and a data directory of its own."""
 
     def __init__(self, processes: Processes) -> None:
-        self.processes, self.directory = processes, processes.directory
+        self.processes = processes
+        self.directory = processes.directory
         self.secret = generate_secret()
         self.address = {name: new_host() for name in (*SERVERS, "c1")}
         self.ports = Ports.free(self.address["s1"])
@@ -229,7 +230,8 @@ def extra(hosts: Hosts, settings: dict[str, Any], name: str = "zz.json") -> Abst
 @contextmanager
 def changed(path: Path) -> Iterator[Path]:
     """A file that is as before in the end, with its mode and owner."""
-    data, about = path.read_bytes(), path.stat()
+    data = path.read_bytes()
+    about = path.stat()
     try:
         yield path
     finally:
@@ -294,7 +296,8 @@ def a_data_directory_that_is_read_only(hosts: Hosts) -> Iterator[Look]:
 
 def on_a_small_disk(hosts: Hosts, options: str, fill: str) -> Look:
     """c1's data directory, on a file system of its own that `fill` fills."""
-    data, new = hosts.data("c1"), hosts.directory / "small"
+    data = hosts.data("c1")
+    new = hosts.directory / "small"
     new.mkdir(exist_ok=True)
     copied = f"mount -t tmpfs -o mode=700,{options} small {new}; cp -a {data}/. {new}; mount --bind {new} {data}"
     return Look(mounts=f"{copied}; {fill}".format(data=data))

@@ -75,9 +75,12 @@ class Fleet:
 
 @pytest.fixture(scope="module")
 def running(module_processes: Processes) -> Iterator[Fleet]:
-    processes, agents, units = module_processes, {}, {}
+    processes = module_processes
+    agents = {}
+    units = {}
     hosts = {name: new_host() for name in ("far", "near", "here")}
-    ports, secret = Ports.free(hosts["far"]), base64.b64encode(os.urandom(32)).decode()
+    ports = Ports.free(hosts["far"])
+    secret = base64.b64encode(os.urandom(32)).decode()
     for name, host in hosts.items():
         data = processes.directory / name
         units[name] = processes.start([*ROSTRA, "connect", "proxies", f"-data-dir={data}", f"-bind={host}"])
@@ -126,7 +129,8 @@ def has_said(process: Process, text: str) -> bool:
 
 
 def test_a_canary_loses_no_request_to_restarts_of_envoys_and_agent(fleet: Fleet, module_processes: Processes) -> None:
-    server, here = fleet.agents["far"], fleet.agents["here"]
+    server = fleet.agents["far"]
+    here = fleet.agents["here"]
     write(server, *example("Begin"))
     with calling(fleet.web, method="POST") as answers:
         server.said("traffic", "shift", "api", "v2", "50%")
@@ -166,7 +170,8 @@ def test_root_rotation_fails_no_request(fleet: Fleet) -> None:
     def active() -> str:
         return str(server.api.get("/v1/connect/ca/roots").json()["ActiveRootID"])
 
-    former, leaf = active(), status(fleet.agents["here"], "web")["LeafValidBefore"]
+    former = active()
+    leaf = status(fleet.agents["here"], "web")["LeafValidBefore"]
     with calling(fleet.web, 0.02) as answers:
         server.api.done("/v1/connect/ca/rotation")
         eventually("all Envoys have acknowledged it", lambda: active() != former, 20, 0.2)
@@ -234,8 +239,11 @@ class Closed:
 
 @pytest.fixture(scope="module")
 def closed(module_processes: Processes) -> Iterator[Closed]:
-    host, files, secret = new_host(), module_processes.directory, uuid.uuid4()
-    plain, secured = free_port(host), free_port(host)
+    host = new_host()
+    files = module_processes.directory
+    secret = uuid.uuid4()
+    plain = free_port(host)
+    secured = free_port(host)
     tls(files, "ca", "create")
     tls(files, "cert", "create", "-server", f"-additional-ipaddress={host}")
     settings = f"""
@@ -270,7 +278,8 @@ def test_manually_started_envoy_serves_the_proxy_while_its_token_allows(closed: 
 
 
 def test_an_envoy_started_by_hand_needs_no_handover(closed: Closed, processes: Processes) -> None:
-    agent, token = closed.agent, closed.token_of("solo")
+    agent = closed.agent
+    token = closed.token_of("solo")
     caller(agent, "solo", "api")
     flags = [*closed.flags(token)[:-1], "-sidecar-for=solo", *closed.tls_flags]
     envoy = processes.start([*ROSTRA, "connect", "envoy", *flags, "--", "-l", "warn"])
@@ -297,7 +306,8 @@ def test_the_token_of_another_service_gets_nothing(closed: Closed, processes: Pr
 
 
 def test_terminating_gateway_needs_permission_for_each_services_key(closed: Closed, processes: Processes) -> None:
-    agent, admin = closed.agent, (closed.agent.host, free_port(closed.agent.host))
+    agent = closed.agent
+    admin = (closed.agent.host, free_port(closed.agent.host))
     gateway = {"Name": "exit", "Kind": "terminating-gateway", "Port": free_port(agent.host)}
     agent.api.done("/v1/agent/service/register", gateway)
     write(agent, entry("terminating-gateway", "exit", Services=[{"Name": "billing"}]))
@@ -341,7 +351,8 @@ def test_a_bootstrap_for_state_of_the_world_is_served(closed: Closed, processes:
     envoy.stop()
 
 
-PREFACE, PING = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0", b"\0\0\x08\x06\0\0\0\0\0" + bytes(8)
+PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0"
+PING = b"\0\0\x08\x06\0\0\0\0\0" + bytes(8)
 
 
 @pytest.mark.parametrize("sent", [b"GET / HTTP/1.1\r\n\r\n" * 9, PREFACE + PING * 200_000], ids=["http", "pings"])

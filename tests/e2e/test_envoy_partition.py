@@ -46,7 +46,8 @@ def network() -> Iterator[Network]:
 
 
 def test_half_of_the_endpoints_behind_a_partition_fail_no_request(network: Network, processes: Processes) -> None:
-    secret, agents = base64.b64encode(os.urandom(32)).decode(), {}
+    secret = base64.b64encode(os.urandom(32)).decode()
+    agents = {}
     for host, address in network.addresses.items():
         role = ["-server", "-bootstrap"] if host == FAR else [f"-retry-join={network.addresses[FAR]}"]
         flags = [f"-node={host}", f"-bind={address}", "-client=0.0.0.0", f"-data-dir={processes.directory / host}"]

@@ -35,7 +35,8 @@ class Site:
         return api.get(f"{path}?token={token or self.management}").json()
 
     def token(self, rules: str) -> str:
-        api, auth = Api(self.server.address, PORTS.http), f"?token={self.management}"
+        api = Api(self.server.address, PORTS.http)
+        auth = f"?token={self.management}"
         name = re.sub(r"\W+", "-", rules)
         api.done(f"/v1/acl/policy{auth}", {"Name": name, "Rules": rules})
         return api.put(f"/v1/acl/token{auth}", {"Policies": [{"Name": name}]}).json()["SecretID"]
@@ -46,7 +47,8 @@ class Site:
 
 @pytest.fixture(scope="module")
 def site(module_processes: Processes) -> Site:
-    server, client = Host.new(module_processes, "s1"), Host.new(module_processes, "c1")
+    server = Host.new(module_processes, "s1")
+    client = Host.new(module_processes, "c1")
     management, invitation = re.findall(r"^    (\S+)$", server.init().out, re.MULTILINE)[:2]
     found = Site(server, client, management)
     server.start()
@@ -68,7 +70,8 @@ def test_refused_registration_is_shown_on_every_node_until_it_is_fixed(site: Sit
         assert f"The servers refuse to register billing on node c1: {refused['Reason']}" in done.out
         assert "-create-token" in done.out
     assert "nothing is registered" in site.at_server("explain", "service", "other").err
-    node, service = 'node "c1" { policy = "read" }', 'service "billing" { policy = "read" }'
+    node = 'node "c1" { policy = "read" }'
+    service = 'service "billing" { policy = "read" }'
     for rules, expected in ((node, []), (service, []), (f"{node}\n{service}", [refused])):
         token = site.token(rules)
         assert [site.get(REFUSED, token, host) for host in (site.server, site.client)] == [expected, expected]

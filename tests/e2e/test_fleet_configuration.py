@@ -19,7 +19,8 @@ ACL = 'acl {{ enabled = true, default_policy = "deny", tokens {{ {} }} }}'
 
 
 def test_client_discovers_its_server_and_recovers_without_it(processes: Processes):
-    directory, host = processes.directory, new_host()
+    directory = processes.directory
+    host = new_host()
     (directory / "key").write_text(generate_secret())
     shared = f'-hcl=encrypt = {{ file = "{directory}/key" }}'
     server = processes.agent(
@@ -28,7 +29,8 @@ def test_client_discovers_its_server_and_recovers_without_it(processes: Processe
         "-hcl=" + ACL.format(f'initial_management = "{MANAGEMENT}", agent = "{MANAGEMENT}"'),
         data_dir=directory / "s1",
     )
-    https, processes.env["RESCUE"] = free_port(host), "rescue"
+    https = free_port(host)
+    processes.env["RESCUE"] = "rescue"
     client = processes.agent(
         "c1",
         *(shared, f"-retry-join=exec=echo {server.host}:{server.ports.serf}", f"-https-port={https}"),

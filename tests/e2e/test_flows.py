@@ -78,7 +78,8 @@ def mesh(module_processes: Processes) -> Iterator[Mesh]:
     cluster = Cluster(module_processes, ("front", "back", "third"), (), flag)
     cluster.start("front", "back", "third")
     cluster.wait_until_healthy()
-    front, back = cluster.agents["front"], cluster.agents["back"]
+    front = cluster.agents["front"]
+    back = cluster.agents["back"]
     write(front, *ENTRIES)
     with closing(App(back.host, "a")) as app, closing(EchoServer(back.host, "db")) as db:
         serve(back, "api", app)
@@ -163,7 +164,8 @@ def test_change_is_simulated_and_suggested_intentions_deny_no_flow(mesh: Mesh, t
     assert counted(mesh.of["shop"][0], 3, "/cart/42", "PUT") == {"a": 3}
     mesh.row("source=shop&by=route,decision", Route="/cart/*", Requests=3, Decision="allowed")
     mesh.row("source=shop&by=destination,decision", Destination="db", Decision="allowed")
-    file, reads = tmp_path / "new.json", [permission("allow", Methods=["GET"])]
+    file = tmp_path / "new.json"
+    reads = [permission("allow", Methods=["GET"])]
     file.write_text(json.dumps(intentions("api", web=OF_WEB, fuzz=OF_WEB, shop=reads)))
     said = mesh.says(f"intention simulate -f {file}", "1 would change", status=2)
     assert " ".join(said.splitlines()[1].split()).startswith("shop api PUT /cart/* allowed denied shop => api 3 ")
@@ -196,7 +198,8 @@ def test_the_evaluator_decides_each_recorded_flow_as_envoy_did(mesh: Mesh, count
     rows = eventually(
         "each is counted", lambda: (r := recorded()) * (sum(row["Requests"] for row in r) == before + count), 15, 0.2
     )
-    policy, pair = Policy(by_key(*ENTRIES), False), Flow("destination", "fuzz", "api")
+    policy = Policy(by_key(*ENTRIES), False)
+    pair = Flow("destination", "fuzz", "api")
     assert {row["Decision"] for row in rows} == {"allowed", "denied"}
     flows = [(pair._replace(method=row["Method"], route=row["Route"]), row) for row in rows]
     others = [row for one, row in flows if judged(policy, one)[0] != row["Decision"]]
@@ -216,7 +219,8 @@ def test_unfinished_stream_is_recorded_as_a_flow(mesh: Mesh) -> None:
 
 
 def test_a_token_sees_only_flows_between_services_that_it_may_read(mesh: Mesh) -> None:
-    api, rules = mesh.front.api, 'service "web" { policy = "read" }\nservice "db" { policy = "read" }'
+    api = mesh.front.api
+    rules = 'service "web" { policy = "read" }\nservice "db" { policy = "read" }'
     api.done("/v1/acl/policy", {"Name": "two", "Rules": rules})
     token = api.put("/v1/acl/token", {"Policies": [{"Name": "two"}]}).json()["SecretID"]
     mesh.row("source=web", Destination="db", CountedBy="both")

@@ -27,7 +27,8 @@ def new_token(host: Host, admin: str) -> dict[str, str]:
 
 def test_follower_admits_nodes_and_is_rebuilt_from_its_snapshot(processes: Processes, tmp_path: Path) -> None:
     primary, follower, client = (Host.new(processes, name) for name in ("p1", "f1", "c1"))
-    key, snapshot = tmp_path / "recovery.key", tmp_path / "backup.snap"
+    key = tmp_path / "recovery.key"
+    snapshot = tmp_path / "backup.snap"
     admin, _ = secrets_in(primary.init())
     primary.start()
     eventually("the primary runs", lambda: status_of(primary, admin) == 200, 90)

@@ -18,8 +18,10 @@ from tests.support.site_pair import SitePair
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.long]
 
-GREETING, REQUEST = b"marker-of-a-greeting", b"marker-of-a-request"
-SO_RCVBUFFORCE, ETHERNET_BYTES = 33, 14
+GREETING = b"marker-of-a-greeting"
+REQUEST = b"marker-of-a-request"
+SO_RCVBUFFORCE = 33
+ETHERNET_BYTES = 14
 
 
 def segments(capture: socket.socket) -> Iterator[tuple[set[int], bytes]]:

@@ -19,7 +19,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 def test_idle_and_busy_connections_to_a_lost_site_are_reset_but_a_stalled_one_stays() -> None:
     with isolated_network(), ExitStack() as stack:
-        running, far = Running(stack, Limits()), stack.enter_context(closing(EchoServer(HOST, "far")))
+        running = Running(stack, Limits())
+        far = stack.enter_context(closing(EchoServer(HOST, "far")))
         running.use(far=[{"Address": HOST, "Port": far.port}])
         idle, busy = (running.open(f"web.{FAR}", b"far") for _ in range(2))
         stalled = running.open(f"web.{LOCAL}", b"web")

@@ -80,7 +80,8 @@ def running(module_processes: Processes) -> Iterator[Site]:
     host = new_host()
     agent = module_processes.dev("site", ONE_THREAD, f"-hcl=ports {{ grpc = {free_port(host)} }}", host=host)
     with tempfile.TemporaryDirectory() as directory:
-        files, names = Path(directory), f"subjectAltName=DNS:*.example.com,IP:{agent.host}"
+        files = Path(directory)
+        names = f"subjectAltName=DNS:*.example.com,IP:{agent.host}"
         for name in ("shop", "other"):
             words = f"req -x509 -newkey rsa:2048 -nodes -keyout {name}.key -out {name}.pem -subj /CN={name} -days 3"
             assert run(["openssl", *words.split(), "-addext", names], cwd=files).status == 0
@@ -135,7 +136,8 @@ def test_keys_are_not_taken_from_an_issuer_that_cannot_be_verified(site: Site) -
 
 
 def test_a_token_of_one_of_several_providers_is_enough(site: Site) -> None:
-    tokens, providers = [], []
+    tokens = []
+    providers = []
     for name in ("one", "two"):
         tokens.append(site.issuer("ES256")())
         keys = {"Local": {"JWKS": base64.b64encode(json.dumps(site.outside.page).encode()).decode()}}
@@ -148,7 +150,9 @@ def test_a_token_of_one_of_several_providers_is_enough(site: Site) -> None:
 
 
 def test_api_gateway_admits_by_host_path_and_jwt(site: Site) -> None:
-    agent, at, sign = site.agent, site.gateway("edge", "api-gateway"), site.issuer("ES256")
+    agent = site.agent
+    at = site.gateway("edge", "api-gateway")
+    sign = site.issuer("ES256")
     context = ssl.create_default_context(cafile=site.files / "ca.pem")
 
     def get(path: str, host: str = "shop.example.com", **headers: str) -> Answer:
@@ -220,7 +224,8 @@ def test_listeners_sharing_a_port_and_route_each_require_their_jwts(site: Site) 
 
 
 def test_an_api_gateway_relays_tcp_and_weighs_services(site: Site) -> None:
-    agent, tcp = site.agent, site.gateway("edge", "api-gateway")
+    agent = site.agent
+    tcp = site.gateway("edge", "api-gateway")
     http = agent.host, free_port(agent.host)
     listeners = [{"Name": name, "Protocol": name, "Port": at[1]} for name, at in (("tcp", tcp), ("http", http))]
     write(
@@ -247,7 +252,8 @@ def test_an_api_gateway_relays_tcp_and_weighs_services(site: Site) -> None:
 
 
 def test_an_ingress_gateway_is_found_by_dns_and_has_its_names_in_its_leaf(site: Site) -> None:
-    agent, at = site.agent, site.gateway("ingress", "ingress-gateway")
+    agent = site.agent
+    at = site.gateway("ingress", "ingress-gateway")
     eventually("it has a leaf without names", lambda: "leads nowhere" in status(agent, "ingress")["Problems"][0], 20)
     assert agent.dig("api.ingress.consul") == []
     write(agent, *site.example("Ingress host names", {"8080": at[1]}))
@@ -293,7 +299,8 @@ def test_a_gateway_is_registered_and_started_by_hand_with_consuls_flags(site: Si
 
 
 def test_terminating_gateway_gives_external_service_identity_and_intentions(site: Site) -> None:
-    agent, outside = site.agent, {"Service": "billing", "Port": site.outside.port}
+    agent = site.agent
+    outside = {"Service": "billing", "Port": site.outside.port}
     agent.api.done("/v1/catalog/register", {"Node": "far", "Address": site.outside.host, "Service": outside})
     site.gateway("exit", "terminating-gateway")
     (by_builtin,) = caller(agent, "old-style", "billing", engine="builtin")

@@ -93,7 +93,10 @@ def outcome(at: At | http.client.HTTPConnection, path: str = "/") -> Any:
 @contextmanager
 def load(at: At, rate: float, path: str = "/") -> Iterator[Counter[Any]]:
     """New connections at a fixed rate, whether or not the earlier ones have been answered."""
-    found, is_over, began, sent = Counter[Any](), threading.Event(), time.monotonic(), []
+    found = Counter[Any]()
+    is_over = threading.Event()
+    began = time.monotonic()
+    sent = []
 
     def send() -> None:
         while len(sent) < REQUESTS_MAX and not is_over.wait(began + len(sent) / rate - time.monotonic()):

@@ -111,7 +111,8 @@ def agent(module_processes):
 def output_of(agent, tmp_path, monkeypatch, capsysbinary):
     monkeypatch.setenv("CONSUL_HTTP_ADDR", agent.api.address)
     monkeypatch.setenv("CONSUL_HTTP_TOKEN", MANAGEMENT)
-    entry, config = tmp_path / "entry.json", tmp_path / "config.json"
+    entry = tmp_path / "entry.json"
+    config = tmp_path / "config.json"
     entry.write_text(json.dumps({"Kind": "service-defaults", "Name": "web"}))
     config.write_text(json.dumps({"Kind": "service-defaults", "Name": "web", TEXT: 1}))
 

@@ -39,11 +39,13 @@ pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(300)]
 
 STORIES = Path(__file__).with_name("http_beside_consul")
 #: `closed`: to agents whose ACLs deny what no rule allows.
-FILES, CLOSED = sorted(STORIES.glob("*.txt")), sorted(STORIES.glob("closed/*.txt"))
+FILES = sorted(STORIES.glob("*.txt"))
+CLOSED = sorted(STORIES.glob("closed/*.txt"))
 #: What is compared, and how many in a hundred requests have to be equal.
 BARS = {"status": 99.0, "headers": 98.0, "shape": 98.0, "values": 98.0}
 #: The same for the requests about the mesh alone.
-MESH, MESH_BARS = ("/v1/config", "/v1/discovery-chain", "/v1/connect/"), {"status": 99.0, "shape": 97.0, "values": 97.0}
+MESH = ("/v1/config", "/v1/discovery-chain", "/v1/connect/")
+MESH_BARS = {"status": 99.0, "shape": 97.0, "values": 97.0}
 
 #: Headers that one side has and the other has not, with the row that says why.
 HEADERS = {
@@ -196,7 +198,8 @@ def _says_the_same(ours: Answer, theirs: Answer) -> bool:
         return bool(ours.body == theirs.body)
     if ours.body == theirs.body:
         return True
-    said, reason = ours.body, _SEVERAL.sub(r"\1", theirs.body)
+    said = ours.body
+    reason = _SEVERAL.sub(r"\1", theirs.body)
     if reason.startswith("detected circular"):  # Consul begins a circle at any of its services, and ours names each
         return reason in said.splitlines()
     return said.startswith(reason) or _PARSED.sub(r"\1", said) == _PARSED.sub(r"\1", reason)
@@ -370,7 +373,8 @@ _FILTERED_LATER = {"/v1/catalog/services", "/v1/agent/members", "/v1/config/{ent
 
 
 def test_every_route_and_parameter_is_compared() -> None:
-    router, asked = Router(all_routes()), defaultdict[Route, set[str]](set)
+    router = Router(all_routes())
+    asked = defaultdict[Route, set[str]](set)
     for scripted in (scripted for file in FILES + CLOSED for scripted in requests(file.read_text())):
         path, _, query = scripted.path.partition("?")
         if (match := router.find(path)) and (route := match.routes.get(scripted.method)):

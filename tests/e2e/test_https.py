@@ -88,7 +88,9 @@ def test_https_requires_a_client_certificate(made: Path, processes: Processes) -
 
 def speaks_1_2(agent: Agent, port: int) -> bool:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode, context.maximum_version = False, ssl.CERT_NONE, ssl.TLSVersion.TLSv1_2
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    context.maximum_version = ssl.TLSVersion.TLSv1_2
     try:
         certificate(agent, port, context)
     except (ssl.SSLError, ConnectionError):

@@ -21,7 +21,8 @@ class Machine:
     """Each node has its own address and its own ports."""
 
     def __init__(self, processes: Processes) -> None:
-        self.processes, self.root = processes, processes.directory
+        self.processes = processes
+        self.root = processes.directory
         self.token_file = self.root / "management.token"
         self.nodes: dict[str, tuple[str, Ports]] = {}
         local_secret(local_secret_path(processes.env))
@@ -80,7 +81,8 @@ def machine(module_processes: Processes) -> Iterator[Machine]:
 
 @pytest.mark.parametrize("server", ["s1", "s2"])
 def test_node_with_only_the_loopback_key_is_not_admitted(machine: Machine, server: str) -> None:
-    host, (address, ports) = new_host(), machine.nodes[server]
+    host = new_host()
+    address, ports = machine.nodes[server]
     data = machine.root / f"uninvited-{server}"
     flags = [f"-node={data.name}", f"-bind={host}", f"-client={host}", f"-data-dir={data}", *Ports.free(host).flags]
     agent = machine.processes.start([*ROSTRA, "agent", *flags, f"-retry-join={address}:{ports.serf}"])
@@ -114,7 +116,8 @@ def test_management_token_file_is_private_and_never_overwritten(machine: Machine
 
 
 def test_init_and_rebuild_start_the_agent_although_their_output_is_closed(machine: Machine) -> None:
-    node, token = machine.root / "piped", machine.root / "piped.token"
+    node = machine.root / "piped"
+    token = machine.root / "piped.token"
     flags = [*machine.prepare("piped"), "-start", f"-management-token-file={token}"]
     env = {**machine.processes.env, "PYTHONUNBUFFERED": "1"}
 

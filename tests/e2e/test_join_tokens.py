@@ -111,7 +111,8 @@ def test_new_cluster_is_default_deny_and_usable(founded: Founded) -> None:
 def test_each_host_joins_with_its_own_token_which_cannot_be_reused(
     founded: Founded, module_processes: Processes
 ) -> None:
-    client, server = Host.new(module_processes, "c1"), Host.new(module_processes, "s2")
+    client = Host.new(module_processes, "c1")
+    server = Host.new(module_processes, "s2")
     done = client.init("-join=-", stdin=founded.invitation + "\n")
     assert done.status == 0, done.err
     assert f'["{founded.server.address}:{PORTS.serf}"]' in (client.directory / "config/rostra.hcl").read_text()
@@ -211,7 +212,8 @@ def test_join_token_grants_no_other_access(founded: Founded, tmp_path: Path) -> 
         try:
             connection.send(hello(protocol, name="x1", node_id=identity.node_id))
             client = RpcClient(connection, check_hello(await first))
-            connection.on_frame, connection.on_lost = client.on_frame, client.on_lost
+            connection.on_frame = client.on_frame
+            connection.on_lost = client.on_lost
             await client.call(verb, *arguments)
         finally:
             connection.close()

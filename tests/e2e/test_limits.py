@@ -34,7 +34,8 @@ def test_token_over_its_blocking_query_limit_gets_429_and_others_do_not(limited:
     agent.api.done("/v1/kv/watched", b"old")
     path = f"/v1/kv/watched?raw&index={agent.api.get('/v1/kv/watched').headers['X-Consul-Index']}"
     with ExitStack() as stack:
-        asked, readable = {}, select.poll()
+        asked = {}
+        readable = select.poll()
         for _ in range(2):
             connection = stack.enter_context(closing(http.client.HTTPConnection(agent.api.address, timeout=100)))
             connection.request("GET", path, headers={"X-Consul-Token": "one"})

@@ -64,7 +64,8 @@ def test_external_jwt_is_exchanged_for_an_acl_token(agent: Agent, tmp_path: Path
     )
     rule = ("-bind-type=service", "-bind-name=${value.job}", '-selector=value.job!="root"')
     done(agent, "acl", "binding-rule", "create", "-method=ci", *rule)
-    bearer, sink = tmp_path / "bearer", tmp_path / "token"
+    bearer = tmp_path / "bearer"
+    sink = tmp_path / "token"
     login = ("login", "-method=ci", f"-bearer-token-file={bearer}", f"-token-sink-file={sink}", "-meta=build=7")
     bearer.write_text(jwt.encode({"job": "root", "exp": time.time() + 60}, key, "EdDSA"))
     refused = rostra(agent, *login, token="")
@@ -116,12 +117,14 @@ def test_login_survives_a_failing_provider_and_grants_nothing_for_claims_that_it
             call("PUT", "binding-rule", rule)
         provider.token_delay_s = 3
         assert log_in() == ["ann", "db", "ops"]
-        provider.token_delay_s, provider.userinfo = 0, {"sub": "ann", "stage": "-test"}
+        provider.token_delay_s = 0
+        provider.userinfo = {"sub": "ann", "stage": "-test"}
         assert log_in() == ["ann", "db-test", "guest"]
         assert "incomplete claims" not in agent.process.log
         provider.responses = {"/userinfo": (401, b"")}
         assert log_in() == log_in() == ["ann"]
-        provider.responses, provider.userinfo = {}, {"sub": "ann", "_claim_names": {"groups": "elsewhere"}}
+        provider.responses = {}
+        provider.userinfo = {"sub": "ann", "_claim_names": {"groups": "elsewhere"}}
         assert log_in() == ["ann", "db"]
 
     def warnings():

@@ -56,7 +56,9 @@ class Mesh:
 def register(agent: Agent, api: EchoServer, *, supervise: bool = True, token: str = "") -> Mesh:
     """Register both. Their sidecars are checked each second, so that nobody waits ten for the first result."""
     host = agent.host
-    public, upstream, web_port = free_port(host), free_port(host), free_port(host)
+    public = free_port(host)
+    upstream = free_port(host)
+    web_port = free_port(host)
     config: dict[str, Any] = {} if supervise else {"supervise": False}
 
     def sidecar(port: int, **proxy: Any) -> dict[str, Any]:

@@ -98,7 +98,8 @@ def test_ttl_change_keeps_the_root_and_key_change_rotates_it(agent: Agent, tmp_p
 
 
 def test_rotate_prints_its_steps_and_ends_when_no_node_is_pending(agent: Agent) -> None:
-    first, done = active(agent), ca(agent, "rotate")
+    first = active(agent)
+    done = ca(agent, "rotate")
     assert (done.status, "Rotation complete. The old root stays trusted until 2" in done.out.splitlines()[-1]) == (
         0,
         True,
@@ -126,9 +127,11 @@ def test_expiring_root_is_a_warning_and_then_critical(agent: Agent) -> None:
 
 
 def test_external_root_is_validated_before_use(agent: Agent, tmp_path: Path) -> None:
-    outside, first = OutsideCa(tmp_path / "ca"), active(agent)
+    outside = OutsideCa(tmp_path / "ca")
+    first = active(agent)
     assert "create one with `rostra connect ca csr`" in ca(agent, "import", "-", given=outside.root_pem).err
-    request, root = ca(agent, "csr").out, outside.root_pem
+    request = ca(agent, "csr").out
+    root = outside.root_pem
     for chain, told in (
         ("nothing", "expected a chain"),
         (outside.sign(request), "add the certificate of CN=corp-1"),
@@ -154,7 +157,8 @@ def test_external_root_is_validated_before_use(agent: Agent, tmp_path: Path) -> 
 def test_vault_signs_the_intermediate_and_its_token_goes_nowhere_else(agent: Agent, tmp_path: Path) -> None:
     with real_vault(tmp_path) as vault:
         path, root_pem = vault.mount_with_root("768h")
-        token, where = vault.token(vault.documented_policy(path)), {"Address": vault.address, "RootPKIPath": path + "/"}
+        token = vault.token(vault.documented_policy(path))
+        where = {"Address": vault.address, "RootPKIPath": path + "/"}
         refused = configure(agent, "vault", **where, Token="x").err
         assert f"Vault answers 403 to {path}/root/sign-intermediate" in refused
         done = configure(agent, "vault", **where, Token=token)
@@ -213,7 +217,9 @@ def test_cluster_bootstraps_ca_and_entries_from_files_and_renews_vault_token(
 @contextmanager
 def load(meshes: list[Mesh], each_second: int) -> Iterator[Counter[bool]]:
     """64 connections stay open, and new ones are counted by whether they got through."""
-    ended, began, threads = threading.Event(), time.monotonic(), 8
+    ended = threading.Event()
+    began = time.monotonic()
+    threads = 8
     counted: Counter[bool] = Counter()
 
     def call(n: int) -> list[bool]:

@@ -76,7 +76,8 @@ def get_over(path: Path) -> bytes:
 
 @pytest.mark.parametrize("engine", ENGINES)
 def test_request_goes_from_a_unix_socket_to_a_unix_socket(agent, sockets, engine) -> None:
-    served, bound = sockets / f"{engine}-app", sockets / f"{engine}-upstream"
+    served = sockets / f"{engine}-app"
+    bound = sockets / f"{engine}-upstream"
     with socketserver.UnixStreamServer(str(served), Hello) as app:
         served.chmod(0o666)
         threading.Thread(target=app.serve_forever, args=(0.02,), daemon=True).start()

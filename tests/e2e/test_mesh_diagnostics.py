@@ -128,7 +128,8 @@ class Mesh:
 
 @pytest.fixture(scope="module")
 def mesh(module_processes: Processes) -> Iterator[Mesh]:
-    host, config = new_host(), module_processes.directory / "agent.json"
+    host = new_host()
+    config = module_processes.directory / "agent.json"
     ports = Ports.free(host)
     settings = {"node_name": "n1", "server": True, "bootstrap_expect": 1, "bind_addr": host, "client_addr": host}
     settings |= {"ports": {"http": ports.http, "server": ports.server, "serf_lan": ports.serf, "dns": -1}}
@@ -298,7 +299,8 @@ def deleted_token(mesh: Mesh) -> Iterator[None]:
 
 @fault(("doctor", "agent-rights", "lacks service:write on reports"))
 def service_token_without_permission(mesh: Mesh) -> Iterator[None]:
-    before, token = mesh.config.read_text(), mesh.token('node_prefix "" { policy = "read" }')["SecretID"]
+    before = mesh.config.read_text()
+    token = mesh.token('node_prefix "" { policy = "read" }')["SecretID"]
     mesh.config.write_text(json.dumps(json.loads(before) | {"services": [{"name": "reports", "token": token}]}))
     try:
         yield

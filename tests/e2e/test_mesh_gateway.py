@@ -74,7 +74,8 @@ def trust_domain(agent: Agent) -> str:
 def handshake(at: At, server_name: str) -> ssl.SSLSocket:
     """Connect without a certificate. In TLS 1.3 the client's handshake completes before a sidecar refuses it."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     with socket.create_connection(at, 30) as connection:
         return context.wrap_socket(connection, server_hostname=server_name)
 
@@ -202,7 +203,8 @@ def test_envoy_replaces_the_gateways_of_both_sites(pair: Pair, module_processes:
     for agent in (pair.east, pair.west):
         agent.api.done("/v1/agent/service/deregister/gateway")
         at = ports[agent.name] = agent.host, free_port(agent.host)
-        address, admin = f"{at[0]}:{at[1]}", f"{agent.host}:{free_port(agent.host)}"
+        address = f"{at[0]}:{at[1]}"
+        admin = f"{agent.host}:{free_port(agent.host)}"
         flags = ["-gateway=mesh", "-register", f"-address={address}", f"-wan-address={address}", f"-admin-bind={admin}"]
         command = [*ROSTRA, "connect", "envoy", *flags, "--", "--concurrency", "1"]
         module_processes.start(command, env={"CONSUL_HTTP_ADDR": agent.api.address})

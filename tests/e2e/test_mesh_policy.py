@@ -138,7 +138,8 @@ def test_deny_keeps_or_drains_open_connections_as_configured(mesh: Mesh, agent: 
 
 
 def test_shared_proxy_adds_and_removes_a_service_without_closing_connections(mesh: Mesh, agent: Agent) -> None:
-    (pid,), address = agent.proxy_pids(), (agent.host, free_port(agent.host))
+    (pid,) = agent.proxy_pids()
+    address = (agent.host, free_port(agent.host))
 
     def listens() -> bool:
         with socket.socket() as probe:

@@ -21,7 +21,10 @@ from tests.support.real_consul import Asked, needs_consul, running_consul
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_consul]
 
-KEYS, SERVICES, INTENTIONS, POLICIES = 1000, 100, 50, 20
+KEYS = 1000
+SERVICES = 100
+INTENTIONS = 50
+POLICIES = 20
 FIRST = "99999999-2222-3333-4444-555555555555"  # Consul's management token
 ACLS = f'-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ master = "{FIRST}" agent = "{FIRST}" }} }}'
 
@@ -132,7 +135,9 @@ def secret(n: int) -> str:
 @contextlib.contextmanager
 def clients(*sides: Ask) -> Iterator[list[int]]:
     """Ask each side all the time; at the end nobody has had an error. How often each has asked."""
-    stop, counts, errors = threading.Event(), [0] * len(sides), list[str]()
+    stop = threading.Event()
+    counts = [0] * len(sides)
+    errors = list[str]()
 
     def ask_on(at: int) -> None:
         while not stop.is_set():
@@ -255,7 +260,8 @@ def test_with_a_record_consuls_revocations_apply_and_local_writes_stay(sides: Si
 
 
 def test_services_keep_their_health_when_our_agent_takes_over(sides: Sides) -> None:
-    up, down = HealthPage("127.0.0.1"), HealthPage("127.0.0.1")
+    up = HealthPage("127.0.0.1")
+    down = HealthPage("127.0.0.1")
     down.status = 500
     for name, page in (("up", up), ("down", down)):
         checks = [{"HTTP": page.url, "Interval": "1s"}, {"Name": "beats", "TTL": "1h", "Status": "passing"}]

@@ -66,7 +66,8 @@ def _cluster(processes: Processes, servers: int, clients: int) -> Cluster:
     file = processes.directory / "watched.json"
     names = [f"s{i + 1}" for i in range(servers)], [f"c{i + 1}" for i in range(clients)]
     cluster = Cluster(processes, *names, f"-config-file={file}")
-    https, tokens = free_port(cluster.hosts["s1"]), {"initial_management": ROOT, "default": ROOT}
+    https = free_port(cluster.hosts["s1"])
+    tokens = {"initial_management": ROOT, "default": ROOT}
     acl = {"enabled": True, "default_policy": "deny", "tokens": tokens}
     file.write_text(
         json.dumps({"ports": {"https": https}, "acl": acl, "service": {"name": "rostra-agent", "port": https}})
@@ -150,8 +151,10 @@ def _configure(directory: Path, agent: Agent, is_large: bool) -> None:
 def watched(request: pytest.FixtureRequest) -> Iterator[Watched]:
     with own_processes() as processes:
         cluster = _cluster(processes, *request.param)
-        agent, clients = cluster.agents["s1"], [cluster.agents[name] for name in cluster.client_names]
-        directory, port = processes.directory / "monitoring", free_port(agent.host)
+        agent = cluster.agents["s1"]
+        clients = [cluster.agents[name] for name in cluster.client_names]
+        directory = processes.directory / "monitoring"
+        port = free_port(agent.host)
         directory.mkdir()
         _configure(directory, agent, bool(clients))
         flags = [f"--config.file={directory}/prometheus.yml", f"--storage.tsdb.path={directory}/data"]

@@ -142,7 +142,8 @@ def test_consul_cli_works(cluster: Cluster) -> None:
 
 
 def test_removed_leader_transfers_leadership_first_and_can_rejoin(cluster: Cluster) -> None:
-    agent, removed = client(cluster), cluster.leading()
+    agent = client(cluster)
+    removed = cluster.leading()
     agent.said("operator", "autopilot", "set-config", "-server-stabilization-time=1s")
     server_id = servers(agent)[removed.name]["ID"]
     agent.said("operator", "raft", "remove-peer", f"-id={server_id}")

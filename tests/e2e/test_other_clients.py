@@ -42,8 +42,11 @@ class View:
     """One `{{ service … }}` or `{{ key … }}` of a template: asks until index and data are others than before."""
 
     def __init__(self, api: Api, path: str, parameters: str = "") -> None:
-        self._api, self._path, self._parameters = api, path, parameters
-        self._index, self._seen = 0, object()
+        self._api = api
+        self._path = path
+        self._parameters = parameters
+        self._index = 0
+        self._seen = object()
 
     def next(self) -> Any:
         while True:
@@ -54,7 +57,8 @@ class View:
             assert int(answer.headers["X-Consul-LastContact"]) < 2000  # else it would ask again without `stale`
             index_now = int(answer.headers["X-Consul-Index"])
             if index_now != self._index and data != self._seen:
-                self._index, self._seen = index_now, data
+                self._index = index_now
+                self._seen = data
                 return data
             self._index = index_now
 

@@ -286,7 +286,8 @@ def test_denied_edge_is_explained_simulated_and_allowed_by_keyboard(tab: Visit, 
 
 @pytest.mark.long
 def test_allowing_a_denied_request_opens_its_route_and_no_more(tab: Visit, shop: Shop) -> None:
-    at, only_reads = shop.ways["web", "search"], [{"Action": "allow", "HTTP": {"Methods": ["GET"]}}]
+    at = shop.ways["web", "search"]
+    only_reads = [{"Action": "allow", "HTTP": {"Methods": ["GET"]}}]
     shop.api.done("/v1/connect/intentions/exact?source=web&destination=search", {"Permissions": only_reads})
     eventually("it is denied", lambda: ask(at, "/index/17/words", "PUT").status == 403)
     tab.open("topology?service=search")
@@ -470,7 +471,8 @@ def test_audit_has_a_time_range(tab: Visit) -> None:
 
 
 def test_flapping_check_and_instance_held_by_health_guard_are_marked(tab: Visit, shop: Shop) -> None:
-    api, ids = shop.api, [f"herd-{n}" for n in range(4)]
+    api = shop.api
+    ids = [f"herd-{n}" for n in range(4)]
     api.done("/v1/operator/guard", {"Window": "1h"})
     for one in ids:
         check = {"CheckID": one, "TTL": "1h", "Status": "passing"}
@@ -536,7 +538,8 @@ def test_copied_command_has_no_control_characters(tab: Visit, shop: Shop) -> Non
 
 @pytest.mark.long
 def test_a_copied_command_writes_the_same_bytes(tab: Visit, shop: Shop) -> None:
-    key, value = "-it's $(exit 1)", "@a 'b' `false` \\n\n🙂\n"
+    key = "-it's $(exit 1)"
+    value = "@a 'b' `false` \\n\n🙂\n"
     tab.open("kv?new=true")
     tab.field("Key").fill(key)
     tab.field("Value").fill(value)
@@ -637,7 +640,8 @@ def test_subsets_show_their_traffic_beside_their_weights_and_in_charts(tab: Visi
 
 
 def test_denials_are_not_shown_as_errors(tab: Visit, shop: Shop) -> None:
-    allowed, denied = ["web", "allowed", "", "", 1], ["reports", "denied", "default", "", 1]
+    allowed = ["web", "allowed", "", "", 1]
+    denied = ["reports", "denied", "default", "", 1]
     rows = [[allowed, "ok", [10, 10, 9, 9, 900]], [denied, "failed", [7, 7, 0, 0, 0]]]
     shop.local.done("/v1/agent/connect/flows/mobile-sidecar-proxy", {"Flows": rows})
     tab.open("services?name=mobile&tab=traffic&range=5m")
@@ -669,7 +673,8 @@ def test_a_gateway_shows_listeners_routes_certificate_expiry_and_conditions(tab:
 
 
 def test_a_configuration_entry_is_created_validated_edited_and_deleted(tab: Visit, shop: Shop) -> None:
-    entry, path = {"Kind": "service-defaults", "Name": "made"}, "/v1/config/service-defaults/made"
+    entry = {"Kind": "service-defaults", "Name": "made"}
+    path = "/v1/config/service-defaults/made"
     tab.open("config?new=true")
     tab.field("Entry (JSON)").fill("{")
     tab.sees("Invalid JSON")

@@ -116,7 +116,8 @@ def test_single_primary_when_it_dies_or_freezes_together_with_the_raft_leader(
     processes: Processes, cluster: Cluster, nodes: tuple[Node, Node]
 ) -> None:
     a, b = nodes
-    api, dig = cluster.agents["s1"].api, cluster.agents["s1"].dig
+    api = cluster.agents["s1"].api
+    dig = cluster.agents["s1"].dig
 
     def stands_by(node: Node) -> bool:
         return bool(json.loads(api.keys("service/pg/sync")["service/pg/sync"])["sync_standby"] == node.name)

@@ -49,7 +49,8 @@ def peers() -> Iterator[tuple[Agent, Agent]]:
 
 def test_peering_is_shown_as_a_peer_and_never_as_a_datacenter(peers: tuple[Agent, Agent]) -> None:
     east, west = peers
-    dialer, (acceptor,) = get(west, "peering/east"), get(east, "peerings")
+    dialer = get(west, "peering/east")
+    (acceptor,) = get(east, "peerings")
     assert (dialer["PeerID"], dialer["ID"]) == (acceptor["ID"], acceptor["PeerID"])
     assert (dialer["Meta"], dialer["Remote"]["Datacenter"]) == ({"team": "a"}, "dc1")
     assert dialer["PeerServerAddresses"] == [f"{east.host}:{east.ports.server}"]

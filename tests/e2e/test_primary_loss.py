@@ -35,7 +35,8 @@ def link(agent: Agent) -> dict[str, str]:
 
 def reports_conflict(agent: Agent, other: str) -> bool:
     """Return whether the link's state, the log and the metrics all report that dc1 must follow dc2."""
-    advice, shown = "run `rostra link follow dc2` in dc1", link(agent)
+    advice = "run `rostra link follow dc2` in dc1"
+    shown = link(agent)
     metrics = agent.api.get(f"/v1/agent/metrics?format=prometheus&token={SECRET}").text
     is_in_state = shown["State"] == "conflict" and advice in shown["Reason"]
     return is_in_state and advice in agent.process.log and f'link_conflict{{datacenter="{other}"}} 1' in metrics
@@ -87,7 +88,8 @@ def test_agent_of_an_earlier_release_enforces_a_local_deny(processes: Processes,
     cluster.start("s1")
     cluster.start("c1", env=release(version, processes.directory))
     cluster.wait_until_healthy()
-    server, old = cluster.agents["s1"], cluster.agents["c1"]
+    server = cluster.agents["s1"]
+    old = cluster.agents["c1"]
     with closing(EchoServer(old.host, "api")) as api:
         mesh = register(old, api)
         mesh.intend("allow")

@@ -37,7 +37,8 @@ class Later(threading.Thread):
 
     def __init__(self, work: Any) -> None:
         super().__init__(daemon=True)
-        self._work, self._found = work, None
+        self._work = work
+        self._found = None
         self._error: Exception | None = None
         self.started_at = time.monotonic()
         self.start()
@@ -153,7 +154,8 @@ def test_transaction_is_atomic(client: Any) -> None:
 
 
 def test_a_lock_is_held_by_one_session_until_it_is_released(client: Any) -> None:
-    mine, theirs = client.session.create(name="mine", lock_delay=0), client.session.create(lock_delay=0)
+    mine = client.session.create(name="mine", lock_delay=0)
+    theirs = client.session.create(lock_delay=0)
     assert client.kv.put("lock", "me", acquire=mine)
     assert not client.kv.put("lock", "them", acquire=theirs)
     _, row = client.kv.get("lock")

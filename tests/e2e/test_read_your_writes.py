@@ -27,9 +27,12 @@ def shown(api: Api, path: str, body: Any, read: str, fits: Callable[[Any], bool]
 
 def life_of(api: Api, name: str) -> list[bool]:
     """Each change that a service can have."""
-    check, more = f"k{name}", {"Name": f"more{name}", "ServiceID": name, "TTL": "1h"}
+    check = f"k{name}"
+    more = {"Name": f"more{name}", "ServiceID": name, "TTL": "1h"}
     service = {"Name": name, "Port": 1, "Check": {"TTL": "1h", "CheckID": check}}
-    catalog, passing, checks = f"catalog/service/{name}", f"health/service/{name}?passing", f"health/checks/{name}"
+    catalog = f"catalog/service/{name}"
+    passing = f"health/service/{name}?passing"
+    checks = f"health/checks/{name}"
     said = {"Status": "warning", "Output": "said"}
     return [
         shown(api, "service/register", service, catalog, lambda rows: len(rows) == 1),

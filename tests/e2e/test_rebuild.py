@@ -76,12 +76,14 @@ def test_a_lost_cluster_is_rebuilt_and_its_clients_reconnect(processes: Processe
     s1, s2, c1, late = (Host.new(processes, name) for name in ("s1", "s2", "c1", "late"))
     seal_secrets(s1)
     seal_secrets(s2)
-    key, snapshot = tmp_path / "recovery.key", tmp_path / "backup.snap"
+    key = tmp_path / "recovery.key"
+    snapshot = tmp_path / "backup.snap"
     founded = s1.init(f"-recovery-key={key}")
     admin, _ = secrets_in(founded)
     assert str(key) in founded.out
     assert stat.S_IMODE(key.stat().st_mode) == 0o600
-    servers, asks = [s1.start()], f"token={admin}"
+    servers = [s1.start()]
+    asks = f"token={admin}"
     eventually("s1 leads", lambda: api_of(s1).get(f"/v1/kv/none?{asks}").status == 404, 20)
 
     def invitation(role: str) -> str:
@@ -101,7 +103,8 @@ def test_a_lost_cluster_is_rebuilt_and_its_clients_reconnect(processes: Processe
     mesh = new_token({"ServiceIdentities": [{"ServiceName": "web"}, {"ServiceName": "db"}]})
     api_of(s1).done(f"/v1/connect/intentions/exact?source=web&destination=db&{asks}", {"Action": "allow"})
     api_of(s1).done(f"/v1/kv/a?{asks}", b"saved")
-    db, upstream = EchoServer(c1.address), free_port(c1.address)
+    db = EchoServer(c1.address)
+    upstream = free_port(c1.address)
     to_db = {"DestinationName": "db", "LocalBindAddress": c1.address, "LocalBindPort": upstream}
     eventually("c1 runs", lambda: api_of(c1).get(f"/v1/kv/a?{asks}").status == 200, 20)
     for name, proxy in (("db", {"LocalServiceAddress": c1.address}), ("web", {"Upstreams": [to_db]})):

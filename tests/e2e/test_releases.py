@@ -104,7 +104,8 @@ def test_everything_unknown_to_a_release_declares_its_feature_level(version: str
 
 
 def test_release_reaches_the_same_state_and_reads_ours_at_its_feature_level(version: str, tmp_path: Path) -> None:
-    old, store = release(version, tmp_path), Store()
+    old = release(version, tmp_path)
+    store = Store()
     log = log_for(old)
     store.apply_all(log)
     ours = captured(store)

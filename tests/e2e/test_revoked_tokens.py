@@ -50,7 +50,8 @@ class Grant:
 
     @classmethod
     def of(cls, agent: Agent, *services: str, **token: Any) -> Grant:
-        api, name = agent.api, f"grant-{next(_numbers)}"
+        api = agent.api
+        name = f"grant-{next(_numbers)}"
         policy = api.put("/v1/acl/policy", {"Name": name, "Rules": rules(*services)}).json()
         role = api.put("/v1/acl/role", {"Name": name, "Policies": [{"ID": policy["ID"]}]}).json()
         return cls(agent, api.put("/v1/acl/token", {"Roles": [{"ID": role["ID"]}], **token}).json(), role, policy)
@@ -214,7 +215,8 @@ def test_an_expired_token_closes_its_proxies(host: Host) -> None:
 
 def test_a_proxy_closes_although_it_cannot_resolve_the_address_of_an_upstream(host: Host) -> None:
     """Such a proxy polls without the hash of its snapshot. The resolver rejects this name without a DNS query."""
-    agent, callee = host.agent, Callee.of(host.agent, host.app, "tcp")
+    agent = host.agent
+    callee = Callee.of(host.agent, host.app, "tcp")
     sidecar = {"Kind": "connect-proxy", "Service": "far-proxy", "Port": 1, "Proxy": {"DestinationServiceName": "far"}}
     agent.api.done("/v1/catalog/register", {"Node": "far", "Address": "far..invalid", "Service": sidecar})
     grant = Grant.of(agent, callee.name)
@@ -292,7 +294,9 @@ def test_proxies_that_were_started_by_hand_close_when_their_own_token_is_refused
 
 
 def test_gateways_close_what_their_token_may_no_longer_serve(host: Host) -> None:
-    agent, port, edge = host.agent, free_port(host.agent.host), (host.agent.host, free_port(host.agent.host))
+    agent = host.agent
+    port = free_port(host.agent.host)
+    edge = (host.agent.host, free_port(host.agent.host))
     outside = [Callee.of(agent, host.app, "http") for _ in range(2)]
     names = [one.name for one in outside]
     grant = Grant.of(agent, "exit", "edge", *names)
@@ -322,7 +326,8 @@ def test_gateways_close_what_their_token_may_no_longer_serve(host: Host) -> None
 def test_a_terminating_gateway_closes_only_the_services_that_the_token_of_its_process_lacks(
     host: Host, processes: Processes
 ) -> None:
-    agent, port = host.agent, free_port(host.agent.host)
+    agent = host.agent
+    port = free_port(host.agent.host)
     kept, added = outside = [Callee.of(agent, host.app, "http") for _ in range(2)]
     gateway = {"Name": "egress", "Kind": "terminating-gateway", "Port": port, "Proxy": {"Config": {"supervise": False}}}
     agent.api.done("/v1/agent/service/register", gateway)
@@ -383,10 +388,12 @@ def test_a_native_service_closes_open_connections_after_a_deny_and_when_its_toke
 
 
 def test_blocking_query_ends_when_its_token_loses_the_permission(host: Host) -> None:
-    api, callee = host.agent.api, Callee.of(host.agent, host.app, "tcp")
+    api = host.agent.api
+    callee = Callee.of(host.agent, host.app, "tcp")
     callee.register(supervise=False)
     for lose in (Grant.delete, lambda grant: grant.set_rules("")):
-        grant, parked = Grant.of(host.agent, callee.name), []
+        grant = Grant.of(host.agent, callee.name)
+        parked = []
         for route in ("connect/ca/leaf/{}", "connect/proxy/{}-sidecar-proxy", "service/{}"):
             path = f"/v1/agent/{route.format(callee.name)}?token={grant.secret}"
             seen = api.get(path).headers
@@ -407,7 +414,8 @@ def test_blocking_query_ends_when_its_token_loses_the_permission(host: Host) -> 
 def test_neither_the_leaf_nor_the_proxy_of_a_deleted_token_holds_up_a_rotation(processes: Processes) -> None:
     """On an agent of its own: any other leaf would be renewed at a random time within 30 seconds."""
     agent = processes.dev("n2", acl_flag(str(uuid.uuid4())), ONE_THREAD)
-    api, grant = agent.api, Grant.of(agent, "job", *PROTOCOLS)
+    api = agent.api
+    grant = Grant.of(agent, "job", *PROTOCOLS)
     for name in PROTOCOLS:
         write(agent, entry("service-defaults", name, Protocol=name))
         service = {"Name": name, "Port": 1, "Connect": {"SidecarService": {"Port": free_port(agent.host)}}}
@@ -427,7 +435,8 @@ def test_proxies_outlive_an_outage_but_not_a_token_deleted_while_the_agent_was_a
     processes: Processes,
 ) -> None:
     addresses = new_host(), new_host()
-    ports, data = Ports.free(addresses[0]), processes.directory / "client"
+    ports = Ports.free(addresses[0])
+    data = processes.directory / "client"
     flags = [acl_flag(str(uuid.uuid4())), f"-encrypt={base64.b64encode(os.urandom(32)).decode()}", ONE_THREAD]
     flags.append('-hcl=acl { down_policy = "deny" }')  # then the agent answers 403 during the outage, too
     processes.start([*ROSTRA, "connect", "proxies", f"-data-dir={data}", f"-bind={addresses[1]}"])

@@ -26,7 +26,8 @@ from tests.support.waiting import PATIENCE
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 #: An untrusted client has 3 s, and an enrolled node 15 s between two requests. Machines may be busy.
-BOUND_S, SILENT_S = 6.0 * PATIENCE, 45.0
+BOUND_S = 6.0 * PATIENCE
+SILENT_S = 45.0
 SERVERS = ("s1", "s2", "s3")
 
 
@@ -113,7 +114,10 @@ def house(module_processes: Processes) -> House:
 @pytest.fixture
 def unmoved(house: House) -> Iterator[House]:
     """After the test the house is as it was before."""
-    before, files, rss, began = house.leadership(), house.files(), house.rss_mib(), time.monotonic()
+    before = house.leadership()
+    files = house.files()
+    rss = house.rss_mib()
+    began = time.monotonic()
     rejected = len(house.lines("[WARN]", "reject"))
     yield house
     assert house.leadership() == before
@@ -175,7 +179,8 @@ def test_bombs_and_pickles_close_the_connection_without_side_effects(unmoved: Ho
 
 
 def test_refused_connections_are_counted_and_leak_no_memory(unmoved: House) -> None:
-    target, server = unmoved.target("rpc"), unmoved.agents["s2"]
+    target = unmoved.target("rpc")
+    server = unmoved.agents["s2"]
     pid = server.server_pid()
 
     def closed() -> int:
@@ -188,7 +193,8 @@ def test_refused_connections_are_counted_and_leak_no_memory(unmoved: House) -> N
             list(pool.map(lambda i: kinds[i % len(kinds)](target), range(n)))
 
     attack(50)
-    counted, rss = closed(), rss_mib(pid)
+    counted = closed()
+    rss = rss_mib(pid)
     attack(300)
     assert rss_mib(pid) < rss + 5  # each left 30 to 50 KiB, where the end of a connection was a cycle
     eventually("all are counted", lambda: closed() >= counted + 300, 3)

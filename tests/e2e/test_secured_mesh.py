@@ -40,7 +40,8 @@ acl {
 
 
 def test_secured_cluster_resolves_a_service_carries_a_call_and_stops_it(processes):
-    directory, management = processes.directory, str(uuid.uuid4())
+    directory = processes.directory
+    management = str(uuid.uuid4())
     cluster = Cluster(processes, ["s1"], ["c1"], f"-config-file={directory}/settings.hcl")
     https = free_port(cluster.hosts["c1"])
     addresses = [f"-additional-ipaddress={host}" for host in cluster.hosts.values()]

@@ -60,8 +60,10 @@ def flow_log(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def port(tmp_path_factory: pytest.TempPathFactory, flow_log: Path) -> Iterator[int]:
-    at, pair = Address("127.0.0.1", kept_port()), OURS.leaf("db")
-    leaf, roots = Leaf(pair.cert_pem, pair.key_pem), (OURS.cert_pem,)
+    at = Address("127.0.0.1", kept_port())
+    pair = OURS.leaf("db")
+    leaf = Leaf(pair.cert_pem, pair.key_pem)
+    roots = (OURS.cert_pem,)
     snapshot = ProxySnapshot("db", "db", OURS.trust_domain, "dc1", leaf, roots, at, at, True, sites=SITES)
     own = Inbound("db", {"protocol": "http"}, INTENTIONS, {}, SITES, ("p", "q"))
     compiled = Compiler().compile(snapshot, Traffic("connect-proxy", own, flow_log=str(flow_log)))
@@ -151,7 +153,8 @@ def test_second_uri_cannot_add_fields_to_the_forwarded_certificate_header(port: 
 
 
 def test_envoy_can_load_a_root_whose_issuer_only_openssl_can_read(tmp_path: Path) -> None:
-    at, pair = Address("127.0.0.1", 1), OURS.leaf("db")
+    at = Address("127.0.0.1", 1)
+    pair = OURS.leaf("db")
     sites = (Site("p", PEER.trust_domain, "dc1", True, (root_named("a", issuer="a\ufffe"),)),)
     leaf = Leaf(pair.cert_pem, pair.key_pem)
     snapshot = ProxySnapshot("db", "db", OURS.trust_domain, "dc1", leaf, (OURS.cert_pem,), at, at, True, sites=sites)

@@ -108,7 +108,8 @@ def test_native_service_names_the_callers_site(peered: Peered) -> None:
     peered.intend()
     context = peered.context(peered.importer)
     with Service("native", http_addr=peered.exporter.api.address) as native:
-        to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+        to_server = ssl.MemoryBIO()
+        to_client = ssl.MemoryBIO()
         server = native.ssl_context().wrap_bio(to_server, to_client, server_side=True)
         for end in (context.wrap_bio(to_client, to_server), server) * 2:
             with suppress(ssl.SSLWantReadError):

@@ -21,7 +21,8 @@ pytestmark = [pytest.mark.long, pytest.mark.e2e, pytest.mark.timeout(300)]
 
 def serve_and_call(agent: Agent, api: EchoServer, peer: str) -> tuple[str, int]:
     """Export `api` to `peer`, and return the address at which `web` calls that peer's."""
-    host, upstream = agent.host, free_port(agent.host)
+    host = agent.host
+    upstream = free_port(agent.host)
 
     def sidecar(**proxy: Any) -> dict[str, Any]:
         port = free_port(host)
@@ -47,7 +48,8 @@ def is_greeted(upstream: tuple[str, int]) -> bool:
 @contextmanager
 def calling(upstreams: list[tuple[str, int]]) -> Iterator[Counter[bool]]:
     """Open one connection after another, each with a handshake of its own, and count those that work and fail."""
-    results, stop = Counter[bool](), threading.Event()
+    results = Counter[bool]()
+    stop = threading.Event()
 
     def call() -> None:
         while not stop.wait(0.02):

@@ -75,7 +75,8 @@ def test_snapshot_restores_a_lost_cluster(processes: Processes) -> None:
 
 def test_dev_agent_restores_another_dev_agents_snapshot(processes: Processes, tmp_path: Path) -> None:
     """Without `encrypt` nobody could open the CA of the first one: it is not in the snapshot."""
-    first, second = processes.dev("dev"), processes.dev("dev")
+    first = processes.dev("dev")
+    second = processes.dev("dev")
     first.said("kv", "put", "a", "1")
     file = str(tmp_path / "a.snap")
     assert trust_domain(first) != trust_domain(second)

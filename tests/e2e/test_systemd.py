@@ -85,7 +85,8 @@ def test_agent_notifies_ready_watchdog_reloading_and_stopping(processes: Process
 
 @pytest.mark.parametrize("unit", ["server", "connect proxies"])
 def test_other_units_notify_systemd_too(processes: Processes, systemd: Systemd, unit: str) -> None:
-    env, host = {"NOTIFY_SOCKET": str(systemd.path), "WATCHDOG_USEC": "200000"}, new_host()
+    env = {"NOTIFY_SOCKET": str(systemd.path), "WATCHDOG_USEC": "200000"}
+    host = new_host()
     flags = [f"-data-dir={processes.directory / 'data'}", f"-bind={host}", f"-server-port={free_port(host)}"]
     process = processes.start([*ROSTRA, *unit.split(), "-server", "-bootstrap-expect=1", *flags], env=env)
     eventually("it is ready and lives", lambda: {"READY=1", "WATCHDOG=1"} <= set(systemd.hear()), 20)
@@ -116,7 +117,8 @@ def test_requests_during_an_agent_restart_wait_and_are_served(processes: Process
     cluster.wait_until_healthy()
     agent = cluster.agents["c1"]
     eventually("it is ready", lambda: "READY=1" in systemd.hear(), 20)
-    http, dns = agent.ports.http, agent.ports.dns
+    http = agent.ports.http
+    dns = agent.ports.dns
     names = {f"{what} {agent.host} {port}" for what, port in (("http", http), ("dns/udp", dns), ("dns/tcp", dns))}
     assert systemd.kept.keys() == names
     assert agent.process.stop() == 0
@@ -165,7 +167,8 @@ def test_draining_node_is_hidden_from_discovery_and_still_serves(processes: Proc
     cluster = Cluster(processes, ["s1"], ["c1"], drains)
     cluster.start()
     cluster.wait_until_healthy()
-    server, client = cluster.agents["s1"], cluster.agents["c1"]
+    server = cluster.agents["s1"]
+    client = cluster.agents["c1"]
     client.api.done("/v1/agent/service/register", {"Name": "web"})
     eventually("it is found", lambda: server.api.get("/v1/catalog/service/web").json(), 10)
 

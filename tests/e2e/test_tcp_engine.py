@@ -82,7 +82,8 @@ def gets_closed(connection: socket.socket) -> bool:
 
 
 def test_deny_closes_only_the_denied_connections_also_after_a_restart(processes: Processes, stack: ExitStack) -> None:
-    data, host = processes.directory / "data", new_host()
+    data = processes.directory / "data"
+    host = new_host()
     processes.start([*ROSTRA, "connect", "proxies", f"-data-dir={data}", f"-bind={host}"])
     eventually("the unit runs", (data / "proxies.lock").exists)
     site = site_of(processes.server("s1", TCP_ENGINE, ONE_THREAD, data_dir=data, host=host), stack)
@@ -111,7 +112,8 @@ def test_deny_closes_only_the_denied_connections_also_after_a_restart(processes:
 
 def test_refused_token_closes_inbound_and_outbound_connections(processes: Processes, stack: ExitStack) -> None:
     site = site_of(processes.dev("acl", TCP_ENGINE, ONE_THREAD, acl_flag(str(uuid.uuid4()))), stack)
-    agent, port = site.agent, free_port(site.agent.host)
+    agent = site.agent
+    port = free_port(site.agent.host)
     upstream = {"DestinationName": "db", "LocalBindAddress": agent.host, "LocalBindPort": port}
     grants = {name: Grant.of(agent, name) for name in ("db", "batch")}
     for name, proxy in (("db", {"LocalServiceAddress": agent.host}), ("batch", {"Upstreams": [upstream]})):
@@ -119,7 +121,8 @@ def test_refused_token_closes_inbound_and_outbound_connections(processes: Proces
         service = {"Name": name, "Port": site.db.port, "Connect": {"SidecarService": sidecar}}
         agent.api.done(f"/v1/agent/service/register?token={grants[name].secret}", service)
     site.intend()
-    web, batch = site.connect(*caller(agent, "web", "db")), site.connect((agent.host, port))
+    web = site.connect(*caller(agent, "web", "db"))
+    batch = site.connect((agent.host, port))
 
     grants["batch"].delete()
     assert gets_closed(batch)
@@ -147,16 +150,21 @@ def test_connection_reaches_the_application_from_its_handshake_until_the_deregis
 
 def forbid_pidfd_getfd() -> None:
     """Make the system call fail with EPERM in this process and its children, as systemd's SystemCallFilter does."""
-    load_number, skip_unless, finish = 0x20, 0x15, 0x06
+    load_number = 0x20
+    skip_unless = 0x15
+    finish = 0x06
     steps = [(load_number, 0, 0, 0), (skip_unless, 0, 1, 438), (finish, 0, 0, 0x50000 | errno.EPERM)]
     code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *s) for s in [*steps, (finish, 0, 0, 0x7FFF0000)]))
-    libc, no_new_privileges, set_seccomp = ctypes.CDLL(None), 38, 22
+    libc = ctypes.CDLL(None)
+    no_new_privileges = 38
+    set_seccomp = 22
     assert libc.prctl(no_new_privileges, 1, 0, 0, 0) == 0
     assert libc.prctl(set_seccomp, 2, struct.pack("HP", 4, ctypes.addressof(code)), 0, 0) == 0
 
 
 def test_without_permission_to_reset_a_deny_drains_the_listener(processes: Processes, stack: ExitStack) -> None:
-    flags, data = ("-server", "-bootstrap", TCP_ENGINE, ONE_THREAD), processes.directory / "data"
+    flags = ("-server", "-bootstrap", TCP_ENGINE, ONE_THREAD)
+    data = processes.directory / "data"
     site = site_of(processes.agent("s1", *flags, data_dir=data, preexec_fn=forbid_pidfd_getfd), stack)
     site.serve()
     (at,) = caller(site.agent, "batch", "db")

@@ -47,7 +47,8 @@ class Shop:
 
     def tell(self, **fields: Any) -> None:
         """Writes telemetry/global, and waits until all Envoys serve by it."""
-        mark, agent = f"/{secrets.token_hex(8)}", self.agent
+        mark = f"/{secrets.token_hex(8)}"
+        agent = self.agent
         fields["Tracing"] = {"Enabled": True, "Sampling": 0, "Slow": 0} | fields.get("Tracing", {})
         fields["Tracing"]["Routes"] = [{"PathPrefix": mark, "Sampling": 100}]
         general = entry("telemetry", "global", Backend={"OTLP": self.collector.url}, **fields)
@@ -120,7 +121,8 @@ def running(module_processes: Processes) -> Iterator[Shop]:
     logs = module_processes.directory / "access"
     agent = module_processes.agent("shop", "-dev", f'-hcl=access_log_dir="{logs}"', preexec_fn=as_systemd_does)
     eventually("the agent is ready", agent.is_registered, 20)
-    host, gateway_port = agent.host, free_port(agent.host)
+    host = agent.host
+    gateway_port = free_port(agent.host)
     listener = {"Port": gateway_port, "Protocol": "http", "Services": [{"Name": "stock", "Hosts": ["*"]}]}
     write(
         agent,
@@ -130,7 +132,8 @@ def running(module_processes: Processes) -> Iterator[Shop]:
         intentions("stock", cart=ADMIN_ONLY),
         entry("ingress-gateway", "door", Listeners=[listener]),
     )
-    relay, apps = Relay(host, "cart"), {name: App(host, name) for name in ("stock", "db", "vault", "till")}
+    relay = Relay(host, "cart")
+    apps = {name: App(host, name) for name in ("stock", "db", "vault", "till")}
     relay.to = host, free_port(host)
     upstream = {"DestinationName": "stock", "LocalBindAddress": host, "LocalBindPort": relay.to[1]}
     serve(agent, "cart", relay, Upstreams=[upstream])
@@ -222,7 +225,8 @@ def test_a_service_changes_its_sampling_by_route_on_open_connections(shop: Shop)
             return ask(kept, *request).json()["headers"]["traceparent"][0][-1]
 
         assert flag("/pay", "POST") == "0"
-        first, routes = kept.sock, [{"PathPrefix": "/pay", "Methods": ["POST"], "Sampling": 100}]
+        first = kept.sock
+        routes = [{"PathPrefix": "/pay", "Methods": ["POST"], "Sampling": 100}]
         write(shop.agent, entry("telemetry", "web", Tracing={"Routes": routes}))
         eventually("it is sampled", lambda: flag("/pay/now", "POST") == "1", 20)
         assert (flag("/pay"), flag("/", "POST"), kept.sock) == ("0", "0", first)
@@ -231,7 +235,8 @@ def test_a_service_changes_its_sampling_by_route_on_open_connections(shop: Shop)
 
 def test_failed_denied_and_slow_requests_are_kept_without_being_sampled(shop: Shop, tmp_path: Path) -> None:
     shop.tell()
-    quiet, denied = shop.traced(flag=0), shop.traced("/admin", flag=0)
+    quiet = shop.traced(flag=0)
+    denied = shop.traced("/admin", flag=0)
     shop.stock.status = lambda: 500
     spans = shop.collector.trace(failed := shop.traced(flag=0), 4)
     assert (is_chain(spans), {(s.is_error, s.tags["rostra.kept"]) for s in spans}) == (True, {(True, "error")})
@@ -382,7 +387,8 @@ def test_agent_without_a_token_exports_to_a_collector_with_the_configured_ca(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     assert main(["tls", "ca", "create"]) == main(["tls", "cert", "create", "-server"]) == 0
-    tls, token = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), "5f0c1c1e-7d0b-4c57-9a55-0d5c1f6b2a11"
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    token = "5f0c1c1e-7d0b-4c57-9a55-0d5c1f6b2a11"
     tls.load_cert_chain("dc1-server-consul-0.pem", "dc1-server-consul-0-key.pem")
     acl = f'acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{token}" }} }}'
     agent = module_processes.agent("closed", "-dev", f"-hcl={acl}")

@@ -207,7 +207,8 @@ def test_writing_entries_fails_no_request(shop: Shop) -> None:
 
 
 def test_retries_reach_the_backend_as_often_as_configured(shop: Shop) -> None:
-    a, b = shop.apps["a"], shop.apps["b"]
+    a = shop.apps["a"]
+    b = shop.apps["b"]
     a.status = b.status = lambda: 502
     assert (ask(shop.web, "/once", "POST").status, (a.seen + b.seen)["/once"]) == (502, 1)
     write(shop.agent, *example("Retries and timeouts", {'"2s"': '"30s"', '"10s"': '"90s"'}))
@@ -215,7 +216,8 @@ def test_retries_reach_the_backend_as_often_as_configured(shop: Shop) -> None:
     assert (ask(shop.web, "/thrice", "POST").status, (a.seen + b.seen)["/thrice"]) == (502, 3)
     shop.show("Retries and timeouts")
     shop.told('"10s"')
-    a.status, b.status = lambda: None, lambda: 200
+    a.status = lambda: None
+    b.status = lambda: 200
     while not a.seen["/slow"]:
         assert who(ask(shop.web, "/slow", "POST")) == "b"
 
@@ -229,7 +231,8 @@ def test_undelivered_request_is_retried_for_any_method(shop: Shop) -> None:
 
 
 def test_request_closed_by_the_application_is_retried_only_if_safe(shop: Shop) -> None:
-    a, b = shop.apps["a"], shop.apps["b"]
+    a = shop.apps["a"]
+    b = shop.apps["b"]
     a.status = lambda: 0
     while not a.seen["/safe"]:
         assert who(ask(shop.web, "/safe")) == "b"
@@ -266,7 +269,8 @@ def test_hanging_instance_fails_no_safe_request_and_unsafe_ones_are_not_retried(
 def test_requests_that_wait_for_a_connection_count_against_their_instance(shop: Shop) -> None:
     if not features_of(find_envoy()):
         pytest.skip("this Envoy cannot count them")
-    agent, b = shop.agent, shop.apps["b"]
+    agent = shop.agent
+    b = shop.apps["b"]
     write(agent, entry("service-resolver", "api", ConnectTimeout="60s", RequestTimeout="120s"))
     shop.health("fail", "a", "new")
     reaches(shop.web, "b")
@@ -286,7 +290,8 @@ def test_requests_that_wait_for_a_connection_count_against_their_instance(shop: 
 
 
 def test_circuit_breaker_trips_recovers_and_keeps_the_last_instance(shop: Shop) -> None:
-    a, b = shop.apps["a"], shop.apps["b"]
+    a = shop.apps["a"]
+    b = shop.apps["b"]
     shop.show("Circuit breaking")
     shop.told("base_ejection_time")
     a.status = lambda: 500
@@ -492,7 +497,8 @@ def test_the_check_names_the_first_broken_link(shop: Shop) -> None:
 
 
 def test_tcp_upstream_keeps_its_connections_during_another_upstreams_handover(shop: Shop) -> None:
-    agent, tcp = shop.agent, [entry("service-defaults", name, Protocol="tcp") for name in ("db", "spare")]
+    agent = shop.agent
+    tcp = [entry("service-defaults", name, Protocol="tcp") for name in ("db", "spare")]
     write(agent, *tcp)
     with closing(EchoServer(agent.host, "db")) as db:
         serve(agent, "db", SimpleNamespace(name="db", host=db.host, port=db.port))
@@ -558,8 +564,10 @@ def test_large_bodies_stream_through(shop: Shop, megabytes: int) -> None:
         assert sum(map(len, iter(partial(connection.getresponse().read, 1 << 20), b""))) == megabytes << 20
 
 
-POST, OK = b"POST / HTTP/1.1\r\nhost: x\r\n", b"HTTP/1.1 200 OK\r\n"
-CHUNKS, TRAILER = b"transfer-encoding: chunked\r\n\r\n2\r\nhi\r\n", b"0\r\nx-sum: 1\r\n\r\n"
+POST = b"POST / HTTP/1.1\r\nhost: x\r\n"
+OK = b"HTTP/1.1 200 OK\r\n"
+CHUNKS = b"transfer-encoding: chunked\r\n\r\n2\r\nhi\r\n"
+TRAILER = b"0\r\nx-sum: 1\r\n\r\n"
 #: Client and application take turns: what one sends, and what the other has to get of it. None closes.
 TALKS: dict[str, list[tuple[bytes | None, bytes | None]]] = {
     "continue": [
@@ -579,7 +587,8 @@ TALKS: dict[str, list[tuple[bytes | None, bytes | None]]] = {
 
 @pytest.mark.parametrize("talk", TALKS)
 def test_http_edge_cases_pass_both_proxies(running: Shop, talk: str) -> None:
-    agent, name = running.agent, re.sub(r"\W", "-", talk)
+    agent = running.agent
+    name = re.sub(r"\W", "-", talk)
     with socket.create_server((agent.host, 0)) as listener:
         listener.settimeout(60)
         public = serve(agent, name, SimpleNamespace(name=name, host=agent.host, port=listener.getsockname()[1]))
@@ -591,7 +600,8 @@ def test_http_edge_cases_pass_both_proxies(running: Shop, talk: str) -> None:
         for i, (sent, wanted) in enumerate(TALKS[talk]):
             ends[i % 2].close() if sent is None else ends[i % 2].sendall(sent)
             ends += [] if i else [listener.accept()[0]]
-            other, got = ends[1 - i % 2], b""
+            other = ends[1 - i % 2]
+            got = b""
             other.settimeout(60)
             while (wanted is None or wanted not in got) and (more := other.recv(4096)):
                 got += more
@@ -603,7 +613,8 @@ def test_http_edge_cases_pass_both_proxies(running: Shop, talk: str) -> None:
 
 
 def test_grpc_streams_and_is_retried_by_its_status(shop: Shop) -> None:
-    grpc, calls = pytest.importorskip("grpc"), []
+    grpc = pytest.importorskip("grpc")
+    calls = []
 
     def count(request: bytes, context: Any) -> Iterator[bytes]:
         calls.append(request)
@@ -612,7 +623,8 @@ def test_grpc_streams_and_is_retried_by_its_status(shop: Shop) -> None:
         yield from (b"1", b"2")
 
     handler = grpc.method_handlers_generic_handler("t.T", {"Count": grpc.unary_stream_rpc_method_handler(count)})
-    agent, server = shop.agent, grpc.server(ThreadPoolExecutor(2), [handler])
+    agent = shop.agent
+    server = grpc.server(ThreadPoolExecutor(2), [handler])
     port = server.add_insecure_port(f"{agent.host}:0")
     server.start()
     patient = {'"api"': '"rpc"', '"2s"': '"30s"', '"10s"': '"90s"'}

@@ -85,7 +85,8 @@ def guarded(module_processes: Processes, request: pytest.FixtureRequest) -> Iter
 @pytest.mark.parametrize("policies", [13, pytest.param(261, marks=pytest.mark.long)])
 def test_envoy_decides_as_acl_does(guarded: Guarded, policies: int) -> None:
     """Each policy is asked 192 times under each default: 5,000 decisions, or 100,000."""
-    chance, outcomes = Random(guarded.default_allow), set()
+    chance = Random(guarded.default_allow)
+    outcomes = set()
 
     def agree(asked: list[Any]) -> bool:
         for source, destination, requests, wanted in asked:
@@ -95,7 +96,8 @@ def test_envoy_decides_as_acl_does(guarded: Guarded, policies: int) -> None:
     for _ in range(policies):
         entries = [one for key, one in some_intentions(chance).items() if key[0] == INTENTIONS]
         write(guarded.agent, *HTTP, *entries, only=True)
-        rules, asked = [rule for one in entries for rule in intentions_of(one)], []
+        rules = [rule for one in entries for rule in intentions_of(one)]
+        asked = []
         for source, destination in product(SERVICES, SERVICES):
             requests = [some_request(chance) for _ in range(12)]
             wanted = [
@@ -113,14 +115,16 @@ def test_envoy_decides_as_acl_does(guarded: Guarded, policies: int) -> None:
 @pytest.mark.parametrize("match", [{"PathPrefix": "/admin/"}, {"PathExact": "/admin/keys"}, {"PathRegex": "/admin/.*"}])
 def test_path_is_denied_if_any_interpretation_is_denied(guarded: Guarded, action: str, match: Any) -> None:
     rest = permission("allow" if action == "deny" else "deny", PathPrefix="/")
-    rules, chance = guarded.permit(permission(action, **match), rest), Random(1)
+    rules = guarded.permit(permission(action, **match), rest)
+    chance = Random(1)
     pieces = PIECES.split()
     odd = [
         chance.choice(("/", "/admin", "/admin/", "/admin/keys")) + "".join(chance.choices(pieces, k=1 + i % 5))
         for i in range(300)
     ]
     harmless = ["/shop/a%2Fb;v=1", "//shop/100%25"] if action == "deny" else ["/admin/keys", "/admin/keys?a=/../"]
-    paths, got = [*harmless, *odd, *EVASIONS], {}
+    paths = [*harmless, *odd, *EVASIONS]
+    got = {}
     while paths:
         with guarded.connect() as connection:
             while paths and connection.sock:  # Envoy closes after a path that is none
@@ -166,7 +170,8 @@ def test_envoy_and_explain_agree_on_repeated_headers_and_commas(guarded: Guarded
     tests = [{"Name": name.title(), **test, "Invert": invert} for test in VALUE_TESTS for invert in (False, True)]
     rest = permission("allow" if action == "deny" else "deny", Methods=["GET"])
     each = [permission(action, PathExact=f"/{i}", Header=[test]) for i, test in enumerate(tests)]
-    rules, differences = guarded.permit(*each, rest), []
+    rules = guarded.permit(*each, rest)
+    differences = []
     cases = [lines for lines in HEADER_LINES if name != "host" or (lines and all(lines) and " " not in lines[0])]
     with guarded.connect() as connection:
         connection.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

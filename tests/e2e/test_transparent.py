@@ -21,7 +21,9 @@ from tests.support.traffic import example, needs_envoy
 
 pytestmark = [pytest.mark.e2e, pytest.mark.netns, needs_envoy]
 
-HOST, OUTSIDER, WEB_USER = "10.77.0.1", "10.77.0.2", "4242"
+HOST = "10.77.0.1"
+OUTSIDER = "10.77.0.2"
+WEB_USER = "4242"
 #: Further addresses of the outsider.
 SECOND = "10.77.0.3"
 THIRD = "10.77.0.4"

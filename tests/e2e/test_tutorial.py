@@ -46,7 +46,8 @@ def test_tutorial_builds_a_cluster_with_a_canary_and_a_gateway(processes: Proces
     def with_own_addresses(text: str) -> str:
         return _ADDRESS.sub(lambda found: hosts[found[0]], text)
 
-    clone, home = processes.directory / "clone", processes.directory / "home"
+    clone = processes.directory / "clone"
+    home = processes.directory / "home"
     home.mkdir()
     shutil.copytree(REPO / "deploy/tutorial", clone / "deploy/tutorial", ignore=shutil.ignore_patterns("__pycache__"))
     for file in clone.rglob("*.*"):
@@ -74,7 +75,8 @@ def test_tutorial_builds_a_cluster_with_a_canary_and_a_gateway(processes: Proces
             )
 
     check_outputs(blocks)
-    server, c1 = Api(hosts["127.0.7.11"], 8500), hosts["127.0.7.21"]
+    server = Api(hosts["127.0.7.11"], 8500)
+    c1 = hosts["127.0.7.21"]
     token = (home / "rostra-tutorial/management.token").read_text().strip()
     assert server.put("/v1/kv/a", b"1").status == 403
     check = f"/v1/connect/intentions/check?token={token}&destination=api&source="

@@ -44,7 +44,9 @@ server:
 )
 def test_names_resolve_again_after_the_agent_was_stopped(processes, rtt_max_ms, outage_s):
     host = new_host()
-    ports, port, settings = Ports.free(host), free_port(host), processes.directory / "unbound.conf"
+    ports = Ports.free(host)
+    port = free_port(host)
+    settings = processes.directory / "unbound.conf"
     own = SETTINGS.format(host=host, port=port, directory=processes.directory, rtt_max_ms=rtt_max_ms)
     settings.write_text(own + Target(host, ports.dns, ["consul"]).text_for("unbound"))
     agent = processes.dev("n1", host=host, ports=ports)

@@ -21,8 +21,10 @@ from tests.support.releases import PREVIOUS_LEVEL_VERSION, VERSIONS, release, ve
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(600)]
 
-SERVERS, CLIENTS = ["s1", "s2", "s3"], ["c1", "c2"]
-NAME, ADDRESS = "steady", "10.9.8.7"
+SERVERS = ["s1", "s2", "s3"]
+CLIENTS = ["c1", "c2"]
+NAME = "steady"
+ADDRESS = "10.9.8.7"
 NEW: dict[str, str] = {}
 
 

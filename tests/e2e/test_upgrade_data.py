@@ -102,7 +102,9 @@ def init(
     processes: Processes, name: str, ports: Ports, version: Mapping[str, str], join: str = ""
 ) -> tuple[Agent, Done]:
     """Set up a host with `rostra init` and start its agent. Returns the agent and the output of `init`."""
-    host, config, data = new_host(), processes.directory / f"{name}.d", processes.directory / name
+    host = new_host()
+    config = processes.directory / f"{name}.d"
+    data = processes.directory / name
     config.mkdir()
     numbers = {"http": ports.http, "dns": ports.dns, "server": ports.server, "serf_lan": ports.serf}
     (config / "ports.json").write_text(json.dumps({"client_addr": host, "ports": numbers}))
@@ -200,7 +202,8 @@ def test_cluster_with_a_shared_secret_keeps_its_data_and_intentions(processes: P
     cluster = Cluster(processes, ["s1"], ["c1"])
     cluster.start(env=release("0.1.0", processes.directory))
     cluster.wait_until_healthy()
-    server, client = cluster.agents["s1"], cluster.agents["c1"]
+    server = cluster.agents["s1"]
+    client = cluster.agents["c1"]
     fill(server)
     call(server, "POST", "connect/intentions", {"SourceName": "*", "DestinationName": "*", "Action": "deny"})
     with closing(EchoServer(client.host, "api")) as api:

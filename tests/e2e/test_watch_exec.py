@@ -115,7 +115,8 @@ def test_failing_handler_is_logged_and_the_watch_continues(agent: Agent) -> None
 
 
 def test_handler_runner_is_restarted(agent: Agent, seen: Path) -> None:
-    (pid,), size = running(agent, "handlers"), seen.stat().st_size
+    (pid,) = running(agent, "handlers")
+    size = seen.stat().st_size
     os.kill(pid, signal.SIGKILL)
     eventually("its successor tells the handler again", lambda: seen.stat().st_size > size, 20)
     assert pid not in running(agent, "handlers")
@@ -138,7 +139,8 @@ def test_exec_runs_a_command_and_shows_what_it_writes(agent: Agent) -> None:
 
 
 def test_invalid_exec_job_is_logged_and_ignored(agent: Agent) -> None:
-    programs, before = running(agent, "rostra.cli.jobs.handlers"), jobs_refused(agent)
+    programs = running(agent, "rostra.cli.jobs.handlers")
+    before = jobs_refused(agent)
     agent.said("kv", "put", "x/1/job", '{"Wait": 1, "Args": 5}')
     agent.said("kv", "put", "x/2/job", '{"Wait": "1"}')
 
@@ -186,7 +188,8 @@ def test_the_real_consul_executes_commands_and_watches_here(agent: Agent) -> Non
         "-type=nodes",
         "-type=event",
     ):
-        theirs, ours = run([CONSUL, "watch", *words.split()], env=env), agent.rostra("watch", *words.split())
+        theirs = run([CONSUL, "watch", *words.split()], env=env)
+        ours = agent.rostra("watch", *words.split())
         assert json.loads(theirs.out) == json.loads(ours.out)
 
 

@@ -273,7 +273,8 @@ def _reason(body: bytes) -> str:
 
 ROUND = 10_000
 #: After so much of the run, memory may grow by so much more: what Python keeps of its peaks.
-SETTLED, GROWTH = 0.3, 1.1
+SETTLED = 0.3
+GROWTH = 1.1
 GROWTH_MIB = 24
 
 
@@ -281,7 +282,9 @@ def fuzz(agent: Agent, seed: int, count: int, *, clients: int = 8, tell: Any = N
     """Send `count` requests, and return how often each status and reason occurred. Raises Wrong."""
     told: Counter[str] = Counter()
     chance = random.Random(seed)
-    core, sizes, sent = agent.server_pid(), [], 0
+    core = agent.server_pid()
+    sizes = []
+    sent = 0
     while sent < count:
         size = min(ROUND, count - sent)
         asyncio.run(_round(agent, chance, size, clients, told))

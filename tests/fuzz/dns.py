@@ -25,7 +25,8 @@ from tests.support.processes import Agent, Processes, eventually, free_port, new
 BATCH = 50
 #: No reply for so long is a hang.
 SILENT_S = 60.0
-TRUSTED, UNTRUSTED = "127.0.0.1", "127.0.1.1"
+TRUSTED = "127.0.0.1"
+UNTRUSTED = "127.0.1.1"
 NAMES = [
     "web.service.consul",
     "_web._tcp.service.consul",
@@ -120,7 +121,9 @@ def target(started: Processes) -> Agent:
 
 def fuzz(agent: Agent, seed: int, count: int) -> Seen:
     """Raises AssertionError, or TimeoutError for a hang."""
-    chance, seen, where = random.Random(seed), Seen(), (agent.host, agent.ports.dns)
+    chance = random.Random(seed)
+    seen = Seen()
+    where = (agent.host, agent.ports.dns)
     while seen.packets < count:
         way = seen.packets // BATCH % 3
         packets = [mutated(chance) for _ in range(min(BATCH, count - seen.packets))]
@@ -186,7 +189,8 @@ def main() -> int:
     with processes() as started:
         agent = target(started)
         memory = psutil.Process(agent.process.pid).memory_info
-        before, seen = memory().rss, fuzz(agent, args.seed, args.n)
+        before = memory().rss
+        seen = fuzz(agent, args.seed, args.n)
         print(f"{seen.packets} packets, {seen.replies} replies, {seen.answers} with records: no crash, no hang")
         print(f"amplification outside dns_config.trusted_networks: at most {seen.amplification:.1f} (bar 10)")
         print(f"inside (by default all private addresses), not limited, not judged: {seen.trusted_amplification:.1f}")

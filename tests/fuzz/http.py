@@ -27,7 +27,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 KEYS_PER_CLIENT = 3
-GET, PUT, MISSING = "get", "put", "missing"
+GET = "get"
+PUT = "put"
+MISSING = "missing"
 BIG = 150_000
 
 
@@ -84,7 +86,8 @@ def with_a_request_in_its_body(key: str) -> bytes:
 
 
 def chunked(chance: random.Random, body: bytes) -> bytes:
-    out, at = b"", 0
+    out = b""
+    at = 0
     while at < len(body):
         n = min(len(body) - at, chance.choice((1, 2, 3, 50, 5000)) if len(body) < 2000 else 5000)
         out += b"%X%s\r\n%s\r\n" % (n, chance.choice((b"", b";a=b")), body[at : at + n])
@@ -195,7 +198,8 @@ class Client:
                     head = head.replace(b" HTTP/1.1", b" HTTP/1.0", 1)
                 else:
                     head += b"\r\nConnection: close"
-                asks[-1].data, asks[-1].last = head + end + body, True
+                asks[-1].data = head + end + body
+                asks[-1].last = True
         if self.style.tls and not asks[-1].last:
             ends = False  # TLS is not closed one way
         await self.send(asks, ends=ends, whole=self.neat)
@@ -255,7 +259,8 @@ class Client:
 
     async def write(self, asks: list[Ask]) -> None:
         data = b"".join(a.data for a in asks)
-        starts, at = [], 0
+        starts = []
+        at = 0
         for ask in asks:
             starts.append(at)
             at += len(ask.data)
@@ -266,7 +271,8 @@ class Client:
             cuts |= {self.chance.randrange(len(data)) for _ in range(self.chance.randrange(6))}
             if len(data) < 3000 and self.chance.random() < 0.03:
                 cuts = set(range(len(data)))  # byte by byte
-        at, unsent = 0, list(zip(starts, asks))
+        at = 0
+        unsent = list(zip(starts, asks))
         assert self.writer is not None
         for end in (*sorted(cuts - {0}), len(data)):
             while unsent and unsent[0][0] < end:
@@ -331,7 +337,8 @@ async def run_clients(
     addresses: Iterable[tuple[str, int]], chance: random.Random, *, clients: int, requests: int, style: Style
 ) -> Counter[str]:
     """`requests` in all, by `clients` at once. Raises Wrong."""
-    ledger, where = Ledger(), list(addresses)
+    ledger = Ledger()
+    where = list(addresses)
     everyone = [
         Client(
             i,
@@ -416,7 +423,8 @@ def main() -> int:
     for name, factory in (("asyncio", asyncio.new_event_loop), ("uvloop", uvloop.new_event_loop)):
         left = args.n // 2
         while left > 0:
-            n, is_https = min(left, 125 * args.clients), seed % 4 == 0
+            n = min(left, 125 * args.clients)
+            is_https = seed % 4 == 0
             with asyncio.Runner(loop_factory=factory) as runner:
                 counts = runner.run(in_process(seed, n, args.clients, is_https=is_https))
             print(f"{name}{', HTTPS' if is_https else ''}: seed {seed}: 0 wrong of {dict(counts)}", flush=True)

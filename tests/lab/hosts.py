@@ -143,7 +143,8 @@ class Lab:
 
     def __post_init__(self) -> None:
         self._prefix = f"rl{os.getpid()}"
-        self.switch, self.controller = f"{self._prefix}-sw", f"{self._prefix}-ctl"
+        self.switch = f"{self._prefix}-sw"
+        self.controller = f"{self._prefix}-ctl"
         run("ip", "netns", "add", self.switch)
         run("ip", "-n", self.switch, "link", "add", "br0", "type", "bridge")
         run("ip", "-n", self.switch, "link", "set", "br0", "up")
@@ -182,7 +183,8 @@ class Lab:
         self._install(host, self.tree)
 
     def _install(self, host: Host, tree: Path) -> None:
-        name, directory = host.name, host.directory
+        name = host.name
+        directory = host.directory
         layers = f"lowerdir={tree},upperdir={directory}/upper,workdir={directory}/work"
         run("mount", "-t", "overlay", "overlay", "-o", layers, str(directory / "root"))
         root = directory / "root"

@@ -22,7 +22,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 #: As resolvers do by default (resolv.conf(5)).
-ATTEMPTS, ATTEMPT_S = 2, 5.0
+ATTEMPTS = 2
+ATTEMPT_S = 5.0
 #: They take turns, so that slow calls do not lower the rate.
 CALLERS = 20
 
@@ -33,7 +34,8 @@ done = dict.fromkeys(failed, 0)
 
 
 def every(period_s: float, what: str, do: Callable[[int], None], first_s: float = 0.0) -> None:
-    due, n = time.monotonic() + first_s, 0
+    due = time.monotonic() + first_s
+    n = 0
     while not stop.wait(max(0.0, due - time.monotonic())):
         n += 1
         try:
@@ -93,7 +95,9 @@ def call(_: int) -> None:
 
 def main() -> None:
     writes, questions, calls = map(float, sys.argv[1:4])
-    name, token, result = sys.argv[4], Path(sys.argv[5]).read_text().strip(), Path(sys.argv[6])
+    name = sys.argv[4]
+    token = Path(sys.argv[5]).read_text().strip()
+    result = Path(sys.argv[6])
     signal.signal(signal.SIGTERM, lambda *_: stop.set())
     work: list[tuple[float, str, Callable[[int], None], float]] = []
     work += [(4 / writes, "write", writer(i, token), i / writes) for i in range(4) if writes]

@@ -78,7 +78,8 @@ def test_module_creates_supports_check_mode_is_idempotent_and_removes(
     ansible: Ansible, closed: Agent, module: str
 ) -> None:
     wanted, name, refused, why = MODULES[module]
-    make, remove = task(closed, module, wanted, diff=True), task(closed, module, {**name, "state": "absent"}, diff=True)
+    make = task(closed, module, wanted, diff=True)
+    remove = task(closed, module, {**name, "state": "absent"}, diff=True)
     said, made, again, would_go, gone, still_gone, bad, unknown = ansible.play(
         {**make, "check_mode": True},
         make,
@@ -233,7 +234,8 @@ def test_lookup_reads_keys_and_names_a_missing_one(ansible: Ansible, closed: Age
 def test_plugins_prefer_options_to_variables_and_file_variables_to_values(
     ansible: Ansible, closed: Agent, tmp_path: Path
 ) -> None:
-    token, source = tmp_path / "token", tmp_path / "nodes.rostra.yml"
+    token = tmp_path / "token"
+    source = tmp_path / "nodes.rostra.yml"
     token.write_bytes(f"{MANAGEMENT}\r\n".encode("utf-16"))
     addresses = {"ROSTRA_HTTP_ADDR": closed.api.address, "CONSUL_HTTP_ADDR": f"unix://{tmp_path}/none"}
     for options, variables in (

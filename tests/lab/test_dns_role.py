@@ -23,7 +23,8 @@ ROLE = """
     - ansible.builtin.include_role: {name: rostra.rostra.rostra_dns}
 """
 #: What it answers to every question shows whom a host has asked.
-FORMER, ITS_ANSWER = f"{hosts.NETWORK}.1", "192.0.2.7"
+FORMER = f"{hosts.NETWORK}.1"
+ITS_ANSWER = "192.0.2.7"
 #: How each is set up before we come: it asks FORMER for everything.
 BEFORE = {
     "systemd-resolved": f"resolvectl dns eth0 {FORMER}; nameserver=127.0.0.53",

@@ -35,7 +35,8 @@ def test_hosts_of_two_debian_releases_carry_tcp_and_http(lab: hosts.Lab, wheelho
     installed(lab)
     newer = REPO / hosts.run("make", "-s", "-C", str(REPO), "wheelhouse", "FOR=3.13").split()[-1]
     envoy = REPO / hosts.run("make", "-s", "-C", str(REPO), "envoy-deb").split()[-1]
-    web, api = lab.add("web-1", hosts.root_tree(TREES, "trixie")), lab.add("api-1")
+    web = lab.add("web-1", hosts.root_tree(TREES, "trixie"))
+    api = lab.add("api-1")
 
     def group(host: hosts.Host, wheels: Path) -> dict[str, object]:
         about = {"ansible_host": host.address, "rostra_wheelhouse": str(wheels)}

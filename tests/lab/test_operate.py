@@ -132,7 +132,8 @@ def test_bare_hosts_get_a_cluster_a_service_and_an_intention(ansible: Ansible, b
 
 
 def test_a_restore_brings_back_what_was_backed_up(ansible: Ansible) -> None:
-    s1, s2 = ansible.lab.hosts["s1"], ansible.lab.hosts["s2"]
+    s1 = ansible.lab.hosts["s1"]
+    s2 = ansible.lab.hosts["s2"]
     s1.said("rostra", "kv", "put", TOKEN, "kept", "as it was")
     assert len(list(follow(ansible, "Back up"))) == 2
     (copy,) = (ansible.lab.directory / "backups").iterdir()

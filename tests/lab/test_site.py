@@ -23,7 +23,8 @@ from tests.support.traffic import example
 
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800)]
 
-SERVERS, AGENTS = ("s1", "s2", "s3"), ("web-1", "api-1", "job-1")
+SERVERS = ("s1", "s2", "s3")
+AGENTS = ("web-1", "api-1", "job-1")
 TOKEN = "-token-file=/etc/rostra/management-token"
 APPLICATION = ["systemd-run", "--unit=app", "--property=StandardError=null"]  # it logs each request
 APPLICATION += ["python3", "-m", "http.server", "9090", "--bind", "127.0.0.1"]
@@ -119,7 +120,8 @@ def test_bare_hosts_become_a_cluster_with_acls_and_a_mesh(ansible: Ansible) -> N
 @pytest.mark.long
 def test_foreign_data_directory_and_invalid_extra_file_are_reported(ansible: Ansible) -> None:
     job = ansible.lab.hosts["job-1"]
-    trust, faulty = job.directory / "root/var/lib/rostra/tls/trust.json", job.directory / "root/etc/rostra.d/own.hcl"
+    trust = job.directory / "root/var/lib/rostra/tls/trust.json"
+    faulty = job.directory / "root/etc/rostra.d/own.hcl"
     ours = trust.read_text()
     trust.write_text(json.dumps(json.loads(ours) | {"anchors_pem": ["the CA of another cluster"]}))
     refused = ansible.play("site", "--limit=s1,job-1")
@@ -216,7 +218,8 @@ def test_a_service_stays_while_its_agent_is_restarted(ansible: Ansible) -> None:
     slow.parent.mkdir(exist_ok=True)
     slow.write_text("[Service]\nExecStartPre=sleep 4\n")  # as on a busy host: longer than a node may be silent
     host["api-1"].said("systemctl", "daemon-reload")
-    dig_api, away_s = (*dig_s1[:-1], "api.service.consul"), 0.0
+    dig_api = (*dig_s1[:-1], "api.service.consul")
+    away_s = 0.0
     eventually("all find it", lambda: all(host[name].said(*dig_api) for name in ("s1", "web-1")), 20)
     with under_load(host, {"s1": (0, 50, 0), "web-1": (0, 50, 20)}, "api.service.consul") as loads:
         for _ in range(2):
@@ -294,7 +297,8 @@ def test_upgrade_rolls_host_by_host(ansible: Ansible) -> None:
 
 @pytest.mark.long
 def test_version_that_does_not_start_is_rolled_back_at_the_first_host(ansible: Ansible) -> None:
-    host, (version,) = ansible.lab.hosts, _versions(ansible)
+    host = ansible.lab.hosts
+    (version,) = _versions(ansible)
     for each in host.values():  # a version that is installed, and cannot start
         each.said("sh", "-c", "mkdir -p /opt/rostra/0.0.1/bin && touch /opt/rostra/0.0.1/complete")
         each.said("sh", "-c", "printf '#!/bin/sh\\necho I am broken; exit 1\\n' > /opt/rostra/0.0.1/bin/rostra")
@@ -311,7 +315,8 @@ def test_version_that_does_not_start_is_rolled_back_at_the_first_host(ansible: A
 @pytest.mark.long
 def test_version_that_fails_a_check_is_rolled_back_with_its_configuration(ansible: Ansible) -> None:
     api = ansible.lab.hosts["api-1"]
-    before, (version,) = api.said("cat", "/etc/rostra.d/rostra.json"), _versions(ansible)
+    before = api.said("cat", "/etc/rostra.d/rostra.json")
+    (version,) = _versions(ansible)
     broken = SERVICES["api-1"] | {"check": {"http": "http://127.0.0.1:1/", "interval": "1s"}}
     given = {"rostra_version": "9.9.10", "rostra_services": [broken], "rostra_upgrade_timeout": 3}
     failed = ansible.play("upgrade", "--limit=api-1", "-e", json.dumps(given))
@@ -335,7 +340,8 @@ print(*sorted({ask() for _ in range(200)}))
 
 @pytest.mark.long
 def test_a_canary_is_shifted_and_rolled_back(ansible: Ansible) -> None:
-    host, every = ansible.lab.hosts, ansible.inventory["all"]
+    host = ansible.lab.hosts
+    every = ansible.inventory["all"]
     package = REPO / hosts.run("make", "-s", "-C", str(REPO), "envoy-deb").split()[-1]
     about = every["children"]["rostra_agents"]["hosts"]
     for name, version in (("api-1", "v1"), ("job-1", "v2")):

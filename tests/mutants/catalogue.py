@@ -76,32 +76,32 @@ def _procedure_mutant(id: str, what: str, file: str, *changes: tuple[str, str]) 
     return Mutant(id, what, file, changes, (), range(SEEDS), "procedures")
 
 
-FILTER, ADAPTER, LOG = "server/raft/message_filter.py", "server/raft/pysyncobj_adapter.py", "server/raft/log.py"
-REPLICATION, ELECTIONS = "server/raft/replication.py", "server/raft/elections.py"
-TRANSPORT, MESSAGES = "server/raft/transport.py", "server/raft/messages.py"
-JOURNAL, SNAPSHOTS, SNAPSHOTTING = (
-    "server/raft/persistence/journal.py",
-    "server/raft/persistence/snapshots.py",
-    "server/raft/snapshotting.py",
-)
-DISK, MEMBERS, MEMBERSHIP = (
-    "server/raft/persistence/disk.py",
-    "server/raft/configuration.py",
-    "server/raft/active_configuration.py",
-)
-PROPOSALS, APPLYING, READS = "server/raft/proposals.py", "server/raft/applying.py", "server/raft/read_index.py"
-CHANGES, TRANSFER, AMNESIA = (
-    "server/raft/configuration_change.py",
-    "server/raft/leadership_transfer.py",
-    "server/raft/amnesia.py",
-)
-STALLS, STORAGE = "server/raft/stalls.py", "server/raft/persistence/storage.py"
-JOURNAL_FORMAT, JOURNAL_REPLAY = (
-    "server/raft/persistence/journal_format.py",
-    "server/raft/persistence/journal_replay.py",
-)
+FILTER = "server/raft/message_filter.py"
+ADAPTER = "server/raft/pysyncobj_adapter.py"
+LOG = "server/raft/log.py"
+REPLICATION = "server/raft/replication.py"
+ELECTIONS = "server/raft/elections.py"
+TRANSPORT = "server/raft/transport.py"
+MESSAGES = "server/raft/messages.py"
+JOURNAL = "server/raft/persistence/journal.py"
+SNAPSHOTS = "server/raft/persistence/snapshots.py"
+SNAPSHOTTING = "server/raft/snapshotting.py"
+DISK = "server/raft/persistence/disk.py"
+MEMBERS = "server/raft/configuration.py"
+MEMBERSHIP = "server/raft/active_configuration.py"
+PROPOSALS = "server/raft/proposals.py"
+APPLYING = "server/raft/applying.py"
+READS = "server/raft/read_index.py"
+CHANGES = "server/raft/configuration_change.py"
+TRANSFER = "server/raft/leadership_transfer.py"
+AMNESIA = "server/raft/amnesia.py"
+STALLS = "server/raft/stalls.py"
+STORAGE = "server/raft/persistence/storage.py"
+JOURNAL_FORMAT = "server/raft/persistence/journal_format.py"
+JOURNAL_REPLAY = "server/raft/persistence/journal_replay.py"
 JOURNAL_WRITER = "server/raft/persistence/journal_writer.py"
-DRIVER, PEER_EVENTS = "server/raft/driver.py", "server/raft/peer_events.py"
+DRIVER = "server/raft/driver.py"
+PEER_EVENTS = "server/raft/peer_events.py"
 
 MUTANTS: tuple[Mutant, ...] = (
     _mutant(

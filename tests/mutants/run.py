@@ -32,7 +32,8 @@ LEFT_OUT = shutil.ignore_patterns(
     ".git", ".venv", ".peers", "build", "*.egg-info", "__pycache__", ".*_cache", ".hypothesis", "node_modules"
 )
 #: For one mutant, whose simulations can take minutes, and for one test in it.
-BOUND_S, TEST_S = 900, 30
+BOUND_S = 900
+TEST_S = 30
 #: Exit status of tests/mutants/seeds.py when an invariant is broken.
 BROKEN = 3
 #: A failure of one of these says that the mutant is nonsense, not that a rule is missed.
@@ -94,7 +95,8 @@ class Copy:
             return [], f"took longer than {BOUND_S} s"
         if status not in (0, 1) or not report.exists():
             return [], f"pytest ended with {status}: {_tail(output)}"
-        failed, ran = [], 0
+        failed = []
+        ran = 0
         for case in ElementTree.parse(report).getroot().iter("testcase"):
             ran += case.find("skipped") is None
             for kind in ("failure", "error"):
@@ -130,7 +132,8 @@ def _tail(output: str) -> str:
 
 
 def try_mutant(copy: Copy, mutant: Mutant) -> Outcome:
-    outcome, began = Outcome(mutant), time.monotonic()
+    outcome = Outcome(mutant)
+    began = time.monotonic()
     with copy.mutated(mutant):
         if mutant.tests:
             failed, outcome.trouble = copy.tests(list(mutant.tests), stop_early=True)

@@ -14,7 +14,8 @@ from functools import partial
 from tests.sim import run as cluster
 from tests.sim.links import run as links
 
-BROKEN, CLUMSY = 3, 4
+BROKEN = 3
+CLUMSY = 4
 NO_INVARIANTS = ("no exceptions", "sync on the loop")
 SCENARIOS = {
     "cluster": partial(cluster.run_seed, explain=False),

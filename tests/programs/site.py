@@ -37,7 +37,8 @@ class Client:
     """HTTP requests to one port of HOST, with fixed headers."""
 
     def __init__(self, port: int, headers: Mapping[str, str] | None = None) -> None:
-        self.port, self._headers = port, dict(headers or {})
+        self.port = port
+        self._headers = dict(headers or {})
 
     def request(self, method: str, path: str, body: Any = None) -> Answer:
         data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
@@ -63,7 +64,8 @@ class Site:
     """The programs use HTTPS at `address`. The test itself uses `api`: plain HTTP with the management token."""
 
     def __init__(self, processes: Processes) -> None:
-        self.processes, self.directory = processes, processes.directory
+        self.processes = processes
+        self.directory = processes.directory
         self._programs: list[Process] = []
         # The programs see none of the caller's credentials, proxies or settings.
         processes.env = {name: processes.env[name] for name in ("PATH", "TMPDIR", "XDG_STATE_HOME", "PYTHONUNBUFFERED")}
@@ -71,7 +73,8 @@ class Site:
         self.ca_file, self.cert_file, self.key_file = (str(self.directory / f"{n}.pem") for n in ("ca", "cert", "key"))
         self._create_certificates()
         self.management_token = str(uuid4())
-        self.https_port, self.grpc_tls_port = free_port(HOST), free_port(HOST)
+        self.https_port = free_port(HOST)
+        self.grpc_tls_port = free_port(HOST)
         self.address = f"{HOST}:{self.https_port}"
         config = {
             "consul_api": "1.22",

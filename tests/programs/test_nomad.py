@@ -192,8 +192,10 @@ def test_mesh_gateway_passes_a_call_to_a_sidecar(site, nomad, backend):
         Networks=[BRIDGE | {"ReservedPorts": [{"Label": "wan", "Value": port}]}],
         Services=[{"Name": "border", "PortLabel": "wan", "Connect": connect}],
     )
-    leaf, context = site.api.get("agent/connect/ca/leaf/visitor"), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    leaf = site.api.get("agent/connect/ca/leaf/visitor")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     context.load_cert_chain(site.write("visitor.pem", f"{leaf['CertPEM']}\n{leaf['PrivateKeyPEM']}"))
     name = f"{backend}.default.dc1.internal.{site.api.get('connect/ca/roots')['TrustDomain']}"
 

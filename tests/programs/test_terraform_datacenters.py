@@ -52,7 +52,8 @@ output "names" { value = [data.consul_key_prefix.near.subkeys["name"], data.cons
 
 def test_provider_reads_and_writes_the_datacenter_that_it_names():
     with isolated_network(), processes() as started:
-        pair, project = SitePair(started), started.directory / "project"
+        pair = SitePair(started)
+        project = started.directory / "project"
         project.mkdir()
         (project / "main.tf").write_text(PROJECT)
         env = {"PATH": started.env["PATH"], "HOME": str(started.directory), "CHECKPOINT_DISABLE": "1"}

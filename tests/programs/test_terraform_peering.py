@@ -59,7 +59,9 @@ output "peers" { value = data.consul_peerings.all.peers[*].name }
 
 def test_provider_creates_and_destroys_a_peering():
     with isolated_network(), processes() as started:
-        east, west, project = started.server("e"), started.server("w"), started.directory / "project"
+        east = started.server("e")
+        west = started.server("w")
+        project = started.directory / "project"
         project.mkdir()
         (project / "main.tf").write_text(PROJECT)
         env = {"PATH": started.env["PATH"], "HOME": str(started.directory), "CHECKPOINT_DISABLE": "1"}

@@ -20,7 +20,8 @@ pytestmark = [pytest.mark.programs, needs("bin/vault")]
 
 def start_vault(site, token):
     """Start a sealed Vault server; return its process and its port."""
-    port, cluster_port = free_port(HOST), free_port(HOST)
+    port = free_port(HOST)
+    cluster_port = free_port(HOST)
     consul = {"address": site.address, "scheme": "https", "tls_ca_file": site.ca_file, "token": token}
     listener = {"address": f"{HOST}:{port}", "cluster_address": f"{HOST}:{cluster_port}", "tls_disable": True}
     config = {
@@ -47,7 +48,8 @@ def test_standby_takes_over_with_the_stored_secrets(site):
             "agent_prefix": grant("read"),
         }
     )
-    (first_process, first_port), (_, second_port) = start_vault(site, token), start_vault(site, token)
+    first_process, first_port = start_vault(site, token)
+    _, second_port = start_vault(site, token)
 
     def ports(tag=""):
         return [service["Port"] for service in site.passing("vault", tag)]

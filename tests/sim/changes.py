@@ -26,7 +26,9 @@ Job = Iterator[None]
 
 class Operator:
     def __init__(self, cluster: Cluster) -> None:
-        self.cluster, self.world, self.chance = cluster, cluster.world, cluster.chance
+        self.cluster = cluster
+        self.world = cluster.world
+        self.chance = cluster.chance
         self._job: Job | None = None
         self._name = ""
         self.is_stopping = False

@@ -27,7 +27,8 @@ AGAIN_S = 0.03
 
 class Client:
     def __init__(self, cluster: Cluster, number: int) -> None:
-        self.cluster, self.world = cluster, cluster.world
+        self.cluster = cluster
+        self.world = cluster.world
         self.chance = cluster.world.chance
         self.id = f"c{number}"
         self._sequence = 0
@@ -37,7 +38,8 @@ class Client:
 
     def server(self) -> Server | None:
         """Choose the server to ask, usually the same as before."""
-        server, chance = self._server, self.chance
+        server = self._server
+        chance = self.chance
         if server is None or server.loop.is_dead or chance.random() < 0.05:
             alive = [m.server for m in self.cluster.machines if m.server is not None]
             server = self._server = chance.choice(alive) if alive else None
@@ -54,7 +56,8 @@ class Client:
         """Start a write at `server`, or at any server. Call `then` after the acknowledgement."""
         self._sequence += 1
         write = self.outstanding[self._sequence] = Write(self, self._sequence, kind, args)
-        write.wanted, write.then = server, then
+        write.wanted = server
+        write.then = then
         write.send()
 
     def read(self, mode: str, key: str, server: Server | None = None) -> None:
@@ -66,7 +69,8 @@ class Question:
     """A request that is retried until it gets a response."""
 
     def __init__(self, client: Client) -> None:
-        self.client, self.world = client, client.world
+        self.client = client
+        self.world = client.world
         self.is_over = False
         #: the server to try first
         self.wanted: Server | None = None
@@ -77,7 +81,8 @@ class Question:
         if self.is_over:
             return
         self._attempt += 1
-        server, self.wanted = self.wanted or self.client.server(), None
+        server = self.wanted or self.client.server()
+        self.wanted = None
         if server is None:
             self.world.after(AGAIN_S, self._again, self._attempt)
             return
@@ -135,7 +140,9 @@ class Question:
 class Write(Question):
     def __init__(self, client: Client, sequence: int, kind: str, args: dict[str, Any]) -> None:
         super().__init__(client)
-        self.sequence, self.kind, self.args = sequence, kind, args
+        self.sequence = sequence
+        self.kind = kind
+        self.args = args
         self.origin = (client.id, sequence)
         #: An earlier attempt may still be applied, whatever the response to a later one.
         self.is_unknown = False
@@ -185,7 +192,9 @@ class Write(Question):
 class Read(Question):
     def __init__(self, client: Client, mode: str, key: str, server: Server | None) -> None:
         super().__init__(client)
-        self.mode, self.key, self.wanted = mode, key, server
+        self.mode = mode
+        self.key = key
+        self.wanted = server
         self._floor = client.cluster.oracle.floor
 
     def __repr__(self) -> str:

@@ -20,10 +20,13 @@ from tests.sim.server import Machine, Server
 from tests.sim.world import World
 
 #: The minimum activity for a seed to be meaningful.
-OPERATIONS_MIN, FAULTS_MIN, LEADERSHIPS_MIN = 500, 10, 3
+OPERATIONS_MIN = 500
+FAULTS_MIN = 10
+LEADERSHIPS_MIN = 3
 
 #: Time limits after healing, in true seconds, for a write to succeed and for all servers to converge.
-WRITE_WITHIN_S, CONVERGED_WITHIN_S = 8.0, 20.0
+WRITE_WITHIN_S = 8.0
+CONVERGED_WITHIN_S = 20.0
 
 
 #: Clients start no new operation while this many writes are in flight.
@@ -76,12 +79,15 @@ class Profile:
 
 class Cluster:
     id = "5c1f7f0e-4c5e-4f2b-9a57-0f6d6f1f7a10"
-    datacenter, primary_datacenter = "dc1", ""
+    datacenter = "dc1"
+    primary_datacenter = ""
     host_prefix = "s"
     server_class = Server
 
     def __init__(self, world: World, profile: Profile, network: Network | None = None) -> None:
-        self.world, self.profile, self.chance = world, profile, world.chance
+        self.world = world
+        self.profile = profile
+        self.chance = world.chance
         self.network = network or Network(world)
         self.oracle = Oracle(world)
         self.counts: Counter[str] = Counter()
@@ -140,7 +146,8 @@ class Cluster:
                 self.world.after(0.02 * chance.random() ** 2, self._read_at, old)
 
         self._values += 1
-        key, value = chance.choice(self.keys), b"%d" % self._values
+        key = chance.choice(self.keys)
+        value = b"%d" % self._values
         chance.choice(self.clients).write("kv.set", {"key": key, "value": value}, new, written)
 
     def loaded(self, server: Server, position: int) -> None:
@@ -188,7 +195,8 @@ class Cluster:
         for machine in self.machines:
             server = machine.server
             if server is not None and server.raft is not None and server.raft.is_leader and server.raft.term > highest:
-                found, highest = server, server.raft.term
+                found = server
+                highest = server.raft.term
         return found
 
     # -- the end

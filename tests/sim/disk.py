@@ -72,7 +72,8 @@ class VirtualDisk:
     """One machine's directory, whichever process has it open."""
 
     def __init__(self, world: World, name: str) -> None:
-        self._world, self.name = world, name
+        self._world = world
+        self.name = name
         self.chance = random.Random(world.chance.getrandbits(48))
         self._names: dict[str, _Inode] = {}
         self._durable_names: dict[str, _Inode] = {}
@@ -185,7 +186,8 @@ class VirtualDisk:
         self.wipe()
         for name, data in files.items():
             inode = self._names[name] = self._durable_names[name] = _Inode()
-            inode.content, inode.durable = bytearray(data), bytearray(data)
+            inode.content = bytearray(data)
+            inode.durable = bytearray(data)
 
     def wipe(self) -> None:
         """Replace the disk with an empty one."""
@@ -296,7 +298,8 @@ class OpenDisk:
     """The disk as one process has it open: `rostra.server.raft.persistence.disk.Disk`."""
 
     def __init__(self, disk: VirtualDisk, loop: Loop) -> None:
-        self._disk, self._loop = disk, loop
+        self._disk = disk
+        self._loop = loop
         self.path = f"/{disk.name}"
 
     def names(self) -> list[str]:
@@ -348,7 +351,10 @@ class OpenFile:
     """`rostra.server.raft.persistence.disk.File`."""
 
     def __init__(self, disk: OpenDisk, inode: _Inode, read_only: bool) -> None:
-        self._open_disk, self._disk, self._inode, self._read_only = disk, disk._disk, inode, read_only
+        self._open_disk = disk
+        self._disk = disk._disk
+        self._inode = inode
+        self._read_only = read_only
 
     @property
     def size(self) -> int:
@@ -361,7 +367,8 @@ class OpenFile:
         if self._open_disk._loop.is_dead:
             return
         self._must_write()
-        inode, change = self._inode, (offset, bytes(data))
+        inode = self._inode
+        change = (offset, bytes(data))
         self._disk._check(grows=offset + len(data) > len(inode.content))
         _apply(inode.content, change)
         self._disk._step(_write, inode, change)

@@ -41,13 +41,16 @@ class Kept:
 
     def put(self, machine: Machine) -> None:
         machine.disk.put(self.files)
-        machine.lineage, machine.reached = self.lineage, self.reached
+        machine.lineage = self.lineage
+        machine.reached = self.reached
 
 
 class Faults:
     def __init__(self, cluster: Cluster) -> None:
-        self.cluster, self.world = cluster, cluster.world
-        self.chance, self.network = cluster.chance, cluster.network
+        self.cluster = cluster
+        self.world = cluster.world
+        self.chance = cluster.chance
+        self.network = cluster.network
         self.counts = cluster.counts
         self.count = 0
         self._undo: dict[int, Undo] = {}
@@ -233,7 +236,8 @@ class Faults:
             self.world.note(server.host, f"stands still for {seconds:.2f} s")
             loop.pause(seconds)
 
-        loop.fuse, loop.burnt = self.chance.randint(0, 12), burnt
+        loop.fuse = self.chance.randint(0, 12)
+        loop.burnt = burnt
 
     def depose(self) -> bool:
         """Pause or partition the leader until it is deposed, and keep sending it requests."""
@@ -279,8 +283,10 @@ class Faults:
         if len(others) < 2:
             return False
         self.chance.shuffle(others)
-        machine, half = leader.machine, len(others) // 2
-        lack, have = others[:half], others[half:]
+        machine = leader.machine
+        half = len(others) // 2
+        lack = others[:half]
+        have = others[half:]
         stall_s = 0.05 + 0.3 * self.chance.random()
         machine.disk.next_sync_s = 2 * stall_s
         self.world.note("net", f"swallows {leader.host}>" + " ".join(m.name for m in lack))
@@ -445,7 +451,8 @@ class Faults:
 
     def _doom(self, machine: Machine) -> None:
         """Expect the machine's process to fail-stop, and restart it in either case."""
-        doomed, number = self.cluster.doomed, machine.number
+        doomed = self.cluster.doomed
+        number = machine.number
         doomed.add(number)
         self.world.after(6.0, doomed.discard, number)
         self._undo_after(0.3 + self.chance.random(), machine.start)
@@ -566,7 +573,8 @@ class Faults:
 
     def remove_alone(self) -> bool:
         """Tell a leader without a majority to remove the unreachable servers, one after another."""
-        leader, operator = self.cluster.leader(), self.cluster.operator
+        leader = self.cluster.leader()
+        operator = self.cluster.operator
         if leader is None or leader.raft is None or not operator.may_disturb:
             return False
         voting = {m.id for m in leader.members if m.votes}

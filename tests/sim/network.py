@@ -42,7 +42,8 @@ class Path:
 
     def __init__(self) -> None:
         self.blocked = 0  # the number of faults that block it
-        self.delay_s, self.jitter_s = 0.00005, 0.0003
+        self.delay_s = 0.00005
+        self.jitter_s = 0.0003
         self.slow_s = 0.0
         self.stalled_until = 0.0
         self.held: list[End] = []  # ends whose data waits until the path is healed
@@ -92,7 +93,8 @@ class Network:
     def _knock(self, process: Process, host: str, answer: asyncio.Future[End]) -> None:
         if process.loop.is_dead or answer.done():
             return
-        there, back = self.path(process.host, host), self.path(host, process.host)
+        there = self.path(process.host, host)
+        back = self.path(host, process.host)
         is_silent = host in self.powered_off and host not in self.processes
         if there.blocked or back.blocked or is_silent:
             self.world.after(KNOCK_AGAIN_S, self._knock, process, host, answer)
@@ -103,7 +105,8 @@ class Network:
         """Simulate the handshake. A dropped packet ends it, and the dialling side times out."""
         if process.loop.is_dead or answer.done():
             return
-        there, back = self.path(process.host, host), self.path(host, process.host)
+        there = self.path(process.host, host)
+        back = self.path(host, process.host)
         if there.blocked or back.blocked:
             return
         if trips > 1:
@@ -114,8 +117,10 @@ class Network:
             if host not in self.powered_off:
                 process.loop.fire(Handle(_refuse, (answer, host)))
             return
-        near, far = End(self, target, process), End(self, process, target)
-        near.peer, far.peer = far, near
+        near = End(self, target, process)
+        far = End(self, process, target)
+        near.peer = far
+        far.peer = near
         self._ends += (near, far)
         target.loop.fire(Handle(target.incoming, (near,)))
         self.world.at(self.arrival(back), self._opened, far, answer)
@@ -153,8 +158,10 @@ class End:
     """One end of a stream: the transport of a protocol."""
 
     def __init__(self, network: Network, owner: Process, other: Process) -> None:
-        self._network, self._world = network, network.world
-        self.owner, self.other = owner, other
+        self._network = network
+        self._world = network.world
+        self.owner = owner
+        self.other = other
         self.peer: End
         self.protocol: Any = None
         self._early: list[bytes | None] = []  # what came before there was a protocol to take it

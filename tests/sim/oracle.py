@@ -77,7 +77,8 @@ class Oracle:
 
     def applied(self, server_id: str, position: int, entries: Any, results: list[tuple[Any, ...]], store: Any) -> int:
         """Check the entries and results that a server applied at `position`. Return its new position."""
-        known, known_results = self.entries, self.results
+        known = self.entries
+        known_results = self.results
         before = position
         for entry, result in zip(entries, results):
             if position < len(known):

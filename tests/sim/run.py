@@ -43,7 +43,8 @@ from tests.sim.world import World
 
 WORKERS = 2
 #: Starting a new process now and then is cheaper than collecting each run's garbage.
-SEEDS_OF_A_WORKER, CHUNK = 16, 4
+SEEDS_OF_A_WORKER = 16
+CHUNK = 4
 TRACE_LINES = 60
 
 
@@ -135,7 +136,8 @@ def _run(seed: int, profile: Callable[[int, Any], Profile], trace: int) -> Outco
 
 
 def _play(world: World, cluster: Cluster, faults: Faults) -> None:
-    profile, oracle = cluster.profile, cluster.oracle
+    profile = cluster.profile
+    oracle = cluster.oracle
     for machine in cluster.machines:
         machine.start()
     world.after(0.2, cluster.offer)

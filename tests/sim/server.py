@@ -48,14 +48,18 @@ CA_KEY = "the key of the cluster CA"
 EPOCH_S = 1_700_000_000.0
 
 #: Kinds of Raft messages (messages.py) that promise something under their term.
-_ANSWER, _REQUEST_VOTE, _VOTE, _STALE = 4, 5, 6, 9
+_ANSWER = 4
+_REQUEST_VOTE = 5
+_VOTE = 6
+_STALE = 9
 
 
 class Machine:
     """A host, its disk and clock, and the identity of the server that is installed on it."""
 
     def __init__(self, cluster: Cluster, number: int) -> None:
-        self.cluster, self.number = cluster, number
+        self.cluster = cluster
+        self.number = number
         self.world = cluster.world
         self.name = f"{cluster.host_prefix}{number}"
         self.moves = 0
@@ -125,7 +129,8 @@ class Machine:
         """Install a new server here, with an empty disk and a new identity. Do not start it."""
         self.disk.wipe()
         self.generation += 1
-        self.lineage, self.reached = (), START_POSITION
+        self.lineage = ()
+        self.reached = START_POSITION
         self.has_lost = self.is_copy = False
         self._identify()
 
@@ -143,12 +148,18 @@ class Server:
     """One process: from its start to its death."""
 
     def __init__(self, machine: Machine) -> None:
-        self.machine, self.cluster = machine, machine.cluster
-        self.world, self.host = machine.world, machine.name
-        self.id, self.key_hash, self.name = machine.id, machine.key_hash, machine.server_name
-        world, profile = self.world, self.cluster.profile
+        self.machine = machine
+        self.cluster = machine.cluster
+        self.world = machine.world
+        self.host = machine.name
+        self.id = machine.id
+        self.key_hash = machine.key_hash
+        self.name = machine.server_name
+        world = self.world
+        profile = self.cluster.profile
         self.loop = loop = Loop(world, self.host, machine.clock, unhandled=self._unhandled)  # type: ignore[abstract]
-        loop.interrupted, loop.perf_step = profile.interrupted, profile.perf_step
+        loop.interrupted = profile.interrupted
+        loop.perf_step = profile.perf_step
         loop.burnt = self._burnt
         loop.process = self
         self.disk = OpenDisk(machine.disk, loop)
@@ -336,7 +347,8 @@ class Server:
         )
         try:
             caller = RpcClient(connection)
-            connection.on_frame, connection.on_lost = caller.on_frame, caller.on_lost
+            connection.on_frame = caller.on_frame
+            connection.on_lost = caller.on_lost
             async with asyncio.timeout(2.0):
                 return await caller.call(kind, args), key_hash
         except TimeoutError:
@@ -439,7 +451,8 @@ class Server:
 
     def spoke(self, to: str, payload: bytes) -> None:
         """Report an outgoing Raft message to the oracle."""
-        kind, oracle = payload[1], self.cluster.oracle
+        kind = payload[1]
+        oracle = self.cluster.oracle
         if kind not in (_ANSWER, _REQUEST_VOTE, _VOTE, _STALE) or self.machine.is_copy:
             return
         message = unpack(payload)
@@ -517,7 +530,8 @@ class RecordedState:
     """The state machine that RaftLog drives: ServerNode's, with a note of every step for the oracle."""
 
     def __init__(self, server: Server) -> None:
-        self._server, self._node = server, server.node
+        self._server = server
+        self._node = server.node
         self.position = 0  # entries applied, ever
 
     def apply(self, entries: Sequence[bytes]) -> list[Any]:

@@ -115,7 +115,8 @@ class _Machine:
 
 
 def test_events_after_a_deadline_run_when_time_advances() -> None:
-    world, happened = World(0), list[float]()
+    world = World(0)
+    happened = list[float]()
     world.at(2.0, lambda: happened.append(world.now))
     world.run(lambda: False, 1.0)
     assert (world.now, happened) == (1.0, [])
@@ -126,7 +127,8 @@ def test_events_after_a_deadline_run_when_time_advances() -> None:
 @pytest.mark.parametrize("seed", range(30))
 def test_the_disk_keeps_what_was_synced_and_may_lose_the_rest(seed: int) -> None:
     machine = _Machine(seed)
-    data, more = random.Random(seed).randbytes(10_000), b"x" * 9_000
+    data = random.Random(seed).randbytes(10_000)
+    more = b"x" * 9_000
 
     def write() -> None:
         file = machine.open.create("f", b"head")
@@ -169,21 +171,24 @@ def test_writes_of_a_killed_process_last_until_a_power_failure() -> None:
 @pytest.mark.parametrize("seed", range(20))
 def test_cut_connection_delivers_a_prefix_and_then_closes(seed: int) -> None:
     cluster = Cluster(World(seed), Profile(voters=2))
-    network, world = cluster.network, cluster.world
+    network = cluster.network
+    world = cluster.world
     sent = [b"%03d" % number for number in range(100)]
     received: list[bytes] = []
     lost: list[str] = []
 
     class Process:
         def __init__(self, host: str) -> None:
-            self.host, self.key_hash = host, host
+            self.host = host
+            self.key_hash = host
             self.loop = Loop(world, host, Clock(0.0, 1.0), unhandled=lambda context: None)  # type: ignore[abstract]
 
         def incoming(self, transport: Any) -> None:
             transport.protocol = FrameConnection(received.append, lost.append)
             transport.protocol.connection_made(transport)
 
-    near, far = Process("near"), Process("far")
+    near = Process("near")
+    far = Process("far")
     network.processes["far"] = far
 
     async def talk() -> None:

@@ -32,10 +32,13 @@ class Handle:
     __slots__ = ("args", "callback", "due")
 
     def __init__(self, callback: Callable[..., Any] | None, args: tuple[Any, ...], due: float = 0.0) -> None:
-        self.callback, self.args, self.due = callback, args, due
+        self.callback = callback
+        self.args = args
+        self.due = due
 
     def cancel(self) -> None:
-        self.callback, self.args = None, ()
+        self.callback = None
+        self.args = ()
 
     def cancelled(self) -> bool:
         return self.callback is None
@@ -50,7 +53,8 @@ class Clock:
     __slots__ = ("offset", "rate")
 
     def __init__(self, offset: float, rate: float) -> None:
-        self.offset, self.rate = offset, rate
+        self.offset = offset
+        self.rate = rate
 
     def local(self, true_s: float) -> float:
         return self.offset + self.rate * true_s
@@ -94,7 +98,8 @@ class World:
         """Run until `until()` is true (checked after each world event), an invariant is violated, or the deadline
         passes.
         """
-        heap, pop = self._heap, heapq.heappop
+        heap = self._heap
+        pop = heapq.heappop
         while heap and self.violation is None:
             if heap[0][0] > deadline:  # it stays for the next run
                 self.now = deadline
@@ -147,7 +152,9 @@ class Loop(asyncio.AbstractEventLoop):
     """The event loop of one process. Once it is dead, none of its callbacks run."""
 
     def __init__(self, world: World, name: str, clock: Clock, *, unhandled: Callable[[dict[str, Any]], None]) -> None:
-        self.world, self.name, self.clock = world, name, clock
+        self.world = world
+        self.name = name
+        self.clock = clock
         #: the process that owns this loop
         self.process: Any = None
         self.is_dead = False
@@ -212,7 +219,8 @@ class Loop(asyncio.AbstractEventLoop):
         self._run()
 
     def _run(self) -> None:
-        world, ready = self.world, self._ready
+        world = self.world
+        ready = self._ready
         self._now = self.clock.local(world.now)
         if world.running is not self:
             world.running = self

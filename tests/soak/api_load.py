@@ -31,18 +31,23 @@ session_prefix "" { policy = "write" }
 service_prefix "" { policy = "read" }
 node_prefix "" { policy = "read" }
 """
-LARGE_KEYS, LARGE_BYTES = 4, 256 << 10
+LARGE_KEYS = 4
+LARGE_BYTES = 256 << 10
 #: New keys per transaction, and the number of transactions after which they are deleted.
-BATCH_KEYS, BATCHES_KEPT = 63, 10
-A, SRV = 1, 33
-NOERROR, NXDOMAIN = 0, 3
+BATCH_KEYS = 63
+BATCHES_KEPT = 10
+A = 1
+SRV = 33
+NOERROR = 0
+NXDOMAIN = 3
 
 
 class ApiLoad:
     """Call `prepare`, and then run the activities of `intervals_s`. `app` is the target of health checks."""
 
     def __init__(self, client: Client, app: App) -> None:
-        self._client, self._app = client, app
+        self._client = client
+        self._app = app
         self._signing_key = ed25519.Ed25519PrivateKey.generate()
         self._tokens: deque[str] = deque(maxlen=8)  # of the latest logins
         self._services: deque[str] = deque(["consul"], maxlen=8)  # the latest registrations
@@ -85,7 +90,8 @@ class ApiLoad:
 
     async def login(self, number: int) -> None:
         """Log in and fetch a leaf certificate. Every other token logs out, and the rest expire."""
-        node, job = random.choice(NODES), f"job-{number}"
+        node = random.choice(NODES)
+        job = f"job-{number}"
         token = await self._log_in(node, job)
         self._tokens.append(token)
         if number % 3 == 0:
@@ -95,7 +101,8 @@ class ApiLoad:
             await self._client.request(node, "POST", "/v1/acl/logout", token=token)
 
     async def policy_and_token(self, number: int) -> None:
-        node, send = random.choice(NODES), self._client.json
+        node = random.choice(NODES)
+        send = self._client.json
         rules = f'key_prefix "team-{number}/" {{ policy = "write" }}'
         policy = await send(node, "PUT", "/v1/acl/policy", {"Name": f"team-{number}", "Rules": rules})
         token = await send(node, "PUT", "/v1/acl/token", {"Policies": [{"ID": policy["ID"]}], "ExpirationTTL": "1m"})
@@ -115,7 +122,9 @@ class ApiLoad:
 
     async def service(self, number: int) -> None:
         """Register a service with a TTL, an HTTP and a TCP check, change its health, and deregister it."""
-        node, name, send = random.choice(NODES), f"service-{number}", self._client.request
+        node = random.choice(NODES)
+        name = f"service-{number}"
+        send = self._client.request
         target = f"{self._app.host}:{self._app.port}"
         checks = [
             {"CheckID": name, "TTL": "20s", "Status": "passing"},
@@ -140,7 +149,8 @@ class ApiLoad:
         query = (
             struct.pack("!6H", number % 65536, 0, 1, 0, 0, 0) + name + struct.pack("!2H", random.choice((A, SRV)), 1)
         )
-        agent, loop = self._client.cluster.agents[random.choice(NODES)], asyncio.get_running_loop()
+        agent = self._client.cluster.agents[random.choice(NODES)]
+        loop = asyncio.get_running_loop()
         is_tcp = number % 8 == 0
         length = struct.pack("!H", len(query)) if is_tcp else b""
         with socket.socket(type=socket.SOCK_STREAM if is_tcp else socket.SOCK_DGRAM) as connection:
@@ -176,7 +186,9 @@ class ApiLoad:
 
     async def watch(self, number: int) -> None:
         """Follow a new query with blocking queries, and then disconnect in the middle of one."""
-        node, token, service = random.choice(NODES), random.choice(self._tokens), random.choice(self._services)
+        node = random.choice(NODES)
+        token = random.choice(self._tokens)
+        service = random.choice(self._services)
         selector = quote(f'Service.ID != "{number}"')
         paths = (
             f"/v1/health/service/{service}?passing&",
@@ -186,7 +198,8 @@ class ApiLoad:
             f"/v1/kv/batches/{self._batch + 2}/?recurse&",
             f"/v1/kv/batches/{self._batch}/{number % BATCH_KEYS}?",
         )
-        path, index = random.choice(paths), 0
+        path = random.choice(paths)
+        index = 0
         with suppress(TimeoutError):
             async with asyncio.timeout(25):
                 while True:
@@ -195,7 +208,8 @@ class ApiLoad:
 
     async def lock(self, number: int) -> None:
         """Lock a new key. Every other session is destroyed and the rest expire, which deletes the key."""
-        node, token = random.choice(CLIENTS), random.choice(self._tokens)
+        node = random.choice(CLIENTS)
+        token = random.choice(self._tokens)
         session = {"TTL": "15s", "Behavior": "delete"}
         session_id = (await self._client.json(node, "PUT", "/v1/session/create", session, token=token))["ID"]
         await self._client.request(node, "PUT", f"/v1/kv/locks/{number}?acquire={session_id}", token=token)

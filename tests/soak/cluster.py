@@ -15,7 +15,8 @@ import aiohttp
 
 from tests.support.processes import ROSTRA, Agent, Cluster, Processes, eventually, free_port, run
 
-SERVERS, CLIENTS = ("s1", "s2", "s3"), ("c1", "c2")
+SERVERS = ("s1", "s2", "s3")
+CLIENTS = ("c1", "c2")
 NODES = SERVERS + CLIENTS
 #: The timeout of every request. It is long because the test judges growth, not speed.
 TIMEOUT_S = 60.0
@@ -30,7 +31,8 @@ class SecuredCluster:
     """Starts the agents and waits for a leader. `processes` stops them."""
 
     def __init__(self, processes: Processes) -> None:
-        self.directory, self.management = processes.directory, str(uuid.uuid4())
+        self.directory = processes.directory
+        self.management = str(uuid.uuid4())
         self._cluster = Cluster(processes, SERVERS, CLIENTS, f"-config-file={self.directory}/settings.json")
         self.https_port = free_port(self._cluster.hosts["s1"])
         addresses = [f"-additional-ipaddress={host}" for host in self._cluster.hosts.values()]

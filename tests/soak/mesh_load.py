@@ -18,7 +18,8 @@ from tests.soak.schedule import Activity
 from tests.support.processes import EchoServer, free_port
 from tests.support.traffic import App, At
 
-CALLER, CALLEE = "c1", "c2"
+CALLER = "c1"
+CALLEE = "c2"
 #: The start of the names of the callers that come and go.
 TRANSIENT_PREFIX = "caller-"
 
@@ -27,7 +28,9 @@ class MeshLoad:
     """Call `prepare`, run the activities of `intervals_s`, and then call `close`."""
 
     def __init__(self, client: Client, app: App, echo: EchoServer) -> None:
-        self._client, self._app, self._echo = client, app, echo
+        self._client = client
+        self._app = app
+        self._echo = echo
         self._session = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(TIMEOUT_S))
 
     def intervals_s(self) -> dict[Activity, float]:

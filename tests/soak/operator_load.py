@@ -14,7 +14,8 @@ TRANSFER_S = 5.0
 
 class OperatorLoad:
     def __init__(self, client: Client, records: RecordWriter) -> None:
-        self._client, self._records = client, records
+        self._client = client
+        self._records = records
 
     def intervals_s(self) -> dict[Activity, float]:
         return {self.save_snapshot: 50.0, self.scrape_proxies: 30.0, self.read_flows: 45.0, self.transfer_leader: 100.0}

@@ -37,7 +37,8 @@ GAUGES = {
 
 async def record_node(client: Client, records: RecordWriter, node: str) -> None:
     """Write one sample for the node's agent and for each of its child processes."""
-    agent, metrics = client.cluster.agents[node], await _metrics(client, node)
+    agent = client.cluster.agents[node]
+    metrics = await _metrics(client, node)
     parent = psutil.Process(agent.process.pid)
     for process in (parent, *parent.children(recursive=True)):
         with suppress(psutil.NoSuchProcess), process.oneshot():  # a short-lived proxy may exit meanwhile

@@ -19,7 +19,8 @@ async def run_activities(intervals_s: Mapping[Activity, float], records: RecordW
 
     Rounds overlap: one that registers a service, waits and deregisters it keeps a constant number of services alive.
     """
-    done, failed = Counter({activity.__name__: 0 for activity in intervals_s}), Counter[str]()
+    done = Counter({activity.__name__: 0 for activity in intervals_s})
+    failed = Counter[str]()
 
     async def one_round(activity: Activity, number: int) -> None:
         try:

@@ -51,7 +51,8 @@ class Ansible:
 
     def play(self, *tasks: Task, check: bool = False, **variables: Any) -> list[dict[str, Any]]:
         """Run the tasks and return each result, including failed ones. `check` applies to all tasks."""
-        playbook, answers = self.directory / "play.json", self.directory / "answers.json"
+        playbook = self.directory / "play.json"
+        answers = self.directory / "answers.json"
         answers.unlink(missing_ok=True)
         registered = [{**task, "register": f"r{i}", "ignore_errors": True} for i, task in enumerate(tasks)]
         names = ", ".join(f"r{i}" for i in range(len(tasks)))

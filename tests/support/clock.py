@@ -22,9 +22,11 @@ from pysyncobj import syncobj
 socket.inet_ntop = _socket.inet_ntop  # importing the library breaks it, see server/raft/pysyncobj_adapter.py
 
 #: The loop looks at the clock so often. So a much longer gap between two looks is a stall.
-TICK_S, STALL_S = 0.01, 0.04
+TICK_S = 0.01
+STALL_S = 0.04
 
-_monotonic, _clock_ns = time.monotonic, time.clock_gettime_ns
+_monotonic = time.monotonic
+_clock_ns = time.clock_gettime_ns
 
 
 class _Clock:
@@ -41,7 +43,8 @@ class _Clock:
         with self.lock:
             now_s = _monotonic()
             if self.looked_s is not None:
-                gap_s, self.looked_s = now_s - self.looked_s, now_s
+                gap_s = now_s - self.looked_s
+                self.looked_s = now_s
                 if gap_s > STALL_S:
                     self.stalled_s += gap_s - TICK_S
             return now_s - self.stalled_s
@@ -80,4 +83,5 @@ def steady() -> Iterator[None]:
         finally:
             ticking.cancel()
             with _clock.lock:
-                _clock.looked_s, _clock.stalled_s = None, 0.0
+                _clock.looked_s = None
+                _clock.stalled_s = 0.0

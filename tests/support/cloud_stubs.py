@@ -73,7 +73,8 @@ class Stub(BaseHTTPRequestHandler):
         return self.answer({"items": zones} | ({"nextPageToken": "2"} if page == "1" else {}))
 
     def do_GET(self):
-        url, own = urlsplit(self.path), f"https://{self.headers['Host']}"
+        url = urlsplit(self.path)
+        own = f"https://{self.headers['Host']}"
         query = dict(parse_qsl(url.query))
         if url.path == "/computeMetadata/v1/project/project-id" and self.headers["Metadata-Flavor"] == "Google":
             return self.answer("host")
@@ -100,7 +101,8 @@ async def outcome(entry):
 
 def main(directory, *entries):
     assert [name for _, name in socket.if_nameindex() if name.startswith(("e", "w"))] == [], "not in a namespace"
-    cert, key = f"{directory}/cert.pem", f"{directory}/key.pem"
+    cert = f"{directory}/cert.pem"
+    key = f"{directory}/key.pem"
     names = ["-subj", "/CN=stub", "-addext", "subjectAltName=IP:127.0.0.1"]
     request = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-keyout", key, "-out", cert, *names]
     subprocess.run(request, check=True, capture_output=True)

@@ -44,7 +44,8 @@ class Collector(App):
         self.spans: list[Seen] = []
         self.lines: list[tuple[Any, dict[str, str]]] = []
         self.metrics: dict[str, Any] = {}
-        self.exported, self.headers = "", dict[str, str]()
+        self.exported = ""
+        self.headers = dict[str, str]()
         super().__init__(host, "collector", tls)
         self.url = f"http{'s' * bool(tls)}://{host}:{self.port}"
 
@@ -77,7 +78,8 @@ class Collector(App):
         self.exported += text + "\n"
         for resource in parsed(text, ExportTraceServiceRequest()).resource_spans:
             for s in resource.scope_spans[0].spans:
-                tags, start = attributes(resource.resource) | attributes(s), s.start_time_unix_nano // 1000
+                tags = attributes(resource.resource) | attributes(s)
+                start = s.start_time_unix_nano // 1000
                 ids = s.trace_id.hex(), s.span_id.hex(), s.parent_span_id.hex()
                 names = tags["service.name"], s.name, s.SpanKind.Name(s.kind).removeprefix("SPAN_KIND_").lower()
                 is_error = s.status.code == s.status.STATUS_CODE_ERROR

@@ -13,7 +13,11 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 
-A, TXT, AAAA, SRV, ANY = 1, 16, 28, 33, 255
+A = 1
+TXT = 16
+AAAA = 28
+SRV = 33
+ANY = 255
 BATCH = 200
 
 

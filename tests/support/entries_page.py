@@ -42,9 +42,11 @@ def _rows(those: Iterable[Field], prefix: str, shared: list[Table]) -> Iterator[
     for field in those:
         if field in (*TENANCY, SAMENESS_GROUP) or isinstance(field.type, fields.Unread):
             continue
-        name, kind = prefix + field.name, field.type
+        name = prefix + field.name
+        kind = field.type
         if isinstance(kind, Collection):
-            name, kind = name + ("[name]" if isinstance(kind, MapOf) else "[]"), kind.item
+            name = name + ("[name]" if isinstance(kind, MapOf) else "[]")
+            kind = kind.item
         default = "required" if field.required else "" if field.default is None else f"`{field.default}`"
         yield f"`{name}`", _named(kind), default, field.since, _description(field)
         if _is_never_applied(field):

@@ -47,7 +47,9 @@ def start(directory, flags):
 def main():
     import rostra.agent.wiring  # noqa: F401 (once, before the forks)
 
-    waiting, started, failed = json.loads(Path(sys.argv[1]).read_text()), {}, 0
+    waiting = json.loads(Path(sys.argv[1]).read_text())
+    started = {}
+    failed = 0
     while waiting or started:
         while waiting and len(started) < AT_ONCE:
             name, flags = waiting.pop(0)

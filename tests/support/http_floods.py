@@ -64,7 +64,8 @@ def trickle(at: tuple[str, int], stop: float) -> int:
 
 
 def main(kind: str, host: str, port: str, seconds: str) -> None:
-    at, stop = (host, int(port)), time.monotonic() + float(seconds)
+    at = (host, int(port))
+    stop = time.monotonic() + float(seconds)
     print(trickle(at, stop) if kind == "trickle" else stream(at, STREAMS[kind], stop))
 
 

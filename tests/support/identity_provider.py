@@ -13,7 +13,8 @@ from urllib.parse import parse_qsl, unquote_plus
 import jwt
 from cryptography.hazmat.primitives.asymmetric import ec
 
-CLIENT_ID, CLIENT_SECRET = "rostra:ui", "s3cr+t %2F:é"
+CLIENT_ID = "rostra:ui"
+CLIENT_SECRET = "s3cr+t %2F:é"
 
 
 class Provider:
@@ -26,7 +27,8 @@ class Provider:
         #: By path: (status, body) to send instead of the normal response.
         self.responses = {}
         #: The client authentication that it requires, and more members of the discovery document.
-        self.authentication, self.discovery = "client_secret_basic", {}
+        self.authentication = "client_secret_basic"
+        self.discovery = {}
         self.userinfo = {"sub": "ann", "groups": ["ops"]}
         self.token_delay_s = 0.0
 

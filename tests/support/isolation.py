@@ -22,7 +22,8 @@ from typing import TypeVar
 
 CLONE_NEWNET = 0x40000000
 _CLONE_NEWUSER = 0x10000000
-_SIOCSIFFLAGS, _IFF_UP = 0x8914, 1
+_SIOCSIFFLAGS = 0x8914
+_IFF_UP = 1
 _libc = ctypes.CDLL(None, use_errno=True)
 
 #: The environment variable that marks a program that `enter_namespaces` has started.
@@ -41,7 +42,8 @@ def is_isolated() -> bool:
 
 def isolate() -> None:
     """Move this process into a new network namespace, if the kernel allows it. The process must have one thread."""
-    user, group = os.geteuid(), os.getegid()
+    user = os.geteuid()
+    group = os.getegid()
     if _libc.unshare(CLONE_NEWNET | (_CLONE_NEWUSER if user else 0)):
         return
     if user:

@@ -39,7 +39,9 @@ class Load:
         name: str,
         address: str,
     ) -> None:
-        self._apis, self._name, self._address = apis, name, address
+        self._apis = apis
+        self._name = name
+        self._address = address
         self.acknowledged: dict[str, str] = {}
         self.refused = self.answered = self.unanswered = 0
         self.wrong: list[str] = []
@@ -47,7 +49,8 @@ class Load:
         self._sockets: list[socket.socket] = []
         self._stop = threading.Event()
         writers = len(apis) * math.ceil(writes_per_s / len(apis) / WRITES_PER_S_OF_ONE)
-        write_s, ask_s = writers / writes_per_s, len(resolvers) / questions_per_s
+        write_s = writers / writes_per_s
+        ask_s = len(resolvers) / questions_per_s
         self._threads = [
             *(threading.Thread(target=self._every, args=(write_s, self._writer(i))) for i in range(writers)),
             *(threading.Thread(target=self._every, args=(ask_s, self._asker(*where))) for where in resolvers),
@@ -69,7 +72,8 @@ class Load:
 
     def _every(self, period_s: float, do: Callable[[int], None]) -> None:
         """At a steady rate; what was missed while an answer took long is made up for, within a second."""
-        due, n = time.monotonic(), 0
+        due = time.monotonic()
+        n = 0
         while not self._stop.is_set():
             do(n)
             n += 1
@@ -82,7 +86,8 @@ class Load:
         other = agents[1]
 
         def write(n: int) -> None:
-            key, value = f"load/{i}/{n}", f"{i}-{n}"
+            key = f"load/{i}/{n}"
+            value = f"{i}-{n}"
             for api in agents:
                 try:
                     api.write_key(key, value)

@@ -29,9 +29,11 @@ NAMES = ("w1", "w2", "w3")
 WRITES = 200
 KEYS = frozenset(f"acknowledged/{n}" for n in range(WRITES))
 #: What servers say of themselves (bootstrap.py): one that is new here, and one that the others know.
-MUST_WAIT, LOG_IS_GONE = "is waiting to be admitted", "log is missing"
+MUST_WAIT = "is waiting to be admitted"
+LOG_IS_GONE = "log is missing"
 #: Where older copies of w2's directory lie, and which life they are of.
-FORMER_LIFE, SAME_LIFE = "w2-of-a-former-life", "w2-of-the-same-life"
+FORMER_LIFE = "w2-of-a-former-life"
+SAME_LIFE = "w2-of-the-same-life"
 
 
 @dataclass

@@ -64,7 +64,8 @@ class MeshCA:
         key = ec.generate_private_key(ec.SECP256R1())
         now = dt.datetime.now(dt.UTC)
         names = [service_uri(service, self.trust_domain)] if uris is None else uris
-        after, before = now - dt.timedelta(seconds=age_s), now + dt.timedelta(seconds=lives_s)
+        after = now - dt.timedelta(seconds=age_s)
+        before = now + dt.timedelta(seconds=lives_s)
         builder = (
             x509.CertificateBuilder()
             .subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, service)]))

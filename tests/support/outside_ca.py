@@ -11,7 +11,8 @@ A_CA = "basicConstraints=critical,CA:true\nkeyUsage=critical,keyCertSign,cRLSign
 class OutsideCa:
     def __init__(self, directory: Path) -> None:
         directory.mkdir()
-        self._directory, self._roots = directory, 0
+        self._directory = directory
+        self._roots = 0
         self.new_root()
 
     def new_root(self) -> None:

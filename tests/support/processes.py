@@ -33,7 +33,8 @@ from tests.support.waiting import PATIENCE
 T = TypeVar("T")
 
 REPO = Path(__file__).resolve().parents[2]
-PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
+PR_SET_PDEATHSIG = 1
+PR_SET_CHILD_SUBREAPER = 36
 POLL_S = 0.01
 STOP_S = 5.0
 
@@ -150,7 +151,8 @@ class Api:
     """HTTP of one agent, a connection for each request."""
 
     def __init__(self, host: str, port: int) -> None:
-        self.host, self.port = host, port
+        self.host = host
+        self.port = port
 
     @property
     def address(self) -> str:
@@ -318,7 +320,8 @@ class Process:
     """One process that a test started; what it prints goes to a file."""
 
     def __init__(self, popen: subprocess.Popen[bytes], log_path: Path) -> None:
-        self.popen, self.log_path = popen, log_path
+        self.popen = popen
+        self.log_path = log_path
 
     @property
     def pid(self) -> int:
@@ -574,7 +577,8 @@ class Cluster:
 
     def __init__(self, processes: Processes, servers: Sequence[str], clients: Sequence[str] = (), *flags: str) -> None:
         self._processes = processes
-        self.server_names, self.client_names = list(servers), list(clients)
+        self.server_names = list(servers)
+        self.client_names = list(clients)
         self.hosts = {name: new_host() for name in (*servers, *clients)}
         self.ports = Ports.free(self.hosts[servers[0]])
         self.secret = base64.b64encode(os.urandom(32)).decode()
@@ -695,7 +699,8 @@ class HealthPage:
             def log_message(self, format: str, *args: object) -> None:
                 pass
 
-        self.status, self.asked = 200, 0
+        self.status = 200
+        self.asked = 0
         self.posted: list[tuple[dict[str, str], bytes]] = []
         self._server = ThreadingHTTPServer((host, 0), Handler)
         self._server.daemon_threads = True

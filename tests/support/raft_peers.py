@@ -20,7 +20,9 @@ class Peer:
     """The other end of a link: it hears what the server says and says what the test wants."""
 
     def __init__(self, raft: RaftLog, peer_id: str) -> None:
-        self.id, self.heard, self.open = peer_id, [], True
+        self.id = peer_id
+        self.heard = []
+        self.open = True
         self.on_frame: Callable[[bytes], None] | None = None
         self.on_lost: Callable[[str], None] | None = None
         self._something = asyncio.Event()

@@ -38,7 +38,8 @@ class Asked:
         self._connection.request(method, path, data, headers)
         with self._connection.getresponse() as answer:
             got = answer.read()
-            status, self.headers = answer.status, answer.headers
+            status = answer.status
+            self.headers = answer.headers
         if self.headers.get("Content-Encoding") == "gzip":
             got = gzip.decompress(got)
         try:

@@ -23,7 +23,8 @@ TEN_YEARS = "87600h"
 class RealVault:
     def __init__(self, directory: Path, tls: bool) -> None:
         self.host = new_host()
-        self.port, self.root_token = free_port(self.host), f"root-{uuid4().hex}"
+        self.port = free_port(self.host)
+        self.root_token = f"root-{uuid4().hex}"
         self.address = f"{'https' if tls else 'http'}://{self.host}:{self.port}"
         #: With TLS, the CA of Vault's certificate, which is for `localhost` and `host`.
         self.ca_file = directory / "vault-ca.pem"
@@ -65,7 +66,8 @@ class RealVault:
         return root["certificate"] + "\n"
 
     def policy(self, capabilities: dict[str, str]) -> str:
-        name, rules = uuid4().hex, {path: {"capabilities": words.split()} for path, words in capabilities.items()}
+        name = uuid4().hex
+        rules = {path: {"capabilities": words.split()} for path, words in capabilities.items()}
         self.write(f"sys/policies/acl/{name}", policy=json.dumps({"path": rules}))
         return name
 

@@ -233,7 +233,9 @@ class RecordedFile:
     """`rostra.server.raft.persistence.disk.File`."""
 
     def __init__(self, disk: RecordedDisk, inode: Inode, read_only: bool) -> None:
-        self._disk, self._inode, self._read_only = disk, inode, read_only
+        self._disk = disk
+        self._inode = inode
+        self._read_only = read_only
         self.is_closed = False
 
     @property

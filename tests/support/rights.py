@@ -54,7 +54,8 @@ _OPEN = ("/v1/acl/bootstrap", "/v1/acl/login", "/v1/acl/oidc/callback")
 @cache
 def _checks() -> dict[str, Any]:
     """Return the authorization check of each RPC method, from the servers' calls of `handle` and `handle_stream`."""
-    root, found = Path(server.__path__[0]), {}
+    root = Path(server.__path__[0])
+    found = {}
     for path in root.rglob("*.py"):
         if "method_table(" not in (source := path.read_text()):
             continue

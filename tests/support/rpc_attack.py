@@ -49,7 +49,8 @@ class Target:
     @classmethod
     def of(cls, host: str, port: int, directory: Path, secret: str, member: NodeIdentity) -> Target:
         """Makes the other identities in `directory`."""
-        own, others = parse_secrets(secret), parse_secrets(base64.b64encode(os.urandom(32)).decode())
+        own = parse_secrets(secret)
+        others = parse_secrets(base64.b64encode(os.urandom(32)).decode())
         return cls(
             host,
             port,
@@ -80,7 +81,8 @@ class Bomb:
 def expired_certificate(path: Path, secret: str) -> Path:
     """Issue an expired certificate, as any holder of the cluster secret could."""
     authority, authority_key = enrolment_authority(parse_secrets(secret)[0])
-    key, node = ec.generate_private_key(ec.SECP256R1()), x509.UniformResourceIdentifier(NODE_URI + str(uuid.uuid4()))
+    key = ec.generate_private_key(ec.SECP256R1())
+    node = x509.UniformResourceIdentifier(NODE_URI + str(uuid.uuid4()))
     now = datetime.datetime.now(datetime.UTC)
     certificate = (
         x509.CertificateBuilder()
@@ -145,7 +147,8 @@ def raw(target: Target, data: bytes) -> Outcome:
 
 def one_way_context() -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     return context
 
 
@@ -225,7 +228,8 @@ def _as_friend(*frames: Callable[[Target], bytes]) -> Callable[[Target], Outcome
 
 def insiders() -> dict[str, Callable[[Target], Outcome]]:
     """Attacks on the RPC port of those who have the secret, and so a certificate, but are no servers."""
-    noise, attack = random.Random(2).randbytes, _as_friend
+    noise = random.Random(2).randbytes
+    attack = _as_friend
     return {
         "an agent in a Raft handshake": attack(lambda t: greeting(t, "raft", role="server")),
         "an agent that says it is a server": attack(lambda t: greeting(t, "peer", role="server")),

@@ -95,7 +95,8 @@ class Cluster:
 
     async def call(self, kind: str, args: dict[str, Any], *, at: str = "") -> Any:
         """Make an RPC call as the agent on a server's host does: to server `at`, or to the leader."""
-        is_change, is_repeated = kind in ("raft.add-peer", "raft.remove-peer"), False
+        is_change = kind in ("raft.add-peer", "raft.remove-peer")
+        is_repeated = False
         while True:
             server = self.servers[at] if at else await eventually(self.leader)
             if server not in self._sessions:

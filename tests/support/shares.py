@@ -20,7 +20,9 @@ class Work:
     """`of_turn`: units by the number of the turn."""
 
     def __init__(self) -> None:
-        self.of_turn, self.turn, self.units = Counter[int](), 0, 0
+        self.of_turn = Counter[int]()
+        self.turn = 0
+        self.units = 0
 
     def did(self, units: int = 1) -> None:
         self.units += units
@@ -34,7 +36,8 @@ class Work:
 @contextmanager
 def counted_work() -> Iterator[Work]:
     """On the running loop, which does not rest meanwhile."""
-    loop, work = asyncio.get_running_loop(), Work()
+    loop = asyncio.get_running_loop()
+    work = Work()
     shared = scheduler.Scheduler(loop.call_soon, lambda: work.units * scheduler.TURN_BUDGET_S / UNITS_OF_A_TURN)
 
     counting: asyncio.Handle

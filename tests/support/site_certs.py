@@ -22,7 +22,8 @@ SITES = (
 )
 ANCHORS = pooled_anchors([OURS.cert_pem], {site.trust_domain: site.roots for site in SITES})
 
-_OUR_WEB, _THEIR_WEB = service_uri("web", OURS.trust_domain), service_uri("web", PEER.trust_domain)
+_OUR_WEB = service_uri("web", OURS.trust_domain)
+_THEIR_WEB = service_uri("web", PEER.trust_domain)
 #: The URIs of certificates that are signed by the root of `PEER`, and that every proxy must refuse.
 FORGED = {
     "our trust domain": [_OUR_WEB],
@@ -39,7 +40,8 @@ FORGED = {
 
 def root_named(subject: str, issuer: str = "") -> str:
     """Return a CA certificate with these organization names."""
-    key, start = ec.generate_private_key(ec.SECP256R1()), dt.datetime(2020, 1, 1, tzinfo=dt.UTC)
+    key = ec.generate_private_key(ec.SECP256R1())
+    start = dt.datetime(2020, 1, 1, tzinfo=dt.UTC)
     names = (
         x509.Name([x509.NameAttribute(x509.NameOID.ORGANIZATION_NAME, name)]) for name in (issuer or subject, subject)
     )

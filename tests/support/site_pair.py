@@ -25,7 +25,8 @@ class SitePair:
     """Starts both servers, on their own loopback addresses and with the same ports."""
 
     def __init__(self, processes: Processes, program: Sequence[str] = ROSTRA, ports: Ports | None = None) -> None:
-        self.program, self.hosts = program, {name: new_host() for name in NODES}
+        self.program = program
+        self.hosts = {name: new_host() for name in NODES}
         self.ports = ports or Ports.free(self.hosts["dc1"])
         self.env = processes.env
         #: dc1 has a watch on the key `watched` of dc2, whose handler writes this file.

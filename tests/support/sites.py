@@ -36,7 +36,8 @@ class SiteCluster(Cluster):
 
     def __init__(self, sites: Sites, directory: Path, size: int, settings: Mapping[str, Any]) -> None:
         super().__init__(directory, size)
-        self._sites, self.settings = sites, dict(settings)
+        self._sites = sites
+        self.settings = dict(settings)
 
     async def start(self, name: str, **changed: Any) -> Server:
         server = await super().start(name, **(self.settings | changed))
@@ -68,7 +69,8 @@ class Sites:
         self._blocked: set[tuple[str, str]] = set()
         self._relayed: dict[asyncio.StreamWriter, frozenset[str]] = {}
         self._healed = asyncio.Event()
-        self._tasks, self._stack = Tasks("network"), AsyncExitStack()
+        self._tasks = Tasks("network")
+        self._stack = AsyncExitStack()
 
     def __getitem__(self, datacenter: str) -> SiteCluster:
         return self.clusters[datacenter]
@@ -106,7 +108,8 @@ class Sites:
 
     async def connected(self, a: str, b: str) -> None:
         def has_route(server: Server, there: str) -> bool:
-            state, own = server.node.tables.links.rows[there].state, connections(server)
+            state = server.node.tables.links.rows[there].state
+            own = connections(server)
             return state == CONFLICT or (state == ACTIVE and bool(own.client(there) or own.neighbours(there)))
 
         def is_connected() -> bool:

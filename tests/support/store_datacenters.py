@@ -15,7 +15,8 @@ from rostra.wire.methods.acl import ACL_RESOLVE
 from rostra.wire.reasons import Reason
 from tests.support.store_servers import StoreServers
 
-SINCE_MS, SINCE = 1_700_000_000_000, "2023-11-14T22:13:20Z"
+SINCE_MS = 1_700_000_000_000
+SINCE = "2023-11-14T22:13:20Z"
 
 
 class SiteServers(StoreServers):

@@ -190,7 +190,8 @@ class StoreServers:
                 watch.keys = {key for key, _ in rows}
                 full = True
                 while full or rows:
-                    chunk, rows = rows[: self._chunk_rows], rows[self._chunk_rows :]
+                    chunk = rows[: self._chunk_rows]
+                    rows = rows[self._chunk_rows :]
                     yield Delta(evaluation.index, full, not rows, watch_keys, chunk, [])
                     full = False
                 while (delta := await watch.events.get()) is not None:
@@ -293,7 +294,8 @@ class StoreServers:
             evaluation = self.store.evaluate(watch.query, self.reader)
             now = dict.fromkeys(evaluation.keys)
             watch.watch_keys = frozenset(evaluation.watch_keys)
-            rows, removed = [], []
+            rows = []
+            removed = []
             for key in keys if None not in keys else [*now, *watch.keys.difference(now)]:
                 row = watch.query.row(view, key) if key in now else None
                 if row is None or not watch.query.visible(self.reader, key, row):

@@ -41,7 +41,10 @@ class App:
     """Answers with its name in `x-app`, and with what it got. While `status()` is None it hangs; at 0 it closes."""
 
     def __init__(self, host: str, name: str, tls: ssl.SSLContext | None = None) -> None:
-        self.name, self.host, self.port, self._tls = name, host, free_port(host), tls
+        self.name = name
+        self.host = host
+        self.port = free_port(host)
+        self._tls = tls
         self.status: Callable[[], int | None] = lambda: 200
         self.seen: Counter[str] = Counter()
         self.page: Any = None
@@ -124,14 +127,16 @@ def reaches(at: At, *wanted: str | int, path: str = "/", **headers: str) -> None
 
 def over_tls(at: At, context: ssl.SSLContext, name: str) -> http.client.HTTPConnection:
     connection = http.client.HTTPConnection(name, timeout=60)
-    connection.sock, connection.auto_open = context.wrap_socket(socket.create_connection(at), server_hostname=name), 0
+    connection.sock = context.wrap_socket(socket.create_connection(at), server_hostname=name)
+    connection.auto_open = 0
     return connection
 
 
 @contextmanager
 def calling(at: At, pause_s: float = 0.005, method: str = "GET") -> Iterator[Counter[Any]]:
     """Requests on a kept connection for the time of the block, counted by who answered or by what failed."""
-    found, is_over = Counter[Any](), threading.Event()
+    found = Counter[Any]()
+    is_over = threading.Event()
 
     def call() -> None:
         with closing(http.client.HTTPConnection(*at, timeout=60)) as connection:
@@ -210,7 +215,8 @@ def mesh_client(agent: Agent, service: str) -> ssl.SSLContext:
     """Speaks as that service, and believes any server."""
     leaf = agent.api.get(f"/v1/agent/connect/ca/leaf/{service}").json()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     context.set_ecdh_curve("prime256v1")
     with tempfile.NamedTemporaryFile("w") as file:
         print(leaf["CertPEM"], leaf["PrivateKeyPEM"], sep="\n", file=file, flush=True)

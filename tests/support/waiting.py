@@ -31,7 +31,8 @@ async def eventually(condition: Callable[[], Any], within_s: float = 10.0, what:
                         value = await value
                     seen = value
                 except (NoLeader, Timeout, AssertionError, LookupError) as e:
-                    value, seen = None, e
+                    value = None
+                    seen = e
                 if value:
                     return value
                 await asyncio.sleep(POLL_S)

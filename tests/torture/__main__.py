@@ -52,7 +52,9 @@ COUNTERS = {
 
 class Run:
     def __init__(self, processes: Processes, servers: int, options: argparse.Namespace, rng: random.Random) -> None:
-        self.servers, self._options, self._rng = servers, options, rng
+        self.servers = servers
+        self._options = options
+        self._rng = rng
         self._began = time.monotonic()
         self.cluster = Cluster(processes, servers=servers, clients=1, with_network=INSIDE in os.environ)
         self.load: Load
@@ -115,10 +117,12 @@ class Run:
                 except (OSError, http.client.HTTPException, AssertionError, ValueError):
                     continue
                 for name in COUNTERS:
-                    value, before = gauges.get(name, 0.0), last.get((host.name, name), 0.0)
+                    value = gauges.get(name, 0.0)
+                    before = last.get((host.name, name), 0.0)
                     self.sums[name] += int(value - before if value >= before else value)
                     last[host.name, name] = value
-                peak, bound = gauges.get("log_bytes_peak", 0.0), gauges.get("log_bytes_max", 0.0)
+                peak = gauges.get("log_bytes_peak", 0.0)
+                bound = gauges.get("log_bytes_max", 0.0)
                 self.log_bytes = (max(self.log_bytes[0], peak), max(self.log_bytes[1], bound))
             await asyncio.sleep(1.0)
 
@@ -164,7 +168,10 @@ class Run:
     def _check_histories(self) -> None:
         history: History = self.load.history
         self.note(f"checking {len(history.keys)} registers")
-        began, not_linearizable, gave_up, twice = time.monotonic(), 0, 0, 0
+        began = time.monotonic()
+        not_linearizable = 0
+        gave_up = 0
+        twice = 0
         for key, ops in history.keys.items():
             problems: list[checker.Violation] = []
             try:

@@ -159,7 +159,8 @@ def stale_reads(ops: Iterable[Op]) -> list[Op]:
             known.append((op.end, at))
     found = []
     reads = sorted((op for op in ops if op.kind == READ and op.mode != STALE), key=lambda op: op.call)
-    at, newest = 0, 0
+    at = 0
+    newest = 0
     for read in reads:
         while at < len(known) and known[at][0] < read.call:
             newest = known[at][1]

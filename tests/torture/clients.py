@@ -36,9 +36,13 @@ from tests.torture.history import (
 )
 from tests.torture.hosts import Answer, Host
 
-KEYS, OPS_PER_KEY, UNKNOWN_PER_KEY = 6, 400, 4
+KEYS = 6
+OPS_PER_KEY = 400
+UNKNOWN_PER_KEY = 4
 PAUSE_TOLD_S = 5.0
-BULK_BYTES, BULK_KEYS, BULK_EVERY_S = 200 << 10, 8, 0.15
+BULK_BYTES = 200 << 10
+BULK_KEYS = 8
+BULK_EVERY_S = 0.15
 NO_LEADER = "No cluster leader"
 KINDS = {READ: 0.5, PUT: 0.22, CAS: 0.22, DELETE: 0.06}
 MODES = {DEFAULT: 0.45, CONSISTENT: 0.3, STALE: 0.25}
@@ -65,7 +69,8 @@ class Connection:
     """
 
     def __init__(self, host: Host, datacenter: str = "") -> None:
-        self._host, self._datacenter = host, datacenter
+        self._host = host
+        self._datacenter = datacenter
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
     async def ask(self, method: str, path: str, body: bytes = b"", *, timeout_s: float) -> Answer:
@@ -141,8 +146,12 @@ class Load:
         datacenter: str = "",
         slowdown: float = 1.0,
     ) -> None:
-        self._hosts, self._rng, self._name, self._note_pause = hosts, rng, name, note
-        self.datacenter, self._slowdown = datacenter, slowdown
+        self._hosts = hosts
+        self._rng = rng
+        self._name = name
+        self._note_pause = note
+        self.datacenter = datacenter
+        self._slowdown = slowdown
         self.history = History()
         self.ledger: dict[str, str] = {}  # key → outcome of its only write
         self.texts: Counter[str] = Counter()  # error messages
@@ -180,7 +189,8 @@ class Load:
         return key
 
     async def _register_client(self, host: Host, name: str, rng: random.Random) -> None:
-        connection, n = Connection(host, self.datacenter), 0
+        connection = Connection(host, self.datacenter)
+        n = 0
         while not self.ending:
             await asyncio.sleep(rng.uniform(0, 0.03) * self._slowdown)
             kind = rng.choices(list(KINDS), list(KINDS.values()))[0]
@@ -262,7 +272,8 @@ class Load:
     # -- ledgers
 
     async def _ledger_client(self, host: Host, rng: random.Random) -> None:
-        connection, n = Connection(host, self.datacenter), 0
+        connection = Connection(host, self.datacenter)
+        n = 0
         while not self.ending:
             await asyncio.sleep(rng.uniform(0, 0.04) * self._slowdown)
             n += 1

@@ -25,7 +25,8 @@ from tests.torture import tails
 from tests.torture.hosts import Cluster, Host
 
 AT_ONCE = 2
-FILL_BYTES, FILL_S = 256 << 10, 25.0
+FILL_BYTES = 256 << 10
+FILL_S = 25.0
 RAFT = "/v1/operator/raft/"
 OPERATE_S = 60.0
 
@@ -38,7 +39,9 @@ class Busy(Exception):
 
 class Faults:
     def __init__(self, cluster: Cluster, rng: random.Random, note: Callable[[str], None]) -> None:
-        self.cluster, self._rng, self._note = cluster, rng, note
+        self.cluster = cluster
+        self._rng = rng
+        self._note = note
         self.counts: Counter[str] = Counter()
         self._list_changes = False  # two at once could leave a majority of dead servers, for ever
         self.violations: list[str] = []
@@ -200,7 +203,8 @@ class Faults:
 
     def _sides(self) -> tuple[list[str], list[str]]:
         """Split the hosts into a minority of the servers with some clients, and the rest."""
-        servers, clients = self.cluster.servers, self.cluster.clients
+        servers = self.cluster.servers
+        clients = self.cluster.clients
         leader = self.cluster.some_leader(random.Random(self._rng.random())) if self._rng.random() < 0.6 else None
         few = self._rng.sample(servers, self._rng.randint(1, (len(servers) - 1) // 2))
         if leader is not None and leader not in few:
@@ -280,7 +284,8 @@ class Faults:
         """Fail one sync. The server process must stop instead of retrying."""
         async with self._victims(1, leader=0.6) as (host,):
             assert host.disk is not None
-            pid, logs = await asyncio.to_thread(host.server_pid), len(host.logs) - 1
+            pid = await asyncio.to_thread(host.server_pid)
+            logs = len(host.logs) - 1
             host.disk.slow(0, errno.EIO)
             try:
                 await asyncio.to_thread(self._ended, host, pid, 15.0)
@@ -297,7 +302,8 @@ class Faults:
             raise Busy
         host.busy = True
         try:
-            pid, logs = await asyncio.to_thread(host.server_pid), len(host.logs) - 1
+            pid = await asyncio.to_thread(host.server_pid)
+            logs = len(host.logs) - 1
             began = time.monotonic()
             await asyncio.to_thread(host.fill_disk)
             try:
@@ -314,7 +320,8 @@ class Faults:
 
     def _write_until_ended(self, host: Host, pid: int) -> None:
         """Write until the server exits: the journal's preallocated space must be used up first."""
-        until, n = time.monotonic() + FILL_S, 0
+        until = time.monotonic() + FILL_S
+        n = 0
         others = [other for other in self.cluster.hosts.values() if other is not host]
         while _is_core(host, pid):
             if time.monotonic() > until:

@@ -10,12 +10,20 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass
 from typing import Final
 
-PUT, CAS, DELETE, READ = "put", "cas", "delete", "read"
+PUT = "put"
+CAS = "cas"
+DELETE = "delete"
+READ = "read"
 #: Consistency modes. A stale read may return any earlier state.
-DEFAULT, CONSISTENT, STALE = "default", "consistent", "stale"
+DEFAULT = "default"
+CONSISTENT = "consistent"
+STALE = "stale"
 
 #: The outcomes of an operation. REFUSED: a compare-and-set that did not match. NOT_DONE: certainly without effect.
-DONE, REFUSED, NOT_DONE, UNKNOWN = "done", "refused", "not done", "unknown"
+DONE = "done"
+REFUSED = "refused"
+NOT_DONE = "not done"
+UNKNOWN = "unknown"
 
 #: The end of an operation that was never answered: it may take effect at any later time.
 NEVER: Final = 1 << 62
@@ -64,5 +72,6 @@ class History:
 
     def end(self, op: Op, outcome: str, at: int = NEVER) -> None:
         """Record the response, or that the client stopped waiting for it."""
-        op.outcome, op.end = outcome, at
+        op.outcome = outcome
+        op.end = at
         self.outcomes[f"{op.kind} {op.mode}".strip(), outcome] += 1

@@ -54,7 +54,10 @@ class Host(AgentNode):
 
     def __init__(self, cluster: Cluster, name: str, address: str, is_server: bool, disk: SlowSync | None) -> None:
         self._cluster = cluster
-        self.name, self.address, self.is_server, self.disk = name, address, is_server, disk
+        self.name = name
+        self.address = address
+        self.is_server = is_server
+        self.disk = disk
         self.data_dir = cluster.directory / name
         self.namespace = name if cluster.network is not None else ""
         self.logs: list[Path] = []
@@ -64,7 +67,8 @@ class Host(AgentNode):
     # -- its processes
 
     def start(self) -> None:
-        network, env = self._cluster.network, self.disk.env if self.disk is not None else {}
+        network = self._cluster.network
+        env = self.disk.env if self.disk is not None else {}
 
         def before_exec() -> None:
             if network is not None:
@@ -153,7 +157,8 @@ class Cluster:
     program: Sequence[str] = ROSTRA
 
     def __init__(self, processes: Processes, *, servers: int, clients: int, with_network: bool) -> None:
-        self.processes, self.expect = processes, servers
+        self.processes = processes
+        self.expect = servers
         self.directory = Path(processes.directory) / f"of-{servers}"
         self.directory.mkdir()
         names = [f"s{i + 1}" for i in range(servers)] + [f"c{i + 1}" for i in range(clients)]

@@ -32,7 +32,8 @@ class Changes:
         self.ending = False
 
     async def run(self, host: Host, rng: random.Random) -> None:
-        connection, deletable = Connection(host), []
+        connection = Connection(host)
+        deletable = []
         while not self.ending:
             await asyncio.sleep(rng.uniform(0.2, 1.0))
             if deletable and rng.random() < 0.45:
@@ -100,7 +101,8 @@ class Watcher:
     """Follows the key `beat` of another datacenter with blocking queries, and notes if its index ever decreases."""
 
     def __init__(self, host: Host, datacenter: str) -> None:
-        self.host, self.datacenter = host, datacenter
+        self.host = host
+        self.datacenter = datacenter
         self.index = self.changes = 0
         self.violations: list[str] = []
 
@@ -119,6 +121,7 @@ class Watcher:
                     self.violations.append(
                         f"the index of {self.datacenter} at {self.host.name} went from {self.index} to {answer.index}"
                     )
-                self.index, self.changes = answer.index, self.changes + 1
+                self.index = answer.index
+                self.changes = self.changes + 1
         finally:
             connection.close()

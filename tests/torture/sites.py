@@ -33,7 +33,9 @@ from tests.torture.hosts import Host
 from tests.torture.replicated import Changes, Watcher
 from tests.torture.wan import PRIMARY, Site, Wan, missing_tools
 
-NAMES, DIALS_OUT_ONLY, ROUND_TRIP_MS = ("dc1", "dc2", "dc3"), "dc3", 40
+NAMES = ("dc1", "dc2", "dc3")
+DIALS_OUT_ONLY = "dc3"
+ROUND_TRIP_MS = 40
 #: How long the sites may take to work again after the last fault.
 HEALS_S = 90.0
 #: A run with fewer acknowledged writes a minute from one site to another proves nothing.
@@ -44,7 +46,8 @@ class Run:
     """One run: its sites, clients and faults, and what came of it."""
 
     def __init__(self, processes: Processes, rng: random.Random) -> None:
-        self._rng, self._began = rng, time.monotonic()
+        self._rng = rng
+        self._began = time.monotonic()
         hosts = {name: [f"{name}-s{n}" for n in (1, 2, 3)] for name in NAMES}
         self.wan = Wan(processes, hosts, ROUND_TRIP_MS)
         self.wan.refuse_inbound(DIALS_OUT_ONLY)
@@ -244,7 +247,8 @@ def main() -> int:
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.default_int_handler)
     print(f"three sites, {ROUND_TRIP_MS} ms apart, for {options.minutes:g} minutes; seed {options.seed}", flush=True)
-    processes, is_clean = Processes(), False
+    processes = Processes()
+    is_clean = False
     run = Run(processes, random.Random(options.seed))
     try:
         asyncio.run(asyncio.wait_for(run.go(options.minutes), options.minutes * 60 + 600))

@@ -13,7 +13,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 HEADER_BYTES = 512
-TORN, ZEROED, GARBAGE, OLD = "torn", "zeroed", "garbage", "old blocks"
+TORN = "torn"
+ZEROED = "zeroed"
+GARBAGE = "garbage"
+OLD = "old blocks"
 KINDS = (TORN, ZEROED, GARBAGE, OLD)
 SECTOR = 512
 _FRAME = struct.Struct("<II")

@@ -33,9 +33,12 @@ class Wan(Network):
 
     def __init__(self, processes: Processes, sites: Mapping[str, Sequence[str]], round_trip_ms: float) -> None:
         super().__init__(host for hosts in sites.values() for host in hosts)
-        self._sites, self._filters = list(sites), []
+        self._sites = list(sites)
+        self._filters = []
         for site, hosts in sites.items():
-            bridge, inner, outer = f"br-{site}", f"t-{site}", port_of(site)
+            bridge = f"br-{site}"
+            inner = f"t-{site}"
+            outer = port_of(site)
             run("ip", "link", "add", bridge, "up", "type", "bridge")
             for tap, master in ((inner, bridge), (outer, "br0")):
                 run("ip", "tuntap", "add", tap, "mode", "tap")
@@ -89,7 +92,10 @@ class Site(Cluster):
         join_wan: Sequence[str],
         program: Sequence[str] = ROSTRA,
     ) -> None:
-        self.processes, self.network, self.name, self.program = processes, wan, name, program
+        self.processes = processes
+        self.network = wan
+        self.name = name
+        self.program = program
         self.directory = Path(processes.directory) / name
         self.directory.mkdir()
         self.hosts = {host: Host(self, host, wan.addresses[host], "-s" in host, None) for host in hosts}

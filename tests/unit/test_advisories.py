@@ -41,7 +41,8 @@ def told(source: Path, constraints: Path) -> tuple[int, str]:
 def test_advisory_is_reported_if_it_affects_the_pinned_version(
     tmp_path: Path, entry: dict[str, object], is_affected: bool
 ) -> None:
-    constraints, archive = tmp_path / "constraints.txt", tmp_path / "all.zip"
+    constraints = tmp_path / "constraints.txt"
+    archive = tmp_path / "all.zip"
     constraints.write_text("some-package==1.10\nthird==3\n")
     with zipfile.ZipFile(archive, "w") as file:
         file.writestr("X.json", json.dumps(entry))

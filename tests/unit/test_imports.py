@@ -308,7 +308,8 @@ def test_no_private_name_of_the_http_libraries_is_used() -> None:
     wrong = []
     for importer in sorted(importers):
         tree = ast.parse(ROOT.joinpath(*importer.split(".")).with_suffix(".py").read_text())
-        own, used = set(), []
+        own = set()
+        used = []
         for node in ast.walk(tree):
             if isinstance(node, ast.Attribute) and node.attr.startswith("_") and not node.attr.endswith("__"):
                 used.append((node.attr, node.lineno))

@@ -33,7 +33,8 @@ from rostra.wire.errors import BadRequest, NoLeader
 
 READY_S = 2.0
 #: Limits on the instances in a TXT explanation, and on the characters about each.
-LINES_MAX, LINE_CHARS_MAX = 200, 255
+LINES_MAX = 200
+LINE_CHARS_MAX = 255
 
 _MEANINGS = {
     Kind.SERVICE: "instances of the service {0.name}",

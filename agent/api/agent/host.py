@@ -49,7 +49,8 @@ def describe(data_dir: str) -> dict[str, object]:
 def _memory() -> dict[str, object]:
     with open("/proc/meminfo", encoding="ascii") as lines:
         bytes_of = {name: int(v.split()[0]) * 1024 for name, v in (line.split(":") for line in lines)}
-    total, available = bytes_of["MemTotal"], bytes_of["MemAvailable"]
+    total = bytes_of["MemTotal"]
+    available = bytes_of["MemAvailable"]
     return {
         "total": total,
         "available": available,

@@ -35,7 +35,8 @@ async def members(request: Request, agent: Agent) -> Response:
 
     Beyond Consul: if there is no leader, the response gives the age of the list.
     """
-    segment, is_meant = request.query.get("segment"), compile_filter(request, _FIELDS)
+    segment = request.query.get("segment")
+    is_meant = compile_filter(request, _FIELDS)
     if segment and request.query.get("wan"):
         raise BadRequest("Cannot provide a segment with wan=true")
     if segment not in ("", "_all"):

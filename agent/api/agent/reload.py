@@ -32,7 +32,8 @@ async def set_token(request: Request, agent: Agent) -> Response:
     """Replaces one of the tokens that the agent uses for its own requests."""
     if not agent.config.acl_enabled:
         raise HttpError(401, "ACL support disabled")
-    token, name = read_body(request, _TOKEN)["token"], request.params["name"]
+    token = read_body(request, _TOKEN)["token"]
+    name = request.params["name"]
     if name not in NAMES:
         raise HttpError(404, f'Token "{name}" is unknown')
     await agent.tokens.give(NAMES[name], token)

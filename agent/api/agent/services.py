@@ -59,7 +59,8 @@ from rostra.wire.errors import BadRequest, Denied, NotFound, RostraError
 T = TypeVar("T")
 
 SYNC_ERROR_CHARS_MAX = 300
-TOKEN_HEADER, NODE_HEADER = "X-Rostra-Token", "X-Rostra-Node"
+TOKEN_HEADER = "X-Rostra-Token"  # noqa: S105
+NODE_HEADER = "X-Rostra-Node"
 #: Timeout for the reads that warnings need. The service is already registered by then.
 _WARNINGS_S = 2.0
 _ALSO_IN_A_FILE = (
@@ -82,7 +83,9 @@ async def register_service(request: Request, agent: Agent) -> Response:
     `X-Rostra-Sync-Error` gives the reason. With `?create-token`, `X-Rostra-Token` has `created` or `kept`, and the
     token's AccessorID. `X-Rostra-Node` has the node's name, if the caller has `node:read`.
     """
-    definition, headers, found = _service_in(request, agent), {}, list[str]()
+    definition = _service_in(request, agent)
+    headers = {}
+    found = list[str]()
     replace = request.query.flag("replace-existing-checks")
     register = partial(agent.local.register_service, definition, replace_existing_checks=replace, can=request.can)
     if request.query.flag("create-token"):
@@ -127,7 +130,8 @@ async def preview_service(request: Request, agent: Agent) -> Response:
 
     Beyond Consul: Consul has no equivalent.
     """
-    definition, replace = _service_in(request, agent), request.query.flag("replace-existing-checks")
+    definition = _service_in(request, agent)
+    replace = request.query.flag("replace-existing-checks")
     preview = partial(agent.local.preview_service, definition, replace_existing_checks=replace, can=request.can)
     changes = await _changed(preview(token=request.own_token))
     if not request.query.flag("create-token"):
@@ -267,7 +271,8 @@ def _service_of(agent: Agent, check_id: str) -> str:
 
 async def services(request: Request, agent: Agent) -> Response:
     """Lists this agent's services by ID."""
-    local, is_meant = agent.local, compile_filter(request, SERVICE_FIELDS)
+    local = agent.local
+    is_meant = compile_filter(request, SERVICE_FIELDS)
     rows = (local.services[i].row for i in sorted(local.services))
     shown = {row.id: service_json(row, agent.datacenter) for row in rows if request.can.service_read(row.name)}
     headers = acl_filtered_header(request, len(shown) < len(local.services)) | anonymous(request, agent)
@@ -291,17 +296,20 @@ async def service(request: Request, agent: Agent) -> Response:
             raise NotFound(f"unknown service ID: {request.params['id']}")
         if not request.can.service_read(found.row.name):
             raise Denied(DENIED)
-        row, is_whole = found.row, True
+        row = found.row
+        is_whole = True
         if row.kind in PROXIES:
             with suppress(RostraError):
                 proxy = watched.gather(partial(with_defaults, settings_of(row), watched))
                 if proxy is not None and row.kind != SIDECAR:
                     proxy = (row.proxy or {}) | ({"config": proxy["config"]} if proxy["config"] else {})
-                row, is_whole = row._replace(proxy=proxy or row.proxy), proxy is not None
+                row = row._replace(proxy=proxy or row.proxy)
+                is_whole = proxy is not None
         shown = service_json(row, agent.datacenter)
         return {**shown, "ContentHash": hashlib.blake2b(dump_json(shown), digest_size=8).hexdigest()}, is_whole
 
-    known, loop = request.query.get("hash"), asyncio.get_running_loop()
+    known = request.query.get("hash")
+    loop = asyncio.get_running_loop()
     deadline = loop.time() + (blocking_wait_s(request, agent) if known else 0)
     remove = agent.local.on_change(changed.set, service_id=request.params["id"])
     try:
@@ -320,7 +328,8 @@ async def service(request: Request, agent: Agent) -> Response:
 
 async def checks(request: Request, agent: Agent) -> Response:
     """Lists this agent's checks by ID."""
-    local, is_meant = agent.local, compile_filter(request, CHECK_FIELDS)
+    local = agent.local
+    is_meant = compile_filter(request, CHECK_FIELDS)
     now = asyncio.get_running_loop().time()
     rows = (local.checks[i].shown(now) for i in sorted(local.checks))
     can = request.can  # as in Consul, service:read also shows the service's checks
@@ -390,7 +399,8 @@ _OF_HEALTH: Json = {
 
 
 def _health_response(request: Request, status: str, shown: object) -> Response:
-    code, headers = _HEALTH_STATUS[status], {"X-Consul-Reason": status}
+    code = _HEALTH_STATUS[status]
+    headers = {"X-Consul-Reason": status}
     if _wants_text(request):
         return Response(code, status.encode(), {"Content-Type": "text/plain", **headers})
     return json_response(shown, status=code, headers=headers)

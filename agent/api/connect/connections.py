@@ -71,7 +71,8 @@ async def _of_all_hosts(
 async def _of_this_host(
     request: Request, agent: Agent, source: str, destination: str, ends: bool, may: _May
 ) -> tuple[_Hosts, bool]:
-    can, name = request.can, agent.node_name
+    can = request.can
+    name = agent.node_name
     allowed = [may(service_of(row)) for row in sidecars(agent)]
     if ends and allowed and not any(allowed):
         raise Denied(f"{DENIED}: this needs service:write on a service that has a proxy on this host")
@@ -81,13 +82,18 @@ async def _of_this_host(
 
 def _body(hosts: _Hosts, hides: bool) -> bytes:
     """Encode the response. Runs in a worker thread, row by row, because the JSON encoder holds the GIL."""
-    count, listed, rows, silent, of_envoy = 0, 0, list[bytes](), [], []
+    count = 0
+    listed = 0
+    rows = list[bytes]()
+    silent = []
+    of_envoy = []
     for name, host in sorted(hosts, key=lambda one: one[0]):
         silent += [{"Node": name, "Proxy": proxy_id} for proxy_id in (host.silent if host else ("",))]
         if host is not None:
             of_envoy += [{"Node": name, "Proxy": proxy_id} for proxy_id in host.of_envoy]
             rows += [dump_json({"Node": name, **dict(zip(COLUMNS, row))}) for row in host.rows]
-            count, listed = count + host.open, listed + sum(row[5] for row in host.rows)
+            count = count + host.open
+            listed = listed + sum(row[5] for row in host.rows)
     about = {"Open": count, "Truncated": listed < count, "Silent": silent, "OfEnvoy": of_envoy, "FilteredByACLs": hides}
     return b'%s,"Connections":[%s]}' % (dump_json(about)[:-1], b",".join(rows))
 

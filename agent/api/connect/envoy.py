@@ -47,7 +47,8 @@ async def resources(request: Request, agent: Agent) -> Response:
 async def clusters(request: Request, agent: Agent) -> Response:
     """Lists a proxy's upstream endpoints as its Envoy sees them, with their ejection state and counters."""
     proxy_id = _proxy_id(request, agent)
-    directory, feed = _directory(agent, proxy_id), agent.envoys.feed_of(proxy_id)
+    directory = _directory(agent, proxy_id)
+    feed = agent.envoys.feed_of(proxy_id)
     fed = feed.proxies[proxy_id] if feed else None
     names = {name: name.removeprefix(fed.scope) for _, name in fed.compiled.resources} if fed and fed.compiled else {}
     page = await ask_admin(directory, "clusters", format="json")
@@ -56,7 +57,8 @@ async def clusters(request: Request, agent: Agent) -> Response:
 
 async def log_level(request: Request, agent: Agent) -> Response:
     """Sets the log level of a proxy's Envoy until it restarts. It applies to all proxies that share this Envoy."""
-    directory, level = _directory(agent, _proxy_id(request, agent)), request.query.get("loglevel")
+    directory = _directory(agent, _proxy_id(request, agent))
+    level = request.query.get("loglevel")
     if level not in _LEVELS:
         raise BadRequest(f"{level[:32]!r} is not an Envoy log level; use one of {', '.join(_LEVELS)}")
     await ask_admin(directory, "logging", "POST", level=level)
@@ -71,7 +73,8 @@ async def traffic(request: Request, agent: Agent) -> Response:
     Beyond Consul: Consul has no such metrics.
     """
     service = request.require("service", "Missing service name")
-    totals, callers = list[Json](), list[Json]()
+    totals = list[Json]()
+    callers = list[Json]()
     rows = await agent.servers.call(CANARY_STATS, {"service": service}, caller=request.caller)
     for node, subset, process, counts in rows:
         envoy, _, source = process.partition("/")
@@ -99,10 +102,8 @@ def _directory(agent: Agent, proxy_id: str) -> Path:
 
 def _clusters_in(page: bytes, names: dict[str, str]) -> list[Json]:
     def shown(host: Json) -> Json:
-        at, counts = (
-            host["address"].get("socket_address", {}),
-            {one["name"]: one.get("value", 0) for one in host["stats"]},
-        )
+        at = host["address"].get("socket_address", {})
+        counts = {one["name"]: one.get("value", 0) for one in host["stats"]}
         found = {"Address": at.get("address", ""), "Port": at.get("port_value", 0), "Priority": host.get("priority", 0)}
         found["Ejected"] = host["health_status"].get("failed_outlier_check", False)
         return found | {"Requests": int(counts["rq_total"]), "Failures": int(counts["rq_error"])}

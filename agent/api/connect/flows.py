@@ -83,7 +83,8 @@ async def simulate(request: Request, agent: Agent) -> Response:
 
     Beyond Consul: Consul has no equivalent.
     """
-    question, command = FlowQuery.read((_since_s(request, "14d"), replay.BY)), await changes_in(request)
+    question = FlowQuery.read((_since_s(request, "14d"), replay.BY))
+    command = await changes_in(request)
     kinds = INTENTIONS, "service-defaults", GLOBAL[0]
     queries = [ConfigEntries(kind, with_peers=kind == INTENTIONS) for kind in kinds]
     stored = [dict((await agent.results.fetch(query, token=request.token)).rows) for query in queries]
@@ -109,7 +110,8 @@ async def simulate(request: Request, agent: Agent) -> Response:
 
 async def report(request: Request, agent: Agent) -> Response:
     """Receives the flows that a built-in proxy has counted since its last report."""
-    proxy, body = agent.envoys.proxy(request.params["id"]), request.json_object()
+    proxy = agent.envoys.proxy(request.params["id"])
+    body = request.json_object()
     rows = body.get("Flows")
     if proxy is None:
         raise NotFound(f"no sidecar {request.params['id']} is registered with this agent")
@@ -162,7 +164,8 @@ async def _of_all_hosts(request: Request, agent: Agent, question: FlowQuery) -> 
             "this agent's server is too old to gather flows: upgrade it, or query this host alone with ?local"
         ) from None
     tallies = await asyncio.to_thread(dict, (flows.read_row(row) for block in told["blocks"] for row in rows_in(block)))
-    now_s, skews = told["now_ms"] / 1000, {node: skew_ms / 1000 for node, skew_ms in told["hosts"].items()}
+    now_s = told["now_ms"] / 1000
+    skews = {node: skew_ms / 1000 for node, skew_ms in told["hosts"].items()}
     about = {"Hosts": told["answered"], "Silent": told["silent"], "Skew": skews, "Truncated": told["is_partial"]}
     return _Gathered(tallies, now_s, {"Seconds": round(now_s - question.begins(now_s))} | about, told["hides"])
 
@@ -196,9 +199,11 @@ async def _add_remote_denials(request: Request, agent: Agent, question: FlowQuer
 
 
 async def _of_this_host(request: Request, agent: Agent, question: FlowQuery) -> _Gathered:
-    can, own = request.can, {service_of(one.row) for one in agent.local.services.values()}
+    can = request.can
+    own = {service_of(one.row) for one in agent.local.services.values()}
     sees_any = any(map(can.service_read, {question.destination, *own}))  # no permission, no scan of the flow log
-    answer, now_s = await agent.flows.answer(question) if sees_any else Answer({}), time.time()
+    answer = await agent.flows.answer(question) if sees_any else Answer({})
+    now_s = time.time()
     node = agent.node_name * can.node_read(agent.node_name)
     seen = ((flow._replace(node=node), t) for flow, t in answer.tallies.items() if flows.may_see(can, *flow[1:3]))
     tallies = await asyncio.to_thread(dict, seen)

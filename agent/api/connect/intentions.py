@@ -45,7 +45,8 @@ from rostra.wire.errors import BadRequest, Conflict, NoLeader, Timeout
 from rostra.wire.reasons import Reason
 
 _HOUR_S = 3600
-_CERT, _INTERMEDIATES = RootRow._fields.index("cert_pem"), RootRow._fields.index("intermediates_pem")
+_CERT = RootRow._fields.index("cert_pem")
+_INTERMEDIATES = RootRow._fields.index("intermediates_pem")
 
 # -- certificates ------------------------------------------------------------------------------------------------------
 
@@ -439,7 +440,9 @@ _INTENTION = Table(
     fields(types.UNREAD, "permissions jwt"),
     fields(types.UNREAD, "default_addr default_port precedence created_at updated_at hash create_index modify_index"),
 )
-_NAME_CHARS_MAX, _VALUE_CHARS_MAX, _META_MAX = 128, 512, 64
+_NAME_CHARS_MAX = 128
+_VALUE_CHARS_MAX = 512
+_META_MAX = 64
 
 
 async def _parse(request: Request, peer: str = "") -> tuple[SetIntention, str]:
@@ -458,7 +461,8 @@ async def _parse(request: Request, peer: str = "") -> tuple[SetIntention, str]:
     for name in ("source_ns", "destination_ns"):
         if body[name] not in ("", "default"):
             raise _refused(f"{api_name(name)}: {ENTERPRISE}")
-    description, meta = body["description"], body["meta"]
+    description = body["description"]
+    meta = body["meta"]
     if len(description.encode()) > _VALUE_CHARS_MAX:
         raise _refused(f"Description exceeds maximum length {_VALUE_CHARS_MAX}")
     if len(meta) > _META_MAX:

@@ -33,7 +33,8 @@ from rostra.wire.errors import BadRequest, Denied
 async def leaf(request: Request, agent: Agent) -> Response:
     """Returns a service's leaf certificate and private key. The agent renews them before they expire."""
     name = request.require("service", "Missing service name")
-    index, wait_s = seen_index(request), blocking_wait_s(request, agent)
+    index = seen_index(request)
+    wait_s = blocking_wait_s(request, agent)
     held = await agent.leaves.wait(name, index, wait_s if index else 10.0, token=request.token)
     shown = {
         "SerialNumber": held.serial,
@@ -72,7 +73,8 @@ async def authorize(request: Request, agent: Agent) -> Response:
     if not isinstance(client, ServiceIdentity):
         raise BadRequest("Bad request: ClientCertURI not a valid Service identifier")
     trust = (await agent.results.fetch(Roots(), token=request.token)).rows.get("", ("", ""))
-    is_local, default_allow = not trust[0] or client.trust_domain == trust[0], agent.config.intentions_default_allow
+    is_local = not trust[0] or client.trust_domain == trust[0]
+    default_allow = agent.config.intentions_default_allow
     sites = await linked_sites(request) if not is_local or "@" in uri else []
     site = next((site for site in sites if site.trust_domain == client.trust_domain), None)
     if is_ambiguous(uri, (site.trust_domain for site in sites)):
@@ -113,12 +115,14 @@ async def proxy(request: Request, agent: Agent) -> Response:
     With `?hash=`, the request waits until the snapshot changes. With `?order=`, it also returns when the agent has a
     new command for the proxy.
     """
-    known, last_order = request.query.get("hash"), next(iter(request.query.all("order")), None)
+    known = request.query.get("hash")
+    last_order = next(iter(request.query.all("order")), None)
     proxy_id = request.require("id", "Missing proxy ID")
     if last_order is not None:
         agent.proxies.revocations.accepted(proxy_id, request.token)
     agent.proxies.acknowledge(proxy_id, request.query.get("uses", known))
-    wait_s, service = blocking_wait_s(request, agent) if known else 10.0, agent.local.services.get(proxy_id)
+    wait_s = blocking_wait_s(request, agent) if known else 10.0
+    service = agent.local.services.get(proxy_id)
     served = await (
         agent.proxies.gateways.wait(service, known, wait_s, last_order)
         if service is not None and service.row.kind == MESH

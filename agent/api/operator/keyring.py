@@ -49,7 +49,8 @@ async def change(request: Request, agent: Agent) -> Response:
 
 def _is_local(request: Request) -> bool:
     query = request.query
-    relays, is_local = query.get("relay-factor") or "0", query.get("local-only") or "false"
+    relays = query.get("relay-factor") or "0"
+    is_local = query.get("local-only") or "false"
     if not re.fullmatch(r"[+-]?[0-9]{1,9}", relays):
         raise BadRequest(f'Bad request: Error parsing relay factor: "{relays}" is no number')
     if not 0 <= int(relays) <= RELAYS_MAX:

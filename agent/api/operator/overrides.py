@@ -80,7 +80,8 @@ def _pair(request: Request) -> tuple[str, str]:
     return source, destination
 
 
-_PATH, _PAIR = "/v1/operator/overrides", parameters("source destination")
+_PATH = "/v1/operator/overrides"
+_PAIR = parameters("source destination")
 ROUTES = not_forwarded(
     Route("GET", _PATH, list_overrides, at_servers, query=read_parameters()),
     Route("GET", _PATH + "/offered", list_offered, at_servers, query=parameters()),

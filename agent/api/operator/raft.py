@@ -51,11 +51,13 @@ from rostra.wire.methods.status import STATUS_LEADER, STATUS_PEERS
 
 #: The Raft protocol version that Consul reports. Its clients decode it as a string.
 RAFT_PROTOCOL = "3"
-VOTER, REPLICA = "voter", "replica"
+VOTER = "voter"
+REPLICA = "replica"
 T = TypeVar("T")
 Members = Sequence[RaftMember]
 #: Timeouts for a change and for reading the list before and after it. All three fit into a request's deadline.
-CHANGE_S, LOOK_S = 14.0, 7.5
+CHANGE_S = 14.0
+LOOK_S = 7.5
 #: After this long without a leader, a request for the list of servers fails at once. An election takes less.
 LEADERLESS_MS = 3000
 _NEVER = "0001-01-01T00:00:00Z"

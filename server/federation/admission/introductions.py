@@ -55,7 +55,9 @@ class Introductions:
     def __init__(
         self, node: ServerNode, connections: LinkConnections, withdrawals: Withdrawals, *, has_acls: bool
     ) -> None:
-        self._node, self._connections, self._has_acls = node, connections, has_acls
+        self._node = node
+        self._connections = connections
+        self._has_acls = has_acls
         self._received: dict[str, tuple[object, list[Introduction]]] = {}  # by introducer: as sent, and validated
         self._withdrawals = withdrawals
         self._updated_at: dict[str, float] = {}
@@ -65,7 +67,8 @@ class Introductions:
         connections.on_card(lambda datacenter, card: self._arrived.set())
 
     def _offer(self, datacenter: str) -> list[dict[str, object]]:
-        rows, own = self._node.tables.links.rows, self._node.datacenter
+        rows = self._node.tables.links.rows
+        own = self._node.datacenter
         is_follower = datacenter in rows and rows[datacenter].primary == own
         shares_secret = is_by_wan(self._node.tables, datacenter)
         return [
@@ -117,7 +120,8 @@ class Introductions:
 
     async def _consider(self, introducer: str, site: Introduction) -> None:
         node = self._node
-        row, now = node.tables.links.get(site.name), node.clock()
+        row = node.tables.links.get(site.name)
+        now = node.clock()
         if row is not None and row.state in (ACTIVE, PENDING):
             return
         is_by_primary = followed(node.tables) == introducer == site.fields["primary"]

@@ -44,7 +44,8 @@ log = get("link")
 PROTOCOL = "link-join"
 #: The version of this handshake. A later release that changes it must still serve the earlier ones.
 VERSION = 1
-DIAL_S, REQUEST_S = 4.0, 10.0
+DIAL_S = 4.0
+REQUEST_S = 10.0
 REQUESTS_AT_ONCE_MAX = 16
 REASON_CHARS_MAX = 400
 ENCRYPT_DIFFERS = "the two datacenters do not have the same `encrypt`: use a link token (`rostra link create`)"
@@ -83,14 +84,17 @@ class Greeter:
     """
 
     def __init__(self, about: Callable[[], dict[str, object]], key_hash: str, secrets: Sequence[Secret]) -> None:
-        self._about, self._key_hash, self._secrets = about, key_hash, secrets
+        self._about = about
+        self._key_hash = key_hash
+        self._secrets = secrets
 
     def hello(self, protocol: str, peer_key: str, *, proves_secret: bool) -> bytes:
         proofs = self._proofs(self._key_hash, peer_key) if proves_secret else []
         return hello(protocol, handshake=VERSION, proofs=proofs, **self._about())
 
     def shares_secret(self, greeting: dict[str, object], peer_key: str) -> bool:
-        given, expected = greeting.get("proofs"), self._proofs(peer_key, self._key_hash)
+        given = greeting.get("proofs")
+        expected = self._proofs(peer_key, self._key_hash)
         proofs = given[:SECRETS_MAX] if isinstance(given, list | tuple) and peer_key != self._key_hash else ()
         return any(isinstance(one, bytes) and hmac.compare_digest(one, own) for one in proofs for own in expected)
 
@@ -103,8 +107,10 @@ class AskedServer:
     """A connection to a server that has said which cluster it belongs to."""
 
     def __init__(self, connection: FrameConnection, greeting: dict[str, object], shares_secret: bool) -> None:
-        self._connection, self._version = connection, greeting.get("handshake")
-        self.cluster_id, self.datacenter = text_in(greeting, "cluster", 64), text_in(greeting, "datacenter", 128)
+        self._connection = connection
+        self._version = greeting.get("handshake")
+        self.cluster_id = text_in(greeting, "cluster", 64)
+        self.datacenter = text_in(greeting, "datacenter", 128)
         self.shares_secret = shares_secret
 
     async def request(self, request: LinkRequest) -> LinkReply:
@@ -134,8 +140,10 @@ async def reach(
 
     Raises Untrusted, Conflict if the server refuses the protocol, and NoLeader if it is unreachable.
     """
-    connection, where = FrameConnection(frame_bytes_max=CARD_BYTES_MAX), host_port(host, port)
-    first, shown = connection.first_frame(), ""
+    connection = FrameConnection(frame_bytes_max=CARD_BYTES_MAX)
+    where = host_port(host, port)
+    first = connection.first_frame()
+    shown = ""
     try:
         try:
             async with asyncio.timeout(DIAL_S):
@@ -184,8 +192,11 @@ class HandshakeListener:
         admit: Callable[[Peer, LinkRequest], Awaitable[LinkReply]],
         spawn: Spawn,
     ) -> None:
-        self._greeter, self._admit, self._spawn = greeter, admit, spawn
-        self._pace, self._refusals = EnrolmentLimiter(), RateLimited(log, 60.0)
+        self._greeter = greeter
+        self._admit = admit
+        self._spawn = spawn
+        self._pace = EnrolmentLimiter()
+        self._refusals = RateLimited(log, 60.0)
         self._open = 0
 
     async def serve(self, connection: FrameConnection, peer: Peer, greeting: dict[str, object]) -> None:

@@ -108,7 +108,10 @@ class Linking:
         connections: LinkConnections,
         spawn: Spawn,
     ) -> None:
-        self._node, self._settings, self._identity, self._connections = node, settings, identity, connections
+        self._node = node
+        self._settings = settings
+        self._identity = identity
+        self._connections = connections
         self._greeter = Greeter(self._about, identity.key_hash, parse_secrets(settings.secrets))
         #: Held while a link is checked and recorded, so that concurrent requests write and log it once.
         self._recording = asyncio.Lock()
@@ -143,7 +146,8 @@ class Linking:
     # -- link tokens ------------------------------------------------------------------------------------------------
 
     async def create_token(self, peer: Peer, args: LinkTokenRequest, caller: Caller | None) -> NewLinkToken:
-        node, name = self._node, text_in(args, "name", 1024)
+        node = self._node
+        name = text_in(args, "name", 1024)
         if not _DATACENTER.fullmatch(name):
             raise BadRequest(f"invalid datacenter name: use only a-z, 0-9, - and _, {DATACENTER_CHARS_MAX} at most")
         token = await self.new_token(name, args["ttl_ms"], args["addresses"])
@@ -167,7 +171,8 @@ class Linking:
         keys = tuple(server.key_hash for server in (node.raft.members if node.raft is not None else ()))
         if not 0 < ttl_ms <= TTL_MAX_MS:
             raise BadRequest("the TTL of a link token must be positive, and 30 days at most")
-        secret, expires_ms = secrets.token_bytes(SECRET_BYTES), node.wall_ms() + int(ttl_ms)
+        secret = secrets.token_bytes(SECRET_BYTES)
+        expires_ms = node.wall_ms() + int(ttl_ms)
         places = tuple(addresses[:ADDRESSES_MAX])
         return LinkToken(secret, node.datacenter, node.cluster_id, invited, expires_ms, places, keys[:KEYS_MAX])
 
@@ -187,9 +192,11 @@ class Linking:
 
     async def _own_addresses(self) -> list[tuple[str, int]]:
         """Return the WAN addresses of this site's servers, beginning with this one's."""
-        node, deadline = self._node, self._node.clock() + WAN_ADDRESSES_S
+        node = self._node
+        deadline = self._node.clock() + WAN_ADDRESSES_S
         while True:
-            servers, recorded = (await self._connections.card())["servers"], node.tables.wan_addresses.rows
+            servers = (await self._connections.card())["servers"]
+            recorded = node.tables.wan_addresses.rows
             if node.name not in recorded or len(recorded) >= len(servers) or node.clock() >= deadline:
                 return [server[1:3] for server in sorted(servers, key=lambda server: server[0] != node.name)]
             await asyncio.sleep(WAN_ADDRESSES_S / 10)
@@ -203,15 +210,18 @@ class Linking:
 
     async def _establish(self, text: str, *, is_automatic: bool) -> LinkAttempt:
         """Use a link token. Raises BadRequest if it can never work here, and other errors if it may work later."""
-        node, token = self._node, parse_link_token(str(text))
-        name, again = token.issuer, f"run `rostra link create {node.datacenter}` in {token.issuer}"
+        node = self._node
+        token = parse_link_token(str(text))
+        name = token.issuer
+        again = f"run `rostra link create {node.datacenter}` in {token.issuer}"
         if token.cluster_id == node.cluster_id:
             raise BadRequest(f"this cluster created the link token: use it in {token.invited}")
         if token.invited != node.datacenter:
             raise BadRequest(f"the link token is for datacenter {token.invited}, not for {node.datacenter}: {again}")
         token_id, _ = await asyncio.to_thread(token_ca, token.secret)
         tables = await self.ready()
-        row, origin = tables.links.get(name), tables.link_origins.get(name)
+        row = tables.links.get(name)
+        origin = tables.link_origins.get(name)
         is_used = origin is not None and origin.token_id == token_id
         is_linked = row is not None and row.cluster_id == token.cluster_id and row.is_datacenter
         is_expired = token.expires_ms <= node.wall_ms()
@@ -267,7 +277,8 @@ class Linking:
         return await self._join(args, is_automatic=True)
 
     async def _join(self, args: WanAddress, *, is_automatic: bool) -> LinkAttempt:
-        address, server = _address(args["host"], args["port"]), None
+        address = _address(args["host"], args["port"])
+        server = None
         try:
             async with reach(*address, self._identity.client_context(), self._greeter) as server:
                 return await self._ask(server, address, str(args["replication_token"]), is_automatic)
@@ -285,7 +296,8 @@ class Linking:
             return LinkAttempt(outcome="not-ready", datacenter=server.datacenter, reason=e.message)
 
     async def _ask(self, server: AskedServer, address: tuple[str, int], token: str, is_automatic: bool) -> LinkAttempt:
-        node, name = self._node, server.datacenter
+        node = self._node
+        name = server.datacenter
         if not server.cluster_id or not node.cluster_id:
             raise NoLeader(f"{name if node.cluster_id else node.datacenter} has not formed its cluster yet")
         if server.cluster_id == node.cluster_id:
@@ -323,7 +335,8 @@ class Linking:
         sending it once the link has been connected.
         """
         tables = self._node.tables
-        primary, row = tables.primary.get(""), tables.links.get(name)
+        primary = tables.primary.get("")
+        row = tables.links.get(name)
         if is_automatic and row is not None and row.state in (ACTIVE, FAILING, CONFLICT):
             return False
         return name == (primary.datacenter if primary is not None else self._settings.primary_datacenter)
@@ -381,7 +394,8 @@ class Linking:
         node = self._node
         if request.peering_id:
             return await self.admit_peer(peer, request)
-        tables, (name, fields) = await self.ready(), self.fields(request.card)
+        tables = await self.ready()
+        name, fields = self.fields(request.card)
         if peer.join_token:
             command = UseLinkToken(peer.join_token, name, fields)
             async with self._recording:
@@ -406,7 +420,8 @@ class Linking:
         Any holder of `encrypt` can copy a site's name, cluster ID and addresses. The real site must then not report
         that it is waiting, or an operator would accept the copy.
         """
-        row, here = self._node.tables.links.get(name), self._node.datacenter
+        row = self._node.tables.links.get(name)
+        here = self._node.datacenter
         if row is not None and row.state == WAITING and not set(row.ca_pems) <= set(card["ca_pems"]):
             raise Conflict(
                 f"a request in the name of {name} is already waiting, but with another link CA. Do not accept it: run"

@@ -54,7 +54,9 @@ from rostra.wire.methods.peering import (
 log = get("link")
 
 DISABLED = "peering must be enabled to use this endpoint: set peering.enabled = true on the servers"
-META_PAIRS_MAX, META_KEY_MAX, META_VALUE_MAX = 64, 128, 512
+META_PAIRS_MAX = 64
+META_KEY_MAX = 128
+META_VALUE_MAX = 512
 #: A link token names the only datacenter that may use it. A peering token is for whoever has it.
 _ANYONE = "*"
 _LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
@@ -72,7 +74,10 @@ class Peering:
     """The handlers of peerings. Unless `is_enabled`, no peering can be made, but existing ones go on."""
 
     def __init__(self, node: ServerNode, linking: Linking, connections: LinkConnections, *, is_enabled: bool) -> None:
-        self._node, self._linking, self._connections, self._is_enabled = node, linking, connections, is_enabled
+        self._node = node
+        self._linking = linking
+        self._connections = connections
+        self._is_enabled = is_enabled
         linking.admit_peer = self._admit
         self.table = method_table(
             handle(PEERING_TOKEN, self._generate_token, _may_write),
@@ -87,7 +92,8 @@ class Peering:
         return await self._linking.ready()
 
     async def _generate_token(self, peer: Peer, args: PeeringTokenRequest, caller: Caller | None) -> str:
-        name, meta = _name(args), _meta(args["meta"])
+        name = _name(args)
+        meta = _meta(args["meta"])
         await self._ready()
         token = await self._linking.new_token(_ANYONE, TTL_MAX_MS, args["addresses"], is_peer=True)
         token_id, ca_pem = await asyncio.to_thread(token_ca, token.secret)
@@ -97,8 +103,11 @@ class Peering:
         return PeeringToken(token, await self._node.own_write(command)).encode()
 
     async def _establish(self, peer: Peer, args: GivenPeeringToken, caller: Caller | None) -> Done:
-        node, name, meta = self._node, _name(args), _meta(args["meta"])
-        tables, (token, peer_id) = await self._ready(), parse_peering_token(str(args["token"]))
+        node = self._node
+        name = _name(args)
+        meta = _meta(args["meta"])
+        tables = await self._ready()
+        token, peer_id = parse_peering_token(str(args["token"]))
         if token.cluster_id == node.cluster_id:
             raise BadRequest(f"{SAME_CLUSTER}: use the token in the other cluster")
         if token.expires_ms <= node.wall_ms():
@@ -116,19 +125,22 @@ class Peering:
 
     async def _admit(self, peer: Peer, request: LinkRequest) -> LinkReply:
         """Decide about a cluster that asks for a peering."""
-        node, tables = self._node, await self._ready()
+        node = self._node
+        tables = await self._ready()
         if not peer.join_token or not PEERING_ID.fullmatch(request.peering_id):
             raise Denied("a peering needs a peering token")
         fields = _of_peer(*self._linking.fields(request.card))
         command = UsePeeringToken(peer.join_token, fields, request.peering_id)
-        token, card = command.check(tables, node.wall_ms()), await self._connections.card()
+        token = command.check(tables, node.wall_ms())
+        card = await self._connections.card()
         if not token.used_by:
             await node.own_write(command)
             log.info("added a peering", peering=token.name, cluster=fields["cluster_id"], peer=peer.address)
         return LinkReply(ACTIVE, card_for_peer(card))
 
     async def _delete(self, peer: Peer, args: PeeringName, caller: Caller | None) -> Done:
-        node, name = self._node, text_in(args, "name", 1024)
+        node = self._node
+        name = text_in(args, "name", 1024)
         await node.barrier("default")
         if name in node.tables.peerings.rows and await node.own_write(DeletePeering(name)):
             log.info("deleted a peering", peering=name)
@@ -142,10 +154,12 @@ class Peering:
         return found
 
     def _stream(self, name: str) -> StreamStatus:
-        tables, query = self._node.tables, ImportedServices(name)
+        tables = self._node.tables
+        query = ImportedServices(name)
         if (link := tables.links.get(name)) is None or link.state not in ACCEPTED:
             return StreamStatus(imported=(), exported=(), heard_ms=0, sent_ms=0)
-        view, now_ms = View(tables), self._node.wall_ms()
+        view = View(tables)
+        now_ms = self._node.wall_ms()
         rows = filter(None, (query.row(view, key) for key in query.keys(view)))
         ages_s = self._connections.silence_s(name)
         heard_ms, sent_ms = (now_ms - int(age_s * 1000) for age_s in ages_s) if ages_s else (0, 0)

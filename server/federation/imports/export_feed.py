@@ -50,7 +50,8 @@ class _Listener:
     """Calls `changed(row key or None)` when a command invalidates one of its watch keys."""
 
     def __init__(self, node: ServerNode, changed: Callable[[Any], None]) -> None:
-        self._node, self._changed = node, changed
+        self._node = node
+        self._changed = changed
         self._watch_keys: tuple[str, ...] = ()
         self.broad_keys: tuple[str, ...] = ()
 
@@ -74,8 +75,11 @@ class ExportFeed:
     """One stream's view of what `site` imports. `wake` is set when `take` may have changes. Call `close` at the end."""
 
     def __init__(self, node: ServerNode, site: str, quota: Quota) -> None:
-        self._node, self._site, self._quota = node, site, quota
-        self.tables, self.wake = node.tables, asyncio.Event()
+        self._node = node
+        self._site = site
+        self._quota = quota
+        self.tables = node.tables
+        self.wake = asyncio.Event()
         self.wanted: set[str] = set()
         self._exported = Exported(frozenset(), False)
         self._needs: dict[str, set[Pair]] = {}  # service -> its topics, as (part, name)
@@ -137,7 +141,9 @@ class ExportFeed:
         """Return the rows that have changed since the previous call. The first call returns all rows."""
         if self._is_selection_dirty:
             await self._select()
-        names, self._dirty_services, self._dirty_wants = self._dirty_services | self._dirty_wants, set(), set()
+        names = self._dirty_services | self._dirty_wants
+        self._dirty_services = set()
+        self._dirty_wants = set()
         for name in sorted(names, key=lambda name: (name not in self._needs, name)):  # removals make room first
             await self._pause()
             self._plan(name)
@@ -204,7 +210,9 @@ class ExportFeed:
 
     async def _select(self) -> None:
         await self._pause()
-        tables, before, self._is_selection_dirty = self.tables, self._exported, False
+        tables = self.tables
+        before = self._exported
+        self._is_selection_dirty = False
         self._exported = exported_to(tables, self._site)
         self._dirty_services |= before.names ^ self._exported.names
         if before.is_all != self._exported.is_all:
@@ -225,7 +233,8 @@ class ExportFeed:
 
     def _plan(self, name: str) -> None:
         """Add and remove the topics of one service."""
-        is_exported, needs = self._is_exported(name), set[Pair]()
+        is_exported = self._is_exported(name)
+        needs = set[Pair]()
         is_listed = is_exported or name in self.wanted
         self._left_out.discard(name)
         if is_listed and name not in self._needs and len(self._needs) >= self._quota.services:
@@ -272,8 +281,11 @@ class ExportFeed:
     async def _refresh(self, key: Pair, row_keys: Collection[Any] | None) -> None:
         """Evaluate some rows of a topic, or all of them."""
         await self._pause()
-        (part, name), topic, view = key, self._topics[key], self._node.store.view()
-        queries, current = self._queries(part, name), None
+        part, name = key
+        topic = self._topics[key]
+        view = self._node.store.view()
+        queries = self._queries(part, name)
+        current = None
         if row_keys is None:
             current = dict.fromkeys(row_key for query in queries for row_key in query.keys(view))
             if part == CHAIN:
@@ -310,7 +322,8 @@ class ExportFeed:
 
     def _put(self, key: Pair, row_key: Pair, data: bytes | None) -> None:
         """Record a row's change, if it has changed. A row that does not fit into the quota is withheld."""
-        topic, place = self._topics[key], (*key, *row_key)
+        topic = self._topics[key]
+        place = (*key, *row_key)
         old = topic.sent.pop(row_key, None)
         if old is not None:
             self._rows, self._size_bytes = self._rows - 1, self._size_bytes - old[1]
@@ -320,7 +333,8 @@ class ExportFeed:
             data = None
         if data is not None:
             topic.sent[row_key] = digest_of(place, data), len(data)
-            self._rows, self._size_bytes = self._rows + 1, self._size_bytes + len(data)
+            self._rows = self._rows + 1
+            self._size_bytes = self._size_bytes + len(data)
         if topic.sent.get(row_key) != old:
             self._changes[place] = data
             self._has_freed_room |= data is None
@@ -330,11 +344,13 @@ class ExportFeed:
         return self._rows < self._quota.rows and len(data) <= room_bytes and max(map(len, row_key)) <= NAME_CHARS_MAX
 
     def _put_state(self, name: str) -> None:
-        needs, place = self._needs.get(name), (STATE, name, *STATE_KEY)
+        needs = self._needs.get(name)
+        place = (STATE, name, *STATE_KEY)
         self._incomplete.discard(name)
         if needs is None:
             if self._states.pop(name, None) is not None:
-                self._changes[place], self._has_freed_room = None, True
+                self._changes[place] = None
+                self._has_freed_room = True
             return
         state = IMPORTED if needs else NOT_EXPORTED
         if needs & self._short_topics:

@@ -52,14 +52,16 @@ class Exporter:
     """The exporter's end of all streams of imports on one server."""
 
     def __init__(self, node: ServerNode, spawn: Spawn) -> None:
-        self._node, self._spawn = node, spawn
+        self._node = node
+        self._spawn = spawn
         self._streams: dict[str, dict[ServedBytes, asyncio.Task[object]]] = {}  # by site, oldest first
         self._started: dict[str, float] = {}
         self._logged = RateLimited(log, 600.0)
 
     def serve(self, served: Served, request_id: int, arguments: Sequence[Any]) -> None:
         """Start a stream to the site at the other end of the connection. Raises BadRequest or Denied."""
-        site, quota = served.peer.link, _quota(arguments)
+        site = served.peer.link
+        quota = _quota(arguments)
         self._link(site)
         streams = self._streams.setdefault(site, {})
         for old in list(streams)[: 1 - STREAMS_MAX]:
@@ -127,7 +129,8 @@ class Exporter:
             stream.fail(e)
 
     async def _send_changes(self, stream: ServedBytes, feed: ExportFeed, link: LinkRow, quota: Quota) -> None:
-        node, withheld = self._node, 0
+        node = self._node
+        withheld = 0
         heartbeat_at = node.clock() + HEARTBEAT_S
         while not stream.cancelled:
             if feed.withheld and not withheld:
@@ -141,7 +144,8 @@ class Exporter:
                 await node.barrier("default")
                 heartbeat_at = node.clock() + HEARTBEAT_S
                 feed.retry_withheld()
-            changes, now = await self._take(stream, feed), self._link(link.name)
+            changes = await self._take(stream, feed)
+            now = self._link(link.name)
             if node.tables is not feed.tables or (now.create_index, now.grants) != (link.create_index, link.grants):
                 raise NoLeader(f"the state of {node.datacenter} or the link was replaced")
             if changes or is_heartbeat or feed.withheld != withheld:

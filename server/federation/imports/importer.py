@@ -27,10 +27,14 @@ log = get("imports")
 
 #: A link may cause this many Raft entries at once, and then this many per second. An entry counts once more for each
 #: WRITE_BYTES of its rows.
-WRITES_BURST, WRITES_PER_S, WRITE_BYTES = 1000, 50, 16 << 10
+WRITES_BURST = 1000
+WRITES_PER_S = 50
+WRITE_BYTES = 16 << 10
 #: The pause before the next stream doubles from the first value: up to the second after an interruption, and up to the
 #: third if the exporter refuses the stream or violates the protocol.
-RETRY_S, RETRY_MAX_S, STOPPED_RETRY_MAX_S = 0.05, 1.0, 30.0
+RETRY_S = 0.05
+RETRY_MAX_S = 1.0
+STOPPED_RETRY_MAX_S = 30.0
 #: Imports are recorded as stale once there has been no stream for this long, so that a reconnect writes nothing.
 STALE_AFTER_S = 2.0
 #: The minimum time between two batches, even empty ones.
@@ -54,8 +58,12 @@ class LinkImporter:
         routes_changed: Callable[[], Awaitable[None]],
         spawn: Spawn,
     ) -> None:
-        self._node, self._site, self._quota, self._spawn = node, site, quota, spawn
-        self._open_stream, self._routes_changed = open_stream, routes_changed
+        self._node = node
+        self._site = site
+        self._quota = quota
+        self._spawn = spawn
+        self._open_stream = open_stream
+        self._routes_changed = routes_changed
         self._confirmations = confirmations
         #: Set this when the wanted services have changed.
         self.wants_changed = asyncio.Event()
@@ -63,13 +71,15 @@ class LinkImporter:
         self._stream_id = ""  # "" if the next stream needs a new claim
         self._confirmed_ms, self._confirmed_at = 0, node.clock()  # when the last batch arrived
         self._backoff = Backoff(2 * RETRY_S, RETRY_MAX_S, jitter=NO_JITTER)
-        self._writes_left, self._counted_at = float(WRITES_BURST), node.clock()
+        self._writes_left = float(WRITES_BURST)
+        self._counted_at = node.clock()
         self._logged = RateLimited(log, 60.0)
 
     async def run(self) -> None:
         site = self._site
         while True:
-            is_stopped, problem = True, ""
+            is_stopped = True
+            problem = ""
             try:
                 await self._import()
             except (BadRequest, Denied, TooLarge) as e:
@@ -77,9 +87,11 @@ class LinkImporter:
                 if e.reason is Reason.UNKNOWN_AT_SITE:
                     problem = f"{site} cannot export services: upgrade its servers"
             except Lost:
-                is_stopped, problem = False, f"there is no connection to {site}"
+                is_stopped = False
+                problem = f"there is no connection to {site}"
             except RostraError as e:
-                is_stopped, problem = False, printable(e.message)
+                is_stopped = False
+                problem = printable(e.message)
             except Exception as e:  # another site's data must never stop this server
                 self._logged.err("unexpected error in imports", key=repr(e), site=site, exc_info=e)
                 problem = f"unexpected error: {printable(repr(e))}"
@@ -94,7 +106,8 @@ class LinkImporter:
                 await wait_at_most(self._backoff.next_s(), self._routes_changed())
 
     async def _import(self) -> None:
-        node, site = self._node, self._site
+        node = self._node
+        site = self._site
         with closing(self._open_stream()) as stream:
             await node.barrier("default")
             if not self._stream_id or not is_claimed(node.tables, site, self._stream_id):
@@ -119,7 +132,9 @@ class LinkImporter:
                 await receiver.send_wants()
 
     async def _store(self, batch: Batch, receiver: Receiver) -> None:
-        node, site, stream_id = self._node, self._site, self._stream_id
+        node = self._node
+        site = self._site
+        stream_id = self._stream_id
         arrived_ms = node.wall_ms()
         self._stream_id = ""  # after an error, a command may still be in flight
         for chunk in in_chunks(batch.rows, lambda row: len(row.data or b""), CHUNK_ROWS, CHUNK_DATA_BYTES):
@@ -134,7 +149,8 @@ class LinkImporter:
         await self._record_current(batch.withheld, next(iter(receiver.invalid.values()), ""))
 
     async def _record_current(self, withheld: int, invalid: str) -> None:
-        site, old = self._site, self._node.tables.import_status.get(self._site)
+        site = self._site
+        old = self._node.tables.import_status.get(self._site)
         if old is None:
             raise NoLeader(f"the link to {site} has changed")
         problem = f"{site} sent invalid rows, which were skipped: the leader's log names one" if invalid else ""
@@ -153,7 +169,8 @@ class LinkImporter:
     async def _record_stale(self, problem: str, is_stopped: bool) -> None:
         """Record why the imports are not current. The changing reasons of one outage are not all recorded."""
         await self._node.barrier("default")  # a new leader may not have applied the latest status yet
-        site, old = self._site, self._node.tables.import_status.get(self._site)
+        site = self._site
+        old = self._node.tables.import_status.get(self._site)
         if old is not None and (old.is_current or not old.problem or (is_stopped and problem != old.problem)):
             confirmed_ms = self._confirmed_ms or self._confirmations.latest_ms(old)
             await self._write(SetImportStatus(site, False, confirmed_ms, old.withheld, problem, is_stopped))
@@ -163,7 +180,8 @@ class LinkImporter:
         """Propose a command, after waiting until the link's rate of writes allows it."""
         now = self._node.clock()
         self._writes_left = min(WRITES_BURST, self._writes_left + (now - self._counted_at) * WRITES_PER_S)
-        self._writes_left, self._counted_at = self._writes_left - 1 - size_bytes / WRITE_BYTES, now
+        self._writes_left = self._writes_left - 1 - size_bytes / WRITE_BYTES
+        self._counted_at = now
         if self._writes_left < 0:
             await asyncio.sleep(-self._writes_left / WRITES_PER_S)
         await self._node.own_write(command, hold_s=2)

@@ -47,10 +47,13 @@ class Imports:
     """Both ends of imports on one server. Without links, its task only waits."""
 
     def __init__(self, node: ServerNode, connections: LinkConnections, spawn: Spawn, directory: Path | None) -> None:
-        self._node, self._connections, self._spawn = node, connections, spawn
+        self._node = node
+        self._connections = connections
+        self._spawn = spawn
         self.quota = Quota()
         self.confirmations = Confirmations(node, directory)
-        self.exporter, self.wants = Exporter(node, spawn), Wants(node)
+        self.exporter = Exporter(node, spawn)
+        self.wants = Wants(node)
         self._running: dict[str, _Running] = {}
         self._changed = asyncio.Event()
         node.subscribe(self._on_effects)
@@ -115,7 +118,8 @@ class Imports:
                 self.confirmations.note(status, node.wall_ms() - contact_ms)
 
     def _follow_links(self) -> None:
-        node, tables = self._node, self._node.tables
+        node = self._node
+        tables = self._node.tables
         links = tables.links.rows.values() if node.is_leader else ()
         accepted = {link.name: link.create_index for link in links if link.state in ACCEPTED}
         for site, running in list(self._running.items()):

@@ -32,7 +32,8 @@ HEARTBEAT_S = 2.0
 #: A stream is given up if an expected message does not arrive within this time.
 SILENCE_S = 15.0
 #: The size at which a "rows" message or a command is full. A larger row is sent alone.
-CHUNK_ROWS, CHUNK_DATA_BYTES = 128, 48 << 10
+CHUNK_ROWS = 128
+CHUNK_DATA_BYTES = 48 << 10
 ROW_BYTES_MAX = 128 << 10
 #: The limit of a service's name, and of each part of a row's key.
 NAME_CHARS_MAX = 256

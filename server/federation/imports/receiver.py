@@ -27,7 +27,8 @@ from rostra.wire.rpc import CHUNK_BYTES, ByteStream
 #: Larger messages are validated in a thread, because decoding entries is slow.
 INLINE_BYTES_MAX = 4096
 #: The limits on the messages of one batch, and on the invalid rows that a stream remembers for its status.
-MESSAGES_MAX, INVALID_MAX = 8192, 64
+MESSAGES_MAX = 8192
+INVALID_MAX = 64
 #: The names in one "want" message. A character takes at most four bytes.
 _NAMES_AT_ONCE = CHUNK_BYTES // (4 * NAME_CHARS_MAX + 64)
 
@@ -43,7 +44,10 @@ class Receiver:
     """Reads one stream. Raises BadRequest for malformed messages, TooLarge beyond the quota, and else RostraError."""
 
     def __init__(self, site: str, stream: ByteStream, tables: Tables, quota: Quota) -> None:
-        self._site, self._stream, self._tables, self._quota = site, stream, tables, quota
+        self._site = site
+        self._stream = stream
+        self._tables = tables
+        self._quota = quota
         self._messages = messages_of(site, stream.next)
         self._offered: dict[int, Place] = {}  # the stored rows by digest, until the first batch is complete
         self._wanted: set[str] = set()  # as the exporter knows them
@@ -65,7 +69,9 @@ class Receiver:
     async def send_wants(self) -> None:
         """Tell the exporter how the wanted services have changed since the previous call."""
         before, self._wanted = self._wanted, set(self._tables.wanted_of.get(self._site, ()))
-        added, removed, step = sorted(self._wanted - before), sorted(before - self._wanted), _NAMES_AT_ONCE
+        added = sorted(self._wanted - before)
+        removed = sorted(before - self._wanted)
+        step = _NAMES_AT_ONCE
         await self._send(pack(("want", (), removed[at : at + step])) for at in range(0, len(removed), step))
         await self._send(pack(("want", added[at : at + step], ())) for at in range(0, len(added), step))
 
@@ -76,7 +82,8 @@ class Receiver:
 
     async def next_batch(self) -> Batch:
         rows: dict[Place, Received] = {}
-        quota, began_bytes = self._quota, self._messages.received_bytes
+        quota = self._quota
+        began_bytes = self._messages.received_bytes
         places_max = 2 * (quota.rows + quota.services)  # every row may be replaced by another
         for _ in range(MESSAGES_MAX):
             match await self._messages.next(SILENCE_S):
@@ -98,7 +105,8 @@ class Receiver:
 
     async def _differences(self, rows: Iterable[Received]) -> list[Received]:
         """Return the rows that differ from the stored ones. Raises TooLarge if storing them would exceed the quota."""
-        site, tables = self._site, self._tables
+        site = self._site
+        tables = self._tables
         changed: list[Received] = []
         deleted: list[Received] = []
         usage = Counter({what: tables.import_usage[site, what] for what in ("services", "rows", "bytes")})

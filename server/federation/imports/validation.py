@@ -123,7 +123,8 @@ def _instance(place: Place, node_fields: Any, service_fields: Any, status: objec
         require(all(type(p["name"]) is str and type(p["port"]) is int for p in ports), "a named port is invalid")
         service_fields["proxy"] = {"destination_service_name": destination}
         service_fields["proxy"] |= {"local_service_ports": ports} if ports else {}
-    node, service = decode_row(NodeRow, node_fields, "node"), decode_row(ServiceRow, service_fields, "service")
+    node = decode_row(NodeRow, node_fields, "node")
+    service = decode_row(ServiceRow, service_fields, "service")
     require(None not in (*node_fields.values(), *service_fields.values()), "a field is null")
     require(all(place[2:]) and (node.name, service.id) == place[2:] and service.node == node.name, "it has another key")
     require(_belongs(part, name, service), "it is not an instance of this service")

@@ -41,7 +41,8 @@ class Wants:
 
     async def expire(self) -> None:
         """Remove the services that no agent has asked for lately. Call this on the leader. Raises RostraError."""
-        node, now = self._node, self._node.clock()
+        node = self._node
+        now = self._node.clock()
         if now - self._swept_at < SWEEP_EVERY_S:
             return
         self._swept_at = now
@@ -56,8 +57,10 @@ class Wants:
         await self._node.forwarder.call(IMPORTS_WANT, args, caller, record, timeout_s=5.0)
 
     async def _record(self, site: str, services: Sequence[str]) -> None:
-        node, tables = self._node, self._node.tables
-        link, names = tables.links.get(site), {name.lower() for name in services}
+        node = self._node
+        tables = self._node.tables
+        link = tables.links.get(site)
+        names = {name.lower() for name in services}
         if link is not None and link.is_peer:
             return  # a peer sends what it exports
         if link is None or not link.is_datacenter:

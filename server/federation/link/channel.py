@@ -39,7 +39,8 @@ UNANSWERED_BEATS = 120
 #: have queued behind a large transfer.
 CONTROL_FRAMES_MAX = 2 * UNANSWERED_BEATS + 64
 #: The cards that the other end may send at once, and then per beat. They cost more than other frames.
-CARDS_BURST, CARDS_PER_BEAT = UNANSWERED_BEATS + 8, 4
+CARDS_BURST = UNANSWERED_BEATS + 8
+CARDS_PER_BEAT = 4
 #: The limit of a response frame: a chunk of rows that ends with the largest possible row.
 RESPONSE_BYTES_MAX = INSTANCE_BYTES_MAX + 2 * CHUNK_BYTES
 #: The round trip time is the lowest of this many samples, which leaves out time spent in queues.
@@ -84,7 +85,10 @@ class Channel:
         is_client: bool,
         has_dialled: bool,
     ) -> None:
-        self._owner, self.connection, self.peer, self.has_dialled = owner, connection, peer, has_dialled
+        self._owner = owner
+        self.connection = connection
+        self.peer = peer
+        self.has_dialled = has_dialled
         self.client = LinkClient(connection, hello) if is_client else None
         self._end = self.client or Served(connection, self._serve, peer, unforeseen=owner.unforeseen)
         self.card = b""  # the other site's, as this connection last carried it
@@ -100,7 +104,8 @@ class Channel:
         self._timer = asyncio.get_running_loop().call_later(BEAT_S, self._tick)
         connection.turns = get_scheduler(LINKS)
         connection.raise_bound(RESPONSE_BYTES_MAX if is_client else PEER_FRAME_BYTES_MAX)
-        connection.on_frame, connection.on_lost = self._on_frame, self._on_lost
+        connection.on_frame = self._on_frame
+        connection.on_lost = self._on_lost
 
     @property
     def served(self) -> Served | None:
@@ -129,7 +134,8 @@ class Channel:
 
     def _tick(self) -> None:
         self._timer = asyncio.get_running_loop().call_later(BEAT_S, self._tick)
-        is_heard, self._heard_at = self.connection.heard_at != self._heard_at, self.connection.heard_at
+        is_heard = self.connection.heard_at != self._heard_at
+        self._heard_at = self.connection.heard_at
         self._silent_beats = 0 if is_heard and self.card else self._silent_beats + 1
         self._control_frames, self._cards_left = 0, min(CARDS_BURST, self._cards_left + CARDS_PER_BEAT)
         if self._silent_beats >= SILENT_BEATS:
@@ -189,7 +195,8 @@ class Channel:
         if is_first and not self.has_dialled:
             self.beat()
         if card is not None or is_current != self.is_current:
-            self.card, self.is_current = card or self.card, is_current
+            self.card = card or self.card
+            self.is_current = is_current
             self._owner.channel_changed()
 
     def _card_problem(self, card: bytes) -> str:

@@ -42,7 +42,8 @@ log = get("link")
 #: While there are links, their tasks and their status are checked this often, besides after each change.
 CHECK_S = 0.5
 #: How long a server holds another server's request for its view, and the pause after such a request has failed.
-VIEW_WAIT_S, VIEW_RETRY_S = 5.0, 0.1
+VIEW_WAIT_S = 5.0
+VIEW_RETRY_S = 0.1
 _EFFECTS = frozenset(
     ("link-changed", "link-identity-changed", "primary-changed", "trust-changed", "adopted", "replaced")
 )
@@ -52,7 +53,8 @@ class LinkConnections:
     """The connections of this server to all linked sites."""
 
     def __init__(self, node: ServerNode, settings: ServerSettings, spawn: Spawn) -> None:
-        self._node, self._spawn = node, spawn
+        self._node = node
+        self._spawn = spawn
         #: The verbs that other sites may call. `served.peer.link` is the other datacenter. They are served in the state
         #: `conflict` too, and whatever the link's grants are.
         self.verbs: dict[str, Verb] = {"ping": _ping}
@@ -60,7 +62,8 @@ class LinkConnections:
         #: called twice a second per connection, so it must be cheap.
         self.card_keys: dict[str, Callable[[str], object]] = {}
         #: The keys of `verbs` and of `card_keys` that apply to peers too. No other is served, sent or received.
-        self.peer_verbs, self.peer_card_keys = {"ping", "dc"}, set[str]()
+        self.peer_verbs = {"ping", "dc"}
+        self.peer_card_keys = set[str]()
         self._federates_through_gateways = settings.links_through_gateways
         self.card_keys[GATEWAYS_ONLY] = self._prefers_gateways
         self.peer_card_keys.add(GATEWAYS_ONLY)
@@ -81,7 +84,8 @@ class LinkConnections:
             self.peer_card_keys,
         )
         self._changed = Signal()
-        self._state_changed, self._record_due = asyncio.Event(), asyncio.Event()
+        self._state_changed = asyncio.Event()
+        self._record_due = asyncio.Event()
         self._logged = RateLimited(log, 60.0)
         self.table = method_table(handle(LINK_VIEW, self._view, by_node_key))
         self.tasks = {"link connections": self._keep_links, "link status": self._keep_records}
@@ -184,7 +188,8 @@ class LinkConnections:
     async def _keep_links(self) -> None:
         try:
             while True:
-                raft, has_rows = self._node.raft, bool(self._node.tables.links.rows)
+                raft = self._node.raft
+                has_rows = bool(self._node.tables.links.rows)
                 members = {member.id for member in raft.members} if raft is not None else set()
                 is_member = self._node.node_id in members  # a removed server no longer speaks for this site
                 self._follow_rows(self._node.tables.links.rows if is_member and self._site.has_ca else {})
@@ -243,7 +248,8 @@ class LinkConnections:
 
     async def _follow_view(self, link: LiveLink, server_id: str) -> None:
         while True:
-            peer, version = self._node.peer(server_id), -1
+            peer = self._node.peer(server_id)
+            version = -1
             try:
                 while peer is not None:
                     view = await LINK_VIEW.call(peer, {"datacenter": link.name, "version": version})
@@ -292,9 +298,12 @@ class LinkConnections:
     # -- cards --------------------------------------------------------------------------------------------------
 
     def _packed_card(self, datacenter: str) -> bytes:
-        card, keys, row = self._site.card(), self.card_keys, self._node.tables.links.get(datacenter)
+        card = self._site.card()
+        keys = self.card_keys
+        row = self._node.tables.links.get(datacenter)
         if row is None or row.is_peer:
-            card, keys = card_for_peer(card), {key: keys[key] for key in keys if key in self.peer_card_keys}
+            card = card_for_peer(card)
+            keys = {key: keys[key] for key in keys if key in self.peer_card_keys}
         try:
             packed = pack({**{key: value(datacenter) for key, value in keys.items()}, **card})
             if len(packed) > CARD_BYTES_MAX:

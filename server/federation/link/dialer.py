@@ -20,7 +20,8 @@ from rostra.server.state.link import ESTABLISHING, LinkRow
 from rostra.wire.errors import NoLeader
 
 #: The first and the longest pause between rounds of attempts.
-RETRY_S, RETRY_MAX_S = 0.05, 2.0
+RETRY_S = 0.05
+RETRY_MAX_S = 2.0
 #: The pause while the other site's connections serve this server, although its own attempts fail.
 ONE_WAY_RETRY_S = 30.0
 #: A connection that lasted this long resets the backoff.
@@ -60,14 +61,16 @@ class Dialer:
                 if self._node.clock() - began >= STEADY_S:
                     delays.reset()
             elif link.client is not None:
-                targets, until = self._targets(), self._node.clock() + ONE_WAY_RETRY_S
+                targets = self._targets()
+                until = self._node.clock() + ONE_WAY_RETRY_S
                 while link.client is not None and targets == self._targets() and self._node.clock() < until:
                     await link.signal.wait(until - self._node.clock())
             await asyncio.sleep(delays.next_s())
 
     def _targets(self) -> list[tuple[str, int]]:
         """List the addresses to try. Each server of this site starts with another one, which spreads the load."""
-        row, raft = self._link.row, self._node.raft
+        row = self._link.row
+        raft = self._node.raft
         names = sorted(member.name for member in raft.members) if raft is not None else []
         position = names.index(self._node.name) if self._node.name in names else 0
         servers = _rotated([(host, port) for _, host, port, _ in row.servers], position)
@@ -82,7 +85,8 @@ class Dialer:
 
     async def _round(self) -> _Pair | None:
         """Try each address once, and return the pair of connections to the first server that accepts."""
-        link, errors = self._link, list[NoLeader]()
+        link = self._link
+        errors = list[NoLeader]()
         if link.row.gateways:
             if pair := await self._race(errors):
                 return pair
@@ -126,7 +130,8 @@ class Dialer:
 
     async def _attempt(self, target: tuple[str, int], errors: list[NoLeader]) -> _Pair | None:
         """Dial one address. After a failure, add the error to `errors` and return None."""
-        link, row = self._link, self._link.row
+        link = self._link
+        row = self._link.row
         try:
             return await self._pair(target)
         except NoLeader as e:
@@ -158,7 +163,8 @@ class Dialer:
         while not any(channel.reason for channel in pair):
             if not was_current and not pair[0].is_current and (better := await self._with_leader()):
                 _close(pair, "moved to a server that has a leader")
-                pair, was_current = better, True
+                pair = better
+                was_current = True
             elif not any(channel.reason for channel in pair):
                 was_current = pair[0].is_current or not pair[0].card
                 await self._link.channel_ended.wait(LEADERLESS_S)

@@ -81,7 +81,10 @@ class LinkHandshakes:
     """Dials and accepts the connections of the links in `links`, and adds them to their link as channels."""
 
     def __init__(self, node: ServerNode, site: OwnSite, links: Mapping[str, LiveLink], version: str) -> None:
-        self._node, self._site, self._links, self._version = node, site, links, version
+        self._node = node
+        self._site = site
+        self._links = links
+        self._version = version
         self.connect: Connect = _connect
         #: Serves every request on a connection of COMPARE_PROTOCOL. `Federation` sets it.
         self.serve_comparison: Verb
@@ -104,7 +107,8 @@ class LinkHandshakes:
 
     async def dial(self, link: LiveLink, host: str, port: int, *, reverse: bool, needs_leader: bool = False) -> Channel:
         """Open a connection. Raises Refused, or NoLeader if the server is unreachable or lacks a needed leader."""
-        row, address = link.row, host_port(host, port)
+        row = link.row
+        address = host_port(host, port)
         connection = FrameConnection(frame_bytes_max=HELLO_BYTES_MAX)
         first = connection.first_frame()
         try:
@@ -170,7 +174,8 @@ class LinkHandshakes:
         """Serve a connection whose certificate is of the CA that `row` pins."""
         if message.get("protocol") not in (("link",) if row.is_peer else ("link", COMPARE_PROTOCOL)):
             raise BadRequest("a link certificate can only be used for a link")
-        link, is_ours = self._links.get(row.name), message.get("to") == self._node.cluster_id
+        link = self._links.get(row.name)
+        is_ours = message.get("to") == self._node.cluster_id
         if not is_ours:
             self._refuse(connection, "other-cluster")
         elif row.state not in ACCEPTED:
@@ -208,7 +213,8 @@ class LinkHandshakes:
 
     async def _refuse_unknown(self, connection: FrameConnection, peer: Peer, message: dict[str, object]) -> None:
         """Tell an unauthenticated site that it has no link here, once the leader has confirmed that."""
-        datacenter, cluster_id = text_in(message, "datacenter", 64), text_in(message, "cluster", 64)
+        datacenter = text_in(message, "datacenter", 64)
+        cluster_id = text_in(message, "cluster", 64)
         try:
             async with asyncio.timeout(CONFIRM_S):
                 await self._node.barrier("default")
@@ -250,7 +256,9 @@ def _identified(peer: Peer, datacenter: str, message: dict[str, object]) -> Peer
     """Describe a server of another site. Neither its name nor its key hash can be mistaken for a local node's."""
     name = message.get("name")
     peer.name = f"{name if isinstance(name, str) and is_node_name(name) else 'unnamed'}@{datacenter}"
-    peer.role, peer.link, peer.key_hash = "link", datacenter, f"link:{datacenter}"
+    peer.role = "link"
+    peer.link = datacenter
+    peer.key_hash = f"link:{datacenter}"
     peer.level, peer.version = level_in(message), version_in(message)
     return peer
 

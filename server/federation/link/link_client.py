@@ -18,7 +18,8 @@ OPEN_MAX = 8192
 QUEUED_CHUNKS_MAX = 2 * CREDIT_CHUNKS + 2
 #: A watch sends each update whole, whatever its credit. So the rows that wait to be consumed are limited in bytes, over
 #: all streams of the connection. A chunk counts as at least `_CHUNK_BYTES_MIN`.
-QUEUED_ROW_BYTES_MAX, _CHUNK_BYTES_MIN = 64 << 20, 1 << 10
+QUEUED_ROW_BYTES_MAX = 64 << 20
+_CHUNK_BYTES_MIN = 1 << 10
 #: The frames that may still arrive for a stream after it was cancelled.
 STRAYS_OF_A_STREAM = 1024
 ERROR_CHARS_MAX = 4096
@@ -73,16 +74,20 @@ class LinkClient(RpcClient):
         stream = self.streams.get(request_id)
         is_bytes = isinstance(stream, ByteStream)
         if kind == "ok":
-            is_valid, is_expected = len(rest) == 1, True
+            is_valid = len(rest) == 1
+            is_expected = True
         elif kind == "err":
             is_valid = types in ([str, str], [str, str, str])
             is_expected = True
         elif kind == "rows":
-            is_valid, is_expected = len(rest) == 5 and types[:2] == [int, int], stream is not None and not is_bytes
+            is_valid = len(rest) == 5 and types[:2] == [int, int]
+            is_expected = stream is not None and not is_bytes
         elif kind == "bytes":
-            is_valid, is_expected = types == [bytes] and len(rest[0]) <= CHUNK_BYTES, is_bytes
+            is_valid = types == [bytes] and len(rest[0]) <= CHUNK_BYTES
+            is_expected = is_bytes
         elif kind == "credit":
-            is_valid, is_expected = types == [int] and rest[0] > 0, is_bytes
+            is_valid = types == [int] and rest[0] > 0
+            is_expected = is_bytes
         else:
             raise ValueError("an unknown kind of frame")
         if not is_valid:

@@ -12,15 +12,18 @@ log = get("link")
 #: A link is failing once no server of this site has had a connection for this long.
 FAILING_AFTER_S = 5.0
 #: The reason of a link that stays failing is updated at most this often. So is the round trip time.
-REASON_EVERY_S, RTT_EVERY_S = 10.0, 30.0
+REASON_EVERY_S = 10.0
+RTT_EVERY_S = 30.0
 #: The interval of the reason for a link that is being made, for which an operator is waiting.
 FIRST_REASON_EVERY_S = 0.5
 #: A lower round trip time is recorded sooner, because the first sample of a connection is often too high.
 LOWER_RTT_EVERY_S = 2.0
 #: The round trip time is updated if it changes by both this share and this many microseconds.
-RTT_SHARE, RTT_STEP_US = 0.25, 5000
+RTT_SHARE = 0.25
+RTT_STEP_US = 5000
 #: A link may cause this many writes at once, and then one per interval, whatever the other site announces.
-WRITES_BURST, WRITE_EVERY_S = 20, 5.0
+WRITES_BURST = 20
+WRITE_EVERY_S = 5.0
 #: This many gateways are remembered after the other site has withdrawn them. Gateways deregister one by one when a site
 #: shuts down, and the link must find whichever returns first.
 WITHDRAWN_GATEWAYS_MAX = 3
@@ -30,13 +33,16 @@ class LinkStatus:
     """Compares one link with its row, and writes the difference."""
 
     def __init__(self, node: ServerNode, link: LiveLink) -> None:
-        self._node, self._link = node, link
-        self._writes_left, self._counted_at = float(WRITES_BURST), node.clock()
+        self._node = node
+        self._link = link
+        self._writes_left = float(WRITES_BURST)
+        self._counted_at = node.clock()
         self._reason_at = self._rtt_at = float("-inf")
 
     async def record(self) -> None:
         """Write what has changed, if anything. Call this on the leader. Raises RostraError."""
-        row, now = self._node.tables.links.get(self._link.name), self._node.clock()
+        row = self._node.tables.links.get(self._link.name)
+        now = self._node.clock()
         self._writes_left = min(WRITES_BURST, self._writes_left + (now - self._counted_at) / WRITE_EVERY_S)
         self._counted_at = now
         if row != self._link.row or row is None or self._writes_left < 1:
@@ -58,7 +64,8 @@ class LinkStatus:
             log.warn("link is not active", datacenter=row.name, state=wanted["state"], reason=wanted["reason"])
 
     def _connected(self, row: LinkRow, now: float) -> dict[str, object]:
-        link, rtt_s = self._link, self._link.rtt_s
+        link = self._link
+        rtt_s = self._link.rtt_s
         if rtt_s is None or link.card is None:
             return {}
         reason = link.conflict or self._mesh_problem(row.name)
@@ -77,7 +84,8 @@ class LinkStatus:
 
     def _mesh_problem(self, name: str) -> str:
         """Return why the mesh does not fully work across a link that is connected, or ""."""
-        report, imports = self._node.tables.site_reports.get(name), self._node.tables.import_status.get(name)
+        report = self._node.tables.site_reports.get(name)
+        imports = self._node.tables.import_status.get(name)
         if report is not None and report.refusal:
             return report.refusal
         return imports.problem if imports is not None and (imports.is_current or imports.is_stopped) else ""

@@ -65,8 +65,10 @@ class LiveLink:
     """One accepted link on this server."""
 
     def __init__(self, node: ServerNode, row: LinkRow, hooks: LinkHooks) -> None:
-        self._node, self._hooks = node, hooks
-        self.name, self.row = row.name, row
+        self._node = node
+        self._hooks = hooks
+        self.name = row.name
+        self.row = row
         self.channels: list[Channel] = []  # oldest first
         #: The views of the other servers of this site, by server ID.
         self.views: dict[str, LinkView] = {}
@@ -187,7 +189,8 @@ class LiveLink:
             self.signal.fire()
         if routes != self._routes:
             self._hooks.changed()
-        self._own_view, self._routes = own_view, routes
+        self._own_view = own_view
+        self._routes = routes
         if is_new_card and self.card is not None:
             self._hooks.on_card(self.name, self.card)
 

@@ -21,7 +21,8 @@ class OwnSite:
     """This site as other sites see it. `wan_address` is this server's, or "" if it has no separate one."""
 
     def __init__(self, node: ServerNode, wan_address: str) -> None:
-        self._node, self._wan_address = node, wan_address
+        self._node = node
+        self._wan_address = wan_address
         self._lineage: tuple[str, ...] = ()
         self._credentials_pem = ""
         self._contexts: dict[tuple[tuple[str, ...], bool], ssl.SSLContext] = {}
@@ -33,7 +34,8 @@ class OwnSite:
     def card(self) -> SiteCard:
         """Return this site's card. The link CA must exist."""
         tables = self._node.tables
-        cluster, primary = tables.cluster.rows[""], tables.primary.get("") or PrimaryRow("")
+        cluster = tables.cluster.rows[""]
+        primary = tables.primary.get("") or PrimaryRow("")
         return {
             "cluster_id": cluster.cluster_id,
             "datacenter": cluster.datacenter,
@@ -47,7 +49,8 @@ class OwnSite:
         }
 
     def _servers(self) -> tuple[LinkServer, ...]:
-        tables, raft = self._node.tables, self._node.raft
+        tables = self._node.tables
+        raft = self._node.raft
         servers = []
         for server in raft.members if raft is not None else ():
             member = tables.members.get(server.name)
@@ -61,7 +64,8 @@ class OwnSite:
         lineage = tables.link_ca.rows[""].lineage
         if lineage != self._lineage or len(self._contexts) > 4 * LINKS_MAX:
             self._credentials_pem = issue_link_certificate(lineage, tables.secrets.rows[LINK_CA_KEY])
-            self._lineage, self._contexts = lineage, {}
+            self._lineage = lineage
+            self._contexts = {}
         key = pinned, is_server
         if key not in self._contexts:
             self._contexts[key] = link_context(self._credentials_pem, pinned, is_server=is_server)

@@ -41,12 +41,16 @@ class Follows:
         succession: Succession,
         peers: Peers,
     ) -> None:
-        self._node, self._connections, self._replication = node, connections, replication
-        self._succession, self._peers = succession, peers
+        self._node = node
+        self._connections = connections
+        self._replication = replication
+        self._succession = succession
+        self._peers = peers
         self.table = method_table(handle(PRIMARY_FOLLOW, self._follow, operator_and_acl_write))
 
     async def _follow(self, peer: Peer, args: FollowRequest, caller: Caller | None) -> Following:
-        node, name = self._node, text_in(args, "datacenter", DATACENTER_CHARS_MAX)
+        node = self._node
+        name = text_in(args, "datacenter", DATACENTER_CHARS_MAX)
         await node.barrier("default")
         if name == node.datacenter:
             raise BadRequest(f"{name} is this datacenter; to make it the primary, run `rostra link promote`")

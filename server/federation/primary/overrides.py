@@ -67,7 +67,8 @@ class Overrides:
     """The local overrides of this site, and those that its followers offer."""
 
     def __init__(self, node: ServerNode, connections: LinkConnections, follower: Follower) -> None:
-        self._node, self._follower = node, follower
+        self._node = node
+        self._follower = follower
         self._offers: dict[str, tuple[Offer, ...]] = {}  # by datacenter, from its latest card
         self._is_due = asyncio.Event()
         self._logged = RateLimited(log, 60.0)

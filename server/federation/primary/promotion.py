@@ -45,7 +45,8 @@ from rostra.wire.methods.replication import REPLICATION_CATCH_UP, REPLICATION_ST
 log = get("link")
 
 #: How long a follower tries to catch up for a handover, and how long its primary suspends writes after each request.
-CATCH_UP_S, SUSPEND_S = 8.0, 4.0
+CATCH_UP_S = 8.0
+SUSPEND_S = 4.0
 POLL_S = 0.02
 
 
@@ -61,7 +62,10 @@ class Promotions:
         replication: Replication,
         authorizers: TokenAuthorizers | None,
     ) -> None:
-        self._node, self._connections, self._router, self._outbound = node, connections, router, outbound
+        self._node = node
+        self._connections = connections
+        self._router = router
+        self._outbound = outbound
         self._replication = replication
         self._follower = replication.follower
         self._authorizers = authorizers
@@ -77,9 +81,12 @@ class Promotions:
     # -- at the follower ----------------------------------------------------------------------------------------
 
     async def _promote(self, peer: Peer, args: PromoteRequest, caller: Caller | None) -> Promotion:
-        node, caller, force = self._node, caller or ANONYMOUS, args["force"] is True
+        node = self._node
+        caller = caller or ANONYMOUS
+        force = args["force"] is True
         await node.barrier("default")
-        previous, own = node.named_primary, node.tables.primary.get("")
+        previous = node.named_primary
+        own = node.tables.primary.get("")
         if not previous:
             raise Conflict(f"{node.datacenter} follows no other datacenter, so it is already its own primary")
         reply: Promotion = {"done": False, "handed_over": False, "previous": previous, "epoch": 0, "warnings": ()}
@@ -108,7 +115,8 @@ class Promotions:
         log.warn(
             "this datacenter is now the primary", previous=previous, epoch=new.epoch, handed_over=reply["handed_over"]
         )
-        reply["done"], reply["epoch"] = True, new.epoch
+        reply["done"] = True
+        reply["epoch"] = new.epoch
         if not reply["handed_over"]:
             reply["warnings"] = [*reply["warnings"], *await self._announce(new, previous, survey.switching, caller)]
         return reply
@@ -136,7 +144,8 @@ class Promotions:
 
     async def _request_handover(self, own: PrimaryRow, caller: Caller) -> str:
         """Have the primary step down. Return "" if it has, or else why not. Raises Denied if it refuses the caller."""
-        node, primary = self._node, own.datacenter
+        node = self._node
+        primary = own.datacenter
         deadline = node.clock() + CATCH_UP_S
         try:
             while True:
@@ -192,7 +201,8 @@ class Promotions:
     async def _own_position(self) -> Position:
         await self._node.barrier("default")
         tables = self._node.tables
-        own, row = tables.primary.get("") or PrimaryRow(""), tables.replication.get("")
+        own = tables.primary.get("") or PrimaryRow("")
+        row = tables.replication.get("")
         index = row.primary_index if row is not None and row.primary == own else 0
         digest = (await Buckets.of(copy_rows(tables), 1)).digests()
         return {"primary": own.datacenter, "epoch": own.epoch, "index": index, "digest": digest}
@@ -207,7 +217,8 @@ class Promotions:
                 f"only a secondary of {node.datacenter} can ask it to hand over: use `rostra link promote` there"
             )
         self._check_global(caller or ANONYMOUS)
-        federation_id, epoch = text_in(args, "federation_id", 64), index_in(args["epoch"])
+        federation_id = text_in(args, "federation_id", 64)
+        epoch = index_in(args["epoch"])
         stored = index_in(args["index"])
         await node.barrier("default")
         if node.tables.primary.get("") == (link.name, federation_id, epoch + 1):

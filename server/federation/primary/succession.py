@@ -104,7 +104,9 @@ class Succession:
     def __init__(
         self, node: ServerNode, connections: LinkConnections, replication: Replication, *, has_acls: bool
     ) -> None:
-        self._node, self._connections, self._has_acls = node, connections, has_acls
+        self._node = node
+        self._connections = connections
+        self._has_acls = has_acls
         self._replication = replication
         self._refused: tuple[PrimaryRow, float] | None = None  # a successor with older data, and when it was compared
         self._is_due = asyncio.Event()
@@ -146,7 +148,8 @@ class Succession:
             self._older_since = self._node.clock()
         if new is None or (self._older_since is not None and self._node.clock() - self._older_since < GO_BACK_S):
             return
-        link, card = self._node.tables.links.get(own.datacenter), self._connections.received_card(own.datacenter)
+        link = self._node.tables.links.get(own.datacenter)
+        card = self._connections.received_card(own.datacenter)
         has_stepped_down = card is not None and card["primary"] not in ("", own.datacenter)
         is_reachable = link is not None and link.state in (ACTIVE, CONFLICT)
         if is_reachable and not has_stepped_down and not self._replication.follower.status()["is_ahead"]:

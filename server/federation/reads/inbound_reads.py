@@ -39,15 +39,19 @@ STREAMS_MAX = 6144
 #: No read or watch starts while this much is waiting to be sent on its connection.
 QUEUED_BYTES_MAX = 16 << 20
 #: The first credit of a stream while the link is quiet. With the usual one, every 800 rows would take a round trip.
-WINDOW_CHUNKS, _QUIET_BYTES = 64, 1 << 20
-_WIDENED_MAX, _WIDENED_WITHIN_S = 4, 0.1
+WINDOW_CHUNKS = 64
+_QUIET_BYTES = 1 << 20
+_WIDENED_MAX = 4
+_WIDENED_WITHIN_S = 0.1
 
 
 class InboundReads:
     """The verbs "read" and "watch" of `Inbound`."""
 
     def __init__(self, node: ServerNode, spawn: Spawn, *, mesh_enabled: bool) -> None:
-        self._node, self._spawn, self._mesh_enabled = node, spawn, mesh_enabled
+        self._node = node
+        self._spawn = spawn
+        self._mesh_enabled = mesh_enabled
         self._connections: dict[str, WeakSet[Served]] = {}
         self._widened_at = deque([-math.inf] * _WIDENED_MAX, maxlen=_WIDENED_MAX)
         #: Validators are valid only in this process. An equal index elsewhere could belong to another history, as after
@@ -56,7 +60,8 @@ class InboundReads:
 
     def read(self, served: Served, request_id: int, sender: str, arguments: Sequence[Any]) -> None:
         kind, args, packed, mode, validator, *_ = arguments
-        query, caller = self._admit(served, sender, kind, args), read_caller(packed)
+        query = self._admit(served, sender, kind, args)
+        caller = read_caller(packed)
         if mode not in MODES:
             raise BadRequest(f"unknown consistency mode {str(mode)[:64]!r}")
         self._node.counts["reads"] += 1
@@ -65,7 +70,9 @@ class InboundReads:
 
     def watch(self, served: Served, request_id: int, sender: str, arguments: Sequence[Any]) -> None:
         kind, args, packed, seen, marks, *_ = arguments
-        query, caller, min_index = self._admit(served, sender, kind, args), read_caller(packed), index_in(seen)
+        query = self._admit(served, sender, kind, args)
+        caller = read_caller(packed)
+        min_index = index_in(seen)
         offer = self._node.watches.answers.offered(marks, f"link {sender}")
         self._node.counts["watches_opened"] += 1
         stream = served.open_stream(request_id)
@@ -129,7 +136,8 @@ class InboundReads:
 
     def _widen(self, stream: ServedStream) -> None:
         """Raise the stream's first credit, unless much is queued or a few other streams got that just now."""
-        now, widened = self._node.clock(), self._widened_at
+        now = self._node.clock()
+        widened = self._widened_at
         if stream.served.connection.queued_bytes < _QUIET_BYTES and now - widened[0] > _WIDENED_WITHIN_S:
             widened.append(now)
             stream.credit = WINDOW_CHUNKS

@@ -21,11 +21,13 @@ from rostra.wire.errors import NoLeader, Timeout
 log = get("link.reads")
 
 #: The limits on the results in memory, per link. The least recently used ones are dropped first.
-BYTES_MAX, RESULTS_MAX = 64 << 20, 8192
+BYTES_MAX = 64 << 20
+RESULTS_MAX = 8192
 #: The queries whose results are kept on disk. They hold no KV data, sessions or ACLs.
 ON_DISK = ("catalog.", "health.", "gateway.instances", "query.run")
 #: The delay before the first write after a quiet time, and the pause between two batches of writes.
-WRITE_AFTER_S, WRITE_EVERY_S = 0.5, 5.0
+WRITE_AFTER_S = 0.5
+WRITE_EVERY_S = 5.0
 #: An unchanged result is written again after this time. After a crash, its age is overstated by at most this much.
 REWRITE_MS = 300_000
 
@@ -87,10 +89,12 @@ class LastKnown:
             result.was_known |= old.result.was_known
             if old.result.index > result.index and old.result.confirmed_ms > result.confirmed_ms:
                 return  # an overlapping read was faster
-        written, edition = old.written if old is not None else None, _edition(result)
+        written = old.written if old is not None else None
+        edition = _edition(result)
         is_due = written is None or written[:3] != edition[:3] or edition[3] - written[3] > REWRITE_MS
         if (is_due or (is_final and written != edition)) and self._files is not None and _is_for_disk(asked):
-            self._unwritten[asked.link, asked.key], written = result, edition
+            self._unwritten[asked.link, asked.key] = result
+            written = edition
             self._has_work.set()
         self._keep(asked, _Kept(result, result.size_bytes, written))
 

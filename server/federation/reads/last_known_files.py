@@ -27,7 +27,8 @@ DIRECTORY = "server/last-known"
 #: The last byte is the version of the format.
 MAGIC = b"rostra last known\n\x01"
 #: The limits per link. The files that were written longest ago are deleted first.
-BYTES_MAX, FILES_MAX = 128 << 20, 8192
+BYTES_MAX = 128 << 20
+FILES_MAX = 8192
 #: The rows per msgpack call, which holds the interpreter's lock.
 _SLICE_ROWS = 100
 
@@ -50,7 +51,9 @@ class ResultFiles:
     def read(self, link: LinkId, key: str) -> RemoteResult | None:
         try:
             with (self._directory(link) / key).open("rb") as file:
-                magic, checksum, body = file.read(len(MAGIC)), file.read(32), file.read(2 * RESULT_BYTES_MAX)
+                magic = file.read(len(MAGIC))
+                checksum = file.read(32)
+                body = file.read(2 * RESULT_BYTES_MAX)
         except OSError:
             return None
         if magic != MAGIC or checksum != sha256(body).digest():
@@ -76,7 +79,9 @@ class ResultFiles:
                 return
             self._root.mkdir(mode=0o700, exist_ok=True)
             directory.mkdir(mode=0o700, exist_ok=True)
-            sizes, body, temporary = self._sizes_in(directory), _encode(key, result), directory / ".new"
+            sizes = self._sizes_in(directory)
+            body = _encode(key, result)
+            temporary = directory / ".new"
             try:
                 with open(temporary, "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
                     file.writelines((MAGIC, sha256(body).digest(), body))
@@ -112,7 +117,8 @@ class ResultFiles:
 
 
 def _encode(key: str, result: RemoteResult) -> bytes:
-    pack, rows = msgpack.Packer().pack, iter(result.rows.items())
+    pack = msgpack.Packer().pack
+    rows = iter(result.rows.items())
     parts = [pack((key, result.index, result.hides, result.size_bytes, result.confirmed_ms, result.was_known))]
     while part := list(islice(rows, _SLICE_ROWS)):
         parts.append(pack(part))

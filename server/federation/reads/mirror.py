@@ -40,7 +40,8 @@ CATCH_UP_S = 3.0
 #: How long a mirror outlives its last subscriber, who may be resuming.
 LINGER_S = 5.0
 #: How often a current result is dated again, and how often the other servers are asked for a missing one.
-CONFIRM_MS, RECALL_S = 60_000, 2.0
+CONFIRM_MS = 60_000
+RECALL_S = 2.0
 #: The limit on the chunks that wait for the end of a subscriber's initial result.
 BACKLOG_CHUNKS = 1024
 _RESUME = "the watch was interrupted: retry the request"
@@ -81,7 +82,9 @@ class Mirror:
     """The rows of one `RemoteQuery`, and its subscribers. Its owner calls `review` regularly."""
 
     def __init__(self, context: MirrorContext, asked: RemoteQuery) -> None:
-        self._context, self._node, self.asked = context, context.node, asked
+        self._context = context
+        self._node = context.node
+        self.asked = asked
         self.subscribers: dict[Subscriber, None] = {}
         self.is_closed = False
         #: The upstream connection, while the mirror uses it or waits to retry it.
@@ -89,7 +92,8 @@ class Mirror:
         self._result: RemoteResult | None = None
         self._is_current = False
         self._problem = ""  # why there is no upstream; empty until an attempt has failed
-        self._held, self._seen = Held(), 0
+        self._held = Held()
+        self._seen = 0
         self._sizes: dict[object, int] = {}  # of the rows in `_held`
         self._counted_bytes = 0
         self._copy: dict[object, object] | None = None  # of the rows, shared by initial results
@@ -122,7 +126,8 @@ class Mirror:
 
     def check_token(self, subscriber: Subscriber) -> bool:
         """End a subscription if its token was blocked or deleted at this site. Return True if it continues."""
-        queries, result = self._context.queries, self._result
+        queries = self._context.queries
+        result = self._result
         was_known = subscriber.was_known or (not self._is_current and result is not None and result.was_known)
         try:
             queries.check(subscriber.caller, was_known)
@@ -138,7 +143,8 @@ class Mirror:
 
     def _start(self, subscriber: Subscriber) -> None:
         """Send the initial result if there is a suitable one. Otherwise the subscriber goes on waiting."""
-        result, stream = self._result, subscriber.stream
+        result = self._result
+        stream = subscriber.stream
         if not self._is_current and (not self._problem or subscriber.is_neighbour):
             return
         if subscriber.is_started or subscriber not in self.subscribers or not self.check_token(subscriber):
@@ -151,7 +157,10 @@ class Mirror:
         if self._copy is None:
             self._copy = result.rows.copy()
         result.was_known |= subscriber.was_known and bool(self.asked.caller.token)
-        offer, subscriber.offer, subscriber.is_started, subscriber.backlog = subscriber.offer, None, True, []
+        offer = subscriber.offer
+        subscriber.offer = None
+        subscriber.is_started = True
+        subscriber.backlog = []
         is_shared = len(self.subscribers) > 1
         answer = Answer(self._copy, result.index, (), None, offer, False, is_shared, self._edition, result.hides)
         stream.send(self._status())
@@ -159,7 +168,9 @@ class Mirror:
 
     async def _answer(self, subscriber: Subscriber, answer: Answer) -> None:
         await self._node.watches.answers.send(subscriber.stream, answer)
-        backlog, subscriber.backlog, subscriber.answering = subscriber.backlog or [], None, None
+        backlog = subscriber.backlog or []
+        subscriber.backlog = None
+        subscriber.answering = None
         self._copy = None
         for chunk in backlog:
             subscriber.stream.send(chunk)
@@ -198,7 +209,8 @@ class Mirror:
 
     def review(self) -> None:
         """Close the mirror if it is unused. Otherwise move it to the chosen upstream, and enforce its time limits."""
-        now, result = self._node.clock(), self._result
+        now = self._node.clock()
+        result = self._result
         if not self.subscribers and now - self._left_at > LINGER_S:
             self.close(NoLeader(_RESUME))
             return
@@ -244,7 +256,9 @@ class Mirror:
 
     def _count(self, size_bytes: int) -> None:
         """Set this mirror's share of the link's memory. Raises TooLarge if it grows beyond the limit."""
-        datacenter, of_links, growth = self.asked.datacenter, self._context.size_bytes, size_bytes - self._counted_bytes
+        datacenter = self.asked.datacenter
+        of_links = self._context.size_bytes
+        growth = size_bytes - self._counted_bytes
         if growth > 0 and of_links[datacenter] + growth > BYTES_MAX:
             raise TooLarge(f"the watches of datacenter {datacenter} hold {BYTES_MAX >> 20} MiB, which is the limit")
         of_links[datacenter] += growth
@@ -271,7 +285,8 @@ class Mirror:
         """Keep a subscription upstream. Return when there is no route; `review` then starts again."""
         router = self._context.router
         delays = Backoff(0.05, 5.0)
-        last, problem = self.client, ""
+        last = self.client
+        problem = ""
         while (client := self._route()) is not None:
             self.client = last = client
             offer = await self._held.offer()
@@ -280,7 +295,8 @@ class Mirror:
             try:
                 await self._receive(stream)
             except Timeout as e:  # it does not catch up; its history may differ, as after a recovery
-                self._seen, problem = 0, e.message
+                self._seen = 0
+                problem = e.message
             except TimeoutError:
                 problem = f"datacenter {self.asked.datacenter} did not respond to a watch in time"
             except Lost:
@@ -320,7 +336,8 @@ class Mirror:
 
     async def _receive(self, stream: Stream) -> None:
         """Apply the results and updates of one subscription, until it raises."""
-        checker, has_result = RowChecker(self.asked.datacenter, self.asked.query), False
+        checker = RowChecker(self.asked.datacenter, self.asked.query)
+        has_result = False
         update: _Update | None = None
         while True:
             async with asyncio.timeout(None if has_result and update is None else SILENT_S):
@@ -343,7 +360,8 @@ class Mirror:
             if chunk.flags & DONE:
                 self._seen = max(self._seen, chunk.index)
                 await (self._change(update, checker) if has_result else self._replace(update, chunk, checker))
-                has_result, update = True, None
+                has_result = True
+                update = None
             await get_scheduler().wait_turn()
 
     def _take(self, chunk: Chunk, sizes: dict[object, int], update: _Update) -> None:
@@ -359,11 +377,15 @@ class Mirror:
 
     async def _replace(self, update: _Update, last: Chunk, checker: RowChecker) -> None:
         """Adopt the initial result of a subscription."""
-        old, hides, was_current = self._result, bool(last.flags & HIDES), self._is_current
+        old = self._result
+        hides = bool(last.flags & HIDES)
+        was_current = self._is_current
         self._sizes = {key: self._sizes[key] for key in update.rows}
         was_known = self.asked.is_known or (old is not None and old.was_known)
         result = RemoteResult(update.rows, self._seen, hides, sum(self._sizes.values()), 0, was_known)
-        self._result, self._is_current, self._problem = result, True, ""
+        self._result = result
+        self._is_current = True
+        self._problem = ""
         self._changed(result, checker)
         for subscriber in list(self.subscribers):
             subscriber.since = self._node.clock()
@@ -385,7 +407,8 @@ class Mirror:
             result.rows.pop(key, None)
             update.growth_bytes -= self._sizes.pop(key, 0)
         result.rows.update(update.rows)
-        result.index, result.validator = self._seen, b""
+        result.index = self._seen
+        result.validator = b""
         result.size_bytes = max(0, result.size_bytes + update.growth_bytes)
         self._changed(result, checker)
         await self._publish(list(delta_chunks(list(update.rows.items()), removed, result.index, ())))

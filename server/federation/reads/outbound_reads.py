@@ -37,11 +37,14 @@ from rostra.wire.rounds import Rounds
 from rostra.wire.rpc import END, HIDES, Lost, RpcClient, Served, ServedStream
 
 #: How long a read waits for each chunk. A default read outlasts the other site's wait for a leader.
-SILENT_S, STALE_SILENT_S, NEIGHBOUR_SILENT_S = 8.0, 3.0, 1.0
+SILENT_S = 8.0
+STALE_SILENT_S = 3.0
+NEIGHBOUR_SILENT_S = 1.0
 #: The time limit of a whole read.
 READ_S = 30.0
 #: The limits per link on the reads in flight, and on the size of their rows so far.
-READS_MAX, BYTES_MAX = 2048, 128 << 20
+READS_MAX = 2048
+BYTES_MAX = 128 << 20
 
 _Found = tuple[RemoteResult, Status]
 
@@ -58,14 +61,19 @@ class OutboundReads:
         others: Callable[[], list[tuple[str, RpcClient]]],
         spawn: Spawn,
     ) -> None:
-        self._node, self._router, self._queries, self._last_known = node, router, queries, last_known
-        self._others, self._spawn = others, spawn
+        self._node = node
+        self._router = router
+        self._queries = queries
+        self._last_known = last_known
+        self._others = others
+        self._spawn = spawn
         self._rounds: dict[str, Rounds[_Found]] = {}
         self._bytes: Counter[str] = Counter()
 
     def serve(self, served: Served, request_id: int, datacenter: str, arguments: Sequence[Any]) -> None:
         kind, args, packed, mode, validator, *_ = arguments
-        query, caller = decode_query(served, datacenter, kind, args), read_caller(packed)
+        query = decode_query(served, datacenter, kind, args)
+        caller = read_caller(packed)
         if mode not in MODES and (mode != LAST_KNOWN or served.peer.role != "server"):
             raise BadRequest(f"unknown consistency mode {str(mode)[:64]!r}")
         stream = served.open_stream(request_id)
@@ -122,7 +130,8 @@ class OutboundReads:
         return await self._read(asked, mode, may_hand_off)
 
     async def _read(self, asked: RemoteQuery, mode: str, may_hand_off: bool, retry_s: float = RECONNECT_S) -> _Found:
-        datacenter, until = asked.datacenter, self._node.clock() + retry_s
+        datacenter = asked.datacenter
+        until = self._node.clock() + retry_s
         while True:
             client = await self._router.route(datacenter, may_hand_off=may_hand_off)
             began_ms = self._node.wall_ms()
@@ -172,9 +181,11 @@ class OutboundReads:
         self, client: RpcClient, asked: RemoteQuery, mode: str, held: RemoteResult | None, silent_s: float
     ) -> _Found:
         """Send one conditional read. Return `held` if it is unchanged, and otherwise a result that is not dated yet."""
-        datacenter, checker = asked.datacenter, RowChecker(asked.datacenter, asked.query)
+        datacenter = asked.datacenter
+        checker = RowChecker(asked.datacenter, asked.query)
         validator = held.validator if held is not None else b""
-        stream, counted = asked.send(client, "read", mode, validator), 0
+        stream = asked.send(client, "read", mode, validator)
+        counted = 0
         loop = asyncio.get_running_loop()
         deadline = loop.time() + READ_S
         try:
@@ -198,7 +209,8 @@ class OutboundReads:
                         raise NoLeader(f"too many large reads from datacenter {datacenter} at a time; retry later")
                     rows.update(chunk.rows)
                     if chunk.flags & END:
-                        index, hides = max(head.index, chunk.index), bool(chunk.flags & HIDES)
+                        index = max(head.index, chunk.index)
+                        hides = bool(chunk.flags & HIDES)
                         return RemoteResult(rows, index, hides, counted, 0, False, status.validator), status
         except (Timeout, TimeoutError):
             raise NoLeader(f"datacenter {datacenter} did not respond to a read in time") from None

@@ -36,7 +36,9 @@ class OutboundWatches:
     """The verb "watch" of `Outbound`. `routes_changed` returns at the next change of a connection to another site."""
 
     def __init__(self, context: MirrorContext, routes_changed: Callable[[], Awaitable[None]]) -> None:
-        self._context, self._node, self._routes_changed = context, context.node, routes_changed
+        self._context = context
+        self._node = context.node
+        self._routes_changed = routes_changed
         self._mirrors: dict[LinkId, dict[str, Mirror]] = {}
         self._has_mirrors = asyncio.Event()
         self._checking: asyncio.Task[object] | None = None  # checks the subscribers' tokens
@@ -45,8 +47,11 @@ class OutboundWatches:
 
     def serve(self, served: Served, request_id: int, datacenter: str, arguments: Sequence[Any]) -> None:
         kind, args, packed, seen, marks, *_ = arguments
-        query, caller, min_index = decode_query(served, datacenter, kind, args), read_caller(packed), index_in(seen)
-        router, is_neighbour = self._context.router, served.peer.role == "server"
+        query = decode_query(served, datacenter, kind, args)
+        caller = read_caller(packed)
+        min_index = index_in(seen)
+        router = self._context.router
+        is_neighbour = served.peer.role == "server"
         if is_neighbour and router.route_now(datacenter, may_hand_off=False) is None:
             raise router.unreachable(router.link(datacenter))
         offer = self._node.watches.answers.offered(marks, served.peer.key_hash)
@@ -91,7 +96,8 @@ class OutboundWatches:
     async def _review(self, link: LinkId) -> None:
         mirrors = self._mirrors[link]
         for at, key in enumerate(list(mirrors), 1):
-            mirror, row = mirrors[key], self._node.tables.links.get(link[0])
+            mirror = mirrors[key]
+            row = self._node.tables.links.get(link[0])
             if not mirror.is_closed:
                 if row is not None and row.is_datacenter and row.cluster_id == link[1]:
                     mirror.review()

@@ -70,7 +70,8 @@ class RemoteQueries:
     """Builds `RemoteQuery` objects, and checks their tokens at this site. `authorizers` is None without ACLs."""
 
     def __init__(self, router: Router, authorizers: TokenAuthorizers | None) -> None:
-        self._router, self._authorizers = router, authorizers
+        self._router = router
+        self._authorizers = authorizers
 
     async def make(self, datacenter: str, query: Query[object], caller: Caller) -> RemoteQuery:
         """Raises NoLeader if there is no such link, and Denied if the token is blocked."""

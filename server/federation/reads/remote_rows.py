@@ -20,7 +20,9 @@ from rostra.wire.scheduler import get_scheduler
 #: What each value counts towards the size of a row, besides the length of a string.
 VALUE_BYTES = 16
 #: The limits on one row. Its values are checked without a pause, so their number is limited more strictly.
-ROW_BYTES_MAX, ROW_VALUES_MAX, DEPTH_MAX = 8 << 20, 100_000, 52
+ROW_BYTES_MAX = 8 << 20
+ROW_VALUES_MAX = 100_000
+DEPTH_MAX = 52
 #: The limit on the size of one result, and of one update of a watch.
 RESULT_BYTES_MAX = 32 << 20
 _SLICE_VALUES = 2000
@@ -70,7 +72,8 @@ class RowChecker:
     """Checks the chunks of one stream of `query` from `datacenter`."""
 
     def __init__(self, datacenter: str, query: Query[object]) -> None:
-        self._datacenter, self._kind = datacenter, query.kind
+        self._datacenter = datacenter
+        self._kind = query.kind
         self._key, self._row = _checks_of(type(query))
         self._removes_places = False  # in a resumed result, `removed` has positions in the offer
         #: The size of all chunks since it was last set to 0.
@@ -94,7 +97,8 @@ class RowChecker:
         `is_first` marks the first chunk of a result or an update. Raises Internal or TooLarge.
         """
         if is_first:
-            self.size_bytes, self._removes_places = 0, bool(chunk.flags & RESUMED)
+            self.size_bytes = 0
+            self._removes_places = bool(chunk.flags & RESUMED)
         sizes: dict[object, int] = {}
         unpaused = 0
         self._grow(VALUE_BYTES)

@@ -31,7 +31,8 @@ class Feed:
 
     def everything(self) -> Rows:
         """Return all rows as a follower should have them."""
-        tables, rows = self.tables, copy_rows(self.tables)
+        tables = self.tables
+        rows = copy_rows(self.tables)
         rows["hash_keys"] |= {state.key: HashKeyRow(state.key) for state in tables.acl.rows.values()}
         rows["intention_indexes"] = {name: self._intention_index(name) for name in tables.intentions_for}
         return rows

@@ -51,7 +51,9 @@ log = get("replication")
 LEADER_CHECK_S = 0.1
 #: The pause before the next stream doubles from the first value: up to the second after an error, and up to the third
 #: while replication is stopped.
-RETRY_S, RETRY_MAX_S, STOPPED_RETRY_MAX_S = 0.1, 2.0, 30.0
+RETRY_S = 0.1
+RETRY_MAX_S = 2.0
+STOPPED_RETRY_MAX_S = 30.0
 #: The lag is 0 while the primary has confirmed the local copy within this time.
 CURRENT_S = 2.5 * HEARTBEAT_S
 #: The minimum time between two batches, which limits the Raft entries that a primary can cause.
@@ -67,7 +69,10 @@ class Follower:
     """Replicates from the primary while this server leads a follower."""
 
     def __init__(self, node: ServerNode, settings: ServerSettings, router: Router, spawn: Spawn) -> None:
-        self._node, self._settings, self._router, self._spawn = node, settings, router, spawn
+        self._node = node
+        self._settings = settings
+        self._router = router
+        self._spawn = spawn
         self._changed = asyncio.Event()
         self._stream_id = ""  # "" if the next stream needs a new claim
         self._open: _OpenStream | None = None
@@ -80,7 +85,8 @@ class Follower:
         self._confirmed_at = -math.inf  # when the newest stored batch arrived
         self._backoff = Backoff(RETRY_S, RETRY_MAX_S, jitter=NO_JITTER)
         self._request = self._satisfied = 0  # see `catch_up`
-        self._progress, self._report_due = asyncio.Event(), asyncio.Event()
+        self._progress = asyncio.Event()
+        self._report_due = asyncio.Event()
         self._unrecorded: ConfirmCopy | None = None
         self._warned_of = ""
         self._errors = RateLimited(log, 60.0)
@@ -92,8 +98,10 @@ class Follower:
         if (reason := self._standing_problem()) is not None:
             error = str(reason) if has_details else reason.public
             is_stopped = True
-        node, row = self._node, self._node.tables.replication.get("")
-        primary, now_ms = node.tables.primary.get(""), node.wall_ms()
+        node = self._node
+        row = self._node.tables.replication.get("")
+        primary = node.tables.primary.get("")
+        now_ms = node.wall_ms()
         age_s = node.clock() - self._confirmed_at
         if row is not None and row.at_ms:
             age_s = min(age_s, max(0, now_ms - row.at_ms) / 1000)
@@ -161,7 +169,8 @@ class Follower:
         return is_named and any(link.is_datacenter for link in tables.links.rows.values())
 
     def _warn_of_setting(self) -> None:
-        row, setting = self._node.tables.primary.get(""), self._settings.primary_datacenter
+        row = self._node.tables.primary.get("")
+        setting = self._settings.primary_datacenter
         if row is not None and setting not in ("", row.datacenter) and row.datacenter != self._warned_of:
             self._warned_of = row.datacenter
             log.warn(
@@ -217,7 +226,8 @@ class Follower:
             await self._record_primary()
 
     async def _record_primary(self) -> None:
-        node, name = self._node, self._settings.primary_datacenter
+        node = self._node
+        name = self._settings.primary_datacenter
         if node.level.in_force < SetPrimary.since:
             raise NoLeader(node.level.too_early("primary_datacenter", SetPrimary.since).message)
         if name != node.datacenter:
@@ -293,9 +303,11 @@ class Follower:
         return other.batch, is_later and not own.lineage.is_forked and not other.has_lost_log
 
     async def _store(self, primary: PrimaryRow, batch: Batch, *, is_continued: bool) -> None:
-        node, arrived_at = self._node, self._node.clock()
+        node = self._node
+        arrived_at = self._node.clock()
         self._check_acls(primary.datacenter, batch.changes)
-        steps, row = await plan(node.tables, batch.changes), node.tables.replication.rows[""]
+        steps = await plan(node.tables, batch.changes)
+        row = node.tables.replication.rows[""]
         lineage = stored_lineage(node.tables)
         is_recorded = is_continued and row.primary == primary and row.primary_index and lineage.accepted is None
         # Changes that cancel out while this site is away, as when a token is created and deleted, still move it on.
@@ -309,7 +321,8 @@ class Follower:
         self._is_running = True
         self._problem = ""
         self._backoff.reset()
-        self._index, self._confirmed_at = batch.primary_index, arrived_at
+        self._index = batch.primary_index
+        self._confirmed_at = arrived_at
         self._satisfied = max(self._satisfied, min(batch.request, self._request))
         self._report_due.set()
         self._wake_waiters()
@@ -333,7 +346,8 @@ class Follower:
         index = batch.primary_index
         for chunk in chunks(steps.first):
             await apply(chunk)
-        held, staged = b"", 0
+        held = b""
+        staged = 0
         for chunk in chunks(steps.together):
             if held:
                 await self._node.own_write(StageReplicated(stream_id, staged, held))

@@ -76,7 +76,8 @@ class OtherCopy:
 
         Every real change has a higher index than the last state that this site has stored.
         """
-        own, other = self.own.lineage, self.batch.lineage
+        own = self.own.lineage
+        other = self.batch.lineage
         if not self.continues_own_span or own.position is None or other.position is None:
             return False
         stored_index = own.spans[-1][2]

@@ -59,9 +59,14 @@ class Replication:
         peers: Peers,
         spawn: Spawn,
     ) -> None:
-        self._node, self._router, self._outbound, self._control = node, router, outbound, control
-        self._peers, self._spawn = peers, spawn
-        self.source, self.follower = Source(node, spawn), Follower(node, settings, router, spawn)
+        self._node = node
+        self._router = router
+        self._outbound = outbound
+        self._control = control
+        self._peers = peers
+        self._spawn = spawn
+        self.source = Source(node, spawn)
+        self.follower = Follower(node, settings, router, spawn)
         self.writes = PrimaryWrites(node, router, outbound, self._catch_up_here)
         self.table = method_table(
             handle(REPLICATION_STATUS, self._status, checked_by_handler),

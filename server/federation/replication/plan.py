@@ -43,7 +43,8 @@ async def plan(tables: Tables, changes: Changes) -> Plan:
     updated: list[Change] = []
     created: list[Change] = []
     unique = _Unique(tables, changes)
-    room, alters_rules = ROWS_MAX - sum(len(table_of(tables, name).rows) for name in REPLICATED), False
+    room = ROWS_MAX - sum(len(table_of(tables, name).rows) for name in REPLICATED)
+    alters_rules = False
     keys = len(tables.hash_keys.rows)
     async for part in in_slices(changes.items()):
         for (name, key), row in part:
@@ -53,7 +54,8 @@ async def plan(tables: Tables, changes: Changes) -> Plan:
             if old == row or not is_replicated(name, key, old):
                 continue
             growth = (old is None) - (row is None)
-            room, keys = room - growth, keys + growth * (name == "hash_keys")
+            room = room - growth
+            keys = keys + growth * (name == "hash_keys")
             alters_rules |= name in ("policies", "roles", "hash_keys")
             if name != "tokens" or key == ANONYMOUS:
                 together.append((name, key, row))
@@ -70,7 +72,8 @@ class _Unique:
     """Checks that names and token hashes stay unique, and that the primary's tokens do not displace local ones."""
 
     def __init__(self, tables: Tables, changes: Changes) -> None:
-        self._tables, self._changes = tables, changes
+        self._tables = tables
+        self._changes = changes
         self._holders: Mapping[str, Mapping[str, str]] = {
             "policies": tables.policy_ids,
             "roles": tables.role_ids,

@@ -38,11 +38,15 @@ VERB = "replicate"
 HEARTBEAT_S = 1.0
 #: The follower gives up a stream on which nothing arrives for this long.
 SILENCE_S = 10.0
-DIGEST_BYTES, BUCKETS_MAX = 8, 4096
+DIGEST_BYTES = 8
+BUCKETS_MAX = 4096
 #: The size at which a "rows" message or a command is full. A larger row is sent alone.
-CHUNK_ROWS, CHUNK_BYTES = 100, 64 << 10
+CHUNK_ROWS = 100
+CHUNK_BYTES = 64 << 10
 #: The limits of one row, and of one batch or of all replicated rows together.
-ROW_BYTES_MAX, ROWS_MAX, BATCH_BYTES_MAX = (1 << 20) + (64 << 10), 1_000_000, 256 << 20
+ROW_BYTES_MAX = (1 << 20) + (64 << 10)
+ROWS_MAX = 1_000_000
+BATCH_BYTES_MAX = 256 << 20
 REPORT = struct.Struct(">QQ")
 
 #: Rows by the name of their table and their key.

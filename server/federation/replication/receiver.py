@@ -67,7 +67,8 @@ class Receiver:
                 and 0 < epoch <= NUMBER_MAX
                 and len(differing) == len(own.rows)
             ):
-                self.primary, self._level = PrimaryRow(self.primary.datacenter, federation_id, epoch), level
+                self.primary = PrimaryRow(self.primary.datacenter, federation_id, epoch)
+                self._level = level
                 if more:
                     self._read_lineage(*more)
             case _:

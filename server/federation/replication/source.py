@@ -42,7 +42,8 @@ log = get("replication")
 #: The limit on one site's streams at one server. A further stream ends the oldest, such as a previous leader's.
 STREAMS_MAX = 2
 #: The minimum time between the starts of one site's streams, and between two batches of a stream.
-START_EVERY_S, BATCH_EVERY_S = 0.25, 0.002
+START_EVERY_S = 0.25
+BATCH_EVERY_S = 0.002
 
 
 @dataclass(slots=True, eq=False)
@@ -62,7 +63,8 @@ class Source:
     """The primary's end of replication streams."""
 
     def __init__(self, node: ServerNode, spawn: Spawn) -> None:
-        self._node, self._spawn = node, spawn
+        self._node = node
+        self._spawn = spawn
         self._feeds: Feeds | None = None
         self._streams: dict[_Stream, asyncio.Task[object]] = {}  # oldest first
         self._started: dict[str, float] = {}  # by follower
@@ -84,7 +86,8 @@ class Source:
             self._streams.pop(old).cancel()
         stream = _Stream(follower, served.open_bytes(request_id), is_preview is True, proofs)
         task = self._spawn(settle(stream.bytes.end, stream.bytes.fail, lambda: self._run(stream, digests)))
-        self._streams[stream], stream.bytes.on_cancel = task, task.cancel
+        self._streams[stream] = task
+        stream.bytes.on_cancel = task.cancel
         task.add_done_callback(lambda _: self._streams.pop(stream, None))
 
     def wake(self) -> None:
@@ -180,12 +183,14 @@ class Source:
     async def _send_changes(self, stream: _Stream, feed: Feed, primary: PrimaryRow) -> None:
         node = self._node
         level = node.tables.level
-        satisfied, barrier_at = 0, node.clock() + HEARTBEAT_S
+        satisfied = 0
+        barrier_at = node.clock() + HEARTBEAT_S
         while not stream.bytes.cancelled:
             await wait_at_most(barrier_at - node.clock(), feed.wake.wait())
             feed.wake.clear()
             if stream.request != satisfied or node.clock() >= barrier_at - BATCH_EVERY_S:
-                satisfied, barrier_at = stream.request, node.clock() + HEARTBEAT_S
+                satisfied = stream.request
+                barrier_at = node.clock() + HEARTBEAT_S
                 await node.barrier("default")
             await node.watches.until_fully_applied()
             self._check(stream.follower, False)

@@ -55,7 +55,8 @@ def validated(chunk: bytes, level: int, primary_level: int) -> list[Change]:
     """
     unpacker = msgpack.Unpacker(use_list=False, max_buffer_size=max(1, len(chunk)))
     changes: list[Change] = []
-    what, done = "a row", 0
+    what = "a row"
+    done = 0
     try:
         unpacker.feed(chunk)
         for name, key, fields in unpacker:

@@ -42,7 +42,10 @@ class PrimaryWrites:
     def __init__(
         self, node: ServerNode, router: Router, outbound: Outbound, catch_up: Callable[[], Awaitable[object]]
     ) -> None:
-        self._node, self._router, self._outbound, self._catch_up = node, router, outbound, catch_up
+        self._node = node
+        self._router = router
+        self._outbound = outbound
+        self._catch_up = catch_up
 
     def divert(
         self, origin: Origin, kind: str, args: dict[str, object], caller: Caller, sender: str
@@ -50,7 +53,8 @@ class PrimaryWrites:
         """Return a function that carries out the write, or None if this site's Raft log takes it as usual."""
         if kind not in OWNED_KINDS or not self._node.followed or self._node.is_unconnected:
             return None
-        command, tables = COMMAND_VOCABULARY.decode(kind, args), self._node.tables
+        command = COMMAND_VOCABULARY.decode(kind, args)
+        tables = self._node.tables
         if self._is_applied_here(origin) or not (is_for_primary(command, tables) or self._is_unknown_token(command)):
             return None
         if isinstance(command, ChangeEntries) and command.peer_sources:

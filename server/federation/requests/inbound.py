@@ -185,7 +185,8 @@ METHODS: dict[str, bool] = {
 
 #: The limit on the clients of one site that write through one server within CLIENTS_WITHIN_S. Each takes a slot in the
 #: deduplication table, from which another site must not be able to evict the clients that still await a result.
-CLIENTS_MAX, CLIENTS_WITHIN_S = 2048, 30.0
+CLIENTS_MAX = 2048
+CLIENTS_WITHIN_S = 30.0
 
 
 def check_allowed(allowed: Container[str], name: str, datacenter: str) -> None:
@@ -218,7 +219,8 @@ class Inbound:
 
     def handle(self, served: Served, request_id: int, arguments: Sequence[Any]) -> None:
         datacenter, verb, *rest = arguments
-        sender, own = served.peer.link, self._node.datacenter
+        sender = served.peer.link
+        own = self._node.datacenter
         try:
             self._check(self._node.tables.links.get(sender), datacenter, verb)
             if (handler := self.verbs.get(verb)) is None:
@@ -247,7 +249,8 @@ class Inbound:
 
     def _write(self, served: Served, request_id: int, sender: str, arguments: Sequence[Any]) -> None:
         origin, kind, args, caller = arguments
-        (client, sequence, first), caller = origin_in(origin), read_caller(caller)
+        client, sequence, first = origin_in(origin)
+        caller = read_caller(caller)
         check_allowed(COMMANDS, kind, self._node.datacenter)
         self.dispatcher.check_write(served, kind, args)
         # The other site chooses its client IDs. Hashing keeps them apart from those of this site and of third sites.
@@ -257,7 +260,8 @@ class Inbound:
 
     def _admit(self, sender: str, client: str) -> None:
         """Note that a client of another site writes. Raises NoLeader if too many of them have written recently."""
-        clients, now = self._clients.setdefault(sender, OrderedDict()), self._node.clock()
+        clients = self._clients.setdefault(sender, OrderedDict())
+        now = self._node.clock()
         if client not in clients and len(clients) >= CLIENTS_MAX:
             if next(iter(clients.values())) > now - CLIENTS_WITHIN_S:
                 raise NoLeader(

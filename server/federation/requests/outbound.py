@@ -39,7 +39,9 @@ class Outbound:
     """Serves the verb "dc" to agents and neighbours. `verbs` has a handler for each verb that can follow it."""
 
     def __init__(self, node: ServerNode, router: Router, spawn: Spawn) -> None:
-        self._node, self._router, self._spawn = node, router, spawn
+        self._node = node
+        self._router = router
+        self._spawn = spawn
         self.verbs: dict[str, Verb] = {"write": self._serve_write, "act": self._serve_call, "stream": self._serve_bytes}
         self._in_flight: Counter[str] = Counter()
         self._requests: Counter[str] = Counter()
@@ -96,7 +98,8 @@ class Outbound:
         If the request `changes` something, an attempt that got no response makes the outcome unknown, until a later
         attempt returns the result.
         """
-        began, is_unknown = self._node.clock(), False
+        began = self._node.clock()
+        is_unknown = False
         with self._place(datacenter):
             while True:
                 try:
@@ -148,7 +151,8 @@ class Outbound:
     def _serve_bytes(self, served: Served, request_id: int, datacenter: str, arguments: Sequence[Any]) -> None:
         method, args, packed = arguments
         check_allowed(METHODS, method, datacenter)
-        caller, may_hand_off = read_caller(packed), served.peer.role != "server"
+        caller = read_caller(packed)
+        may_hand_off = served.peer.role != "server"
         if served.byte_streams >= BYTE_STREAMS_MAX:
             raise TooLarge(f"more than {BYTE_STREAMS_MAX} streams of bytes on one connection")
         near = served.open_bytes(request_id)

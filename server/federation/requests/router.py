@@ -44,7 +44,9 @@ class Router:
     """Routes requests to other datacenters. `authorizers` is None without ACLs."""
 
     def __init__(self, node: ServerNode, connections: Connections, authorizers: TokenAuthorizers | None) -> None:
-        self._node, self._connections, self._authorizers = node, connections, authorizers
+        self._node = node
+        self._connections = connections
+        self._authorizers = authorizers
 
     def link(self, datacenter: str, *, or_peer: bool = False) -> LinkRow:
         """Return the link to a datacenter that clients may name, or with `or_peer` also to a peer. Raises NoLeader."""

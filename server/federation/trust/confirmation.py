@@ -19,7 +19,8 @@ def confirmed(
     The first text is for the other site, and names no node if that site is a peer. The second is for this one.
     """
     roots = set(map(fingerprint_of, trust.roots))
-    trusted, behind = set(roots), []
+    trusted = set(roots)
+    behind = []
     for member in members:
         report = reports.get(member.name) or NodeSiteRootsRow(member.name)
         if member.status == "left" or is_outdated(member) or roots.issubset(report.trusts):

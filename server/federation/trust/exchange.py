@@ -38,12 +38,15 @@ from rostra.wire.methods.ca import CA_REPORT_SITE_ROOTS, SiteRootsReport
 log = get("site-trust")
 
 #: While there are links, their bundles are checked this often, and at most this often after a card has changed.
-CHECK_S, CHECK_MIN_S = 0.5, 0.1
+CHECK_S = 0.5
+CHECK_MIN_S = 0.1
 #: A card with an older CA is probably from a server that lags. It applies only after this long, as after a recovery.
 OLDER_CARD_S = 10.0
 #: A link may cause this many writes at once, and then one per interval. A new bundle reaches every proxy of this site.
-BUNDLES_BURST, BUNDLE_EVERY_S = 10, 30.0
-REPORTS_BURST, REPORT_EVERY_S = 30, 5.0
+BUNDLES_BURST = 10
+BUNDLE_EVERY_S = 30.0
+REPORTS_BURST = 30
+REPORT_EVERY_S = 5.0
 _EFFECTS = frozenset(("link-changed", "adopted", "replaced"))
 
 
@@ -80,7 +83,8 @@ class TrustExchange:
     """Announces this site's bundle, and records those of the others. Without links, its task only waits."""
 
     def __init__(self, node: ServerNode, connections: LinkConnections) -> None:
-        self._node, self._connections = node, connections
+        self._node = node
+        self._connections = connections
         self._sites: dict[str, _Site] = {}
         self._changed = asyncio.Event()
         self._have_reported: set[str] = set()  # nodes whose reports are being rate limited
@@ -116,7 +120,8 @@ class TrustExchange:
         return known if known is not None and known.link_index == link.create_index else _Site(link.create_index)
 
     async def _record(self, link: LinkRow, site: _Site) -> None:
-        node, wanted = self._node, dict[str, object]()
+        node = self._node
+        wanted = dict[str, object]()
         card = self._connections.received_card(link.name)
         if card is not None and card["cluster_id"] == link.cluster_id and self._is_newest(site, card.get(KEY)):
             if card.get(KEY) != site.card:
@@ -138,7 +143,8 @@ class TrustExchange:
             site.older_since = min(site.older_since, now)
             if now - site.older_since < OLDER_CARD_S:
                 return False
-        site.ca_index, site.older_since = index_in(card), math.inf
+        site.ca_index = index_in(card)
+        site.older_since = math.inf
         return True
 
     async def _record_bundle(self, link: LinkRow, site: _Site) -> str:
@@ -146,7 +152,8 @@ class TrustExchange:
 
         A bundle that is missing or entirely refused leaves the stored one in place.
         """
-        node, bundle = self._node, site.bundle
+        node = self._node
+        bundle = site.bundle
         old = node.tables.site_trusts.get(link.name)
         if not bundle.trust_domain:
             if old is None:
@@ -181,7 +188,9 @@ class TrustExchange:
 
     async def _report(self, peer: Peer, args: SiteRootsReport, caller: Caller | None) -> Done:
         """Store a node's report of the linked sites' roots that it trusts, if it differs from the stored one."""
-        node, trusts, behind = self._node, args["trusts"], args["behind"]
+        node = self._node
+        trusts = args["trusts"]
+        behind = args["behind"]
         if len(trusts) > ROOTS_MAX * LINKS_MAX or type(behind) is not str or len(behind) > 128:
             raise BadRequest("a report has too many roots, or too long a name")
         name = node.name if peer.local else bound_member(node, peer).name

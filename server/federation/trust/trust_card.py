@@ -19,7 +19,8 @@ from rostra.server.state.site_trust import SiteReportRow
 from rostra.server.state.tables import Tables
 
 KEY = "trust"
-RSA_BITS_MIN, RSA_BITS_MAX = 2048, 8192
+RSA_BITS_MIN = 2048
+RSA_BITS_MAX = 8192
 #: In every handshake, Envoy sends the subjects of all admitted sites' roots, and TLS has room for 64 KiB of them.
 SUBJECT_BYTES_MAX = 512
 
@@ -52,7 +53,8 @@ class Bundle(NamedTuple):
 
 def own_trust_card(tables: Tables, site: str) -> TrustCard | None:
     """Return what this site tells `site` about the mesh CA."""
-    ca, report = tables.ca.get(""), tables.site_reports.get(site) or SiteReportRow(site)
+    ca = tables.ca.get("")
+    report = tables.site_reports.get(site) or SiteReportRow(site)
     if ca is None or not ca.trust_domain:
         return None
     return {

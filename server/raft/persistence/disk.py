@@ -20,7 +20,8 @@ from typing import Any, Protocol
 from rostra.wire.errors import Conflict
 
 #: Lanes: work of one lane runs in order, one at a time. Snapshots must not hold up the journal's syncs.
-JOURNAL, SNAPSHOT = "journal", "snapshot"
+JOURNAL = "journal"
+SNAPSHOT = "snapshot"
 
 #: Called on the loop with (result, None) or (None, the error).
 Done = Callable[[Any, Exception | None], None]
@@ -91,14 +92,16 @@ class _File:
         parts = []
         while count > 0 and (data := os.pread(self._fd, count, offset)):
             parts.append(data)
-            offset, count = offset + len(data), count - len(data)
+            offset = offset + len(data)
+            count = count - len(data)
         return b"".join(parts)
 
     def write(self, offset: int, data: bytes) -> None:
         view = memoryview(data)
         while view:
             written = os.pwrite(self._fd, view, offset)
-            view, offset = view[written:], offset + written
+            view = view[written:]
+            offset = offset + written
 
     def sync(self) -> None:
         os.fdatasync(self._fd)
@@ -132,7 +135,8 @@ class DirectoryDisk:
         inline: bool = False,
         retire: Callable[[Path], None] = delete,
     ) -> None:
-        self._directory, self._retire = directory, retire
+        self._directory = directory
+        self._retire = retire
         self.path = str(directory)
         self._inline = inline
         self._lanes: dict[str, _Lane] = {}

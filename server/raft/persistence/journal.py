@@ -64,9 +64,13 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
     """
 
     def __init__(self, disk: Disk | None, writer: SegmentWriter | None, found: Replay, segment_bytes: int) -> None:
-        self._disk, self._writer, self._header = disk, writer, found.header
+        self._disk = disk
+        self._writer = writer
+        self._header = found.header
         self._entries = found.entries
-        self._term, self._vote, self._commit = found.term, found.vote, found.commit_index
+        self._term = found.term
+        self._vote = found.vote
+        self._commit = found.commit_index
         if found.entries:
             self._commit = min(found.commit_index, self.last_index)
         self._segments = found.segments or [Segment(1, 0, HEADER_BYTES)]
@@ -185,7 +189,9 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
 
         The result has at least one entry, unless `index` is past the end of the log.
         """
-        at, size, taken = index - self._entries[0][1], 0, []
+        at = index - self._entries[0][1]
+        size = 0
+        taken = []
         if at < 0:
             raise Internal(f"entry {index} is not in the log, which begins with {self.first_index}")
         while at < len(self._entries) and size < bytes_max:
@@ -271,14 +277,16 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
     def clear(self) -> None:
         self._entries.clear()
         self._undurable.clear()
-        self.log_bytes, self._commit = 0, 1
+        self.log_bytes = 0
+        self._commit = 1
         self._begin_log(0)
         self._record(INDEX_STRUCT.pack(BASE, 0))
         self._forget_lsn = self.lsn
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:
         if (term, votedForNodeId) != (self._term, self._vote):
-            self._term, self._vote = term, votedForNodeId
+            self._term = term
+            self._vote = votedForNodeId
             self._record(META_STRUCT.pack(META, term) + (votedForNodeId or "").encode())
 
     def getCurrentTerm(self) -> int:
@@ -338,7 +346,9 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
     def _sync(self) -> None:
         if self._is_syncing or self._failed or self._writer is None:
             return
-        writer, parts, offset = self._writer, self._buffer, self._synced
+        writer = self._writer
+        parts = self._buffer
+        offset = self._synced
         # The COMMIT record is made only now, when all earlier writes are known to be durable.
         note = encode_frame(COMMIT_STRUCT.pack(COMMIT, self._commit, offset), self._tail, self._salt)
         self._tail += len(note)
@@ -392,7 +402,8 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
 
     def _synced_up_to(self, lsn: int, end: int, seconds: float) -> None:
         self._is_syncing = False
-        self.durable_lsn, self._synced = max(self.durable_lsn, lsn), end
+        self.durable_lsn = max(self.durable_lsn, lsn)
+        self._synced = end
         self.position = (self._segments[-1].number, end)
         self._count_bytes()
         while self._undurable and self._undurable[0][0] <= lsn:
@@ -410,7 +421,8 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
         segments = self._segments
         if len(segments) < 2 or self._is_removing or self.durable_lsn < self._forget_lsn:
             return
-        base, count = self._entries[0][1] if self._entries else 0, 0
+        base = self._entries[0][1] if self._entries else 0
+        count = 0
         while count < len(segments) - 1 and segments[count + 1].first <= base:
             count += 1
         if count == 0:

@@ -37,7 +37,12 @@ HEADER_BYTES = 512
 RECORD_BYTES_MAX = 8 << 20
 
 # Record types. Stored on disk: never renumber or reuse one. BASE and RESET set the first entry of the log.
-ENTRY, TRUNC_FROM, META, COMMIT, BASE, RESET = 1, 2, 3, 4, 5, 6
+ENTRY = 1
+TRUNC_FROM = 2
+META = 3
+COMMIT = 4
+BASE = 5
+RESET = 6
 
 HEADER_STRUCT = struct.Struct("<8sIHH")  # magic, format, length of the cluster id, length of the node id
 _POSITION = struct.Struct("<QQ")  # since format 2: segment number, end of the previous segment (0 if none)
@@ -108,7 +113,8 @@ class Header:
         return segment_salt(self.number) if self.format > 1 else 0
 
     def encode(self) -> bytes:
-        cluster, node = self.cluster_id.encode(), self.node_id.encode()
+        cluster = self.cluster_id.encode()
+        node = self.node_id.encode()
         head = HEADER_STRUCT.pack(MAGIC, self.format, len(cluster), len(node))
         if self.format > 1:
             head += _POSITION.pack(self.number, self.previous_end)
@@ -132,13 +138,16 @@ def decode_header(path: str, data: bytes, number: int) -> Header:
     head = data[: HEADER_BYTES - _U32.size]
     if zlib.crc32(head) != _U32.unpack_from(data, HEADER_BYTES - _U32.size)[0]:
         raise DamagedJournal(f"{path}: the checksum of the header (byte 0) is wrong. {ADVICE}")
-    at, found, previous_end = HEADER_STRUCT.size, 1, 0
+    at = HEADER_STRUCT.size
+    found = 1
+    previous_end = 0
     if version > 1:
         found, previous_end = _POSITION.unpack_from(head, at)
         at += _POSITION.size
     if found != number:
         raise DamagedJournal(f"{path} says at byte {HEADER_STRUCT.size} that it is segment {found}. {ADVICE}")
-    cluster, node = head[at : at + cluster_bytes].decode(), head[at + cluster_bytes :][:node_bytes].decode()
+    cluster = head[at : at + cluster_bytes].decode()
+    node = head[at + cluster_bytes :][:node_bytes].decode()
     return Header(cluster, node, found, previous_end, version)
 
 
@@ -177,7 +186,8 @@ def logged(path: str, data: bytes, number: int) -> Iterator[tuple[int, int, byte
     This is for reading old segments that the journal no longer uses. Raises DamagedJournal if anything but zeros
     follows the last frame.
     """
-    end, salt = HEADER_BYTES, decode_header(path, data, number).salt
+    end = HEADER_BYTES
+    salt = decode_header(path, data, number).salt
     for at, body in frames(data, salt):
         end = at + FRAME_STRUCT.size + len(body)
         if body[0] in (ENTRY, TRUNC_FROM, RESET, COMMIT):

@@ -113,7 +113,8 @@ class Replay:
         next_index = self.entries[-1][1] + 1 if self.entries else 0
         segment = Segment(header.number, next_index, HEADER_BYTES)
         self.segments.append(segment)
-        frame_count, confirmed = 0, HEADER_BYTES
+        frame_count = 0
+        confirmed = HEADER_BYTES
         for at, body in frames(data, header.salt):
             kind = body[0]
             if frame_count < len(OPENING_RECORDS) and header.format > 1:
@@ -136,7 +137,8 @@ class Replay:
         self.unconfirmed = data[confirmed : segment.end]
 
     def _record(self, path: str, at: int, body: bytes) -> None:
-        entries, kind = self.entries, body[0]
+        entries = self.entries
+        kind = body[0]
         if kind == ENTRY:
             _, index, term = ENTRY_STRUCT.unpack_from(body)
             if not entries:
@@ -162,7 +164,8 @@ class Replay:
             first = INDEX_STRUCT.unpack_from(body)[1]
             if first == 0:
                 entries.clear()
-                self._needed, self.commit_index = None, 1
+                self._needed = None
+                self.commit_index = 1
             else:
                 if entries:
                     del entries[: max(0, first - entries[0][1])]
@@ -233,7 +236,8 @@ class Inspection:
 
 def inspect_journal(disk: Disk) -> Inspection:
     """Read a journal without changing it. Damage is reported in `damage`, not raised."""
-    found, damage = Replay(), ""
+    found = Replay()
+    damage = ""
     try:
         found.read(disk)
     except (DamagedJournal, NewerFormat, OSError) as e:
@@ -248,11 +252,13 @@ def inspect_journal(disk: Disk) -> Inspection:
         damage=damage,
     )
     if found.header is not None:
-        inspection.cluster_id, inspection.node_id = found.header.cluster_id, found.header.node_id
+        inspection.cluster_id = found.header.cluster_id
+        inspection.node_id = found.header.node_id
     for command, index, _ in reversed(found.entries):
         if command[:1] == MEMBERSHIP:
             try:
-                inspection.members, inspection.members_index = decode_members(command), index
+                inspection.members = decode_members(command)
+                inspection.members_index = index
             except Internal as e:
                 inspection.damage = inspection.damage or f"entry {index}: {e}"
             break

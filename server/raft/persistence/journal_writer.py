@@ -17,8 +17,11 @@ class SegmentWriter:
     """Writes to the journal's current segment file."""
 
     def __init__(self, disk: Disk, file: File, number: int, segment_bytes: int, allocate_bytes: int) -> None:
-        self._disk, self._file, self.name = disk, file, segment_name(number)
-        self._segment_bytes, self._allocate_bytes = segment_bytes, min(segment_bytes, allocate_bytes)
+        self._disk = disk
+        self._file = file
+        self.name = segment_name(number)
+        self._segment_bytes = segment_bytes
+        self._allocate_bytes = min(segment_bytes, allocate_bytes)
         self._allocated = file.size
 
     @staticmethod
@@ -30,7 +33,8 @@ class SegmentWriter:
 
     def write(self, offset: int, data: bytes) -> None:
         """Write and sync `data`. After an OSError the content of the file is unknown, and no retry is allowed."""
-        file, step = self._file, self._allocate_bytes
+        file = self._file
+        step = self._allocate_bytes
         file.write(offset, data)
         end = offset + len(data)
         if end > self._allocated - step // 2 and self._allocated < self._segment_bytes:
@@ -44,7 +48,8 @@ class SegmentWriter:
         self.name = segment_name(header.number)
         new = self.create(self._disk, header, beginning, self._segment_bytes, self._allocate_bytes)
         self._file.close()
-        self._file, self._allocated = new._file, new._allocated
+        self._file = new._file
+        self._allocated = new._allocated
 
     def close(self) -> None:
         self._file.close()

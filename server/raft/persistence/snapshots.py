@@ -34,7 +34,9 @@ BLOCK_BYTES = 256 << 10
 SYNC_BYTES = 4 << 20
 
 # Frame types. Stored on disk: never renumber or reuse one.
-HEADER, CHUNK, END = b"\x01", b"\x02", b"\x03"
+HEADER = b"\x01"
+CHUNK = b"\x02"
+END = b"\x03"
 
 TAKING = "snapshot-taking.new"
 
@@ -84,7 +86,8 @@ def _frame(kind: bytes, data: bytes, offset: int) -> bytes:
 
 def _frames(file: File, path: str) -> Iterator[tuple[int, bytes, bytes]]:
     """Yield (offset, head, body) of each frame, verifying its checksum. Raises DamagedSnapshot."""
-    at, size = 0, file.size
+    at = 0
+    size = file.size
     while at < size:
         head = file.read(at, _FRAME.size)
         length, crc = _FRAME.unpack(head) if len(head) == _FRAME.size else (0, 0)
@@ -127,7 +130,8 @@ def verify(file: File, path: str, cluster_id: str | None = None) -> Snapshot:
             if cluster_id is not None and head.get("cluster_id") != cluster_id:
                 raise DamagedSnapshot(f"{path} is not of cluster {cluster_id!r}, but of {head.get('cluster_id')!r}")
         elif kind == CHUNK:
-            count, size = count + 1, size + len(body) - 1
+            count = count + 1
+            size = size + len(body) - 1
         else:
             end = _decode(path, at, body, list)
             if end != [count, size, crc]:
@@ -234,7 +238,10 @@ class SnapshotWriter:
         members_index: int,
     ) -> None:
         self._disk = disk
-        self._index, self._term, self._members, self._members_index = index, term, members, members_index
+        self._index = index
+        self._term = term
+        self._members = members
+        self._members_index = members_index
         head = {
             "format": FORMAT,
             "cluster_id": cluster_id,
@@ -291,8 +298,10 @@ class SnapshotWriter:
         self._disk.submit(SNAPSHOT, self._drop, lambda *_: None)
 
     def _take(self) -> tuple[list[bytes], int]:
-        block, size = self._waiting, self._waiting_bytes
-        self._waiting, self._waiting_bytes = [], 0
+        block = self._waiting
+        size = self._waiting_bytes
+        self._waiting = []
+        self._waiting_bytes = 0
         return block, size
 
     def _wrote(self, size: int) -> None:
@@ -318,7 +327,8 @@ class SnapshotWriter:
             data += _frame(HEADER, self._head, 0)
         for chunk in block:
             data += _frame(CHUNK, chunk, self._offset + len(data))
-            self._count, self._size = self._count + 1, self._size + len(chunk)
+            self._count = self._count + 1
+            self._size = self._size + len(chunk)
         self._put(bytes(data))
         self._crc = zlib.crc32(data, self._crc)
         if self._unsynced >= SYNC_BYTES:
@@ -363,8 +373,12 @@ class Incoming:
     """
 
     def __init__(self, disk: Disk, cluster_id: str, snapshot_id: str, index: int, term: int, size: int) -> None:
-        self._disk, self._cluster_id = disk, cluster_id
-        self.id, self.index, self.term, self.size = snapshot_id, index, term, size
+        self._disk = disk
+        self._cluster_id = cluster_id
+        self.id = snapshot_id
+        self.index = index
+        self.term = term
+        self.size = size
         mark = hashlib.blake2b(snapshot_id.encode(), digest_size=8).hexdigest()  # the ID is untrusted input
         self._name = f"incoming-{index}-{term}-{mark}"
         self.offset = 0

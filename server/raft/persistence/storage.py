@@ -36,8 +36,13 @@ class Storage:
         on_position: Callable[[Position], None],
         retire: Callable[[Path], None] = delete,
     ) -> None:
-        self._directory, self.disk, self._sync_inline, self._retire = directory, disk, sync_inline, retire
-        self._reached, self._on_reached, self._next_s = reached, on_position, 0.0
+        self._directory = directory
+        self.disk = disk
+        self._sync_inline = sync_inline
+        self._retire = retire
+        self._reached = reached
+        self._on_reached = on_position
+        self._next_s = 0.0
         self._journal: Journal
 
     async def open(self, *, cluster_id: str, node_id: str, segment_bytes: int) -> Journal:
@@ -70,7 +75,8 @@ class Storage:
         """
         now = asyncio.get_running_loop().time()
         if now >= self._next_s and self._journal.position != self._reached:
-            self._reached, self._next_s = self._journal.position, now + POSITION_EVERY_S
+            self._reached = self._journal.position
+            self._next_s = now + POSITION_EVERY_S
             self._on_reached(self._reached)
 
     async def close(self) -> None:

@@ -26,8 +26,11 @@ from tests.sim.server import PORT
 from tests.sim.world import Clock, Loop
 
 #: Operations a second, and the limit on writes in flight.
-RATE, OPEN_WRITES_MAX = 25.0, 12
-PING_S, SILENT_S, AGAIN_S = 0.5, 1.5, 0.1
+RATE = 25.0
+OPEN_WRITES_MAX = 12
+PING_S = 0.5
+SILENT_S = 1.5
+AGAIN_S = 0.1
 #: An agent has about this many policies, tokens and intentions of each kind.
 OBJECTS = 4
 
@@ -36,8 +39,11 @@ class Agent:
     """One agent of `site`. It starts its watches at once, and its other operations with `begin`."""
 
     def __init__(self, site: Site, number: int, sites: dict[str, Site], oracle: LinkOracle) -> None:
-        self.cluster, self._sites, self._oracle = site, sites, oracle
-        self.world, self._chance = site.world, site.chance
+        self.cluster = site
+        self._sites = sites
+        self._oracle = oracle
+        self.world = site.world
+        self._chance = site.chance
         self.host = self.id = self.name = self.key_hash = f"{site.datacenter}-a{number}"
         self.loop = Loop(self.world, self.host, Clock(0.0, 1.0), unhandled=self._unhandled)  # type: ignore[abstract]
         self.loop.connector = lambda factory, host: site.network.connect(self, factory, host)  # type: ignore[arg-type]
@@ -105,7 +111,8 @@ class Agent:
                     key_hash=None,
                 )
                 client = self._client = RpcClient(connection, answer)
-                connection.on_frame, connection.on_lost = client.on_frame, client.on_lost
+                connection.on_frame = client.on_frame
+                connection.on_lost = client.on_lost
                 try:
                     while self.is_quiet or self._chance.random() > 0.05:
                         async with asyncio.timeout(SILENT_S):
@@ -123,7 +130,8 @@ class Agent:
     async def _offer(self) -> None:
         chance = self._chance
         while not self.is_quiet:
-            what, datacenter = chance.random(), chance.choice(self.others)
+            what = chance.random()
+            datacenter = chance.choice(self.others)
             key = chance.choice(self._sites[datacenter].keys)
             if what < 0.5:
                 self.spawn(
@@ -139,7 +147,8 @@ class Agent:
 
     async def _read(self, datacenter: str, mode: str, key: str, after_s: float = 0.0) -> None:
         await asyncio.sleep(after_s)
-        began, floor = self.world.now, self._oracle.sites[datacenter].floor
+        began = self.world.now
+        floor = self._oracle.sites[datacenter].floor
         with suppress(NoLeader):
             entry = await self._results[datacenter].fetch(GetKey(key), mode=mode)  # type: ignore[arg-type]
             value = entry.rows[key][1] if entry.rows else None
@@ -149,7 +158,8 @@ class Agent:
 
     async def _write_key(self, datacenter: str, key: str) -> None:
         """Write a key of another site. Sometimes read it during and after the write, so that the reads overlap."""
-        began, is_read = self.world.now, self._chance.random() < 0.3
+        began = self.world.now
+        is_read = self._chance.random() < 0.3
         if is_read:
             self.spawn(self._read(datacenter, "default", key, 0.05 * self._chance.random()))
         if await self._write(
@@ -161,7 +171,8 @@ class Agent:
 
     async def _write_at_primary(self) -> None:
         """Create or delete a policy, token or intention through this site, which forwards it if it is a follower."""
-        what, began = self._chance.choice(list(self._created)), self.world.now
+        what = self._chance.choice(list(self._created))
+        began = self.world.now
         created = self._created[what]
         is_deletion = len(created) > self._chance.randrange(2 * OBJECTS)
         name = created.pop(self._chance.randrange(len(created))) if is_deletion else self._unique()
@@ -173,7 +184,9 @@ class Agent:
     async def _write(self, route: tuple[str, ...], datacenters: list[str], kind: str, args: dict[str, Any]) -> bool:
         """Write until the outcome is known, and return True if it succeeded. One of `datacenters` must apply it."""
         self._sequence += 1
-        sequence, marker, is_unknown = self._sequence, marker_of(kind, args), False
+        sequence = self._sequence
+        marker = marker_of(kind, args)
+        is_unknown = False
         self.outstanding[sequence] = None
         self._oracle.begins(marker, self.cluster.datacenter)
         try:
@@ -206,7 +219,8 @@ class Agent:
     def _check_watch(self, datacenter: str) -> None:
         watch = self.watches[datacenter]
         if watch.is_ready:
-            before, self._watched[datacenter] = self._watched.get(datacenter, 0), watch.index
+            before = self._watched.get(datacenter, 0)
+            self._watched[datacenter] = watch.index
             self._oracle.was_watched(datacenter, before, watch.index, self.watched_values(datacenter))
 
 

@@ -72,7 +72,8 @@ class LinkOracle:
 
     def begins(self, marker: Marker, source: str) -> None:
         """Record a write of an agent of the site `source`."""
-        self._positions[marker], self._sources[marker] = {}, source
+        self._positions[marker] = {}
+        self._sources[marker] = source
 
     def applied(self, datacenter: str, marker: Marker, position: int, sender: str) -> None:
         """Check a write that `datacenter` applies, and that it has from the site `sender`, which may be itself."""
@@ -92,7 +93,8 @@ class LinkOracle:
     def was_acknowledged(self, marker: Marker, datacenters: Iterable[str], result: tuple[Any, ...]) -> None:
         """Check that one of `datacenters` has applied the write with `result`: ("ok",) or ("err", code)."""
         for datacenter in datacenters:
-            site, position = self.sites[datacenter], self._positions[marker].get(datacenter)
+            site = self.sites[datacenter]
+            position = self._positions[marker].get(datacenter)
             if position is not None and site.results[position][: len(result)] == result:
                 site.floor = max(site.floor, site.index_after[position])
                 self.counts["key writes acknowledged" if marker[0] == "kv.set" else "primary writes acknowledged"] += 1
@@ -110,7 +112,8 @@ class LinkOracle:
 
     def was_read(self, datacenter: str, mode: str, floor: int, key: str, found: tuple[int, bytes | None]) -> None:
         """Check a read that began at the site's `floor`, and found (index, value)."""
-        site, what = self.sites[datacenter], f"{mode} read of {key} in {datacenter}"
+        site = self.sites[datacenter]
+        what = f"{mode} read of {key} in {datacenter}"
         self.counts[f"remote reads {mode}"] += 1
         if found != (expected := site.version_at(key, found[0])):
             self._world.violated("remote reads show the state", f"{what}: {found}, not {expected}")
@@ -154,7 +157,8 @@ class SiteOracle(Oracle):
 
     def __init__(self, world: World, links: LinkOracle, datacenter: str) -> None:
         super().__init__(world)
-        self._links, self._datacenter = links, datacenter
+        self._links = links
+        self._datacenter = datacenter
         #: Called once, when this site next applies a write of another site's agent.
         self.on_remote_write: Callable[[], None] | None = None
         self._is_within_batch = False
@@ -166,7 +170,8 @@ class SiteOracle(Oracle):
         return {key: value for key in self._versions if (value := self.version_at(key, index)[1]) is not None}
 
     def applied(self, server_id: str, position: int, entries: Any, results: list[tuple[Any, ...]], store: Any) -> int:
-        position, tables = super().applied(server_id, position, entries, results, store), store.tables
+        position = super().applied(server_id, position, entries, results, store)
+        tables = store.tables
         if store.is_partly_applied or not tables.cluster.rows:
             return position
         if position == len(self.entries) and (row := tables.primary.get("")) is not None:
@@ -194,7 +199,8 @@ class SiteOracle(Oracle):
             self._links.follower_has(self._datacenter, row.primary[0], row.primary_index, Replicated.of(tables))
 
     def _extend(self, server_id: str, data: bytes, result: tuple[Any, ...]) -> None:
-        repeated, entry = self.repeated, decode_entry(data)
+        repeated = self.repeated
+        entry = decode_entry(data)
         super()._extend(server_id, data, result)
         if self.repeated != repeated:
             return

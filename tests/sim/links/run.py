@@ -48,7 +48,9 @@ _DEFECTS = ("unexpected error", "unforeseen", "violated the protocol", "callback
 
 def run_seed(seed: int, name: str = "faults", *, trace: int = 0) -> Outcome:
     """Run one seed, and keep the last `trace` lines."""
-    started, world, random_state = time.process_time(), World(seed), random.getstate()
+    started = time.process_time()
+    world = World(seed)
+    random_state = random.getstate()
     if trace:
         world.trace = deque(maxlen=trace)
     random.seed(seed)  # for the jitter of backoffs
@@ -90,7 +92,8 @@ def _outcome(seed: int, world: World, scenario: Scenario) -> Outcome:
 
 def _patches(world: World) -> list[tuple[Any, str, Any]]:
     """Return the patches that take TLS, the real clock and other sources of randomness out of federation."""
-    numbers, write_trace = itertools.count(), trace_writer(world)
+    numbers = itertools.count()
+    write_trace = trace_writer(world)
 
     def by_age(self: object) -> int:
         """Hash an object by a serial number instead of its address, so that sets have a reproducible order."""

@@ -30,16 +30,20 @@ from tests.sim.world import World
 #: How long faults are injected.
 FAULTS_S = 12.0
 #: The time limits for linking, for all requests to work after healing, and then for everything to converge.
-LINKED_WITHIN_S, AVAILABLE_WITHIN_S, CONVERGED_WITHIN_S = 20.0, 25.0, 15.0
+LINKED_WITHIN_S = 20.0
+AVAILABLE_WITHIN_S = 25.0
+CONVERGED_WITHIN_S = 15.0
 #: The follower that is promoted, in the runs that have a promotion.
 SUCCESSOR = "dc2"
 #: Pauses in virtual time: before a condition is checked or a step is tried again, and between attempts to promote.
-RETRY_S, PROMOTE_AGAIN_S = 0.1, 0.5
+RETRY_S = 0.1
+PROMOTE_AGAIN_S = 0.5
 
 
 class Scenario:
     def __init__(self, world: World, seed: int) -> None:
-        self.world, chance = world, world.chance
+        self.world = world
+        chance = world.chance
         names = ["dc1", "dc2", "dc3"][: chance.choice((2, 2, 3))]
         firewalled = chance.choice(names) if chance.random() < 0.5 else ""
         network = WideNetwork(world, chance.choice((0.002, 0.02, 0.06)), firewalled)
@@ -101,7 +105,8 @@ class Scenario:
 
     async def _link(self, server: Any) -> None:
         """Do what the leader's duties and `rostra link` do: raise the feature level, begin ACLs and write the links."""
-        node, site = server.node, server.cluster
+        node = server.node
+        site = server.cluster
         while node.tables.level < LEVEL:
             await asyncio.sleep(RETRY_S)
             if (leader := site.leader()) is not None and leader.node.store.cluster_id:
@@ -204,7 +209,8 @@ class Scenario:
         for name, site in self.sites.items():
             lines.append(f"{name}: {site.describe()}")
             if (leader := site.leader()) is not None:
-                tables, status = leader.node.tables, leader.federation.replication.follower.status()
+                tables = leader.node.tables
+                status = leader.federation.replication.follower.status()
                 links = [(row.name, row.state, row.reason) for row in tables.links.rows.values()]
                 rows = sum(map(len, Replicated.of(tables)))
                 lines.append(f"{tables.primary.get('')}, {rows} rows, links {links}, replication {status}")
@@ -217,7 +223,9 @@ _COMPARED = ("policies", "tokens", "intentions")
 def _profile(seed: int, chance: Any) -> Profile:
     """Return the parameters of one site, which has less local load and fewer faults than a cluster on its own."""
     profile = Profile.of(seed, chance)
-    profile.voters, profile.keys, profile.operator = chance.choice((1, 3, 3)), 3, False
+    profile.voters = chance.choice((1, 3, 3))
+    profile.keys = 3
+    profile.operator = False
     profile.rate, profile.fault_rate = 12.0, chance.choice((0.4, 0.8, 1.2))
     return profile
 

@@ -35,7 +35,8 @@ class WideNetwork(Network):
 
     def __init__(self, world: World, delay_s: float, firewalled: str) -> None:
         super().__init__(world)
-        self.delay_s, self.firewalled = delay_s, firewalled
+        self.delay_s = delay_s
+        self.firewalled = firewalled
 
     def path(self, source: str, target: str) -> Path:
         is_new = (source, target) not in self._paths
@@ -107,7 +108,9 @@ class Site(Cluster):
     oracle: SiteOracle
 
     def __init__(self, world: World, profile: Profile, network: Network, oracle: LinkOracle, datacenter: str) -> None:
-        self.datacenter, self.id, self.host_prefix = datacenter, f"cluster-{datacenter}", f"{datacenter}-s"
+        self.datacenter = datacenter
+        self.id = f"cluster-{datacenter}"
+        self.host_prefix = f"{datacenter}-s"
         super().__init__(world, profile, network)
         self.oracle = oracle.sites[datacenter] = SiteOracle(world, oracle, datacenter)
 

@@ -62,7 +62,9 @@ def questions() -> list[dict[str, str]]:
 
 
 def ours(rights: PolicyAuthorizer, question: dict[str, str]) -> bool:
-    resource, access, name = question["Resource"], question["Access"], question.get("Segment", "")
+    resource = question["Resource"]
+    access = question["Access"]
+    name = question.get("Segment", "")
     if resource == "intention":
         return rights.intention_write(name) if access == "write" else rights.intention_read(name)
     return rights.may(access, resource, name)
@@ -70,7 +72,9 @@ def ours(rights: PolicyAuthorizer, question: dict[str, str]) -> bool:
 
 def test_random_policies_allow_the_same(consul: tuple[Asked, str]) -> None:
     ask, default = consul
-    chance, differ, decisions = random.Random(12), [], 0
+    chance = random.Random(12)
+    differ = []
+    decisions = 0
     for number in range(40):
         policies = [policy(chance) for _ in range(chance.choice((1, 1, 2)))]
         names = []

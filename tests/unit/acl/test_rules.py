@@ -69,7 +69,8 @@ def test_a_rule_without_a_level_is_refused(text: str, said: str) -> None:
 def test_the_order_of_rules_means_nothing(found: list[Grant], name: str, chance: random.Random) -> None:
     shuffled = found[:]
     chance.shuffle(shuffled)
-    one, other = PolicyAuthorizer(frozenset(found)), PolicyAuthorizer(frozenset(shuffled))
+    one = PolicyAuthorizer(frozenset(found))
+    other = PolicyAuthorizer(frozenset(shuffled))
     assert one == other
     for resource in RESOURCES:
         for verb in ("read", "write"):

@@ -55,8 +55,11 @@ class Api:
     """The API as a client sees it. Every call opens a new connection unless `keep` is given."""
 
     def __init__(self, host: str, port: int, servers: StoreServers, agent: Agent, server: HttpServer) -> None:
-        self.host, self.port = host, port
-        self.servers, self.agent, self.server = servers, agent, server
+        self.host = host
+        self.port = port
+        self.servers = servers
+        self.agent = agent
+        self.server = server
 
     async def call(self, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None) -> Reply:
         if body is not None and not isinstance(body, (bytes, str)):

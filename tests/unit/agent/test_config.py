@@ -756,7 +756,8 @@ def test_docs_state_the_defaults() -> None:
     for keys, flags, defaults in rows_of_the_page():
         names = list(dict.fromkeys(of_key[key] for key in keys if key in of_key))
         for name, said in zip(names, defaults * len(names) if len(defaults) == 1 else defaults, strict=False):
-            default, kind = DEFAULTS[name], config.SETTINGS[name].kind
+            default = DEFAULTS[name]
+            kind = config.SETTINGS[name].kind
             with contextlib.suppress(TypeError, ValueError):
                 if kind.parse(said) == default:
                     continue

@@ -67,7 +67,8 @@ def spelled(chance, key):
 
 
 def as_json(chance, pairs):
-    document, spelling = {}, {}
+    document = {}
+    spelling = {}
     for key, value in pairs:
         *blocks, last = (spelling.setdefault(word.lower().replace("_", ""), word) for word in spelled(chance, key))
         here = document
@@ -89,7 +90,8 @@ def as_hcl(chance, pairs):
 def load_shuffled(chance, given, directory):
     """The same keys in a random order, spread over files of both formats."""
     pairs = chance.sample(sorted(given.items()), len(given))
-    argv, files = [*BASE, "-server"], chance.randint(1, 4)
+    argv = [*BASE, "-server"]
+    files = chance.randint(1, 4)
     for n in range(files):
         suffix, write = chance.choice((("json", as_json), ("hcl", as_hcl)))
         (directory / f"{n}.{suffix}").write_text(write(chance, pairs[n::files]))
@@ -123,7 +125,8 @@ def of(*fragments, flags=()):
 
 
 def test_response_headers_of_both_keys_are_merged():
-    new, old = 'http_config { response_headers { A = "new" } }', 'http_api_response_headers { A = "old" B = "old" }'
+    new = 'http_config { response_headers { A = "new" } }'
+    old = 'http_api_response_headers { A = "old" B = "old" }'
     assert of(new, old).http_response_headers == of(old, new).http_response_headers == {"A": "new", "B": "old"}
 
 

@@ -4,7 +4,8 @@ import pytest
 
 from rostra.agent.config import ConfigErrors, load
 
-AES_128, AES_256 = "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384"
+AES_128 = "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"
+AES_256 = "TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384"
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,9 @@ from rostra.agent.listener_tls import ListenerTls
 from rostra.cli.main import main
 from rostra.runtime.tls.contexts import HttpsFiles
 
-CERT, KEY, CA = "dc1-server-consul-0.pem", "dc1-server-consul-0-key.pem", "consul-agent-ca.pem"
+CERT = "dc1-server-consul-0.pem"
+KEY = "dc1-server-consul-0-key.pem"
+CA = "consul-agent-ca.pem"
 CERTS = f'cert_file = "a/{CERT}" key_file = "a/{KEY}"'
 BASE = ["-data-dir=/nonexistent/rostra", "-bind=127.0.0.1", "-node=n1", "-https-port=8501", "-grpc-tls-port=8503"]
 
@@ -59,7 +61,8 @@ def handshake(server, *, client_of="", trusts="a", tls_1_2=""):
     if tls_1_2:
         client.maximum_version = ssl.TLSVersion.TLSv1_2
         client.set_ciphers(tls_1_2)
-    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+    up = ssl.MemoryBIO()
+    down = ssl.MemoryBIO()
     ends = client.wrap_bio(down, up, server_hostname="localhost"), server.wrap_bio(up, down, server_side=True)
     try:
         for end in ends * 3:
@@ -141,7 +144,8 @@ def test_ca_file_decides_about_clients_when_the_nodes_own_certificate_is_served(
 
 
 def test_cipher_suites_restrict_tls_1_2():
-    aes_128, aes_256 = "ECDHE-ECDSA-AES128-GCM-SHA256", "ECDHE-ECDSA-AES256-GCM-SHA384"
+    aes_128 = "ECDHE-ECDSA-AES128-GCM-SHA256"
+    aes_256 = "ECDHE-ECDSA-AES256-GCM-SHA384"
     server = served(f'{CERTS} tls_cipher_suites = "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384"')
     assert (handshake(server, tls_1_2=aes_256), handshake(server, tls_1_2=aes_128)) == (True, False)
     weak = f'{CERTS} tls_cipher_suites = "TLS_RSA_WITH_RC4_128_SHA"'
@@ -167,7 +171,8 @@ def test_key_that_others_can_read_gets_a_warning_and_one_that_they_can_write_is_
 
 
 def test_expired_certificate_gets_a_warning_at_start_and_is_refused_by_a_reload(monkeypatch):
-    expiry, later = HttpsFiles.expiry, datetime.now(UTC) + timedelta(days=400)
+    expiry = HttpsFiles.expiry
+    later = datetime.now(UTC) + timedelta(days=400)
     monkeypatch.setattr(HttpsFiles, "expiry", lambda files, now: expiry(files, now and later))
     running = of(CERTS)
     (warning,) = running.warnings

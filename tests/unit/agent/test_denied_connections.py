@@ -50,7 +50,8 @@ def test_only_inbound_connections_of_the_denied_caller_are_closed() -> None:
 
 
 def test_drain_time_counts_from_the_first_denied_report_and_restarts_after_an_allow() -> None:
-    snapshots, report = {"p": denying(5000)}, line(caller=uri("batch"))
+    snapshots = {"p": denying(5000)}
+    report = line(caller=uri("batch"))
     authorizer = authorizer_of(snapshots)
     assert [bool(authorizer.denied(report, now_s)) for now_s in (10, 14.9, 15, 16)] == [False, False, True, True]
     snapshots["p"] = replace(SNAPSHOT, default_allow=True)
@@ -62,7 +63,8 @@ def test_drain_time_counts_from_the_first_denied_report_and_restarts_after_an_al
 
 
 def test_keep_leaves_connections_open_unless_too_many_callers_drain(monkeypatch: pytest.MonkeyPatch) -> None:
-    authorizer, report = authorizer_of({"p": denying(KEEP)}), line(caller=uri("batch"))
+    authorizer = authorizer_of({"p": denying(KEEP)})
+    report = line(caller=uri("batch"))
     assert not any(authorizer.denied(report, now_s) for now_s in (0, 1e9))
     monkeypatch.setattr(denied_connections, "DRAINING_MAX", 0)
     assert authorizer.denied(report, 1e9)
@@ -136,6 +138,7 @@ def test_deny_changes_no_listener_whose_connections_are_reported(fifo: str, chan
         assert not made.problems
         return made.resources
 
-    before, after = resources("allow"), resources("deny")
+    before = resources("allow")
+    after = resources("deny")
     assert {key[0] for key in after if after[key] != before[key]} == {"secrets", changed}
     assert all(protos.encode(key[0], body).data for key, body in after.items())

@@ -69,8 +69,11 @@ async def test_program_that_hangs_is_killed():
 
 async def test_failure_is_retried_and_logged_once(tmp_path, monkeypatch):
     monkeypatch.setattr("rostra.agent.cluster.discovery.WAIT_S", 60)
-    file, lines, now = tmp_path / "servers", [], 0.0
-    entry, discovery = sources(f"exec=cat {file}"), Discovery(Tasks("test"), 30.0, now=lambda: now)
+    file = tmp_path / "servers"
+    lines = []
+    now = 0.0
+    entry = sources(f"exec=cat {file}")
+    discovery = Discovery(Tasks("test"), 30.0, now=lambda: now)
     leave = log.follow(lines.append, "info")
     try:
         for now in (0.0, 30.0, 60.0):  # noqa: B007

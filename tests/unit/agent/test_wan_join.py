@@ -37,7 +37,8 @@ def test_consul_wan_address_maps_to_the_rpc_port(address, ports, expected):
 
 
 def test_link_token_survives_line_breaks_and_any_damage_is_noticed():
-    text, chance = TOKEN.encode(), random.Random(1)
+    text = TOKEN.encode()
+    chance = random.Random(1)
     assert parse_link_token(f" {text[:50]}\n{text[50:]}\n") == TOKEN
     for at in range(len(PREFIX), len(text) - 1):
         for damaged in (text[:at], text[:at] + chance.choice([c for c in "ab!" if c != text[at]]) + text[at + 1 :]):
@@ -51,8 +52,11 @@ class Server:
     """Responds to each host or link token with the outcome in `outcomes`, and lists the links in `states`."""
 
     def __init__(self, **settings):
-        self.outcomes, self.states, self.asked = {}, {}, []
-        self.tokens, config = Tokens(), Config(retry_interval_wan_s=0.01, **settings)
+        self.outcomes = {}
+        self.states = {}
+        self.asked = []
+        self.tokens = Tokens()
+        config = Config(retry_interval_wan_s=0.01, **settings)
         self.tasks = Tasks("test")
         self.links = ConfiguredLinks(self, self, self.tokens, lambda: config, Discovery(self.tasks, 1))
 
@@ -83,7 +87,8 @@ async def test_retry_loop_asks_again_only_while_a_link_is_not_active():
         await server.rounds("127.0.0.2")
         await server.tokens.give("replication", "secret")
         await server.rounds("secret")
-        server.outcomes["127.0.0.2"], server.states["dc2"] = "linked", "active"
+        server.outcomes["127.0.0.2"] = "linked"
+        server.states["dc2"] = "active"
         await server.rounds("127.0.0.4")
         before = server.count("127.0.0.2")
         await server.rounds("127.0.0.4")

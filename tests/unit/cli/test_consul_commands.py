@@ -72,7 +72,8 @@ def test_a_missing_command_says_so_and_why(row, rostra_cli):
 @needs_consul
 @pytest.mark.slow
 def test_the_table_matches_the_help_of_the_real_consul():
-    found, groups = {}, [()]
+    found = {}
+    groups = [()]
     for words in groups:
         done = subprocess.run([CONSUL, *words, "-h"], capture_output=True, text=True, timeout=60)
         text = done.stdout + done.stderr

@@ -25,7 +25,8 @@ def test_link_named_consul_changes_the_version_and_the_default(tmp_path, child_e
             "\n"
         )
 
-    as_consul, as_rostra = run("consul"), run("rostra")
+    as_consul = run("consul")
+    as_rostra = run("rostra")
     assert (as_consul[0], as_consul[1][:8], as_consul[-2]) == ("Consul v1.22.0", "Rostra v", "1.22")
     assert (as_rostra[0][:8], as_rostra[-2]) == ("Rostra v", "1.8")
 
@@ -63,7 +64,8 @@ def test_init_refuses_another_value_before_it_writes(rostra_cli, tmp_path):
 
 
 def test_migration_chooses_by_the_version_unless_the_operator_has(rostra_cli, agent, tmp_path):
-    source, file = Client(f"http://{agent.address}"), str(tmp_path / "from-consul.json")
+    source = Client(f"http://{agent.address}")
+    file = str(tmp_path / "from-consul.json")
     agent.on("GET", "/v1/agent/self", {"Config": {"Version": "1.8.7"}})
     assert setting_for(source, file) == {}
     agent.on("GET", "/v1/agent/self", {"Config": {"Version": "1.21.4"}})

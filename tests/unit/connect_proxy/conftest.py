@@ -62,7 +62,8 @@ class RunningProxy:
         return self.proxy.snapshot
 
     def on_loop(self, call: Callable[[], Any]) -> Any:
-        done, result = threading.Event(), list[Any]()
+        done = threading.Event()
+        result = list[Any]()
 
         def answer() -> None:
             result.append(call())

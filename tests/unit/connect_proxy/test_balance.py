@@ -48,7 +48,8 @@ def test_pick_without_endpoints_returns_none():
 
 
 def test_each_endpoint_is_tried_once_and_then_none():
-    chosen, tried = balancer(1, 1, 1), list[Target]()
+    chosen = balancer(1, 1, 1)
+    tried = list[Target]()
     while target := chosen.pick(0.0, tried):
         tried.append(target)
     assert len(tried) == 3
@@ -119,7 +120,8 @@ def test_every_policy_respects_weights_and_backoff(policy: str) -> None:
 
 
 def test_round_robin_keeps_its_position_across_updates() -> None:
-    made, ports = _of_policy("round_robin", [1, 1, 1]), []
+    made = _of_policy("round_robin", [1, 1, 1])
+    ports = []
     for _ in range(6):
         ports.append(_port(made))
         made.update([target.endpoint for target in made.targets], Balancing("round_robin"))
@@ -127,7 +129,8 @@ def test_round_robin_keeps_its_position_across_updates() -> None:
 
 
 def test_removing_an_endpoint_moves_only_its_sources() -> None:
-    five, four = _of_policy("source_hash", [1] * 5), _of_policy("source_hash", [1] * 4)
+    five = _of_policy("source_hash", [1] * 5)
+    four = _of_policy("source_hash", [1] * 4)
     assert {_port(five, source) for source in map(str, range(200)) if _port(five, source) != _port(four, source)} == {5}
 
 

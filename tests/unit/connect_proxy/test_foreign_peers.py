@@ -108,7 +108,8 @@ def test_openssl_as_client_speaks_and_ends_its_direction(mesh, files, version, e
 @needs_openssl
 @pytest.mark.parametrize("groups", ["P-256", "P-384"])
 def test_openssl_as_server_is_reached_and_its_end_is_seen(mesh, files, spawn, eventually, groups):
-    f, port = files("web"), kept_port()
+    f = files("web")
+    port = kept_port()
     spawn("openssl", "s_server", "-accept", f"127.0.0.1:{port}", "-cert", f["cert"], "-key", f["key"],
           "-groups", groups, "-CAfile", f["ca"], "-Verify", "2", "-verify_return_error", "-rev",
           "-naccept", "20")  # fmt: skip
@@ -188,7 +189,8 @@ def half_close_server(connection: socket.socket) -> None:
 
 @needs_envoy
 def test_envoy_as_client_is_served_with_half_close(mesh, files, spawn, tmp_path, eventually):
-    server, port = mesh.server(mesh.app(half_close_server)), kept_port()
+    server = mesh.server(mesh.app(half_close_server))
+    port = kept_port()
     start_envoy(spawn, tmp_path, envoy_config(port, server.address(), down=None, up=files("caller")))
     eventually(lambda: answers_at(port), 20)
     for _ in range(3):
@@ -201,7 +203,8 @@ def test_envoy_as_client_is_served_with_half_close(mesh, files, spawn, tmp_path,
 
 @needs_envoy
 def test_envoy_as_server_is_reached_with_half_close(mesh, files, spawn, tmp_path, eventually):
-    app, port = mesh.app(half_close_server), kept_port()
+    app = mesh.app(half_close_server)
+    port = kept_port()
     start_envoy(spawn, tmp_path, envoy_config(port, app.address, down=files("web"), up=None))
     eventually(lambda: answers_at(port), 20)
     client = mesh.proxy("caller", upstreams=(mesh.upstream("web", ("127.0.0.1", port)),))
@@ -264,7 +267,8 @@ class ConsulAgent:
 
     def snapshot(self, service: str, **fields: Any) -> ProxySnapshot:
         """Return the snapshot with which the built-in proxy acts as `service` in Consul's mesh."""
-        leaf, roots = self.get(f"/v1/agent/connect/ca/leaf/{service}"), self.get("/v1/connect/ca/roots")
+        leaf = self.get(f"/v1/agent/connect/ca/leaf/{service}")
+        roots = self.get("/v1/connect/ca/roots")
         return ProxySnapshot(
             proxy_id=f"{service}-proxy",
             service=service,
@@ -285,7 +289,9 @@ class ConsulAgent:
 
 @needs_consul
 def test_consuls_proxy_as_server_is_reached_under_consuls_ca(mesh, spawn, eventually):
-    consul, app, port = ConsulAgent(spawn, eventually), mesh.app(), kept_port()
+    consul = ConsulAgent(spawn, eventually)
+    app = mesh.app()
+    port = kept_port()
     consul.put("/v1/agent/service/register", {"Name": "web", "Port": app.address[1]})
     target = f"127.0.0.1:{app.address[1]}"
     consul.proxy("-service=web", f"-service-addr={target}", f"-listen=127.0.0.1:{port}", "-register=false")
@@ -309,7 +315,8 @@ def test_consuls_proxy_as_server_is_reached_under_consuls_ca(mesh, spawn, eventu
 
 @needs_consul
 def test_consuls_proxy_as_client_is_served_under_consuls_ca(mesh, spawn, eventually):
-    consul, app = ConsulAgent(spawn, eventually), mesh.app()
+    consul = ConsulAgent(spawn, eventually)
+    app = mesh.app()
     server = mesh.proxy("web", apply=False)
     assert server.apply(consul.snapshot("web", public=Address("127.0.0.1", 0), local=Address(*app.address)))
     host, port = server.address()
@@ -337,9 +344,11 @@ def test_consuls_proxy_as_client_is_served_under_consuls_ca(mesh, spawn, eventua
 
 @needs_consul
 def test_two_ad_hoc_proxies_need_nothing_but_an_agent_and_obey_its_intentions(mesh, spawn, eventually, monkeypatch):
-    consul, app = ConsulAgent(spawn, eventually), mesh.app()
+    consul = ConsulAgent(spawn, eventually)
+    app = mesh.app()
     monkeypatch.setattr(adhoc, "EVERY_S", 0.05)
-    entry, public = kept_port(), kept_port()
+    entry = kept_port()
+    public = kept_port()
     consul.put(
         "/v1/agent/service/register",
         {

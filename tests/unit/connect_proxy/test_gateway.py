@@ -28,11 +28,14 @@ from rostra.wire.link_routing import LINK_REQUEST_NAME
 from tests.support.processes import EchoServer, eventually, free_port
 
 HOST = "127.0.0.1"
-LOCAL, PEER, FAR = "default.dc1.internal.here.consul", "default.default.shop.external.here.consul", "far.consul"
+LOCAL = "default.dc1.internal.here.consul"
+PEER = "default.default.shop.external.here.consul"
+FAR = "far.consul"
 
 
 def client_hello(name: str | None) -> bytes:
-    context, output = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.MemoryBIO()
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    output = ssl.MemoryBIO()
     context.check_hostname = False
     with suppress(ssl.SSLWantReadError):
         context.wrap_bio(ssl.MemoryBIO(), output, server_hostname=name).do_handshake()
@@ -46,7 +49,8 @@ def in_records(message: bytes, size: int) -> bytes:
 
 @pytest.mark.parametrize("record_bytes", [1, 3, 100, 16000])
 def test_hello_is_read_from_any_fragments(record_bytes: int) -> None:
-    message, reader = client_hello("Web.Example")[5:], HelloReader()
+    message = client_hello("Web.Example")[5:]
+    reader = HelloReader()
     data = in_records(message[:12], record_bytes) + in_records(message[12:], max(100, record_bytes))
     *early, last = (reader.feed(data[at : at + 1]) for at in range(len(data)))
     assert not any(early)
@@ -81,7 +85,9 @@ def test_hello_with_too_many_records_or_extensions_is_refused() -> None:
 
 
 def test_mutated_hello_raises_only_bad_hello() -> None:
-    chance, valid, refused = random.Random(1), client_hello("web.example"), 0
+    chance = random.Random(1)
+    valid = client_hello("web.example")
+    refused = 0
     for _ in range(3000):
         data = bytearray(valid)
         data[chance.randrange(200)] = chance.choice((0, 1, 255, chance.randrange(256)))
@@ -100,7 +106,9 @@ class Running:
     """A gateway in a thread. `web` is exported to the peer, `db` is not, and the site `far` has one gateway."""
 
     def __init__(self, stack: ExitStack, limits: Limits) -> None:
-        self._stack, self.log, self.port = stack, io.StringIO(), free_port(HOST)
+        self._stack = stack
+        self.log = io.StringIO()
+        self.port = free_port(HOST)
         self.servers = {name: stack.enter_context(closing(EchoServer(HOST, name))) for name in ("web", "db", "far")}
         self.gateway = Gateway(Log(stream=self.log), limits)
         thread = threading.Thread(target=self.gateway.run)
@@ -129,7 +137,8 @@ class Running:
         return self._stack.enter_context(socket.create_connection((HOST, self.port), 30, (source, 0)))
 
     def open(self, name: str, greeting: bytes) -> socket.socket:
-        client, hello = self.connect(), client_hello(name)
+        client = self.connect()
+        hello = client_hello(name)
         client.sendall(hello)
         with client.makefile("rb") as file:
             assert file.read(len(greeting + hello)) == greeting + hello
@@ -191,7 +200,8 @@ def test_destination_without_a_usable_endpoint_is_closed(running: Running) -> No
 
 
 def test_endpoints_that_refuse_or_stay_silent_are_replaced(stack: ExitStack) -> None:
-    running, silent = Running(stack, Limits()), stack.enter_context(socket.create_server((HOST, 0)))
+    running = Running(stack, Limits())
+    silent = stack.enter_context(socket.create_server((HOST, 0)))
     last_resort = {"Address": HOST, "Port": running.servers["web"].port, "Weight": 0}
     running.use(web=[*endpoints(free_port(HOST), silent.getsockname()[1]), last_resort])
     silent.settimeout(30)
@@ -209,7 +219,8 @@ def test_site_whose_gateway_is_our_own_makes_no_loop(running: Running) -> None:
 
 def test_concurrent_bulk_transfers_arrive_intact_with_half_closes(running: Running) -> None:
     def transfer(seed: int) -> bool:
-        client, data = running.open(f"web.{LOCAL}", b"web"), random.Random(seed).randbytes(12 << 20)
+        client = running.open(f"web.{LOCAL}", b"web")
+        data = random.Random(seed).randbytes(12 << 20)
         client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 128 << 10)
         sent = pool.submit(lambda: (client.sendall(data), client.shutdown(socket.SHUT_WR)))
         with client.makefile("rb") as file:
@@ -222,7 +233,8 @@ def test_concurrent_bulk_transfers_arrive_intact_with_half_closes(running: Runni
 
 
 def test_only_the_end_of_an_export_or_a_link_closes_open_connections(running: Running) -> None:
-    local, of_peer = running.open(f"web.{LOCAL}", b"web"), running.open(f"web.{PEER}", b"web")
+    local = running.open(f"web.{LOCAL}", b"web")
+    of_peer = running.open(f"web.{PEER}", b"web")
     running.use(exported=[], Destinations={})
     with pytest.raises(ConnectionResetError):
         of_peer.recv(1)
@@ -259,10 +271,12 @@ def test_dead_connection_is_reset(running: Running, monkeypatch: pytest.MonkeyPa
 
 
 def test_connection_that_its_destination_has_closed_makes_room_at_the_limit(stack: ExitStack) -> None:
-    running, sidecar = Running(stack, Limits(connections_max=2)), stack.enter_context(socket.create_server((HOST, 0)))
+    running = Running(stack, Limits(connections_max=2))
+    sidecar = stack.enter_context(socket.create_server((HOST, 0)))
     running.use(web=endpoints(sidecar.getsockname()[1]))
     sidecar.settimeout(30)
-    working, lingering = running.open(f"db.{LOCAL}", b"db"), running.connect()
+    working = running.open(f"db.{LOCAL}", b"db")
+    lingering = running.connect()
     lingering.sendall(client_hello(f"web.{LOCAL}"))
     with sidecar.accept()[0] as accepted:
         accepted.recv(HELLO_BYTES_MAX)
@@ -289,7 +303,8 @@ def test_client_that_resets_its_connection_does_not_fail_a_server(running: Runni
 
 
 def test_new_host_name_does_not_wait_for_all_slow_lookups(stack: ExitStack, monkeypatch: pytest.MonkeyPatch) -> None:
-    looked_up, may_finish = SimpleQueue[str](), threading.Semaphore(0)
+    looked_up = SimpleQueue[str]()
+    may_finish = threading.Semaphore(0)
 
     def look_up(name: str, *_: Any, **__: Any) -> Any:
         looked_up.put(name)

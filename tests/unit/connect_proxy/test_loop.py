@@ -32,7 +32,8 @@ def test_signal_just_before_poll_wakes_the_loop() -> None:
 
 
 def test_reused_descriptor_gets_no_stale_events() -> None:
-    loop, heard = Loop(_fault), []
+    loop = Loop(_fault)
+    heard = []
     (one, ones_peer), (other, others_peer), (new, news_peer) = (socket.socketpair() for _ in range(3))
 
     def hear(mask: int) -> None:

@@ -35,7 +35,9 @@ def test_a_deny_or_a_refused_token_closes_a_connection_and_an_outage_does_not(an
             raise answer
         return answer
 
-    callers, web, other = Callers(authorize), Connection(), Connection()
+    callers = Callers(authorize)
+    web = Connection()
+    other = Connection()
     callers.add(web, "web", Connection.close)
     callers.add(other, "other", Connection.close)
     callers.close_denied()
@@ -43,7 +45,8 @@ def test_a_deny_or_a_refused_token_closes_a_connection_and_an_outage_does_not(an
 
 
 def test_a_connection_is_closed_when_its_drain_time_is_over(monkeypatch):
-    callers, web = Callers(lambda uri: {"Authorized": False, "DrainMs": 30_000}), Connection()
+    callers = Callers(lambda uri: {"Authorized": False, "DrainMs": 30_000})
+    web = Connection()
     callers.add(web, "web", Connection.close)
     for now, stays_open in ((100.0, True), (129.0, True), (130.0, False)):
         with monkeypatch.context() as patch:

@@ -23,7 +23,8 @@ def upstream(*priorities: Priority) -> Upstream:
 
 def dial(outbound: Outbound, now_s: float, *working: str) -> list[str]:
     """Make one connection, at which only the hosts `working` respond. Return the hosts that were dialed."""
-    policy, dialed = OutboundPolicy(outbound, lambda: now_s, lambda *_: None), []
+    policy = OutboundPolicy(outbound, lambda: now_s, lambda *_: None)
+    dialed = []
     while (target := policy.target()) is not None:
         dialed.append(target.host)
         if target.host in working:

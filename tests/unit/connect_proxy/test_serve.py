@@ -160,7 +160,8 @@ def test_64_mib_each_way_at_once_arrive_unchanged(mesh):
 
         sender = threading.Thread(target=send, daemon=True)
         sender.start()
-        received, total = hashlib.sha256(), 0
+        received = hashlib.sha256()
+        total = 0
         while piece := connection.recv(1 << 18):
             received.update(piece)
             total += len(piece)
@@ -179,7 +180,9 @@ def test_stalled_reader_applies_backpressure(mesh, eventually):
     connections = [client.connect("upstream:web") for _ in range(8)]
     for connection in connections:
         connection.setblocking(False)
-    block, sent, still = b"x" * (1 << 20), 0, 0
+    block = b"x" * (1 << 20)
+    sent = 0
+    still = 0
     while still < 10:
         moved = 0
         for connection in connections:
@@ -302,7 +305,8 @@ def test_data_that_comes_with_the_servers_last_flight_is_delivered(mesh, tmp_pat
     context.minimum_version = context.maximum_version = version
 
     def speak_with_the_finished(connection):
-        incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        incoming = ssl.MemoryBIO()
+        outgoing = ssl.MemoryBIO()
         tls = context.wrap_bio(incoming, outgoing, server_side=True)
         while True:
             try:
@@ -403,7 +407,8 @@ def test_a_handshake_that_never_ends_is_cut(mesh):
 def test_an_intention_decides_and_the_refusal_names_it(mesh, eventually):
     rules = (Rule("caller", "deny", 9, "id-9"), Rule("*", "allow", 8, "id-8"))
     server = mesh.server(mesh.app(), intentions=rules)
-    denied, allowed = mesh.client(server), mesh.client(server, service="other")
+    denied = mesh.client(server)
+    allowed = mesh.client(server, service="other")
     assert is_refused(denied)
     with allowed.connect("upstream:web") as connection:
         assert exchange(connection, b"x") == b"x"
@@ -427,7 +432,8 @@ def test_without_a_fitting_intention_the_default_decides(mesh):
 
 def test_a_deny_closes_the_open_connections_of_that_source_only(mesh):
     server = mesh.server(mesh.app())
-    caller, other = mesh.client(server), mesh.client(server, service="other")
+    caller = mesh.client(server)
+    other = mesh.client(server, service="other")
     opened = [caller.connect("upstream:web") for _ in range(5)]
     kept = other.connect("upstream:web")
     for connection in [*opened, kept]:
@@ -447,7 +453,9 @@ def test_a_deny_closes_the_open_connections_of_that_source_only(mesh):
 def test_a_leaf_rotation_under_traffic_breaks_no_connection(mesh):
     server = mesh.server(mesh.app())
     client = mesh.client(server)
-    stop, errors, done = threading.Event(), [], [0]
+    stop = threading.Event()
+    errors = []
+    done = [0]
 
     def traffic() -> None:
         try:

@@ -19,7 +19,8 @@ from rostra.connect_proxy.session import (
 from rostra.connect_proxy.tls import PeerCertificate
 
 PEER = PeerCertificate("spiffe://a.consul/ns/default/dc/dc1/svc/web", 1e12, "01")
-FIRST, SECOND = Dial("127.0.0.1", 1, 5.0), Dial("127.0.0.1", 2, 5.0)
+FIRST = Dial("127.0.0.1", 1, 5.0)
+SECOND = Dial("127.0.0.1", 2, 5.0)
 
 
 class Scripted:
@@ -27,7 +28,8 @@ class Scripted:
 
     peer_service = ""
 
-    edge, tries = Edge(), 1
+    edge = Edge()
+    tries = 1
 
     def __init__(self, *targets: Dial, dials_first: bool, refusal: str = "") -> None:
         self.dials_first = dials_first

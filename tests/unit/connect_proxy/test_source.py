@@ -32,7 +32,9 @@ class FakeAgent:
 
     def __init__(self, port: int = 0, token: str = "") -> None:
         self.changed = threading.Condition()
-        self.body, self.version, self.status = b"", 0, 404
+        self.body = b""
+        self.version = 0
+        self.status = 404
         self.services: dict[str, Any] = {}
         self.token = token
         self.paths: list[str] = []
@@ -55,7 +57,9 @@ class FakeAgent:
                 asked = parse_qs(url.query).get("hash", [""])[0]
                 with agent.changed:
                     agent.changed.wait_for(lambda: str(agent.version) != asked or agent.status != 200, 5)
-                    status, body, version = agent.status, agent.body, agent.version
+                    status = agent.status
+                    body = agent.body
+                    version = agent.version
                 return self.answer(status, body, {"X-Consul-ContentHash": str(version)})
 
             def answer(self, status: int, body: bytes, headers: dict[str, str] | None = None) -> None:
@@ -78,7 +82,8 @@ class FakeAgent:
 
     def set(self, body: bytes, status: int = 200) -> None:
         with self.changed:
-            self.body, self.status = body, status
+            self.body = body
+            self.status = status
             self.version += 1
             self.changed.notify_all()
 
@@ -118,7 +123,8 @@ class Received:
 
 def test_each_new_snapshot_is_handed_over_once(mesh, agent, eventually):
     got = Received(agent.url, proxy_id="web-sidecar-proxy")
-    first, second = mesh.snapshot("web"), mesh.snapshot("web", default_allow=False)
+    first = mesh.snapshot("web")
+    second = mesh.snapshot("web", default_allow=False)
     agent.set(first.to_json())
     eventually(lambda: got.snapshots == [first])
     agent.set(second.to_json())
@@ -129,7 +135,8 @@ def test_each_new_snapshot_is_handed_over_once(mesh, agent, eventually):
 def test_the_last_snapshot_stays_while_the_agent_is_gone(mesh, eventually):
     agent = FakeAgent(kept_port())
     got = Received(agent.url, proxy_id="p")
-    first, second = mesh.snapshot("web"), mesh.snapshot("web", default_allow=False)
+    first = mesh.snapshot("web")
+    second = mesh.snapshot("web", default_allow=False)
     agent.set(first.to_json())
     eventually(lambda: got.snapshots == [first])
     agent.stop()

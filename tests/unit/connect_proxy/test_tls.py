@@ -28,7 +28,8 @@ def shake_hands(server: TlsChannel, client: TlsChannel) -> None:
 
 
 def pair(server_side: TlsContexts, client_side: TlsContexts) -> tuple[TlsChannel, TlsChannel]:
-    server, client = server_side.accept("h"), client_side.connect("web.mesh", "id", "h", 1)
+    server = server_side.accept("h")
+    client = client_side.connect("web.mesh", "id", "h", 1)
     shake_hands(server, client)
     server_side.accepted("h", server.is_resumed)
     return server, client
@@ -42,7 +43,8 @@ def read(channel: TlsChannel, data: bytes = b"") -> bytes:
 
 
 def test_both_sides_learn_the_others_uri(as_leaf):
-    a, b = contexts(as_leaf, "web"), contexts(as_leaf, "api")
+    a = contexts(as_leaf, "web")
+    b = contexts(as_leaf, "api")
     server, client = pair(a, b)
     assert a.peer_certificate(server, time.time()).uri == service_uri("api")
     assert b.peer_certificate(client, time.time()).uri == service_uri("web")
@@ -76,7 +78,8 @@ def test_each_direction_ends_by_itself(as_leaf):
 
 
 def test_a_session_is_resumed_at_the_same_place_with_the_same_identity_only(as_leaf):
-    a, b = contexts(as_leaf, "web"), contexts(as_leaf, "api")
+    a = contexts(as_leaf, "web")
+    b = contexts(as_leaf, "api")
     server, client = pair(a, b)
     read(client, server.encrypt(b"x"))
     assert b.remember(client, "id", "h", 1)
@@ -90,7 +93,8 @@ def test_a_session_is_resumed_at_the_same_place_with_the_same_identity_only(as_l
 
 
 def test_a_host_that_resumes_gets_few_tickets_and_after_a_full_handshake_some(as_leaf):
-    a, b = contexts(as_leaf, "web"), contexts(as_leaf, "api")
+    a = contexts(as_leaf, "web")
+    b = contexts(as_leaf, "api")
     server, client = pair(a, b)
     read(client, server.encrypt(b"x"))
     assert b.remember(client, "id", "h", 1)
@@ -110,7 +114,8 @@ def test_a_host_that_resumes_gets_few_tickets_and_after_a_full_handshake_some(as
 
 
 def test_a_resumed_session_shows_an_expired_certificate(as_leaf):
-    a, b = contexts(as_leaf, "web"), contexts(as_leaf, "api")
+    a = contexts(as_leaf, "web")
+    b = contexts(as_leaf, "api")
     server, _client = pair(a, b)
     with pytest.raises(TlsError, match="has expired") as refused:
         a.peer_certificate(server, time.time() + 7200)
@@ -141,7 +146,8 @@ def test_a_forged_record_is_refused(as_leaf):
 
 @pytest.mark.parametrize("spoil", ["key", "cert", "other key", "roots"])
 def test_unusable_pem_is_refused_without_a_password_prompt(as_leaf, spoil):
-    leaf, roots = as_leaf(CA.leaf("web")), (CA.cert_pem,)
+    leaf = as_leaf(CA.leaf("web"))
+    roots = (CA.cert_pem,)
     if spoil == "roots":
         roots = ("-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----",)
     elif spoil == "other key":

@@ -52,7 +52,8 @@ class World:
     """The gateway of a hub, and a backend that sends back the first bytes that it gets."""
 
     def __init__(self, stack: ExitStack) -> None:
-        self._stack, self.output = stack, io.StringIO()
+        self._stack = stack
+        self.output = io.StringIO()
         listener = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=512))
         stack.callback(listener.shutdown, socket.SHUT_RDWR)
         threading.Thread(target=self._reflect, args=(listener,), daemon=True).start()

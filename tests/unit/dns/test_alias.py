@@ -22,7 +22,8 @@ class Recursing:
     """Asks a resolver and, of this table, whatever it wants to know from recursors; counts what was asked of them."""
 
     def __init__(self, asker: Any, answers: Mapping[str, Sequence[str]]) -> None:
-        self.asker, self.answers = asker, answers
+        self.asker = asker
+        self.answers = answers
         self.asked: list[tuple[str, str]] = []
 
     def _answer(self, name: bytes, qtype: int) -> Any:
@@ -47,7 +48,8 @@ class Recursing:
 
 
 def _labels(name: bytes) -> list[bytes]:
-    out, at = [], 0
+    out = []
+    at = 0
     while name[at]:
         out.append(name[at + 1 : at + 1 + name[at]])
         at += 1 + name[at]

@@ -7,12 +7,16 @@ MANY = "a" * 100
 
 class Socket:
     def __init__(self) -> None:
-        self.waiting, self.lost, self.now = 0, 7, 0.0
+        self.waiting = 0
+        self.lost = 7
+        self.now = 0.0
         self.backlog = Backlog(lambda: (self.waiting, self.lost), lambda: self.now)
 
     def window(self, senders: str = MANY, *, waiting: int = 1, lost: int = 0, after_s: float = 2 * WINDOW_S) -> str:
         """Those that are answered, of the datagrams of one window."""
-        self.waiting, self.lost, self.now = waiting, self.lost + lost, self.now + after_s
+        self.waiting = waiting
+        self.lost = self.lost + lost
+        self.now = self.now + after_s
         return "".join(filter(self.backlog.admits, senders))
 
     def flooded(self) -> "Socket":

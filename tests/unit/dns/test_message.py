@@ -152,7 +152,8 @@ def test_a_reply_never_exceeds_its_room(count: int, room: int) -> None:
 
 
 def test_two_instances_on_one_node_share_their_glue() -> None:
-    one, other = srv(1), srv(1)
+    one = srv(1)
+    other = srv(1)
     reply, _ = read([one, other], 4000)
     assert len(reply.ar) == 1
 

@@ -115,11 +115,17 @@ async def test_a_dead_recursor_is_asked_last_until_it_answers_again(monkeypatch:
             return answer[3]
 
         assert await recursor.ask(query("a.example"), tcp=False) is None
-        first.rcode, second.rcode, recursor._timeout_s = 0, 3, 60
+        first.rcode = 0
+        second.rcode = 3
+        recursor._timeout_s = 60
         assert await rcode() == 0  # one slow name, which anybody can ask for, changes no order
-        first.rcode, second.rcode, recursor._timeout_s = None, None, 0.01
+        first.rcode = None
+        second.rcode = None
+        recursor._timeout_s = 0.01
         await recursor.find_dead()
-        first.rcode, second.rcode, recursor._timeout_s = None, 3, 60
+        first.rcode = None
+        second.rcode = 3
+        recursor._timeout_s = 60
         checking = asyncio.create_task(recursor.find_dead())
         await eventually(lambda: len(recursor._dead) == 1)
         assert await rcode() == 3

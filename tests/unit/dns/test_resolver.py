@@ -178,7 +178,8 @@ def test_byte_limits_cover_the_real_memory(catalog: Any, asking: Any, instances:
 def test_many_answers_are_reshuffled_in_turns(catalog: Any, asking: Any) -> None:
     for n in range(RENEWED_ORDERS_MAX * 2):
         catalog.set(f"s{n}", many(2))
-    asker, packets = asking(catalog), [query(f"{name}.service.consul") for name in catalog.services]
+    asker = asking(catalog)
+    packets = [query(f"{name}.service.consul") for name in catalog.services]
     never_renewed = {packet[2:] for packet in packets}
     for _ in range(2):
         for packet in packets:
@@ -347,13 +348,15 @@ def test_every_instance_gets_its_turn_where_a_reply_holds_only_some(catalog: Any
 
 def _shares(asker: Any, qtype: str, edns: int | None, a_second: int) -> tuple[Counter[bytes], Counter[bytes]]:
     """How often 10,000 answers about `big` name each record, and how often it stands first."""
-    packet, replies = asker.packet("big.service.consul", qtype, edns=edns), Counter[bytes]()
+    packet = asker.packet("big.service.consul", qtype, edns=edns)
+    replies = Counter[bytes]()
     for n in range(1, 10_001):
         draw = asker.resolver.fast_path.get(packet[2:])  # as the socket does
         replies[packet[:2] + draw() if draw else asker.raw(packet)] += 1
         if not n % a_second:
             asker.resolver.tick()
-    named, first = Counter[bytes](), Counter[bytes]()
+    named = Counter[bytes]()
+    first = Counter[bytes]()
     for reply, times in replies.items():
         found = [record.rdata for record in read_answers(reply)]
         assert len(set(found)) == len(found)

@@ -414,8 +414,10 @@ def test_only_the_flooding_sender_loses_datagrams(
         async with serving(web, trusted_networks=(trusted,), rate_limit=0) as server:
             assert server._ticker is not None
             server._ticker.cancel()  # it takes the count away
-            flooder, other = await UdpClient.connect(server), await UdpClient.connect(server)
-            packet, udp = question("web.service.consul"), server._udp[0].get_extra_info("socket")
+            flooder = await UdpClient.connect(server)
+            other = await UdpClient.connect(server)
+            packet = question("web.service.consul")
+            udp = server._udp[0].get_extra_info("socket")
             for bursts in range(2 * OVERFLOWS):
                 assert bursts > OVERFLOWS or not server.resolver.dropped
                 now[0] += 2 * WINDOW_S
@@ -496,7 +498,8 @@ async def test_untrusted_client_is_sent_to_tcp_above_size_or_rate(web: Any) -> N
     web.set("big", [Instance(f"n{n}", "dc1", f"10.0.0.{n}") for n in range(20)])
     async with serving(web, trusted_networks=("10.0.0.0/8",), rate_limit=2, udp_answer_limit=0) as server:
         server.untrusted.tick = lambda: None  # type: ignore[method-assign]  # it is one second, however long it takes
-        client, replies = await UdpClient.connect(server), []
+        client = await UdpClient.connect(server)
+        replies = []
         for name, qtype in (("web", "A"), ("big", "SRV"), ("web", "A")):
             client.send(question(f"{name}.service.consul", qtype))
             replies.append(await client.next())

@@ -19,7 +19,8 @@ HERE = Options("dc1", "x.consul")
 
 def _naive(entries: Any, service: str, subset: str = "", may_split: bool = True) -> dict[str, float]:
     """The percent of requests that each target gets."""
-    splitter, resolver = entries.get(("service-splitter", service)), entries.get(("service-resolver", service), {})
+    splitter = entries.get(("service-splitter", service))
+    resolver = entries.get(("service-resolver", service), {})
     if splitter and may_split and not subset:
         shares: Any = Counter()
         for to in splitter["Splits"]:
@@ -39,11 +40,13 @@ def _followed(nodes: Any, name: str) -> dict[str, float]:
 
 
 def test_chain_routes_like_naive_model_and_depends_only_on_entries_read() -> None:
-    chance, entries = Random(1), by_key(all_http())
+    chance = Random(1)
+    entries = by_key(all_http())
     for _ in range(400):
         if contradictions_among(tried := entries | by_key(some_routing(chance))):
             continue
-        entries, service = tried, chance.choice(SERVICES)
+        entries = tried
+        service = chance.choice(SERVICES)
         chain = compile_chain(service, entries.get, HERE).chain
         only = {"NextNode": chain["StartNode"], "Definition": {"Destination": {"Service": service}}}
         for route in chain["Nodes"][chain["StartNode"]].get("Routes", [only]):

@@ -121,7 +121,9 @@ def _something(of: fields.Type, chance: Random, odd: float) -> Any:
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_random_entry_is_refused_or_round_trips_and_fits_schema(kind: str) -> None:
-    chance, valid, validator = Random(kind), 0, jsonschema.Draft202012Validator(schema(KINDS[kind]))
+    chance = Random(kind)
+    valid = 0
+    validator = jsonschema.Draft202012Validator(schema(KINDS[kind]))
     for _ in range(300):
         given = _something(KINDS[kind].table, chance, chance.choice((0, 0, 0.1)))
         found, wrong = decode(given)
@@ -140,7 +142,8 @@ def test_docs_match_entry_tables() -> None:
 
 
 def test_inline_certificate_needs_matching_key_in_private_key_field() -> None:
-    own, other = MeshCA().leaf("shop"), MeshCA().leaf("shop")
+    own = MeshCA().leaf("shop")
+    other = MeshCA().leaf("shop")
 
     def said(certificate: str, key: str) -> str:
         return "\n".join(faults("inline-certificate", Certificate=certificate, PrivateKey=key))

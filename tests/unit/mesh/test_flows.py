@@ -8,7 +8,8 @@ import pytest
 
 from rostra.mesh.flows import ALLOWED, DENIED, DESTINATION, SOURCE, Flow, FlowQuery, Tallies, count, flow_stats
 
-SENT, GOT = Flow(SOURCE, "reports", "api", "http"), Flow(DESTINATION, "reports", "api", "http")
+SENT = Flow(SOURCE, "reports", "api", "http")
+GOT = Flow(DESTINATION, "reports", "api", "http")
 EXPORT = {"method": "GET", "route": "/export"}
 REFUSED = GOT._replace(outcome="failed", decision=DENIED, rule="default")
 SERVED = GOT._replace(outcome="2xx", decision=ALLOWED, **EXPORT)
@@ -17,7 +18,8 @@ UNAVAILABLE = SENT._replace(outcome="5xx", subset="v2", **EXPORT)
 
 def rows(*calls: tuple[Flow, int, int], by: str = "source,destination", denied: bool = False) -> list[dict[str, Any]]:
     """Each call is a flow, its requests and its tries. They happen in this order."""
-    question, tallies = FlowQuery(60, tuple(by.split(","))), Tallies()
+    question = FlowQuery(60, tuple(by.split(",")))
+    tallies = Tallies()
     for at_ms, (flow, requests, tries) in enumerate(calls, 1000):
         count(tallies, question.reduced(flow) or flow, (requests, tries, 0, 0, 1000 * requests), at_ms)
     return list(flow_stats(tallies, question._replace(only_denied=denied), 60.0))

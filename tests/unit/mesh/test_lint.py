@@ -67,7 +67,8 @@ def test_unmatchable_rules_are_reported(destination: str, source: Any, said: str
     assert [(one.rule, str(one)) for _, one in remarks_among(by_key(all_http(), given))] == [("never-matches", said)]
 
 
-HEALTH, ADMIN = permission("allow", PathExact="/health"), permission("deny", PathPrefix="/admin")
+HEALTH = permission("allow", PathExact="/health")
+ADMIN = permission("deny", PathPrefix="/admin")
 
 
 @pytest.mark.parametrize(

@@ -44,12 +44,14 @@ def some_permission(chance: Random) -> Json:
 
 
 def test_path_class_verdict_holds_for_each_request() -> None:
-    chance, said = Random(16), Counter[str]()
+    chance = Random(16)
+    said = Counter[str]()
     for _ in range(150):
         own = intentions("api", web=[some_permission(chance) for _ in range(chance.randint(1, 4))])
         policy = Policy(by_key(all_http(), own), chance.random() < 0.5)
         for _ in range(40):
-            path, method = some_path(chance, chance.choice((2, 7)), "", "..", "%61"), chance.choice(("GET", "PUT"))
+            path = some_path(chance, chance.choice((2, 7)), "", "..", "%61")
+            method = chance.choice(("GET", "PUT"))
             request = HttpRequest(method, path, {"x": ["1"] * chance.randrange(2)})
             allowed = decide_request("web", "api", request, policy.fitting("web", "api"), policy.default_allow).allowed
             route = wider(class_of(path)) if class_of(path) != ODD and chance.random() < 0.1 else class_of(path)

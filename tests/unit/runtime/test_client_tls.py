@@ -34,8 +34,10 @@ PEM = serialization.Encoding.PEM
 
 def certificate(name, issuer=None, *, is_ca):
     """Without key usage and key identifiers, which Python 3.13 requires by default and Go does not."""
-    key, subject = ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string(f"CN={name}")
-    now, day = datetime.datetime.now(datetime.UTC), datetime.timedelta(days=1)
+    key = ec.generate_private_key(ec.SECP256R1())
+    subject = x509.Name.from_rfc4514_string(f"CN={name}")
+    now = datetime.datetime.now(datetime.UTC)
+    day = datetime.timedelta(days=1)
     made = x509.CertificateBuilder(
         issuer.subject if issuer else subject,
         subject,

@@ -173,7 +173,8 @@ async def test_oldest_pending_connection_is_evicted_at_the_limit(tmp_path):
 async def test_a_handshake_waits_for_connected_peers_and_loses_none_of_its_time_by_that(tmp_path, monkeypatch):
     monkeypatch.setattr("rostra.runtime.tls.contexts.GIVE_WAY_S", 600)
     a, b = nodes(tmp_path)
-    waiting, waiting_then = 0, []
+    waiting = 0
+    waiting_then = []
 
     def context() -> ssl.SSLContext:
         waiting_then.append(waiting)
@@ -204,7 +205,8 @@ async def test_a_handshake_waits_for_connected_peers_and_loses_none_of_its_time_
 async def test_agent_is_not_admitted_while_connected_agents_wait_beyond_the_usual_limit(tmp_path, monkeypatch):
     monkeypatch.setattr("rostra.runtime.tls.contexts.GIVE_WAY_S", 1e-6)
     a, b = nodes(tmp_path)
-    waiting, waiting_then = [None] * 200, []
+    waiting = [None] * 200
+    waiting_then = []
 
     def context() -> ssl.SSLContext:
         waiting_then.append(len(waiting))
@@ -230,7 +232,8 @@ async def test_agent_is_not_admitted_while_connected_agents_wait_beyond_the_usua
 
 async def test_handshake_that_has_a_slot_does_not_time_out_while_it_yields(tmp_path, monkeypatch):
     a, b = nodes(tmp_path)
-    loop, started = asyncio.get_running_loop(), []
+    loop = asyncio.get_running_loop()
+    started = []
 
     async def yield_until_the_queue_timeout_has_passed(_within_s):
         await eventually(lambda: loop.time() > due + 0.05)
@@ -243,7 +246,8 @@ async def test_handshake_that_has_a_slot_does_not_time_out_while_it_yields(tmp_p
     ours, theirs = socket.socketpair()
     with ours, theirs:
         theirs.sendall(hello_of(b))
-        handshakes, due = Handshakes(context, pace=OF_AGENTS, timeout_s=1), loop.time() + 1
+        handshakes = Handshakes(context, pace=OF_AGENTS, timeout_s=1)
+        due = loop.time() + 1
         shaking = asyncio.create_task(handshakes.handshake(ours, asyncio.Protocol))
         await eventually(lambda: started or shaking.done())
         shaking.cancel()

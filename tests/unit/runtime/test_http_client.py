@@ -47,7 +47,8 @@ def test_unusable_proxy_is_an_error_that_hides_its_password(address):
 
 
 def test_proxy_gets_its_own_credentials_and_then_only_tls(monkeypatch):
-    head, tunnelled = [], []
+    head = []
+    tunnelled = []
 
     class Proxy(socketserver.StreamRequestHandler):
         def handle(self):

@@ -161,12 +161,14 @@ def test_structlog_is_imported_with_the_first_line_only():
 
 
 async def test_follower_has_its_own_level_and_format(lines):
-    stream, part = lines("warn"), log.get("x")
+    stream = lines("warn")
+    part = log.get("x")
     with follow_log("debug", as_json=False) as text, follow_log("info", as_json=True) as objects:
         part.debug("small", n=1)
         part.info("middle", token="secret")
         part.warn("large")
-        told, as_json = (await text.take()).decode(), (await objects.take()).decode()
+        told = (await text.take()).decode()
+        as_json = (await objects.take()).decode()
     part.info("too late")
     assert [line.split(" ", 1)[1] for line in told.splitlines()] == [
         "[DEBUG] x: small: n=1",

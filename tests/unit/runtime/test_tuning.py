@@ -22,7 +22,9 @@ class Heap:
     """A process whose resident memory never shrinks, and which reuses what a collection has freed."""
 
     def __init__(self):
-        self.rows, self.garbage, self.resident = 0, 0, 0
+        self.rows = 0
+        self.garbage = 0
+        self.resident = 0
         self.detector = LeakDetector(lambda: self.rows, self.measure)
 
     def measure(self):
@@ -101,7 +103,8 @@ async def test_agent_frees_old_cycles_without_waiting_for_more_allocations(monke
 
 
 async def test_periodic_collection_skips_a_large_heap(monkeypatch):
-    limit, collected_at = tuning.PERIODIC_BLOCKS_MAX, []
+    limit = tuning.PERIODIC_BLOCKS_MAX
+    collected_at = []
     readings = [100, 100 + limit + 1, 100 + limit]  # the first is the baseline
 
     def blocks():
@@ -126,7 +129,8 @@ async def test_periodic_collection_skips_a_large_heap(monkeypatch):
     ids=["small process", "large process", "passing peak"],
 )
 async def test_leader_steps_down_before_a_long_collection(monkeypatch, is_large, readings, expected):
-    done, readings = [], list(readings)
+    done = []
+    readings = list(readings)
 
     def resident_bytes():
         reading = readings.pop(0) if readings else 100

@@ -50,7 +50,8 @@ async def test_a_moment_that_has_passed_is_not_waited_for() -> None:
 
 
 async def test_an_event_ends_the_wait_before_its_time_and_the_others_go_on() -> None:
-    clock, hurry = Clock(0.0), asyncio.Event()
+    clock = Clock(0.0)
+    hurry = asyncio.Event()
     wall = WallClock(clock, look_s=0.005)
     hurried = asyncio.create_task(wall.until(60.0, hurry))
     patient = asyncio.create_task(wall.until(60.0, asyncio.Event()))

@@ -62,7 +62,8 @@ class Lists(Only):
 class Following:
     """The part of a Raft log that a follower uses in these tests."""
 
-    is_leader, leader_id = False, "another"
+    is_leader = False
+    leader_id = "another"
 
     def last_heard_age_s(self) -> float:
         return 0.0
@@ -73,7 +74,9 @@ class Server:
         """Admit every node."""
 
     def __init__(self, world: World, name: str, kind: type[Endpoint]) -> None:
-        self.world, self.applied, self.path = world, 0, world.directory / name
+        self.world = world
+        self.applied = 0
+        self.path = world.directory / name
         self.node = ServerNode(node_id=name, name=name, datacenter="dc1", spawn=world.spawn, authorize=self._rights)
         self.node.raft = Following()  # type: ignore[assignment]
         unused: Any = None
@@ -101,7 +104,8 @@ class Server:
 
 class World:
     def __init__(self, directory: Path, tasks: Tasks) -> None:
-        self.directory, self.spawn = directory, partial(tasks.start, "test")
+        self.directory = directory
+        self.spawn = partial(tasks.start, "test")
         self.log: list[bytes] = []
         self.rights: list[tuple[int, Any]] = [(0, EVERYTHING)]  # each from so many entries on
         self.servers = [Server(self, "s1", Endpoint), Server(self, "s2", Endpoint), Server(self, "s3", Older)]
@@ -179,7 +183,8 @@ def directory(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.Monk
 
 
 def some_change(chance: random.Random) -> Any:
-    service, node = chance.choice(["a-web", "b-web"]), chance.choice(["a1", "a2", "b1"])
+    service = chance.choice(["a-web", "b-web"])
+    node = chance.choice(["a1", "a2", "b1"])
     check = {"id": "c", "name": "c", "status": chance.choice(["passing", "critical"]), "service_id": "w"}
     key = chance.choice(["a/1", "a/10", "a/2", SECRET])
     register = Register(node=node, address="10.0.0.1", service={"id": "w", "name": service}, checks=(check,))
@@ -230,7 +235,8 @@ async def test_resumed_watch_is_correct_under_random_histories(directory: Path, 
 
 async def test_index_does_not_decrease_on_a_server_with_an_older_watch(directory: Path) -> None:
     async with world_in(directory) as world:
-        query, second = ListKeys("a/"), world.servers[1]
+        query = ListKeys("a/")
+        second = world.servers[1]
         world.do(SetKey("a/1", b""))
         world.catch_up()
         others = Results(world.session(second))
@@ -241,7 +247,8 @@ async def test_index_does_not_decrease_on_a_server_with_an_older_watch(directory
         world.catch_up()
         live = world.results.live(query)
         await eventually(lambda: live.is_ready)
-        index, had = live.index, live._fresh_at
+        index = live.index
+        had = live._fresh_at
         assert older.index < index
 
         world.move(second)
@@ -288,7 +295,9 @@ async def test_equal_offers_are_compared_once(directory: Path, monkeypatch: pyte
     monkeypatch.setattr("rostra.server.node.watch_queue.PACKED_S", 600.0)
     monkeypatch.setattr("rostra.wire.resume._SORTED_ROWS", 64)
     async with world_in(directory) as world, AsyncExitStack() as stack:
-        query, can, lives = ListKeys(""), Counting("a"), list[Live]()
+        query = ListKeys("")
+        can = Counting("a")
+        lives = list[Live]()
         world.allow(can)
         for i in range(300):
             world.do(SetKey(f"a/{i}", b""))
@@ -304,7 +313,8 @@ async def test_equal_offers_are_compared_once(directory: Path, monkeypatch: pyte
 
         async def move(link: ServerLink, live: Live) -> int:
             """Move to the next server, and return the number of row checks that this cost."""
-            had, can.looks = live._fresh_at, 0
+            had = live._fresh_at
+            can.looks = 0
             assert link._connection is not None
             link._connection.abort("its server is gone")
             await eventually(lambda: live._fresh_at != had)
@@ -340,7 +350,8 @@ async def test_agents_with_a_token_each_share_a_comparison_unless_rows_are_hidde
         for n in range(150):
             world.do(Register(node=f"n{n}", address="10.0.0.1"))
         world.catch_up()
-        second, lives = world.servers[1], dict[str, Live]()
+        second = world.servers[1]
+        lives = dict[str, Live]()
         links = {token: world.session(second if token == "n0" else None) for token in rights}
         for token, link in links.items():
             results = Results(link)

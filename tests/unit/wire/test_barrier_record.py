@@ -17,7 +17,9 @@ def test_a_record_is_read_as_it_was_written() -> None:
 
 
 def test_a_torn_record_is_not_read() -> None:
-    chance, old, new = random.Random(1), pack_record(OLD), pack_record(NEW)
+    chance = random.Random(1)
+    old = pack_record(OLD)
+    new = pack_record(NEW)
     for first, second in ((old, new), (old, WITHDRAWN), (WITHDRAWN, new)):
         cut = [second[:at] + first[at:] for at in range(SIZE_BYTES)]
         reordered = [bytes(map(chance.choice, zip(first, second, strict=True))) for _ in range(2000)]

@@ -166,7 +166,8 @@ def test_cluster_frames_have_their_own_budget(run: Callable[[Any], Any]) -> None
 def test_a_frame_that_fails_ends_its_connection_and_no_other(run: Callable[[Any], Any]) -> None:
     async def main() -> None:
         asyncio.get_running_loop().set_exception_handler(lambda loop, context: None)
-        bad, good = await Ends().open(), await Ends().open()
+        bad = await Ends().open()
+        good = await Ends().open()
         handle = bad._handle
 
         def fail(payload: bytes) -> None:

@@ -26,11 +26,15 @@ from rostra.wire.rpc import check_hello
 @given(st.lists(st.binary(max_size=50), max_size=8), st.lists(st.integers(1, 20), min_size=1))
 def test_frames_come_out_whole_however_the_stream_is_cut(payloads, cuts):
     stream = b"".join(map(frame, payloads))
-    decoder, out, at, turn = FrameDecoder(), [], 0, 0
+    decoder = FrameDecoder()
+    out = []
+    at = 0
+    turn = 0
     while at < len(stream):
         size = cuts[turn % len(cuts)]
         out += decoder.payloads(stream[at : at + size])
-        at, turn = at + size, turn + 1
+        at = at + size
+        turn = turn + 1
     assert out == payloads
     assert decoder.buffered == 0
 

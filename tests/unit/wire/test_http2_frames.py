@@ -19,7 +19,9 @@ SENT = [
 
 @pytest.mark.parametrize("read_bytes", [1, 2, 5, 9, 10, 13, 1000])
 def test_a_piece_ends_with_each_frame_however_the_bytes_arrive(read_bytes: int) -> None:
-    frames, whole, pieces = Frames(10, len(SENT[0])), b"".join(SENT), list[bytes]()
+    frames = Frames(10, len(SENT[0]))
+    whole = b"".join(SENT)
+    pieces = list[bytes]()
     for at in range(0, len(whole), read_bytes):
         rest = memoryview(whole[at : at + read_bytes])
         while rest:

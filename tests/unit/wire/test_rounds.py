@@ -40,7 +40,8 @@ async def test_later_request_gets_a_new_call_without_waiting_for_the_earlier_one
 
 
 async def test_calls_in_flight_are_limited_and_closing_fails_their_requests() -> None:
-    calls, requests = Calls(), []
+    calls = Calls()
+    requests = []
     for count in range(1, OVERLAP_MAX + 1):
         requests.append(calls.join())
         await eventually(lambda count=count: len(calls.open) == count)

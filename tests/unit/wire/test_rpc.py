@@ -41,11 +41,14 @@ async def connected(handle: Any) -> tuple[RpcClient, Served]:
     """Both ends of a connection on a real socket pair."""
     ours, theirs = socket.socketpair()
     loop = asyncio.get_running_loop()
-    calling, serving = FrameConnection(), FrameConnection()
+    calling = FrameConnection()
+    serving = FrameConnection()
     caller = RpcClient(calling)
-    calling.on_frame, calling.on_lost = caller.on_frame, caller.on_lost
+    calling.on_frame = caller.on_frame
+    calling.on_lost = caller.on_lost
     served = Served(serving, handle)
-    serving.on_frame, serving.on_lost = served.on_frame, served.on_lost
+    serving.on_frame = served.on_frame
+    serving.on_lost = served.on_lost
     await loop.create_connection(lambda: calling, sock=ours)
     await loop.create_connection(lambda: serving, sock=theirs)
     return caller, served
@@ -198,7 +201,8 @@ async def flooded(frames: list[Any]) -> tuple[Served, list[str]]:
     lost: list[str] = []
     serving = FrameConnection()
     served = Served(serving, handle)
-    serving.on_frame, serving.on_lost = served.on_frame, lost.append
+    serving.on_frame = served.on_frame
+    serving.on_lost = lost.append
     await asyncio.get_running_loop().create_connection(lambda: serving, sock=theirs)
     ours.sendall(b"".join(frame(pack(f)) for f in frames))
     ours.shutdown(socket.SHUT_WR)
@@ -307,7 +311,8 @@ def test_the_frames_from_before_0_1_0_are_still_understood() -> None:
         if name == "hello":
             assert check_hello(data[4:]).get("level", 1) == 1
         elif name in ("write", "read", "watch", "act"):
-            theirs, mine = unpack(data[4:]), unpack(ours[name][4:])
+            theirs = unpack(data[4:])
+            mine = unpack(ours[name][4:])
             assert theirs[:-1] == mine[:-1]
             assert read_caller(theirs[-1]) == ANONYMOUS
         else:

@@ -13,7 +13,10 @@ from rostra.wire.scheduler import BACKLOG_EVERY_TURNS, BURST_ROUNDS, Scheduler, 
 from rostra.wire.scheduler import SLICE_S as SLICE_S_REAL
 from rostra.wire.scheduler import TURN_BUDGET_S as TURN_S_REAL
 
-TURN_BUDGET_S, BACKLOG_BUDGET_S, SLICE_S, UNIT_S = 1.0, 0.5, 0.25, 0.0625
+TURN_BUDGET_S = 1.0
+BACKLOG_BUDGET_S = 0.5
+SLICE_S = 0.25
+UNIT_S = 0.0625
 
 
 class Loop:
@@ -43,7 +46,8 @@ class Reader:
     """Handles units that cost UNIT_S each, as a connection does."""
 
     def __init__(self, loop: Loop, shared: Scheduler) -> None:
-        self.loop, self.shared = loop, shared
+        self.loop = loop
+        self.shared = shared
         self.left = 0
         self.handled = 0
         self.waits = False
@@ -251,12 +255,14 @@ def test_a_task_waits_for_its_turn_on_a_real_loop(new_loop: Callable[[], asyncio
 
 def test_waiting_tasks_share_the_turn_budget() -> None:
     async def run() -> int:
-        mine, working = get_scheduler(), 0
+        mine = get_scheduler()
+        working = 0
         most = in_this_turn = 0
 
         def next_turn() -> None:
             nonlocal most, in_this_turn
-            most, in_this_turn = max(most, in_this_turn), 0
+            most = max(most, in_this_turn)
+            in_this_turn = 0
             if working:
                 asyncio.get_running_loop().call_soon(next_turn)
 

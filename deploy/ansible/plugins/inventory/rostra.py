@@ -82,7 +82,8 @@ class InventoryModule(BaseInventoryPlugin, Constructable):
         groups |= {f"datacenter_{node['Datacenter']}", *(f"meta_{key}_{value}" for key, value in meta.items() if value)}
         for group in sorted(groups):
             self.inventory.add_child(self.inventory.add_group(self._sanitize_group_name(group)), name)
-        strict, variables = self.get_option("strict"), self.inventory.get_host(name).get_vars()
+        strict = self.get_option("strict")
+        variables = self.inventory.get_host(name).get_vars()
         self._set_composite_vars(self.get_option("compose"), variables, name, strict=strict)
         self._add_host_to_composed_groups(self.get_option("groups"), variables, name, strict=strict)
         self._add_host_to_keyed_groups(self.get_option("keyed_groups"), variables, name, strict=strict)

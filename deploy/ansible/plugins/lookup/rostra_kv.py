@@ -57,7 +57,8 @@ from ansible_collections.rostra.rostra.plugins.module_utils.api import asking_wi
 class LookupModule(LookupBase):
     def run(self, terms, variables=None, **kwargs):
         self.set_options(var_options=variables, direct=kwargs)
-        recurse, default = self.get_option("recurse"), self.get_option("default")
+        recurse = self.get_option("recurse")
+        default = self.get_option("default")
         found = []
         for key in terms:
             with asking_with(self.get_option, f"key {key}", AnsibleLookupError, warn=Display().warning) as api:

@@ -72,7 +72,8 @@ def main():
         },
         supports_check_mode=True,
     )
-    address, path = module.params["address"], module.params["token_file"]
+    address = module.params["address"]
+    path = module.params["token_file"]
     is_new = not os.path.exists(path)
     if module.check_mode and is_new:
         module.exit_json(changed=True)

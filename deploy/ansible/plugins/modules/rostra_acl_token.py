@@ -152,8 +152,11 @@ def main():
         supports_check_mode=True,
     )
     given = module.params
-    accessor, description, node = given["accessor_id"], given["description"], given["node"]
-    path, is_present = given["secret_file"], given["state"] == "present"
+    accessor = given["accessor_id"]
+    description = given["description"]
+    node = given["node"]
+    path = given["secret_file"]
+    is_present = given["state"] == "present"
     new = accessor or description or f"of the agent of {node}"
 
     def is_meant(token):

@@ -124,7 +124,8 @@ ABOUT = {
 
 def source_of(intention):
     """Return an intention's source, as peer:SITE/SERVICE if it is at another site."""
-    site, name = intention.get("SourcePeer"), intention["SourceName"]
+    site = intention.get("SourcePeer")
+    name = intention["SourceName"]
     return f"peer:{site}/{name}" if site else name
 
 
@@ -162,7 +163,8 @@ def main():
         found = {
             f"{source_of(one)} => {one['DestinationName']}": one for one in api.ask("GET", ["connect", "intentions"])
         }
-        before, after = {}, {}
+        before = {}
+        after = {}
         for name, one in found.items():
             meta = one.get("Meta") or {}
             is_owned = module.params["prune_peers"] if one.get("SourcePeer") else owner and meta.get("owner") == owner

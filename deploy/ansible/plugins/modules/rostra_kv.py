@@ -127,7 +127,8 @@ def main():
         supports_check_mode=True,
     )
     given = module.params
-    owner, is_present = given["owner"], given["state"] == "present"
+    owner = given["owner"]
+    is_present = given["state"] == "present"
     wanted = {given["key"]: given["value"]} if given["key"] is not None else given["values"]
     if "" in wanted or (is_present and None in wanted.values()):
         module.fail_json(

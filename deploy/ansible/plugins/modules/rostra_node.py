@@ -99,10 +99,12 @@ def main():
         },
         supports_check_mode=True,
     )
-    name, force = module.params["name"], module.params["force"]
+    name = module.params["name"]
+    force = module.params["force"]
     until = time.monotonic() + PATIENCE_S
     with asking(module, f"{name} was not removed") as api:
-        found, listed = member(api, name), server(api, name)
+        found = member(api, name)
+        listed = server(api, name)
         while found and found["Status"] == ALIVE and not force and not module.check_mode:
             if time.monotonic() > until:
                 module.fail_json(

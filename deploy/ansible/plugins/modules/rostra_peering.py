@@ -81,8 +81,10 @@ def main():
         },
         supports_check_mode=True,
     )
-    given, result = module.params, {}
-    name, is_present = given["name"], given["state"] == "present"
+    given = module.params
+    result = {}
+    name = given["name"]
+    is_present = given["state"] == "present"
     if given["generate"] and given["peering_token"]:
         module.fail_json(msg=f"peering {name}: either generate a token or give the peer's, but not both")
     with asking(module, f"peering {name}") as api:

@@ -120,7 +120,8 @@ def main():
         if given["state"] == "absent":
             if found and not module.check_mode:
                 api.ask("PUT", ["agent", "service", "deregister", service_id])
-            names, after = [f"service {service_id}"] if found else [], {}
+            names = [f"service {service_id}"] if found else []
+            after = {}
         else:
             fields = {option.removeprefix("service_"): value for option, value in said.items()}
             definition = {**given["definition"], **fields}

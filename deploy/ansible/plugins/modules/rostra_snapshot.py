@@ -85,7 +85,8 @@ def main():
         supports_check_mode=True,
     )
     given = module.params
-    path, is_save = given["path"], given["state"] == "saved"
+    path = given["path"]
+    is_save = given["state"] == "saved"
     program = module.get_bin_path(os.path.basename(given["program"]), True, [os.path.dirname(given["program"])])
     # A token on the command line would be seen by everybody on the host.
     told = {"ADDR": given["address"], "TOKEN": given["token"], "TOKEN_FILE": given["token_file"]}

@@ -48,7 +48,8 @@ async def test_routes_that_consul_lacks_do_not_exist(api):
     ],
 )
 async def test_rules_that_older_servers_would_misread_need_a_higher_feature_level(serve, rules, level):
-    api, needed = await serve(config=Config(acl_enabled=True)), []
+    api = await serve(config=Config(acl_enabled=True))
+    needed = []
 
     async def write(command, **_):
         needed.append(NEEDS.level(*encode_value(command)))

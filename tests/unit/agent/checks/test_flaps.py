@@ -64,7 +64,10 @@ results = st.tuples(st.sampled_from(STATUSES), st.sampled_from((0.0, 0.0, 1.0, 1
 @example([("passing", 121.0), *3 * [("critical", 0.0), ("warning", 0.0), ("passing", 0.0)]], [])
 def test_damping_limits_writes_and_never_hides_failures(pattern, more) -> None:
     check = LocalCheck(CheckRow("n", "c", status="passing"), CheckSpec("c", "c", "ttl"), flaps=Flaps("passing"))
-    now, fell_at, last, written = 0.0, -1000.0, "passing", []
+    now = 0.0
+    fell_at = -1000.0
+    last = "passing"
+    written = []
     for number, (status, pause_s) in enumerate(pattern * 20 + more):
         now += pause_s
         before, check.row = check.row, check.after(status, f"output {number}", now)

@@ -28,7 +28,8 @@ def health() -> Iterator[str]:
     grpc = pytest.importorskip("grpc", reason="grpcio-health-checking is not installed (pip install -e .[lab])")
     from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
-    server, servicer = grpc.server(ThreadPoolExecutor(2)), health.HealthServicer()
+    server = grpc.server(ThreadPoolExecutor(2))
+    servicer = health.HealthServicer()
     health_pb2_grpc.add_HealthServicer_to_server(servicer, server)
     servicer.set("", health_pb2.HealthCheckResponse.SERVING)
     servicer.set("web", health_pb2.HealthCheckResponse.SERVING)

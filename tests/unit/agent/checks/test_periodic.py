@@ -19,7 +19,8 @@ UNIT_S = 1000.0
 async def test_only_sidecar_port_is_retried_quickly_after_success(
     name: str, expected: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    results, runs = [CRITICAL, PASSING, CRITICAL, CRITICAL, PASSING], []
+    results = [CRITICAL, PASSING, CRITICAL, CRITICAL, PASSING]
+    runs = []
 
     async def sleep(seconds: float) -> None:
         runs.append(round(seconds / UNIT_S))

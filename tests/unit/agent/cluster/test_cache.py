@@ -54,7 +54,8 @@ async def test_a_second_fetch_asks_for_a_barrier_but_reads_nothing(servers, resu
 async def test_invalidation_drops_only_the_affected_entry(servers, results):
     for key in ("a", "b"):
         servers.apply(SetKey(key, b"1"))
-    a, b = await results.fetch(GetKey("a")), await results.fetch(GetKey("b"))
+    a = await results.fetch(GetKey("a"))
+    b = await results.fetch(GetKey("b"))
     servers.apply(SetKey("a", b"2"))
     again = await results.fetch(GetKey("a"))
     assert again.rows["a"][1] == b"2"
@@ -216,7 +217,9 @@ async def test_long_encoding_is_shared_and_yields_to_the_event_loop(servers, res
     for i in range(400):
         servers.apply(SetKey(f"k{i:03}", b"x"))
     entry = await results.fetch(ListKeys("k"))
-    encoded, turns, done = list[str](), 0, False
+    encoded = list[str]()
+    turns = 0
+    done = False
 
     async def count() -> None:
         nonlocal turns
@@ -390,7 +393,8 @@ async def test_callbacks_are_called_after_each_change_until_removed(servers, res
 
 async def test_an_idle_watch_ends_and_one_with_a_callback_stays(servers):
     results = Results(servers, idle_s=0.02)
-    held, idle = results.live(ListKeys("a")), results.live(ListKeys("b"))
+    held = results.live(ListKeys("a"))
+    idle = results.live(ListKeys("b"))
     held.on_change(lambda: None)
     await held.ready(5)
     await idle.ready(5)

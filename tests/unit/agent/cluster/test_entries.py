@@ -6,7 +6,8 @@ from rostra.agent.cluster.interface import ReadAnswer
 
 
 def test_repeated_rules_of_one_token_do_not_evict_those_of_others():
-    entries, can = Entries(1 << 20), PolicyAuthorizer(frozenset(), True, False)
+    entries = Entries(1 << 20)
+    can = PolicyAuthorizer(frozenset(), True, False)
     shared = Entry(ReadAnswer(1, (1,), [], False, ()), b"first reader")
     entries.remember_rules(b"quiet", can)
     assert entries.may_use(shared, b"quiet")

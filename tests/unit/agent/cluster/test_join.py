@@ -64,7 +64,8 @@ async def test_port_check_is_not_logged_as_a_rejection(tmp_path, request):
 
 
 async def test_address_without_a_port_uses_the_callers_port(tmp_path):
-    a, b = node(tmp_path, "a"), node(tmp_path, "b")
+    a = node(tmp_path, "a")
+    b = node(tmp_path, "b")
     async with listening(a, servers=[ServerHint("10.0.0.1", 8300)]) as (_, address):
         host, port = parse_address(address)
         assert [s.host for s in await discover([host], b, port=port)] == ["10.0.0.1"]
@@ -72,7 +73,8 @@ async def test_address_without_a_port_uses_the_callers_port(tmp_path):
 
 async def test_all_addresses_of_a_name_are_asked_each_time(tmp_path, monkeypatch):
     a, b, c = (node(tmp_path, n) for n in "abc")
-    loop, resolve = asyncio.get_running_loop(), asyncio.get_running_loop().getaddrinfo
+    loop = asyncio.get_running_loop()
+    resolve = asyncio.get_running_loop().getaddrinfo
     there = ["127.0.0.1"]
 
     async def getaddrinfo(host, port, **options):
@@ -97,7 +99,8 @@ async def test_all_addresses_of_a_name_are_asked_each_time(tmp_path, monkeypatch
 
 @pytest.mark.parametrize("speaks", [b"HTTP/1.1 400 Bad Request\r\n\r\n", pack({"protocol": "ok"})])
 async def test_wrong_port_is_reported(tmp_path, speaks):
-    a, b = node(tmp_path, "a"), node(tmp_path, "b")
+    a = node(tmp_path, "a")
+    b = node(tmp_path, "b")
     is_http = speaks.startswith(b"HTTP")
 
     def answering():
@@ -122,7 +125,8 @@ async def test_wrong_port_is_reported(tmp_path, speaks):
 
 
 async def test_server_agent_reports_itself_with_its_tls_verified_key(tmp_path):
-    a, b = node(tmp_path, "a"), node(tmp_path, "b")
+    a = node(tmp_path, "a")
+    b = node(tmp_path, "b")
     info = about(a, "server", rpc_address="10.0.0.9", rpc_port=8300)
     async with listening(a, info) as (_, address):
         found = await discover([address], b)
@@ -141,14 +145,17 @@ async def test_verified_server_key_takes_precedence_over_reported_keys(tmp_path)
 
 async def test_conflicting_reported_keys_are_all_tried(tmp_path):
     a, b, c = (node(tmp_path, n) for n in "abc")
-    known, more = [ServerHint("10.0.0.2", 8300, "k1")], [ServerHint("10.0.0.2", 8300, "k2")]
+    known = [ServerHint("10.0.0.2", 8300, "k1")]
+    more = [ServerHint("10.0.0.2", 8300, "k2")]
     async with listening(a, servers=known) as (_, first), listening(b, servers=more) as (_, second):
         found = await discover([first, second], c)
     assert [s.key_hash for s in found] == ["k1", "k2"]
 
 
 async def test_unreachable_addresses_are_reported_and_do_not_affect_others(tmp_path):
-    a, b, outsider = node(tmp_path, "a"), node(tmp_path, "b"), node(tmp_path, "x", Secret(os.urandom(32)))
+    a = node(tmp_path, "a")
+    b = node(tmp_path, "b")
+    outsider = node(tmp_path, "x", Secret(os.urandom(32)))
     failures: dict[str, str] = {}
     async with listening(a, servers=[ServerHint("h", 1)]) as (_, good), listening(outsider) as (_, foreign):
         silent = await asyncio.start_server(lambda r, w: None, "127.0.0.1", 0)
@@ -165,7 +172,8 @@ async def test_unreachable_addresses_are_reported_and_do_not_affect_others(tmp_p
 
 
 async def test_node_with_an_unknown_secret_gets_an_error(tmp_path):
-    a, outsider = node(tmp_path, "a"), node(tmp_path, "x", Secret(os.urandom(32)))
+    a = node(tmp_path, "a")
+    outsider = node(tmp_path, "x", Secret(os.urandom(32)))
     context = outsider.client_context()
     assert isinstance(context, contexts.Reloading)
     context._newest().load_verify_locations(cadata=a.anchors_pem)
@@ -181,7 +189,8 @@ async def probe(address, expected_key_hash, identity, timeout_s=5.0):
 
 
 async def test_probe_reports_whether_the_expected_node_is_alive(tmp_path):
-    a, b = node(tmp_path, "a"), node(tmp_path, "b")
+    a = node(tmp_path, "a")
+    b = node(tmp_path, "b")
     async with listening(a) as (_, address):
         assert (await probe(address, a.key_hash, b)).name == "a"
         assert (await probe(address, "", b)).node_id == a.node_id
@@ -193,7 +202,8 @@ async def test_probe_reports_whether_the_expected_node_is_alive(tmp_path):
 
 def test_it_works_on_uvloop_too(tmp_path):
     async def story():
-        a, b = node(tmp_path, "a"), node(tmp_path, "b")
+        a = node(tmp_path, "a")
+        b = node(tmp_path, "b")
         async with listening(a, servers=[ServerHint("h", 1, "k")]) as (_, address):
             assert (await discover([address], b))[0].key_hash == "k"
             assert (await probe(address, a.key_hash, b)).name == "a"
@@ -204,7 +214,8 @@ def test_it_works_on_uvloop_too(tmp_path):
 
 async def test_a_client_without_a_certificate_gets_no_answer(tmp_path, capsys):
     bare = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    bare.check_hostname, bare.verify_mode = False, ssl.CERT_NONE
+    bare.check_hostname = False
+    bare.verify_mode = ssl.CERT_NONE
     async with listening(node(tmp_path, "a")) as (listener, address):
         reader, writer = await asyncio.open_connection(*parse_address(address), ssl=bare)
         writer.write(pack({"kind": "servers"}))
@@ -228,7 +239,8 @@ async def test_logging_of_untrusted_clients_is_throttled(tmp_path, capsys):
 
 
 async def test_silent_connections_do_not_block_others(tmp_path):
-    a, b = node(tmp_path, "a"), node(tmp_path, "b")
+    a = node(tmp_path, "a")
+    b = node(tmp_path, "b")
     async with listening(a, timeout_s=30) as (listener, address):
         idle = [await asyncio.open_connection(*parse_address(address)) for _ in range(3 * join.HANDSHAKES_MAX)]
         await eventually(lambda: listener.connections == len(idle))
@@ -246,7 +258,8 @@ async def test_silent_connections_are_closed_in_time(tmp_path):
 
 
 async def test_silent_connection_is_evicted_at_the_limit(tmp_path):
-    a, b = node(tmp_path, "a"), node(tmp_path, "b")
+    a = node(tmp_path, "a")
+    b = node(tmp_path, "b")
     async with listening(a, connections_max=2, timeout_s=30) as (listener, address):
         held = [await asyncio.open_connection(*parse_address(address)) for _ in range(2)]
         await eventually(lambda: listener.connections == 2)
@@ -257,7 +270,8 @@ async def test_silent_connection_is_evicted_at_the_limit(tmp_path):
 
 
 async def test_connections_are_limited_and_slots_are_released(tmp_path):
-    a, b = node(tmp_path, "a"), node(tmp_path, "b")
+    a = node(tmp_path, "a")
+    b = node(tmp_path, "b")
     async with listening(a, connections_max=2) as (listener, address):
         held = [await session(address, b) for _ in range(2)]
         for connection, got, _ in held:
@@ -273,7 +287,8 @@ async def test_connections_are_limited_and_slots_are_released(tmp_path):
 
 async def session(address, identity):
     """A raw connection of an enrolled node: (connection, frames received, lost)."""
-    got, lost = list[bytes](), asyncio.Event()
+    got = list[bytes]()
+    lost = asyncio.Event()
     connection = FrameConnection(got.append, lambda _: lost.set())
     host, port = parse_address(address)
     loop = asyncio.get_running_loop()
@@ -282,7 +297,8 @@ async def session(address, identity):
 
 
 async def test_a_connection_answers_many_requests_and_ends_when_idle(tmp_path):
-    a, b = node(tmp_path, "a"), node(tmp_path, "b")
+    a = node(tmp_path, "a")
+    b = node(tmp_path, "b")
     async with listening(a, idle_s=0.2) as (listener, address):
         connection, got, lost = await session(address, b)
         for _ in range(5):
@@ -295,7 +311,8 @@ async def test_a_connection_answers_many_requests_and_ends_when_idle(tmp_path):
 
 @pytest.mark.parametrize("payload", [b"", b"\xc1", pack([1]), pack({}), pack({"kind": 7}), pack({"kind": "elect"})])
 async def test_unknown_requests_get_an_error_and_no_more(tmp_path, payload):
-    a, b = node(tmp_path, "a"), node(tmp_path, "b")
+    a = node(tmp_path, "a")
+    b = node(tmp_path, "b")
     async with listening(a) as (_, address):
         connection, got, _ = await session(address, b)
         connection.send(payload)
@@ -305,7 +322,8 @@ async def test_unknown_requests_get_an_error_and_no_more(tmp_path, payload):
 
 
 async def test_a_request_that_is_too_long_ends_the_connection(tmp_path):
-    a, b = node(tmp_path, "a"), node(tmp_path, "b")
+    a = node(tmp_path, "a")
+    b = node(tmp_path, "b")
     async with listening(a) as (_, address):
         connection, got, lost = await session(address, b)
         connection.send(bytes(join.REQUEST_BYTES_MAX + 1))
@@ -326,7 +344,8 @@ async def test_a_request_that_is_too_long_ends_the_connection(tmp_path):
     ],
 )
 async def test_malformed_response_fails_only_its_address(tmp_path, reply):
-    a, b = node(tmp_path, "a"), node(tmp_path, "b")
+    a = node(tmp_path, "a")
+    b = node(tmp_path, "b")
 
     def answering():
         connection = FrameConnection()

@@ -29,20 +29,26 @@ from rostra.wire.rpc import DONE as WHOLE
 from rostra.wire.rpc import FULL, hello
 from tests.support.waiting import eventually
 
-LOSE, GONE, SILENT, DONE = "lose", "gone", "silent", ("ok", True)
-NO_LEADER, UNKNOWN = ("err", "no_leader", "No cluster leader"), ("err", "timeout", "it may or may not have been done")
+LOSE = "lose"
+GONE = "gone"
+SILENT = "silent"
+DONE = ("ok", True)
+NO_LEADER = ("err", "no_leader", "No cluster leader")
+UNKNOWN = ("err", "timeout", "it may or may not have been done")
 
 
 class Server:
     """Answers each write as the script says. LOSE: by the end of the connection; GONE: and no other; SILENT: not."""
 
     def __init__(self, path: Path, *script: Any) -> None:
-        self.path, self.script = path, list(script)
+        self.path = path
+        self.script = list(script)
         self.writes: list[tuple[Any, ...]] = []
         self.refuses_sessions = self.ignores_pings = False
         self.knows_leader = True
         #: It answers no ping, and sends other frames all the time; the most pings that one connection has brought so.
-        self.is_busy, self.pings_max = False, 0
+        self.is_busy = False
+        self.pings_max = 0
         #: For each watch in turn: rows and then the end of the stream, or a refusal. And the indexes that they name.
         self.watched: list[str] = []
         self.awaited: list[int] = []
@@ -52,7 +58,8 @@ class Server:
         self._server = await loop.create_unix_server(self._made, str(self.path))
 
     def _made(self) -> FrameConnection:
-        connection, pings = FrameConnection(), []
+        connection = FrameConnection()
+        pings = []
 
         def send_more() -> None:
             if connection.open:

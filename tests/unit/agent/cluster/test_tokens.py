@@ -76,7 +76,8 @@ async def test_consuls_own_file_is_read(tmp_path: Path) -> None:
 
 
 async def test_without_a_directory_nothing_is_stored_and_listeners_are_notified() -> None:
-    tokens, told = Tokens(), []
+    tokens = Tokens()
+    told = []
     tokens.on_change.append(lambda: told.append(tokens.default))
     await tokens.give("default", "x")
     tokens.follow(CONFIG)

@@ -26,7 +26,8 @@ from rostra.agent.doctor.findings import FAULT, HEALTHY, TESTS, UNKNOWN, examine
 
 DAY_S = 86_400.0
 NOW = time.time()
-FILE, DIRECTORY = stat.S_IFREG, stat.S_IFDIR
+FILE = stat.S_IFREG
+DIRECTORY = stat.S_IFDIR
 CONFIG = load(["-data-dir=/var/lib/rostra", "-bind=127.0.0.1", "-server", "-bootstrap", "-retry-join=10.0.0.2"])
 HTTP = Port("HTTP", "ports.http", "tcp", "127.0.0.1", 8500)
 RPC = Port("server", "ports.server", "tcp", "127.0.0.1", 8300)

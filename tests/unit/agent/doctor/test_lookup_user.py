@@ -14,7 +14,8 @@ NOBODY = 65534
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can run a program as another user")
 @pytest.mark.parametrize("owned", ["agent.hcl", "data"])
 def test_program_runs_as_the_owner_of_the_configuration_or_data(tmp_path, monkeypatch, owned):
-    file, found = tmp_path / "agent.hcl", []
+    file = tmp_path / "agent.hcl"
+    found = []
     (tmp_path / "data").mkdir()
     file.write_text(
         f'data_dir = "{tmp_path}/data"\nbind_addr = "127.0.0.1"\nencrypt = "{generate_secret()}"\n'

@@ -13,7 +13,8 @@ from rostra.agent.envoy.admin import ADS_SOCKET, short_path
 from rostra.agent.envoy.ads_ports import AdsPorts
 from tests.support.waiting import PATIENCE, eventually
 
-HTTP2_PREFACE, SETTINGS_FRAME = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0]), 4
+HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
+SETTINGS_FRAME = 4
 
 
 async def first_frame_type(path):

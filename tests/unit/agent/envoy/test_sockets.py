@@ -19,7 +19,8 @@ pytestmark = pytest.mark.skipif(bool(sockets.why_not_permitted(os.getpid())), re
 @contextmanager
 def holding(*connections: socket.socket) -> Iterator[int]:
     """Yield the ID of a process that has these sockets."""
-    argv, descriptors = [sys.executable, "-c", "import sys; sys.stdin.read()"], [one.fileno() for one in connections]
+    argv = [sys.executable, "-c", "import sys; sys.stdin.read()"]
+    descriptors = [one.fileno() for one in connections]
     with subprocess.Popen(argv, stdin=subprocess.PIPE, pass_fds=descriptors) as child:
         yield child.pid
 
@@ -32,7 +33,8 @@ def test_only_the_named_connection_is_reset(host: str) -> None:
             listener = stack.enter_context(socket.create_server((host, 0), family=family, dualstack_ipv6=":" in host))
         except (OSError, ValueError):
             pytest.skip("this host has no IPv6")
-        port, logged = listener.getsockname()[1], "[::1]" if host == "::1" else "127.0.0.1"
+        port = listener.getsockname()[1]
+        logged = "[::1]" if host == "::1" else "127.0.0.1"
         denied, allowed = (stack.enter_context(socket.create_connection((host, port), 20)) for _ in range(2))
         accepted = [stack.enter_context(listener.accept()[0]) for _ in range(2)]
         ends = sockets.parse_address(f"{logged}:{port}"), sockets.parse_address(f"{logged}:{denied.getsockname()[1]}")

@@ -13,7 +13,8 @@ from rostra.mesh.flows import COUNT, DAY, HOUR, OTHERS, Flow, FlowQuery, read_ro
 from rostra.wire.blocks import rows_in
 
 NOON = 20_000 * DAY + 12 * HOUR
-FLOW, ONE = Flow("destination", "web", "api"), (1, 1, 10, 20, 500)
+FLOW = Flow("destination", "web", "api")
+ONE = (1, 1, 10, 20, 500)
 
 
 def opened(directory: Path | None, bytes_max: int = 1 << 20) -> tuple[FlowLog, list[str]]:

@@ -24,7 +24,8 @@ def test_a_denied_grpc_request_counts_once() -> None:
 
 
 def test_calls_to_services_of_the_same_name_at_different_sites_stay_apart() -> None:
-    ours, theirs = URI.split("/")[2], "b.consul"
+    ours = URI.split("/")[2]
+    theirs = "b.consul"
     parser = Lines({"web": Served(origins={ours: HERE, theirs: Origin("shop", True)})})
     # The certificate names the site after a failover. The cluster names it if no connection was made.
     ends = [(URI + "api", "200", "api/"), (URI.replace(ours, theirs) + "api", "200", "api/")]
@@ -42,7 +43,8 @@ def test_calls_to_services_of_the_same_name_at_different_sites_stay_apart() -> N
 
 def test_line_that_cannot_be_stored_is_skipped() -> None:
     """A linked site can put a line of its own into the URI of a certificate."""
-    parser, flow_log = Lines({}), FlowLog(None, 1 << 20, print)
+    parser = Lines({})
+    flow_log = FlowLog(None, 1 << 20, print)
     ends = ("db", 1 << 70), ("x" * 50_000, 80), ("db", 80)
     log = "".join(f"End\t1\t1\t0\t0\trequest\t{name}\t{URI}web\t{port}\t200\t-\tGET\t/\n" for name, port in ends)
     flow_log.take(parser.calls(log.encode()), 60.0)

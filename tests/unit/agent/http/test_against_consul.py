@@ -22,8 +22,11 @@ from tests.support.real_consul import Asked, needs_consul
 
 pytestmark = needs_consul
 
-REGISTER, DEREGISTER = "/v1/catalog/register", "/v1/catalog/deregister"
-CREATE, INTENTIONS, TXN = "/v1/session/create", "/v1/connect/intentions", "/v1/txn"
+REGISTER = "/v1/catalog/register"
+DEREGISTER = "/v1/catalog/deregister"
+CREATE = "/v1/session/create"
+INTENTIONS = "/v1/connect/intentions"
+TXN = "/v1/txn"
 UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}|(?<=current modify index )[0-9]+")
 #: Ours name the field by its path, theirs Go's types.
 UNDECODED = re.compile(r"(decode|parse body)(?!.*unknown field)")
@@ -561,7 +564,8 @@ def random_transactions(ask: Both, seed: int) -> None:
 
 def random_registrations(ask: Both, seed: int) -> None:
     """Names in random case, ids that move between names, checks and services that come and go, sessions that end."""
-    rng, ask.compares_texts = random.Random(seed), False
+    rng = random.Random(seed)
+    ask.compares_texts = False
     ids = ["adf4238a-882b-9ddc-4a9d-5b6758e4159e", "bdf4238a-882b-9ddc-4a9d-5b6758e4159e"]
 
     def case(text: str) -> str:

@@ -19,7 +19,8 @@ from tests.support.waiting import eventually
 from tests.unit.agent.conftest import Api, Reply
 
 WEB = "/v1/health/service/web?dc=*"
-MISSING, STALE = "X-Rostra-Missing-Datacenters", "X-Rostra-Stale-Datacenters"
+MISSING = "X-Rostra-Missing-Datacenters"
+STALE = "X-Rostra-Stale-Datacenters"
 DOWN = f"the link has been down since {SINCE} (connection refused)"
 
 

@@ -266,7 +266,8 @@ async def test_requests_are_counted_by_route_not_by_path(api):
 
 
 async def test_close_lets_a_response_in_flight_finish():
-    entered, go = asyncio.Event(), asyncio.Event()
+    entered = asyncio.Event()
+    go = asyncio.Event()
 
     async def slow(request, agent):
         entered.set()
@@ -283,7 +284,8 @@ async def test_close_lets_a_response_in_flight_finish():
 
 
 async def test_large_writes_yield_to_the_event_loop():
-    turns, order = WriteScheduler(bytes_per_turn=10), list[int | str]()
+    turns = WriteScheduler(bytes_per_turn=10)
+    order = list[int | str]()
 
     async def writer(name: int) -> None:
         for _ in range(3):

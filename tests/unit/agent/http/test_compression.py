@@ -53,7 +53,8 @@ async def test_small_responses_are_not_compressed(api):
 async def test_body_is_compressed_once_and_the_cache_is_limited():
     kept = Compression(kept_bytes_max=100_000)
     body = bytes(20_000)
-    first, second = Response(200, body), Response(200, body)
+    first = Response(200, body)
+    second = Response(200, body)
     await kept.apply(first, "gzip")
     await kept.apply(second, "gzip")
     assert first.body is second.body

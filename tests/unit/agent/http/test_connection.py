@@ -36,7 +36,8 @@ def test_each_client_gets_its_own_responses_in_order_and_never_stale(loop: str, 
 
 
 async def _with_parked(config=None) -> tuple[Api, asyncio.Event, asyncio.Event]:
-    entered, left = asyncio.Event(), asyncio.Event()
+    entered = asyncio.Event()
+    left = asyncio.Event()
 
     async def parked(request, agent):
         entered.set()
@@ -121,7 +122,8 @@ async def test_client_that_connects_and_disconnects_leaks_nothing(api):
 
 
 async def test_slow_request_head_times_out(api):
-    api.server.connections.head_s, api.server.connections.check_s = 0.2, 0.02
+    api.server.connections.head_s = 0.2
+    api.server.connections.check_s = 0.02
     reader, writer = await asyncio.open_connection(api.host, api.port)
 
     async def trickle() -> None:
@@ -347,7 +349,8 @@ async def test_chunked_body_of_empty_lines_takes_little_memory(serve):
 
 
 def test_line_feeds_in_a_chunked_body_are_not_parsed_one_by_one():
-    parser, data = RequestParser(), CHUNKED + b"4000\r\n" + b"\n" * 0x4000 + b"\r\n0\r\n\r\n" + GET
+    parser = RequestParser()
+    data = CHUNKED + b"4000\r\n" + b"\n" * 0x4000 + b"\r\n0\r\n\r\n" + GET
     _, at = parser.feed_head(data, 0)
     pieces = 0
     while parser.in_body:
@@ -359,7 +362,8 @@ def test_line_feeds_in_a_chunked_body_are_not_parsed_one_by_one():
 
 @pytest.mark.parametrize("size", range(PIECE_BYTES - 16, PIECE_BYTES))
 def test_end_of_a_chunked_body_is_found_across_pieces(size):
-    parser, data = RequestParser(), CHUNKED + b"%x\r\n%b\r\n0\r\n\r\n" % (size, bytes(size)) + GET
+    parser = RequestParser()
+    data = CHUNKED + b"%x\r\n%b\r\n0\r\n\r\n" % (size, bytes(size)) + GET
     _, at = parser.feed_head(data, 0)
     while parser.in_body:
         _, at = parser.feed_body(data, at)

@@ -35,7 +35,8 @@ from tests.support.store_servers import StoreServers
 from tests.support.waiting import eventually
 from tests.unit.agent.http.test_reads import parked
 
-TAGS, METAS = ("v1", "V2", "a.b"), ("rack:a", "rack:b", "zone:")
+TAGS = ("v1", "V2", "a.b")
+METAS = ("rack:a", "rack:b", "zone:")
 STATUSES = ("passing", "passing", "passing", "warning", "critical")
 CHECKS = ("own", "_service_maintenance:web", "serfHealth", "_node_maintenance", "disk")
 FILTERS = {
@@ -72,7 +73,8 @@ def registrations(found: list[dict[str, Any]]) -> list[Register]:
     made = []
     for number, one in enumerate(found, 1):
         service = {**one, "id": "web", "port": number, "address": one["address"].format(number)}
-        meta, checks = service.pop("meta"), service.pop("checks")
+        meta = service.pop("meta")
+        checks = service.pop("checks")
         rows = [
             {
                 "id": name,
@@ -304,8 +306,10 @@ async def test_explanation_blocks_until_it_changes(api):
 async def test_explaining_many_instances_yields_to_the_event_loop(api, monkeypatch):
     for number in range(250):
         api.servers.apply(Register("n1", "10.0.0.1", service={"id": f"w{number}", "name": "web"}))
-    at_once, most = 0, 0
-    make_instance, turn = dns.make_instance, Scheduler.wait_turn
+    at_once = 0
+    most = 0
+    make_instance = dns.make_instance
+    turn = Scheduler.wait_turn
 
     def counted(*args: Any) -> Any:
         nonlocal at_once, most

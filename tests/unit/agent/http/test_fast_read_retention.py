@@ -28,7 +28,8 @@ def test_invalid_responses_are_dropped_although_nobody_requests_them_again():
 
 
 def test_dropping_invalid_responses_does_not_keep_idle_watches_alive():
-    cache, valid = FastReads(SimpleNamespace(), Metrics()), PropertyMock()
+    cache = FastReads(SimpleNamespace(), Metrics())
+    valid = PropertyMock()
     watch = type("Moment", (), {"valid": valid})()
     cache.remember(b"cached", Response(fast_path=SimpleNamespace(source=watch, mode="rights")))
 

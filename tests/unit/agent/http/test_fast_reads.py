@@ -23,7 +23,8 @@ class Client:
     """One keep-alive connection on the test's own loop."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.reader, self.writer = reader, writer
+        self.reader = reader
+        self.writer = writer
 
     @classmethod
     async def connect(cls, api: Api) -> Client:
@@ -149,7 +150,8 @@ async def watch(api, client):
 
 
 async def test_cached_response_takes_the_fast_path_without_a_server_call(api, client, watch):
-    asked, before = (api.servers.reads, api.servers.barriers), hot_count(api)
+    asked = (api.servers.reads, api.servers.barriers)
+    before = hot_count(api)
     hot = await client.ask(CACHED)
     plain = await client.ask(CACHED.replace(b"Host: x", b"Host: y"))
     assert (hot_count(api), api.servers.reads, api.servers.barriers) == (before + 1, *asked)
@@ -190,7 +192,8 @@ async def test_cached_response_is_invalidated_when_its_watch_ends(api, client, w
 
 
 async def test_fast_read_keeps_its_watch_alive(api, client, watch):
-    used, before = watch.last_used, hot_count(api)
+    used = watch.last_used
+    before = hot_count(api)
     watch.last_used -= 100
     await client.ask(CACHED)
     assert hot_count(api) == before + 1
@@ -285,7 +288,8 @@ async def test_disconnect_during_a_barrier_affects_no_other_client(api, client):
 
 async def test_read_that_waits_for_its_barrier_is_answered_during_shutdown(api, client):
     _, body = await client.ask(GET)
-    barriers, api.servers.barrier_gate = api.servers.barriers, asyncio.Event()
+    barriers = api.servers.barriers
+    api.servers.barrier_gate = asyncio.Event()
     client.writer.write(GET)
     await eventually(lambda: api.servers.barriers > barriers)
     (connection,) = api.server.connections.all

@@ -33,7 +33,8 @@ async def client(api: Api) -> Any:
 
 
 async def test_second_write_with_the_same_headers_takes_the_fast_path(api, client):
-    first, second = await client.ask(put("a", b"11")), await client.ask(put("folder/b.c/", b"\r\n"))
+    first = await client.ask(put("a", b"11"))
+    second = await client.ask(put("folder/b.c/", b"\r\n"))
     assert len(api.servers.begun) == 1
     assert first[1] == second[1] == b"true"
     assert without_date(first[0]) == without_date(second[0])

@@ -78,7 +78,8 @@ async def test_timed_out_or_crashed_write_has_unknown_outcome(monkeypatch):
 
 async def test_an_intention_that_moves_to_another_pair_is_never_without_a_rule(api):
     made = (await api.call("POST", "/v1/connect/intentions", INTENTION)).json["ID"]
-    path, moved = f"/v1/connect/intentions/{made}", {**INTENTION, "DestinationName": "db2"}
+    path = f"/v1/connect/intentions/{made}"
+    moved = {**INTENTION, "DestinationName": "db2"}
 
     async def pairs():
         rows = (await api.get("/v1/connect/intentions")).json

@@ -17,7 +17,8 @@ from tests.unit.agent.http.test_against_consul import CREATE, REGISTER, Both, bo
 pytestmark = needs_consul
 __all__ = ["both"]  # a fixture
 
-QUERY, TEMPLATE = "/v1/query", {"Type": "name_prefix_match"}
+QUERY = "/v1/query"
+TEMPLATE = {"Type": "name_prefix_match"}
 
 
 def query(name: str = "q", /, **fields: Any) -> dict[str, Any]:

@@ -23,7 +23,10 @@ from tests.support.waiting import eventually
 from tests.unit.agent.conftest import make_api
 
 ROUTER = Router(all_routes())
-LIST, READ, WRITE, RENEWAL = "GET /v1/kv/?recurse", "GET /v1/kv/a", "PUT /v1/kv/a", "PUT /v1/session/renew/s"
+LIST = "GET /v1/kv/?recurse"
+READ = "GET /v1/kv/a"
+WRITE = "PUT /v1/kv/a"
+RENEWAL = "PUT /v1/session/renew/s"
 
 
 def taken(rates: RequestRateLimit, method: str = "GET", address: str = "a", token: str = "") -> int:
@@ -112,7 +115,9 @@ def test_lists_are_refused_first_then_reads_then_writes_and_renewals_last() -> N
 
 @pytest.mark.parametrize("flood", [LIST, READ, WRITE])
 def test_flood_does_not_starve_higher_priorities(flood: str) -> None:
-    order, now, got = [LIST, READ, WRITE, RENEWAL], [0.0], Counter[str]()
+    order = [LIST, READ, WRITE, RENEWAL]
+    now = [0.0]
+    got = Counter[str]()
     before = order[order.index(flood) + 1 :]
     rate = RpcRateLimit(10, 100, clock=lambda: now[0])
     for second in range(60):

@@ -178,7 +178,8 @@ async def test_cached_is_a_miss_and_then_hits_that_ask_no_server(api):
     async with asyncio.timeout(30):
         while (reply := await api.get("/v1/health/service/web?cached")).headers["X-Cache"] != "HIT":
             pass
-    reads, barriers = api.servers.reads, api.servers.barriers
+    reads = api.servers.reads
+    barriers = api.servers.barriers
     reply = await api.get("/v1/health/service/web?cached")
     assert (reply.headers["X-Cache"], reply.headers["Age"], reply.json) == ("HIT", "0", first.json)
     assert (api.servers.reads, api.servers.barriers) == (reads, barriers)

@@ -112,7 +112,8 @@ def test_deeply_nested_json_is_refused_before_parsing(opening):
 
 
 def test_json_container_and_item_limits_ignore_string_contents():
-    few, items = b",".join([b"{}"] * 4_000), b",".join([b"1"] * 20_000)
+    few = b",".join([b"{}"] * 4_000)
+    items = b",".join([b"1"] * 20_000)
     assert len(load_json(b"[" + few + b"]")) == 4_000
     assert len(load_json(b"[" + items + b"]")) == 20_000
     assert load_json(b'{"a":"' + b'{[,\\"' * 50_000 + b'"}')["a"] == '{[,"' * 50_000

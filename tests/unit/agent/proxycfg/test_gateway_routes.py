@@ -92,7 +92,8 @@ def test_site_with_very_many_gateways_cannot_fill_the_snapshot() -> None:
 
 def test_host_names_of_one_site_do_not_displace_those_of_another() -> None:
     many = [Endpoint(f"host{number}.example", 1) for number in range(HOST_NAMES_MAX)]
-    local, few = [Endpoint("10.0.0.1", 1), Endpoint("local.example", 1)], [Endpoint("other.example", 1)]
+    local = [Endpoint("10.0.0.1", 1), Endpoint("local.example", 1)]
+    few = [Endpoint("other.example", 1)]
     names = gateway_routes.host_names(local, [many, few])
     assert names[:3] == ("local.example", "host0.example", "other.example")
     assert len(names) == HOST_NAMES_MAX

@@ -7,7 +7,9 @@ from rostra.agent.proxycfg.upstreams import Subset
 from rostra.connect_proxy.snapshot import Endpoint
 from rostra.server.state.rows import NodeRow, ServiceRow
 
-NEAR, FAR, SPARE = Endpoint("near", 1), Endpoint("far", 1), Endpoint("spare", 1, weight=0)
+NEAR = Endpoint("near", 1)
+FAR = Endpoint("far", 1)
+SPARE = Endpoint("spare", 1, weight=0)
 
 
 def test_priority_spills_over_when_less_than_half_is_healthy() -> None:

@@ -78,7 +78,8 @@ class Servers(StoreServers):
     async def watch(self, query: Any, *, token: str = "") -> AsyncIterator[Any]:
         before = None
         while True:
-            changed, can = self._changed, self._rights(token)
+            changed = self._changed
+            can = self._rights(token)
             if not query.allowed(can, self.store.tables):
                 raise Denied("Permission denied")
             first = await anext(super().watch(query))
@@ -183,7 +184,8 @@ async def test_a_refusal_by_a_server_without_a_leader_closes_nothing():
 @pytest.mark.parametrize(("left", "reason"), LOSSES[:2], ids=["deleted", "narrowed"])
 async def test_refused_token_evicts_its_leaf_and_wakes_waiters(left, reason):
     async with world() as w:
-        leaf, other = await w.leaves.get("db", token="first-secret"), await w.leaves.get("db", token="second-secret")
+        leaf = await w.leaves.get("db", token="first-secret")
+        other = await w.leaves.get("db", token="second-secret")
         waiting = asyncio.create_task(w.leaves.wait("db", leaf.index, 600.0, token="first-secret"))
         await w.knows("first-secret")
         w.servers.set("first-secret", left)
@@ -217,7 +219,8 @@ async def test_proxies_are_watched_beyond_the_limit_of_tokens(monkeypatch):
 async def test_a_process_may_look_for_a_new_token_before_it_is_closed(monkeypatch):
     async with world() as w:
         await w.register(supervise=False)
-        revocations, is_due = w.proxies.revocations, w.proxies.closer.is_due
+        revocations = w.proxies.revocations
+        is_due = w.proxies.closer.is_due
         revocations.accepted(PROXY, "second-secret")
         monkeypatch.setattr(closed_snapshot, "GRACE_S", 600.0)
         assert not await is_due(PROXY, "guessed-secret", "some-hash")

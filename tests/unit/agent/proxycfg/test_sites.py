@@ -296,7 +296,8 @@ def test_endpoints_of_a_peer_cannot_make_a_snapshot_too_large(world: World) -> N
     failover = {"*": {"Targets": [{"ServiceSubset": name} for name in subsets]}}
     world.put(ImportedChain("eu", "web"), ConfigEntryRow(entry("service-resolver", Subsets=subsets, Failover=failover)))
     world.put(ImportedInstances("eu", "web", True), *(instance(f"{n}.{'x' * 240}") for n in range(128)))
-    large, small = world.upstream(destination_peer="eu"), world.upstream(datacenter="dc2")
+    large = world.upstream(destination_peer="eu")
+    small = world.upstream(datacenter="dc2")
     assert within_size_limit([(large, ())]) == [(large, ())]
 
     kept = [upstream for upstream, _ in within_size_limit([(small, ()), *[(large, ())] * 16])]

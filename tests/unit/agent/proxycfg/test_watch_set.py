@@ -120,7 +120,8 @@ async def test_unchanged_row_is_not_converted_again() -> None:
         for i in range(1, 4):
             c.instance("api", f"n{i}", i)
         await c.become({"api": (1, 2, 3)})
-        before, c.rows_made = c.values[-1]["api"], 0
+        before = c.values[-1]["api"]
+        c.rows_made = 0
         c.instance("api", "n2", 20)
         await c.become({"api": (1, 20, 3)})
         assert c.rows_made == 1

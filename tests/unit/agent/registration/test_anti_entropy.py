@@ -33,7 +33,8 @@ def picture(
 
 
 def commands(services: Any = (), checks: Any = (), catalog: NodeView | None = None, **options: Any) -> list[Any]:
-    of_services, of_checks = {s.id: s for s in services}, {c.id: c for c in checks}
+    of_services = {s.id: s for s in services}
+    of_checks = {c.id: c for c in checks}
     return [step.command for step in plan(IDENTITY, of_services, of_checks, catalog or picture(), **options)]
 
 
@@ -61,7 +62,8 @@ def test_changed_address_or_meta_reregisters_node() -> None:
 
 
 def test_ids_differing_by_case_are_written_once() -> None:
-    first, last = ServiceRow("n", "App-1", "app", port=1), ServiceRow("n", "app-1", "app", port=2)
+    first = ServiceRow("n", "App-1", "app", port=1)
+    last = ServiceRow("n", "app-1", "app", port=2)
     checks = [CHECK._replace(id="C1", service_id="App-1"), CHECK._replace(id="c2", service_id="app-1")]
     (command,) = commands([first, last], checks, picture(services=(first,)))
     assert (command.service["id"], [(c["id"], c["service_id"]) for c in command.checks]) == (
@@ -262,7 +264,8 @@ async def test_a_refused_registration_does_not_hold_up_the_others_and_is_tried_a
 async def test_missing_leader_is_logged_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    told, attempts = io.StringIO(), []
+    told = io.StringIO()
+    attempts = []
     log.configure("warn", stream=told)
     try:
         async with world() as w:
@@ -436,7 +439,9 @@ async def test_cancelled_waiter_is_cleaned_up() -> None:
 async def test_no_round_begins_while_a_write_of_the_last_one_is_under_way(monkeypatch: pytest.MonkeyPatch) -> None:
     async with world() as w:
         assert await w.sync.settled() == ""
-        held, release, order = asyncio.Event(), asyncio.Event(), []
+        held = asyncio.Event()
+        release = asyncio.Event()
+        order = []
         plain = w.servers.write
 
         async def write(command: Any, **options: Any) -> Any:
@@ -508,14 +513,18 @@ async def test_catalog_converges_after_random_changes_without_a_full_round(
     choose = random.Random(seed).choice
     async with world() as w:
         assert await w.sync.settled(within_s=60) == ""
-        local, apply = w.local, w.servers.apply
+        local = w.local
+        apply = w.servers.apply
 
         async def in_catalog(command: Any) -> None:
             apply(command)
 
         for _ in range(150):
-            service, check, status = choose("abc"), choose("wxyz"), choose(("passing", "critical"))
-            ttl, foreign = {"CheckID": check, "TTL": "1h"}, {"id": choose((check, check.upper())), "status": status}
+            service = choose("abc")
+            check = choose("wxyz")
+            status = choose(("passing", "critical"))
+            ttl = {"CheckID": check, "TTL": "1h"}
+            foreign = {"id": choose((check, check.upper())), "status": status}
             change, *arguments = choose(
                 (
                     (local.register_service, {"Name": service, "Tags": [status], "Check": ttl}),

@@ -23,7 +23,8 @@ from rostra.wire.errors import Denied
 from tests.support.entries import apply, encode_entry
 from tests.support.store_servers import CLUSTER, StoreServers
 
-FEW, MANY = 5, 100
+FEW = 5
+MANY = 100
 SOURCE = local_module.__file__.removesuffix("agent/registration/local.py")
 TTL = {"TTL": "1h"}
 CLOCK = SimpleNamespace(now=0.0, monotonic=lambda: CLOCK.now)
@@ -50,7 +51,8 @@ class Servers(StoreServers):
                 queue.put_nowait(keys)
 
     async def watch(self, query, *, token=""):
-        answer, queue = self._answer(query), asyncio.Queue()
+        answer = self._answer(query)
+        queue = asyncio.Queue()
         self.queues.append((self.store.evaluate(query).watch_keys, queue))
         yield Delta(answer.index, True, True, answer.watch_keys, answer.rows, [])
         while True:
@@ -167,7 +169,8 @@ async def lines_run(change, host):
         count += 1
         return trace
 
-    before, collects = sys.gettrace(), gc.isenabled()
+    before = sys.gettrace()
+    collects = gc.isenabled()
     gc.disable()  # a collection may finalize the coroutines of earlier tests
     sys.settrace(trace)
     try:

@@ -19,7 +19,8 @@ from rostra.wire.errors import Internal
 async def test_what_is_saved_while_the_disk_is_busy_is_synced_together(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    files, opened = Files(tmp_path), []
+    files = Files(tmp_path)
+    opened = []
     run = files._run
 
     async def counted(work: object, *args: object) -> object:
@@ -44,7 +45,8 @@ async def test_last_saved_value_wins(tmp_path: Path) -> None:
 
 
 async def test_a_file_that_cannot_be_written_fails_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    files, write = Files(tmp_path), os.write
+    files = Files(tmp_path)
+    write = os.write
     await files.save("services", "first", {})
 
     def full(fd: int, data: bytes) -> int:
@@ -82,7 +84,8 @@ async def test_after_a_reboot_the_state_of_a_check_is_the_last_one(
 
 
 async def test_hung_disk_does_not_block_shutdown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    files, goes_on = Files(tmp_path), threading.Event()
+    files = Files(tmp_path)
+    goes_on = threading.Event()
     await files.save("services", "one", {})
     monkeypatch.setattr(os, "fsync", lambda fd: goes_on.wait(60))
     try:
@@ -93,7 +96,8 @@ async def test_hung_disk_does_not_block_shutdown(tmp_path: Path, monkeypatch: py
 
 
 async def test_state_saved_during_write_is_kept(tmp_path: Path) -> None:
-    files, goes_on = Files(tmp_path), threading.Event()
+    files = Files(tmp_path)
+    goes_on = threading.Event()
     assert files._thread is not None
     thread = files._thread
     thread.submit(goes_on.wait, 30)

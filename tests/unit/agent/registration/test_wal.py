@@ -38,7 +38,8 @@ def test_replay_restores_files_after_machine_crash(tmp_path: Path, monkeypatch: 
         if boot:
             assert kept(tmp_path) == expected
         for _ in range(chance.randrange(40)):
-            name, value = f"s{chance.randrange(6)}", chance.choice([None, chance.randrange(1000)])
+            name = f"s{chance.randrange(6)}"
+            value = chance.choice([None, chance.randrange(1000)])
             change(tmp_path, log, **{name: value})
             expected[name] = value
         expected = {name: value for name, value in expected.items() if value is not None}

@@ -29,7 +29,8 @@ DAY_S = 86400
 def test_day_thresholds_apply_only_without_automatic_renewal(
     tmp_path, life_days, left_days, renews_itself, failures, severity
 ):
-    key, name = Ed25519PrivateKey.generate(), x509.Name.from_rfc4514_string("CN=a")
+    key = Ed25519PrivateKey.generate()
+    name = x509.Name.from_rfc4514_string("CN=a")
     begins, ends = (datetime.fromtimestamp(days * DAY_S, UTC) for days in (0, life_days))
     made = x509.CertificateBuilder(name, name, key.public_key(), 1, begins, ends).sign(key, None)
     (tmp_path / "a").write_bytes(made.public_bytes(Encoding.PEM))

@@ -12,7 +12,8 @@ from tests.support.collector import attributes, parsed
 
 
 def test_each_kind_of_metric_keeps_its_name_labels_and_values() -> None:
-    metrics, labels = Metrics(), {"check": 'a "b"} 1\\n\n'}
+    metrics = Metrics()
+    labels = {"check": 'a "b"} 1\\n\n'}
     metrics.count("asked", 3, labels)
     metrics.gauge("key.count", 1.5)
     metrics.summary("idle")
@@ -20,7 +21,8 @@ def test_each_kind_of_metric_keeps_its_name_labels_and_values() -> None:
         metrics.histogram("step").add(ms)
         metrics.summary("commit").add(ms)
     found = {one["name"]: parsed(json.dumps(one), Metric()) for one in otlp_metrics(metrics.to_prometheus(), 1, 2)}
-    (asked,), (step,) = found["consul_asked"].sum.data_points, found["consul_step"].histogram.data_points
+    (asked,) = found["consul_asked"].sum.data_points
+    (step,) = found["consul_step"].histogram.data_points
     assert (asked.as_double, attributes(asked), asked.start_time_unix_nano) == (3, labels, 1)
     assert found["consul_key_count"].gauge.data_points[0].as_double == 1.5
     assert (step.count, step.sum, tuple(step.explicit_bounds)) == (4, 100_000, BUCKETS_MS)

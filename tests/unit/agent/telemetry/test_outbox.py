@@ -21,7 +21,9 @@ from tests.support.collector import Collector
 
 @pytest.fixture
 async def way() -> AsyncIterator[Any]:
-    client, metrics, said = outbox.Collector(lambda: ANYWHERE, ""), Metrics(), list[str]()
+    client = outbox.Collector(lambda: ANYWHERE, "")
+    metrics = Metrics()
+    said = list[str]()
     with closing(Collector("127.0.0.1")) as collector:
         way = SimpleNamespace(collector=collector, url=collector.url, said=said, now=0.0)
 

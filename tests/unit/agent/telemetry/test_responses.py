@@ -37,7 +37,8 @@ async def sender():
     async def sleep(seconds):
         state.now += seconds
 
-    client, metrics = outbox.Collector(lambda: ANYWHERE, ""), Metrics()
+    client = outbox.Collector(lambda: ANYWHERE, "")
+    metrics = Metrics()
     async with RawTestServer(respond) as server:
         state.box = outbox.Outbox(
             "logs",

@@ -63,7 +63,8 @@ def agent_with(**settings):
     ],
 )
 async def test_each_sink_gets_consuls_keys(key, more, wanted):
-    loop, sink = asyncio.get_running_loop(), Sink()
+    loop = asyncio.get_running_loop()
+    sink = Sink()
     if key == "statsite_address":
         listener: Any = await loop.create_server(lambda: sink, "127.0.0.1", 0)
         port = listener.sockets[0].getsockname()[1]
@@ -85,7 +86,8 @@ async def test_unreachable_sink_is_counted_and_retried():
 
 
 def test_silent_or_restarted_server_process_is_not_counted_twice():
-    changes, sent = Changes(), []
+    changes = Changes()
+    sent = []
     for total in (5, 5, None, 7, 1):
         seen = Metrics()
         seen.take("server", {"writes": total}, grows=True)

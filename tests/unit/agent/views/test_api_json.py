@@ -29,12 +29,14 @@ async def test_shape_objects_match_their_encoded_bytes() -> None:
 
 async def test_two_shapes_of_the_same_rows_share_no_bytes() -> None:
     rows = rows_of(a=(1,), b=(2,))
-    listed, named = Shape(lambda key, row: row[0]), Shape(lambda key, row: row[0], dump=member, join=as_object)
+    listed = Shape(lambda key, row: row[0])
+    named = Shape(lambda key, row: row[0], dump=member, join=as_object)
     assert [await body(rows, shape) for shape in (listed, named, listed)] == [b"[1,2]", b'{"a":1,"b":2}', b"[1,2]"]
 
 
 async def test_views_of_a_shape_are_told_apart_by_what_they_keep() -> None:
-    rows, shape = rows_of(a=(1,), b=(2,)), Shape(lambda key, row: row[0])
+    rows = rows_of(a=(1,), b=(2,))
+    shape = Shape(lambda key, row: row[0])
     bodies = [
         (await rows.render(shape.view(least, keep=lambda key, row, least=least: row[0] >= least)))[0].body  # type: ignore[misc]
         for least in (1, 2, 3)

@@ -37,7 +37,8 @@ class Dns:
     """The resolver of dc1. dc2 is far away, and dc3 is near."""
 
     def __init__(self) -> None:
-        self.local, self.sites = StoreServers(), StoreDatacenters()
+        self.local = StoreServers()
+        self.sites = StoreDatacenters()
         self.results = Results(self.local)
         self.dc2, self.dc3 = self.sites.link("dc2", 40), self.sites.link("dc3", 10)
         self.start()

@@ -169,7 +169,8 @@ class PreparedQueries(RuleBasedStateMachine):
 
     @rule(name=NAMES.filter(bool) | st.sampled_from(("ab-x", "AB-y", "a-!x", "zz")))
     def execute(self, name: str) -> None:
-        query, expected = Definitions(self._rows(QueriesToRun())).find(name), self.model.find(name)
+        query = Definitions(self._rows(QueriesToRun())).find(name)
+        expected = self.model.find(name)
         if query is None or expected is None:
             assert query is expected
             return

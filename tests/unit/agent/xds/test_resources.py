@@ -28,7 +28,9 @@ from rostra.wire.pattern import whole_pattern
 from tests.support.mesh_entries import by_key, entry
 from tests.support.traffic import example
 
-AT, LEAF, TIERS = Address("10.0.0.1", 21000), Leaf("a leaf", "its key"), ((Endpoint("10.0.0.2", 21000),),)
+AT = Address("10.0.0.1", 21000)
+LEAF = Leaf("a leaf", "its key")
+TIERS = ((Endpoint("10.0.0.2", 21000),),)
 SNAPSHOT = ProxySnapshot("p", "api", "td.consul", "dc1", LEAF, ("a root",), AT, Address("127.0.0.1", 80))
 
 
@@ -42,7 +44,8 @@ def upstream(name: str, port: int, *headings: str) -> Outbound:
 
 
 def traffic_of(kind: str) -> Traffic:
-    api, policy = upstream("api", 1, "Begin"), entries("Permissions and tokens", "Fault injection", "Rate limits")
+    api = upstream("api", 1, "Begin")
+    policy = entries("Permissions and tokens", "Fault injection", "Rate limits")
     if kind == "connect-proxy":
         own = Inbound("api", {"protocol": "http"}, tuple(intentions_of(policy["service-intentions", "api"])), policy)
         return Traffic(kind, own, (upstream("api", 1, "Begin", "Canary"), upstream("db", 2)))
@@ -59,7 +62,8 @@ def traffic_of(kind: str) -> Traffic:
 
 @pytest.mark.parametrize("kind", ["connect-proxy", "api-gateway", "ingress-gateway", "terminating-gateway"])
 def test_resources_are_as_recorded_and_have_only_fields_of_envoys_api(kind: str) -> None:
-    traffic, file = traffic_of(kind), Path(__file__).with_name("golden") / f"{kind}.json"
+    traffic = traffic_of(kind)
+    file = Path(__file__).with_name("golden") / f"{kind}.json"
     made = Compiler().compile(replace(SNAPSHOT, service=traffic.own.service), traffic)
     if os.environ.get("ROSTRA_RECORD_GOLDEN"):
         file.write_text(json.dumps(dump(made), indent=1) + "\n")
@@ -82,14 +86,16 @@ def test_telemetry_hides_its_sinks_from_envoy_and_sampling_changes_no_listener(k
         assert not made.problems
         return made.resources
 
-    before, after = resources(1), resources(2)
+    before = resources(1)
+    after = resources(2)
     assert all(protos.encode(key[0], body).data for key, body in after.items())
     assert ("rostra.log" in repr(after), "chosen" in repr(after).lower()) == (True, False)
     assert {key[0] for key in after if after[key] != before[key]} <= {"routes"}
 
 
 def test_new_endpoint_or_leaf_recompiles_only_its_own_part() -> None:
-    compiler, traffic = Compiler(), traffic_of("connect-proxy")
+    compiler = Compiler()
+    traffic = traffic_of("connect-proxy")
     api, db = traffic.outbound
     before = compiler.compile(SNAPSHOT, traffic).resources
     moved = traffic._replace(outbound=(api, db._replace(endpoints={})))

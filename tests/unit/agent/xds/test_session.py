@@ -10,7 +10,8 @@ from rostra.agent.xds.session import AGAIN_S, LINGER_S, NAMES_MAX, WARMING_S, As
 from rostra.agent.xds.shapes import CLUSTERS, ENDPOINTS, KINDS, LISTENERS, ROUTES
 from rostra.wire.errors import BadRequest
 
-ONE, TWO = Encoded("1", b""), Encoded("2", b"")
+ONE = Encoded("1", b"")
+TWO = Encoded("2", b"")
 
 
 def told(updates: Any) -> list[str]:

@@ -76,7 +76,8 @@ def passes(rules: dict[str, Any], uri: str, method: str = "") -> bool:
 
 def decisions(intentions: list[HttpIntention], default_allow: bool, exported: tuple[str, ...], site: str) -> list[bool]:
     """Return whether the `web` of a site may connect, GET and PUT. Assert that every evaluator agrees on that."""
-    uri, own = WEB[site], Own("db", OURS.trust_domain, "dc1", default_allow, {}, (), "")
+    uri = WEB[site]
+    own = Own("db", OURS.trust_domain, "dc1", default_allow, {}, (), "")
     rules = [
         Rule(i.source, i.action, precedence(*i[:2]), "", i.destination, 0, i.peer, i.is_local_deny) for i in intentions
     ]
@@ -113,9 +114,11 @@ def shakes_hands(own: Own, inbound: Inbound, uri: str) -> bool:
 
 @pytest.mark.parametrize("seed", range(4))
 def test_only_a_peers_own_intentions_can_allow_it(seed: int) -> None:
-    chance, allowed = random.Random(seed), 0
+    chance = random.Random(seed)
+    allowed = 0
     for _ in range(25):
-        intentions, default_allow = drawn(chance), chance.random() < 0.5
+        intentions = drawn(chance)
+        default_allow = chance.random() < 0.5
         exported = tuple(name for name in "pq" if chance.random() < 0.8)
         found = {site: decisions(intentions, default_allow, exported, site) for site in WEB}
         assert not any(found["gone"])
@@ -161,7 +164,8 @@ def test_plan_names_the_site_of_each_source() -> None:
     def policy(*sources: dict[str, str]) -> Policy:
         return Policy({("service-intentions", "db"): {"Name": "db", "Sources": sources}}, False)
 
-    web, any_of_p = {"Name": "web", "Action": "allow"}, {"Name": "*", "Peer": "p", "Action": "allow"}
+    web = {"Name": "web", "Action": "allow"}
+    any_of_p = {"Name": "*", "Peer": "p", "Action": "allow"}
     assert [str(one) for one in plan(policy(web), policy(web, any_of_p))] == ["peer:p/(any other) => db"]
     assert [str(one) for one in plan(policy(web | {"Peer": "q"}), policy(web))] == ["peer:q/web => db", "web => db"]
     assert not [*plan(policy(), policy({"Name": "peer:p/web", "Action": "allow"}))]
@@ -170,7 +174,8 @@ def test_plan_names_the_site_of_each_source() -> None:
 def test_terminating_gateway_accepts_the_server_name_of_an_admitted_peer() -> None:
     intentions = tuple(HttpIntention("web", "db", "allow", peer=peer) for peer in "pq")
     linked = Linked(Inbound("db", {}, intentions, {}, SITES, ("p",)), Leaf("c", "k"), {"Name": "db"}, {"": ()})
-    compiled, at = Compiled(Own("edge", OURS.trust_domain, "dc1", False, {}, (), "")), Address("10.0.0.1", 8443)
+    compiled = Compiled(Own("edge", OURS.trust_domain, "dc1", False, {}, (), ""))
+    at = Address("10.0.0.1", 8443)
     gateways.add_terminating(compiled, Inbound("edge", {}, (), {}), (at,), (linked,), (OURS.cert_pem,))
     chain = compiled.resources[LISTENERS, "default:10.0.0.1:8443"]["filter_chains"][0]
     assert chain["filter_chain_match"]["server_names"] == [

@@ -53,7 +53,8 @@ def test_installing_adds_one_line_and_uninstalling_takes_it_away(
         monkeypatch.delenv(name, raising=False)
     done = rostra_cli("-autocomplete-install")
     assert (done.status, "rostra completion bash|zsh|fish" in done.err) == (1, True)
-    bashrc, fish = tmp_path / ".bashrc", tmp_path / ".config/fish"
+    bashrc = tmp_path / ".bashrc"
+    fish = tmp_path / ".config/fish"
     bashrc.write_text("alias a=b")
     fish.mkdir(parents=True)
     assert rostra_cli("-autocomplete-install").status == 0

@@ -22,7 +22,10 @@ class Booted(Host):
 
     def __init__(self, root: Path, *running: str) -> None:
         super().__init__(str(root))
-        self.running, self.is_asked, self.refuses, self.servers = running, True, "", ""
+        self.running = running
+        self.is_asked = True
+        self.refuses = ""
+        self.servers = ""
         self.restarted_with: list[str | None] = []
 
     def run(self, *argv: str) -> str:
@@ -104,7 +107,8 @@ def test_resolver_is_restarted_only_if_needed(resolver: str, tmp_path: Path) -> 
 
 
 def test_ineffective_or_invalid_file_is_rolled_back(tmp_path: Path) -> None:
-    host, file = Booted(tmp_path, "dnsmasq"), RESOLVERS["dnsmasq"].file
+    host = Booted(tmp_path, "dnsmasq")
+    file = RESOLVERS["dnsmasq"].file
     host.is_asked = False
     with pytest.raises(Failed, match=r"cannot resolve names under consul .* /etc/resolv.conf points at it"):
         apply(host, "dnsmasq", TARGET, within_s=0)
@@ -131,7 +135,8 @@ def test_failed_rollback_reports_both_errors(tmp_path: Path) -> None:
 
 
 def test_symlink_cannot_escape_the_root(rostra_cli: Any, tmp_path: Path) -> None:
-    image, outside = tmp_path / "image", tmp_path / "outside"
+    image = tmp_path / "image"
+    outside = tmp_path / "outside"
     image.mkdir()
     outside.mkdir()
     (image / "etc").symlink_to(outside)

@@ -83,7 +83,8 @@ def test_errors_are_one_line(rostra_cli: Any, agent: Any, words: Any, status: in
 def test_get_by_names_and_by_id(rostra_cli: Any, agent: Any) -> None:
     agent.on("GET", EXACT, DENY)
     agent.on("GET", f"/v1/connect/intentions/{DENY['ID']}", DENY)
-    by_names, by_id = rostra_cli("intention", "get", "web", "db").out, rostra_cli("intention", "get", DENY["ID"]).out
+    by_names = rostra_cli("intention", "get", "web", "db").out
+    by_id = rostra_cli("intention", "get", DENY["ID"]).out
     assert by_names == by_id == (
         "Source:       web\nDestination:  db\nAction:       deny\nID:           226b932a-7977-68bb-81ad-25ade6fafe31\n"
         "Description:  why\nMeta[a]:      b\nCreated At:   Sunday, 22-Nov-26 18:18:19 UTC\n"

@@ -26,7 +26,8 @@ WAITS = b"Attempting lock acquisition\n"
 
 class Locks:
     def __init__(self, api: Api, start: Any) -> None:
-        self.api, self._start = api, start
+        self.api = api
+        self._start = start
         self.processes: list[subprocess.Popen[bytes]] = []
 
     def start(self, *words: str, stdin: int = subprocess.PIPE) -> subprocess.Popen[bytes]:

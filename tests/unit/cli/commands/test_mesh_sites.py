@@ -10,7 +10,8 @@ from rostra.cli.api import ApiError
 from rostra.cli.commands.mesh_sites import Caller, of_link, of_upstream
 from rostra.cli.diagnosis import FAIL, NOTE, OK, SKIP, Result
 
-NO_GATEWAY, ONE_GATEWAY = {"Healthy": 0, "Total": 0}, {"Healthy": 1, "Total": 1}
+NO_GATEWAY = {"Healthy": 0, "Total": 0}
+ONE_GATEWAY = {"Healthy": 1, "Total": 1}
 SITE = {"IsPeer": False, "State": "active", "Since": "noon", "Reason": "", "TrustDomain": "b.consul", "OurName": "dc1"}
 TARGET = {"Site": "dc2", "IsPeer": False, "Service": "api", "Subset": "", "Via": ["direct"], "Healthy": 1, "Total": 1}
 OVER_QUOTA = {"Import": "over quota", "ImportReason": "too many"}

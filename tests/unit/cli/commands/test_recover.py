@@ -65,14 +65,16 @@ def test_json_plan_describes_each_directory(rostra_cli: Any, tmp_path: Path) -> 
 
 
 def test_values_are_not_shown(rostra_cli: Any, tmp_path: Path) -> None:
-    s1, s2 = make(tmp_path / "s1", "s1", "0111", of=FIVE), make(tmp_path / "s2", "s2", "01", of=FIVE)
+    s1 = make(tmp_path / "s1", "s1", "0111", of=FIVE)
+    s2 = make(tmp_path / "s2", "s2", "01", of=FIVE)
     done = rostra_cli("recover", "plan", str(s1), str(s2))
     assert "k3" in done.out
     assert "hush" not in done.out + done.err
 
 
 def test_a_majority_is_told_to_start(rostra_cli: Any, tmp_path: Path) -> None:
-    s1, s2 = make(tmp_path / "s1", "s1", "0111"), make(tmp_path / "s2", "s2", "01")
+    s1 = make(tmp_path / "s1", "s1", "0111")
+    s2 = make(tmp_path / "s2", "s2", "01")
     done = rostra_cli("recover", "plan", str(s1), str(s2))
     assert done.out.splitlines()[-1] == "No recovery is needed: a majority is here. Start s1, s2."
     done = rostra_cli("recover", "apply", f"-keep={s1}", "-members=s1", str(s2))
@@ -111,7 +113,8 @@ def test_consistent_survivors_stay_members(rostra_cli: Any, tmp_path: Path) -> N
 
 
 def test_discarding_entries_needs_the_lose_flag(rostra_cli: Any, tmp_path: Path) -> None:
-    s1, s2 = make(tmp_path / "s1", "s1", "011", of=FIVE), make(tmp_path / "s2", "s2", "01111", of=FIVE)
+    s1 = make(tmp_path / "s1", "s1", "011", of=FIVE)
+    s2 = make(tmp_path / "s2", "s2", "01111", of=FIVE)
     done = rostra_cli("recover", "apply", f"-keep={s1}", "-members=s1", str(s2))
     assert (done.status, done.out) == (1, "")
     assert done.err == (

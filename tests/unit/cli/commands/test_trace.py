@@ -18,7 +18,8 @@ def test_cycles_orphans_skew_and_damaged_lines_are_reported(
         | {"startTimeUnixNano": str(ms * 10**6), "endTimeUnixNano": 9 * 10**6}
         for own, parent, ms in (("a", "", 5), ("b", "a", 2), ("c", "lost", 10), ("d", "e", 6), ("e", "d", 6))
     ]
-    line, file = json.dumps({"resourceSpans": [{"scopeSpans": [{"spans": spans}]}]}), tmp_path / "traces.json"
+    line = json.dumps({"resourceSpans": [{"scopeSpans": [{"spans": spans}]}]})
+    file = tmp_path / "traces.json"
     file.write_text(f"{line}\n[]\n{line}\n{line[:50]}")
     assert main(["trace", "show", str(file), "a"]) == 0
     out, err = capsys.readouterr()

@@ -84,7 +84,8 @@ async def exchange(server_ssl, client_ssl):
 
 
 def test_two_nodes_with_one_secret_know_each_other_by_their_keys(tmp_path, run):
-    a, b = node(tmp_path, "a"), node(tmp_path, "b")
+    a = node(tmp_path, "a")
+    b = node(tmp_path, "b")
     server_saw, client_saw = run(exchange(contexts.server_context(a), contexts.client_context(b)))
     assert server_saw == (b.key_hash, (b.node_id, "b"), "TLSv1.3")
     assert client_saw == (a.key_hash, (a.node_id, "a"), "TLSv1.3")
@@ -92,14 +93,16 @@ def test_two_nodes_with_one_secret_know_each_other_by_their_keys(tmp_path, run):
 
 def test_a_client_without_a_certificate_is_refused(tmp_path, run):
     bare = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    bare.check_hostname, bare.verify_mode = False, ssl.CERT_NONE
+    bare.check_hostname = False
+    bare.verify_mode = ssl.CERT_NONE
     with pytest.raises((ssl.SSLError, ConnectionError)) as e:
         run(exchange(contexts.server_context(node(tmp_path, "a")), bare))
     assert "refused" in str(e.value) or "no client certificate" in contexts.explain(e.value)
 
 
 def test_another_secret_is_refused_by_both_sides_with_a_hint(tmp_path, run):
-    a, b = node(tmp_path, "a"), node(tmp_path, "b", [Secret(os.urandom(32))])
+    a = node(tmp_path, "a")
+    b = node(tmp_path, "b", [Secret(os.urandom(32))])
     with pytest.raises(ssl.SSLCertVerificationError) as e:
         run(exchange(contexts.server_context(a), contexts.client_context(b)))
     assert "is `encrypt` the same" in contexts.explain(e.value)
@@ -129,7 +132,8 @@ def test_a_certificate_of_another_ca_with_the_same_name_is_refused(tmp_path, run
 
 
 def test_long_expired_certificate_is_refused(tmp_path, run):
-    a, b = node(tmp_path, "a"), node(tmp_path, "b")
+    a = node(tmp_path, "a")
+    b = node(tmp_path, "b")
     now_ms = time.time_ns() // 1_000_000
     ca_cert, ca_key = create_cluster_ca(now_ms - 10_000_000)
     public = contexts.public_key_of(pem_to_der(b.cert_path.read_text())[0])
@@ -154,7 +158,8 @@ def test_long_expired_certificate_is_refused(tmp_path, run):
 
 
 def test_tls_1_2_is_refused(tmp_path, run):
-    a, b = node(tmp_path, "a"), node(tmp_path, "b")
+    a = node(tmp_path, "a")
+    b = node(tmp_path, "b")
     old = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     old.check_hostname = False
     old.maximum_version = ssl.TLSVersion.TLSv1_2
@@ -165,7 +170,8 @@ def test_tls_1_2_is_refused(tmp_path, run):
 
 
 def test_during_a_change_of_the_secret_nodes_with_either_and_both_talk(tmp_path, run):
-    old, new = SECRET, Secret(os.urandom(32))
+    old = SECRET
+    new = Secret(os.urandom(32))
     stages = [node(tmp_path, n, s) for n, s in [("a", [old]), ("b", [old, new]), ("c", [new, old]), ("d", [new])]]
     for x, y in itertools.pairwise(stages):
         assert run(exchange(contexts.server_context(x), contexts.client_context(y)))
@@ -174,8 +180,10 @@ def test_during_a_change_of_the_secret_nodes_with_either_and_both_talk(tmp_path,
 
 
 def test_contexts_follow_certificate_and_anchors_without_being_made_again(tmp_path, run):
-    a, b = node(tmp_path, "a"), node(tmp_path, "b")
-    server, client = a.server_context(), b.client_context()
+    a = node(tmp_path, "a")
+    b = node(tmp_path, "b")
+    server = a.server_context()
+    client = b.client_context()
     assert server is a.server_context()
     run(exchange(server, client))
     now_ms = time.time_ns() // 1_000_000
@@ -290,6 +298,7 @@ def issue_by_hand(directory, issuer):
         key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     )
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     context.load_cert_chain(directory / "c.pem", directory / "k.pem")
     return context

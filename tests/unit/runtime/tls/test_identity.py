@@ -98,7 +98,9 @@ def test_guessable_secret_is_refused_with_a_keygen_hint(text, why):
 
 
 def test_two_secrets_are_accepted_during_a_change_and_three_are_not():
-    a, b, c = generate_secret(), generate_secret(), generate_secret()
+    a = generate_secret()
+    b = generate_secret()
+    c = generate_secret()
     assert [s.value for s in parse_secrets([a, b])] == [parse_secret(a).value, parse_secret(b).value]
     assert parse_secrets([a, a]) == (parse_secret(a),)
     assert parse_secrets("") == parse_secrets(None) == ()
@@ -328,7 +330,8 @@ def test_without_secret_and_without_a_certificate_of_the_cluster_it_does_not_ope
 
 def test_an_installed_certificate_is_presented_also_after_a_restart(tmp_path):
     node = NodeIdentity.open(tmp_path, "web-1", [FIXED])
-    version, anchors = node.version, node.anchor_hashes
+    version = node.version
+    anchors = node.anchor_hashes
     chain, cluster_ca = cluster_certificate(node)
     node.install_certificate(chain, cluster_ca)
     assert node.version > version

@@ -52,7 +52,9 @@ class Port:
     """Notes in which turn of the loop each greeting is handled."""
 
     def __init__(self, node, is_http):
-        self.node, self.is_http, self.turn = node, is_http, 0
+        self.node = node
+        self.is_http = is_http
+        self.turn = 0
         handing: Any = own_https_context(node, verify=True, oldest=ssl.TLSVersion.TLSv1_2)
         self.context = handing._newest()
         self.context.set_alpn_protocols(["h2"])
@@ -244,7 +246,8 @@ class Large(asyncio.Protocol):
 
 def test_a_slow_reader_holds_the_writer_back_and_gets_all_that_was_written(new_loop, tmp_path, monkeypatch):
     monkeypatch.setattr("rostra.runtime.tls.transport.CLOSING_S", 0.0)
-    node, large = NodeIdentity.open(tmp_path, "a", [Secret(os.urandom(32))]), Large()
+    node = NodeIdentity.open(tmp_path, "a", [Secret(os.urandom(32))])
+    large = Large()
 
     async def main():
         with socket.create_server(("127.0.0.1", 0)) as listener:

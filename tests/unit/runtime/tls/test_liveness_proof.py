@@ -12,7 +12,8 @@ from rostra.runtime.tls.secret import generate_secret
 def test_a_proof_is_of_one_name_key_and_nonce(tmp_path: Path) -> None:
     a, b = (NodeIdentity.open(tmp_path / name, name, [generate_secret()]) for name in "ab")
     nonce = b"n" * NONCE_BYTES
-    proof, of_b = Prover(a.key_path, "a").prove(nonce), Prover(b.key_path, "a").prove(nonce)
+    proof = Prover(a.key_path, "a").prove(nonce)
+    of_b = Prover(b.key_path, "a").prove(nonce)
     assert len(proof) <= PROOF_BYTES_MAX
     assert is_proof(proof, "a", a.key_hash, nonce)
     assert not is_proof(proof, "a", a.key_hash, b"m" * NONCE_BYTES)

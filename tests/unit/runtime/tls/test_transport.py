@@ -25,12 +25,16 @@ class Link(asyncio.Protocol):
     """A peer, the plain transport to it, and the protocol above the layer."""
 
     def __init__(self, identity, buffers):
-        self.incoming, self.outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self.incoming = ssl.MemoryBIO()
+        self.outgoing = ssl.MemoryBIO()
         self.peer = identity.client_context().wrap_bio(self.incoming, self.outgoing)
         self.shaken = asyncio.get_running_loop().create_future()
         self.layer = TlsLayer(identity.server_context(), buffers, lambda: self, self.shaken)
         self.layer.connection_made(self)  # type: ignore[arg-type]
-        self.write, self.got, self.ended, self.reads = self.incoming.write, b"", "", True
+        self.write = self.incoming.write
+        self.got = b""
+        self.ended = ""
+        self.reads = True
 
     async def handshake(self):
         with contextlib.suppress(ssl.SSLWantReadError):
@@ -81,7 +85,8 @@ async def links(identity, buffers, count):
 
 
 async def test_each_gets_its_own_bytes_while_others_send_garbage_or_end(identity):
-    chance, buffers = random.Random(1), Buffers()
+    chance = random.Random(1)
+    buffers = Buffers()
     *good, garbling, ending = await links(identity, buffers, 6)
     sent = {link: b"" for link in good}
     for link in good * 5:
@@ -106,9 +111,11 @@ async def test_each_gets_its_own_bytes_while_others_send_garbage_or_end(identity
 
 
 async def test_untrusted_peer_gets_an_alert_and_reaches_no_protocol(identity, tmp_path):
-    link, untrusted = Link(identity, Buffers()), NodeIdentity.open(tmp_path / "b", "b", [Secret(os.urandom(32))])
+    link = Link(identity, Buffers())
+    untrusted = NodeIdentity.open(tmp_path / "b", "b", [Secret(os.urandom(32))])
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     context.load_cert_chain(untrusted.cert_path, untrusted.key_path)
     link.peer = context.wrap_bio(link.incoming, link.outgoing)
     await link.handshake()
@@ -151,7 +158,8 @@ def test_a_peer_that_ends_its_side_and_takes_nothing_is_cut_off(identity, loop, 
     monkeypatch.setattr("rostra.runtime.tls.transport.CLOSING_S", 0.05)
 
     async def main():
-        (ours, theirs), above = socket.socketpair(), Flood()
+        ours, theirs = socket.socketpair()
+        above = Flood()
         shaking = Handshakes(identity.server_context, timeout_s=600).handshake(ours, lambda: above)
         _, peer = await asyncio.gather(shaking, asyncio.to_thread(identity.client_context().wrap_socket, theirs))
         with peer:
@@ -200,7 +208,8 @@ async def test_many_that_send_tiny_records_share_one_part_of_each_turn(identity,
 
 async def test_cluster_frame_does_not_wait_behind_a_flood(identity, monkeypatch):
     *flooders, server = await links(identity, Buffers(), 21)
-    connection, heard_after = FrameConnection(), []
+    connection = FrameConnection()
+    heard_after = []
     server.layer._above = connection
     connection.connection_made(server.layer)
     connection.is_of_the_cluster()

@@ -21,9 +21,12 @@ from rostra.wire.frames import pack
 from tests.unit.server.state.conftest import FOUNDING, Log
 from tests.unit.server.state.test_restore import dump, replace, rows
 
-HEAD, END = ("state", FORMAT, 9, 0), ("end",)
-SECRET, ANOTHER = parse_secret(generate_secret()), parse_secret(generate_secret())
-ROOT, CA = ("a", "Root", 1, "k", "td.consul", 0, 1, "CERT", (), True), ("td.consul", "a")
+HEAD = ("state", FORMAT, 9, 0)
+END = ("end",)
+SECRET = parse_secret(generate_secret())
+ANOTHER = parse_secret(generate_secret())
+ROOT = ("a", "Root", 1, "k", "td.consul", 0, 1, "CERT", (), True)
+CA = ("td.consul", "a")
 KEY = ("root:a", seal(SECRET, "root:a", "KEY"))
 NODE: Any = ("n1", "", "10.0.0.1", "dc1", {}, {}, 2, 3)
 
@@ -41,7 +44,9 @@ def test_dump_round_trips_in_pieces_of_any_size() -> None:
     log.register("n1", {"name": "web", "meta": {"a": "b"}}, {"id": "c1", "output": "x" * 20_000})
     log.do(CreateSession("s1", "n1", node_checks=(), lock_delay_ns=5, ttl="10s", ttl_ms=10_000))
     log.do(SetKey("a", b"\x00" * 100_000, acquire="s1"))
-    data, reader, found = b"".join(dump(log.store)), DumpReader(LEVEL), list[bytes]()
+    data = b"".join(dump(log.store))
+    reader = DumpReader(LEVEL)
+    found = list[bytes]()
     for at in range(0, len(data), 999):
         found += reader.feed(data[at : at + 999])
     reader.finish()
@@ -113,7 +118,8 @@ def with_ca() -> tuple[Log, str]:
 
 def restored(data: bytes, *secrets: Any, keep: tuple[str, ...] = ()) -> Log:
     """Restore the dump into another cluster."""
-    reader, log = DumpReader(LEVEL, keep, secrets), Log()
+    reader = DumpReader(LEVEL, keep, secrets)
+    log = Log()
     log.do(FOUNDING)
     chunks = list(reader.feed(data))
     reader.finish()

@@ -112,7 +112,8 @@ async def test_two_leaves_complete_mutual_tls(root, tmp_path):
         issued, key_pem = leaf(root, uri)
         (tmp_path / "c.pem").write_text(issued.cert_pem + key_pem)
         made = ssl.SSLContext(protocol)
-        made.check_hostname, made.verify_mode = False, ssl.CERT_REQUIRED
+        made.check_hostname = False
+        made.verify_mode = ssl.CERT_REQUIRED
         made.load_cert_chain(tmp_path / "c.pem")
         made.load_verify_locations(tmp_path / "root.pem")
         return made

@@ -35,7 +35,8 @@ from rostra.server.state.rows import MemberRow
 from rostra.wire.errors import BadRequest, Conflict
 from tests.support.store_servers import TRUST_DOMAIN, StoreServers
 
-MINUTE, HOUR = 60_000, 3_600_000
+MINUTE = 60_000
+HOUR = 3_600_000
 URI = f"spiffe://{TRUST_DOMAIN}/ns/default/dc/dc1/svc/web"
 SHORT = {"Config": {"LeafCertTTL": "1h"}}
 _, REQUEST = create_csr(URI)
@@ -68,7 +69,8 @@ class World:
     """A simulated cluster. It begins with a root as version 0.1 created it."""
 
     def __init__(self, seed: int = 0) -> None:
-        self.servers, self.chance = StoreServers(has_mesh_ca=True), random.Random(seed)
+        self.servers = StoreServers(has_mesh_ca=True)
+        self.chance = random.Random(seed)
         self.tables = self.servers.store.tables
         self.now_ms = self.ca.active.not_before_ms + HOUR
         self.hosts = [Host(name, self.chance.randint(-55_000, 55_000)) for name in ("s1", "a", "b", "c")]
@@ -89,7 +91,9 @@ class World:
         self.servers.apply(ca.command("a test"))
 
     def begin(self, *, is_crossed: bool = False, forced: tuple[str, ...] = ()) -> str:
-        ca, key_pem, provider = self.ca, issue.create_key(), new_provider({}, {}, TRUST_DOMAIN, self.now_ms, ())
+        ca = self.ca
+        key_pem = issue.create_key()
+        provider = new_provider({}, {}, TRUST_DOMAIN, self.now_ms, ())
         chain = provider.sign(issue.intermediate_request(key_pem, TRUST_DOMAIN), self.now_ms, 1000 * 3600)
         root = issue.root_row(x509.load_pem_x509_certificates(chain.encode()), TRUST_DOMAIN)
         secrets = {kind + root.id: key for kind, key in (provider.secrets() | {INTERMEDIATE_KEY: key_pem}).items()}
@@ -107,7 +111,8 @@ class World:
             self.write(step[1])
 
     def _hears(self, host: Host, ca: Authority) -> None:
-        root, ttl_s = ca.active, settings_of(ca.config).leaf_ttl_s
+        root = ca.active
+        ttl_s = settings_of(ca.config).leaf_ttl_s
         host.roots_pem = "".join(one.cert_pem for one in ca.roots.values())
         if self.now_ms + host.skew_ms >= host.due_ms or host.leaf.root_id != root.id:
             key_pem = ca.secrets[signing_key_name(root)]
@@ -138,10 +143,12 @@ class World:
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 20))])
 def test_no_handshake_fails_in_ten_rotations_with_partitions(seed: int) -> None:
     world = World(seed)
-    end_ms, used = world.now_ms + 40 * HOUR, set[str]()
+    end_ms = world.now_ms + 40 * HOUR
+    used = set[str]()
     while world.now_ms < end_ms or len(used) <= 10:
         assert world.now_ms < end_ms + 200 * HOUR, "rotations do not end"
-        ca, luck = world.ca, world.chance.random()
+        ca = world.ca
+        luck = world.chance.random()
         if luck < 0.15:
             world.chance.choice(world.hosts).away_until_ms = world.now_ms + world.chance.randint(1, 90) * MINUTE
         elif luck < 0.18 and len(ca.roots) > 1:

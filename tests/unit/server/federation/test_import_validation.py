@@ -73,7 +73,8 @@ def test_fields_that_are_not_imported_are_dropped() -> None:
 
 
 def test_mutated_rows_never_raise() -> None:
-    rng, (*place, data) = random.Random(1), instance(meta={"a": "b"}, tags=("c",))
+    rng = random.Random(1)
+    *place, data = instance(meta={"a": "b"}, tags=("c",))
     skipped = 0
     for _ in range(500):
         mutated = bytearray(data)

@@ -46,7 +46,8 @@ def card(primary: str, epoch: int, federation_id: str = "f") -> dict[str, object
     ],
 )
 def test_both_ends_of_a_link_report_the_same_conflict(dc1, dc2, advice):
-    dc1, dc2 = PrimaryRow(*dc1), PrimaryRow(*dc2)
+    dc1 = PrimaryRow(*dc1)
+    dc2 = PrimaryRow(*dc2)
     reason = conflict("dc1", dc1, "dc2", dc2)
     assert reason == conflict("dc2", dc2, "dc1", dc1)
     assert advice in reason if advice else not reason

@@ -67,7 +67,8 @@ def _server_directory(tmp_path: Path) -> None:
 
 
 def test_damaged_file_counts_as_missing(tmp_path: Path) -> None:
-    files, result = ResultFiles(tmp_path), RemoteResult({("n", str(n)): NODE for n in range(250)}, 7, True, 9, 5, True)
+    files = ResultFiles(tmp_path)
+    result = RemoteResult({("n", str(n)): NODE for n in range(250)}, 7, True, 9, 5, True)
     files.write(LINK, "key", result)
     (path,) = tmp_path.glob("server/last-known/*/*")
     assert astuple(files.read(LINK, "key")) == astuple(result)

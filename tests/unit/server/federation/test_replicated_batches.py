@@ -230,7 +230,8 @@ def transactions(log: Log, steps: Plan) -> Iterator[None]:
 
 @pytest.mark.parametrize("seed", range(4))
 async def test_token_has_its_old_or_its_new_permissions_throughout_a_large_batch(log: Log, seed: int) -> None:
-    tables, chance = log.store.tables, random.Random(seed)
+    tables = log.store.tables
+    chance = random.Random(seed)
     names = [f"p{number}" for number in range(6)]
 
     def state() -> dict[Any, Any]:

@@ -14,7 +14,8 @@ from rostra.server.state.rows import MemberRow
 from rostra.wire.jitter import respite_s, spread_s
 
 TICK_S = 0.25
-LEADER, SERVERS = "s0", ("s0", "s1", "s2")
+LEADER = "s0"
+SERVERS = ("s0", "s1", "s2")
 
 
 class Fleet:
@@ -33,7 +34,8 @@ class Fleet:
         self.port_checks: list[tuple[float, str]] = []
         self.failed: dict[str, float] = {}
         self.rounds: list[tuple[float, Round]] = []
-        self.now, self.liveness = 1000.0, FailureDetector()
+        self.now = 1000.0
+        self.liveness = FailureDetector()
         self.liveness.begin(self.now)
         self.run(0.5)
 
@@ -109,7 +111,8 @@ def test_node_stays_alive_while_one_indirect_probe_reaches_it() -> None:
 
 
 def test_losing_a_third_of_probes_fails_no_node() -> None:
-    fleet, chance = Fleet(100), random.Random(1)
+    fleet = Fleet(100)
+    chance = random.Random(1)
     fleet.cut("n0", "n1", "n2", "n3")
     fleet.answers = lambda name, through: chance.random() > 1 / 3
     fleet.run(600)
@@ -180,7 +183,8 @@ def test_agents_that_slow_down_and_recover_one_by_one_do_not_fail() -> None:
 
 
 def test_many_hung_agents_fail_after_a_minute() -> None:
-    fleet, names = Fleet(300), [f"n{n}" for n in range(50)]
+    fleet = Fleet(300)
+    names = [f"n{n}" for n in range(50)]
     stalled_at = fleet.stall(*names)
     fleet.run(80)
     assert fleet.failed.keys() == set(names)
@@ -188,7 +192,8 @@ def test_many_hung_agents_fail_after_a_minute() -> None:
 
 
 def test_dead_hosts_fail_on_time_among_slow_agents() -> None:
-    fleet, rack = Fleet(1000), [f"n{n}" for n in range(500, 540)]
+    fleet = Fleet(1000)
+    rack = [f"n{n}" for n in range(500, 540)]
     fleet.stall(*(f"n{n}" for n in range(385)))
     fleet.run(8)
     cut_at = fleet.cut("n999")
@@ -201,7 +206,8 @@ def test_dead_hosts_fail_on_time_among_slow_agents() -> None:
 
 
 def test_slow_nodes_that_are_no_longer_members_stop_counting_as_suspects() -> None:
-    fleet, names = Fleet(300), [f"n{n}" for n in range(20)]
+    fleet = Fleet(300)
+    names = [f"n{n}" for n in range(20)]
     fleet.stall(*names)
     fleet.run(5)
     assert fleet.liveness.slow == len(names)
@@ -222,7 +228,8 @@ def test_slow_agent_that_dies_fails_after_its_next_port_check() -> None:
 
 @pytest.mark.parametrize(("size", "within_s"), [(1000, 6.0), (300, 10.0)])
 def test_lost_rack_fails_in_the_documented_time(size: int, within_s: float) -> None:
-    fleet, rack = Fleet(size), [f"n{n}" for n in range(40)]
+    fleet = Fleet(size)
+    rack = [f"n{n}" for n in range(40)]
     fleet.cut(*rack)
     fleet.run(within_s)
     assert fleet.failed.keys() == set(rack)
@@ -262,7 +269,8 @@ def test_large_fleet_allows_longer_silence_but_still_detects_a_dead_node() -> No
 
 
 def test_disconnected_nodes_that_respond_get_a_limited_grace_period() -> None:
-    fleet, names = Fleet(300), [f"n{n}" for n in range(100)]
+    fleet = Fleet(300)
+    names = [f"n{n}" for n in range(100)]
     fleet.cut(*names)
     fleet.answers = lambda name, through: True
     fleet.run(failure_detector.MOVING_S)
@@ -273,7 +281,8 @@ def test_disconnected_nodes_that_respond_get_a_limited_grace_period() -> None:
 
 
 def test_busy_leader_keeps_its_probe_rate() -> None:
-    fleet, names = Fleet(2500), [f"n{n}" for n in range(100)]
+    fleet = Fleet(2500)
+    names = [f"n{n}" for n in range(100)]
     fleet.cut(*names)
     fleet.run(5.5 + respite_s(2500), tick_s=0.5)
     assert fleet.failed.keys() == set(names)
@@ -281,7 +290,8 @@ def test_busy_leader_keeps_its_probe_rate() -> None:
 
 @pytest.mark.parametrize(("silent", "trials"), [(5, 1), (6, 2)])
 def test_failures_above_five_percent_are_probed_twice(silent: int, trials: int) -> None:
-    fleet, names = Fleet(100), [f"n{n}" for n in range(silent)]
+    fleet = Fleet(100)
+    names = [f"n{n}" for n in range(silent)]
     fleet.cut(*names)
     fleet.run(20)
     assert sorted(fleet.failed) == names
@@ -301,7 +311,8 @@ def test_partition_healed_during_retry_fails_only_dead_nodes() -> None:
 
 def test_agents_of_a_lost_server_get_time_to_reconnect() -> None:
     fleet = Fleet(30)
-    lost_at, moving = fleet.now, [name for name, server in fleet.sessions.items() if server == "s1"]
+    lost_at = fleet.now
+    moving = [name for name, server in fleet.sessions.items() if server == "s1"]
     fleet.servers.remove("s1")
     fleet.run(failure_detector.MOVING_S - 1)
     assert not fleet.rounds
@@ -356,7 +367,8 @@ def test_announced_restart_gets_a_limited_grace_period() -> None:
 def test_renamed_node_does_not_keep_its_old_name_alive() -> None:
     fleet = Fleet(30)
     fleet.cut("n1")
-    fleet.members["renamed"], fleet.sessions["renamed"] = fleet.members["n1"]._replace(name="renamed"), "s1"
+    fleet.members["renamed"] = fleet.members["n1"]._replace(name="renamed")
+    fleet.sessions["renamed"] = "s1"
     fleet.run(5)
     assert list(fleet.failed) == ["n1"]
     assert fleet.liveness.silence_s(fleet.members["n1"], fleet.now) > failure_detector.BACK_S
@@ -382,7 +394,8 @@ def test_dead_node_fails_while_a_third_of_a_large_fleet_reconnects() -> None:
 
 
 def test_probe_rate_stays_limited_in_a_large_partition() -> None:
-    fleet, names = Fleet(1500), [f"n{n}" for n in range(500)]
+    fleet = Fleet(1500)
+    names = [f"n{n}" for n in range(500)]
     fleet.cut(*names)
     fleet.run(35)
     assert fleet.failed.keys() == set(names)

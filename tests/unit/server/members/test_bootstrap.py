@@ -166,7 +166,9 @@ class World:
 
     def calm(self, steps: int = 6000) -> None:
         """Stop injecting faults: every server runs and every message arrives."""
-        self.dying, self.loss, self.cut = 0.0, 0.0, set()
+        self.dying = 0.0
+        self.loss = 0.0
+        self.cut = set()
         for i, founder in enumerate(self.founders):
             if founder is None:
                 self.start(i)
@@ -309,7 +311,8 @@ def test_silent_server_is_not_counted():
 
 
 def test_existing_cluster_prevents_bootstrap():
-    one, theirs = founder(A, 2), Membership("old", "dc1", (C, D))
+    one = founder(A, 2)
+    theirs = Membership("old", "dc1", (C, D))
     meet(one, founder(B, 2), founder(C, 2, Stored(committed=theirs)))
     plan = one.plan(0)
     assert plan.stored == Stored()
@@ -327,7 +330,8 @@ def let_in(one: BootstrapProtocol, *servers, cluster_id="old", by=C, **changed):
 
 
 def test_join_requests_go_to_all_servers_until_the_leader_is_known():
-    one, theirs = founder(A, 2), Membership("old", "dc1", (C, D))
+    one = founder(A, 2)
+    theirs = Membership("old", "dc1", (C, D))
     meet(one, founder(C, 2, Stored(committed=theirs)), founder(D, 2, Stored(committed=theirs)))
     calls = one.plan(0).calls
     assert [(c.kind, c.address) for c in calls] == [(JOIN, C.host_port), (JOIN, D.host_port)]
@@ -507,7 +511,9 @@ class Net:
     """Real `Bootstrap`s on real files; calls go straight to `handle`."""
 
     def __init__(self, tmp_path, infos, expect):
-        self.path, self.infos, self.expect = tmp_path, infos, expect
+        self.path = tmp_path
+        self.infos = infos
+        self.expect = expect
         self.servers: dict[str, Bootstrap] = {}
         self.keys: dict[str, str] = {}
         self.calls: list[tuple[str, str]] = []

@@ -82,7 +82,9 @@ def test_starts_are_counted_and_the_position_never_decreases(tmp_path: Path) -> 
 def test_slow_earlier_write_does_not_replace_the_last(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     directory = Directory(tmp_path)
     life = directory.start()
-    write, has_begun, go_on = incarnation.write_durably, threading.Event(), threading.Event()
+    write = incarnation.write_durably
+    has_begun = threading.Event()
+    go_on = threading.Event()
 
     def slow(path: Path, data: bytes) -> None:
         if not has_begun.is_set():
@@ -173,7 +175,8 @@ def test_node_id_is_checked_without_records(tmp_path: Path) -> None:
 
 
 def test_mixed_directories_of_two_servers_are_refused(tmp_path: Path) -> None:
-    directory, other = Directory(tmp_path / "s1"), Directory(tmp_path / "other")
+    directory = Directory(tmp_path / "s1")
+    other = Directory(tmp_path / "other")
     directory.notes[1].write_bytes(other.notes[1].read_bytes())
     assert "copied from another server" in refusal(directory)
 

@@ -10,7 +10,8 @@ from rostra.server.members.bootstrap_file import Membership, ServerInfo
 from rostra.server.members.introduction import introduce, introduced
 from rostra.wire.errors import BadRequest
 
-KEY, CLUSTER = "the key of the CA", "c1"
+KEY = "the key of the CA"
+CLUSTER = "c1"
 LIST = Membership(CLUSTER, "dc1", tuple(ServerInfo(n, n, n, 8300, f"key-{n}", "dc1") for n in ("b", "c", "d")))
 
 

@@ -30,7 +30,8 @@ from rostra.server.methods.identity_provider import (
 from tests.support.identity_provider import CLIENT_ID, CLIENT_SECRET, running_provider
 
 DISCOVERY = "/.well-known/openid-configuration"
-BASIC, POST = "client_secret_basic", "client_secret_post"
+BASIC = "client_secret_basic"
+POST = "client_secret_post"
 
 
 def deadline():
@@ -100,7 +101,8 @@ def test_unknown_keys_cause_a_limited_rate_of_fetches(provider, server):
 
 @pytest.mark.parametrize("outage", [(503, b""), (200, b"<html>"), (200, {"message": "maintenance"})])
 def test_last_keys_bridge_an_outage_for_a_limited_time(provider, server, outage):
-    token, settings = provider.signed(iss=provider.url), Settings(discovery_url=provider.url, algorithms=("ES256",))
+    token = provider.signed(iss=provider.url)
+    settings = Settings(discovery_url=provider.url, algorithms=("ES256",))
     server.verify(token, settings)
     provider.responses = {"/jwks": outage, DISCOVERY: outage}
     server.now += KEYS_STALE_S - 1

@@ -21,7 +21,9 @@ class Server:
     """A leader called s1, and the others' announcements: name -> (version, feature level), or None if it is down."""
 
     def __init__(self, **others: tuple[str, int] | None) -> None:
-        self.node_id, self.store, self.others = "s1", Store(), others
+        self.node_id = "s1"
+        self.store = Store()
+        self.others = others
         self.raft = SimpleNamespace(members=[SimpleNamespace(id=name, name=name) for name in ("s1", *others)])
         self.level = ClusterLevel(self)
         self.apply(Bootstrap("c", (), "dc1", "", ""))

@@ -68,7 +68,8 @@ class Log:
     """A fake of the Raft log for `ServerNode`. It follows `steps` in order and repeats the last one."""
 
     def __init__(self, node: ServerNode, *steps: Step) -> None:
-        self.node, self.steps = node, list(steps) or [applies]
+        self.node = node
+        self.steps = list(steps) or [applies]
         self.is_leader = self.is_established = True
         self.leader_id: str | None = "me"
         self.members = ()
@@ -242,7 +243,8 @@ def _frame(payload: bytes) -> bytes:
 
 def follower(leader: Leader) -> ServerNode:
     node = server()
-    log_of(node).is_leader, log_of(node).leader_id = False, "other"
+    log_of(node).is_leader = False
+    log_of(node).leader_id = "other"
     node.peer = {"other": leader.client}.get
     return node
 
@@ -295,7 +297,8 @@ class _Opened:
     open = True
 
     def __init__(self, client: RpcClient) -> None:
-        self.call, self.level = client.call, client.level
+        self.call = client.call
+        self.level = client.level
 
 
 async def test_leader_change_before_the_response_is_unknown() -> None:
@@ -319,17 +322,20 @@ async def test_forwarded_write_continues_locally_after_election() -> None:
     node = follower(leader)
     waiting = asyncio.ensure_future(write(node, hold_s=5))
     await asked(leader)
-    log_of(node).is_leader, log_of(node).leader_id = True, "me"
+    log_of(node).is_leader = True
+    log_of(node).leader_id = "me"
     node.role_changed(True, "me", 2)
     assert await waiting is True
 
 
 async def test_read_barrier_asks_the_new_leader_without_waiting_for_the_old_one() -> None:
-    silent, elected = Leader(None), Leader(("ok", 42))
+    silent = Leader(None)
+    elected = Leader(("ok", 42))
     node = follower(silent)
     waiting = asyncio.ensure_future(node.barrier("default"))
     await asked(silent)
-    node.peer, log_of(node).leader_id = {"third": elected.client}.get, "third"
+    node.peer = {"third": elected.client}.get
+    log_of(node).leader_id = "third"
     node.role_changed(False, "third", 2)
     await waiting
     assert log_of(node).awaited_index == 42
@@ -519,11 +525,14 @@ def install(source: ServerNode, target: ServerNode) -> None:
 
 
 async def test_installed_snapshot_sends_watches_the_difference() -> None:
-    ahead, behind = server(), server()
+    ahead = server()
+    behind = server()
     for command in (SetKey("k/a", b"1"), SetKey("k/b", b"1"), SetKey("k/c", b"1")):
         for node in (ahead, behind):
             node.apply([encode_entry(command, cluster_id=CLUSTER)])
-    changed, same, fresh = Watcher(), Watcher(), Watcher()
+    changed = Watcher()
+    same = Watcher()
+    fresh = Watcher()
     behind.watches.subscribe(ListKeys("k/"), changed.stream, EVERYTHING)
     behind.watches.subscribe(GetKey("k/c"), same.stream, EVERYTHING)
     await changed.has(1)
@@ -547,7 +556,8 @@ async def test_installed_snapshot_sends_watches_the_difference() -> None:
 
 
 async def test_snapshot_during_a_first_result_yields_the_new_state() -> None:
-    ahead, behind = server(), server()
+    ahead = server()
+    behind = server()
     for i in range(500):
         behind.apply([encode_entry(SetKey(f"k/{i:03}", b"old"), cluster_id=CLUSTER)])
     for i in range(700):
@@ -564,10 +574,12 @@ async def test_snapshot_during_a_first_result_yields_the_new_state() -> None:
 
 async def test_snapshot_restarts_session_ttls_and_keeps_lock_delays() -> None:
     clock = Time()
-    ahead, behind = await _locked_and_lost(clock), server(clock=clock, wall=lambda: 1_700_000_003.5)
+    ahead = await _locked_and_lost(clock)
+    behind = server(clock=clock, wall=lambda: 1_700_000_003.5)
     behind.lock_delays["another"] = clock.now + 15
     behind.session_seen["nobody"] = 1.0
-    store, barrier = behind.store, behind.store.invalidated_since(behind.store.index)
+    store = behind.store
+    barrier = behind.store.invalidated_since(behind.store.index)
     clock.now += 3
     install(ahead, behind)
     assert behind.session_seen == {"next": clock.now}
@@ -580,7 +592,8 @@ async def test_snapshot_restarts_session_ttls_and_keeps_lock_delays() -> None:
 
 
 async def test_deduplication_survives_a_snapshot() -> None:
-    ahead, behind = server(), server()
+    ahead = server()
+    behind = server()
     assert await write(ahead) is True
     install(ahead, behind)
     assert await write(behind) is True  # as the first time; applied again, compare-and-set would answer False

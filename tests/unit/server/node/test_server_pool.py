@@ -75,7 +75,8 @@ async def test_second_hand_address_is_not_shared_and_is_dropped_on_failure(diall
 
 
 async def test_refused_server_backs_off(monkeypatch: pytest.MonkeyPatch) -> None:
-    peers, pauses = _peers(), list[float]()
+    peers = _peers()
+    pauses = list[float]()
 
     async def dial(*_: Any, **__: Any) -> Any:
         raise Denied("s1 was removed from this cluster")

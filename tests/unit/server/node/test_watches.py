@@ -49,7 +49,8 @@ class Wire:
     def open(self) -> ServedStream:
         number = len(self.views) + 1
         stream = self.streams[number] = ServedStream(self, number)  # type: ignore[arg-type]
-        self.views[number], self.chunks[number] = {}, 0
+        self.views[number] = {}
+        self.chunks[number] = 0
         return stream
 
     def take(self, number: int, chunks: int = 1) -> None:
@@ -155,7 +156,8 @@ async def test_each_change_is_sent_without_batching_delay() -> None:
 async def test_service_list_without_tags_ignores_tag_changes() -> None:
     server = Server()
     server.do(Register("n", "10.0.0.1", service={"name": "web", "tags": ("a",)}))
-    bare, tagged = server.watch(BARE_SERVICE_NAMES), server.watch(ServiceNames())
+    bare = server.watch(BARE_SERVICE_NAMES)
+    tagged = server.watch(ServiceNames())
     await server.settled()
     server.do(Register("n", "10.0.0.1", service={"name": "web", "tags": ("b",)}))
     await server.settled()
@@ -228,7 +230,8 @@ async def test_first_result_completes_under_constant_writes() -> None:
     server = Server()
     for i in range(SLICE_ROWS * 3):
         server.do(SetKey(f"k/{i}", b"0"))
-    stop, count = False, 0
+    stop = False
+    count = 0
 
     def change() -> None:
         nonlocal count
@@ -301,7 +304,8 @@ async def test_partly_deleted_tree_is_never_visible() -> None:
 
 
 async def test_index_is_sent_with_all_its_rows() -> None:
-    server, chance = Server(), random.Random(11)
+    server = Server()
+    chance = random.Random(11)
     changed_at: dict[str, list[int]] = {}
     stale: list[tuple[str, int, int]] = []
     checked = 0
@@ -428,7 +432,8 @@ async def test_subscribers_get_only_visible_changes() -> None:
     asked = {server.watch(query, can): (query, can) for query in queries for can in rights}
     secret = "b-secret"
     for _ in range(400):
-        service, node = chance.choice(["a-web", "b-web"]), chance.choice(["a1", "a2", "b1"])
+        service = chance.choice(["a-web", "b-web"])
+        node = chance.choice(["a1", "a2", "b1"])
         check = {"id": "c", "name": "c", "status": chance.choice(["passing", "critical"]), "service_id": "w"}
         server.do(
             chance.choice(
@@ -445,7 +450,8 @@ async def test_subscribers_get_only_visible_changes() -> None:
         if chance.random() < 0.3:
             await asyncio.sleep(0)
         if chance.random() < 0.05:
-            query, can = chance.choice(queries), chance.choice(rights)
+            query = chance.choice(queries)
+            can = chance.choice(rights)
             asked[server.watch(query, can, once=chance.random() < 0.3)] = query, can
     await server.settled()
     for number, (query, can) in asked.items():
@@ -475,7 +481,8 @@ async def test_equal_visible_changes_are_encoded_once() -> None:
 
 
 async def test_long_responses_go_oldest_first_and_block_nothing() -> None:
-    server, wires = Server(), [Wire() for _ in range(20)]
+    server = Server()
+    wires = [Wire() for _ in range(20)]
     server.watches.answers.long = WorkQueue(share_s=0)  # one slice in a turn
     for i in range(SLICE_ROWS * 10):
         server.do(SetKey(f"k/{i}", b"0"))
@@ -496,7 +503,8 @@ async def test_long_responses_go_oldest_first_and_block_nothing() -> None:
 
 
 async def test_many_large_watches_do_not_starve_others() -> None:
-    server, other = Server(), Wire()
+    server = Server()
+    other = Wire()
     server.watches.answers.long, server.watches.answers.filling = WorkQueue(share_s=0), WorkQueue(share_s=0)
     for i in range(SLICE_ROWS * 12):
         server.do(SetKey(f"large/{i}" if i % 6 else f"medium/{i}", b"0"))
@@ -510,19 +518,22 @@ async def test_many_large_watches_do_not_starve_others() -> None:
 
 
 async def test_equal_offer_with_other_permissions_is_not_cached() -> None:
-    server, query = Server(), ListKeys("")
+    server = Server()
+    query = ListKeys("")
     for i in range(SLICE_ROWS * 2):
         server.do(SetKey(f"{'ab'[i % 2]}/{i}", b""))
     server.watch(query)
     for can in (EVERYTHING, Only("a"), Only("b"), Only("a")):
-        stream, offer = server.wire.open(), server.watches.answers.offered(bytes(200 * MARK_BYTES), "n1")
+        stream = server.wire.open()
+        offer = server.watches.answers.offered(bytes(200 * MARK_BYTES), "n1")
         server.watches.subscribe(query, stream, can, offer=offer)
         await server.until(lambda number=stream.id: number in server.wire.done)  # type: ignore[misc]
         assert server.wire.views[stream.id] == server.truth(query, can)
 
 
 def test_offer_bytes_are_limited_per_node() -> None:
-    answers, marks = Answers(), bytes(ROWS_MAX * MARK_BYTES)
+    answers = Answers()
+    marks = bytes(ROWS_MAX * MARK_BYTES)
     of_rogue = [answers.offered(marks, "rogue") for _ in range(200)]
     assert answers.offered(marks, "another") is not None
     assert (of_rogue[0] is None, of_rogue[-1] is None) == (False, True)
@@ -531,7 +542,8 @@ def test_offer_bytes_are_limited_per_node() -> None:
 
 
 async def test_blocked_connection_holds_few_responses_and_blocks_no_other() -> None:
-    server, other = Server(), Wire()
+    server = Server()
+    other = Wire()
     for i in range(SLICE_ROWS * (CREDIT_CHUNKS + 2)):
         server.do(SetKey(f"k/{i}", b"0"))
     server.wire.reads = False
@@ -554,11 +566,15 @@ async def test_change_to_many_watches_is_spread_over_loop_iterations() -> None:
             await asyncio.sleep(0)
     had = sum(server.wire.chunks.values())
     server.do(SetKey("k" * 400, b"1"))
-    turns, most, before = 0, 0, had
+    turns = 0
+    most = 0
+    before = had
     while sum(server.wire.chunks.values()) < had + len(numbers):
         await asyncio.sleep(0)
         now = sum(server.wire.chunks.values())
-        most, before, turns = max(most, now - before), now, turns + 1
+        most = max(most, now - before)
+        before = now
+        turns = turns + 1
         assert turns < 100_000
     assert most < len(numbers) / 2
     assert [i for i, n in enumerate(numbers) if server.wire.views[n] != server.truth(KeyNames("k" * i))] == []

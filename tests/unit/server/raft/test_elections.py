@@ -31,7 +31,9 @@ class Disconnected:
 
 class Server:
     def __init__(self, name: str, network: dict[str, Server], last: tuple[bytes, int, int] = (b"", 7, 2)) -> None:
-        self.name, self.network, self.now = name, network, 0
+        self.name = name
+        self.network = network
+        self.now = 0
         self.inbox: list[tuple[str, dict[str, Any]]] = []
         core: Any = Disconnected(last)
         self.elections = Elections(
@@ -69,7 +71,8 @@ def exchange(*servers: Server) -> None:
 
 def test_simultaneous_pre_votes_have_one_winner() -> None:
     network: dict[str, Server] = {}
-    b, c = Server("b", network), Server("c", network)
+    b = Server("b", network)
+    c = Server("c", network)
     assert [b.elections.may_campaign(), c.elections.may_campaign()] == [False, False]
     exchange(b, c)
     assert [b.elections.may_campaign(), c.elections.may_campaign()] == [True, False]
@@ -77,7 +80,8 @@ def test_simultaneous_pre_votes_have_one_winner() -> None:
 
 def test_longer_log_wins_the_pre_vote_regardless_of_rank() -> None:
     network: dict[str, Server] = {}
-    b, c = Server("b", network), Server("c", network, last=(b"", 9, 2))
+    b = Server("b", network)
+    c = Server("c", network, last=(b"", 9, 2))
     b.elections.may_campaign()
     c.elections.may_campaign()
     exchange(b, c)
@@ -86,7 +90,8 @@ def test_longer_log_wins_the_pre_vote_regardless_of_rank() -> None:
 
 def test_granting_a_pre_vote_delays_own_pre_vote() -> None:
     network: dict[str, Server] = {}
-    b, c = Server("b", network), Server("c", network)
+    b = Server("b", network)
+    c = Server("c", network)
     b.elections.may_campaign()
     exchange(b, c)
     asked = c.elections.pre_votes

@@ -257,7 +257,8 @@ async def test_a_follower_writes_before_it_applies_and_still_applies_when_append
 ) -> None:
     raft = await machine.start(tmp_path, ["b", "c"])
     peer = Peer(raft, "b")
-    start_sync, applied_when_written = raft._journal.start_sync, {}
+    start_sync = raft._journal.start_sync
+    applied_when_written = {}
 
     def watched() -> bool:  # on the loop: the thread that writes may get its turn much later
         if is_begun := start_sync():
@@ -277,7 +278,8 @@ async def test_a_follower_writes_before_it_applies_and_still_applies_when_append
 async def test_a_follower_whose_disk_is_slow_applies_without_it(machine: Machine, tmp_path: Path) -> None:
     rarely = Timing(heartbeat_s=300.0, election_min_s=1000.0, election_max_s=2000.0)  # nothing else gives it a turn
     raft = await machine.start(tmp_path, ["b", "c"], timing=rarely)
-    peer, release = Peer(raft, "b"), asyncio.Event()
+    peer = Peer(raft, "b")
+    release = asyncio.Event()
     about = {"type": "append_entries", "term": 3}
     peer.say(**about, r=1, prevLogIdx=1, prevLogTerm=0, entries=[(b"\0\x91\xc4\x01x", 2, 3)], commit_index=1)
     await peer.hears("next_node_idx", success=True)
@@ -316,7 +318,8 @@ async def test_leader_change_makes_writes_in_flight_unknown(machine: Machine, tm
     await eventually(lambda: raft.applied_index == 2)
     on_its_way = propose(raft, b"first")
     await eventually(lambda: raft._journal.last_index == 3)
-    not_yet, read = propose(raft, b"second"), asyncio.ensure_future(raft.read_index())
+    not_yet = propose(raft, b"second")
+    read = asyncio.ensure_future(raft.read_index())
     await asyncio.sleep(0)
     other = Peer(raft, "c")
     other.say(type="append_entries", term=5, commit_index=1, prevLogIdx=1, prevLogTerm=0, r=1, entries=[])
@@ -371,7 +374,8 @@ async def test_stalled_follower_logs_once_and_forgets_a_lost_leader(
 ) -> None:
     monkeypatch.setattr(stalls, "HUNG_DISK_S", 0.05)
     raft = await machine.start(tmp_path, ["b", "c"])
-    peer, release = Peer(raft, "b"), asyncio.Event()
+    peer = Peer(raft, "b")
+    release = asyncio.Event()
     hang(raft, release)
     said = {"prevLogIdx": 1, "prevLogTerm": 0, "entries": [(b"\0\x91\xc4\x01x", 2, 3)], "commit_index": 1}
     try:
@@ -394,7 +398,8 @@ async def test_stalled_follower_logs_once_and_forgets_a_lost_leader(
 async def test_process_pause_is_not_a_disk_stall(machine: Machine, tmp_path: Path) -> None:
     raft = await machine.start(tmp_path, ["b", "c"])
     moved = raft._stalls._disk_moved_s
-    raft._stalls._stood_still, raft._stalls._looked_s = False, raft._stalls._looked_s - 5.0
+    raft._stalls._stood_still = False
+    raft._stalls._looked_s = raft._stalls._looked_s - 5.0
     assert raft._stalls.was_paused()
     assert 5.0 <= raft._stalls._disk_moved_s - moved < 6.0, "what it stood still before the pause still counts"
 
@@ -402,7 +407,8 @@ async def test_process_pause_is_not_a_disk_stall(machine: Machine, tmp_path: Pat
 def hang(raft: RaftLog, release: asyncio.Event) -> None:
     """Block the server's disk writes until `release`."""
     writer: Any = raft._journal._writer
-    loop, write = asyncio.get_running_loop(), writer.write
+    loop = asyncio.get_running_loop()
+    write = writer.write
 
     def hanging(offset: int, data: bytes) -> None:
         asyncio.run_coroutine_threadsafe(release.wait(), loop).result(timeout=30)
@@ -434,7 +440,8 @@ async def test_server_makes_progress_when_every_turn_is_slow(machine: Machine, t
         """A loop whose clock advances by more than a process pause at every reading."""
 
         def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-            self.loop, self.dragged_s = loop, 0.0
+            self.loop = loop
+            self.dragged_s = 0.0
 
         def time(self) -> float:
             self.dragged_s += 2 * TIMING.election_min_s
@@ -476,7 +483,8 @@ async def test_lease_expires_before_the_leader_steps_down(machine: Machine, tmp_
 
 async def test_a_new_connection_replaces_the_old_one(machine: Machine, tmp_path: Path) -> None:
     raft = await machine.start(tmp_path, ["b", "c"], timing=STEADY)
-    old, new = Peer(raft, "b"), Peer(raft, "b")
+    old = Peer(raft, "b")
+    new = Peer(raft, "b")
     assert (old.open, new.open) == (False, True)
     await new.votes()
     assert raft.is_leader

@@ -536,7 +536,8 @@ def test_a_pre_vote_is_refused_to_a_shorter_log_and_a_known_term() -> None:
 
 
 def test_the_lease_ends_before_its_followers_may_elect_another() -> None:
-    leader, follower = Server("a"), Server("b", ("a", "c"))
+    leader = Server("a")
+    follower = Server("b", ("a", "c"))
     leader.lead()
     sent = leader.replication.send_appends()
     leader.wait(0.01)
@@ -754,7 +755,8 @@ def test_h15_h16_pysyncobj_never_applies_an_entry() -> None:
 
 
 def test_h20_a_pickle_in_the_log_is_never_loaded(tmp_path: Path) -> None:
-    server, mark = Server(), tmp_path / "taken-over"
+    server = Server()
+    mark = tmp_path / "taken-over"
     bomb = pickle.dumps(Bomb(mark))
     server.append("b", 1, 1, 0, [(b"\0" + bomb, 2, 1), (b"\3" + bomb, 3, 1)], commit_index=3)
     with pytest.raises(Internal, match="cannot be read"):

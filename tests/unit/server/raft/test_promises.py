@@ -85,7 +85,8 @@ def appended(term: int, prev: int, prev_term: int, *commands: bytes, commit: int
 
 async def test_h8_a_contradiction_in_the_log_stops_the_process(machine: Machine, tmp_path: Path) -> None:
     raft = await machine.start(tmp_path, ["b", "c"])
-    b, c = Peer(raft, "b"), Peer(raft, "c")
+    b = Peer(raft, "b")
+    c = Peer(raft, "c")
     b.say(**appended(3, 1, 0))
     c.say(**appended(3, 1, 0))
     assert [reason.split(":")[0] for reason in machine.stops] == ["BrokenInvariant"]
@@ -245,7 +246,8 @@ async def test_transfer_voids_the_lease_until_declined(machine: Machine, tmp_pat
     heir.answers(await heir.hears("append_entries"))
     await until(raft.lease_valid)
     before = await heir.hears("append_entries")
-    term, offer = raft.term, asyncio.ensure_future(raft.transfer("b"))
+    term = raft.term
+    offer = asyncio.ensure_future(raft.transfer("b"))
     await heir.hears("timeout_now")
     for answered in (None, before):  # nothing, or what was said before the offer
         if answered is not None:
@@ -304,7 +306,8 @@ async def test_transfer_waits_for_catch_up_and_blocks_writes(machine: Machine, t
 
 async def test_transferee_campaigns_at_once_with_the_transfer_flag(machine: Machine, tmp_path: Path) -> None:
     raft = await machine.start(tmp_path, ["b", "c"], timing=Timing(0.05, 1.0, 2.0))
-    b, c = Peer(raft, "b"), Peer(raft, "c")
+    b = Peer(raft, "b")
+    c = Peer(raft, "c")
     b.say(**appended(3, 1, 0))
     c.say(type="timeout_now", term=3)  # not the leader
     await asyncio.sleep(0.05)
@@ -358,7 +361,8 @@ async def test_a_new_leader_changes_no_members_before_its_first_entry_is_committ
 async def test_h21_removed_member_is_accepted_until_the_removal_commits(machine: Machine, tmp_path: Path) -> None:
     """The entry may be replaced by a leader that only the old list knows."""
     raft = await machine.start(tmp_path, ["b", "c"])
-    b, c = Peer(raft, "b"), Peer(raft, "c")
+    b = Peer(raft, "b")
+    c = Peer(raft, "c")
     without_c = tuple(member for member in raft.members if member.id != "c")
     b.say(**appended(3, 1, 0, encode_members(without_c)))
     assert raft.members == without_c

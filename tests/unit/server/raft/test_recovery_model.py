@@ -73,7 +73,8 @@ class History:
 
     def elect(self, candidate: Server) -> None:
         candidate.term += 1
-        candidate.voted_in, votes = candidate.term, 1
+        candidate.voted_in = candidate.term
+        votes = 1
         for other in self.some():
             if other is candidate or other.term > candidate.term:
                 continue
@@ -99,7 +100,8 @@ class History:
             upto = leader.snapshot
             other.snapshot = upto
             if len(other.log) < upto or other.log[upto - 1] != leader.log[upto - 1]:
-                other.log, other.first = leader.log[:upto], upto
+                other.log = leader.log[:upto]
+                other.first = upto
             other.commit = max(other.commit, upto)
         else:
             for position in range(upto):
@@ -160,7 +162,8 @@ def check(history: History, survivors: Sequence[Server]) -> str:
     for choice in plan.choices:
         keep = by_path[choice.keep.path]
         for loss in choice.losses:
-            other, entries = by_path[loss.of.path], []
+            other = by_path[loss.of.path]
+            entries = []
             for index in range(loss.first, loss.last + 1):
                 entries.append(other.log[index - 1])
             assert loss.committed + loss.possible + loss.overtaken + loss.never == len(entries)

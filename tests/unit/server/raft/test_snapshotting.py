@@ -238,7 +238,8 @@ async def test_full_log_blocks_writes_until_a_snapshot(
 async def test_a_followers_log_is_bounded_too_and_goes_on_when_there_is_room(machine: Machine, tmp_path: Path) -> None:
     raft = await machine.start(tmp_path / "a", ["b", "c"], limits=SMALL)
     make_room = full_for_snapshots(raft)
-    leader, last = Peer(raft, "b"), 1
+    leader = Peer(raft, "b")
+    last = 1
 
     async def offer() -> Message:
         entry = (BATCH + msgpack.packb([b"x" * 500]), last + 1, 3)
@@ -317,7 +318,8 @@ def full_for_snapshots(raft: RaftLog) -> Callable[[], None]:
 async def fill(raft: RaftLog) -> asyncio.Future[Any]:
     """Write until a write blocks, and return that write."""
     for _ in range(200):
-        has_room, write = raft._snapshots.has_room, propose(raft, b"x" * 500)
+        has_room = raft._snapshots.has_room
+        write = propose(raft, b"x" * 500)
         if not has_room:
             return write
         await write

@@ -177,7 +177,8 @@ def test_the_written_journal_is_one_that_a_server_reads(tmp_path):
 
 
 def test_after_it_no_recovery_is_needed(tmp_path):
-    s1, s2 = look(make(tmp_path / "s1", "s1", "0112", commit=3)), look(make(tmp_path / "s2", "s2", "02"))
+    s1 = look(make(tmp_path / "s1", "s1", "0112", commit=3))
+    s2 = look(make(tmp_path / "s2", "s2", "02"))
     (plan,) = plan_recovery([s1])
     assert plan.startable == ()
     write(change_for(s1))

@@ -111,7 +111,8 @@ def losses(plan: RecoveryPlan, path: str) -> dict[str, tuple[int, int, int, int]
     ],
 )
 def test_two_logs_are_equal_up_to_their_first_difference(a, b, up_to, unknown_to):
-    one, two = directory("s1", a), directory("s2", b)
+    one = directory("s1", a)
+    two = directory("s2", b)
     assert (compare(one, two).up_to, compare(one, two).unknown_to) == (up_to, unknown_to)
     assert compare(two, one) == compare(one, two)
 
@@ -136,7 +137,8 @@ def test_the_place_holder_of_an_installed_snapshot_is_the_entry_that_it_stands_f
 
 
 def test_an_entry_with_another_content_in_the_same_term_is_a_contradiction():
-    one, two = directory("s1", "011"), directory("s2", "011")
+    one = directory("s1", "011")
+    two = directory("s2", "011")
     entries = (*two.entries[:2], (b"\x00other", 3, 1))
     two = Found("/data/s2", "id-s2", CLUSTER, 1, entries, members=members(3))
     assert compare(one, two).contradiction == 3
@@ -410,7 +412,8 @@ def test_a_survivor_whose_log_is_a_part_of_the_kept_one_is_a_member_from_the_sta
 
 
 def test_a_survivor_that_gives_up_its_end_follows_unless_it_knew_that_to_be_committed():
-    mine, other = directory("s1", "01122", of=5, commit=3), directory("s2", "011111", of=5, commit=3)
+    mine = directory("s1", "01122", of=5, commit=3)
+    other = directory("s2", "011111", of=5, commit=3)
     found = plan(mine, other)
     change = choose(found, mine, members_by_name(found, mine, ["s1", "s2"]), ["s2"])
     assert change.remarks == ("s2 drops the entries that are given up when it hears the new leader",)

@@ -19,8 +19,10 @@ class Session:
 
 
 async def test_agent_is_not_silent_while_its_heartbeat_waits_for_a_busy_server() -> None:
-    loop, handled = asyncio.get_running_loop(), list[bytes]()
-    agents, connection = Agents(lambda: loop.time() + 2 * FRESH_S), FrameConnection(handled.append)
+    loop = asyncio.get_running_loop()
+    handled = list[bytes]()
+    agents = Agents(lambda: loop.time() + 2 * FRESH_S)
+    connection = FrameConnection(handled.append)
     session: Any = Session(connection)
     agents.took(Peer("key", "10.0.0.1", name="a1"), session)
     connection.turns = Scheduler(loop.call_soon, turn_s=0.0)

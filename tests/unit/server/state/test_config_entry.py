@@ -57,21 +57,26 @@ def test_consistent_set_applies_in_any_order_and_a_partial_one_is_refused(log: A
 
 
 def test_incremental_validation_equals_full_validation(log: Any, reloaded: Any) -> None:
-    chance, entries, refused = Random(2), by_key(), 0
+    chance = Random(2)
+    entries = by_key()
+    refused = 0
     for _ in range(600):
         one = some_routing(chance)
-        wanted, command = entries | by_key(one), ChangeEntries((one,))
+        wanted = entries | by_key(one)
+        command = ChangeEntries((one,))
         if chance.random() < 0.3:
             del wanted[key_of(one)]
             command = ChangeEntries(deletes=(title(one),))
         chain = ChainEntries(chance.choice(SERVICES))
-        rows, read = log.ask(chain), log.store.evaluate(chain)
+        rows = log.ask(chain)
+        read = log.store.evaluate(chain)
         is_taken = log.apply(command).result[0] == "ok"
         assert is_taken == (not contradictions_among(wanted)), command
         if log.ask(chain) != rows:
             assert log.invalidated() & set(read.watch_keys)
             assert log.index_of(chain) > read.index
-        entries, refused = wanted if is_taken else entries, refused + (not is_taken)
+        entries = wanted if is_taken else entries
+        refused = refused + (not is_taken)
     assert all_entries(reloaded(log.store).tables) == entries
     assert 50 < refused < 500
 
@@ -155,7 +160,8 @@ def _naive(entries: Any, source: str, destination: str, request: HttpRequest | N
             if "Action" in one or request is None or ("service-defaults", destination) not in entries:
                 return bool(one.get("Action") == "allow")
             for each in one["Permissions"]:
-                http, (method, path, headers, _) = each["HTTP"], request
+                http = each["HTTP"]
+                method, path, headers, _ = request
                 is_path = path == http.get("PathExact", path) and path.startswith(http.get("PathPrefix", ""))
                 is_path &= bool(re.fullmatch(http.get("PathRegex", ".*"), path))
                 has_role = all(_naive_header(test, headers.get("x-role", ())) for test in http.get("Header", ()))
@@ -167,21 +173,26 @@ def _naive(entries: Any, source: str, destination: str, request: HttpRequest | N
 
 @pytest.mark.parametrize("pairs", [4_000, pytest.param(100_000, marks=pytest.mark.long)])
 def test_proxy_api_command_line_and_plan_decide_as_the_naive_model_does(log: Any, pairs: int) -> None:
-    chance, before = Random(pairs), by_key()
+    chance = Random(pairs)
+    before = by_key()
     for _ in range(pairs // len(SERVICES) ** 2):
-        entries, default = some_intentions(chance), chance.random() < 0.5
+        entries = some_intentions(chance)
+        default = chance.random() < 0.5
         log.do(ChangeEntries(tuple(entries.values()), tuple(map("/".join, before.keys() - entries.keys()))))
-        old, policy = Policy(before, default), Policy(all_entries(log.store.tables), default)
+        old = Policy(before, default)
+        policy = Policy(all_entries(log.store.tables), default)
         effects = {effect[:3] for effect in plan(old, policy) if "built-in" not in effect.requests}
         for source, destination in product(SERVICES, SERVICES):
-            rows, request = log.ask(IntentionsFor(destination)).values(), some_request(chance)
+            rows = log.ask(IntentionsFor(destination)).values()
+            request = some_request(chance)
             rules = in_order(map(rule_of, rows))
             snapshot = ProxySnapshot("p", destination, "t", "", Leaf("c", "k"), ("r",), None, None, default, rules)
             of_connection = _naive(entries, source, destination, None, default)
             assert inbound.decide(snapshot, source).allowed == of_connection
             assert decide(source, destination, rows, default).allowed == of_connection
 
-            allowed, ruling = _naive(entries, source, destination, request, default), policy.ruling(source, destination)
+            allowed = _naive(entries, source, destination, request, default)
+            ruling = policy.ruling(source, destination)
             if not isinstance(ruling, bool):
                 ruling = decide_request(source, destination, request, [ruling], default).allowed
             assert ruling == allowed

@@ -158,7 +158,8 @@ NODES = 8
 
 def drawn(chance: random.Random, is_outage: bool) -> tuple[Any, bool]:
     """A command, and whether it only reports health."""
-    n, of = chance.randrange(NODES), chance.choice(("i", "i", "j", ""))
+    n = chance.randrange(NODES)
+    of = chance.choice(("i", "i", "j", ""))
     if chance.random() < 0.8:
         is_bad = chance.random() < (0.9 if is_outage else 0.1)
         return report(n, chance.choice(("critical", "warning")) if is_bad else "passing", of or "up", of), True
@@ -178,7 +179,10 @@ class Watcher:
     """Judges by answers alone, and keeps its rows by touches as a watch does."""
 
     def __init__(self, log: Log, percent: int, at_least: int, window_s: float) -> None:
-        self.log, self.percent, self.at_least, self.window_s = log, percent, at_least, window_s
+        self.log = log
+        self.percent = percent
+        self.at_least = at_least
+        self.window_s = window_s
         self.rows = log.ask(WEB)
         self.served, self.well = self._look()
         self.taken: dict[Any, float] = {}  # out by health alone, and when
@@ -195,13 +199,15 @@ class Watcher:
         return served, {key for key in self.rows if not {key, (key[0], "")} & bad}
 
     def after(self, command: Any, now: float, *, is_health: bool) -> None:
-        log, checks = self.log, set(self.log.store.tables.checks.rows)
+        log = self.log
+        checks = set(self.log.store.tables.checks.rows)
         for watch_key, key in log.apply(command).invalidated:
             if watch_key == "service:web":
                 self.rows[key] = WEB.row(log.store.view(), key)  # type: ignore[arg-type]
         self.rows = {key: row for key, row in self.rows.items() if row is not None}
         assert self.rows == log.ask(WEB)
-        before, (self.served, self.well) = self.served, self._look()
+        before = self.served
+        self.served, self.well = self._look()
         assert self.well <= self.served
         assert self.served - self.well <= before, "the guard brings nobody back"
         assert self.served - self.well == {key for key in log.ask(GuardState()) if key in self.rows}
@@ -236,7 +242,10 @@ def test_guard_keeps_the_minimum_and_holds_for_at_most_a_window(log: Log, reload
     percent, at_least, window_s = ((50, 3, 10), (0, 1, 2), (25, 2, 5))[seed % 3]
     do(log, [SetGuard(percent, at_least, window_s * 1000)])
     do(log, [instance(n, service_id=each) for n in range(NODES) for each in "ij"])
-    watcher, clocks, copy, copied = Watcher(log, percent, at_least, window_s), [Ages(), Ages()], log.store, 0
+    watcher = Watcher(log, percent, at_least, window_s)
+    clocks = [Ages(), Ages()]
+    copy = log.store
+    copied = 0
     for look in range(240):
         now = look * LOOK_EVERY_S
         dues = [ages.due(log.store, now) for ages in clocks]
@@ -247,7 +256,8 @@ def test_guard_keeps_the_minimum_and_holds_for_at_most_a_window(log: Log, reload
             command, is_health = drawn(chance, is_outage=look // 50 % 2 == 0)
             watcher.after(command, now, is_health=is_health)
         if look == 30:
-            copy, copied = reloaded(log.store), len(log.entries)
+            copy = reloaded(log.store)
+            copied = len(log.entries)
     for entry in log.entries[copied:]:
         apply(copy, entry)
     assert (copy.hash(), copy.history) == (log.store.hash(), log.store.history)

@@ -54,7 +54,8 @@ def test_imports_and_trust_stay_while_a_link_fails_and_go_when_it_ends(linked: A
     linked.do(WantImports("dc2", ("db",)))
     linked.do(SetLink("dc2", {"state": FAILING}))
     assert linked.ask(WEB)
-    watch_keys, index = linked.store.evaluate(WEB).watch_keys, linked.index_of(WEB)
+    watch_keys = linked.store.evaluate(WEB).watch_keys
+    index = linked.index_of(WEB)
 
     linked.do(SetLink("dc2", {"state": TERMINATED}))
     assert linked.invalidated() & set(watch_keys)

@@ -102,7 +102,8 @@ def test_an_update_by_id_moves_the_intention_and_never_takes_the_place_of_anothe
 def test_case_duplicates_of_older_versions_are_merged(log, reloaded):
     """Build an older version's state: rows and destination indexes in their original spelling."""
     log.do(SetIntention("web", "DB", "deny", id="x"))
-    table, watch_keys = log.store.tables.intentions, log.store.tables.watch_keys
+    table = log.store.tables.intentions
+    watch_keys = log.store.tables.watch_keys
     table.put(("web", "db"), table.rows["web", "DB"]._replace(destination="db", action="allow", id="y"))
     index = watch_keys.rows.pop("intention:db")
     watch_keys.put("intention:DB", index)

@@ -104,7 +104,8 @@ def test_overrides_need_the_permissions_of_their_objects(secured):
     secured.do(BlockToken("a"))
     secured.do(AddLocalDeny("web", "db"))
     secured.do(AddLocalDeny("web", "api"))
-    can, tables = PolicyAuthorizer(frozenset({Grant("intention", "db", False, "write")})), secured.store.tables
+    can = PolicyAuthorizer(frozenset({Grant("intention", "db", False, "write")}))
+    tables = secured.store.tables
     assert [key for key, _ in secured.store.evaluate(LocalOverrides(), can).rows()] == [("intention", "web", "db")]
     commands = AddLocalDeny("x", "db"), AddLocalDeny("x", "api"), RemoveLocalDeny("web", "api"), UnblockToken("a")
     assert [command.allowed(can, tables) for command in commands] == [True, False, False, False]
@@ -119,7 +120,8 @@ def test_overrides_survive_a_raft_snapshot(secured, reloaded):
 def test_deny_hides_l7_permissions_and_drain_times_but_leaves_the_stored_intention(log):
     permissions = ({"Action": "allow", "HTTP": {"PathPrefix": "/"}},)
     made = log.do(SetIntention("web", "db", "", permissions=permissions, drain_ms=KEEP))
-    stored, entry = log.ask(Intentions(id=made)), log.ask(ConfigEntries("service-intentions"))
+    stored = log.ask(Intentions(id=made))
+    entry = log.ask(ConfigEntries("service-intentions"))
 
     log.do(AddLocalDeny("*", "*"))
 

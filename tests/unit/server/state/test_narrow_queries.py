@@ -15,7 +15,8 @@ NAMES = ("web", "WEB", "db", "Db", "api", "*")
 
 
 def stores_after_random_writes():
-    chance, servers = random.Random(7), StoreServers()
+    chance = random.Random(7)
+    servers = StoreServers()
     for _ in range(300):
         pair = chance.choice(NAMES), chance.choice(NAMES)
         permission = {"Action": "deny", "HTTP": {"PathPrefix": "/" * chance.choice((1, 9, 100_000))}}
@@ -43,7 +44,9 @@ def test_the_size_of_a_destination_is_that_of_all_its_intentions():
 def test_a_narrowed_query_has_exactly_the_rows_that_it_selects_and_decides_the_same():
     chance = random.Random(8)
     for store in stores_after_random_writes():
-        source, destination, everything = chance.choice(NAMES), chance.choice(NAMES), store.tables.intentions.rows
+        source = chance.choice(NAMES)
+        destination = chance.choice(NAMES)
+        everything = store.tables.intentions.rows
         deciding = IntentionsFor(destination, source)
         for query in (Intentions(id="a"), Intentions(pair=(source, destination)), Intentions(source=source), deciding):
             # A watch calls `row` for every key that changes.

@@ -60,7 +60,8 @@ def test_only_an_existing_peering_has_rows_and_only_for_those_who_may_read_them(
 
 
 def test_every_change_of_a_result_raises_its_index_and_survives_a_restart(peered: Any) -> None:
-    chance, choices = random.Random(1), (("web", "Web", "db"), ("N1", "n1", "n2"), "ab", "xy", ("passing", ""))
+    chance = random.Random(1)
+    choices = (("web", "Web", "db"), ("N1", "n1", "n2"), "ab", "xy", ("passing", ""))
     for _ in range(150):
         before = [(peered.ask(query), peered.index_of(query)) for query in queries("east")]
         one = row(*map(chance.choice, choices))

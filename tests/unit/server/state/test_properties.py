@@ -38,7 +38,9 @@ NODES = ("n1", "N1", "n2")
 SERVICES = ("web", "WEB", "db")
 IDS = ("", "aaaaaaaa-0000-0000-0000-000000000001", "aaaaaaaa-0000-0000-0000-000000000002")
 
-keys, sessions, nodes = st.sampled_from(KEYS), st.sampled_from(SESSIONS), st.sampled_from(NODES)
+keys = st.sampled_from(KEYS)
+sessions = st.sampled_from(SESSIONS)
+nodes = st.sampled_from(NODES)
 values = st.sampled_from((b"", b"1", b"2"))
 small = st.integers(0, 14)
 statuses = st.sampled_from(("passing", "warning", "critical", ""))
@@ -198,8 +200,10 @@ class Model:
 
     def transact(self, parts, index):
         """(the positions of the parts that fail, all keys that are shown): nothing is done where one fails."""
-        before, self.freed = deepcopy(self), set()
-        failed, shown = [], []
+        before = deepcopy(self)
+        self.freed = set()
+        failed = []
+        shown = []
         for at, part in enumerate(parts):
             done = self.apply(part, index)
             if done in (False, "refused"):
@@ -234,7 +238,8 @@ class Model:
                         return "refused"
                     if holder not in ("", acquire):
                         return False
-                    lock, holder = lock + (holder == ""), acquire
+                    lock = lock + (holder == "")
+                    holder = acquire
                 if release:
                     if holder != release:
                         return False
@@ -291,7 +296,8 @@ class Model:
 @settings(deadline=None, max_examples=300)
 @given(histories(kv_commands, PRELUDE))
 def test_keys_sessions_and_locks_do_what_the_naive_model_does(make_log, commands):
-    log, model = make_log(), Model()
+    log = make_log()
+    model = Model()
     log.do(RaiseLevel(LEVEL))
     for command in commands:
         index = log.store.index + 1
@@ -325,7 +331,8 @@ def test_watch_keys_cover_every_change_of_a_result(make_log, commands):
         hashes = log.store.invalidated_since(start)
         assert hashes == {watch_key_hash(watch_key) for watch_key, _ in applied.invalidated}
         for query in QUERIES:
-            before, evaluation = seen[query], log.store.evaluate(query)
+            before = seen[query]
+            evaluation = log.store.evaluate(query)
             rows = dict(evaluation.rows())
             assert list(rows) == sorted(rows)
             assert evaluation.index >= before.index, "indexes never fall"
@@ -345,7 +352,8 @@ def test_watch_keys_cover_every_change_of_a_result(make_log, commands):
                 if row is not None:
                     patched[key] = row
             assert patched == rows, "evaluating the invalidated rows again is enough"
-            seen[query], answers[query] = evaluation, rows
+            seen[query] = evaluation
+            answers[query] = rows
 
 
 @settings(deadline=None, max_examples=150)
@@ -371,14 +379,16 @@ def test_a_server_restored_from_a_snapshot_goes_on_like_the_others(make_log, loa
     for data in log.entries[1:]:  # repeated: results are remembered, or known to be forgotten, in the same way
         assert apply(copy, data) == apply(log.store, data)
     for query in QUERIES:
-        ours, theirs = log.store.evaluate(query), copy.evaluate(query)
+        ours = log.store.evaluate(query)
+        theirs = copy.evaluate(query)
         assert (ours.index, ours.watch_keys, ours.rows()) == (theirs.index, theirs.watch_keys, theirs.rows())
 
 
 @settings(deadline=None, max_examples=100)
 @given(histories(all_commands, PRELUDE), st.data())
 def test_repeated_entries_change_nothing_however_often_they_come(make_log, commands, data):
-    once, often = make_log(), make_log()
+    once = make_log()
+    often = make_log()
     entries = [
         encode_entry(as_command(command), cluster_id=once.store.cluster_id, client=("c", sequence, 0))
         for sequence, command in enumerate(commands)

@@ -67,7 +67,8 @@ def rows(log: Any) -> list[Any]:
 
 def test_everything_is_as_it_was_dumped(log) -> None:
     fill(log)
-    before, chunks = rows(log), dump(log.store)
+    before = rows(log)
+    chunks = dump(log.store)
     log.do(DeleteKey("a"))
     log.do(SetKey("new", b"3"))
     log.register("n2", "other")
@@ -107,7 +108,8 @@ def test_restore_keeps_the_clusters_own_rows(log, make_log) -> None:
     other = make_log()
     fill(other)
     log.do(BindNode("c1", "key", "client", "10.0.0.9"))
-    secret, members = log.store.secret("cluster-ca"), log.ask(Members())
+    secret = log.store.secret("cluster-ca")
+    members = log.ask(Members())
     log.apply(SetKey("mine", b"1"), client=("c", 7, 7))
     replace(log, dump(other.store))
     assert log.store.secret("cluster-ca") == secret == "CA KEY"
@@ -156,7 +158,8 @@ def test_part_missing_from_the_snapshot_is_kept(log, make_log) -> None:
 
 
 def test_a_node_that_is_there_keeps_its_id_so_that_its_agent_can_register_it(log, make_log) -> None:
-    former, now = f"{1:08}-0000-0000-0000-{0:012}", f"{2:08}-0000-0000-0000-{0:012}"
+    former = f"{1:08}-0000-0000-0000-{0:012}"
+    now = f"{2:08}-0000-0000-0000-{0:012}"
     passing = ({"id": "serfHealth", "status": "passing"},)
     other = make_log()
     other.do(Register("S1", "10.0.0.1", node_id=former, checks=passing, service={"name": "web"}))
@@ -206,7 +209,8 @@ def test_log_replay_and_snapshot_during_a_restore_give_the_same_state(log, reloa
 
 def test_incomplete_or_other_upload_replaces_nothing(log) -> None:
     fill(log)
-    before, chunks = rows(log), dump(log.store)
+    before = rows(log)
+    chunks = dump(log.store)
     log.do(StageState("u1", 0, chunks[0]))
     with pytest.raises(Conflict):
         log.do(ReplaceState("u1", 2))
@@ -260,7 +264,8 @@ def test_snapshot_with_a_duplicate_key_is_refused(log) -> None:
 
 def test_key_with_a_tombstone_can_be_deleted_and_listed(log) -> None:
     """A dump comes from a file. Where one query fails so, each server that is asked it ends."""
-    key, deleted = ("a", b"", 0, 0, "", 1, 1), ("a", 2)
+    key = ("a", b"", 0, 0, "", 1, 1)
+    deleted = ("a", 2)
     replace(
         log, [pack(("state", 1, 9, 0)), pack(("kv", (key,))), pack(("tombstones", (deleted, deleted))), pack(("end",))]
     )

@@ -54,7 +54,8 @@ def test_the_state_that_a_released_version_captured_can_be_read(early_log, loade
     if not path.exists() and os.environ.get("ROSTRA_RECORD_GOLDEN"):
         chunks = [chunk for chunk in early_log.store.capture() if chunk is not None]
         path.write_bytes(b"".join(len(chunk).to_bytes(4, "big") + chunk for chunk in chunks))
-    data, chunks = path.read_bytes(), []
+    data = path.read_bytes()
+    chunks = []
     while data:
         size = 4 + int.from_bytes(data[:4], "big")
         chunks.append(data[4:size])

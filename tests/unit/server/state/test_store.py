@@ -296,7 +296,8 @@ def test_history_does_not_depend_on_batching(log):
     for i in range(500):
         log.do(SetKey(f"many/{i}", b"%d" % i))
     log.do(DeleteTree("many/"))
-    together, in_parts = Store(), Store()
+    together = Store()
+    in_parts = Store()
     apply_entries(together, log.entries, len(log.entries))
     apply_entries(in_parts, log.entries, 7)
     assert log.store.history == together.history == in_parts.history != 0
@@ -330,7 +331,8 @@ def test_applying_in_parts_equals_applying_at_once(log, monkeypatch):
 def test_no_step_removes_more_than_a_slice_of_a_tree_of_100000_keys(log):
     for i in range(100_000):
         log.do(SetKey(f"many/{i}", b""))
-    rows, entry = log.store.tables.kv.rows, encode_entry(DeleteTree("many/"), cluster_id=CLUSTER)
+    rows = log.store.tables.kv.rows
+    entry = encode_entry(DeleteTree("many/"), cluster_id=CLUSTER)
     results: list[Any] = []
     while not results:
         before = len(rows)
@@ -353,7 +355,8 @@ def test_a_command_that_is_half_done_ends_before_another_begins(log):
 
 @pytest.mark.parametrize("other", [SetKey("a", b"2"), SetKey("b", b"1"), DeleteKey("a")])
 def test_diverged_servers_differ_in_their_history(make_log, other):
-    one, two = make_log(), make_log()
+    one = make_log()
+    two = make_log()
     one.do(SetKey("a", b"1"))
     two.do(other)
     for log in (one, two):

@@ -85,7 +85,8 @@ def test_read_can_require_an_index_a_session_or_absence(log):
 
 
 def test_catalog_operations_honour_cas(log):
-    web, check = {"id": "w1", "name": "web"}, {"id": "c1", "status": "passing"}
+    web = {"id": "w1", "name": "web"}
+    check = {"id": "c1", "status": "passing"}
     new = [
         Register("n1", "10.0.0.1", cas=0),
         Register("n1", skip_node_update=True, service=web, cas=0),
@@ -161,7 +162,8 @@ def closing(*keys: str) -> Any:
 
 
 def test_before_log_runs_for_each_part():
-    free, locking = SetKey("a", b"", acquire="s1"), SetKey("l", b"", acquire="s1")
+    free = SetKey("a", b"", acquire="s1")
+    locking = SetKey("l", b"", acquire="s1")
     assert transact([free]).before_log(closing("l")) == transact([free])
     assert transact([free, locking]).before_log(closing("l")) == transact([free, SetKey("l", b"", cas=NEVER)])
 
@@ -226,7 +228,8 @@ def test_each_part_needs_its_permission(log):
 
 def test_a_transaction_needs_the_level_of_the_newest_of_its_parts():
     class Newer:
-        kind, since = "kv.newer", 9
+        kind = "kv.newer"
+        since = 9
 
     needs = Needs((Transact, Newer))
     assert needs.level("txn.apply", {"parts": (("kv.set", {}),)}) == 3

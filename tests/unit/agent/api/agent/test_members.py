@@ -27,7 +27,8 @@ async def test_wan_members_are_the_servers_with_consuls_names_and_port(api):
 
 async def test_members_have_the_fields_that_consuls_cli_prints(api):
     members = {m["Name"]: m for m in (await api.get("/v1/agent/members")).json}
-    server, client = members["s1"], members["c1"]
+    server = members["s1"]
+    client = members["c1"]
     assert (server["Status"], server["Tags"]["role"], server["Tags"]["port"]) == (1, "consul", "8300")
     assert (client["Addr"], client["Port"], client["Status"]) == ("127.0.0.35", 8301, 1)
     assert (client["Tags"]["build"], client["ProtocolCur"]) == ("1.8.7:", 2)

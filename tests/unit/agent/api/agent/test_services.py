@@ -336,7 +336,9 @@ async def test_authorize_finds_the_target_in_any_spelling() -> None:
             assert json.loads(response.body)["Authorized"] is False
 
 
-IP, IP6, GIVEN = "10.0.0.5", "2001:db8::1", {"wan": {"Address": "1.2.3.4", "Port": 9}}
+IP = "10.0.0.5"
+IP6 = "2001:db8::1"
+GIVEN = {"wan": {"Address": "1.2.3.4", "Port": 9}}
 
 
 @pytest.mark.parametrize(

@@ -242,7 +242,8 @@ async def test_names_that_differ_by_case_are_one_intention(api):
 
 
 async def test_an_update_by_id_never_becomes_another_intention(api):
-    x, y = await create(api, "u1", "ud", "deny"), await create(api, "u2", "ud")
+    x = await create(api, "u1", "ud", "deny")
+    y = await create(api, "u2", "ud")
     for name in ("u2", "U2"):
         body = {"SourceName": name, "DestinationName": "ud", "Action": "deny"}
         reply = await api.put(f"/v1/connect/intentions/{x}", body)

@@ -148,7 +148,8 @@ async def test_server_removed_by_autopilot_is_reported_as_such(api):
 @pytest.mark.parametrize("error", [NotFound("no such server"), Timeout("it may or may not have been done")])
 async def test_lost_response_is_resolved_from_the_server_list(api, error):
     replies = api.servers.replies
-    before, after = [server("s1"), server("s2", leader=True)], [server("s1", leader=True), server("s4", "learner")]
+    before = [server("s1"), server("s2", leader=True)]
+    after = [server("s1", leader=True), server("s4", "learner")]
 
     def lost(args):
         replies["raft.configuration"] = {"index": 2, "members": after}

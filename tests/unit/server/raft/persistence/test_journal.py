@@ -32,7 +32,10 @@ from rostra.wire.errors import Internal
 from tests.support.recorded_disk import RecordedDisk
 
 GOLDEN = Path(__file__).parents[4] / "golden"
-FIRST, SECOND, THIRD, FOURTH = "journal-00000001", "journal-00000002", "journal-00000003", "journal-00000004"
+FIRST = "journal-00000001"
+SECOND = "journal-00000002"
+THIRD = "journal-00000003"
+FOURTH = "journal-00000004"
 
 #: META without a vote, COMMIT, BASE, each with the head of its frame.
 BEGINNING_BYTES = (8 + 9) + (8 + 17) + (8 + 9)
@@ -346,7 +349,8 @@ def test_reading_a_missing_entry_raises(disk: RecordedDisk) -> None:
 
 
 def test_the_memory_of_the_entries_is_counted_as_they_come_and_go(disk: RecordedDisk) -> None:
-    journal, chance = open_journal(disk), random.Random(5)
+    journal = open_journal(disk)
+    chance = random.Random(5)
     journal.add(b"\x01", 1, 0)
     for step in range(400):
         match chance.randrange(8):
@@ -519,7 +523,8 @@ def test_bad_frame_in_an_earlier_segment_is_refused(disk: RecordedDisk) -> None:
 @pytest.mark.parametrize("cut", ["last records", "whole body", "file"])
 def test_the_end_of_an_earlier_segment_cannot_vanish(disk: RecordedDisk, cut: str) -> None:
     filled(disk).close()
-    image, end = disk.image(SECOND), inspect_journal(disk).segments[1].end
+    image = disk.image(SECOND)
+    end = inspect_journal(disk).segments[1].end
     match cut:
         case "last records":
             disk.put(SECOND, image[: end - 90] + bytes(len(image) - end + 90))

@@ -71,7 +71,8 @@ def writer(disk: Any, index: int = 40, term: int = 3) -> SnapshotWriter:
 
 
 def write(disk: Any, index: int = 40, term: int = 3, parts: list[bytes] = CHUNKS) -> Snapshot:
-    taking, outcome = writer(disk, index, term), Outcome()
+    taking = writer(disk, index, term)
+    outcome = Outcome()
     for part in parts:
         taking.add(part)
     taking.finish(outcome)
@@ -124,7 +125,9 @@ def test_newest_snapshot_is_chosen(disk: RecordedDisk) -> None:
 
 def test_large_states_go_to_the_disk_in_blocks_while_they_are_added(disk: RecordedDisk) -> None:
     disk.is_held = True
-    taking, outcome, chance = writer(disk), Outcome(), random.Random(3)
+    taking = writer(disk)
+    outcome = Outcome()
+    chance = random.Random(3)
     parts = [chance.randbytes(100_000) for _ in range(60)]
     for part in parts:
         taking.add(part)
@@ -174,7 +177,8 @@ def test_nothing_is_left_of_a_snapshot_that_the_disk_refused(disk: RecordedDisk,
         return OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)) if asked[0] == step else None
 
     disk.fails = fails
-    taking, outcome = writer(disk), Outcome()
+    taking = writer(disk)
+    outcome = Outcome()
     for _ in range(3):
         with contextlib.suppress(OSError):  # which says that there is no use in going on
             taking.add(bytes(BLOCK_BYTES))
@@ -225,7 +229,8 @@ def damaged(image: bytes) -> dict[str, bytes]:
 
 
 def test_damaged_snapshot_is_reported_and_the_previous_one_used(disk: RecordedDisk) -> None:
-    old, new = write(disk, index=30), write(disk)
+    old = write(disk, index=30)
+    new = write(disk)
     image = disk.image(new.name)
     disk.read_only = True
     for what, changed in damaged(image).items():
@@ -284,7 +289,8 @@ def test_a_snapshot_of_a_later_release_is_refused(disk: RecordedDisk) -> None:
 
 
 def test_a_snapshot_that_cannot_be_read_is_reported(disk: RecordedDisk, monkeypatch: pytest.MonkeyPatch) -> None:
-    old, new = write(disk, index=30), write(disk)
+    old = write(disk, index=30)
+    new = write(disk)
     open_file = disk.open
 
     def unreadable(name: str, *, read_only: bool = False) -> Any:
@@ -313,7 +319,8 @@ def test_chunks_are_checked_when_they_are_read_again(disk: RecordedDisk) -> None
 @pytest.mark.parametrize("step", [1, 100, 10_000])
 def test_a_snapshot_that_was_sent_in_pieces_is_the_same_at_the_other_end(disk: RecordedDisk, step: int) -> None:
     snapshot = write(disk)
-    source, other = open_snapshot(disk, snapshot), RecordedDisk("/other")
+    source = open_snapshot(disk, snapshot)
+    other = RecordedDisk("/other")
     image = b"".join(source.read(at, step) for at in range(0, snapshot.size, step))
     source.close()
     incoming = receive(other, snapshot, image, step=step)
@@ -324,7 +331,8 @@ def test_a_snapshot_that_was_sent_in_pieces_is_the_same_at_the_other_end(disk: R
 
 
 def test_receiving_goes_on_where_it_was_after_a_restart(disk: RecordedDisk) -> None:
-    snapshot, other = write(disk), RecordedDisk()
+    snapshot = write(disk)
+    other = RecordedDisk()
     image = disk.image(snapshot.name)
     receive(other, snapshot, image, stop=500)
     again = Incoming(other, "c1", snapshot.id, snapshot.index, snapshot.term, snapshot.size)
@@ -333,7 +341,8 @@ def test_receiving_goes_on_where_it_was_after_a_restart(disk: RecordedDisk) -> N
 
 
 def test_receiving_was_complete_before_a_restart(disk: RecordedDisk) -> None:
-    snapshot, other = write(disk), RecordedDisk()
+    snapshot = write(disk)
+    other = RecordedDisk()
     receive(other, snapshot, disk.image(snapshot.name))
     again = Incoming(other, "c1", snapshot.id, snapshot.index, snapshot.term, snapshot.size)
     assert again.offset == again.size
@@ -341,7 +350,8 @@ def test_receiving_was_complete_before_a_restart(disk: RecordedDisk) -> None:
 
 
 def test_new_transfer_replaces_an_unfinished_one(disk: RecordedDisk) -> None:
-    first, other = write(disk), RecordedDisk()
+    first = write(disk)
+    other = RecordedDisk()
     receive(other, first, disk.image(first.name), stop=500)
     second = write(disk, index=60)
     incoming = receive(other, second, disk.image(second.name), stop=300)
@@ -351,7 +361,8 @@ def test_new_transfer_replaces_an_unfinished_one(disk: RecordedDisk) -> None:
 
 
 def test_snapshot_other_than_announced_is_dropped(disk: RecordedDisk) -> None:
-    snapshot, other = write(disk), RecordedDisk()
+    snapshot = write(disk)
+    other = RecordedDisk()
     image = disk.image(snapshot.name)
     different = write(disk, parts=[*CHUNKS[:-1], b"tsal"])
     wrong = {**damaged(image), "another": disk.image(different.name)}
@@ -365,7 +376,8 @@ def test_snapshot_other_than_announced_is_dropped(disk: RecordedDisk) -> None:
 
 
 def test_pieces_that_do_not_follow_or_are_too_many_are_refused(disk: RecordedDisk) -> None:
-    snapshot, other = write(disk), RecordedDisk()
+    snapshot = write(disk)
+    other = RecordedDisk()
     incoming = receive(other, snapshot, disk.image(snapshot.name), stop=100)
     for offset, data in [(50, b"x"), (101, b"x"), (100, bytes(snapshot.size))]:
         outcome = Outcome()
@@ -377,7 +389,8 @@ def test_pieces_that_do_not_follow_or_are_too_many_are_refused(disk: RecordedDis
 
 
 def test_a_piece_that_the_disk_refused_does_not_count(disk: RecordedDisk) -> None:
-    snapshot, other = write(disk), RecordedDisk()
+    snapshot = write(disk)
+    other = RecordedDisk()
     incoming = receive(other, snapshot, disk.image(snapshot.name), stop=100)
     other.fails = lambda step: OSError(errno.ENOSPC, "No space") if step[0] == "write" else None
     outcome = Outcome()
@@ -387,7 +400,8 @@ def test_a_piece_that_the_disk_refused_does_not_count(disk: RecordedDisk) -> Non
 
 
 def test_received_snapshot_of_another_cluster_is_refused(disk: RecordedDisk) -> None:
-    snapshot, other = write(disk), RecordedDisk()
+    snapshot = write(disk)
+    other = RecordedDisk()
     incoming = Incoming(other, "c2", snapshot.id, snapshot.index, snapshot.term, snapshot.size)
     incoming.write(0, disk.image(snapshot.name), Outcome())
     error = finish(incoming).error
@@ -397,7 +411,8 @@ def test_received_snapshot_of_another_cluster_is_refused(disk: RecordedDisk) -> 
 
 
 def test_a_partial_file_that_went_away_meanwhile_is_noticed(disk: RecordedDisk) -> None:
-    snapshot, other = write(disk), RecordedDisk()
+    snapshot = write(disk)
+    other = RecordedDisk()
     image = disk.image(snapshot.name)
     receive(other, snapshot, image, stop=100)
     incoming = Incoming(other, "c1", snapshot.id, snapshot.index, snapshot.term, snapshot.size)
@@ -411,7 +426,8 @@ def test_a_partial_file_that_went_away_meanwhile_is_noticed(disk: RecordedDisk) 
 
 
 def test_transfer_succeeds_after_a_power_failure_at_any_point(disk: RecordedDisk) -> None:
-    snapshot, other = write(disk), RecordedDisk()
+    snapshot = write(disk)
+    other = RecordedDisk()
     image = disk.image(snapshot.name)
     assert finish(receive(other, snapshot, image)).snapshot == snapshot
     chance = random.Random(8)
@@ -431,7 +447,8 @@ def test_a_file_that_is_being_sent_stays_readable_when_it_is_replaced_and_remove
     disk = DirectoryDisk(tmp_path, inline=True)
     snapshot = write(disk)
     image = (tmp_path / snapshot.name).read_bytes()
-    sent, removed = open_snapshot(disk, snapshot), open_snapshot(disk, snapshot)
+    sent = open_snapshot(disk, snapshot)
+    removed = open_snapshot(disk, snapshot)
     replaced = write(disk, parts=[b"another state"])
     assert replaced.name == snapshot.name
     assert sent.read(0, 1 << 20) == image
@@ -451,7 +468,8 @@ def test_remove_older_deletes_only_obsolete_files(disk: RecordedDisk) -> None:
     for index in (20, 30, 50):
         write(disk, index=index)
     keep = write(disk, index=40)
-    older, newer = write(source, index=35), write(source, index=70)
+    older = write(source, index=35)
+    newer = write(source, index=70)
     receive(disk, older, source.image(older.name), stop=50)
     disk.put("journal-00000001", b"x")
     remove_older(disk, keep)
