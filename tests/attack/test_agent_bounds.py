@@ -70,7 +70,8 @@ def test_check_limit_applies_to_separate_registrations(
         body = {"Name": f"m{i}", "ServiceID": "many", "TTL": "1h", "Notes": "n" * 10_000}
         answer = api.put("/v1/agent/check/register", body)
         if answer.status != 200:
-            assert (answer.status, "at most 4194304" in answer.text) == (400, True)
+            assert answer.status == 400
+            assert "at most 4194304" in answer.text
             break
         assert answer.headers.get("X-Rostra-Sync-Error", LATE) == LATE  # it is never refused
         accepted += 1

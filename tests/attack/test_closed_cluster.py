@@ -185,7 +185,8 @@ def test_blocking_query_is_authorized_again_when_it_returns(closed: Closed) -> N
     assert closed.ask("PUT", "/v1/agent/service/register", db, token=MANAGEMENT).status == 200
     parked.join(40)
     eventually("the catalog has it, before others compare", lambda: closed.state()[1][0]["ServicePort"] == 5433)
-    assert (answers[0].status, MARKER in answers[0].text) == (403, False), answers
+    assert answers[0].status == 403, answers
+    assert MARKER not in answers[0].text, answers
 
 
 _NODE = {"Node": "s1", "Address": "10.9.9.9"}
@@ -349,7 +350,8 @@ def test_a_guessed_token_opens_nothing(closed: Closed, guess: str) -> None:
     if token == closed.token:
         pytest.skip("this secret has no letters")
     answer = closed.ask("GET", "/v1/kv/secret?raw", token=token)
-    assert (answer.status, MARKER in answer.text) == (403, False), answer
+    assert answer.status == 403, answer
+    assert MARKER not in answer.text, answer
 
 
 def test_request_with_several_tokens_uses_only_one(closed: Closed) -> None:
@@ -360,7 +362,8 @@ def test_request_with_several_tokens_uses_only_one(closed: Closed) -> None:
         {"X-HTTP-Method-Override": "GET", "X-Original-URL": "/v1/status/leader"},
     ):
         answer = closed.ask("GET", "/v1/kv/secret?raw", headers=headers)
-        assert (answer.status, MARKER in answer.text) == (403, False), headers
+        assert answer.status == 403, headers
+        assert MARKER not in answer.text, headers
     answer = closed.ask("GET", f"/v1/kv/secret?raw&x=%0d%0aX-Consul-Token:%20{MANAGEMENT}")
     assert answer.status in (400, 403)
 

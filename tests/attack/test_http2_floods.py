@@ -71,14 +71,16 @@ async def checked(kind: str, sent: bytes, at_once: int = 1) -> list[Result]:
 async def test_empty_frames_from_targets_share_one_budget(kind: str) -> None:
     with counted_frames() as work:
         results = await checked(kind, SETTINGS * 500, at_once=4)
-    assert ({result.status for result in results}, work.units) == ({"critical"}, 2000)
+    assert {result.status for result in results} == {"critical"}
+    assert work.units == 2000
     assert work.most <= FRAMES_OF_A_TURN_MAX
 
 
 async def test_a_check_decodes_no_long_block_of_headers(decoded: list[int]) -> None:
     (result,) = await checked("grpc", SETTINGS + LONG_HEADERS)
     assert decoded == []
-    assert (result.status, "headers or settings of more than" in result.output) == ("critical", True)
+    assert result.status == "critical"
+    assert "headers or settings of more than" in result.output
 
 
 FIRST_CHECK = """

@@ -52,7 +52,8 @@ def test_paths_are_utf_8_in_every_locale(processes: Processes) -> None:
 
 def test_non_utf8_argument_is_reported_in_one_line() -> None:
     done = subprocess.run([*ROSTRA, "agent", "-dev", b"-node=a\xff"], capture_output=True, text=True, timeout=20)
-    assert (done.returncode, done.stderr) == (1, "rostra: an argument is not UTF-8: '-node=a\\udcff'\n")
+    assert done.returncode == 1
+    assert done.stderr == "rostra: an argument is not UTF-8: '-node=a\\udcff'\n"
 
 
 def test_development_agent_needs_no_home(processes: Processes) -> None:

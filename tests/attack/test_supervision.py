@@ -79,7 +79,8 @@ def test_server_process_restarts_after_descriptor_shortage(processes: Processes)
     agent = processes.dev()
     asking = KeptConnection(agent)
     pid = agent.server_pid()
-    assert (asking.core_up(), asking.core_state()) == (1.0, "up")
+    assert asking.core_up() == 1.0
+    assert asking.core_state() == "up"
     with no_descriptors(agent.process.pid):
         send(pid, signal.SIGKILL)
         eventually("the failed start is said", lambda: failures_said(agent, "Too many open files"))

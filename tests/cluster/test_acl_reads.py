@@ -37,7 +37,8 @@ async def api(tmp_path):
 async def after(api, path, change, headers=ROOT):
     """The response to a blocking query on `path`, which must wait for `change`."""
     first = await api.get(f"/v1/acl/{path}", **headers)
-    assert (first.headers["X-Consul-KnownLeader"], first.headers["X-Consul-LastContact"]) == ("true", "0"), path
+    assert first.headers["X-Consul-KnownLeader"] == "true", path
+    assert first.headers["X-Consul-LastContact"] == "0", path
     waiting = asyncio.ensure_future(api.get(f"/v1/acl/{path}?index={first.index}&wait=15s", **headers))
     assert not (await asyncio.wait([waiting], timeout=0.05))[0], path
     await manage(api, "PUT", *change)
@@ -56,7 +57,8 @@ async def test_reads_block_until_acls_change(api):
     change = (f"acl/token/{token['AccessorID']}", {"Description": "new"})
     assert (await after(api, "token/self", change, own)).json["Description"] == "new"
     refused = await api.get("/v1/acl/policies?index=999999", **own)
-    assert (refused.status, refused.headers["X-Consul-Index"]) == (403, None)
+    assert refused.status == 403
+    assert refused.headers["X-Consul-Index"] is None
 
 
 async def test_no_token_gets_a_response_that_was_rendered_for_other_permissions():
@@ -87,8 +89,10 @@ async def test_tokens_by_service_identity_and_expanded(api):
     assert await manage(api, "GET", "acl/tokens?servicename=db") == []
     shown = await manage(api, "GET", f"acl/token/{accessor}?expanded=true")
     of_role, of_identity = shown["ExpandedPolicies"]
-    assert (of_role["Rules"], shown["ExpandedRoles"][0]["Name"]) == ('operator = "read"', "r")
-    assert (shown["AgentACLDefaultPolicy"], shown["ResolvedByAgent"]) == ("deny", "s1")
+    assert of_role["Rules"] == 'operator = "read"'
+    assert shown["ExpandedRoles"][0]["Name"] == "r"
+    assert shown["AgentACLDefaultPolicy"] == "deny"
+    assert shown["ResolvedByAgent"] == "s1"
     assert json.loads(of_identity["Rules"])["service"]["web"] == {"policy": "write"}
     preview = "acl/templated-policy/preview/builtin/service"
     assert await manage(api, "POST", preview, {"Name": "web"}) == of_identity
@@ -103,14 +107,16 @@ async def test_login_names_its_token_and_its_role(api):
     config = {"JWTValidationPubKeys": [public.decode()], "JWTSupportedAlgs": ["ES256"], "ClaimMappings": {"sub": "u"}}
     method = {"Name": "m", "Type": "jwt", "Config": config}
     refused = await api.call("PUT", "/v1/acl/auth-method", {**method, "TokenNameFormat": "${value.x}"}, ROOT)
-    assert (refused.status, "TokenNameFormat" in refused.text) == (500, True)
+    assert refused.status == 500
+    assert "TokenNameFormat" in refused.text
     text = "${auth_method_type}-${auth_method_name}-${value.u}"
     assert (await manage(api, "PUT", "acl/auth-method", {**method, "TokenNameFormat": text}))["TokenNameFormat"] == text
     await manage(api, "PUT", "acl/role", {"Name": "r"})
     await manage(api, "PUT", "acl/binding-rule", {"AuthMethod": "m", "BindType": "role", "BindName": "r"})
     bearer = jwt.encode({"sub": "ann", "exp": time.time() + 60}, key, "ES256")
     token = (await api.call("POST", "/v1/acl/login", {"AuthMethod": "m", "BearerToken": bearer})).json
-    assert (token["Name"], token["Roles"][0]["Name"]) == ("jwt-m-ann", "r")
+    assert token["Name"] == "jwt-m-ann"
+    assert token["Roles"][0]["Name"] == "r"
 
 
 async def test_bootstrap_also_gives_its_secret_as_id(tmp_path):

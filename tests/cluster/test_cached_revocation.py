@@ -140,7 +140,8 @@ async def test_cached_reads_stay_hits_on_the_fast_path_when_another_token_is_del
     reads = world.core.node.counts["reads"]
     hot = world.hot_reads()
     assert await world.showing(READS[:1] * 3) == [READS[0]] * 3
-    assert (world.core.node.counts["reads"], world.hot_reads()) == (reads, hot + 3)
+    assert world.core.node.counts["reads"] == reads
+    assert world.hot_reads() == hot + 3
 
 
 async def test_cached_reads_go_on_without_a_leader_and_are_checked_again_afterwards(world, monkeypatch):

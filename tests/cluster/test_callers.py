@@ -117,9 +117,12 @@ async def test_caller_without_permissions_is_denied_on_every_verb(tmp_path: Path
         assert not [piece async for piece in session.download("glance.services", {}, caller=Caller("t"))]
         tree = {"parts": ARGUMENTS["parts"], "mode": "default"}
         read = await session.call("txn.read", tree, caller=Caller("t"))
-        assert (any(read["outcome"]), read["filtered"]) == (False, True)
+        assert not any(read["outcome"])
+        assert read["filtered"] is True
         ((position, message),) = await session.call("txn.denied", tree, caller=Caller("t"))
-        assert (position, "Permission denied" in message, "secret" in message) == (0, True, False)
+        assert position == 0
+        assert "Permission denied" in message
+        assert "secret" not in message
         handlers = {
             kind: handler
             for kind, handler in server._endpoint.dispatcher._handlers.items()

@@ -42,7 +42,8 @@ async def test_leader_is_named_and_writes_are_released_once_the_cluster_is_prepa
         node = server.node
         session = cluster.session(server)
         early = asyncio.ensure_future(node.write(("c", 1, 1), *encode_value(ENTRY), caller=Caller(MANAGEMENT_TOKEN)))
-        assert (await session.call("status.leader", {}), node.tables.level) == ("", FIRST_LEVEL)
+        assert await session.call("status.leader", {}) == ""
+        assert node.tables.level == FIRST_LEVEL
 
         may_raise.set()
         async with asyncio.timeout(20):

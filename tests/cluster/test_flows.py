@@ -51,6 +51,8 @@ async def test_clock_skew_is_corrected_and_invalid_response_is_isolated(tmp_path
             answered.clear()
             told = await cluster.call("flows.gather", {"question": FlowQuery()})
         ((flow, tally),) = (read_row(row) for block in told["blocks"] for row in rows_in(block))
-        assert (told["answered"], flow, tally[COUNT]) == (2, FLOW, 6)
+        assert told["answered"] == 2
+        assert flow == FLOW
+        assert tally[COUNT] == 6
         assert {name: round(skew_ms / HOUR_MS, 1) for name, skew_ms in told["hosts"].items()} == {"ahead": 1}
         assert abs(tally[LAST] - told["now_ms"]) < HOUR_MS / 10

@@ -170,9 +170,12 @@ async def test_every_revocation_warns_of_a_stopped_follower(tmp_path: Path, cli:
         assert "dc2" in await warning(dc1, "DELETE", "acl/auth-method/sso")
 
         status, _, err = await cli(api, "intention create", "-replace", "-deny", "web", "db")
-        assert (status, err.count("may still work in dc2")) == (0, 1)
+        assert status == 0
+        assert err.count("may still work in dc2") == 1
         status, _, err = await cli(api, "acl policy delete", "-name=new")
-        assert (status, err.count("may still work in dc2"), err.count(" had it\n")) == (0, 1, 1)
+        assert status == 0
+        assert err.count("may still work in dc2") == 1
+        assert err.count(" had it\n") == 1
 
 
 async def test_site_without_links_does_not_ask_for_followers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

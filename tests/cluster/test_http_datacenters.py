@@ -151,15 +151,15 @@ async def test_routes_that_are_not_forwarded_say_so(tmp_path: Path) -> None:
         for route in all_routes():
             if route.datacenter and not route.forwards:
                 reply = await send(api, route)
-                assert (reply.status, reply.text.endswith("send it to an agent of dc2")) == (400, True), route.path
+                assert reply.status == 400, route.path
+                assert reply.text.endswith("send it to an agent of dc2"), route.path
         reply = await api.put("/v1/kv/a?dc=*")
-        assert (reply.status, reply.text) == (400, "PUT /v1/kv/{key} does not support ?dc=*: name one datacenter")
+        assert reply.status == 400
+        assert reply.text == "PUT /v1/kv/{key} does not support ?dc=*: name one datacenter"
         reply = await api.put("/v1/kv/a?dc=dc3")
-        assert (reply.status, reply.text, reply.headers["X-Rostra-Outcome"]) == (
-            500,
-            "No path to datacenter",
-            "refused",
-        )
+        assert reply.status == 500
+        assert reply.text == "No path to datacenter"
+        assert reply.headers["X-Rostra-Outcome"] == "refused"
 
 
 async def test_body_chooses_the_datacenter_of_registrations_and_sessions(tmp_path: Path) -> None:
@@ -220,13 +220,15 @@ async def test_defaults_and_permissions_are_those_of_the_named_site(tmp_path: Pa
             check = await api.get(f"/v1/connect/intentions/check?source=a&destination=b&dc={name}", **token)
             assert check.json == {"Allowed": name != with_acls}
             access = (await api.get(f"/v1/internal/page/access?dc={name}")).json
-            assert (access["ACLsEnabled"], access["ReadsAll"]["key"]) == (name == with_acls, name != with_acls)
+            assert access["ACLsEnabled"] == (name == with_acls)
+            assert access["ReadsAll"]["key"] == (name != with_acls)
 
 
 async def test_unknown_token_is_refused_by_a_site_without_a_mesh(tmp_path: Path) -> None:
     async with linked(tmp_path, "dc2", mesh_enabled=False) as (_, api):
         reply = await api.get("/v1/snapshot?dc=dc2", **{"X-Consul-Token": UUID})
-        assert (reply.status, reply.text) == (403, "ACL not found")
+        assert reply.status == 403
+        assert reply.text == "ACL not found"
 
 
 async def test_last_known_results_show_their_age(tmp_path: Path) -> None:
@@ -237,7 +239,8 @@ async def test_last_known_results_show_their_age(tmp_path: Path) -> None:
         await cut(sites, api)
         for path in paths:
             reply = await api.get(f"/v1/{path}&dc=dc2")
-            assert (reply.status, reply.headers["X-Consul-KnownLeader"]) == (200, "false"), (path, reply.text)
+            assert reply.status == 200, (path, reply.text)
+            assert reply.headers["X-Consul-KnownLeader"] == "false", (path, reply.text)
             assert 0 < int(reply.headers["X-Consul-LastContact"]) < 1000 * (int(reply.headers["Age"]) + 1), path
         assert (await api.get("/v1/health/service/consul?dc=dc2")).status == 500
         assert (await api.get("/v1/kv/never-read?stale&dc=dc2")).status == 500
@@ -255,7 +258,8 @@ async def test_failed_read_after_a_write_is_not_reported_as_not_done(
         monkeypatch.setattr(type(results), "fetch_with_barrier", unreachable)
         for kind in ("policy", "role"):
             reply = await api.call("PUT", f"/v1/acl/{kind}?dc=dc2", {"Name": "written"}, FAR)
-            assert (reply.status, reply.headers["X-Rostra-Outcome"]) == (500, "unknown"), kind
+            assert reply.status == 500, kind
+            assert reply.headers["X-Rostra-Outcome"] == "unknown", kind
         assert "written" in [row.name for row in tables(sites, "dc2").roles.rows.values()]
 
 
@@ -269,7 +273,8 @@ async def test_reply_of_another_site_cannot_add_a_response_header(
 
         monkeypatch.setattr((await api.agent.in_datacenter("dc2")).servers, "call", malformed)
         reply = await api.put("/v1/txn?dc=dc2", [{"KV": {"Verb": "get-tree", "Key": "a"}}])
-        assert (reply.status, reply.headers["X-Added"]) == (200, None)
+        assert reply.status == 200
+        assert reply.headers["X-Added"] is None
 
 
 async def test_wan_pool_follows_the_link(tmp_path: Path) -> None:

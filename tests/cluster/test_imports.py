@@ -140,7 +140,8 @@ async def test_peer_gets_only_what_is_exported(tmp_path: Path) -> None:
         assert [name for name in names if ask(here, ImportedInstances("dc2", name, True))] == list(names[:3])
         assert [name for name in names if ask(there, ExportedPeers(name))] == list(names[:3])
         [(_, _, [check])] = ask(here, ImportedInstances("dc2", "web")).values()
-        assert (check.id, check.status) == ("web:overall-check", "passing")
+        assert check.id == "web:overall-check"
+        assert check.status == "passing"
         assert not any(
             word in row.data for row in here.node.tables.imported.rows.values() for word in (b"secret", b"dc3")
         )

@@ -177,7 +177,8 @@ async def test_one_change_among_20000_keys_is_less_than_1_kb(tmp_path: Path) -> 
         assert len(reply.body) + len(str(dict(reply.headers))) < 1000
         await manage(api, "DELETE", "kv/app/?recurse")
         await copy.catch_up(api)
-        assert (copy.rows, copy.resets) == ({}, {"start": 1})
+        assert copy.rows == {}
+        assert copy.resets == {"start": 1}
 
 
 async def test_watch_across_a_link_shows_only_readable_names_and_follows_permissions(tmp_path: Path) -> None:
@@ -205,7 +206,8 @@ async def test_watch_across_a_link_shows_only_readable_names_and_follows_permiss
         waiting = await copy.waiting(api, results)
         await change("PUT", f"acl/policy/{policy['ID']}", {"Name": "reader", "Rules": rules("app/b")})
         reply = await waiting
-        assert (reply.json["ResetReason"], reply.json["Deleted"]) == ("permissions", [])
+        assert reply.json["ResetReason"] == "permissions"
+        assert reply.json["Deleted"] == []
         await copy.catch_up(api)
         assert list(copy.rows) == ["app/secret2"]
         waiting = await copy.waiting(api, results)
@@ -226,7 +228,8 @@ async def test_bad_input_timeouts_and_completion(tmp_path: Path) -> None:
             "wait=x",
         ):
             reply = await api.call("GET", f"{ROUTE}a?{query}", None, MANAGER)
-            assert (reply.status, query.partition("=")[0] in reply.text) == (400, True), reply.text
+            assert reply.status == 400, reply.text
+            assert query.partition("=")[0] in reply.text, reply.text
         for key in ("a1", "a2"):
             await manage(api, "PUT", f"kv/{key}", b"1")
         copy = Copy("a", MANAGEMENT_TOKEN)

@@ -90,7 +90,8 @@ async def test_snapshot_is_saved_and_restored_across_a_link(sites):
         await dc2.write(SetKey(f"big/{n}", bytes([n]) * 300_000))
     about, *chunks = [data async for data in dc2.download(SNAPSHOT_SAVE, {"mode": "default"})]
     about = unpack_first(about)
-    assert (about["datacenter"], about["size"]) == ("dc2", sum(map(len, chunks)))
+    assert about["datacenter"] == "dc2"
+    assert about["size"] == sum(map(len, chunks))
     await dc2.write(SetKey("later", b""))
 
     async def body():

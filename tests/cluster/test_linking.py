@@ -114,7 +114,8 @@ async def test_retry_after_a_lost_response_succeeds_but_cannot_change_the_link(t
         token = parse_link_token(await at.token("dc1", "dc2"))
         server = at.server("dc2")
         await server._federation.linking.present(token, LinkRequest(await connections(server).card()))
-        assert (at.states("dc1"), at.states("dc2")) == ({"dc2": "establishing"}, {})
+        assert at.states("dc1") == {"dc2": "establishing"}
+        assert at.states("dc2") == {}
 
         pinned = at.sites.row("dc1", "dc2").ca_pems
         own = await connections(server).card()
@@ -165,7 +166,8 @@ async def test_unusable_tokens_and_requests_get_clear_errors(tmp_path: Path, mon
             with pytest.raises((BadRequest, Conflict), match=r"dc1 refused the link: .*(card|feature level 9)"):
                 async with reach(*token.addresses[0], context, greeter, token.keys) as asked:
                     await asked.request(LinkRequest(bad))
-        assert (at.states("dc1"), at.states("dc2")) == ({"dc2": "pending"}, {})
+        assert at.states("dc1") == {"dc2": "pending"}
+        assert at.states("dc2") == {}
 
 
 async def test_link_tokens_and_join_tokens_do_not_replace_each_other(tmp_path: Path) -> None:
@@ -244,7 +246,8 @@ async def test_site_with_acls_waits_for_an_operator_a_token_or_its_own_request(t
         assert attempt["reason"] == "run `rostra link accept dc3` in dc1"
         before = at.sites.row("dc1", "dc3")
         await at.join("dc3", "dc1", retry=True)
-        assert (at.states("dc1"), at.sites.row("dc1", "dc3")) == ({"dc2": "waiting", "dc3": "waiting"}, before)
+        assert at.states("dc1") == {"dc2": "waiting", "dc3": "waiting"}
+        assert at.sites.row("dc1", "dc3") == before
 
         assert (await at.join("dc2", "dc1", retry=True, token=MANAGEMENT_TOKEN))["outcome"] == "linked"
         assert (await at.join("dc1", "dc3", retry=True))["outcome"] == "linked"
@@ -268,7 +271,8 @@ async def test_removed_link_comes_back_only_if_an_operator_asks(tmp_path: Path) 
             await at.call("dc2", "link.establish", token=token)
         with pytest.raises(NotFound, match="there is no link to dc1"):
             await at.remove("dc2", "dc1")
-        assert (at.states("dc1"), at.states("dc2")) == ({}, {})
+        assert at.states("dc1") == {}
+        assert at.states("dc2") == {}
 
         assert (await at.join("dc2", "dc1"))["outcome"] == "linked"
         await at.sites.connected("dc1", "dc2")
@@ -320,7 +324,8 @@ async def test_cluster_that_is_still_forming_is_not_reported_as_a_refusal(tmp_pa
         greeter = at.server("dc1")._federation.linking._greeter
         monkeypatch.setattr(greeter, "_about", lambda: {"name": "s1", "cluster": "", "datacenter": "dc1"})
         attempt = await at.join("dc2", "dc1", retry=True)
-        assert (attempt["outcome"], attempt["reason"]) == ("not-ready", "dc1 has not formed its cluster yet")
+        assert attempt["outcome"] == "not-ready"
+        assert attempt["reason"] == "dc1 has not formed its cluster yet"
 
 
 async def test_link_keeps_every_address_of_its_token_and_reports_a_dead_forwarder(tmp_path: Path) -> None:
@@ -364,5 +369,6 @@ async def test_site_is_told_if_another_request_waits_under_its_cluster_id(tmp_pa
     async with operating(tmp_path, dc1=SHARED | ACLS, dc2=SHARED) as at:
         await at.sites.introduce("dc1", "dc2", state="waiting", ca_pems=create_link_ca()[:1])
         attempt = await at.join("dc2", "dc1", retry=True)
-        assert (attempt["outcome"], at.states("dc2")) == ("refused", {})
+        assert attempt["outcome"] == "refused"
+        assert at.states("dc2") == {}
         assert "run `rostra link remove dc2` in dc1" in attempt["reason"]

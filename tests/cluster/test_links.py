@@ -66,7 +66,8 @@ async def test_one_reachable_site_is_enough(tmp_path: Path, fast: None) -> None:
         await sites["dc1"].stop((await sites["dc1"].leading()).node.name)
         await sites["dc1"].leading()
         await sites.connected("dc1", "dc2")
-        assert (sites.row("dc1", "dc2").state, sites.row("dc1", "dc2").reason) == (ACTIVE, "")
+        assert sites.row("dc1", "dc2").state == ACTIVE
+        assert sites.row("dc1", "dc2").reason == ""
 
 
 async def test_steady_link_writes_nothing_and_silent_cut_is_noticed(tmp_path: Path, fast: None) -> None:
@@ -80,7 +81,8 @@ async def test_steady_link_writes_nothing_and_silent_cut_is_noticed(tmp_path: Pa
         before = sites.row("dc1", "dc2")
         connections(there).card_keys["note"] = lambda datacenter: f"for {datacenter}"
         await beats_pass(here, "dc2", 12)
-        assert (seen[-1][0], seen[-1][1]["note"]) == ("dc2", "for dc1")
+        assert seen[-1][0] == "dc2"
+        assert seen[-1][1]["note"] == "for dc1"
         assert all(earlier != later for earlier, later in pairwise(seen))  # the trust bundle may change it too
         assert sites.row("dc1", "dc2").modify_index == before.modify_index
         assert before.rtt_us >= 18_000

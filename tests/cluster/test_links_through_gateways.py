@@ -115,7 +115,8 @@ async def test_peering_token_names_only_gateways_if_the_mesh_entry_says_so(tmp_p
 
         assert await ports(is_peer=True) == [server.rpc_port, 443]
         await server.node.own_write(ChangeEntries((entry("mesh", "mesh", Peering={"PeerThroughMeshGateways": True}),)))
-        assert (await ports(is_peer=True), await ports(is_peer=False)) == ([443], [server.rpc_port, 443])
+        assert await ports(is_peer=True) == [443]
+        assert await ports(is_peer=False) == [server.rpc_port, 443]
 
 
 @pytest.mark.parametrize(

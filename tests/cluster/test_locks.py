@@ -40,7 +40,8 @@ async def test_locks_keep_their_holders_and_their_delays_when_the_leader_changes
             await write(CreateSession(session, "s1", ttl_ms=60_000, lock_delay_ms=60_000, node_checks=()))
         taken = [SetKey("held", b"1", acquire="kept"), SetKey("closed", b"1", acquire="lost")]
         errors, rows = await write(transact([*taken, LookAtKey("held", session="kept")]))
-        assert (errors, len(rows)) == ((), 3)
+        assert errors == ()
+        assert len(rows) == 3
 
         before = leader.node.store.index
         renewed = await asyncio.gather(
@@ -56,9 +57,12 @@ async def test_locks_keep_their_holders_and_their_delays_when_the_leader_changes
         assert errors == ((0, 'failed to lock key "closed" due to lock delay'),)
         assert await write(SetKey("held", b"2", acquire="next")) is False
         held = await agent.call("lock.why", {"key": "held"}, timeout_s=60.0)
-        assert (held["session"][0], held["ends_in_ms"] <= 120_000) == ("kept", True)
+        assert held["session"][0] == "kept"
+        assert held["ends_in_ms"] <= 120_000
         closed = await agent.call("lock.why", {"key": "closed"}, timeout_s=60.0)
-        assert (closed["session"], closed["past"][1], closed["closed_ms"] <= 60_000) == (None, "lost", True)
+        assert closed["session"] is None
+        assert closed["past"][1] == "lost"
+        assert closed["closed_ms"] <= 60_000
 
         looks = {"parts": [encode_value(LookAtKey("held"))], "mode": "consistent"}
         answer = await agent.call("txn.read", looks, timeout_s=60.0)

@@ -94,7 +94,8 @@ async def test_fourth_server_gets_no_data_until_admitted(tmp_path: Path) -> None
         fourth = await cluster.add("s4")
         await eventually(lambda: [w["name"] for w in cluster.waiting()] == ["s4"])
         (waiting,) = cluster.waiting()
-        assert (waiting["suffrage"], waiting["problem"]) == ("learner", "")
+        assert waiting["suffrage"] == "learner"
+        assert waiting["problem"] == ""
         assert waiting["key_hash"] == fourth._identity.key_hash
         assert fourth.node.raft is None
         assert not fourth.node.store.tables.secrets.rows
@@ -102,7 +103,9 @@ async def test_fourth_server_gets_no_data_until_admitted(tmp_path: Path) -> None
         assert set(cluster.suffrages()) == {"s1", "s2", "s3"}
 
         added = await cluster.call("raft.add-peer", {"name": "s4"})
-        assert (added["name"], added["id"], added["suffrage"]) == ("s4", fourth._identity.node_id, "learner")
+        assert added["name"] == "s4"
+        assert added["id"] == fourth._identity.node_id
+        assert added["suffrage"] == "learner"
         await votes(cluster, "s1", "s2", "s3", "s4")
         await eventually(lambda: "k" in fourth.node.store.tables.kv.rows)
         await eventually(lambda: cluster.waiting() == [])
@@ -127,7 +130,8 @@ async def test_three_of_four_servers_bootstrap_and_one_waits(tmp_path: Path) -> 
         await eventually(cluster.leader)
         await eventually(cluster.waiting)
         founders = cluster.suffrages()
-        assert (len(founders), set(founders.values())) == (3, {"voter"})
+        assert len(founders) == 3
+        assert set(founders.values()) == {"voter"}
         assert [w["name"] for w in cluster.waiting()] == [n for n in four if n not in founders]
         assert len({c.node.cluster_id for c in cluster.servers.values()} - {""}) == 1
         await prompt(cluster)
@@ -532,7 +536,9 @@ async def test_server_removed_during_row_sync_stays_left(tmp_path: Path, monkeyp
         go_on.set()
         await looked_at(cluster)
         row = (await cluster.leading()).node.store.tables.members.rows[gone]
-        assert (row.voter, row.status, after) == (False, "left", [])
+        assert row.voter is False
+        assert row.status == "left"
+        assert after == []
 
 
 async def test_leader_transfers_leadership_before_removal(tmp_path: Path) -> None:
@@ -684,7 +690,8 @@ async def test_autopilot_health_reports_servers_and_failure_tolerance(tmp_path: 
         await prompt(cluster)
         await eventually(lambda: all(s["healthy"] for s in leader(cluster)._autopilot.health()["servers"]))
         health = await cluster.call("autopilot.health", {}, at=cluster.followers()[0].settings.node_name)
-        assert (health["healthy"], health["failure_tolerance"]) == (True, 1)
+        assert health["healthy"] is True
+        assert health["failure_tolerance"] == 1
         assert [s["leader"] for s in health["servers"]].count(True) == 1
         assert {s["serf_status"] for s in health["servers"]} == {"alive"}
         await cluster.stop(cluster.followers()[0].settings.node_name)

@@ -118,9 +118,11 @@ async def test_current_objects_arrive_and_follow_changes(tmp_path, consul, copy)
         for text in ("sameness-group/g", "admin => api", "k8s (kubernetes)"):
             assert any(line.endswith(text) for line in told["LeftBehind"]), text
         token = await manage(api, "GET", f"acl/token/{ID}")
-        assert (token["Name"], len(token["TemplatedPolicies"])) == ("deploy", 2)
+        assert token["Name"] == "deploy"
+        assert len(token["TemplatedPolicies"]) == 2
         entry = await manage(api, "GET", "config/service-intentions/api")
-        assert (entry["JWT"], [one["Name"] for one in entry["Sources"]]) == (JWT, ["web"])
+        assert entry["JWT"] == JWT
+        assert [one["Name"] for one in entry["Sources"]] == ["web"]
         assert having(await copy(api), "Written") == {}
 
         consul.on("GET", "/v1/acl/binding-rules", [{**RULE, "Selector": "value.name==web"}])

@@ -113,7 +113,8 @@ async def test_routes_address_a_peers_source_apart_from_the_local_one(site: tupl
     assert await sources(api) == [("", "web", "deny")]
 
     bundles = await ask(api, "GET", "agent/connect/ca/site-roots")
-    assert ([one["Roots"] for one in bundles["Sites"]], len(bundles["Anchors"])) == ([[PEER.cert_pem]], 1)
+    assert [one["Roots"] for one in bundles["Sites"]] == [[PEER.cert_pem]]
+    assert len(bundles["Anchors"]) == 1
     assert len((await ask(api, "GET", "agent/connect/ca/roots"))["Roots"]) == 1
 
 

@@ -53,8 +53,12 @@ async def test_peers_with_the_same_datacenter_get_nothing_but_their_own_verbs_an
         await peer(at, "c", "a")
         await at.reaches("a", b="active", c="active", dc2="active")
         row = at.sites.row("b", "a")
-        assert (row.is_peer, row.is_datacenter, row.datacenter, row.primary) == (True, False, "dc1", "")
-        assert (theirs.received_card("a")["shared"], ours.received_card("b")["shared"]) == ("b", "a")
+        assert row.is_peer is True
+        assert row.is_datacenter is False
+        assert row.datacenter == "dc1"
+        assert row.primary == ""
+        assert theirs.received_card("a")["shared"] == "b"
+        assert ours.received_card("b")["shared"] == "a"
         assert "private" not in theirs.received_card("a").keys() | ours.received_card("b").keys()
         assert not at.server("b").node.tables.primary.rows
 
@@ -101,7 +105,8 @@ async def test_a_cluster_has_one_link_and_a_token_one_use(tmp_path: Path) -> Non
         with pytest.raises(Conflict, match="active peering of that name with another cluster"):
             await establish(at, "c", "a", token)
         await establish(at, "b", "a", token)
-        assert (at.sites.row("a", "b").create_index, at.states("a")["b"]) == (created, "active")
+        assert at.sites.row("a", "b").create_index == created
+        assert at.states("a")["b"] == "active"
 
         await at.call("b", "peering.delete", name="a")
         await at.reaches("a", again="pending", b="terminated")
@@ -129,7 +134,8 @@ async def test_peering_write_cannot_admit_a_datacenter(tmp_path: Path) -> None:
         disguised = PeeringToken(parse_link_token(await at.token("a", "dc2")), parsed.peering_id)
         with pytest.raises(BadRequest, match="this is a link token"):
             await establish(at, "b", "a", disguised.encode())
-        assert (at.states("a"), at.states("b")) == ({"b": "pending", "dc2": "pending"}, {})
+        assert at.states("a") == {"b": "pending", "dc2": "pending"}
+        assert at.states("b") == {}
 
         for refused in (generate(at, "off", "a"), establish(at, "off", "a", token)):
             with pytest.raises(BadRequest, match="peering must be enabled"):

@@ -69,10 +69,12 @@ async def test_overrides_apply_while_cut_off_and_are_offered_to_the_primary(tmp_
         assert await manage(dc2, "PUT", "operator/overrides/intention?source=web&destination=*") is True
 
         for reply in (await dc2.call("GET", "/v1/kv/a", None, blocked), await waiting):
-            assert (reply.status, "is blocked in dc2" in reply.text) == (403, True)
+            assert reply.status == 403
+            assert "is blocked in dc2" in reply.text
         assert await manage(dc2, "GET", check) == {"Allowed": False}
         explained = await manage(dc2, "GET", "connect/intentions/explain?source=web&destination=db")
-        assert (explained["Allowed"], explained["Change"]) == (False, "rostra link unblock web '*'")
+        assert explained["Allowed"] is False
+        assert explained["Change"] == "rostra link unblock web '*'"
 
         sites.heal("dc1", "dc2")
         assert await eventually(lambda: manage(dc1, "GET", "operator/overrides/offered")) == [
@@ -184,7 +186,8 @@ async def test_primary_takes_writes_again_if_a_handover_is_abandoned(
         assert await hand_over(Caller(MANAGEMENT_TOKEN)) is False
 
         await manage(dc1, "PUT", "acl/policy", {"Name": "held"})
-        assert (primary_of(sites, "dc1"), primary.node.tables.handover.rows) == (("dc1", 1), {})
+        assert primary_of(sites, "dc1") == ("dc1", 1)
+        assert primary.node.tables.handover.rows == {}
 
 
 async def test_forced_promotion_warns_and_the_previous_primary_follows_after_a_conflict(tmp_path: Path) -> None:
@@ -201,7 +204,8 @@ async def test_forced_promotion_warns_and_the_previous_primary_follows_after_a_c
             assert "needs a global token" in (await dc2.call("POST", f"/v1/{PROMOTE}", {"Force": True}, local)).text
             assert (await dc2.call("POST", f"/v1/{PROMOTE}", {"Force": True})).status == 403
             refused = await manage(dc2, "POST", PROMOTE)
-            assert (refused["Done"], primary_of(sites, "dc2")) == (False, ("dc1", 1))
+            assert refused["Done"] is False
+            assert primary_of(sites, "dc2") == ("dc1", 1)
             cannot, age, newer = refused["Warnings"]
             assert "dc1 cannot hand over" in cannot
             assert "s old" in age
@@ -222,10 +226,13 @@ async def test_forced_promotion_warns_and_the_previous_primary_follows_after_a_c
         await eventually(lambda: sites.row("dc3", "dc2").epoch == 2)  # dc3 has received dc2's new card
         async with sites.api("dc3") as dc3:
             back = await dc3.call("POST", f"/v1/{FOLLOW}", {"Datacenter": "dc1", "Force": True}, MANAGER)
-            assert (back.status, "dc2 has succeeded dc1" in back.text) == (409, True)
+            assert back.status == 409
+            assert "dc2 has succeeded dc1" in back.text
 
         shown = await manage(dc1, "POST", FOLLOW, {"Datacenter": "dc2"})
-        assert (shown["Done"], shown["Lost"], primary_of(sites, "dc1")) == (False, ["policy late"], ("dc1", 1))
+        assert shown["Done"] is False
+        assert shown["Lost"] == ["policy late"]
+        assert primary_of(sites, "dc1") == ("dc1", 1)
         assert (await manage(dc1, "POST", FOLLOW, {"Datacenter": "dc2", "Force": True}))["Done"] is True
         await sites.converged("dc1", "dc2")
         await asyncio.gather(in_state(sites, "dc1", "dc2", ACTIVE), in_state(sites, "dc1", "dc3", ACTIVE))
@@ -281,7 +288,8 @@ async def test_independent_sites_do_not_conflict_and_one_can_follow_the_other(tm
             assert (await dc2.call("POST", f"/v1/{FOLLOW}", {"Datacenter": name}, MANAGER)).status == status
 
         shown = await manage(dc2, "POST", FOLLOW, {"Datacenter": "dc1"})
-        assert (shown["Done"], "policy own" in shown["Lost"]) == (False, True)
+        assert shown["Done"] is False
+        assert "policy own" in shown["Lost"]
         assert not sites["dc2"].leader().node.tables.primary.rows
 
         await manage(dc2, "POST", FOLLOW, {"Datacenter": "dc1", "Force": True})

@@ -317,7 +317,8 @@ async def test_partitioned_follower_does_not_disrupt_on_return(cluster: Cluster)
     await eventually(lambda: away.raft.leader_id is None)  # type: ignore[union-attr]
     cluster.network.heal()
     assert len(await cluster.agree()) == 200
-    assert (leader.raft.is_leader, leader.raft.term) == (True, term)
+    assert leader.raft.is_leader is True
+    assert leader.raft.term == term
 
 
 async def test_deposed_leader_with_conflicting_tail_catches_up_with_200_kb(cluster: Cluster) -> None:
@@ -413,7 +414,8 @@ async def test_under_load_heartbeats_are_in_time_to_keep_the_leader(cluster: Clu
             await propose(leader.raft, bytes(200))  # type: ignore[union-attr]
 
     await asyncio.gather(*(caller() for _ in range(64)))
-    assert (leader.raft.is_leader, leader.raft.term) == (True, term)
+    assert leader.raft.is_leader is True
+    assert leader.raft.term == term
 
 
 # -- members --------------------------------------------------------------------------------------------------------
@@ -456,7 +458,8 @@ async def test_removed_server_is_ignored_and_does_not_disrupt(cluster: Cluster) 
     await cluster.write(b"without it")
     assert not raft_of(leader)._links.links.get(victim.node)
     await asyncio.sleep(2 * TIMING.election_max_s)  # time enough for it to campaign
-    assert (raft_of(leader).is_leader, raft_of(leader).term) == (True, term)
+    assert raft_of(leader).is_leader is True
+    assert raft_of(leader).term == term
     assert b"without it" not in victim.applied
     await victim.stop()
     del cluster.servers[victim.node]

@@ -64,7 +64,8 @@ async def test_misses_that_arrive_together_take_one_round_trip(world, mode):
     asked = [GetKey(f"k{n}") for n in range(READS_MAX)] * 2
     entries = await asyncio.gather(*(world.results.fetch(q, mode=mode, token=MANAGEMENT_TOKEN) for q in asked))
     assert [entry.rows[q.key][1] for q, entry in zip(asked, entries)] == [q.key[1:].encode() for q in asked]
-    assert (world.server.node.counts["barriers"] - barriers, world.reads - reads) == (1, READS_MAX)
+    assert world.server.node.counts["barriers"] - barriers == 1
+    assert world.reads - reads == READS_MAX
 
 
 async def test_reads_beyond_the_servers_time_slice_are_sent_again_in_order(world, monkeypatch):
@@ -95,7 +96,10 @@ async def test_each_read_of_a_batch_has_its_own_outcome(world):
         world.get("small", "t" * 300),
         return_exceptions=True,
     )
-    assert (small.keys, len(many.keys), large.keys, long_key.keys) == (["small"], ROWS_MAX + 1, ["large"], ["k" * 4000])
+    assert small.keys == ["small"]
+    assert len(many.keys) == ROWS_MAX + 1
+    assert large.keys == ["large"]
+    assert long_key.keys == ["k" * 4000]
     assert [type(error) for error in (denied, unknown, too_long, malformed)] == [Denied, Denied, TooLarge, BadRequest]
     assert "key:read" in denied.message
     assert unknown.message == "ACL not found"
@@ -132,7 +136,8 @@ async def test_a_failed_round_trip_fails_the_reads_that_were_queued_before_it(wo
 
     monkeypatch.setattr(world.link, "fetch", unreachable)
     errors = await asyncio.gather(*(world.get(f"k{n}") for n in range(3 * READS_MAX)), return_exceptions=True)
-    assert ({type(error) for error in errors}, rounds) == ({NoLeader}, [READS_MAX])
+    assert {type(error) for error in errors} == {NoLeader}
+    assert rounds == [READS_MAX]
 
 
 async def test_a_token_uses_the_results_of_others_once_its_rules_are_known(world):
@@ -220,7 +225,9 @@ async def test_every_token_gets_what_the_server_would_send_it(world):
         if isinstance(direct, str):
             assert cached == direct, (step, query)
         else:
-            assert (cached.rows, cached.hides, cached.index) == (dict(direct.rows), direct.hides, direct.index), query
+            assert cached.rows == dict(direct.rows), query
+            assert cached.hides == direct.hides, query
+            assert cached.index == direct.index, query
             shared += cached.reader != world.results._token_key(token)
     assert shared > 300
 

@@ -248,7 +248,8 @@ async def test_no_route_leaks_data_to_denied_caller(tmp_path: Path) -> None:
         owns = await api.get(f"/v1/kv/{MARK}/key?raw&token=owner")
         assert owns.body == MARK.encode()
         again = await api.get(f"/v1/kv/{MARK}/key?raw")  # what the owner read is not stored for it
-        assert (again.status, MARK in again.text.replace(f"{MARK}/key", "")) == (403, False)
+        assert again.status == 403
+        assert MARK not in again.text.replace(f"{MARK}/key", "")
         blocked = await api.get(f"/v1/health/service/{MARK}-web?index=1&wait=10ms")
         assert blocked.body == b"[]"
 

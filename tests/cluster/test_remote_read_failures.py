@@ -126,7 +126,8 @@ async def test_blocking_query_never_returns_older_rows_from_a_lagging_watch(tmp_
         await both.register("b")
         new = (await get(port, path))[1]["X-Consul-Index"]
         _, headers, body = await get(port, f"{path}&index={new}&wait=100ms")
-        assert (headers["X-Consul-Index"], len(json.loads(body))) == (new, 2)
+        assert headers["X-Consul-Index"] == new
+        assert len(json.loads(body)) == 2
 
 
 async def test_first_cached_request_gets_the_last_known_result(tmp_path: Path) -> None:

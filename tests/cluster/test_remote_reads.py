@@ -138,7 +138,8 @@ async def test_reads_are_conditional_and_show_every_acknowledged_write(tmp_path:
         for mode in ("default", "consistent", "stale"):
             await both.write(SetKey("k", mode.encode()))
             entry, barrier = await results.fetch_with_barrier(GetKey("k"), mode=mode)
-            assert (entry.rows["k"][1], barrier.age_s) == (mode.encode(), None)
+            assert entry.rows["k"][1] == mode.encode()
+            assert barrier.age_s is None
             assert entry.index == both.far.node.tables.kv.rows["k"].modify_index
             assert await results.fetch(GetKey("k"), mode=mode) is entry
             assert not entry.valid  # the HTTP fast path must not reuse it
@@ -194,7 +195,9 @@ async def test_blocking_queries_of_a_site_share_one_watch_and_cause_no_reads(tmp
         assert instances == 2
         assert await poll(index, "30s") == {(newer, 2)}  # their index is outdated
         assert await poll(newer, "50ms") == {(newer, 2)}  # they time out
-        assert (counts["reads"], counts["watches_opened"], both.watches()) == (reads, opened + 1, 1)
+        assert counts["reads"] == reads
+        assert counts["watches_opened"] == opened + 1
+        assert both.watches() == 1
 
         # The watch moves when the server that holds it stops.
         holder = min(servers, key=lambda one: one.node.node_id).settings.node_name
@@ -220,13 +223,16 @@ async def test_unreachable_site_is_served_from_the_last_known_state_of_any_serve
             with pytest.raises(NoLeader, match="no server currently reachable"):
                 await results.fetch(WEB, mode=mode)
         entry, barrier = await elsewhere.fetch_with_barrier(GetKey("k"), mode="stale")
-        assert (entry.rows["k"][1], barrier.known_leader) == (b"v", False)
+        assert entry.rows["k"][1] == b"v"
+        assert barrier.known_leader is False
         assert barrier.age_s
         late = await ready(await both.agent("s3"))
-        assert (late.rows, late.is_current) == (live.rows, False)
+        assert late.rows == live.rows
+        assert late.is_current is False
         assert late.age_s > 0
         status, _, body = await get(await both.http("s2"), "health/service/web?dc=dc2&cached")
-        assert (status, len(json.loads(body))) == (200, 300)
+        assert status == 200
+        assert len(json.loads(body)) == 300
 
         never_read = ServiceInstances("db")
         with pytest.raises(NoLeader):
@@ -238,7 +244,8 @@ async def test_unreachable_site_is_served_from_the_last_known_state_of_any_serve
         await both.heal()
         await eventually(lambda: all(one.is_current and len(one.rows) == 299 for one in (live, late)))
         await eventually(lambda: results.live(never_read).is_current)
-        assert (live.age_s, live.epoch) == (0, 0)
+        assert live.age_s == 0
+        assert live.epoch == 0
 
 
 async def test_watch_resumes_with_the_differences(tmp_path: Path) -> None:
@@ -250,7 +257,8 @@ async def test_watch_resumes_with_the_differences(tmp_path: Path) -> None:
         await both.register("new")
         await both.heal()
         await eventually(lambda: len(live.rows) == 301)
-        assert (counts["watch_full_answers"], counts["watch_resumes"]) == (1, 1)
+        assert counts["watch_full_answers"] == 1
+        assert counts["watch_resumes"] == 1
         assert counts["watch_bytes_resumed"] < counts["watch_bytes_full"] / 50
         assert live.changed_keys in ([("n", "new")], [])
 
@@ -268,7 +276,9 @@ async def test_index_that_goes_back_starts_a_new_epoch(tmp_path: Path) -> None:
         both.far._federation.inbound.verbs["watch"] = recovered
         both.far.node.watches.end_streams()
         await eventually(lambda: live.index == 2)
-        assert (live.rows, live.epoch, live.is_current) == ({}, 1, True)
+        assert live.rows == {}
+        assert live.epoch == 1
+        assert live.is_current is True
 
 
 async def test_discovery_results_survive_a_restart_until_the_link_is_removed(tmp_path: Path) -> None:
@@ -308,7 +318,8 @@ async def test_results_follow_the_permissions_of_both_sites(tmp_path: Path) -> N
         await both.register("a")
         results = await both.agent()
         hidden = await results.fetch(WEB)
-        assert (hidden.rows, hidden.hides) == ({}, True)
+        assert hidden.rows == {}
+        assert hidden.hides is True
         with pytest.raises(Denied, match="ACL not found"):
             await results.fetch(WEB, token="unknown")
         live = await ready(results, token=secret)
@@ -317,7 +328,8 @@ async def test_results_follow_the_permissions_of_both_sites(tmp_path: Path) -> N
         await both.write(SetPolicy(policy, {"name": "read", "rules": ""}, exists=True))
         assert not (await results.fetch(WEB, token=secret)).rows  # although the result's index is the same
         await eventually(lambda: not live.rows)
-        assert (live.epoch, live.hides) == (1, True)
+        assert live.epoch == 1
+        assert live.hides is True
         await both.write(SetPolicy(policy, {"name": "read", "rules": RULES}, exists=True))
         await eventually(lambda: live.rows)
 

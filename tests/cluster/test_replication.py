@@ -83,9 +83,12 @@ async def test_follower_uses_and_changes_what_the_primary_owns(tmp_path: Path) -
         assert await manage(dc2, "GET", "connect/intentions") == []
 
         reply = await dc2.call("DELETE", f"/v1/acl/token/{token['AccessorID']}", None, MANAGER)
-        assert (reply.status, await may_write(dc2, token["SecretID"])) == (200, False)
+        assert reply.status == 200
+        assert await may_write(dc2, token["SecretID"]) is False
         shown = (await dc2.call("GET", "/v1/acl/replication")).json
-        assert (shown["Running"], shown["SourceDatacenter"], shown["LagSeconds"]) == (True, "dc1", 0)
+        assert shown["Running"] is True
+        assert shown["SourceDatacenter"] == "dc1"
+        assert shown["LagSeconds"] == 0
         assert shown["ReplicatedTokenIndex"] >= token["ModifyIndex"]
         assert shown["Problem"] == ""
 
@@ -137,7 +140,8 @@ async def test_follower_that_is_cut_off_keeps_working_and_catches_up(
             wanted = ServiceToken(str(uuid.uuid4()), "web", "web", ("web",))
             secrets = [await wanted.create(dc2.agent.servers, Caller(MANAGEMENT_TOKEN)) for _ in range(2)]
             replies = [await dc2.call("GET", "/v1/acl/token/self", None, {"X-Consul-Token": one}) for one in secrets]
-            assert (replies[0].status, replies[1].json["Local"]) == (403, True)
+            assert replies[0].status == 403
+            assert replies[1].json["Local"] is True
 
             received: list[object] = []
             validated = receiver.validated

@@ -69,7 +69,8 @@ async def test_the_leader_renews_an_intermediate_in_time(tmp_path: Path, monkeyp
         monkeypatch.setattr("rostra.server.ca.rotation.RENEWAL_SHARE", 1.0)
         await eventually(lambda: authority_of(node.tables).active.intermediates_pem != before.intermediates_pem)
         second = await leaf(cluster, "s1")
-        assert (second["root_id"], before.intermediates_pem[0] in second["cert_pem"]) == (first["root_id"], False)
+        assert second["root_id"] == first["root_id"]
+        assert before.intermediates_pem[0] not in second["cert_pem"]
 
 
 async def test_signing_requests_are_queued_and_excess_is_refused(tmp_path: Path) -> None:

@@ -96,11 +96,13 @@ async def test_only_the_leaders_own_agent_gets_default_barriers_from_memory(tmp_
             assert own.barrier_now("consistent") is None
 
         async with sharing(beside_follower, "stale") as barrier:
-            assert (barrier.index, barrier.known_leader) == (follower.node.store.index, True)
+            assert barrier.index == follower.node.store.index
+            assert barrier.known_leader is True
             assert beside_follower.barrier_now("default") is None
 
         await eventually(lambda: remote.barrier("default"))
-        assert (remote.barrier_now("default"), remote.barrier_now("stale")) == (None, None)
+        assert remote.barrier_now("default") is None
+        assert remote.barrier_now("stale") is None
         assert "barrier_record" not in remote.server_hello
 
 
@@ -129,7 +131,8 @@ async def test_a_write_needs_a_barrier_that_reports_it(tmp_path: Path) -> None:
         await writer.write(SetKey("k", b""))
 
         await eventually(lambda: grants_default(server))
-        assert (reader.barrier_now("default"), reader.barrier_now("stale")) == (None, None)
+        assert reader.barrier_now("default") is None
+        assert reader.barrier_now("stale") is None
         assert (await shared(reader)).index > earlier.index
 
 
@@ -224,7 +227,8 @@ async def test_the_record_of_a_paused_or_killed_process_expires(tmp_path: Path) 
 
         async with sharing(link):
             with clock_at(boottime_ns() + publishing._RECORD_NS):  # the server has not run since
-                assert (link.barrier_now("default"), link.barrier_now("stale")) == (None, None)
+                assert link.barrier_now("default") is None
+                assert link.barrier_now("stale") is None
 
 
 async def test_a_restarted_server_waits_until_the_previous_record_has_expired(
@@ -250,7 +254,8 @@ async def test_the_agent_follows_a_restarted_server(tmp_path: Path) -> None:
         await shared(link)
 
         await cluster.stop("s1")
-        assert (link.barrier_now("default"), link.barrier_now("stale")) == (None, None)
+        assert link.barrier_now("default") is None
+        assert link.barrier_now("stale") is None
         assert not list(tmp_path.rglob(SOCKET_NAME))
         await cluster.start("s1")
         server = await cluster.leading()
@@ -286,7 +291,8 @@ async def test_the_record_names_the_first_expiry_of_a_token(tmp_path: Path, monk
         async with sharing(link):
             with monkeypatch.context() as patch:
                 patch.setattr(time, "time", lambda: (expiry_ms + 0.5) / 1000)
-                assert (link.barrier_now("default"), link.barrier_now("stale")) == (None, None)
+                assert link.barrier_now("default") is None
+                assert link.barrier_now("stale") is None
 
 
 async def test_the_record_is_renewed_between_slow_heartbeats(tmp_path: Path) -> None:

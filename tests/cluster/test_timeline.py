@@ -150,7 +150,9 @@ async def test_token_sees_only_what_it_may_read_also_across_a_link(tmp_path: Pat
             own = await manage(near, "GET", "acl/token/self")
             newest = await manage(far, "GET", "rostra/timeline?dc=dc1&kind=key&limit=1&since=1d")
             (entry,) = newest["Entries"]
-            assert (entry["Name"], entry["TokenDescription"], newest["More"]) == ("hidden/", own["Description"], True)
+            assert entry["Name"] == "hidden/"
+            assert entry["TokenDescription"] == own["Description"]
+            assert newest["More"] is True
             assert entry in await read(f"timeline?since={entry['Time']}&until={entry['Time'][:19]}Z", MANAGEMENT_TOKEN)
             assert await read("timeline?until=1h") == []
 

@@ -90,7 +90,8 @@ async def test_hashed_token_is_sealed_by_an_update_with_its_own_secret(tmp_path)
         server._token_secrets._wants_sealed = True  # as after a restart with the other setting
         await eventually(lambda: server.node.tables.token_keys.rows)
         reply = await api.call("GET", f"/v1/{path}", None, {"X-Consul-Token": MANAGEMENT_TOKEN})
-        assert (reply.json["SecretID"], "own SecretID" in reply.headers["X-Rostra-Warning"]) == ("<hidden>", True)
+        assert reply.json["SecretID"] == "<hidden>"
+        assert "own SecretID" in reply.headers["X-Rostra-Warning"]
         await server.node.own_write(SetToken(made["AccessorID"], {}, exists=True, secret=str(uuid4())))
         assert (await manage(api, "GET", path))["SecretID"] == "<hidden>"
         await manage(api, "PUT", path, made)
@@ -106,7 +107,8 @@ async def test_nothing_changes_while_servers_disagree(tmp_path):
         first._wants_sealed = second._wants_sealed = False
         await first.settle()
         later, later_secret = await new_token(cluster)
-        assert (await shown(cluster, accessor), await shown(cluster, later)) == (secret, later_secret)
+        assert await shown(cluster, accessor) == secret
+        assert await shown(cluster, later) == later_secret
 
         third._wants_sealed = False
         await eventually(lambda: not any(server.node.tables.token_secrets.rows for server in cluster.servers.values()))
@@ -124,7 +126,8 @@ async def test_new_secrets_are_sealed_after_the_key_is_lost(tmp_path):
         shutil.rmtree(tmp_path / "s1" / DIRECTORY)
         await restart(cluster, "s1")
         later, later_secret = await new_token(cluster)
-        assert (await shown(cluster, accessor), await shown(cluster, later)) == (None, later_secret)
+        assert await shown(cluster, accessor) is None
+        assert await shown(cluster, later) == later_secret
 
 
 @pytest.mark.parametrize("has_same_encrypt", [True, False])

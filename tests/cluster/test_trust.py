@@ -140,7 +140,9 @@ async def test_a_client_gets_a_certificate_keeps_it_and_needs_no_secret_any_more
             assert again.identity.cert_path.read_text() == pem
             await eventually(lambda: again.session.connected)
             await again.certificate.renew()
-            assert (again.identity.version, version) == (1, 2)  # nothing new was installed
+            # nothing new was installed
+            assert again.identity.version == 1
+            assert version == 2
         async with Client(cluster, "c1", secrets=[]) as bare:
             await eventually(lambda: bare.session.connected)
             assert await bare.session.write(SetKey("k", b"v"))
@@ -475,7 +477,8 @@ async def test_admission_check_reports_result_and_writes_nothing(tmp_path: Path)
     async with Cluster(tmp_path, size=1) as cluster:
         server = await cluster.leading()
         answer = await knock(server, enrolled(cluster, "c1"))
-        assert (answer["name"], answer["refusal"]) == ("s1", "")
+        assert answer["name"] == "s1"
+        assert answer["refusal"] == ""
         assert abs(answer["at_ms"] / 1000 - time.time()) < 60
         assert "belongs to another node key" in (await knock(server, enrolled(cluster, "s1", "thief")))["refusal"]
         assert set(server.node.store.tables.members.rows) == {"s1"}
@@ -676,7 +679,8 @@ async def test_a_server_that_has_stopped_writes_no_certificate_any_more(
         certifying.cancel()
         asyncio.get_running_loop().call_later(0.05, may_end.set)
         await asyncio.wait([certifying])
-        assert (certifying.cancelled(), written) == (True, [True])
+        assert certifying.cancelled()
+        assert written == [True]
 
 
 async def test_repeated_refusals_leak_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

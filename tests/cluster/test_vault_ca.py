@@ -77,9 +77,11 @@ async def test_mount_with_an_intermediate_signs_and_cross_signs(mesh, vault):
         await mesh.use_with_token(mount_with_intermediate(vault, knows_root=False)[0])
     path, root = mount_with_intermediate(vault)
     assert await mesh.use_with_token(path) == ""
-    assert (mesh.ca.active.cert_pem, await mesh.signs_under(root)) == (root, True)
+    assert mesh.ca.active.cert_pem == root
+    assert await mesh.signs_under(root) is True
     assert await mesh.change("ca.configure", config={"Provider": "consul"}) == ""
-    assert (mesh.ca.active.cert_pem != root, await mesh.signs_under(root)) == (True, True)
+    assert mesh.ca.active.cert_pem != root
+    assert await mesh.signs_under(root) is True
 
 
 async def test_new_root_in_the_same_mount_is_cross_signed_by_the_previous_issuer(mesh, vault):
@@ -87,7 +89,8 @@ async def test_new_root_in_the_same_mount_is_cross_signed_by_the_previous_issuer
     await mesh.use_with_token(path)
     new = vault.new_root(path)
     assert await mesh.change("ca.rotate", step="begin") == ""
-    assert (mesh.ca.active.cert_pem, await mesh.signs_under(old)) == (new, True)
+    assert mesh.ca.active.cert_pem == new
+    assert await mesh.signs_under(old) is True
 
 
 async def test_rotation_warns_if_there_is_no_cross_signature(mesh, vault):
@@ -109,7 +112,8 @@ async def test_missing_mount_and_root_are_created(mesh, vault):
         assert await mesh.use(path, Token=vault.token(vault.policy(rules)), RootCertTTL="20000h") == ""
         root = mesh.ca.active
         assert root.cert_pem.strip() == vault.call("GET", f"{path}/ca/pem").strip()
-        assert (root.key_type, (root.not_after_ms - root.not_before_ms) // 3_600_000) == ("ec", 20000)
+        assert root.key_type == "ec"
+        assert (root.not_after_ms - root.not_before_ms) // 3_600_000 == 20000
     await mesh.change("ca.rotate", step="begin")
     assert mesh.ca.active.id == root.id
 
@@ -152,7 +156,8 @@ async def test_approle_credentials_are_sealed_hidden_and_kept(mesh, vault, tmp_p
         await mesh.use(path, AuthMethod={**method, "Params": {**params, "secret_id": "wrong"}})
     tokens = vault.call("GET", "auth/token/accessors?list=true")["data"]["keys"]
     await mesh.use(path, AuthMethod={**method, "Params": params})
-    assert (mesh.ca.config["Config"]["AuthMethod"], mesh.ca.active.cert_pem) == (method, root)
+    assert mesh.ca.config["Config"]["AuthMethod"] == method
+    assert mesh.ca.active.cert_pem == root
     assert vault.call("GET", "auth/token/accessors?list=true")["data"]["keys"] == tokens
 
     session = mesh.cluster.session(mesh.cluster.servers["s1"])

@@ -46,7 +46,8 @@ async def test_credential_files_need_acl_write_and_respect_token_dirs(tmp_path, 
             await manage(api, "PUT", "acl/policy", {"Name": f"p{n}", "Rules": rules})
             token = (await manage(api, "PUT", "acl/token", {"Policies": [{"Name": f"p{n}"}]}))["SecretID"]
             reply = await api.call("PUT", "/v1/connect/ca/configuration", body, {"X-Consul-Token": token})
-            assert (reply.status, text in reply.text) == (status, True), reply.text
+            assert reply.status == status, reply.text
+            assert text in reply.text, reply.text
 
 
 async def test_token_renewal_is_started_with_token_dirs(tmp_path, monkeypatch):

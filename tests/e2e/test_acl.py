@@ -77,7 +77,8 @@ def test_revoked_permission_ends_blocking_queries_and_invalidates_cached_respons
     wait.start()
     assert ask(closed, "s3", "DELETE", f"/v1/acl/policy/{policy}").status == 200
     refused = ask(closed, at, "GET", "/v1/kv/a", token=token)
-    assert (refused.status, "lacks permission 'key:read'" in refused.body.decode()) == (403, True)
+    assert refused.status == 403
+    assert "lacks permission 'key:read'" in refused.body.decode()
     assert ask(closed, at, "GET", "/v1/agent/self", token=token).status == 403
     wait.join(20)
     assert [answer.status for answer in parked] == [403]

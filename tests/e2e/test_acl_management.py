@@ -139,17 +139,23 @@ def test_role_update_adds_and_narrows_an_identity_of_the_same_name(acl):
     acl(f"role create -name=team -description=d {LINKS}")
     role = acl("role update -name=team -policy-name=two -service-identity=web:dc2 -node-identity=n1:dc1")
     assert links(role) == BEFORE - {"web"} | {"policy two", "web:dc2"}
-    assert (len(role["NodeIdentities"]), role["Description"]) == (1, "d")
+    assert len(role["NodeIdentities"]) == 1
+    assert role["Description"] == "d"
     role = acl("role update -name=team -no-merge -policy-name=two")
-    assert (links(role), role["Description"]) == ({"policy two"}, "")
+    assert links(role) == {"policy two"}
+    assert role["Description"] == ""
 
 
 def test_policy_update_keeps_other_fields_unless_told_not_to_merge(acl):
     acl('policy create -name=kept -description=d -rules=acl="read" -valid-datacenter=dc1')
     policy = acl("policy update -name=kept -valid-datacenter=dc2")
-    assert (policy["Description"], policy["Rules"], policy["Datacenters"]) == ("d", 'acl="read"', ["dc2"])
+    assert policy["Description"] == "d"
+    assert policy["Rules"] == 'acl="read"'
+    assert policy["Datacenters"] == ["dc2"]
     policy = acl("policy update -name=kept -no-merge")
-    assert (policy["Description"], policy["Rules"], policy.get("Datacenters")) == ("", "", None)
+    assert policy["Description"] == ""
+    assert policy["Rules"] == ""
+    assert policy.get("Datacenters") is None
 
 
 def test_each_variable_goes_to_the_next_template_that_takes_a_name(acl):
@@ -298,7 +304,9 @@ def test_match_omits_the_intentions_that_the_token_may_not_read(api):
         assert api("PUT", f"connect/intentions/exact?source=a&destination={name}", {"Action": "deny"})[0] == 200
     secret = api.put("token", Policies=[api.policy('service "shown" { policy = "read" }')])["SecretID"]
     status, found = api("GET", "connect/intentions/match?by=destination&name=shown&name=hidden", token=secret)
-    assert (status, len(found["shown"]), found["hidden"]) == (200, 1, None)
+    assert status == 200
+    assert len(found["shown"]) == 1
+    assert found["hidden"] is None
 
 
 # -- lockouts ----------------------------------------------------------------------------------------------------------
@@ -340,7 +348,8 @@ def test_no_write_takes_acl_write_from_the_last_token_that_has_it(processes):
         ("DELETE", f"auth-method/{method}", None),
     ):
         status, message = api(verb, f"acl/{path}", body)
-        assert (status, LOCKOUT in message) == (500, True), (verb, path, message)
+        assert status == 500, (verb, path, message)
+        assert LOCKOUT in message, (verb, path, message)
     assert api("DELETE", f"acl/policy/{other['ID']}") == (200, True)
 
 

@@ -36,7 +36,8 @@ def test_audit_log_records_the_token_of_each_write_and_export_verifies(founded: 
     assert done.status == 0, done.err
     entry = json.loads(done.out)
     assert entry["Actor"] == f"{own} at s1"
-    assert (entry["Kind"], entry["On"]) == ("kv.set", ["key=config/db"])
+    assert entry["Kind"] == "kv.set"
+    assert entry["On"] == ["key=config/db"]
     everything = server.rostra("audit", "search", "-format=json", token=token).out
     assert "acl.bootstrap" in everything
     for secret in ("s3cret-value", token):
@@ -48,7 +49,8 @@ def test_audit_log_records_the_token_of_each_write_and_export_verifies(founded: 
     tls = server.directory / "data" / "tls"
     assert "-signer" in server.rostra("audit", "verify", str(export)).err
     done = server.rostra("audit", "verify", f"-signer={tls}/node.pem", str(export))
-    assert (done.status, done.err) == (0, "")
+    assert done.status == 0
+    assert done.err == ""
     for other, problem in (("anchors.pem", "signed with another key"), ("node.key", "not a PEM certificate")):
         done = server.rostra("audit", "verify", f"-signer={tls}/{other}", str(export))
         assert done.status == 1

@@ -234,7 +234,8 @@ def test_a_wrong_body_is_refused_with_the_reason_first(
 )
 def test_a_wrong_query_is_refused_with_the_reason_first(agent: Agent, query: str, reason: str) -> None:
     answer = agent.api.get(f"/v1/kv/a?{query}")
-    assert (answer.status, answer.text) == (400, reason)
+    assert answer.status == 400
+    assert answer.text == reason
 
 
 @pytest.mark.parametrize("path", ["/v1/kv/big", "/v1/agent/service/register", "/v1/session/create"])
@@ -262,7 +263,8 @@ def test_largest_value_is_accepted(agent: Agent) -> None:
 )
 def test_a_wrong_method_is_405_with_allow(agent: Agent, method: str, path: str, allow: str) -> None:
     answer = agent.api.request(method, path)
-    assert (answer.status, answer.headers["Allow"]) == (405, allow)
+    assert answer.status == 405
+    assert answer.headers["Allow"] == allow
     assert answer.text == f"method {method} not allowed"
 
 

@@ -31,12 +31,14 @@ def test_reload_applies_changed_files(processes: Processes, tmp_path: Path) -> N
     eventually("DNS is told after that", lambda: answer().split()[1:4] == ["7", "IN", "SRV"])
     file.write_text('service { name = "three" } datacenter = "dc2"')
     done = agent.rostra("reload")
-    assert (done.status, done.out) == (0, "Configuration reload triggered\n")
+    assert done.status == 0
+    assert done.out == "Configuration reload triggered\n"
     assert done.err == "datacenter (needs a restart) was ignored\n"
     eventually("the catalog has it", lambda: agent.api.passing("three") == ["three"])
     file.write_text('service { name = "four" ')
     refused = agent.rostra("reload")
-    assert (refused.status, f"{file}:1:25: expected '}}'" in refused.err) == (1, True), refused.err
+    assert refused.status == 1, refused.err
+    assert f"{file}:1:25: expected '}}'" in refused.err, refused.err
     agent.process.send(signal.SIGHUP)
     eventually("the fault is in the log", lambda: "nothing was applied" in agent.process.log)
     assert agent.api.passing("three") == ["three"]
@@ -69,7 +71,8 @@ def test_join_connects_an_agent_that_knows_no_server(cluster: Cluster, module_pr
     )
     eventually("its HTTP answers", lambda: alone.api.get("/v1/agent/services").json() == {})
     wrong = alone.rostra("join", f"{server.host}:1")
-    assert (wrong.status, "Failed to join any nodes." in wrong.err) == (1, True)
+    assert wrong.status == 1
+    assert "Failed to join any nodes." in wrong.err
     assert alone.said("join", f"{server.host}:{server.ports.serf}").startswith("Successfully joined cluster")
     eventually("it is a member", lambda: statuses(server)["c2"] == "alive")
     assert alone.said("leave") == "Graceful leave complete\n"

@@ -49,13 +49,15 @@ def test_kv_is_put_read_listed_and_deleted(agent: Agent) -> None:
     assert re.search(r"ModifyIndex\s+\d+", agent.said("kv", "get", "-detailed", "cli/a"))
     index = agent.api.get("/v1/kv/cli/a").json()[0]["ModifyIndex"]
     failed = agent.rostra("kv", "put", "-cas", f"-modify-index={index - 1}", "cli/a", "two")
-    assert (failed.status, failed.err) == (1, "Error! Did not write to cli/a: CAS failed\n")
+    assert failed.status == 1
+    assert failed.err == "Error! Did not write to cli/a: CAS failed\n"
     assert agent.rostra("kv", "put", "-cas", f"-modify-index={index}", "cli/a", "two").status == 0
     exported = agent.said("kv", "export", "cli/")
     assert [row["key"] for row in json.loads(exported)] == ["cli/a", "cli/b"]
     assert agent.said("kv", "delete", "-recurse", "cli/") == "Success! Deleted keys with prefix: cli/\n"
     missing = agent.rostra("kv", "get", "cli/a")
-    assert (missing.status, missing.err) == (1, "Error! No key exists at: cli/a\n")
+    assert missing.status == 1
+    assert missing.err == "Error! No key exists at: cli/a\n"
     agent.said("kv", "import", "-", stdin=exported.encode())
     assert agent.said("kv", "get", "cli/b") == "from stdin\n"
     assert agent.said("kv", "delete", "cli/b") == "Success! Deleted key: cli/b\n"
@@ -74,7 +76,9 @@ def test_services_are_registered_from_flags_and_files(agent: Agent, tmp_path: Pa
     eventually("they are in the catalog", lambda: agent.api.passing("two") == ["two-1"], 5)
     assert re.search(r"^two\s+t$", agent.said("catalog", "services", "-tags"), re.MULTILINE)
     row = agent.api.get("/v1/agent/service/flagged").json()
-    assert (row["Port"], row["Tags"], row["Meta"]) == (81, ["x"], {"a": "b"})
+    assert row["Port"] == 81
+    assert row["Tags"] == ["x"]
+    assert row["Meta"] == {"a": "b"}
     assert agent.said("services", "deregister", "-id=flagged") == "Deregistered service: flagged\n"
     assert "two-1" in agent.said("services", "deregister", str(file))
     eventually("they are gone", lambda: {"one", "two"}.isdisjoint(agent.said("catalog", "services").split()), 5)
@@ -86,7 +90,8 @@ def test_intentions_are_created_checked_listed_and_deleted(agent: Agent) -> None
     assert again.status == 1
     assert again.err.startswith('Error creating intention "cli-web => cli-db (allow)": an intention already exists')
     checked = agent.rostra("intention", "check", "cli-web", "cli-db")
-    assert (checked.status, checked.out) == (1, "Denied\n")
+    assert checked.status == 1
+    assert checked.out == "Denied\n"
     agent.said("intention", "create", "-replace", "-allow", "cli-web", "cli-db")
     assert agent.said("intention", "check", "cli-web", "cli-db") == "Allowed\n"
     assert re.search(r"cli-web\s+allow\s+cli-db", agent.said("intention", "list"))
@@ -124,7 +129,8 @@ def test_monitor_streams_agent_and_server_logs_until_interrupted(agent: Agent, m
     agent.api.done("/v1/agent/service/deregister/followed")
     refused = agent.rostra("monitor", "-log-level=loud")
     said = "Error starting monitor: Unexpected response code: 400 (Bad request: Unknown log level: loud)\n"
-    assert (refused.status, refused.err) == (1, said)
+    assert refused.status == 1
+    assert refused.err == said
 
 
 def test_debug_saves_metrics_and_log_readable_only_by_the_owner(agent: Agent, tmp_path: Path) -> None:
@@ -137,7 +143,8 @@ def test_debug_saves_metrics_and_log_readable_only_by_the_owner(agent: Agent, tm
     assert where.stat().st_mode & 0o777 == 0o700
     assert json.loads(files["self.json"].read_text())["Config"]["NodeName"] == "cli-node"
     again = agent.rostra("debug", f"-output={where}")
-    assert (again.status, "choose another with -output" in again.err) == (1, True)
+    assert again.status == 1
+    assert "choose another with -output" in again.err
     agent.said("kv", "put", "cli/debug", "a value that is saved")
     whole = tmp_path / "whole"
     said = agent.said("debug", "-state", "-seconds=1", f"-output={whole}")

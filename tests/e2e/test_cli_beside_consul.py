@@ -94,7 +94,8 @@ def test_output_and_exit_status_match_consul(consul: str, words: str) -> None:
         moved = set(expected.splitlines()) ^ set(again.stdout.decode().splitlines())
         moved.add("\tgoroutines =")  # it may go up and come back
         expected, found = (_without({line.partition("=")[0] for line in moved}, text) for text in (expected, found))
-    assert (found, ours.returncode) == (expected, theirs.returncode)
+    assert found == expected
+    assert ours.returncode == theirs.returncode
     passes_lines_on = words.startswith(("join", "keyring"))
     assert err.count(b"\n") <= 1 or passes_lines_on or words in ("kv", "kv bogus", "operator", "operator raft")
 

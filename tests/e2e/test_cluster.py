@@ -240,7 +240,8 @@ def test_agent_attaches_to_a_separate_server_unit_and_leaves_it_running(processe
     assert is_alive(server.pid)
     processes.restart(agent)
     eventually("the agent is back", agent.is_registered, 15)
-    assert (agent.api.keys("k"), _term(agent)) == ({"k": "v"}, term)
+    assert agent.api.keys("k") == {"k": "v"}
+    assert _term(agent) == term
     send(agent.process.pid, signal.SIGKILL)
     agent.process.wait(60)
     assert server.popen.poll() is None

@@ -99,7 +99,8 @@ class Scenario:
         server = self.mesh.server
 
         def is_named(reports: Caller) -> bool:
-            assert (reports.request("/denied").status, greeting(reports)) == (503, b"")
+            assert reports.request("/denied").status == 503
+            assert greeting(reports) == b""
             rows = server.api.get(f"/v1/connect/flows?denied&source={reports.source}").json()["Flows"]
             peer = "peer:far/" if reports.site and self.selection.sites == "peered" else ""
             assert [row["DeniedBy"] for row in rows] == [[f"{peer}* => {service}"] for service in SERVICES], rows
@@ -130,7 +131,8 @@ class Scenario:
             has_port = web.site or self.selection.upstreams == "explicit"
             assert passed.status == (0 if has_port else 3), passed.out + passed.err
             failed = reports.agent.rostra("mesh", "check", "reports", "api")
-            assert (failed.status, "intention" in failed.out) == (2, True), failed.out + failed.err
+            assert failed.status == 2, failed.out + failed.err
+            assert "intention" in failed.out, failed.out + failed.err
         for agent in self.mesh.agents.values():
             proxies = agent.api.get("/v1/agent/connect/proxies").json()
             assert [problem for proxy in proxies for problem in proxy["Problems"]] == []
@@ -155,7 +157,8 @@ class Scenario:
                 shift = self.mesh.server.rostra("traffic", "shift", "api", "v2", "100%", *flags)
             finally:
                 is_over.set()
-        assert (shift.status, "denied (reports: " in shift.out) == (0, True), shift.out + shift.err
+        assert shift.status == 0, shift.out + shift.err
+        assert "denied (reports: " in shift.out, shift.out + shift.err
         assert sum(allowed, Counter()).keys() == {200}
         assert sum(denied, Counter()).keys() == {503}
         assert {who(self.allowed[0].request()) for _ in range(20)} == {"v2"}
@@ -182,7 +185,8 @@ class Scenario:
         self.mesh.intend("api", web={"Permissions": rules})
         for web in self.allowed:
             gets(web, 403, "/admin")
-            assert (web.request("/admin/keys").status, web.request().status) == (403, 200)
+            assert web.request("/admin/keys").status == 403
+            assert web.request().status == 200
             row = flow(self.mesh.server, f"denied&source={web.source}&by=route", Route="/admin/keys")
             assert "web => api" in row["DeniedBy"][0]
             assert row["DeniedBy"][0].endswith("Permissions[0]")

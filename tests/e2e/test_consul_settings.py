@@ -74,7 +74,8 @@ def test_server_with_the_usual_files_of_consul(tmp_path, processes):
     other = shown.replace(b"11111111", b"99999999").replace(b'"72h"', b'"48h"')
     assert ask("PUT", "connect/ca/configuration", other, CLUSTER_ID)[0] == 200
     changed = json.loads(ask("GET", "connect/ca/configuration", token=CLUSTER_ID)[1])["Config"]
-    assert (changed["cluster_id"], changed["LeafCertTTL"]) == (CLUSTER_ID, "48h")
+    assert changed["cluster_id"] == CLUSTER_ID
+    assert changed["LeafCertTTL"] == "48h"
 
     settings.write_text(settings.read_text() + 'http_config { block_endpoints = ["/v1/kv"] }')
     eventually("the change is applied", lambda: ask("GET", "kv/a", token=CLUSTER_ID)[0] == 403)

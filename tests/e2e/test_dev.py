@@ -266,10 +266,10 @@ def test_a_join_port_in_use_ends_the_agent(processes: Processes) -> None:
 
 def test_a_pid_file_that_cannot_be_written_is_one_line(processes: Processes) -> None:
     done = processes.rostra("agent", "-dev", "-pid-file=/does/not/exist.pid")
-    assert (done.status, done.err) == (
-        1,
-        "rostra agent: cannot write the pid file /does/not/exist.pid: No such file or directory; "
-        "change it with -pid-file\n",
+    assert done.status == 1
+    assert (
+        done.err == "rostra agent: cannot write the pid file /does/not/exist.pid: No such file or directory; "
+        "change it with -pid-file\n"
     )
 
 

@@ -547,7 +547,8 @@ def test_an_envoy_that_is_needed_and_missing_is_named(processes: Processes) -> N
     def is_named() -> bool:
         findings = json.loads(agent.rostra("doctor", "-format=json").out)["Findings"]
         (envoy,) = (one for one in findings if one["Name"] == "envoy")
-        assert (envoy["Status"], "Envoy is not installed" in envoy["Found"]) == ("fault", True), envoy
+        assert envoy["Status"] == "fault", envoy
+        assert "Envoy is not installed" in envoy["Found"], envoy
         return True
 
     eventually("it is named", is_named, 15)

@@ -49,13 +49,16 @@ def test_http_server_gets_and_returns_the_selected_headers(site):
         write(agent, defaults(authorization(config)), only=True)
         eventually("the user is added", lambda: ask(at, "/a", x_a="1", x_b="2").json()["headers"]["x-user"] == ["ada"])
         path, headers = server.requests[-1]
-        assert (path, headers["x-a"], "x-b" in headers) == ("/check/a", "1", False)
+        assert path == "/check/a"
+        assert headers["x-a"] == "1"
+        assert "x-b" not in headers
         assert headers["x-added"] == "%ENVIRONMENT(PATH)%"
         assert "authorization service: GET /check/" in agent.said("mesh", "check", "api")
         server.verdict = "hang"
         assert "no response from" in agent.rostra("mesh", "check", "api").out
     failed = ask(at)
-    assert (failed.status, failed.headers["x-rostra-reason"]) == (503, "ext_authz_error")
+    assert failed.status == 503
+    assert failed.headers["x-rostra-reason"] == "ext_authz_error"
 
 
 @pytest.mark.parametrize("protocol", ["http", "grpc"])
@@ -68,7 +71,8 @@ def test_server_in_the_mesh_is_called_as_the_service(site, protocol):
         write(agent, intentions(server.name, api="deny"))
         reaches(at, 403)
         checked = agent.rostra("mesh", "check", "api")
-        assert (checked.status, "authorization service: intention" in checked.out) == (2, True), checked.out
+        assert checked.status == 2, checked.out
+        assert "authorization service: intention" in checked.out, checked.out
 
 
 def test_required_script_closes_its_listener_without_escape_hatches(site):
@@ -126,7 +130,8 @@ def test_authorization_moves_a_tcp_listener_to_envoy(processes):
 )
 def test_invalid_arguments_are_refused(site, config, message):
     refused = site[0].api.put("/v1/config", defaults(authorization(config)))
-    assert (refused.status, message in refused.text) == (500, True), refused.text
+    assert refused.status == 500, refused.text
+    assert message in refused.text, refused.text
 
 
 @pytest.mark.parametrize("engine", ["", "builtin"], ids=["without Envoy", "by choice"])

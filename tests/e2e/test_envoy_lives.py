@@ -121,7 +121,8 @@ def test_partitioned_host_or_killed_envoy_fails_no_request(fleet: Fleet) -> None
         meanwhile = counted(fleet.web, 6)
         send(envoy, signal.SIGKILL)
         reaches(fleet.web, "near", "far")
-    assert (meanwhile, set(answers) - {"near"}) == ({"far": 6}, {"far"})
+    assert meanwhile == {"far": 6}
+    assert set(answers) - {"near"} == {"far"}
 
 
 def has_said(process: Process, text: str) -> bool:
@@ -205,7 +206,8 @@ def test_without_usable_envoy_tcp_works_and_health_check_gives_the_reason(
         reaches(caller(agent, "web", "api")[0], "a")
     eventually("its health says so", lambda: told in agent.api.get("/v1/health/checks/api").text)
     (check,) = agent.api.get("/v1/health/checks/api").json()
-    assert (check["Status"], "'.[envoy]'" in check["Output"]) == ("passing", True)
+    assert check["Status"] == "passing"
+    assert "'.[envoy]'" in check["Output"]
 
 
 # -- by hand ----------------------------------------------------------------------------------------------------------
@@ -324,7 +326,8 @@ def test_terminating_gateway_needs_permission_for_each_services_key(closed: Clos
     write(agent, entry("terminating-gateway", "exit", Services=[{"Name": "billing"}, {"Name": "vault"}]))
     eventually("vault is closed", lambda: "service:write on vault" in str(status(agent, "exit")["Problems"]), 20, 0.1)
     eventually("Envoy is up to date", lambda: status(agent, "exit")["Envoy"]["Current"])
-    assert (has_key_of("billing"), has_key_of("vault")) == (True, False)
+    assert has_key_of("billing") is True
+    assert has_key_of("vault") is False
     agent.api.done("/v1/agent/service/deregister/exit")
 
 
@@ -380,7 +383,8 @@ def test_oldest_unauthenticated_connection_is_evicted(closed: Closed) -> None:
         dial = partial(socket.create_connection, closed.grpc, HELLO_S * 0.8)
         oldest, *_, newest = (stack.enter_context(dial()) for _ in range(UNAUTHENTICATED_MAX + 1))
         newest.settimeout(0.1)
-        assert (is_let_go(oldest), is_let_go(newest)) == (True, False)
+        assert is_let_go(oldest) is True
+        assert is_let_go(newest) is False
 
 
 def test_client_with_too_many_streams_is_disconnected(closed: Closed) -> None:

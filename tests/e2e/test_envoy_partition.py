@@ -78,5 +78,6 @@ def test_half_of_the_endpoints_behind_a_partition_fail_no_request(network: Netwo
         still_healthy = agents[FAR].passing("api-sidecar-proxy")
         network.unblock(between([HERE], [NEAR]))
         reaches(web, NEAR, FAR)
-    assert (meanwhile, set(answers) - {NEAR}) == ({FAR: 40}, {FAR})
+    assert meanwhile == {FAR: 40}
+    assert set(answers) - {NEAR} == {FAR}
     assert len(still_healthy) == 2  # so the caller's Envoy has found it out by itself

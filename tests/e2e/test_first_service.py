@@ -63,7 +63,9 @@ def site(module_processes: Processes) -> Site:
 
 def test_refused_registration_is_shown_on_every_node_until_it_is_fixed(site: Site) -> None:
     (refused,) = eventually("the leader has the report", lambda: site.get(REFUSED), 20)
-    assert (refused["Node"], refused["ServiceID"], refused["ServiceName"]) == ("c1", "billing", "billing")
+    assert refused["Node"] == "c1"
+    assert refused["ServiceID"] == "billing"
+    assert refused["ServiceName"] == "billing"
     assert "service:write" in refused["Reason"]
     for done in (site.at_server("explain", "service", "billing"), site.at_client("explain", "service", "billing")):
         assert done.status == 1
@@ -77,7 +79,8 @@ def test_refused_registration_is_shown_on_every_node_until_it_is_fixed(site: Sit
         assert [site.get(REFUSED, token, host) for host in (site.server, site.client)] == [expected, expected]
 
     done = site.at_client("services", "register", "-create-token", "-name=billing")
-    assert (done.status, "remove it from that file" in done.err) == (0, True), done
+    assert done.status == 0, done
+    assert "remove it from that file" in done.err, done
     eventually("the report is withdrawn", lambda: site.get(REFUSED) == [])
     assert site.at_server("explain", "service", "billing").status == 0
 
@@ -85,7 +88,8 @@ def test_refused_registration_is_shown_on_every_node_until_it_is_fixed(site: Sit
 def test_repeated_registration_reuses_the_token_and_never_stores_the_callers(site: Site) -> None:
     def register(*more: str) -> str:
         done = site.at_client("services", "register", "-create-token", "-id=web-1", "-wait=30s", *more)
-        assert (done.status, done.err) == (0, "")
+        assert done.status == 0
+        assert done.err == ""
         return done.out
 
     first = register("-name=web")
@@ -109,11 +113,13 @@ def test_no_token_is_created_for_a_registration_that_is_refused(site: Site, tmp_
     (tmp_path / "own.hcl").write_text('service { name = "own", token = "x" }')
     for words, problem in (([f"{tmp_path}/own.hcl"], "has a token already"), (["-name=Upper"], "only lower-case")):
         done = site.at_client("services", "register", "-create-token", *words)
-        assert (done.status, problem in done.err) == (1, True), done
+        assert done.status == 1, done
+        assert problem in done.err, done
     assert site.get("/v1/acl/tokens") == before
     writer = site.token('service "db" { policy = "write" }')
     done = site.client.rostra("services", "register", "-create-token", "-name=db", token=writer)
-    assert (done.status, "Missing acl:write" in done.err) == (1, True), done
+    assert done.status == 1, done
+    assert "Missing acl:write" in done.err, done
     assert not {"own", "Upper", "db"} & set(site.get("/v1/agent/services", host=site.client))
 
 
@@ -129,7 +135,8 @@ def test_wait_does_not_mistake_another_nodes_instance_for_a_refused_one(site: Si
     unfit = site.token('service "other" { policy = "write" }')
     (tmp_path / "twin.hcl").write_text(f'service {{ name = "twin", token = "{unfit}" }}')
     done = site.at_client("services", "register", "-wait=1ms", f"{tmp_path}/twin.hcl")
-    assert (done.status, "the catalog does not list twin as passing" in done.err) == (1, True), done
+    assert done.status == 1, done
+    assert "the catalog does not list twin as passing" in done.err, done
     reasons = eventually(
         "it is refused",
         lambda: [one["Reason"] for one in site.get(REFUSED, host=site.client) if one["ServiceID"] == "twin"],
@@ -143,5 +150,7 @@ def test_validation_error_of_an_entry_is_shown_without_a_status_code(site: Site,
     file.write_text(json.dumps({"Kind": "service-splitter", "Name": "plain", "Splits": [{"Weight": 100}]}))
     for command in ("apply", "write"):
         done = site.at_server("config", command, str(file))
-        assert (done.status, "tcp" in done.err, "Unexpected response code" in done.err) == (1, True, False), done
+        assert done.status == 1, done
+        assert "tcp" in done.err, done
+        assert "Unexpected response code" not in done.err, done
     assert "403" in site.server.rostra("config", "write", str(file)).err

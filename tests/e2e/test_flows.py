@@ -64,7 +64,8 @@ class Mesh:
 
         def look() -> str:
             done = self.front.rostra(*command.split())
-            assert (done.status, [text for text in texts if text not in done.out]) == (status, []), done
+            assert done.status == status, done
+            assert [text for text in texts if text not in done.out] == [], done
             return done.out
 
         return eventually(command, look, 15, 0.2)
@@ -97,7 +98,10 @@ def test_request_is_counted_once_under_its_path_class(mesh: Mesh) -> None:
     for i in range(7):
         ask(mesh.of["web"][0], f"/orders/{1000 + i}/items?secret={i}")
     row = mesh.row("source=web&by=route,method", Route="/orders/*/items", Requests=7, CountedBy="both")
-    assert (row["Method"], row["Success"], row["Secured"], row["Tries"]) == ("GET", 1, True, 7)
+    assert row["Method"] == "GET"
+    assert row["Success"] == 1
+    assert row["Secured"] is True
+    assert row["Tries"] == 7
     assert 0 < row["P50Ms"] <= row["P99Ms"]
     assert row["BytesReceived"] > row["BytesSent"] == 0
     mesh.row("by=route,subset", Route="/orders/*/items", Subset="v1", Requests=7)
@@ -127,7 +131,8 @@ def test_each_kind_of_denial_is_an_edge_with_its_rule(mesh: Mesh) -> None:
     mesh.row("source=web&by=route", Route="/admin/*", Denied=1, Failed=0, DeniedBy=["web => api: Permissions[0]"])
 
     def denied() -> bool:
-        assert (ask(mesh.of["batch"][0]).status, heard(mesh.of["batch"][1])) == (503, b"")
+        assert ask(mesh.of["batch"][0]).status == 503
+        assert heard(mesh.of["batch"][1]) == b""
         rows = mesh.front.api.get("/v1/connect/flows?denied&source=batch").json()["Flows"]
         found = [(row["Destination"], row["Protocol"], row["DeniedBy"]) for row in rows]
         assert found == [("api", "http", ["batch => api"]), ("db", "tcp", ["default"])]
@@ -231,7 +236,8 @@ def test_a_token_sees_only_flows_between_services_that_it_may_read(mesh: Mesh) -
         assert [(row["Source"], row["Destination"], row["Node"]) for row in rows] == [("web", "db", "")]
         to_nobody = api.get(f"/v1/connect/flows?token=anonymous{where}").json()
         # no host has read its files for an unauthorized caller
-        assert (to_nobody["Flows"], to_nobody["Hosts"]) == ([], 0)
+        assert to_nobody["Flows"] == []
+        assert to_nobody["Hosts"] == 0
         for source, hides in (("web", False), ("shop", True), ("nobody", True)):
             query = f"source={source}&destination=db&token={token}{where}"
             assert api.get(f"/v1/connect/flows?{query}").json()["FilteredByACLs"] is hides
@@ -263,7 +269,8 @@ def test_the_denied_callers_of_a_subset_are_named_only_to_a_token_that_may_read_
 def test_bad_queries_are_refused_and_no_traffic_is_not_an_error(mesh: Mesh) -> None:
     for query, said in (("since=soon", "such as 90s"), ("since=15d", "to 14d"), ("by=colour", "source, destination")):
         answer = mesh.front.api.get(f"/v1/connect/flows?{query}")
-        assert (answer.status, said in answer.text) == (400, True)
+        assert answer.status == 400
+        assert said in answer.text
     negative = [["db", "", "", "", 0], "ok", [-1, 0, 0, 0, 0]]
     assert mesh.front.api.put("/v1/agent/connect/flows/web-sidecar-proxy", {"Flows": [negative]}).status == 400
     assert mesh.front.said("mesh", "top", "nobody") == "no traffic in the last 5m\n"

@@ -46,7 +46,8 @@ def register_gateways(pair: SitePair) -> dict[str, int]:
             with closing(Asked(pair.hosts[name], pair.ports.http)) as ask:
                 for path, body in (("agent/service/register", gateway), ("catalog/register", in_catalog)):
                     status, text = ask("PUT", f"/v1/{path}", body, **{"X-Consul-Token": token})
-                    assert (status, "mesh:write" in str(text)) == (403, True), text
+                    assert status == 403, text
+                    assert "mesh:write" in str(text), text
         pair.request(name, "PUT", "agent/service/register", gateway)
     return ports
 

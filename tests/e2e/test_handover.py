@@ -60,7 +60,8 @@ class Site:
     def settled(self, *engines: str) -> None:
         def look() -> bool:
             found = status(self.agent, "api")
-            assert (found["Engines"], found["Handovers"]) == ([*engines], []), found
+            assert found["Engines"] == [*engines], found
+            assert found["Handovers"] == [], found
             return True
 
         eventually(f"api is served by {engines}", look, 40)
@@ -145,7 +146,8 @@ def test_switching_to_http_and_back_under_load_fails_no_request_and_admits_no_de
         if waits_for_drains:
             eventually("Envoy has ended", lambda: not envoys_below(site.agent.process.pid), 40)
     assert set(allowed) == {"a"}, allowed
-    assert (denied.total() > 0, site.app.seen["/denied"]) == (True, 0)
+    assert denied.total() > 0
+    assert site.app.seen["/denied"] == 0
     assert check_index() == index, "the sidecar's check has changed"
     assert "already in use" not in site.agent.process.log
 

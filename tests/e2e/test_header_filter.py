@@ -47,6 +47,7 @@ def test_request_is_denied_if_the_script_fails(tmp_path_factory):
     ) as envoy:
         try:
             assert eventually("Envoy listens", lambda: status("/intact"), within_s=60) == 200
-            assert (status("/early"), status("/late")) == (403, 403)
+            assert status("/early") == 403
+            assert status("/late") == 403
         finally:
             envoy.kill()

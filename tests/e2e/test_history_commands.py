@@ -31,12 +31,14 @@ def test_deleted_tree_comes_back_and_undoing_that_spares_later_work(agent):
         agent.said("kv", "put", key, "old")
     agent.said("kv", "delete", "-recurse", "app/a b/")
     mistaken = agent.rostra("kv", "rollback", "-to=0s", "app/a b/")
-    assert (mistaken.status, "add -recurse" in mistaken.err) == (1, True), mistaken
+    assert mistaken.status == 1, mistaken
+    assert "add -recurse" in mistaken.err, mistaken
     rolled_back = undo_last_change(agent)
     assert agent.said("kv", "get", "app/a b/2") == "old\n"
     agent.said("kv", "put", "app/a b/later", "new")
     refused = follow_hint(agent, rolled_back)
-    assert (refused.status, "app/a b/later" in refused.err) == (1, True), refused
+    assert refused.status == 1, refused
+    assert "app/a b/later" in refused.err, refused
 
 
 def test_wrong_intention_and_entry_are_undone(agent):

@@ -65,7 +65,8 @@ def test_https_requires_a_client_certificate(made: Path, processes: Processes) -
     serial = certificate(agent, port, context)
     files["key"].write_text("no key")
     refused = agent.rostra("reload")
-    assert (refused.status, "dc1-server-consul-0-key.pem" in refused.err) == (1, True)
+    assert refused.status == 1
+    assert "dc1-server-consul-0-key.pem" in refused.err
     assert certificate(agent, port, context) == serial
     files["key"].unlink()
     files["cert"].unlink()
@@ -83,7 +84,9 @@ def test_https_requires_a_client_certificate(made: Path, processes: Processes) -
     assert agent.said(*get_a, *own, "-tls-server-name=server.dc1.consul", "a") == "1\n"
     for flags, why in (((*own, "-tls-server-name=other"), "'other'"), ((), "-client-cert")):
         refused = agent.rostra(*get_a, *flags, "a")
-        assert (refused.status, why in refused.err, refused.err.count("\n")) == (1, True, 1), refused.err
+        assert refused.status == 1, refused.err
+        assert why in refused.err, refused.err
+        assert refused.err.count("\n") == 1, refused.err
 
 
 def speaks_1_2(agent: Agent, port: int) -> bool:
@@ -136,4 +139,5 @@ def test_data_sealed_for_a_node_opens_only_with_its_key(tmp_path: Path) -> None:
     assert "sealed for another node" in tls("unseal", "-key=b-agent-ca-key.pem", "copy", stdin=sealed).stderr
     assert not (tmp_path / "copy").exists()
     assert tls("unseal", "-key=a-agent-ca-key.pem", "copy", stdin=sealed).returncode == 0
-    assert ((tmp_path / "copy").read_text(), (tmp_path / "copy").stat().st_mode & 0o777) == ("a secret\n", 0o600)
+    assert (tmp_path / "copy").read_text() == "a secret\n"
+    assert (tmp_path / "copy").stat().st_mode & 0o777 == 0o600

@@ -111,7 +111,8 @@ def test_logs_of_a_new_cluster_give_no_wrong_advice(machine: Machine) -> None:
 def test_management_token_file_is_private_and_never_overwritten(machine: Machine, tmp_path: Path) -> None:
     assert machine.token_file.stat().st_mode & 0o777 == 0o600
     done = machine.init("other", f"-management-token-file={machine.token_file}")
-    assert (done.status, "already exists" in done.err) == (1, True)
+    assert done.status == 1
+    assert "already exists" in done.err
     assert not (machine.root / "other/rostra.hcl").exists()
 
 
@@ -146,6 +147,7 @@ def test_init_refuses_to_bootstrap_a_follower_before_starting_an_agent(processes
     node.mkdir()
     (node / "link.hcl").write_text('primary_datacenter = "dc1"\n')
     done = run([*ROSTRA, "init", *machine.prepare("follower"), "-datacenter=dc2"], env=processes.env, timeout_s=120)
-    assert (done.status, "rostra link follow dc1" in done.err) == (1, True), done.err
+    assert done.status == 1, done.err
+    assert "rostra link follow dc1" in done.err, done.err
     assert not (node / "rostra.hcl").exists()
     assert not list((node / "data").iterdir())

@@ -69,5 +69,6 @@ def test_keys_are_listed_under_a_prefix_that_a_path_cannot_carry(agent, kv):
 def test_put_says_why_it_refuses_a_key_that_a_path_cannot_carry(kv):
     for key in ("app//b", "app/../b", "app/a\tb"):
         status, output = kv("put", key, "y")
-        assert (status, "rostra kv import" in output) == (1, True), output
+        assert status == 1, output
+        assert "rostra kv import" in output, output
         assert kv("get", key) == (0, "x\n")

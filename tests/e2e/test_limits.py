@@ -43,7 +43,8 @@ def test_token_over_its_blocking_query_limit_gets_429_and_others_do_not(limited:
             readable.register(connection.sock, select.POLLIN)
         ((answered, _),) = eventually("one is answered", lambda: readable.poll(0))
         refusal = asked.pop(answered).getresponse()
-        assert (refusal.status, refusal.headers["Retry-After"]) == (429, "1")
+        assert refusal.status == 429
+        assert refusal.headers["Retry-After"] == "1"
         assert b"limits.watches_per_token = 1" in refusal.read()
         assert agent.api.get(f"{path}&wait=1ms&token=another").body == b"old"
         agent.api.done("/v1/kv/watched?token=one", b"new")

@@ -17,7 +17,8 @@ def test_links_are_made_shown_and_removed(processes: Processes) -> None:
     token.write_text(dc1.said("link", "create", "dc2"))
     token.chmod(0o600)
     pending = dc1.rostra("link", "status")
-    assert (pending.status, "pending since" in pending.out) == (2, True)
+    assert pending.status == 2
+    assert "pending since" in pending.out
 
     address = f"{dc1.host}:{dc1.ports.server}"
     dc2 = processes.server("s2", "-datacenter=dc2", f'-hcl=link_token {{ file = "{token}" }}', wait=False)
@@ -36,7 +37,8 @@ def test_links_are_made_shown_and_removed(processes: Processes) -> None:
     dc1.said("link", "remove", "dc3")
     assert dc1.api.get("/v1/link/dc3").status == 404
     eventually("the retry loop has seen the removal", lambda: "a removed link is not made again" in dc3.process.log, 30)
-    assert (states(dc1), states(dc3)) == ({"dc2": "active"}, {"dc1": "terminated"})
+    assert states(dc1) == {"dc2": "active"}
+    assert states(dc3) == {"dc1": "terminated"}
     assert dc3.said("join", "-wan", address) == "Successfully joined cluster by contacting 1 nodes.\n"
     eventually("the link is active again", lambda: states(dc3) == {"dc1": "active"})
     assert not [agent.name for agent in (dc1, dc2, dc3) if token.read_text().strip() in agent.process.log]

@@ -140,7 +140,9 @@ def test_ineffective_rules_are_reported_before_and_on_write(agent: Agent, tmp_pa
     file.write_text('key "a" { policy = "read" }\nkey "a" { policy = "deny" }\nservise "web" { policy = "read" }\n')
     linted = rostra(agent, "acl", "policy", "lint", str(file))
     written = rostra(agent, "acl", "policy", "create", "-name=odd", f"-rules=@{file}")
-    assert (linted.status, written.status, f"{file}:3:1: " in linted.out) == (1, 0, True)
+    assert linted.status == 1
+    assert written.status == 0
+    assert f"{file}:3:1: " in linted.out
     for said in (linted.out, written.err):
         assert 'key "a" has two rules: deny decides, and read does nothing' in said
         assert "did you mean service?" in said
@@ -156,12 +158,14 @@ def test_permissions_are_granted_by_a_role_and_explained(agent: Agent) -> None:
     acl("policy create -name=writers", '-rules=key_prefix "a=" { policy = "write" } key "a=b" { policy = "deny" }')
     acl("role create -name=team -policy-name=writers")
     role = acl("role update -name=team -templated-policy=builtin/service -var=name:shop")
-    assert (" - writers" in role, "builtin/service shop" in role) == (True, True)
+    assert " - writers" in role
+    assert "builtin/service shop" in role
     accessor = json.loads(acl("token create -role-name=team -format=json"))["AccessorID"]
 
     assert re.search(r"\* +key_prefix .*writers", acl(f"explain -id={accessor} key:write:a=c"))
     refused = rostra(agent, "acl", "explain", f"-id={accessor}", "key:write:a=b")
-    assert (refused.status, refused.out.splitlines()[0]) == (1, f"{accessor} may not key:write a=b")
+    assert refused.status == 1
+    assert refused.out.splitlines()[0] == f"{accessor} may not key:write a=b"
     who = acl("who-can service:write shop")
     assert re.search(rf"token +{accessor}", who)
     assert re.search(r"role +\S+ +team", who)
@@ -205,4 +209,5 @@ def test_cli_creates_shows_renews_and_destroys_a_session(agent: Agent) -> None:
         (("kv", "get", "held"), "No key exists"),
     ):
         refused = rostra(agent, *words)
-        assert (refused.status, why in refused.err) == (1, True), refused.err
+        assert refused.status == 1, refused.err
+        assert why in refused.err, refused.err

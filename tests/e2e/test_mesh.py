@@ -148,14 +148,18 @@ def test_local_deny_wins_over_a_more_specific_allow_and_closes_open_connections(
             assert connection.recv(1) == b""
     assert not mesh.greeted()
     explained = mesh.agent.rostra("intention", "explain", "web", "api")
-    assert (explained.status, "web => * (local deny)" in explained.out) == (1, True)
+    assert explained.status == 1
+    assert "web => * (local deny)" in explained.out
     (file := tmp_path / "api.json").write_text(
         '{"Kind": "service-intentions", "Name": "api", "Sources": [{"Name": "web", "Action": "deny"}]}'
     )
     planned = mesh.agent.rostra("intention", "plan", str(file))
-    assert (planned.status, "the local deny web => * wins" in planned.err) == (0, True)
+    assert planned.status == 0
+    assert "the local deny web => * wins" in planned.err
     replaced = mesh.agent.rostra("intention", "create", "-replace", "-allow", "web", "api")
-    assert (replaced.status, "until you remove it" in replaced.err, mesh.greeted()) == (0, True, False)
+    assert replaced.status == 0
+    assert "until you remove it" in replaced.err
+    assert mesh.greeted() is False
     mesh.agent.said("link", "unblock", "web", "*")
     eventually("web reaches api again", mesh.greeted, 5)
 
@@ -301,9 +305,10 @@ def test_proxies_in_their_own_unit_keep_serving_while_the_agent_is_replaced(
 
 def test_proxy_unit_reports_missing_prerequisites(processes: Processes) -> None:
     done = processes.rostra("connect", "proxies", "-dev")
-    assert (done.status, done.err) == (
-        1,
-        "rostra connect proxies: it needs the agent's -data-dir: there the agent says which proxies there are\n",
+    assert done.status == 1
+    assert (
+        done.err
+        == "rostra connect proxies: it needs the agent's -data-dir: there the agent says which proxies there are\n"
     )
 
 

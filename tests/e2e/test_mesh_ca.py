@@ -80,30 +80,28 @@ def test_ttl_change_keeps_the_root_and_key_change_rotates_it(agent: Agent, tmp_p
 
     assert "A rotation" in configure(agent, PrivateKeyType="rsa", PrivateKeyBits=2048).out
     second = active(agent)
-    assert (second["PrivateKeyType"], second["PrivateKeyBits"]) == ("rsa", 2048)
+    assert second["PrivateKeyType"] == "rsa"
+    assert second["PrivateKeyBits"] == 2048
     assert [new_leaf_is_good_under(agent, root["RootCert"]) for root in (first, second)] == [True, True]
 
     saved = str(tmp_path / "saved")
     agent.said("snapshot", "save", saved)
     assert ca(agent, "rotate", "-rollback").status == 0
-    assert (active(agent)["ID"], json.loads(ca(agent, "get-config").out)["Config"]["LeafCertTTL"]) == (
-        first["ID"],
-        "2h",
-    )
+    assert active(agent)["ID"] == first["ID"]
+    assert json.loads(ca(agent, "get-config").out)["Config"]["LeafCertTTL"] == "2h"
     assert ca(agent, "rotate", "-finish", "-force=s1").out == "No rotation is under way.\n"
     agent.said("snapshot", "restore", saved)
     found = status(agent)
-    assert ([root["Role"] for root in found["Roots"]], found["Health"]) == (["former", "active"], "passing")
+    assert [root["Role"] for root in found["Roots"]] == ["former", "active"]
+    assert found["Health"] == "passing"
     assert new_leaf_is_good_under(agent, second["RootCert"])
 
 
 def test_rotate_prints_its_steps_and_ends_when_no_node_is_pending(agent: Agent) -> None:
     first = active(agent)
     done = ca(agent, "rotate")
-    assert (done.status, "Rotation complete. The old root stays trusted until 2" in done.out.splitlines()[-1]) == (
-        0,
-        True,
-    ), done.out
+    assert done.status == 0, done.out
+    assert "Rotation complete. The old root stays trusted until 2" in done.out.splitlines()[-1], done.out
     assert active(agent)["ID"] != first["ID"]
 
 
@@ -123,7 +121,8 @@ def test_expiring_root_is_a_warning_and_then_critical(agent: Agent) -> None:
         root, key_pem = create_root("old.consul", int(time.time() - days_old * 86400) * 1000, 1, ttl_s=1000 * 86400)
         assert configure(agent, PrivateKey=key_pem, RootCert=root["cert_pem"]).status == 0
         assert active(agent)["RootCert"] == root["cert_pem"]
-        assert (agent.api.get("/v1/connect/ca/health").status, ca(agent, "status").status) == (code, 2)
+        assert agent.api.get("/v1/connect/ca/health").status == code
+        assert ca(agent, "status").status == 2
 
 
 def test_external_root_is_validated_before_use(agent: Agent, tmp_path: Path) -> None:
@@ -143,7 +142,8 @@ def test_external_root_is_validated_before_use(agent: Agent, tmp_path: Path) -> 
         (outside.sign(request, A_CA + "nameConstraints=permitted;URI:.corp") + root, "proxies would refuse"),
     ):
         answer = agent.api.put("/v1/connect/ca/chain", {"Chain": chain})
-        assert (answer.status, told in answer.text) == (400, True), answer.text
+        assert answer.status == 400, answer.text
+        assert told in answer.text, answer.text
     assert "A rotation" in ca(agent, "import", "-", given=outside.sign(request) + root).out
     assert active(agent)["RootCert"] == root
     assert (
@@ -162,7 +162,8 @@ def test_vault_signs_the_intermediate_and_its_token_goes_nowhere_else(agent: Age
         refused = configure(agent, "vault", **where, Token="x").err
         assert f"Vault answers 403 to {path}/root/sign-intermediate" in refused
         done = configure(agent, "vault", **where, Token=token)
-        assert (done.status, "Warning: the intermediate is valid for only 76" in done.err) == (0, True)
+        assert done.status == 0
+        assert "Warning: the intermediate is valid for only 76" in done.err
         assert active(agent)["RootCert"] == root_pem
         assert "the same as before" in ca(agent, "rotate").out
         assert (
@@ -174,7 +175,8 @@ def test_vault_signs_the_intermediate_and_its_token_goes_nowhere_else(agent: Age
         assert active(agent)["RootCert"] != root_pem
         assert new_leaf_is_good_under(agent, root_pem)  # Vault has cross-signed
         assert ca(agent, "rotate", "-rollback").status == 0
-    assert (status(agent)["Provider"], new_leaf_is_good_under(agent, root_pem)) == ("vault", True)
+    assert status(agent)["Provider"] == "vault"
+    assert new_leaf_is_good_under(agent, root_pem) is True
     assert "the request to Vault failed" in ca(agent, "rotate").err
 
 

@@ -131,7 +131,8 @@ def test_exposed_check_runs_through_envoy(agent, apps) -> None:
     register(agent, "hidden", "envoy", proxy, Port=apps[0].port, Check=check)
     eventually("the check passes", lambda: agent.api.get("/v1/agent/checks").json()["up"]["Status"] == "passing")
     listener = agent.host, agent.api.get("/v1/agent/checks").json()["up"]["ExposedPort"]
-    assert (who(ask(listener, "/health")), who(ask(listener, "/other"))) == ("one", 404)
+    assert who(ask(listener, "/health")) == "one"
+    assert who(ask(listener, "/other")) == 404
 
 
 @needs_envoy

@@ -380,7 +380,8 @@ def test_an_unreadable_key_is_named_with_file_and_uid_and_is_read_again(mesh: Me
         mesh.shows("mesh check edge", "FAIL", "configuration", said)
         mesh.shows("doctor", "FAIL", "envoy", said)
         status = mesh.rostra("proxy", "status")
-        assert (status.status, said in status.out) == (2, True)
+        assert status.status == 2
+        assert said in status.out
         key.chmod(0o644)
         mesh.shows("mesh check edge", "ok", "listener", "TLS handshake completed")
 
@@ -394,7 +395,9 @@ def test_without_service_write_no_traffic_is_sent_and_the_verdict_is_incomplete(
     before = mesh.app.seen.total()
     mesh.shows("mesh check web", "SKIP", "request to api", "service:write on web", token=reader)
     report = json.loads(mesh.rostra("mesh", "check", "edge", "-format=json", token=reader).out)
-    assert (report["Healthy"], report["Verdict"], mesh.app.seen.total()) == (False, "incomplete", before)
+    assert report["Healthy"] is False
+    assert report["Verdict"] == "incomplete"
+    assert mesh.app.seen.total() == before
 
 
 def test_a_denied_default_path_is_skipped(mesh: Mesh) -> None:
@@ -412,7 +415,9 @@ def test_what_acls_hide_is_not_reported_as_absent(mesh: Mesh) -> None:
     skipped = "SKIP  proxies            the token may not read all services"
     eventually("doctor says so", lambda: skipped in mesh.rostra("doctor", f"-token={blind}").out, 20)
     members = mesh.rostra("members", "-detailed")
-    assert (members.err, "acls=1" in members.out, "rostra=0." in members.out) == ("", True, True)
+    assert members.err == ""
+    assert "acls=1" in members.out
+    assert "rostra=0." in members.out
 
 
 def test_doctor_tests_the_tokens_if_the_flag_names_this_agent_and_says_why_not_otherwise(mesh: Mesh) -> None:

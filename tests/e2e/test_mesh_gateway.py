@@ -114,11 +114,15 @@ def test_named_port_is_reached(pair: Pair) -> None:
 def test_status_and_federation_states_show_the_gateway(pair: Pair) -> None:
     connected(pair.to_api, b"api").close()
     shown = status(pair.east, "gateway")
-    assert (shown["Engines"], shown["Problems"], shown["LeafValidBefore"]) == (["builtin"], [], None)
+    assert shown["Engines"] == ["builtin"]
+    assert shown["Problems"] == []
+    assert shown["LeafValidBefore"] is None
     assert shown["PublicListener"] == {"Address": pair.gateway[0], "Port": pair.gateway[1]}
     assert status(pair.west, "gateway")["MeshGateway"] == {"Services": 1, "Sites": {"east": 1}}
     [(datacenter, [instance])] = pair.east.api.get("/v1/internal/federation-states/mesh-gateways").json().items()
-    assert (datacenter, instance["Service"]["Port"]) == ("dc1", pair.gateway[1])  # a peer is not listed
+    # a peer is not listed
+    assert datacenter == "dc1"
+    assert instance["Service"]["Port"] == pair.gateway[1]
     state = {"Datacenter": "dc1", "MeshGateways": [instance]}
     assert pair.east.api.get("/v1/internal/federation-states").json() == [state]
     assert pair.east.api.get("/v1/internal/federation-state/dc1").json() == {"State": state}
@@ -211,7 +215,8 @@ def test_envoy_replaces_the_gateways_of_both_sites(pair: Pair, module_processes:
     for agent in (pair.east, pair.west):
         eventually("Envoy passes its check", partial(agent.api.passing, "mesh-gateway"), 60)
         shown = status(agent, "mesh-gateway")
-        assert (shown["Engines"], shown["Problems"]) == (["envoy (by hand)"], [])
+        assert shown["Engines"] == ["envoy (by hand)"]
+        assert shown["Problems"] == []
         assert agent.api.get("/v1/agent/connect/envoy/config/mesh-gateway").json()["secrets"] == []
     connected(pair.to_admin, b"admin").close()
     handshake(ports["east"], LINK_REQUEST_NAME).close()  # a server replies

@@ -153,7 +153,8 @@ def test_shared_proxy_adds_and_removes_a_service_without_closing_connections(mes
         agent.api.done("/v1/agent/service/deregister/guest")
         eventually("it is gone", lambda: not listens(), 10)
         held.sendall(b"still")
-        assert (heard(held), agent.proxy_pids()) == ("still", [pid])
+        assert heard(held) == "still"
+        assert agent.proxy_pids() == [pid]
 
 
 def test_open_connections_are_listed_and_closed_by_source_and_destination(mesh: Mesh, agent: Agent) -> None:
@@ -183,7 +184,8 @@ def test_permissions_on_a_service_that_speaks_tcp_deny_and_explain_says_why(mesh
     assert agent.api.get("/v1/config/service-intentions/api").json()["Sources"][0].items() >= body.items()
     reaches(mesh, "")
     done = agent.rostra("intention", "explain", "web", "api")
-    assert (done.status, "has L7 rules, but api uses tcp" in done.out) == (1, True), done
+    assert done.status == 1, done
+    assert "has L7 rules, but api uses tcp" in done.out, done
 
 
 def test_explain_follows_a_request_with_its_token(agent: Agent, tmp_path: Path) -> None:
@@ -198,7 +200,8 @@ def test_explain_follows_a_request_with_its_token(agent: Agent, tmp_path: Path) 
         (tmp_path / "token").write_text(jwt.encode({"role": "ops"}, signed_by))
         words = ("-path=//%61dmin", f"-jwt={tmp_path / 'token'}", "-format=json")
         told = json.loads(agent.rostra("intention", "explain", "web", "db", *words).out)
-        assert (told["Allowed"], told["Overruled"]) == (allowed, ["* => db (allow), precedence 8"])
+        assert told["Allowed"] == allowed
+        assert told["Overruled"] == ["* => db (allow), precedence 8"]
     assert told["Because"] == [
         "an application may read the path as /admin",
         "Permissions[0] does not match: there is no valid token of sso",
@@ -213,7 +216,8 @@ def test_apply_shows_writes_warns_and_prunes_only_its_own(agent: Agent, tmp_path
     directory = files(tmp_path, splitter, *others, intentions("api", web="allow", any="deny"))
     done = agent.rostra("config", "apply", directory)
     assert '+  "Protocol": "http",' in done.out, done
-    assert ("Subsets.none: it selects none of the 2" in done.err, "Subsets.new" in done.err) == (True, False)
+    assert "Subsets.none: it selects none of the 2" in done.err
+    assert "Subsets.new" not in done.err
     assert agent.said("config", "diff", directory) == "No changes\n"
     reasons = agent.api.get("/v1/discovery-chain/api?explain").json()["Explanation"].values()
     assert any("service-resolver/api defines the subset new" in of_node for of_node in reasons)
@@ -245,7 +249,8 @@ def test_a_plan_is_the_same_against_the_cluster_its_snapshot_and_its_files(agent
         done = agent.rostra("intention", "plan", *against, new)
         said = [line.partition(": ")[2] for line in done.out.splitlines()]
         assert said.pop() == "newly-denied: web => db: all connections, at the built-in proxy", done
-        assert (done.status, said) == (2, ["newly-allowed: job => db", "newly-denied: web => db: PUT /a…"]), done
+        assert done.status == 2, done
+        assert said == ["newly-allowed: job => db", "newly-denied: web => db: PUT /a…"], done
     assert ElementTree.fromstring(agent.said("intention", "plan", "-format=junit", old)).get("failures") == "0"
 
 

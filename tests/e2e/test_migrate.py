@@ -273,7 +273,8 @@ def test_services_keep_their_health_when_our_agent_takes_over(sides: Sides) -> N
             differs = sides.copy("-preview")["agents' services"]["Differ"]
             assert words or differs == {f"{name} on o": "is not here" for name in ("up", "down")}
             done = sides.migrate("agent", f"-out={file}", *words)
-            assert (done.status, done.out[:8]) == (0, "Written:"), done
+            assert done.status == 0, done
+            assert done.out[:8] == "Written:", done
             assert "of a server" in done.out  # the Ansible role finds Consul's servers by these words
             assert file.stat().st_mode & 0o777 == 0o640
             assert sides.migrate("agent", f"-out={file}", *words).out.startswith("Unchanged")
@@ -316,12 +317,15 @@ def test_copy_warns_if_it_may_not_raise_the_index(sides: Sides) -> None:
     sides.rostra("PUT", "/v1/acl/policy", {"Name": "copier", "Rules": rules})
     token = sides.rostra("PUT", "/v1/acl/token", {"Policies": [{"Name": "copier"}]})["SecretID"]
     done = sides.migrate("cluster", f"-token={token}")
-    assert (done.status, "Warning: Indexes and LockIndex do not continue" in done.out) == (0, True), done
+    assert done.status == 0, done
+    assert "Warning: Indexes and LockIndex do not continue" in done.out, done
 
 
 def test_source_and_destination_cannot_be_confused(sides: Sides) -> None:
     consul = sides.source[0].removeprefix("-from=")
     done = sides.agent.rostra("migrate", "cluster", f"-http-addr={consul}", *sides.source)
-    assert (done.status, "is not Rostra" in done.err) == (1, True), done
+    assert done.status == 1, done
+    assert "is not Rostra" in done.err, done
     done = sides.agent.rostra("migrate", "cluster", f"-from={sides.agent.api.address}")
-    assert (done.status, "is Rostra, not Consul" in done.err) == (1, True), done
+    assert done.status == 1, done
+    assert "is Rostra, not Consul" in done.err, done

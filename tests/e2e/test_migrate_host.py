@@ -81,7 +81,8 @@ def test_host_keeps_its_tokens_settings_maintenance_and_registrations(processes:
         assert rehearsed.status == 2, rehearsed
         assert "session leader is not copied" in rehearsed.out
         previewed = sides.migrate("agent", *flags, "-take-over", "-preview")
-        assert (previewed.status, "Difference: disable_remote_exec" in previewed.err) == (0, True), previewed
+        assert previewed.status == 0, previewed
+        assert "Difference: disable_remote_exec" in previewed.err, previewed
         without_agent = ("-take-over", f"-http-addr=unix://{tmp_path}/stopped.sock")
         assert "maintenance mode would be lost" in sides.migrate("agent", *flags, *without_agent).err
         assert [one.name for one in ours.iterdir()] == ["main.hcl"]
@@ -103,7 +104,8 @@ def test_host_keeps_its_tokens_settings_maintenance_and_registrations(processes:
         for what in ("maintenance", "service/maintenance/web", "service/maintenance/job"):
             consul("PUT", f"/v1/agent/{what}?enable=false")
         done = sides.migrate("agent", *flags, *without_agent)
-        assert (done.status, "returns at each reload" in done.err) == (0, True), done
+        assert done.status == 0, done
+        assert "returns at each reload" in done.err, done
         assert [one["id"] for one in json.loads(file.read_text())["services"]] == ["job", "late", "web"]
         file.write_text(json.dumps(written))
 

@@ -190,7 +190,8 @@ def log_in(ask: Ask) -> str:
 
 def test_bad_input_is_named_and_begins_nothing(pair: Pair) -> None:
     done = pair.migrate("follow", *pair.source(APP))
-    assert (done.status, "lacks the policy global-management" in done.out) == (2, True), done
+    assert done.status == 2, done
+    assert "lacks the policy global-management" in done.out, done
     assert "is Rostra, not Consul" in pair.obstacles("follow", Addresses=[f"http://{pair.agent.api.address}"])
     assert "not migrating" in pair.obstacles("cut-over")
     with pytest.raises(AssertionError, match=r"400 .*is not http://HOST:PORT"):
@@ -249,7 +250,8 @@ def test_token_revoked_between_two_attempts_is_not_kept(pair: Pair) -> None:
     pair.move("abandon")
     pair.consul("DELETE", f"/v1/acl/token/{accessor}")
     done = pair.migrate("follow", *pair.source(), "-prune")
-    assert (done.status, f"{accessor} may have been revoked" in done.out) == (2, True), done
+    assert done.status == 2, done
+    assert f"{accessor} may have been revoked" in done.out, done
     assert pair.migrate("follow", *pair.source(), "-old-acls=delete").status == 0
     assert accessor not in str(pair.rostra("GET", "/v1/acl/tokens"))
 
@@ -327,7 +329,9 @@ def test_bypassing_writes_are_named_even_across_a_restart(pair: Pair) -> None:
     assert len(pair.status()["Bypassed"]) == 2
     assert pair.consul("GET", "/v1/kv/counter?raw") == "bypassed"
     done = pair.migrate("status")
-    assert (done.status, "writing-behind" in done.out, "key counter" in done.out) == (2, True, True)
+    assert done.status == 2
+    assert "writing-behind" in done.out
+    assert "key counter" in done.out
     assert pair.agent.api.get("/v1/operator/migration").status == 403
     config = pair.directory / "rostra.json"
     config.write_text(json.dumps({"data_dir": str(pair.agent.data_dir), "bind_addr": pair.agent.host}))

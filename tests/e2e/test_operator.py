@@ -82,22 +82,28 @@ def test_leadership_transfers_to_a_named_server_or_away_from_the_leader(cluster:
     target = cluster.others(cluster.leading())[0].name
     server_id = servers(client(cluster))[target]["ID"]
     done = client(cluster).rostra("operator", "raft", "transfer-leader", f"-id={server_id}")
-    assert (done.status, done.out) == (0, "Success\n"), done
+    assert done.status == 0, done
+    assert done.out == "Success\n", done
     eventually("the named server leads", lambda: leads(cluster, target))
     client(cluster).api.write_key("moved", "1")
     assert client(cluster).rostra("operator", "raft", "transfer-leader").status == 0
     eventually("another one leads", lambda: not leads(cluster, target))
     refused = client(cluster).rostra("operator", "raft", "transfer-leader", "-id=nobody")
-    assert (refused.status, "was not found in the Raft configuration" in refused.err) == (1, True)
+    assert refused.status == 1
+    assert "was not found in the Raft configuration" in refused.err
 
 
 def test_health_is_429_while_a_server_is_away_and_200_when_it_is_back(cluster: Cluster) -> None:
     well = eventually("all are well", lambda: health(cluster).json())
-    assert (well["Healthy"], well["FailureTolerance"], len(well["Servers"])) == (True, 1, 3)
+    assert well["Healthy"] is True
+    assert well["FailureTolerance"] == 1
+    assert len(well["Servers"]) == 3
     for row in well["Servers"]:
         assert re.fullmatch(r"[0-9.]+(ns|µs|ms|s)", row["LastContact"]), row
         assert re.fullmatch(r"20\d\d-\d\d-\d\dT\d\d:\d\d:\d\dZ", row["StableSince"]), row
-        assert (row["Voter"], row["SerfStatus"], row["Healthy"]) == (True, "alive", True)
+        assert row["Voter"] is True
+        assert row["SerfStatus"] == "alive"
+        assert row["Healthy"] is True
     away = cluster.others(cluster.leading())[0]
     away.process.kill_tree()
 
@@ -132,13 +138,15 @@ def test_consul_cli_works(cluster: Cluster) -> None:
     assert (theirs.status, theirs.out) == (ours.status, ours.out) == (0, ours.out)
     assert consul(agent, "operator", "raft", "list-peers", "-stale").status == 0
     done = consul(agent, "operator", "autopilot", "set-config", "-min-quorum=3", "-last-contact-threshold=300ms")
-    assert (done.status, done.out) == (0, "Configuration updated!\n"), done
+    assert done.status == 0, done
+    assert done.out == "Configuration updated!\n", done
     theirs = consul(agent, "operator", "autopilot", "get-config")
     assert theirs.out + "AutoAdmitServers = false\n" == agent.said("operator", "autopilot", "get-config")
     assert "LastContactThreshold = 300ms\nMaxTrailingLogs = 250\nMinQuorum = 3\n" in theirs.out
     assert consul(agent, "operator", "autopilot", "set-config", "-min-quorum=0").status == 0
     done = consul(agent, "operator", "raft", "remove-peer", "-address=1.2.3.4:8300")
-    assert (done.status, 'address "1.2.3.4:8300" was not found in the Raft configuration' in done.err) == (1, True)
+    assert done.status == 1
+    assert 'address "1.2.3.4:8300" was not found in the Raft configuration' in done.err
 
 
 def test_removed_leader_transfers_leadership_first_and_can_rejoin(cluster: Cluster) -> None:
@@ -153,7 +161,8 @@ def test_removed_leader_transfers_leadership_first_and_can_rejoin(cluster: Clust
     eventually("writes go on", lambda: agent.api.write_key("after-the-removal", "1"))
     eventually("it waits", lambda: waits(agent, removed.name), 20)
     admitted = cluster.agents[others.pop()].rostra("operator", "raft", "add-peer", f"-id={server_id}")
-    assert (admitted.status, admitted.out.endswith("as learner\n")) == (0, True), admitted
+    assert admitted.status == 0, admitted
+    assert admitted.out.endswith("as learner\n"), admitted
     eventually("it votes again", lambda: servers(agent)[removed.name]["Voter"], 30)
     eventually("it has what was written without it", lambda: removed.api.keys("after-the-removal", "&stale"), 10)
 
@@ -171,15 +180,18 @@ def test_server_that_lost_its_disk_is_removed_and_admitted_as_new(cluster: Clust
     assert agent.said("operator", "raft", "remove-peer", f"-id={old['ID']}") == f'Removed peer with id "{old["ID"]}"\n'
     eventually("it is out of the list", lambda: set(servers(agent)) == {"s1", "s2", "s3"} - {lost.name})
     gone = agent.rostra("operator", "raft", "remove-peer", f"-address={old['Address']}")
-    assert (gone.status, "was not found in the Raft configuration" in gone.err) == (1, True)
+    assert gone.status == 1
+    assert "was not found in the Raft configuration" in gone.err
 
     cluster.start(lost.name)
     eventually("it waits", lambda: waits(agent, lost.name), 20)
     assert lost.name not in servers(agent)
     refused = agent.rostra("operator", "raft", "add-peer", lost.name)  # the agent of a client makes no servers
-    assert (refused.status, "403" in refused.err) == (1, True)
+    assert refused.status == 1
+    assert "403" in refused.err
     admitted = leader.rostra("operator", "raft", "add-peer", lost.name)
-    assert (admitted.status, admitted.out.endswith("as learner\n")) == (0, True), admitted
+    assert admitted.status == 0, admitted
+    assert admitted.out.endswith("as learner\n"), admitted
 
     new = eventually("it votes", lambda: (row := servers(agent)[lost.name])["Voter"] and row, 30)
     assert new["ID"] != old["ID"]
@@ -206,9 +218,12 @@ def test_without_quorum_only_stale_queries_succeed(cluster: Cluster) -> None:
     eventually("the lead is given up", leaderless)
     eventually("the list of members says how old it is", members_are_old)
     eventually("?stale is advised", lambda: "use ?stale" in left.api.get(RAFT, timeout_s=40).text, 40)
-    assert (set(servers(left, "?stale")), left.api.get(RAFT, timeout_s=40).status) == ({"s1", "s2", "s3"}, 500)
+    assert set(servers(left, "?stale")) == {"s1", "s2", "s3"}
+    assert left.api.get(RAFT, timeout_s=40).status == 500
     done = left.rostra("operator", "raft", "list-peers")
-    assert (done.status, "No cluster leader" in done.err) == (1, True)
+    assert done.status == 1
+    assert "No cluster leader" in done.err
     assert left.rostra("operator", "raft", "list-peers", "-stale").status == 0
     removal = left.api.request("DELETE", "/v1/operator/raft/peer?id=nobody", timeout_s=40)
-    assert (removal.status, removal.headers["X-Rostra-Outcome"]) == (500, "not-done")
+    assert removal.status == 500
+    assert removal.headers["X-Rostra-Outcome"] == "not-done"

@@ -73,7 +73,9 @@ def test_consul_template_renders_again_after_a_change(agent: Agent) -> None:
     }
     with ThreadPoolExecutor(len(views)) as pool:
         rendered = {name: view.next() for name, view in views.items()}
-        assert (rendered['service "ct"'], rendered['key "ct/colour"'], rendered['tree "ct/"']) == ([], None, None)
+        assert rendered['service "ct"'] == []
+        assert rendered['key "ct/colour"'] is None
+        assert rendered['tree "ct/"'] is None
 
         waiting: dict[str, Future[Any]] = {name: pool.submit(view.next) for name, view in views.items()}
         api.write_key("ct/colour", "blue")

@@ -318,7 +318,8 @@ def test_intention_draft_is_linted_and_does_not_overwrite_concurrent_edits(tab: 
     tab.press("Save intention")
     tab.page.wait_for_url("**/ui/intentions")
     (left,) = shop.api.get("/v1/config/service-intentions/vault").json()["Sources"]
-    assert (left["Name"], left["Permissions"][0]["HTTP"]["Methods"]) == ("*", ["GET"])
+    assert left["Name"] == "*"
+    assert left["Permissions"][0]["HTTP"]["Methods"] == ["GET"]
 
 
 def test_copied_flows_command_returns_the_displayed_rows(tab: Visit, shop: Shop) -> None:

@@ -51,8 +51,10 @@ def test_peering_is_shown_as_a_peer_and_never_as_a_datacenter(peers: tuple[Agent
     east, west = peers
     dialer = get(west, "peering/east")
     (acceptor,) = get(east, "peerings")
-    assert (dialer["PeerID"], dialer["ID"]) == (acceptor["ID"], acceptor["PeerID"])
-    assert (dialer["Meta"], dialer["Remote"]["Datacenter"]) == ({"team": "a"}, "dc1")
+    assert dialer["PeerID"] == acceptor["ID"]
+    assert dialer["ID"] == acceptor["PeerID"]
+    assert dialer["Meta"] == {"team": "a"}
+    assert dialer["Remote"]["Datacenter"] == "dc1"
     assert dialer["PeerServerAddresses"] == [f"{east.host}:{east.ports.server}"]
     assert dialer["StreamStatus"]["ImportedServices"] == acceptor["StreamStatus"]["ExportedServices"] == ["web"]
     assert dialer["StreamStatus"]["LastHeartbeat"]
@@ -97,7 +99,9 @@ def test_dns_and_prepared_queries_read_the_peer(peers: tuple[Agent, Agent]) -> N
     assert west.api.request("POST", "/v1/query", {"Name": "q", "Service": service}).status == 200
     assert get(west, "query")[0]["Service"]["Failover"]["Targets"] == targets
     found = get(west, "query/q/execute")
-    assert (found["PeerName"], found["Failovers"], found["Nodes"][0]["Service"]["PeerName"]) == ("east", 1, "east")
+    assert found["PeerName"] == "east"
+    assert found["Failovers"] == 1
+    assert found["Nodes"][0]["Service"]["PeerName"] == "east"
     assert west.dig("q.query.consul") == ["192.0.2.1"]
 
 

@@ -63,7 +63,9 @@ def test_follower_outlives_its_primary_and_the_returning_primary_follows_it(proc
     assert f"rostra acl token delete -accessor-id={leaked['AccessorID']}" in dc2.said("link", "overrides")
 
     refused = dc2.rostra("link", "promote")
-    assert (refused.status, " s old " in refused.err, "rostra link promote -force" in refused.err) == (2, True, True)
+    assert refused.status == 2
+    assert " s old " in refused.err
+    assert "rostra link promote -force" in refused.err
     assert "now the primary (epoch 2)" in dc2.said("link", "promote", "-force")
     dc2.said("acl", "token", "delete", f"-accessor-id={leaked['AccessorID']}")
     eventually("the block has ended", lambda: dc2.api.get(f"/v1/operator/overrides?token={SECRET}").json() == [])
@@ -73,7 +75,8 @@ def test_follower_outlives_its_primary_and_the_returning_primary_follows_it(proc
         eventually(f"{agent.name} reports the conflict", partial(reports_conflict, agent, other), 30)
 
     shown = dc1.rostra("link", "follow", "dc2")
-    assert (shown.status, f"token {leaked['AccessorID']}" in shown.out) == (2, True)
+    assert shown.status == 2
+    assert f"token {leaked['AccessorID']}" in shown.out
     assert "rostra acl set-agent-token" in shown.out
     assert "now follows dc2 (epoch 2)" in dc1.said("link", "follow", "-force", "dc2")
     eventually("dc1 has the revocation", lambda: status_of(dc1, "acl/token/self", leaked["SecretID"]) == 403, 30)

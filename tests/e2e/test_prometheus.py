@@ -88,7 +88,9 @@ def test_targets_follow_instances_and_metrics_are_scraped(agent: Agent, promethe
     eventually("both are scraped", lambda: is_up("web-1") and is_up("db-1"), 30)
     found = targets(prometheus)
     assert set(found) == {"web-1", "db-1"}
-    assert (found["web-1"]["service"], found["web-1"]["node"], found["web-1"]["rack"]) == ("web", "watched", "7")
+    assert found["web-1"]["service"] == "web"
+    assert found["web-1"]["node"] == "watched"
+    assert found["web-1"]["rack"] == "7"
     question = "/api/v1/query?query=consul_api_http_count{method='GET',path='v1/agent/metrics'}"
     assert eventually("our metrics", lambda: prometheus.get(question).json()["data"]["result"], 30)
 

@@ -69,7 +69,9 @@ def test_keys_are_put_read_listed_and_deleted(client: Any) -> None:
     assert client.kv.put("py/a", "one", flags=7)
     assert client.kv.put("py/dir/b", b"\x00\xff")
     _, row = client.kv.get("py/a")
-    assert (row["Value"], row["Flags"], row["LockIndex"]) == (b"one", 7, 0)
+    assert row["Value"] == b"one"
+    assert row["Flags"] == 7
+    assert row["LockIndex"] == 0
     _, rows = client.kv.get("py/", recurse=True)
     assert [(r["Key"], r["Value"]) for r in rows] == [("py/a", b"one"), ("py/dir/b", b"\x00\xff")]
     assert client.kv.get("py/", keys=True)[1] == ["py/a", "py/dir/b"]
@@ -115,7 +117,8 @@ def test_a_wait_that_runs_out_answers_with_the_same_index(client: Any) -> None:
     index, _ = client.kv.get("quiet")
     with Timed() as took:
         later, row = client.kv.get("quiet", index=index, wait="1s")
-    assert (later, row["Value"]) == (index, b"1")
+    assert later == index
+    assert row["Value"] == b"1"
     assert took.s > 0.9
 
 
@@ -144,7 +147,8 @@ def test_transaction_is_atomic(client: Any) -> None:
         return {"KV": {"Verb": "set", "Key": key, "Value": base64.b64encode(value).decode()}}
 
     done = client.txn.put([put("txn/a", b"1"), {"KV": {"Verb": "get", "Key": "txn/a"}}])
-    assert (done["Errors"], done["Results"][1]["KV"]["Value"]) == (None, "MQ==")
+    assert done["Errors"] is None
+    assert done["Results"][1]["KV"]["Value"] == "MQ=="
     with pytest.raises(ClientError, match=r"409 .*txn/a.* exists"):
         client.txn.put([put("txn/b", b"1"), {"KV": {"Verb": "check-not-exists", "Key": "txn/a"}}])
     assert client.kv.get("txn/b")[1] is None
@@ -159,7 +163,9 @@ def test_a_lock_is_held_by_one_session_until_it_is_released(client: Any) -> None
     assert client.kv.put("lock", "me", acquire=mine)
     assert not client.kv.put("lock", "them", acquire=theirs)
     _, row = client.kv.get("lock")
-    assert (row["Session"], row["LockIndex"], row["Value"]) == (mine, 1, b"me")
+    assert row["Session"] == mine
+    assert row["LockIndex"] == 1
+    assert row["Value"] == b"me"
     assert not client.kv.put("lock", "", release=theirs)
     assert client.kv.put("lock", "me", acquire=mine)  # again, by its holder
     assert client.kv.get("lock")[1]["LockIndex"] == 1
@@ -202,9 +208,13 @@ def test_lock_delay_holds_the_lock_after_its_session_was_destroyed(client: Any) 
 def test_a_session_with_a_ttl_lives_while_it_is_renewed_and_is_listed(client: Any) -> None:
     session = client.session.create(name="with ttl", ttl=10, lock_delay=0)
     shown = client.session.renew(session)
-    assert (shown["ID"], shown["TTL"], shown["Name"]) == (session, "10s", "with ttl")
+    assert shown["ID"] == session
+    assert shown["TTL"] == "10s"
+    assert shown["Name"] == "with ttl"
     _, info = client.session.info(session)
-    assert (info["Node"], info["Behavior"], info["LockDelay"]) == ("client-node", "release", 0)
+    assert info["Node"] == "client-node"
+    assert info["Behavior"] == "release"
+    assert info["LockDelay"] == 0
     assert session in [s["ID"] for s in client.session.list()[1]]
     assert session in [s["ID"] for s in client.session.node("client-node")[1]]
     client.session.destroy(session)
@@ -312,8 +322,11 @@ def test_the_catalog_shows_what_is_registered(client: Any, agent: Agent) -> None
     client.agent.service.register("shown", service_id="shown-1", port=80, tags=["a", "b"], meta={"m": "1"})
     eventually("in the catalog", lambda: client.catalog.services()[1].get("shown") == ["a", "b"], 3)
     [row] = client.catalog.service("shown")[1]
-    assert (row["Node"], row["Address"], row["ServicePort"]) == ("client-node", agent.host, 80)
-    assert (row["ServiceTags"], row["ServiceMeta"]) == (["a", "b"], {"m": "1"})
+    assert row["Node"] == "client-node"
+    assert row["Address"] == agent.host
+    assert row["ServicePort"] == 80
+    assert row["ServiceTags"] == ["a", "b"]
+    assert row["ServiceMeta"] == {"m": "1"}
     assert [n["Node"] for n in client.catalog.nodes()[1]] == ["client-node"]
     assert "shown-1" in client.catalog.node("client-node")[1]["Services"]
     assert client.catalog.datacenters() == ["dc1"]
@@ -342,7 +355,8 @@ def test_a_prepared_query_is_made_run_changed_and_deleted(client: Any, agent: Ag
 
 def test_node_reports_its_coordinates(client: Any) -> None:
     [row] = eventually("a coordinate", lambda: client.coordinate.nodes()[1], 30)
-    assert (row["Node"], len(row["Coord"]["Vec"])) == ("client-node", 8)
+    assert row["Node"] == "client-node"
+    assert len(row["Coord"]["Vec"]) == 8
     [datacenter] = client.coordinate.datacenters()
     assert [row["Node"] for row in datacenter["Coordinates"]] == ["client-node"]
     assert client.coordinate.update("client-node", row["Coord"])
@@ -401,7 +415,8 @@ def test_maintenance_takes_a_service_and_a_node_out_and_back(client: Any) -> Non
 
 def test_agent_describes_itself_and_its_cluster(client: Any, agent: Agent) -> None:
     shown = client.agent.self()
-    assert (shown["Config"]["NodeName"], shown["Config"]["Server"]) == ("client-node", True)
+    assert shown["Config"]["NodeName"] == "client-node"
+    assert shown["Config"]["Server"] is True
     assert [m["Name"] for m in client.agent.members()] == ["client-node"]
     assert client.status.leader() == f"{agent.host}:{agent.ports.server}"
     assert client.status.peers() == [f"{agent.host}:{agent.ports.server}"]

@@ -82,7 +82,8 @@ def test_without_a_leader_change_is_acknowledged_in_time_with_a_sync_error(
     for name in ("a1", "a2"):
         cluster.agents[name].process.kill_tree()
     answer = client.api.put("/v1/agent/service/register", {"Name": "late"}, timeout_s=40)
-    assert (answer.status, answer.headers["X-Rostra-Synced"]) == (200, "false")
+    assert answer.status == 200
+    assert answer.headers["X-Rostra-Synced"] == "false"
     assert answer.headers["X-Rostra-Sync-Error"]
     cluster.start("a1")
 

@@ -89,7 +89,8 @@ def test_units_and_configuration_in_the_operator_docs_are_complete(processes: Pr
     (hcl,) = re.findall(r"^```hcl\n(server .*?)^```", shared_secret, re.MULTILINE | re.DOTALL)
     (work / "rostra.hcl").write_text(hcl.replace("…", "U5nMDtFY3HYnsmEwLDyg1p7ZMDPM3bRSS9BKpFwqdbU="))
     done = processes.rostra("validate", str(work))
-    assert (done.status, done.out) == (0, "Configuration is valid!\n"), done
+    assert done.status == 0, done
+    assert done.out == "Configuration is valid!\n", done
     units = re.findall(r"^```ini\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
     assert len(units) == 2
     if shutil.which("systemd-analyze") is None:
@@ -104,7 +105,8 @@ def test_units_and_configuration_in_the_operator_docs_are_complete(processes: Pr
         text=True,
         timeout=60,
     )
-    assert (checked.returncode, checked.stderr) == (0, "")
+    assert checked.returncode == 0
+    assert checked.stderr == ""
 
 
 def test_the_demo_plays_to_its_end_and_leaves_no_process(processes: Processes) -> None:

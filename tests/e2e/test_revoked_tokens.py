@@ -180,7 +180,9 @@ def test_a_deleted_token_closes_its_proxies_until_they_are_registered_with_a_new
         eventually("callers no longer find it", lambda one=one: not one.is_listed())
     for command in (("proxy", "status", callees[0].name), ("mesh", "check", callees[1].name), ("doctor",)):
         done = agent.rostra(*command)
-        assert (done.status > 0, grant.token["AccessorID"] in done.out, grant.secret in done.out) == (True, True, False)
+        assert done.status > 0
+        assert grant.token["AccessorID"] in done.out
+        assert grant.secret not in done.out
         assert "register the service again with a token that has service:write" in done.out
     new = Grant.of(agent, *(one.name for one in callees))
     for one in callees:
@@ -341,7 +343,8 @@ def test_a_terminating_gateway_closes_only_the_services_that_the_token_of_its_pr
         write(agent, entry("terminating-gateway", "egress", Services=[{"Name": one.name} for one in outside]))
         reason = f"'{grant.token['AccessorID']}' lacks service:write on {added.name}"
         eventually("the status names the token", lambda: reason in "".join(status(agent, "egress")["Problems"]), 5)
-        assert (kept.answers(), added.answers()) == (True, False)
+        assert kept.answers() is True
+        assert added.answers() is False
         grant.set_rules(rules("egress", kept.name, added.name))
         with closes(added):
             grant.set_rules(rules("egress", kept.name))
@@ -366,7 +369,8 @@ def test_a_native_service_closes_open_connections_after_a_deny_and_when_its_toke
 
     def with_streams(at: At) -> None:
         with call(at, "web") as web, call(at, "job") as job:
-            assert (echoes(web), echoes(job)) == (True, True)
+            assert echoes(web) is True
+            assert echoes(job) is True
             write(agent, intentions("vault", web="deny", job="allow"))
             eventually("the denied connection is closed", lambda: not echoes(web), 5, 0.1)
             assert echoes(job)

@@ -246,7 +246,8 @@ def test_node_name_conflict_is_logged_once_and_agent_keeps_running(processes: Pr
     eventually("the refusal", lambda: "refuse this node" in thief.process.log, 15)
     # A request waits some seconds for a server; meanwhile the agent goes on trying.
     answer = thief.api.get("/v1/catalog/nodes", timeout_s=20)
-    assert (answer.status, answer.text) == (500, "No cluster leader")
+    assert answer.status == 500
+    assert answer.text == "No cluster leader"
     lines = [x for x in thief.process.log.splitlines() if "[ERROR]" in x or "[WARN]" in x]
     assert len(lines) <= 2, lines
     assert "belongs to another node key" in lines[0] + lines[-1]

@@ -102,7 +102,8 @@ def test_local_deny_stops_calls_that_leave_the_site(world: World, engine: str) -
         assert engine == "envoy" or not passes(opened)  # Envoy drains it for a minute
     assert passes(at["web-dc2"])
     checked = dc1.rostra("mesh", "check", name, "db")
-    assert (checked.status, "link unblock" in checked.out) == (2, True), checked.out
+    assert checked.status == 2, checked.out
+    assert "link unblock" in checked.out, checked.out
     dc1.said("link", "block", name, "*")
     eventually("all are blocked", lambda: not any(map(passes, ats)))
     for destination in ("db", "*"):

@@ -90,7 +90,8 @@ def assert_ends_only_the_peers_calls(peered: Peered, withdraw: Callable[[], obje
 def test_deny_ends_calls(peered: Peered) -> None:
     assert_ends_only_the_peers_calls(peered, lambda: peered.intend("-deny"))
     explained = peered.exporter.rostra("intention", "explain", "peer:p/web", "api")
-    assert (explained.status, "peer:p/web => * (deny)" in explained.out) == (1, True)
+    assert explained.status == 1
+    assert "peer:p/web => * (deny)" in explained.out
 
     def denied() -> bool:
         flows = peered.exporter.api.get("/v1/connect/flows?local&denied").json()["Flows"]

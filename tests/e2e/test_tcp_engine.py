@@ -107,7 +107,8 @@ def test_deny_closes_only_the_denied_connections_also_after_a_restart(processes:
     assert gets_closed(old)
     assert gets_closed(slow)
     assert all(map(echoes, (web, kept, site.connect(at["batch"]))))
-    assert (site.draining(), status(agent, "db")["Problems"]) == (0, [])
+    assert site.draining() == 0
+    assert status(agent, "db")["Problems"] == []
 
 
 def test_refused_token_closes_inbound_and_outbound_connections(processes: Processes, stack: ExitStack) -> None:
@@ -170,7 +171,8 @@ def test_without_permission_to_reset_a_deny_drains_the_listener(processes: Proce
     (at,) = caller(site.agent, "batch", "db")
     site.connect(at)
     (problem,) = status(site.agent, "db")["Problems"]
-    assert ("Operation not permitted" in problem, "SystemCallFilter=pidfd_getfd" in problem) == (True, True)
+    assert "Operation not permitted" in problem
+    assert "SystemCallFilter=pidfd_getfd" in problem
     assert site.draining() == 0
     site.intend(batch="close")
     eventually("Envoy drains the open connection", site.draining)

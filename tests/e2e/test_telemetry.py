@@ -178,7 +178,9 @@ def test_a_trace_through_three_services_is_one_tree(shop: Shop, propagation: str
             ("cart", "client", "GET stock", "cart"),
             ("stock", "server", "GET stock", "cart"),
         ]
-        assert (spans[0].parent, is_chain(spans), spans[-1].id) == ("", True, last)
+        assert spans[0].parent == ""
+        assert is_chain(spans) is True
+        assert spans[-1].id == last
         tags = {"env": "%ENVIRONMENT(HOME)%", "url.path": "/buy", "http.response.status_code": "200"}
         assert all(tags.items() < s.tags.items() and s.tags["host.name"] == "shop" and not s.is_error for s in spans)
         assert all(before_us < s.start_us < s.start_us + s.duration_us < time.time_ns() // 1000 for s in spans)
@@ -229,7 +231,9 @@ def test_a_service_changes_its_sampling_by_route_on_open_connections(shop: Shop)
         routes = [{"PathPrefix": "/pay", "Methods": ["POST"], "Sampling": 100}]
         write(shop.agent, entry("telemetry", "web", Tracing={"Routes": routes}))
         eventually("it is sampled", lambda: flag("/pay/now", "POST") == "1", 20)
-        assert (flag("/pay"), flag("/", "POST"), kept.sock) == ("0", "0", first)
+        assert flag("/pay") == "0"
+        assert flag("/", "POST") == "0"
+        assert kept.sock == first
     assert ask(shop.relay.to, "/pay", "POST").json()["headers"]["traceparent"][0][-1] == "0"
 
 
@@ -239,7 +243,8 @@ def test_failed_denied_and_slow_requests_are_kept_without_being_sampled(shop: Sh
     denied = shop.traced("/admin", flag=0)
     shop.stock.status = lambda: 500
     spans = shop.collector.trace(failed := shop.traced(flag=0), 4)
-    assert (is_chain(spans), {(s.is_error, s.tags["rostra.kept"]) for s in spans}) == (True, {(True, "error")})
+    assert is_chain(spans) is True
+    assert {(s.is_error, s.tags["rostra.kept"]) for s in spans} == {(True, "error")}
     assert "cart => stock" in shop.collector.trace(denied, 1)[0].tags["rostra.denied_by"]
     assert quiet not in {span.trace for span in shop.collector.spans}
 
@@ -253,7 +258,8 @@ def test_failed_denied_and_slow_requests_are_kept_without_being_sampled(shop: Sh
     turns = iter([None] * 10)
     shop.stock.status = lambda: next(turns, 200)
     spans = shop.collector.trace(shop.traced(flag=0), 4)
-    assert (is_chain(spans), {(s.is_error, s.tags["rostra.kept"]) for s in spans}) == (True, {(False, "slow")})
+    assert is_chain(spans) is True
+    assert {(s.is_error, s.tags["rostra.kept"]) for s in spans} == {(False, "slow")}
 
 
 def test_external_client_cannot_force_sampling_at_a_gateway(shop: Shop) -> None:
@@ -278,7 +284,9 @@ def test_connections_and_pushes_to_envoy_have_spans(shop: Shop) -> None:
     shop.tell(Tracing={"Sampling": 100})
     for service, kind in (("web", "client"), ("db", "server")):
         span = shop.span(lambda s: (s.service, s.name) == (service, "TCP db"), lambda: shop.send("db"))  # noqa: B023
-        assert (span.kind, span.tags["rostra.bytes_received"], span.tags["rostra.engine"]) == (kind, "46", "builtin")
+        assert span.kind == kind
+        assert span.tags["rostra.bytes_received"] == "46"
+        assert span.tags["rostra.engine"] == "builtin"
     shop.tell(Tracing={"Sampling": 100})
     shop.span(lambda span: (span.name, span.tags.get("rostra.envoy")) == ("xds push routes", "shared"))
 
@@ -324,7 +332,9 @@ def test_access_logs_go_to_the_collector_with_their_trace(shop: Shop) -> None:
     span = shop.collector.trace(shop.traced(to="stock"), 2)[0]
     lines = shop.collector.lines
     ((line, fields),) = eventually("its line", lambda: [one for one in lines if one[0].span_id.hex() == span.id], 20)
-    assert (fields["service.name"], fields["response_code"], line.trace_id.hex()) == ("web", "200", span.trace)
+    assert fields["service.name"] == "web"
+    assert fields["response_code"] == "200"
+    assert line.trace_id.hex() == span.trace
     assert '"GET / HTTP/1.1" 200 - 0 ' in line.body.string_value
 
 
@@ -367,7 +377,8 @@ def test_example_exports_writes_logs_and_metrics_of_client_and_server(
         first, *others = spans = sorted(spans, key=lambda span: span.name, reverse=True)
         named = [(span.name, span.tags["host.name"]) for span in spans]
         assert named == [("write kv.set", "c1"), ("commit kv.set", "s1"), ("apply kv.set", "s1")]
-        assert (first.parent, {span.parent for span in others}) == (PARENT, {first.id})
+        assert first.parent == PARENT
+        assert {span.parent for span in others} == {first.id}
         assert "hush" not in collector.exported
         eventually("metrics", lambda: "consul_loop_step" in collector.metrics, 20)
 
@@ -418,4 +429,5 @@ def test_one_percent_of_50000_requests_are_sampled_as_complete_traces(shop: Shop
     broken = [trace for trace, size in traces.items() if not is_chain(shop.collector.trace(trace, size))]
     print(f"sampled: {len(traces) / 500:.2f} % of 50,000 requests; bar 0.8 to 1.2 %")
     print(f"traces that are no tree: {len(broken)}; {[*traces.values()].count(4)} went through three services; bar 0")
-    assert (400 <= len(traces) <= 600, broken) == (True, [])
+    assert 400 <= len(traces) <= 600
+    assert broken == []

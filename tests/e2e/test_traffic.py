@@ -112,7 +112,9 @@ def test_all_services_of_a_host_share_one_unprivileged_envoy(shop: Shop) -> None
     (pid,) = envoys_below(shop.agent.process.pid)
     assert shop.agent.proxy_pids() == []
     about = dict(re.findall(r"(\w+):\s+(\S+)", Path(f"/proc/{pid}/status").read_text()))
-    assert (int(about["CapEff"], 16), about["NoNewPrivs"], about["Uid"] == "0") == (0, "1", False)
+    assert int(about["CapEff"], 16) == 0
+    assert about["NoNewPrivs"] == "1"
+    assert about["Uid"] != "0"
     assert re.search(rf"Max data size +{2048 << 20}", Path(f"/proc/{pid}/limits").read_text())
     assert "PRIVATE KEY" not in shop.agent.said("connect", "envoy", "-sidecar-for=web", "-dump")
 
@@ -189,7 +191,8 @@ def test_router_matches_header_path_method_and_query(shop: Shop) -> None:
     shop.show("Routes")
     reaches(shop.web, "new", x_user="ada")
     got = ask(shop.web, "/beta/x?try", x_secret="1").json()
-    assert (got["path"], got["headers"]["x-from"]) == ("/x?try", ["HTTP/1.1 at 100%"])
+    assert got["path"] == "/x?try"
+    assert got["headers"]["x-from"] == ["HTTP/1.1 at 100%"]
     assert "x-secret" not in got["headers"]
     others = ask(shop.web, "/beta/x"), ask(shop.web, "/beta/x?try", "POST"), ask(shop.web, x_user="bob")
     assert {*map(who, others)} <= {"a", "b"}
@@ -210,10 +213,12 @@ def test_retries_reach_the_backend_as_often_as_configured(shop: Shop) -> None:
     a = shop.apps["a"]
     b = shop.apps["b"]
     a.status = b.status = lambda: 502
-    assert (ask(shop.web, "/once", "POST").status, (a.seen + b.seen)["/once"]) == (502, 1)
+    assert ask(shop.web, "/once", "POST").status == 502
+    assert (a.seen + b.seen)["/once"] == 1
     write(shop.agent, *example("Retries and timeouts", {'"2s"': '"30s"', '"10s"': '"90s"'}))
     shop.told('"90s"')
-    assert (ask(shop.web, "/thrice", "POST").status, (a.seen + b.seen)["/thrice"]) == (502, 3)
+    assert ask(shop.web, "/thrice", "POST").status == 502
+    assert (a.seen + b.seen)["/thrice"] == 3
     shop.show("Retries and timeouts")
     shop.told('"10s"')
     a.status = lambda: None
@@ -238,7 +243,9 @@ def test_request_closed_by_the_application_is_retried_only_if_safe(shop: Shop) -
         assert who(ask(shop.web, "/safe")) == "b"
     b.status = lambda: 0
     failed = ask(shop.web, "/once", "POST")
-    assert (failed.status, failed.headers["x-rostra-unsent"], (a.seen + b.seen)["/once"]) == (503, None, 1)
+    assert failed.status == 503
+    assert failed.headers["x-rostra-unsent"] is None
+    assert (a.seen + b.seen)["/once"] == 1
 
 
 def test_a_retry_goes_to_a_busy_instance_rather_than_to_the_dead_one_again(shop: Shop) -> None:
@@ -342,7 +349,8 @@ def test_mirror_gets_copies_and_its_responses_are_ignored(shop: Shop) -> None:
 def test_injected_fault_affects_only_its_targets_and_expires(shop: Shop) -> None:
     shop.show("Fault injection")
     reaches(shop.web, 418, path="/pay", x_rostra_now="9999999999")
-    assert (ask(shop.web).status, ask(shop.batch, "/pay").status) == (200, 200)
+    assert ask(shop.web).status == 200
+    assert ask(shop.batch, "/pay").status == 200
     fault = partial(shop.agent.said, "traffic", "fault", "api", "-delay", "200ms", "-abort=409", "-for", "4s")
     failed: Any = eventually("it has begun", lambda: fault() and (answer := ask(shop.batch)).status == 409 and answer)
     assert int(failed.headers["x-envoy-upstream-service-time"]) >= 150
@@ -363,7 +371,8 @@ def test_service_defaults_limit_rates_too_and_proxy_config_shows_it_without_keys
     eventually("it is limited", lambda: 429 in counted(shop.web, 10, "/scarce"))
     eventually("it is shown", lambda: '"tokens_per_fill": 4321' in shop.agent.said("proxy", "config", "a"))
     told = json.loads(shop.agent.said("proxy", "config", "a"))
-    assert (bool(told["secrets"]), "PRIVATE KEY" in str(told)) == (True, False)
+    assert told["secrets"]
+    assert "PRIVATE KEY" not in str(told)
 
 
 def test_an_exposed_path_needs_no_certificate_and_opens_no_other(shop: Shop) -> None:
@@ -391,7 +400,8 @@ def test_port_in_use_is_reported_blocks_no_other_service_and_is_bound_once_free(
         write(agent, *example("Exposed paths", {"8080": at[1]}))
         eventually("its health says so", lambda: "already in use" in agent.api.get("/v1/health/checks/spare").text)
         told = agent.rostra("proxy", "status", "spare")
-        assert (told.status, "Envoy rejected the listener exposed_path_metrics" in told.out) == (2, True)
+        assert told.status == 2
+        assert "Envoy rejected the listener exposed_path_metrics" in told.out
         assert "exposed_path_metrics" in agent.process.log
         assert status(agent, "web")["Problems"] == []
         shop.show("Routes")
@@ -449,7 +459,8 @@ def test_a_denied_caller_neither_fails_a_canary_nor_hides_its_errors(shop: Shop,
     with calling(shop.web, 0.02), calling(reports) as denied:
         done = shop.agent.rostra("traffic", "shift", "api", "v2", "100%", *flags)
     shop.agent.api.done("/v1/agent/service/deregister/reports")
-    assert (denied.total() > 0, {"a", "b", "new"} & set(denied)) == (True, set())
+    assert denied.total() > 0
+    assert {"a", "b", "new"} & set(denied) == set()
     assert "from reports" not in done.out
     if is_healthy:
         assert done.status == 0, done
@@ -465,7 +476,8 @@ def test_a_denied_caller_neither_fails_a_canary_nor_hides_its_errors(shop: Shop,
 )
 def test_traffic_commands_point_out_an_unknown_service(running: Shop, command: str, status: int) -> None:
     done = running.agent.rostra("traffic", *command.split())
-    assert (done.status, 'no such service: apj; did you mean "api"' in done.err) == (status, True), done
+    assert done.status == status, done
+    assert 'no such service: apj; did you mean "api"' in done.err, done
 
 
 def test_failures_from_before_a_shift_do_not_count_against_it(shop: Shop) -> None:
@@ -527,7 +539,8 @@ def test_counters_have_the_tags_of_consuls_dashboards(shop: Shop) -> None:
     tags = dict(re.findall(r'(\w+)="([^"]*)"', line))
     wanted = {"source_service": "seen", "destination_service": "api", "destination_service_subset": "v1"}
     wanted |= {"destination_datacenter": "dc1", "destination_target": "v1.api.default.dc1"}
-    assert ({name: tags[f"consul_{name}"] for name in wanted}, tags["team"]) == (wanted, "x")
+    assert {name: tags[f"consul_{name}"] for name in wanted} == wanted
+    assert tags["team"] == "x"
     assert ask(page, "/config_dump").status == 404
     shop.agent.api.done("/v1/agent/service/deregister/seen")
 
@@ -537,7 +550,8 @@ def test_unknown_keys_warn_and_a_registration_cannot_enable_escape_hatches(shop:
     sidecar = {"Port": free_port(shop.agent.host), "Proxy": {"Config": config}}
     answer = shop.agent.api.put("/v1/agent/service/register", {"Name": "odd", "Connect": {"SidecarService": sidecar}})
     typo, kind = json.loads(answer.headers["X-Rostra-Warnings"])
-    assert ('did you mean "local_request_timeout_ms"' in typo, "must be a whole number" in kind) == (True, True)
+    assert 'did you mean "local_request_timeout_ms"' in typo
+    assert "must be a whole number" in kind
     eventually("it is told", lambda: "proxy.escape_hatches" in status(shop.agent, "odd")["Problems"][0])
     shop.agent.api.done("/v1/agent/service/deregister/odd")
 

@@ -229,4 +229,5 @@ def test_denied_caller_does_not_receive_the_applications_greeting(guarded: Guard
     with closing(EchoServer(agent.host, "db")) as db:
         at = serve(agent, "db", SimpleNamespace(name="db", host=db.host, port=db.port), Config={"engine": "envoy"})
         eventually("a is greeted", lambda: greeting("a"))
-        assert (greeting("b"), bool(greeting("c"))) == (b"", guarded.default_allow)
+        assert greeting("b") == b""
+        assert bool(greeting("c")) == guarded.default_allow

@@ -113,7 +113,8 @@ def test_unconfirmed_rules_expire(pair: Pair) -> None:
     assert pair.on(HOST, "nft", "list", "ruleset").out == ""
     eventually("the outsider is out", lambda: pair.redirect("-undo-after=2s") and pair.get(HOST, OUTSIDER) != "web")
     eventually("the outsider is in again", lambda: pair.get(HOST, OUTSIDER) == "web", every_s=0.2)
-    assert ("not confirmed" in pair.redirect("-status"), list(pair.units.iterdir())) == (True, [])
+    assert "not confirmed" in pair.redirect("-status")
+    assert list(pair.units.iterdir()) == []
 
 
 def test_application_reaches_services_by_name_and_external_hosts_while_allowed(pair: Pair) -> None:
@@ -121,11 +122,14 @@ def test_application_reaches_services_by_name_and_external_hosts_while_allowed(p
     pair.redirect("-confirm")
     virtual = pair.on(HOST, "dig", "@127.0.0.1", "-p8600", "+short", "api.virtual.consul").out.strip()
     eventually("web reaches api", lambda: pair.get(f"{virtual}:22") == "api", 20, 0.2)
-    assert (pair.get(virtual, user="4243"), pair.get("240.0.0.1"), pair.get("127.0.0.1:15001")) == ("", "", "")
+    assert pair.get(virtual, user="4243") == ""
+    assert pair.get("240.0.0.1") == ""
+    assert pair.get("127.0.0.1:15001") == ""
     assert {*map(pair.get, world)} == {"out"}
     pair.put("config", entry("mesh", "mesh", TransparentProxy={"MeshDestinationsOnly": True}))
     eventually("the world is closed", lambda: {*map(pair.get, world)} == {""})
-    assert (pair.get(f"{OUTSIDER}:22"), pair.get(virtual)) == ("ssh", "api")
+    assert pair.get(f"{OUTSIDER}:22") == "ssh"
+    assert pair.get(virtual) == "api"
     calls = ["curl", "-s", "127.0.0.1:8500/v1/connect/flows?source=web&destination=api"]
     eventually("both ends have counted", lambda: '"both"' in pair.on(HOST, *calls).out, every_s=0.2)
 
@@ -197,4 +201,5 @@ def test_permissive_mode_admits_and_reports_outsiders_and_undo_cleans_up(pair: P
         every_s=0.2,
     )
     pair.redirect("-undo")
-    assert (pair.on(HOST, "nft", "list", "ruleset").out, list(pair.units.rglob("rostra*"))) == ("", [])
+    assert pair.on(HOST, "nft", "list", "ruleset").out == ""
+    assert list(pair.units.rglob("rostra*")) == []

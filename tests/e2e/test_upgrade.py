@@ -94,25 +94,29 @@ def test_mixed_versions_work_and_feature_level_rises_with_the_last_server(proces
         shown = agents["s1"].said("operator", "feature", "list")
         assert "s2 runs 0.1.0, which supports feature level 2: upgrade it; s3 runs 0.1.0" in shown
         status, why = fleet.fire("s1")
-        assert (status, "this cluster is at 2: s2 runs 0.1.0, which supports feature level 2: upgrade it" in why) == (
-            409,
-            True,
-        )
+        assert status == 409
+        assert "this cluster is at 2: s2 runs 0.1.0, which supports feature level 2: upgrade it" in why
         saved = agents["s1"].api.get("/v1/snapshot")
         put = agents["s1"].api.put("/v1/snapshot", saved.body)
-        assert (saved.status, put.status, "state.stage needs level 3" in put.text) == (200, 409, True)
+        assert saved.status == 200
+        assert put.status == 409
+        assert "state.stage needs level 3" in put.text
         return True
 
     with fleet.load.running():
         fleet.change(NEW, "c1")  # an agent before the servers
         refused = agents["c1"].rostra("operator", "feature", "list")
-        assert (refused.status, "upgrade the servers" in refused.err) == (1, True)
+        assert refused.status == 1
+        assert "upgrade the servers" in refused.err
         status, why = fleet.fire("c1")
-        assert (status, "event.fire needs level 3: upgrade server s" in why) == (409, True)
+        assert status == 409
+        assert "event.fire needs level 3: upgrade server s" in why
         history = agents["c1"].api.get("/v1/rostra/history/kv/a")
-        assert (history.status, "upgrade" in history.text) == (409, True)
+        assert history.status == 409
+        assert "upgrade" in history.text
         saved = agents["c1"].api.get("/v1/snapshot")  # it knows no streams of bytes
-        assert (saved.status, "runs version 0.1.0, which does not support this" in saved.text) == (400, True)
+        assert saved.status == 400
+        assert "runs version 0.1.0, which does not support this" in saved.text
 
         fleet.change(NEW, "s1")
         eventually("a new leader says who holds it up", is_held_up, 20)
@@ -192,7 +196,8 @@ def test_server_below_the_feature_level_is_refused_with_the_reason(processes: Pr
     waiting = server.api.get("/v1/operator/raft/configuration").json()["Waiting"]
     assert [(row["Node"], why in row["Problem"]) for row in waiting] == [("s2", True)]
     refused = server.rostra("operator", "raft", "add-peer", "s2")
-    assert (refused.status, why in refused.err) == (1, True)
+    assert refused.status == 1
+    assert why in refused.err
     assert late.process.popen.poll() is None
 
 

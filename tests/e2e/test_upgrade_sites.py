@@ -102,7 +102,8 @@ def wait_for_replicated_writes(writer: Writer, follower: Cluster) -> None:
     for agent in follower.agents.values():
         eventually(f"{agent.name} has them", partial(has_policy, agent, **written), 30)
         replication = eventually("its replication status", partial(call, agent, "GET", "acl/replication"))
-        assert (replication["Enabled"], replication["SourceDatacenter"]) == (True, "dc1")
+        assert replication["Enabled"] is True
+        assert replication["SourceDatacenter"] == "dc1"
 
 
 @pytest.mark.parametrize(

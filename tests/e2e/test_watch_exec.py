@@ -90,7 +90,8 @@ def test_http_handler_gets_each_change_by_post(agent: Agent, page: HealthPage) -
     eventually("it was told of the service", lambda: b"posted" in page.posted[-1][1])
     headers, body = page.posted[-1]
     assert json.loads(body) == agent.api.get("/v1/catalog/services").json()
-    assert (headers["X-A"], headers["Content-Type"]) == ("b", "application/json")
+    assert headers["X-A"] == "b"
+    assert headers["Content-Type"] == "application/json"
     assert int(headers["X-Consul-Index"]) > 1
 
 
@@ -126,13 +127,16 @@ def test_handler_runner_is_restarted(agent: Agent, seen: Path) -> None:
 def test_exec_runs_a_command_and_shows_what_it_writes(agent: Agent) -> None:
     done = agent.rostra("exec", PATIENT, "printf 'a\\nb'; echo c >&2; exit 3")
     told = "    w1: a\n    w1: bc\n==> w1: finished with exit code 3\n1 / 1 node(s) completed / acknowledged\n"
-    assert (done.status, done.out, done.err) == (2, told, "")
+    assert done.status == 2
+    assert done.out == told
+    assert done.err == ""
     script = agent.rostra("exec", PATIENT, "-verbose", "-", stdin=b"#!/bin/sh\necho $0\n")
     assert script.status == 0
     assert "==> w1: acknowledged\n" in script.out
     assert "/rexec" in script.out
     missing = agent.rostra("exec", PATIENT, "-shell=false", "no such program")
-    assert (missing.status, "w1: cannot start no such program: No such file" in missing.out) == (2, True)
+    assert missing.status == 2
+    assert "w1: cannot start no such program: No such file" in missing.out
     assert agent.api.get("/v1/kv/_rexec?keys").status == 404
     assert agent.api.get("/v1/session/list").json() == []
     assert "_rexec" not in {event["Name"] for event in agent.api.get("/v1/event/list").json()}
@@ -157,10 +161,12 @@ def test_invalid_exec_job_is_logged_and_ignored(agent: Agent) -> None:
 
 def test_exec_gives_a_hint_if_no_node_responds(agent: Agent) -> None:
     done = agent.rostra("exec", "-node=nobody", "-wait=100ms", "true")
-    assert (done.status, done.out) == (0, "0 / 0 node(s) completed / acknowledged\n")
+    assert done.status == 0
+    assert done.out == "0 / 0 node(s) completed / acknowledged\n"
     assert "disable_remote_exec = false" in done.err
     wrong = agent.rostra("exec", "-node=((", "true")
-    assert (wrong.status, wrong.err.count("\n")) == (1, 1)
+    assert wrong.status == 1
+    assert wrong.err.count("\n") == 1
     assert "Invalid node filter" in wrong.err
 
 

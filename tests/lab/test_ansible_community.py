@@ -65,7 +65,8 @@ def token(api: Api, ansible: Ansible) -> str:
     """Of the bootstrap, which the agent uses, too."""
     eventually("its ACLs work", lambda: api.get("/v1/acl/policies").status == 403, 20)  # Consul begins in legacy mode
     first, second = ansible.play(*(task(api, "acl_bootstrap", {}) for _ in range(2)))
-    assert (first["changed"], second["changed"]) == (True, False), (first, second)
+    assert first["changed"] is True, (first, second)
+    assert second["changed"] is False, (first, second)
     secret: str = first["result"]["SecretID"]
     api.done(f"/v1/agent/token/agent?token={secret}", {"Token": secret})
     eventually("its node is there", lambda: api.get(f"/v1/catalog/nodes?token={secret}").json(), 20)
@@ -151,5 +152,6 @@ def test_a_session_is_made_found_used_for_a_lock_and_ended(ansible: Ansible, api
         session("absent", id=session_id),
     )
     assert session_id in json.dumps(shown["sessions"])
-    assert (locked["changed"], released["changed"]) == (True, True), (locked, released)
+    assert locked["changed"] is True, (locked, released)
+    assert released["changed"] is True, (locked, released)
     assert not ended.get("failed"), ended

@@ -90,10 +90,14 @@ def test_module_creates_supports_check_mode_is_idempotent_and_removes(
         task(closed, module, refused),
         task(closed, module, {**wanted, "token": "unknown"}),
     )
-    assert (said["changed"], made["changed"], again["changed"]) == (True, True, False), (said, made, again)
+    assert said["changed"] is True, (said, made, again)
+    assert made["changed"] is True, (said, made, again)
+    assert again["changed"] is False, (said, made, again)
     assert said["diff"] == made["diff"]
     assert made["diff"]["before"] != made["diff"]["after"]
-    assert (would_go["changed"], gone["changed"], still_gone["changed"]) == (True, True, False), (would_go, gone)
+    assert would_go["changed"] is True, (would_go, gone)
+    assert gone["changed"] is True, (would_go, gone)
+    assert still_gone["changed"] is False, (would_go, gone)
     assert would_go["diff"] == gone["diff"]
     for failed, reason in ((bad, why), (unknown, "the cluster does not know this token")):
         assert failed["failed"]
@@ -159,7 +163,8 @@ def test_entries_are_written_in_any_order_and_removed_with_their_owner(ansible: 
     assert said["diff"] == made["diff"]
     assert '+  "Protocol": "http",' in made["diff"]["prepared"]
     assert 'belongs to "shop"' in taken["msg"]
-    assert ("entries[1]" in mistyped["msg"], "Routes" in mistyped["msg"]) == (True, True), mistyped
+    assert "entries[1]" in mistyped["msg"], mistyped
+    assert "Routes" in mistyped["msg"], mistyped
     assert closed.api.get(f"/v1/config/service-defaults?token={MANAGEMENT}").json() == []
 
 
@@ -188,7 +193,8 @@ def test_the_secret_of_a_token_stays_in_its_file_on_the_host(ansible: Ansible, c
     )
     secret = file.read_text().strip()
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
-    assert (made["changed"], again["changed"]) == (True, False)
+    assert made["changed"] is True
+    assert again["changed"] is False
     assert secret not in json.dumps([made, again, used])
     assert len(asked["secret"]) == 36
     assert "Permission denied" in used["msg"]  # it is known, and may do nothing
@@ -227,7 +233,9 @@ def test_lookup_reads_keys_and_names_a_missing_one(ansible: Ansible, closed: Age
         look("look/c"),
         look("look/c", ", default='red'"),
     )
-    assert (one["msg"], tree["msg"], instead["msg"]) == ("blue", {"look/a": "blue", "look/b": "2"}, "red")
+    assert one["msg"] == "blue"
+    assert tree["msg"] == {"look/a": "blue", "look/b": "2"}
+    assert instead["msg"] == "red"
     assert "key look/c does not exist" in lacking["msg"]
 
 

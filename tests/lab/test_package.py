@@ -143,12 +143,14 @@ def test_role_installs_the_package_and_rolls_back_if_a_newer_one_does_not_start(
     assert is_running(host)
 
     play("upgrade", "-e", f"rostra_package={another(lab, '9.9.10')}")
-    assert (version(), is_running(host)) == ("9.9.10", True)
+    assert version() == "9.9.10"
+    assert is_running(host) is True
     broken = another(lab, "9.9.11", starts=False)
     failed = ansible.play("upgrade", "-e", f"rostra_package={broken}")
     assert failed.returncode != 0
     assert "p1 was rolled back to rostra_9.9.10+py" in failed.stdout, failed.stdout
-    assert (version(), is_running(host)) == ("9.9.10", True)
+    assert version() == "9.9.10"
+    assert is_running(host) is True
     assert first != "9.9.10"
 
     # The former version could not read the log of a cluster whose level has risen.
@@ -156,7 +158,8 @@ def test_role_installs_the_package_and_rolls_back_if_a_newer_one_does_not_start(
     newer = another(lab, "9.9.12", level=LEVEL + 1)
     failed = ansible.play("upgrade", "-e", f"rostra_package={newer}", "-e", "rostra_upgrade_timeout=10")
     assert "It cannot be rolled back" in failed.stdout, failed.stdout
-    assert (version(), is_running(host)) == ("9.9.12", True)
+    assert version() == "9.9.12"
+    assert is_running(host) is True
 
     host.said("apt-get", "purge", "--yes", "rostra")
     assert there(host) == before

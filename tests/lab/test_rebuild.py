@@ -61,7 +61,9 @@ def test_the_play_rebuilds_three_destroyed_servers(lab: hosts.Lab, wheelhouse: P
     said, _ = played(ansible, "site", "-v", f"--limit=all:!{LATE}")
     (key,) = lab.directory.glob("rostra-recovery-*.key")
     secret = key.read_text().strip()
-    assert (str(key) in said, secret in said, stat.S_IMODE(key.stat().st_mode)) == (True, False, 0o600)
+    assert str(key) in said
+    assert secret not in said
+    assert stat.S_IMODE(key.stat().st_mode) == 0o600
     host["api-1"].said(*APPLICATION)
     eventually("web reaches api", lambda: host["web-1"].said(*REACH) == "200\n", 30)
     host["s1"].said("sh", "-ec", f"for n in $(seq 20); do rostra kv put {TOKEN} shop/$n value-$n; done")

@@ -131,7 +131,8 @@ def test_foreign_data_directory_and_invalid_extra_file_are_reported(ansible: Ans
     faulty.write_text("log_levle = 1")
     refused = ansible.play("site", "--limit=job-1")
     faulty.unlink()
-    assert (refused.returncode, "own.hcl:1" in refused.stdout) == (2, True), refused.stdout
+    assert refused.returncode == 2, refused.stdout
+    assert "own.hcl:1" in refused.stdout, refused.stdout
 
 
 def _versions(ansible: Ansible) -> set[str]:

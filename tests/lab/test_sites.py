@@ -119,7 +119,8 @@ def test_upgrade_ends_with_the_primary(ansible: Ansible) -> None:
     hosts.run("tar", "-C", str(wheels_of(ansible.lab, "9.9.9")), "-chzf", str(newer), ".")
     output = _play(ansible, "upgrade", "-e", f"rostra_wheelhouse={newer}")
     *followers, last = re.findall(r"Restart the server\] \*+\nchanged: \[(\S+)\]", output)
-    assert (sorted(followers), last) == (["s2", "s3"], "s1")
+    assert sorted(followers) == ["s2", "s3"]
+    assert last == "s1"
     _assert_federated(ansible)
 
 

@@ -107,7 +107,8 @@ def test_bidirectional_stream_is_not_buffered_and_ends_with_the_servers_status(g
         assert next(call) == message
     requests.put(b"fail")
     requests.put(None)
-    assert (call.code(), call.details()) == (grpc.StatusCode.FAILED_PRECONDITION, "as requested")
+    assert call.code() == grpc.StatusCode.FAILED_PRECONDITION
+    assert call.details() == "as requested"
     assert dict(call.trailing_metadata())["reason"] == "sold out"
 
 

@@ -206,5 +206,6 @@ def test_mesh_gateway_passes_a_call_to_a_sidecar(site, nomad, backend):
 
     eventually("the gateway runs", lambda: nomad.allocation("border"), WAIT_S)
     [instance] = eventually("it is listed", lambda: site.api.get("internal/federation-states/mesh-gateways")["dc1"])
-    assert (instance["Service"]["Address"], instance["Service"]["Port"]) == (HOST, port)
+    assert instance["Service"]["Address"] == HOST
+    assert instance["Service"]["Port"] == port
     eventually("the gateway forwards", lambda: call() == backend, WAIT_S)

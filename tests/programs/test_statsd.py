@@ -117,7 +117,8 @@ def test_collectd_has_the_same_timings_in_whole_milliseconds(site, sent_ms):
         return sum(float(row["value"]) for row in rows)
 
     def has_all():
-        assert (total("count"), round(1000 * total("sum"))) == (len(whole_ms), sum(whole_ms))
+        assert total("count") == len(whole_ms)
+        assert round(1000 * total("sum")) == sum(whole_ms)
         return True
 
     whole_ms = [int(timing) for timing in sent_ms if timing >= 1]

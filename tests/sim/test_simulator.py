@@ -119,7 +119,8 @@ def test_events_after_a_deadline_run_when_time_advances() -> None:
     happened = list[float]()
     world.at(2.0, lambda: happened.append(world.now))
     world.run(lambda: False, 1.0)
-    assert (world.now, happened) == (1.0, [])
+    assert world.now == 1.0
+    assert happened == []
     world.run(lambda: False, 3.0)
     assert happened == [2.0]
 

@@ -65,7 +65,8 @@ class Collector(App):
             await asyncio.sleep(0.01)
         if status != 200:
             return web.Response(status=status, headers={"Location": "/elsewhere"})
-        assert (request.method, request.content_type) == ("POST", "application/json")
+        assert request.method == "POST"
+        assert request.content_type == "application/json"
         take = {
             "/v1/traces": self._spans,
             "/v1/logs": self._lines,

@@ -181,7 +181,8 @@ class Api:
 
     def write_key(self, key: str, value: str) -> bool:
         answer = self.put(f"/v1/kv/{key}", value.encode())
-        assert (answer.status, answer.body.strip()) == (200, b"true"), f"{answer.status} {answer.body!r}"
+        assert answer.status == 200, f"{answer.status} {answer.body!r}"
+        assert answer.body.strip() == b"true", f"{answer.status} {answer.body!r}"
         return True
 
     def keys(self, prefix: str, mode: str = "") -> dict[str, str]:

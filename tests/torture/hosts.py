@@ -203,7 +203,8 @@ class Cluster:
             assert self.leader() is not None
             for host in self.hosts.values():
                 answer = host.ask("PUT", f"/v1/kv/settled/{host.name}", os.urandom(8).hex().encode())
-                assert (answer.status, answer.text) == (200, "true"), f"{host.name}: {answer.status} {answer.text}"
+                assert answer.status == 200, f"{host.name}: {answer.status} {answer.text}"
+                assert answer.text == "true", f"{host.name}: {answer.status} {answer.text}"
             return True
 
         eventually("the cluster works", settled, within_s)

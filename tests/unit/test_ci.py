@@ -70,19 +70,22 @@ def test_all_stages_run_and_each_failure_is_reported(tmp_path: Path, failing: st
 def test_failed_installation_ends_the_run(tmp_path: Path) -> None:
     done = run_ci(tmp_path, failing="install")
 
-    assert (done.status, summary(done)) == (1, {"install": "FAILED"})
+    assert done.status == 1
+    assert summary(done) == {"install": "FAILED"}
 
 
 def test_one_stage_runs_alone(tmp_path: Path) -> None:
     done = run_ci(tmp_path, "slow", failing="make test")
 
-    assert (done.status, summary(done)) == (0, {"slow": "ok"})
+    assert done.status == 0
+    assert summary(done) == {"slow": "ok"}
 
 
 def test_unknown_stage_is_refused(tmp_path: Path) -> None:
     done = run_ci(tmp_path, "test", "slwo", failing="")
 
-    assert (done.status, done.out) == (2, "")
+    assert done.status == 2
+    assert done.out == ""
     assert "there is no stage 'slwo'" in done.err
 
 

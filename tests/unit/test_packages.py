@@ -43,7 +43,8 @@ def package(wheels: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def test_equal_wheels_give_equal_bytes(wheels: Path, package: Path, tmp_path: Path) -> None:
     again = build(wheels, tmp_path / "out")
-    assert (again.name, again.read_bytes()) == (package.name, package.read_bytes())
+    assert again.name == package.name
+    assert again.read_bytes() == package.read_bytes()
 
 
 def test_consul_command_is_a_package_of_its_own(package: Path, tmp_path: Path) -> None:

@@ -31,7 +31,8 @@ def test_highest_precedence_wins_in_any_order(top):
 @pytest.mark.parametrize("default", [True, False])
 def test_without_a_match_the_default_decides(default):
     decision = decide("web", "db", [Rule("api", "db", "allow"), Rule("web", "cache", "deny")], default)
-    assert (decision.allowed, decision.winner) == (default, None)
+    assert decision.allowed == default
+    assert decision.winner is None
 
 
 def test_a_deny_wins_a_tie():

@@ -51,8 +51,10 @@ def test_line_break_or_slow_regex_cannot_bypass_a_deny() -> None:
 
 def test_first_matching_permission_decides_then_the_default() -> None:
     rules = permission("deny", Methods=("PUT",)), permission("allow", PathPrefix="/a")
-    assert (allows(*rules, path="/a"), allows(*rules, method="PUT", path="/a")) == (True, False)
-    assert (allows(*rules, path="/b"), allows(*rules, default=True, path="/b")) == (False, True)
+    assert allows(*rules, path="/a") is True
+    assert allows(*rules, method="PUT", path="/a") is False
+    assert allows(*rules, path="/b") is False
+    assert allows(*rules, default=True, path="/b") is True
 
 
 @pytest.mark.parametrize(

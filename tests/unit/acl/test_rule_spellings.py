@@ -41,7 +41,8 @@ def read(text):
 def test_deny_applies_in_every_spelling(text):
     assert grants_in(text) == read(text).grants
     rights = PolicyAuthorizer(frozenset(grants_in(text)))
-    assert (rights.key_read("a"), rights.key_write("b")) == (False, True)
+    assert rights.key_read("a") is False
+    assert rights.key_write("b") is True
 
 
 @pytest.mark.parametrize("text", ['operator = "DENY"', 'operator = "deny" OPERATOR = "write"'])
@@ -52,7 +53,8 @@ def test_deny_of_an_unnamed_resource_applies_in_every_spelling(text):
 def test_null_in_place_of_named_rules_is_no_rule():
     """JSON encoders write it for an empty map."""
     rules = read('{"key": null, "node": {"a": {"policy": "read"}}}')
-    assert ([grant.rule for grant in rules.grants], rules.remarks) == (['node "a" { policy = "read" }'], ())
+    assert [grant.rule for grant in rules.grants] == ['node "a" { policy = "read" }']
+    assert rules.remarks == ()
 
 
 def test_byte_escapes_in_a_name_are_utf8():
@@ -72,7 +74,8 @@ def test_byte_escapes_in_a_name_are_utf8():
 def test_surprising_spelling_gets_a_warning_with_its_position(text, place, remark):
     document = parse_entries(text, "p")
     (found,) = read_rules(document.entries).remarks
-    assert (document.where(found.container, found.key), remark in found.text) == (place, True)
+    assert document.where(found.container, found.key) == place
+    assert remark in found.text
 
 
 @pytest.mark.parametrize(

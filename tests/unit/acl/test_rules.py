@@ -98,7 +98,9 @@ def test_identities_have_consuls_permissions() -> None:
     assert api.service_read("any")
     assert not api.service_write("any")
     node = PolicyAuthorizer(frozenset(grants_of("node", "n1")))
-    assert (node.node_write("n1"), node.node_write("n2"), node.service_read("x")) == (True, False, True)
+    assert node.node_write("n1") is True
+    assert node.node_write("n2") is False
+    assert node.service_read("x") is True
     for name in TEMPLATES:
         assert grants_of(name, "x")
     assert problem("service", "api") == problem("builtin/dns", "") == ""

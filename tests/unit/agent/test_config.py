@@ -58,10 +58,19 @@ def hcl_problems(text: str, *argv: str) -> list[str]:
 
 def test_defaults_are_consuls() -> None:
     c = load(BASE)
-    assert (c.datacenter, c.domain, c.server, c.client_addrs) == ("dc1", "consul", False, ("127.0.0.1",))
-    assert (c.server_port, c.join_port, c.http_port, c.dns_port) == (8300, 8301, 8500, 8600)
-    assert (c.sidecar_min_port, c.sidecar_max_port) == (21000, 21255)
-    assert (c.retry_interval_s, c.check_update_interval_s, c.http_max_conns_per_client) == (30.0, 300.0, 200)
+    assert c.datacenter == "dc1"
+    assert c.domain == "consul"
+    assert c.server is False
+    assert c.client_addrs == ("127.0.0.1",)
+    assert c.server_port == 8300
+    assert c.join_port == 8301
+    assert c.http_port == 8500
+    assert c.dns_port == 8600
+    assert c.sidecar_min_port == 21000
+    assert c.sidecar_max_port == 21255
+    assert c.retry_interval_s == 30.0
+    assert c.check_update_interval_s == 300.0
+    assert c.http_max_conns_per_client == 200
     assert c.warnings == ()
 
 
@@ -77,9 +86,14 @@ def test_the_benchmarks_command_line_is_understood(write: Any) -> None:
         "-retry-join=127.0.0.3 -retry-interval=1s".split()
     )
     assert c.server
-    assert (c.bootstrap_expect, c.bootstrap, c.node_name, c.advertise_addr) == (3, False, "s1", "127.0.0.1")
+    assert c.bootstrap_expect == 3
+    assert c.bootstrap is False
+    assert c.node_name == "s1"
+    assert c.advertise_addr == "127.0.0.1"
     assert c.retry_join == ("127.0.0.1", "127.0.0.2", "127.0.0.3")
-    assert (c.retry_interval_s, c.log_level, c.http_max_conns_per_client) == (1.0, "warn", 10000)
+    assert c.retry_interval_s == 1.0
+    assert c.log_level == "warn"
+    assert c.http_max_conns_per_client == 10000
     assert c.encrypt.reveal() == KEY
     assert len(c.warnings) == 1
 
@@ -91,15 +105,20 @@ def test_tls_version_of_https_overrides_the_default() -> None:
 
 def test_a_rate_towards_the_servers_may_be_a_fraction() -> None:
     c = from_hcl("limits { rpc_rate = 0.5 rpc_max_burst = 3 }")
-    assert (c.rpc_rate, c.rpc_max_burst, c.warnings) == (0.5, 3, ())
+    assert c.rpc_rate == 0.5
+    assert c.rpc_max_burst == 3
+    assert c.warnings == ()
     assert "must be a number" in hcl_problems('limits { rpc_rate = "5" }')[0]
 
 
 def test_the_mesh_benchmarks_command_line_is_understood() -> None:
     limit = "limits { http_max_conns_per_client = 10000 }"
     c = load(["-dev", "-node=mesh", "-bind=127.0.0.21", "-client=127.0.0.21", "-log-level=warn", f"-hcl={limit}"])
-    assert (c.dev, c.bind_addr, c.http_addrs) == (True, "127.0.0.21", ("127.0.0.21",))
-    assert (c.http_max_conns_per_client, c.warnings) == (10000, ())
+    assert c.dev is True
+    assert c.bind_addr == "127.0.0.21"
+    assert c.http_addrs == ("127.0.0.21",)
+    assert c.http_max_conns_per_client == 10000
+    assert c.warnings == ()
 
 
 @pytest.mark.parametrize(
@@ -112,8 +131,14 @@ def test_flags_take_one_dash_or_two_and_a_value_after_equals_or_space(argv: list
 
 def test_dev_is_one_open_server_in_memory_on_loopback() -> None:
     c = load(["-dev"])
-    assert (c.server, c.bootstrap, c.bind_addr, c.advertise_addr) == (True, True, "127.0.0.1", "127.0.0.1")
-    assert (c.log_level, c.data_dir, c.intentions_default_allow, c.warnings) == ("info", "", True, ())
+    assert c.server is True
+    assert c.bootstrap is True
+    assert c.bind_addr == "127.0.0.1"
+    assert c.advertise_addr == "127.0.0.1"
+    assert c.log_level == "info"
+    assert c.data_dir == ""
+    assert c.intentions_default_allow is True
+    assert c.warnings == ()
 
 
 def test_dev_says_that_it_is_open_when_others_can_reach_it() -> None:
@@ -133,7 +158,9 @@ def test_flags_win_over_files_and_fragments_over_flags(write: Any) -> None:
     c = load(
         ["-config-file=a.hcl", *BASE[:2], "-node=flag", "-datacenter=flag", "-retry-join=g", '-hcl=datacenter="frag"']
     )
-    assert (c.node_name, c.datacenter, c.log_level) == ("flag", "frag", "warn")
+    assert c.node_name == "flag"
+    assert c.datacenter == "frag"
+    assert c.log_level == "warn"
     assert c.retry_join == ("g", "f")
 
 
@@ -232,12 +259,14 @@ def test_the_secret_prints_as_stars_everywhere() -> None:
     assert dataclasses.asdict(c)["encrypt"] == c.encrypt
     with pytest.raises(TypeError, match="not pickled"):
         pickle.dumps(c.encrypt)
-    assert (bool(Secret("")), Secret("a") == Secret("a")) == (False, True)
+    assert not Secret("")
+    assert Secret("a") == Secret("a")
 
 
 def test_ports_may_be_switched_off() -> None:
     c = load([*BASE, "-http-port=-1", "-dns-port=-1"])
-    assert (c.http_port, c.dns_port) == (-1, -1)
+    assert c.http_port == -1
+    assert c.dns_port == -1
 
 
 def test_single_private_address_is_advertised_and_several_are_an_error() -> None:
@@ -262,20 +291,25 @@ def test_directory_is_read_in_name_order_and_other_files_are_ignored(write: Any)
     write("d/a.json", '{"node_name": "a", "retry_join": ["1"]}')
     write("d/notes.txt", "not configuration")
     c = load([*BASE[:2], "-config-dir=d"])
-    assert (c.node_name, c.retry_join) == ("b", ("1", "2"))
+    assert c.node_name == "b"
+    assert c.retry_join == ("1", "2")
 
 
 def test_keys_may_be_camel_case_or_upper_case() -> None:
     c = from_hcl(
         'LogLevel = "warn" Ports { HTTP = 12 } DNSConfig { ServiceTTL { "*" = "5s" } } Client_Addr = "127.0.0.9"'
     )
-    assert (c.log_level, c.http_port, c.dns_service_ttl_s) == ("warn", 12, {"*": 5.0})
+    assert c.log_level == "warn"
+    assert c.http_port == 12
+    assert c.dns_service_ttl_s == {"*": 5.0}
     assert c.client_addrs == ("127.0.0.9",)
 
 
 def test_blocks_of_one_name_are_merged() -> None:
     c = from_hcl('ports { dns = 53 } ports { http = 80 } node_meta { a = "1" } node_meta { b = "2" }')
-    assert (c.dns_port, c.http_port, c.node_meta) == (53, 80, {"a": "1", "b": "2"})
+    assert c.dns_port == 53
+    assert c.http_port == 80
+    assert c.node_meta == {"a": "1", "b": "2"}
 
 
 def test_all_problems_are_reported_with_position_and_key(write: Any) -> None:
@@ -512,7 +546,9 @@ def test_cluster_ports_must_be_fixed(argv: list[str], flag: str) -> None:
 
 def test_local_ports_may_be_ephemeral() -> None:
     config = load(["-dev", "-server-port=0", "-http-port=0", "-dns-port=0"])
-    assert (config.server_port, config.http_port, config.dns_port) == (0, 0, 0)
+    assert config.server_port == 0
+    assert config.http_port == 0
+    assert config.dns_port == 0
 
 
 # ── as Consul takes files ──
@@ -562,7 +598,10 @@ def test_null_means_unset_at_every_depth_and_empty_in_string_lists_and_maps(writ
           "check": {"ttl": "1s", "header": {"H": null}, "status": null}}}""",
     )
     c = load([*BASE, "-config-file=null.json"])
-    assert (c.node_name, c.http_port, c.retry_join, c.node_meta) == ("n1", 8500, ("10.0.0.1",), {"a": ""})
+    assert c.node_name == "n1"
+    assert c.http_port == 8500
+    assert c.retry_join == ("10.0.0.1",)
+    assert c.node_meta == {"a": ""}
     assert c.warnings == ()
     assert c.services[1].value == {
         "name": "a",
@@ -578,7 +617,8 @@ def test_null_means_unset_at_every_depth_and_empty_in_string_lists_and_maps(writ
 def test_integer_may_be_written_as_a_float_and_no_other_type_is_coerced(write: Any) -> None:
     write("f.json", '{"ports": {"http": 8501.0}, "service": {"name": "a", "port": 1e2, "weights": {"passing": 2.0}}}')
     c = load([*BASE, "-config-file=f.json"])
-    assert (c.http_port, c.services[0].value["port"]) == (8501, 100)
+    assert c.http_port == 8501
+    assert c.services[0].value["port"] == 100
     assert type(c.http_port) is int
     for wrong in (
         '{"ports": {"http": "8501"}}',
@@ -797,7 +837,8 @@ def test_bootstrap_ca_and_entries_are_validated_and_not_shown():
     with pytest.raises(ConfigErrors, match="must provide a Vault token"):
         load(["-dev", f"-hcl=connect {{ {vault} }}"])
     config = load(["-dev", f"-hcl=connect {{ {vault} }}", '-hcl=connect { ca_config { token = "hvs.x" } }'])
-    assert ("hvs.x" in config.ca_config.reveal(), "hvs.x" in repr(config)) == (True, False)
+    assert "hvs.x" in config.ca_config.reveal()
+    assert "hvs.x" not in repr(config)
 
 
 def test_the_help_text_states_defaults() -> None:

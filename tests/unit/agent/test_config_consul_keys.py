@@ -36,7 +36,9 @@ def error_of(text, *flags):
 
 def test_acl_datacenter_enables_acls():
     config = of('acl_datacenter = "dc1" acl_default_policy = "deny"')
-    assert (config.acl_enabled, config.intentions_default_allow, config.warnings) == (True, False, ())
+    assert config.acl_enabled is True
+    assert config.intentions_default_allow is False
+    assert config.warnings == ()
     assert not of('primary_datacenter = "dc1"').acl_enabled
 
 
@@ -187,7 +189,8 @@ def test_docs_give_the_reason_of_every_ignored_key():
 )
 def test_unusable_value_is_replaced_with_a_warning(text, name, applies):
     config = of(text)
-    assert (getattr(config, name), len(config.concerns)) == (applies, 1)
+    assert getattr(config, name) == applies
+    assert len(config.concerns) == 1
 
 
 @pytest.mark.parametrize(
@@ -206,14 +209,17 @@ def test_unusable_value_is_replaced_with_a_warning(text, name, applies):
 )
 def test_value_of_consul_is_taken(text, name, applies):
     config = of(text)
-    assert (getattr(config, name), config.warnings) == (applies, ())
+    assert getattr(config, name) == applies
+    assert config.warnings == ()
 
 
 def test_watches_need_no_http_port_except_with_dev():
     text = 'ports { http = -1 } watches { type = "nodes" args = ["x"] }'
-    assert (len(of(text).watches), of(text).warnings) == (1, ())
+    assert len(of(text).watches) == 1
+    assert of(text).warnings == ()
     config = load(["-dev", f"-hcl={text}"])
-    assert (config.watches, len(config.concerns)) == ((), 1)
+    assert config.watches == ()
+    assert len(config.concerns) == 1
 
 
 def test_of_two_bootstrap_entries_with_one_name_the_first_is_written():
@@ -237,7 +243,8 @@ def ca_config(text, provider="consul"):
 
 def test_cluster_id_is_the_trust_domain():
     config = of(ca_config(f'cluster_id = "{UUID}"'))
-    assert (config.trust_domain, config.warnings) == (f"{UUID}.consul", ())
+    assert config.trust_domain == f"{UUID}.consul"
+    assert config.warnings == ()
     assert "not a valid UUID" in error_of(ca_config('cluster_id = "abc"'))
 
 
@@ -259,7 +266,8 @@ def test_ca_key_that_consul_takes_gets_a_warning(text, said):
 def test_vault_tls_options_and_auth_method_are_passed_on():
     vault = 'address = "https://v" root_pki_path = "p" ca_path = "/etc/cas" tls_server_name = "v"'
     config = of(ca_config(f'{vault} auth_method {{ type = "approle" params {{ role_id = "r" }} }}', "vault"))
-    assert (config.concerns, "/etc/cas" in config.ca_config.reveal()) == ((), True)
+    assert config.concerns == ()
+    assert "/etc/cas" in config.ca_config.reveal()
     assert "needs role_id or role_id_file_path" in error_of(
         ca_config(f'{vault} auth_method {{ type = "approle" }}', "vault")
     )
@@ -271,7 +279,8 @@ def test_primary_gateways_are_joined_and_a_malformed_value_does_not_stop_the_age
     assert config.retry_join_wan == ("10.0.0.2", "10.0.0.1:8443")
     assert of("connect { enable_mesh_gateway_wan_federation = true }").links_through_gateways
     config = of("primary_gateways = 7 connect { enable_mesh_gateway_wan_federation = [] }")
-    assert (config.retry_join_wan, config.links_through_gateways) == ((), False)
+    assert config.retry_join_wan == ()
+    assert config.links_through_gateways is False
     assert not of('primary_gateways = ["provider=nowhere a", "a b:c"]').links_through_gateways
 
 
@@ -295,7 +304,8 @@ def test_allowed_networks_without_the_nodes_own_address_get_a_warning():
 def test_doctor_repeats_each_warning_but_fails_only_for_missing_protection(text, status):
     config = of(text)
     (finding,) = (one for one in examine(Facts(0, "0.2.0", config=config)) if one.name == "settings")
-    assert (finding.status, finding.found) == (status, config.concerns[0])
+    assert finding.status == status
+    assert finding.found == config.concerns[0]
 
 
 def test_server_starts_without_a_service_that_has_the_servers_id():

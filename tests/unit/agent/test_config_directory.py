@@ -84,7 +84,8 @@ def test_files_of_editors_and_of_kubernetes_are_skipped_silently(conf):
     (conf / "acl.hcl").symlink_to("..data/acl.hcl")
     for more in ([], ["-config-format=hcl"]):
         config = load(["-config-dir=conf", *more])
-        assert (config.acl_enabled, config.warnings) == (True, ())
+        assert config.acl_enabled is True
+        assert config.warnings == ()
 
 
 def test_config_format_makes_every_file_of_a_directory_configuration(conf):

@@ -32,7 +32,8 @@ def test_malformed_value_is_ignored_with_a_warning(key):
 )
 def test_value_with_a_clear_meaning_applies_with_a_warning(key, value, name, applies):
     config = of(nested(key, value))
-    assert (getattr(config, name), len(config.concerns)) == (applies, 1)
+    assert getattr(config, name) == applies
+    assert len(config.concerns) == 1
 
 
 def test_numeric_recovery_token_grants_nothing_and_is_not_shown():

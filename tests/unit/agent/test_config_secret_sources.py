@@ -80,7 +80,9 @@ def test_unusable_source_is_one_error_without_the_secret(file, source, content, 
     with pytest.raises(ConfigErrors) as raised:
         of(f"acl_token = {{ {source.replace('FILE', str(file))} }}")
     (problem,) = raised.value.problems
-    assert (problem.key, said in problem.message, SECRET in problem.message) == ("acl_token", True, False)
+    assert problem.key == "acl_token"
+    assert said in problem.message
+    assert SECRET not in problem.message
 
 
 def test_world_readable_file_gets_a_warning(file):

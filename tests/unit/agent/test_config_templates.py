@@ -124,7 +124,9 @@ def test_every_address_setting_takes_a_template(host):
     lists = (config.http_addrs, config.dns_addrs, config.https_addrs, config.grpc_addrs, config.grpc_tls_addrs)
     assert {*lists, config.start_join} == {("10.0.3.7",)}
     assert config.client_addrs == ("127.0.0.1", "10.0.3.7", "fd00::7")
-    assert (config.retry_join, config.recursors, config.warnings) == (("10.0.3.4:9301",), ("11.1.1.1:5353",), ())
+    assert config.retry_join == ("10.0.3.4:9301",)
+    assert config.recursors == ("11.1.1.1:5353",)
+    assert config.warnings == ()
 
 
 @pytest.mark.parametrize(

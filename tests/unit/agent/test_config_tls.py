@@ -81,7 +81,8 @@ def test_defaults_apply_to_both_ports_and_each_port_can_override_them():
     defaults = f'defaults {{ {CERTS} ca_file = "a/{CA}" verify_incoming = true verify_outgoing = true }}'
     assert accepted(served(f"tls {{ {defaults} }}")) == accepted(served(f"tls {{ {defaults} }}", GRPC)) == ["a"]
     text = f'tls {{ grpc {{ ca_file = "b/{CA}" }} https {{ verify_incoming = false }} {defaults} }}'
-    assert (accepted(served(text)), accepted(served(text, GRPC))) == (["", "a", "b"], ["b"])
+    assert accepted(served(text)) == ["", "a", "b"]
+    assert accepted(served(text, GRPC)) == ["b"]
 
 
 def test_grpc_serves_its_own_certificate_or_else_that_of_https():
@@ -126,7 +127,8 @@ def test_ca_path_trusts_every_file_below_it():
     os.symlink(f"../../b/{CA}", "cas/more/b")
     assert accepted(served(text)) == ["a", "b"]
     both = f'{text} ca_file = "b/{CA}"'
-    assert (accepted(served(both)), "ca_file takes precedence" in of(both).concerns[0]) == (["b"], True)
+    assert accepted(served(both)) == ["b"]
+    assert "ca_file takes precedence" in of(both).concerns[0]
     Path("cas/README").write_text("notes")
     assert error_of(text).endswith("cas/README: it has no certificates as PEM")
     assert error_of(text.replace('"cas"', '"gone"')).endswith("ca_path: gone: No such file or directory")
@@ -147,9 +149,11 @@ def test_cipher_suites_restrict_tls_1_2():
     aes_128 = "ECDHE-ECDSA-AES128-GCM-SHA256"
     aes_256 = "ECDHE-ECDSA-AES256-GCM-SHA384"
     server = served(f'{CERTS} tls_cipher_suites = "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384"')
-    assert (handshake(server, tls_1_2=aes_256), handshake(server, tls_1_2=aes_128)) == (True, False)
+    assert handshake(server, tls_1_2=aes_256) is True
+    assert handshake(server, tls_1_2=aes_128) is False
     weak = f'{CERTS} tls_cipher_suites = "TLS_RSA_WITH_RC4_128_SHA"'
-    assert (handshake(served(weak)), handshake(served(weak), tls_1_2="ALL")) == (True, False)
+    assert handshake(served(weak)) is True
+    assert handshake(served(weak), tls_1_2="ALL") is False
     (concern,) = of(weak).concerns
     assert concern.endswith("not offered: TLS_RSA_WITH_RC4_128_SHA; none is left, so TLS 1.3 is required")
 
@@ -183,7 +187,8 @@ def test_expired_certificate_gets_a_warning_at_start_and_is_refused_by_a_reload(
 
 def test_dev_without_a_certificate_leaves_the_port_closed():
     config = load(["-dev", "-https-port=8501"])
-    assert (config.https_port, len(config.concerns)) == (-1, 1)
+    assert config.https_port == -1
+    assert len(config.concerns) == 1
 
 
 async def until(look):

@@ -93,7 +93,8 @@ async def test_only_a_lasting_error_makes_envoy_drain_listeners(code, is_lasting
     monkeypatch.setattr(sockets, "_opened", Mock(side_effect=OSError(code, "failed")))
     feed = Mock(pid=1, cannot_reset="")
     await denied_connections._reset(Mock(feeds=[feed]), {ENDS: Cause("p", "denied")})
-    assert (bool(feed.cannot_reset), bool(sockets.why_not_permitted(1))) == (is_lasting, is_lasting)
+    assert bool(feed.cannot_reset) == is_lasting
+    assert bool(sockets.why_not_permitted(1)) == is_lasting
 
 
 @pytest.mark.parametrize("caller", [f"{uri('batch')},{uri('web')}", uri("web") + "\n{}"])

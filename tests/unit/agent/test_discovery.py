@@ -21,7 +21,8 @@ def test_entry_is_separated_from_addresses_and_hides_its_credentials():
     config = load([*BASE, "-retry-join=a.example", f"-retry-join={entry}", "-retry-join=exec=/bin/list s3cret"])
     assert config.retry_join == ("a.example",)
     cloud, program = config.join_sources
-    assert (cloud.label, program.label) == ('provider=azure tag_name=role tag_value=a "b"', "exec=/bin/list")
+    assert cloud.label == 'provider=azure tag_name=role tag_value=a "b"'
+    assert program.label == "exec=/bin/list"
     assert json.loads(cloud.details.reveal())["secret_access_key"] == "s3cret="
     assert "ignores these keys: colour" in config.concerns[0]
     assert "s3cret" not in repr(config)

@@ -93,7 +93,8 @@ async def test_host_that_missed_the_end_of_the_migration_does_not_guess_the_home
         await world.write()
     world.home.finish()
     await world.write()
-    assert (world.consul.targets, world.rostra.targets) == ([], ["/k"])
+    assert world.consul.targets == []
+    assert world.rostra.targets == ["/k"]
 
 
 async def test_write_waits_for_the_new_home(world: World) -> None:
@@ -103,7 +104,8 @@ async def test_write_waits_for_the_new_home(world: World) -> None:
     assert await world.enter(HOLDING)
     await world.enter(MOVED)
     await write
-    assert (world.consul.targets, world.rostra.targets) == ([], ["/k"])
+    assert world.consul.targets == []
+    assert world.rostra.targets == ["/k"]
 
 
 async def test_write_of_a_departed_client_delays_the_acknowledgement(world: World) -> None:

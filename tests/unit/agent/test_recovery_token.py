@@ -22,7 +22,8 @@ async def test_recovery_token_opens_only_this_agent(error):
         await authorize(Caller(""))
     tokens.follow(load(["-dev", '-hcl=acl_agent_master_token = "rescue"']))
     can = (await authorize(Caller("rescue"))).can
-    assert (can.agent_write("n1"), can.node_read("n2")) == (True, True)
+    assert can.agent_write("n1") is True
+    assert can.node_read("n2") is True
     assert not any([can.agent_read("n2"), can.node_write("n1"), can.service_read("a"), can.acl_read()])
     await tokens.give("agent_recovery", "newer")
     assert (await authorize(Caller("newer"))).can.agent_write("n1")
@@ -35,4 +36,5 @@ async def test_real_token_with_the_same_secret_keeps_its_permissions():
         return Known(PolicyAuthorizer(frozenset({Grant("service", "web", False, "write")})), "token")
 
     can = (await with_recovery_token(servers, "n1", lambda: "both")(Caller("both"))).can
-    assert (can.service_write("web"), can.agent_write("n1")) == (True, True)
+    assert can.service_write("web") is True
+    assert can.agent_write("n1") is True

@@ -56,7 +56,8 @@ async def test_services_and_checks_follow_the_files_and_others_stay(running: Run
     assert running.statuses() == {"a2": "passing", "more": "critical"}
     running.write("")
     await running.reload()
-    assert (set(running.local.services), running.statuses()) == ({"over-http"}, {})
+    assert set(running.local.services) == {"over-http"}
+    assert running.statuses() == {}
 
 
 async def test_check_keeps_its_state_and_keeps_running(running: Running) -> None:
@@ -70,7 +71,8 @@ async def test_check_keeps_its_state_and_keeps_running(running: Running) -> None
     running.write(text.replace("1h", "2h"))
     await running.reload()
     row = running.local.checks["c"].row
-    assert (row.status, row.output) == ("passing", "fine")
+    assert row.status == "passing"
+    assert row.output == "fine"
 
 
 async def test_sidecar_removed_from_its_service_is_deregistered(running: Running) -> None:
@@ -107,7 +109,8 @@ async def test_invalid_file_changes_nothing_and_reports_why(running: Running, te
     with pytest.raises(BadRequest) as refused:
         await running.reload()
     assert said in refused.value.message
-    assert (set(running.local.services), running.current_config.config) == ({"a"}, before)
+    assert set(running.local.services) == {"a"}
+    assert running.current_config.config == before
 
 
 async def test_partial_failure_is_rolled_back(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -158,8 +161,12 @@ async def test_each_component_is_notified_and_restart_only_settings_are_reported
     )
     config = await running.reload()
     assert told == [config]
-    assert (config.log_level, config.dns_node_ttl_s, config.token_default.reveal()) == ("debug", 5.0, "secret")
-    assert (config.node_name, config.http_port, config.enable_script_checks) == ("o", 8500, False)
+    assert config.log_level == "debug"
+    assert config.dns_node_ttl_s == 5.0
+    assert config.token_default.reveal() == "secret"
+    assert config.node_name == "o"
+    assert config.http_port == 8500
+    assert config.enable_script_checks is False
     assert set(config.needs_restart) == {"ports.http", "enable_script_checks"}  # -node wins over node_name
     running.write("")
     assert (await running.reload()).log_level == "info"

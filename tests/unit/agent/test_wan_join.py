@@ -115,7 +115,8 @@ async def test_link_token_is_retried_unless_it_has_worked_or_is_invalid():
     server.tasks.start("links", server.links.run())
     try:
         await server.rounds("later")
-        assert (server.count("good"), server.count("bad")) == (1, 1)
+        assert server.count("good") == 1
+        assert server.count("bad") == 1
     finally:
         await server.tasks.stop()
 

@@ -37,10 +37,12 @@ def test_a_join_works_if_one_address_does(rostra_cli: Any, agent: Any) -> None:
     agent.on("PUT", "/v1/agent/join/a", b"")
     agent.on("PUT", "/v1/agent/join/b", b"Failed to join b: refused", 500)
     done = rostra_cli("join", "a", "b", "a")
-    assert (done.status, done.out) == (0, "Successfully joined cluster by contacting 2 nodes.\n")
+    assert done.status == 0
+    assert done.out == "Successfully joined cluster by contacting 2 nodes.\n"
     assert done.err == "Error joining address 'b': Unexpected response code: 500 (Failed to join b: refused)\n"
     refused = rostra_cli("join", "-wan", "b")
-    assert (refused.status, refused.err.splitlines()[-1]) == (1, "Failed to join any nodes.")
+    assert refused.status == 1
+    assert refused.err.splitlines()[-1] == "Failed to join any nodes."
     assert agent.asked[-1].query == {"wan": "1"}
     assert rostra_cli("join") == (1, "", "At least one address to join must be specified.\n")
 
@@ -59,9 +61,11 @@ def test_keyring_reports_that_there_are_no_gossip_keys(
 ) -> None:
     agent.on(method, "/v1/operator/keyring", b"Keyring is empty", 500)
     done = rostra_cli("keyring", flag, "-relay-factor=2")
-    assert (done.status, done.out) == (1, f"==> {said}\n")
+    assert done.status == 1
+    assert done.out == f"==> {said}\n"
     assert done.err.startswith("error: Unexpected response code: 500 (Keyring is empty)\nNodes use TLS, not gossip")
-    assert (agent.asked[-1].body, agent.asked[-1].query) == (body, {"relay-factor": "2"})
+    assert agent.asked[-1].body == body
+    assert agent.asked[-1].query == {"relay-factor": "2"}
 
 
 @pytest.mark.parametrize(

@@ -47,7 +47,9 @@ def test_json_format_prints_the_agents_response(rostra_cli: Any, agent: Any, wor
     said = [{"Name": "é"}]
     agent.on("GET", path, said)
     done = rostra_cli(*words.split(), "-format=json")
-    assert (json.loads(done.out), done.status, done.err) == (said, 0, "")
+    assert json.loads(done.out) == said
+    assert done.status == 0
+    assert done.err == ""
     assert "é" in done.out
 
 
@@ -89,8 +91,11 @@ def test_filtering_by_acls_is_noted_on_stderr_only(rostra_cli: Any, agent: Any, 
     complete = rostra_cli("members")
     agent.headers = {header: "true"}
     filtered = rostra_cli("members")
-    assert (filtered.status, filtered.out, complete.err) == (complete.status, complete.out, "")
-    assert (said in filtered.err, filtered.err.count("\n")) == (True, 1)
+    assert filtered.status == complete.status
+    assert filtered.out == complete.out
+    assert complete.err == ""
+    assert said in filtered.err
+    assert filtered.err.count("\n") == 1
 
 
 def test_members_detailed_and_by_status(rostra_cli: Any, agent: Any) -> None:
@@ -117,7 +122,8 @@ def test_force_leave_names_one_node_and_may_prune_it(rostra_cli: Any, agent: Any
     )  # fmt: skip
     for words in ((), ("a", "b")):
         done = rostra_cli("force-leave", *words)
-        assert (done.status, done.err) == (1, "A single node name must be specified to force-leave\n")
+        assert done.status == 1
+        assert done.err == "A single node name must be specified to force-leave\n"
 
 
 def test_nodes(rostra_cli: Any, agent: Any) -> None:
@@ -164,7 +170,8 @@ def test_services_are_filtered_on_one_node_only(rostra_cli: Any, agent: Any) -> 
     assert agent.asked[-1].query == {"filter": "Service==web"}
     assert json.loads(rostra_cli("catalog", "services", "-node=n1", "-format=json").out) == {"web": ["a"]}
     refused = rostra_cli("catalog", "services", "-filter=Service==web")
-    assert (refused.status, refused.err) == (1, "-filter applies to the services of one node: name it with -node\n")
+    assert refused.status == 1
+    assert refused.err == "-filter applies to the services of one node: name it with -node\n"
 
 
 def test_namespace_is_sent_to_the_agent(rostra_cli: Any, agent: Any) -> None:

@@ -47,7 +47,8 @@ def test_validate_accepts_and_warns(rostra_cli: Any, tmp_path: Path) -> None:
         'data_dir = "/nonexistent/d" bind_addr = "127.0.0.1" node_name = "n" raft_protocol = 3'
     )
     done = rostra_cli("validate", f"{tmp_path}")
-    assert (done.status, done.out) == (0, "Configuration is valid!\n")
+    assert done.status == 0
+    assert done.out == "Configuration is valid!\n"
     assert done.err == "accepted because Consul knows them, without effect here: raft_protocol\n"
     assert rostra_cli("validate", "-quiet", f"{tmp_path}/a.hcl").out == ""
 

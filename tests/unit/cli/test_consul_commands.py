@@ -51,7 +51,8 @@ def test_every_flag_is_supported_or_refused_by_name(row, rostra_cli):
     assert {name for name in row.flags if flags[name].refusal} == row.refused
     for name in row.refused:
         done = rostra_cli(*row.words, f"-{name}=1")
-        assert (done.status, f"-{name} is not supported: " in done.err) == (1, True), done
+        assert done.status == 1, done
+        assert f"-{name} is not supported: " in done.err, done
 
 
 @rows(lambda row: tuple(row.words) in PARSERS)
@@ -66,7 +67,8 @@ def test_programs_know_every_flag(row):
 @rows(lambda row: row.is_missing)
 def test_a_missing_command_says_so_and_why(row, rostra_cli):
     done = rostra_cli(*row.words)
-    assert (done.status, ": not available in this version; " in done.err) == (1, True), done
+    assert done.status == 1, done
+    assert ": not available in this version; " in done.err, done
 
 
 @needs_consul

@@ -78,7 +78,10 @@ def test_an_update_appends_or_replaces_templated_policies(rostra_cli, agent, tmp
 def test_a_bad_file_of_templated_policies_is_refused(rostra_cli, agent, tmp_path, text, message):
     (file := tmp_path / "bad.hcl").write_text(text)
     done = rostra_cli("acl", "role", "create", "-name=r", f"-templated-policy-file={file}")
-    assert (done.status, message in done.err, str(file) in done.err, agent.asked) == (1, True, True, []), done
+    assert done.status == 1, done
+    assert message in done.err, done
+    assert str(file) in done.err, done
+    assert agent.asked == [], done
 
 
 def test_preview_takes_a_file(rostra_cli, agent, tmp_path):
@@ -119,7 +122,8 @@ def test_a_ca_gets_its_common_name_and_cluster_id(rostra_cli, tmp_path, monkeypa
     assert rostra_cli("tls", "ca", "create", "-common-name=Ours", "-cluster-id=abc").status == 0
     ca = x509.load_pem_x509_certificate((tmp_path / "consul-agent-ca.pem").read_bytes())
     (uri,) = ca.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    assert (ca.subject.rfc4514_string(), uri.value) == ("CN=Ours", "spiffe://abc.consul")
+    assert ca.subject.rfc4514_string() == "CN=Ours"
+    assert uri.value == "spiffe://abc.consul"
 
 
 @pytest.fixture
@@ -134,7 +138,8 @@ def snapshot(tmp_path):
 
 def test_decode_prints_a_line_for_each_record(rostra_cli, snapshot):
     first, *records = map(json.loads, rostra_cli("snapshot", "decode", str(snapshot)).out.splitlines())
-    assert (first["Type"], set(first["Data"])) == ("SnapshotHeader", {"ID", "Size", "Index", "Term", "Version"})
+    assert first["Type"] == "SnapshotHeader"
+    assert set(first["Data"]) == {"ID", "Size", "Index", "Term", "Version"}
     keys = {one["Data"]["Key"]: base64.b64decode(one["Data"]["Value"] or "") for one in records if one["Type"] == "KVS"}
     assert keys == {"app/a/1": b"\xff", "app/a/2": b"22", "app/b": b"", "other": b"x"}
     snapshot.write_bytes(b"not a snapshot")
@@ -167,7 +172,8 @@ def test_debug_archives_what_was_captured(rostra_cli, agent, tmp_path):
     (archive,) = tmp_path.iterdir()
     with tarfile.open(archive) as tar:
         assert sorted(tar.getnames()) == ["d", "d/metrics-1.json", "d/metrics.json"]
-    assert (archive.name, archive.stat().st_mode & 0o777) == ("d.tar.gz", 0o600)
+    assert archive.name == "d.tar.gz"
+    assert archive.stat().st_mode & 0o777 == 0o600
     assert "already exists" in rostra_cli(*words).err
     assert "-capture=pprof is not supported" in rostra_cli("debug", "-capture=pprof").err
 
@@ -177,7 +183,8 @@ def test_troubleshoot_ports_tells_open_from_closed(rostra_cli, agent):
         closed.bind(("127.0.0.1", 0))
         ports = f"-ports={agent.server.server_port},{closed.getsockname()[1]}"
         first, second = rostra_cli("troubleshoot", "ports", ports).out.splitlines()
-    assert (first.endswith("on 127.0.0.1 is open."), second.endswith("Connection refused")) == (True, True)
+    assert first.endswith("on 127.0.0.1 is open.")
+    assert second.endswith("Connection refused")
     assert "-ports takes" in rostra_cli("troubleshoot", "ports", "-ports=0").err
 
 

@@ -27,8 +27,11 @@ def test_link_named_consul_changes_the_version_and_the_default(tmp_path, child_e
 
     as_consul = run("consul")
     as_rostra = run("rostra")
-    assert (as_consul[0], as_consul[1][:8], as_consul[-2]) == ("Consul v1.22.0", "Rostra v", "1.22")
-    assert (as_rostra[0][:8], as_rostra[-2]) == ("Rostra v", "1.8")
+    assert as_consul[0] == "Consul v1.22.0"
+    assert as_consul[1][:8] == "Rostra v"
+    assert as_consul[-2] == "1.22"
+    assert as_rostra[0][:8] == "Rostra v"
+    assert as_rostra[-2] == "1.8"
 
 
 def test_json_version_of_the_consul_command(rostra_cli, monkeypatch):
@@ -59,7 +62,8 @@ def test_init_writes_the_setting(rostra_cli, monkeypatch, tmp_path, name, flags,
 
 def test_init_refuses_another_value_before_it_writes(rostra_cli, tmp_path):
     done = rostra_cli("init", "-join=x", "-consul-api=2", f"-config-dir={tmp_path}", f"-data-dir={tmp_path}/d")
-    assert (done.status, list(tmp_path.iterdir())) == (1, [])
+    assert done.status == 1
+    assert list(tmp_path.iterdir()) == []
     assert "1.22" in done.err
 
 

@@ -65,13 +65,17 @@ def parsed(line):
 )
 def test_flags_may_follow_arguments_unless_they_are_data(line, args, given):
     call = parsed(line)
-    assert (call.args, call.given, call.warning) == (args, given, "")
+    assert call.args == args
+    assert call.given == given
+    assert call.warning == ""
 
 
 def test_a_flag_in_place_of_the_value_is_stored_with_a_warning(agent, rostra_cli):
     agent.on("PUT", "/v1/kv/oops", True)
     done = rostra_cli("kv", "put", "oops", "-cas")
-    assert (done.status, done.out, agent.asked[-1].body) == (0, "Success! Data written to: oops\n", b"-cas")
+    assert done.status == 0
+    assert done.out == "Success! Data written to: oops\n"
+    assert agent.asked[-1].body == b"-cas"
     assert done.err.startswith("Warning: -cas was used as the second argument, not as a flag.")
 
 

@@ -101,7 +101,8 @@ def test_long_numbers_and_deep_nesting_are_one_line_that_names_the_file(run, lin
 @pytest.mark.parametrize("flags", ["Infinity", "NaN", "-1", "1.5", "true", str(2**64)])
 def test_kv_import_writes_nothing_if_any_flags_are_invalid(run, flags):
     done, asked = run("kv import @{}", f'[{{"key": "k"}}, {{"key": "k", "flags": {flags}}}]'.encode())
-    assert (done.status, asked) == (1, [])
+    assert done.status == 1
+    assert asked == []
     assert done.err.startswith("Cannot import data: ")
 
 
@@ -116,7 +117,8 @@ def test_a_kv_value_stays_bytes(run):
 def test_endless_stdin_is_refused_at_a_limit(run, monkeypatch, line):
     monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=SimpleNamespace(read1=lambda size: b"y" * size)))
     done, asked = run(line, None)
-    assert (done.status, asked) == (1, [])
+    assert done.status == 1
+    assert asked == []
     assert "stdin" in done.err
     assert "has more than" in done.err
 
@@ -166,5 +168,7 @@ def test_no_command_reads_stdin_or_a_text_file_by_itself():
 )
 def test_a_huge_number_in_a_flag_is_an_ordinary_error(run, line):
     done, asked = run(line.format(digits="9" * 5000, deep="(" * 5000).replace("{", "{{").replace("}", "}}"), None)
-    assert (done.status, asked, len(done.err.splitlines())) == (1, [], 1)
+    assert done.status == 1
+    assert asked == []
+    assert len(done.err.splitlines()) == 1
     assert "internal error" not in done.err

@@ -44,7 +44,10 @@ def test_json_of_config_diff(agent, rostra_cli, tmp_path):
     (file := tmp_path / "web.hcl").write_text('Kind = "service-defaults"\nName = "web"\nProtocol = "http"')
     done = rostra_cli("config", "diff", str(file), "-format=json")
     (change,) = json.loads(done.out)
-    assert (done.status, change["Kind"], change["Name"], change["Action"]) == (2, "service-defaults", "web", "create")
+    assert done.status == 2
+    assert change["Kind"] == "service-defaults"
+    assert change["Name"] == "web"
+    assert change["Action"] == "create"
     assert change["Diff"] == rostra_cli("config", "diff", str(file)).out.splitlines()
 
 
@@ -69,13 +72,16 @@ def test_json_of_config_diff(agent, rostra_cli, tmp_path):
 def test_json_of_what_the_agent_returns(agent, rostra_cli, line, path, response, expected, status):
     agent.on("GET", f"/v1/{path}", response)
     done = rostra_cli(*line.split(), "-format=json")
-    assert (done.status, json.loads(done.out), done.err) == (status, expected, "")
+    assert done.status == status
+    assert json.loads(done.out) == expected
+    assert done.err == ""
 
 
 def test_json_of_policy_lint(rostra_cli, tmp_path):
     (file := tmp_path / "empty.hcl").write_text("")
     done = rostra_cli("acl", "policy", "lint", str(file), "-format=json")
-    assert (done.status, json.loads(done.out)) == (1, [{"Where": str(file), "Message": "it grants nothing"}])
+    assert done.status == 1
+    assert json.loads(done.out) == [{"Where": str(file), "Message": "it grants nothing"}]
 
 
 def test_json_of_traces(rostra_cli, tmp_path):

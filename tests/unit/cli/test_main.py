@@ -62,7 +62,8 @@ def test_an_http_command_imports_none_of_the_programs(child_environment: dict[st
 
 def test_without_words_the_overview_goes_to_stderr(rostra_cli: Any) -> None:
     done = rostra_cli()
-    assert (done.status, done.out) == (127, "")
+    assert done.status == 127
+    assert done.out == ""
     assert all(noun in done.err for noun in NOUNS)
 
 
@@ -71,14 +72,16 @@ def test_every_noun_and_subcommand_has_help(rostra_cli: Any, flag: str) -> None:
     assert rostra_cli(flag).status == 0
     for noun in NOUNS:
         done = rostra_cli(noun, flag)
-        assert (done.status, done.err) == (0, ""), noun
+        assert done.status == 0, noun
+        assert done.err == "", noun
         assert done.out.startswith(f"Usage: rostra {noun}"), noun
     for noun in GROUPS:
         lines = rostra_cli(noun, flag).out.partition("Subcommands:\n")[2].splitlines()
         for line in lines:
             words = line[4:].partition("    ")[0].split()
             done = rostra_cli(noun, *words, flag)
-            assert (done.status, done.err) == (0, ""), words
+            assert done.status == 0, words
+            assert done.err == "", words
             assert done.out.startswith(f"Usage: rostra {noun} {' '.join(words)}"), words
 
 
@@ -130,7 +133,8 @@ def test_a_wrong_command_line_is_one_line_and_exit_1(rostra_cli: Any, words: Any
 )
 def test_extra_argument_is_refused(rostra_cli: Any, agent: Any, words: list[str]) -> None:
     done = rostra_cli(*words, "x")
-    assert (done.status, done.out) == (1, "")
+    assert done.status == 1
+    assert done.out == ""
     assert "unexpected argument 'x': this command takes only flags" in done.err
     assert not agent.asked
 
@@ -143,7 +147,8 @@ def test_help_before_a_command_is_help_of_that_command(rostra_cli: Any) -> None:
 
 def test_a_group_without_a_subcommand_shows_what_there_is(rostra_cli: Any) -> None:
     done = rostra_cli("kv")
-    assert (done.status, done.out) == (1, "")
+    assert done.status == 1
+    assert done.out == ""
     assert "Export keys" in done.err
 
 
@@ -185,7 +190,9 @@ def test_ctrl_c_is_quiet_and_130(rostra_process: Any) -> None:
             connection.recv(1000)
             process.send_signal(signal.SIGINT)
             out, err = process.communicate(timeout=60)
-    assert (process.returncode, out, err) == (130, b"", b"")
+    assert process.returncode == 130
+    assert out == b""
+    assert err == b""
 
 
 def test_closed_pipe_is_not_an_error(rostra_process: Any, agent: Any) -> None:

@@ -43,9 +43,11 @@ service {{ name = "web" }}
         ("ports.dns", "refused"),
         ("service", "applied"),
     ]
-    assert (found[3]["Where"], found[3]["Detail"]) == (f"{tmp_path}/b.hcl:1:1", SETTINGS["node_name"].help)
+    assert found[3]["Where"] == f"{tmp_path}/b.hcl:1:1"
+    assert found[3]["Detail"] == SETTINGS["node_name"].help
     assert found[5]["Detail"] == IGNORED_BY_NAME["segment"].reason
-    assert (done.status, SECRET in done.out) == (2, False)
+    assert done.status == 2
+    assert SECRET not in done.out
 
 
 @pytest.mark.parametrize(
@@ -59,10 +61,13 @@ service {{ name = "web" }}
 )
 def test_the_summary_and_the_exit_status_say_whether_changes_are_needed(check, text, status, summary):
     done = check(text)
-    assert (done.status, done.out.splitlines()[-1]) == (status, summary)
+    assert done.status == status
+    assert done.out.splitlines()[-1] == summary
 
 
 def test_a_file_that_cannot_be_read_is_an_error(check, rostra_cli, tmp_path):
     done = check("ports {")
-    assert (done.status, done.out, "b.hcl:1:" in done.err) == (1, "", True)
+    assert done.status == 1
+    assert done.out == ""
+    assert "b.hcl:1:" in done.err
     assert rostra_cli("migrate", "check", str(tmp_path / "none.hcl")).status == 1

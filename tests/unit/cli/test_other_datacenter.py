@@ -6,7 +6,8 @@ def test_last_known_result_is_printed_with_its_age(agent, rostra_cli):
     assert rostra_cli("kv", "get", "-stale", "-datacenter=dc2", "a").err == ""
     agent.headers = {"Age": "12", "X-Consul-KnownLeader": "false"}
     done = rostra_cli("kv", "get", "-stale", "-datacenter=dc2", "a")
-    assert (done.out, done.err) == ("b\n", "Warning: datacenter dc2 is as last known 12 s ago\n")
+    assert done.out == "b\n"
+    assert done.err == "Warning: datacenter dc2 is as last known 12 s ago\n"
 
 
 def test_change_that_stays_local_warns(agent, rostra_cli):

@@ -8,6 +8,8 @@ def test_another_partition_or_namespace_in_the_environment_is_refused(rostra_cli
     agent.on("PUT", "/v1/agent/force-leave/n", b"")
     monkeypatch.setenv(variable, "team")
     done = rostra_cli("force-leave", "n")
-    assert (done.status, f"{variable} is not supported" in done.err, agent.asked) == (1, True, [])
+    assert done.status == 1
+    assert f"{variable} is not supported" in done.err
+    assert agent.asked == []
     monkeypatch.setenv(variable, "default")
     assert rostra_cli("force-leave", "n").status == 0

@@ -40,7 +40,9 @@ def test_only_a_node_with_data_is_warned(
 
     DataDirectory.lock(tmp_path / "data").release()
     done = rostra_cli("validate", file)
-    assert (done.status, done.out, done.err.count("Warning")) == (0, "Configuration is valid!\n", 1)
+    assert done.status == 0
+    assert done.out == "Configuration is valid!\n"
+    assert done.err.count("Warning") == 1
     assert text in done.err
     assert text not in "".join(config.validate([file]).warnings)  # which an agent logs at each start
 

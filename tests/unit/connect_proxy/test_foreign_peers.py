@@ -118,7 +118,8 @@ def test_openssl_as_server_is_reached_and_its_end_is_seen(mesh, files, spawn, ev
     for _ in range(2):
         with client.connect("upstream:web") as connection:
             assert exchange(connection, b"abc\n") == b"cba\n"
-    assert (client.stats["handshakes_resumed"], client.stats["dial_failures"]) == (1, {})
+    assert client.stats["handshakes_resumed"] == 1
+    assert client.stats["dial_failures"] == {}
 
 
 # -- Envoy ------------------------------------------------------------------------------------------------------------

@@ -55,7 +55,8 @@ def test_explicit_destination_overrides_the_precedence():
     far = Rule("*", "deny", 8, "fd", "*")
     exact = Rule("api", "allow", 5, "ea", "web")
     decision = decide(snapshot(far, exact), "api")
-    assert (decision.allowed, decision.rule) == (True, exact)
+    assert decision.allowed is True
+    assert decision.rule == exact
     assert decide(snapshot(far, exact), "other").fields()["rule"] == "*=>*:deny"
 
 

@@ -41,7 +41,8 @@ def test_a_deny_or_a_refused_token_closes_a_connection_and_an_outage_does_not(an
     callers.add(web, "web", Connection.close)
     callers.add(other, "other", Connection.close)
     callers.close_denied()
-    assert (web.is_open, other.is_open) == (stays_open, True)
+    assert web.is_open == stays_open
+    assert other.is_open is True
 
 
 def test_a_connection_is_closed_when_its_drain_time_is_over(monkeypatch):

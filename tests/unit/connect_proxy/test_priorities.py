@@ -58,10 +58,13 @@ def test_shared_gateway_is_dialed_with_each_site_s_server_name_and_identity() ->
     for site, other in (sites, sites[::-1]):
         target = policy.target()
         assert target is not None
-        assert (target.server_name, target.identity, target.is_remote) == (site.server_name, site.identity, True)
+        assert target.server_name == site.server_name
+        assert target.identity == site.identity
+        assert target.is_remote is True
         own: Any = SimpleNamespace(uri=site.identity)
         wrong: Any = SimpleNamespace(uri=other.identity)
-        assert (policy.admit(own), policy.admit(wrong)) == (None, ("wrong_identity",))
+        assert policy.admit(own) is None
+        assert policy.admit(wrong) == ("wrong_identity",)
         policy.failed("hung_up")
 
 

@@ -158,7 +158,8 @@ def test_flags_take_one_dash_or_two_and_either_form():
 def test_the_environment_fills_in_what_flags_do_not_say():
     env = {"CONSUL_HTTP_ADDR": "10.0.0.1:8500", "CONSUL_HTTP_TOKEN": "t", "CONSUL_HTTP_SSL": "true"}
     options = parse_options(["-proxy-id=p"], env)
-    assert (options.http_addr, options.token) == ("https://10.0.0.1:8500", "t")
+    assert options.http_addr == "https://10.0.0.1:8500"
+    assert options.token == "t"
     assert parse_options(["-proxy-id=p"], env | {"CONSUL_HTTP_SSL": "T"}).http_addr == "https://10.0.0.1:8500"
     assert parse_options(["-proxy-id=p", "-http-addr=unix:///s", "-token=u"], env).http_addr == "unix:///s"
 

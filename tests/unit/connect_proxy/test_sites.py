@@ -80,7 +80,9 @@ def test_withdrawal_closes_only_that_peers_connections(db, change, logged):
         assert echoes(thirds)
         assert echoes(ours)
         db.change(**change)
-        assert (echoes(peers), echoes(thirds), echoes(ours)) == (False, True, True)
+        assert echoes(peers) is False
+        assert echoes(thirds) is True
+        assert echoes(ours) is True
     assert "peer:p/web" in db.log
     assert logged in db.log
 

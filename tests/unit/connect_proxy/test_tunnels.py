@@ -150,7 +150,9 @@ def test_only_the_gateway_of_the_site_gets_its_traffic(world: World, own: Leaf, 
     world.dial_out(own)
     eventually("it is refused", lambda: world.count("not_authenticated", ""))
     assert not world.reaches()
-    assert (world.count("tunnels"), world.count("tunnels", "third"), world.count("no_tunnel")) == (0, 0, 1)
+    assert world.count("tunnels") == 0
+    assert world.count("tunnels", "third") == 0
+    assert world.count("no_tunnel") == 1
 
 
 def test_dialling_gateway_verifies_the_other_one(world: World) -> None:

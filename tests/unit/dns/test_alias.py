@@ -189,7 +189,8 @@ def test_a_change_behind_an_alias_shows_at_once(world: Recursing, web: Any) -> N
 def test_cname_reply_respects_the_clients_size(world: Recursing) -> None:
     world.answers = {"www.example.com": [f"www.example.com. 1 A 192.0.2.{n}" for n in range(200)]}
     small = world.ask("ext.service.consul", tcp=False)
-    assert (len(small.rr), small.header.tc) == (1 + 3, 0)
+    assert len(small.rr) == 1 + 3
+    assert small.header.tc == 0
     large = world.ask("ext.service.consul", tcp=False, edns=1232)
     assert large.header.tc == 1
     assert len(bytes(large.pack())) <= 1232

@@ -46,7 +46,10 @@ def test_edns_size_version_and_do_are_read() -> None:
     opt = b"\0\0\x29\x10\0\0\x01\x80\0\0\x04\0\x0a\0\0"
     query = parse_query(header(ar=1) + WEB + opt)
     assert isinstance(query, Query)
-    assert (query.edns_bytes, query.edns_version, query.edns_do, query.is_plain) == (4096, 1, True, False)
+    assert query.edns_bytes == 4096
+    assert query.edns_version == 1
+    assert query.edns_do is True
+    assert query.is_plain is False
 
 
 @pytest.mark.parametrize(
@@ -135,7 +138,9 @@ def test_glue_is_dropped_first_without_truncation() -> None:
     records = [srv(n) for n in range(20)]
     answers_only = sum(len(r.wire) for r in records)
     reply, sections = read(records, answers_only + 40)
-    assert (len(reply.rr), len(reply.ar), sections.truncated) == (20, 2, False)
+    assert len(reply.rr) == 20
+    assert len(reply.ar) == 2
+    assert sections.truncated is False
 
 
 def test_answers_that_do_not_fit_are_cut_with_their_glue() -> None:

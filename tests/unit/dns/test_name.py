@@ -76,7 +76,9 @@ def meaning(name: str, qtype: int = A, zones: Any = ZONES) -> Any:
 )
 def test_each_form_of_name_has_its_meaning(name: str, kind: Any, subject: str, tag: str) -> None:
     found = meaning(name)
-    assert (found.kind, found.name, found.tag) == (kind, subject, tag)
+    assert found.kind == kind
+    assert found.name == subject
+    assert found.tag == tag
 
 
 def test_rfc_2782_names_may_leave_out_service_where_srv_is_asked() -> None:
@@ -130,4 +132,5 @@ def test_every_name_means_something(labels: list[str], qtype: int) -> None:
 )
 def test_names_of_peers(name, kind, datacenter):
     lookup = parse_name((*name.split("."), "consul"), 33, (("consul",),), "dc1")
-    assert (lookup.kind, lookup.datacenter) == (kind, datacenter)
+    assert lookup.kind == kind
+    assert lookup.datacenter == datacenter

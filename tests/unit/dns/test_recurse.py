@@ -93,7 +93,8 @@ async def test_next_recursor_is_tried_after_a_failure_rcode(
     async with upstreams(*rcodes) as found:
         answer = await Recursor([one.address for one in found], timeout_s=60).ask(query("a.example"), tcp=False)
         assert answer is not None
-        assert (answer[3], [len(one.asked) for one in found]) == (rcode, asked)
+        assert answer[3] == rcode
+        assert [len(one.asked) for one in found] == asked
 
 
 async def test_random_strategy_varies_the_first_recursor() -> None:

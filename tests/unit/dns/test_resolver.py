@@ -57,7 +57,8 @@ def test_new_configuration_applies_without_restarting_watches(web: Any, asking: 
     asker.resolver.follow(DnsConfig(alt_domain="example", service_ttl_s={"*": 7}, recursors=("192.0.2.1",)))
     for name in ("web.service.consul", "web.service.example"):
         reply = asker.ask(name, "SRV")
-        assert ({record.ttl for record in reply.rr}, reply.header.ra) == ({7}, 1)
+        assert {record.ttl for record in reply.rr} == {7}
+        assert reply.header.ra == 1
     assert len(web.asked) == asked
 
 
@@ -65,11 +66,9 @@ def test_a_service_whose_instances_are_all_critical_does_not_exist(web: Any, ask
     reply = asking(web).ask("dead.service.consul")
     assert dnslib.RCODE[reply.header.rcode] == "NXDOMAIN"
     soa = reply.auth[0]
-    assert (str(soa.rname), str(soa.rdata.mname), str(soa.rdata.rname)) == (
-        "consul.",
-        "ns.consul.",
-        "hostmaster.consul.",
-    )
+    assert str(soa.rname) == "consul."
+    assert str(soa.rdata.mname) == "ns.consul."
+    assert str(soa.rdata.rname) == "hostmaster.consul."
     assert soa.rdata.times == (1_700_000_000, 3600, 600, 86400, 0)
 
 
@@ -87,7 +86,9 @@ def test_a_service_whose_instances_are_all_critical_does_not_exist(web: Any, ask
 )
 def test_a_name_without_that_type_is_nodata_with_the_soa(name: str, qtype: str, web: Any, asking: Any) -> None:
     reply = asking(web).ask(name, qtype)
-    assert (reply.header.rcode, len(reply.rr), [rr.rtype for rr in reply.auth]) == (0, 0, [6])
+    assert reply.header.rcode == 0
+    assert len(reply.rr) == 0
+    assert [rr.rtype for rr in reply.auth] == [6]
 
 
 @pytest.mark.parametrize(
@@ -301,7 +302,8 @@ def test_answer_limit_does_not_leak_to_a_client_with_the_same_room_for_records(c
 def test_over_tcp_a_thousand_instances_come_whole(catalog: Any, asking: Any) -> None:
     catalog.set("big", many(1000))
     reply = asking(catalog).ask("big.service.consul", "SRV", tcp=True)
-    assert (len(reply.rr), reply.header.tc) == (1000, 0)
+    assert len(reply.rr) == 1000
+    assert reply.header.tc == 0
     assert len(reply.ar) > 900  # what glue does not fit is asked for separately
 
 
@@ -318,7 +320,8 @@ def test_the_a_record_limit_never_sets_tc(catalog: Any, asking: Any) -> None:
     asker = asking(catalog, a_record_limit=2, truncation_flag="always")
     for more in ({}, {"edns": 4096}, {"tcp": True}):
         reply = asker.ask("big.service.consul", **more)
-        assert (len(reply.rr), reply.header.tc) == (2, 0)
+        assert len(reply.rr) == 2
+        assert reply.header.tc == 0
     assert asking(catalog, a_record_limit=9, truncation_flag="always").ask("big.service.consul").header.tc == 1
     assert asking(catalog, truncation_flag="always").ask("big.service.consul").header.tc == 1
 

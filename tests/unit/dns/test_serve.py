@@ -626,7 +626,9 @@ async def test_unresolvable_cname_is_answered_alone_in_time(web: Any, monkeypatc
             for qtype, count in (("A", 1), ("SRV", 1)):
                 client.send(question("ext.service.consul", qtype))
                 reply = await client.next()
-                assert (reply.header.rcode, len(reply.rr), len(reply.ar)) == (0, count, 0)
+                assert reply.header.rcode == 0
+                assert len(reply.rr) == count
+                assert len(reply.ar) == 0
             client.close()
 
 

@@ -62,10 +62,13 @@ def test_an_edge_is_blocked_by_its_latest_decision_and_not_by_a_denied_path() ->
     forbidden = SERVED._replace(outcome="4xx", decision=DENIED, rule="reports => api: Permissions[0]")
     for first, last, is_blocked in ((REFUSED, SERVED, False), (SERVED, REFUSED, True), (SERVED, forbidden, False)):
         (row,) = rows((first, 6, 6), (last, 6, 6))
-        assert (row["Blocked"], row["LastDenied"]) == (is_blocked, 1000 if first is REFUSED else 1001)
+        assert row["Blocked"] == is_blocked
+        assert row["LastDenied"] == (1000 if first is REFUSED else 1001)
 
 
 @pytest.mark.parametrize("served", [1, 1000])
 def test_denials_of_unreporting_callers_are_shown(served: int) -> None:
     (row,) = rows((SENT._replace(outcome="2xx"), served, served), (SERVED, served, served), (REFUSED, 500, 500))
-    assert (row["Requests"], row["Denied"], row["Success"]) == (served + 500, 500, 1)
+    assert row["Requests"] == served + 500
+    assert row["Denied"] == 500
+    assert row["Success"] == 1

@@ -73,5 +73,7 @@ def test_service_entry_overrides_single_global_fields() -> None:
     own = entry("telemetry", "web", Tracing=tracing, AccessLogs={"Enabled": True})
     assert policy(own) == policy(general, entry("telemetry", "web", Tracing={"Enabled": False})) == Policy()
     found = policy(general, own)
-    assert (found.tracing["Sampling"], found.tracing["Tags"], found.logs) == (0, {"env": "prod", "team": "a"}, {})
+    assert found.tracing["Sampling"] == 0
+    assert found.tracing["Tags"] == {"env": "prod", "team": "a"}
+    assert found.logs == {}
     assert policy(own, entry("proxy-defaults", "global", AccessLogs={"Type": "stderr"})).logs["Type"] == "stderr"

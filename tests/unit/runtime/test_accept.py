@@ -34,7 +34,8 @@ async def test_a_connection_that_comes_while_there_are_no_descriptors_is_accepte
             resource.setrlimit(resource.RLIMIT_NOFILE, limits)
         accepted, host = await waiting
         with accepted:
-            assert (host, accepted.getpeername()) == ("127.0.0.1", client.getsockname())
+            assert host == "127.0.0.1"
+            assert accepted.getpeername() == client.getsockname()
     assert os.strerror(errno.EMFILE) in said[0]
 
 

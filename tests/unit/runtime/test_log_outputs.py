@@ -57,7 +57,8 @@ def test_unwritable_file_warns_once_and_recovers(stderr, tmp_path):
     log.copy_to([LogFile(LogOutputs(f"{tmp_path}/absent/"), lambda: now)])
     for now in (0.0, 1.0, RETRY_S):  # noqa: B007
         log.get("a").info("line")
-    assert (stderr.getvalue().count("cannot write log_file"), stderr.getvalue().count("a: line")) == (1, 3)
+    assert stderr.getvalue().count("cannot write log_file") == 1
+    assert stderr.getvalue().count("a: line") == 3
     assert "ReadWritePaths" in stderr.getvalue()
     (tmp_path / "absent").mkdir()
     now = 2 * RETRY_S

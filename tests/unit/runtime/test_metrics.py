@@ -20,14 +20,16 @@ def test_counters_gauges_and_samples_have_consul_s_json_form():
     out = metrics.to_json(datetime(2026, 11, 22, 18, 0, tzinfo=UTC))
     assert out["Timestamp"] == "2026-11-22 18:00:00 +0000 UTC"
     assert out["Gauges"] == [{"Name": "consul.cache.bytes", "Value": 7, "Labels": {}}]
-    assert (out["Counters"][0]["Name"], out["Counters"][0]["Count"], out["Counters"][0]["Sum"]) == (
-        "consul.http.hot",
-        4,
-        4,
-    )
+    assert out["Counters"][0]["Name"] == "consul.http.hot"
+    assert out["Counters"][0]["Count"] == 4
+    assert out["Counters"][0]["Sum"] == 4
     (sample,) = out["Samples"]
     assert sample["Labels"] == {"method": "GET"}
-    assert (sample["Count"], sample["Sum"], sample["Min"], sample["Max"], sample["Mean"]) == (2, 6.0, 2.0, 4.0, 3.0)
+    assert sample["Count"] == 2
+    assert sample["Sum"] == 6.0
+    assert sample["Min"] == 2.0
+    assert sample["Max"] == 4.0
+    assert sample["Mean"] == 3.0
     assert round(sample["Stddev"], 3) == 1.414
 
 
@@ -99,7 +101,10 @@ def test_nested_maps_become_typed_metrics_with_dotted_names() -> None:
         assert f"# TYPE consul_server_{name} {kind}\n" in text
         assert f"\nconsul_server_{line}\n" in text
     (sample,) = metrics.to_json()["Samples"]
-    assert (sample["Count"], sample["Sum"], sample["Min"], sample["Max"]) == (3, 4.5, 0, 2.0)
+    assert sample["Count"] == 3
+    assert sample["Sum"] == 4.5
+    assert sample["Min"] == 0
+    assert sample["Max"] == 2.0
 
 
 @dataclass
@@ -114,7 +119,8 @@ def test_counters_in_fields_are_plain_maps_and_histograms_have_their_buckets() -
     counted.sync.add(0.0002)
     counted.sync.add(2.0)
     shown = counters_to_map(counted)
-    assert (shown["denied"], shown["closed"]) == (2, {"done": 1})
+    assert shown["denied"] == 2
+    assert shown["closed"] == {"done": 1}
     buckets = shown["sync"].pop("buckets")
     assert shown["sync"] == {"count": 2, "sum_s": 2.0002, "max_s": 2.0}
     assert {bound: n for bound, n in buckets.items() if n} == {"0.0002": 1, "inf": 1}

@@ -20,7 +20,8 @@ async def test_a_crash_is_logged_with_its_name_and_told_to_the_owner(capsys):
     async with Tasks("owner", lambda name, error: told.set_result((name, error))) as tasks:
         tasks.start("reaper", crash())
         name, error = await asyncio.wait_for(told, 60)
-    assert (name, str(error)) == ("reaper", "no such thing")
+    assert name == "reaper"
+    assert str(error) == "no such thing"
     line = capsys.readouterr().err
     assert "owner: task crashed: task=reaper" in line
     assert "LookupError: no such thing" in line

@@ -255,7 +255,8 @@ async def test_index_does_not_decrease_on_a_server_with_an_older_watch(directory
 
         await eventually(lambda: live._fresh_at != had)
         await others.close()
-        assert (live.index, live.epoch) == (index, 0)
+        assert live.index == index
+        assert live.epoch == 0
 
 
 async def test_resume_sends_only_visible_differences(directory: Path) -> None:
@@ -275,7 +276,8 @@ async def test_resume_sends_only_visible_differences(directory: Path) -> None:
         world.catch_up()
 
         await eventually(lambda: all(map(world.shows_the_truth, live)))
-        assert (second["watch_full_answers"], second["watch_resumes"]) == (0, 2)
+        assert second["watch_full_answers"] == 0
+        assert second["watch_resumes"] == 2
         assert second["watch_bytes_resumed"] < 300 < 100_000 < first["watch_bytes_full"]
         assert live[1].hides
         assert live[1].rows["a/0"] is kept

@@ -58,7 +58,9 @@ def test_tar_extracts_it_with_valid_checksums() -> None:
     sums = "".join(f"{hashlib.sha256(files[name]).hexdigest()}  {name}\n" for name in ("meta.json", "state.bin"))
     assert files["SHA256SUMS"].decode() == sums
     about = json.loads(files["meta.json"])
-    assert (about["ID"], about["Index"], about["Size"]) == ("2-7-1700000000123", 7, len(STATE))
+    assert about["ID"] == "2-7-1700000000123"
+    assert about["Index"] == 7
+    assert about["Size"] == len(STATE)
 
 
 def test_any_flipped_byte_is_refused() -> None:

@@ -121,7 +121,8 @@ def test_fields_must_be_a_map(fields):
 
 def test_lists_become_tuples():
     value = VOCABULARY.decode("test.write", {"key": "a", "value": b"", "tags": ["a"], "pairs": [["a", 1]]})
-    assert (value.tags, value.pairs) == (("a",), (("a", 1),))
+    assert value.tags == ("a",)
+    assert value.pairs == (("a", 1),)
 
 
 def test_two_types_cannot_share_a_kind():

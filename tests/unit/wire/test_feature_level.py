@@ -82,6 +82,8 @@ def test_newer_fields_have_defaults_and_come_last() -> None:
 
 
 def test_level_and_version_in_a_hello_are_validated() -> None:
-    assert (level_in({}), level_in({"level": "9"}), level_in({"level": 9})) == (1, 1, 9)
+    assert level_in({}) == 1
+    assert level_in({"level": "9"}) == 1
+    assert level_in({"level": 9}) == 9
     assert [version_in(h) for h in ({}, {"version": 2}, {"version": "\n"}, {"version": "x" * 65})] == [""] * 4
     assert version_in({"version": "0.1.0"}) == "0.1.0"

@@ -43,7 +43,8 @@ def read(stream: bytes, *, piece: int = 1, body_bytes_max: int = 100) -> Respons
 )
 def test_response_is_complete_when_it_ends_as_announced(stream, is_whole, leaves_open, piece):
     response = read(stream, piece=piece)
-    assert (response.is_whole, response.leaves_open) == (is_whole, leaves_open)
+    assert response.is_whole == is_whole
+    assert response.leaves_open == leaves_open
 
 
 def test_connection_with_surplus_bytes_is_not_reused():

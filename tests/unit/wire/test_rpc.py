@@ -354,7 +354,9 @@ async def test_bytes_go_both_ways_and_a_value_ends_them() -> None:
         back += data
     assert back == DATA
     assert await stream.result() == len(DATA)
-    assert (served.streams, served.byte_streams, served.strays_left) == ({}, 0, 0)
+    assert served.streams == {}
+    assert served.byte_streams == 0
+    assert served.strays_left == 0
 
 
 async def test_byte_sender_waits_for_credit() -> None:

@@ -191,7 +191,8 @@ def test_flood_pauses_between_rounds(loop: Loop) -> None:
     flood.receive(BURST_ROUNDS * int(BACKLOG_BUDGET_S / UNIT_S))
     while loop.soon:
         loop.turn()
-    assert (flood.left, loop.later) == (0, []), "a burst is handled as fast as it can be"
+    assert flood.left == 0, "a burst is handled as fast as it can be"
+    assert loop.later == [], "a burst is handled as fast as it can be"
     flood.receive(1000)
     while loop.soon:
         loop.turn()

@@ -25,7 +25,8 @@ from rostra.wire.reasons import Reason
 )
 async def test_every_acl_route_says_that_acls_are_off(api, method, path):
     answer = await api.call(method, f"/v1/acl/{path}")
-    assert (answer.status, answer.text) == (401, "ACL support disabled")
+    assert answer.status == 401
+    assert answer.text == "ACL support disabled"
 
 
 async def test_routes_that_consul_lacks_do_not_exist(api):
@@ -57,4 +58,5 @@ async def test_rules_that_older_servers_would_misread_need_a_higher_feature_leve
 
     api.servers.write = write
     answer = await api.put("/v1/acl/policy", {"Name": "p", "Rules": rules})
-    assert (needed, "Older servers would misread" in answer.text) == ([level], level == 4)
+    assert needed == [level]
+    assert ("Older servers would misread" in answer.text) == (level == 4)

@@ -59,7 +59,8 @@ async def filled(api):
     plain = {"Node": "n1", "Address": "10.0.0.1", "Service": {"Service": "web"}}
     for body in (plain, REGISTRATION, PROXY):
         reply = await api.put("/v1/catalog/register", body)
-        assert (reply.status, reply.text) == (200, "true"), reply.text
+        assert reply.status == 200, reply.text
+        assert reply.text == "true", reply.text
     return api
 
 
@@ -232,7 +233,8 @@ async def test_services_checks_and_nodes_are_deregistered(filled):
 )
 async def test_mistakes_in_a_registration_are_named(api, path, body, status, text):
     reply = await api.put(f"/v1/catalog/{path}", body)
-    assert (reply.status, reply.text) == (status, text)
+    assert reply.status == status
+    assert reply.text == text
 
 
 @pytest.mark.parametrize(
@@ -247,7 +249,8 @@ async def test_mistakes_in_a_registration_are_named(api, path, body, status, tex
 )
 async def test_a_missing_name_is_400(api, path, text):
     reply = await api.get(path)
-    assert (reply.status, reply.text) == (400, text)
+    assert reply.status == 400
+    assert reply.text == text
 
 
 async def test_filter_selects_matching_rows(api):
@@ -256,17 +259,20 @@ async def test_filter_selects_matching_rows(api):
     nodes = (await api.get("/v1/catalog/nodes?filter=Node==n")).json
     assert [row["Node"] for row in nodes] == ["n"]
     on_node = (await api.get("/v1/catalog/node/n?filter=Port==2")).json
-    assert (on_node["Node"]["Node"], list(on_node["Services"])) == ("n", ["b"])
+    assert on_node["Node"]["Node"] == "n"
+    assert list(on_node["Services"]) == ["b"]
     wrong = await api.get("/v1/catalog/nodes?filter=Nod==n")
     text = 'Failed to create boolean expression evaluator: Selector "Nod" is not valid: did you mean Node?'
-    assert (wrong.status, wrong.text) == (500, text)
+    assert wrong.status == 500
+    assert wrong.text == text
 
 
 async def test_a_filter_that_would_take_long_on_a_row_is_refused(api):
     check = {"Name": "c", "Output": "ab" * 2048}
     await api.put("/v1/catalog/register", {"Node": "n", "Address": "10.0.0.1", "Check": check})
     refused = await api.get("/v1/health/state/any?filter=Output+matches+`(%3F:a%3Fb%3F){900}c`")
-    assert (refused.status, "takes too long in a text of 4096 characters" in refused.text) == (400, True)
+    assert refused.status == 400
+    assert "takes too long in a text of 4096 characters" in refused.text
 
 
 async def test_filtered_out_change_wakes_no_blocking_query(api):
@@ -285,7 +291,8 @@ async def test_filtered_out_change_wakes_no_blocking_query(api):
 
 async def test_filter_on_a_route_without_filtering_is_ignored_with_a_warning(api):
     reply = await api.get("/v1/session/list?filter=ID==x")
-    assert (reply.status, reply.headers["X-Rostra-Warning"]) == (200, 'parameter "filter" was ignored')
+    assert reply.status == 200
+    assert reply.headers["X-Rostra-Warning"] == 'parameter "filter" was ignored'
 
 
 async def test_ids_with_slashes_survive(api):
@@ -298,12 +305,15 @@ async def test_ids_of_services_and_checks_do_not_differ_by_case(api):
     for service_id, port in (("App-1", 1), ("app-1", 2)):
         await api.put("/v1/catalog/register", {**body, "Service": {"ID": service_id, "Service": "app", "Port": port}})
     (row,) = (await api.get("/v1/catalog/service/app")).json
-    assert (row["ServiceID"], row["ServicePort"]) == ("app-1", 2)
+    assert row["ServiceID"] == "app-1"
+    assert row["ServicePort"] == 2
     for check_id, status in (("C1", "passing"), ("c1", "warning")):
         check = {"CheckID": check_id, "ServiceID": "APP-1", "Status": status}
         assert (await api.put("/v1/catalog/register", {**body, "Check": check})).status == 200
     (row,) = (await api.get("/v1/health/checks/app")).json
-    assert (row["CheckID"], row["Status"], row["ServiceID"]) == ("c1", "warning", "app-1")
+    assert row["CheckID"] == "c1"
+    assert row["Status"] == "warning"
+    assert row["ServiceID"] == "app-1"
     await api.put("/v1/catalog/deregister", {"Node": "N9", "CheckID": "C1"})
     await api.put("/v1/catalog/deregister", {"Node": "N9", "ServiceID": "APP-1"})
     assert (await api.get("/v1/catalog/node/n9")).json["Services"] == {}
@@ -317,7 +327,8 @@ async def test_a_check_that_names_another_node_is_refused_with_everything_else(a
         "Checks": [{"Node": "e2", "CheckID": "a"}, {"Node": "E2", "CheckID": "b"}],
     }
     reply = await api.put("/v1/catalog/register", body)
-    assert (reply.status, reply.text) == (500, 'check node "E2" does not match node "e2"')
+    assert reply.status == 500
+    assert reply.text == 'check node "E2" does not match node "e2"'
     assert (await api.get("/v1/catalog/node/e2")).json is None
 
 
@@ -331,7 +342,8 @@ async def test_wildcard_address_is_refused_for_a_service(api, address):
     reply = await api.put(
         "/v1/catalog/register", {"Node": "n", "Address": "10.0.0.1", "Service": {"Service": "s", "Address": address}}
     )
-    assert (reply.status, reply.text) == (500, "Invalid service address")
+    assert reply.status == 500
+    assert reply.text == "Invalid service address"
     assert "s" not in (await api.get("/v1/catalog/services")).json
     assert (await api.put("/v1/catalog/register", {"Node": "n", "Address": address})).status == 200  # as Consul
 

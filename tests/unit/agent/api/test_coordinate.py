@@ -50,7 +50,8 @@ async def test_a_coordinate_is_kept_as_it_was_given(located: Any) -> None:
 )
 async def test_invalid_coordinate_is_refused(located: Any, coordinate: Any, status: int, text: str) -> None:
     reply = await located.put("/v1/coordinate/update", {"Node": "s1", "Coord": coordinate})
-    assert (reply.status, reply.text.partition(" a list")[0]) == (status, text)
+    assert reply.status == status
+    assert reply.text.partition(" a list")[0] == text
 
 
 async def test_lists_sort_nearest_first_and_wake_only_for_their_rows(located: Any) -> None:

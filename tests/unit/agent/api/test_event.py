@@ -48,19 +48,22 @@ async def test_exec_events_are_listed_when_requested_by_name(api: Any) -> None:
 )
 async def test_invalid_event_is_500_with_consuls_text(api: Any, target: str, body: str, text: str) -> None:
     reply = await api.put(f"/v1/event/fire/{target}", body)
-    assert (reply.status, reply.text) == (500, text)
+    assert reply.status == 500
+    assert reply.text == text
 
 
 async def test_an_event_without_a_name_is_400(api: Any) -> None:
     reply = await api.put("/v1/event/fire/")
-    assert (reply.status, reply.text) == (400, "Missing name")
+    assert reply.status == 400
+    assert reply.text == "Missing name"
 
 
 @pytest.mark.parametrize("pattern", ["((", "a{9999}", "[", "*", "(%3F=a)"])
 @pytest.mark.parametrize("which", ["node", "service"])
 async def test_filter_must_be_a_linear_time_regular_expression(api: Any, which: str, pattern: str) -> None:
     reply = await api.put(f"/v1/event/fire/x?{which}={pattern}")
-    assert (reply.status, reply.text.partition(":")[0]) == (500, f"Invalid {which} filter")
+    assert reply.status == 500
+    assert reply.text.partition(":")[0] == f"Invalid {which} filter"
 
 
 @pytest.mark.parametrize(
@@ -98,7 +101,8 @@ async def test_a_watcher_is_woken_by_an_event_of_the_name_that_it_asks_for(api: 
     reply = await waiting
     assert [event["ID"] for event in reply.json] == [fired.json["ID"]]
     digits = fired.json["ID"].replace("-", "")
-    assert (index, reply.index) == (1, int(digits[:16], 16) ^ int(digits[16:], 16))
+    assert index == 1
+    assert reply.index == int(digits[:16], 16) ^ int(digits[16:], 16)
 
 
 async def test_index_of_the_newest_event_blocks_and_so_does_an_index_of_the_state(api: Any) -> None:

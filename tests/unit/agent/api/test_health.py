@@ -84,7 +84,8 @@ async def test_an_instance_has_its_node_and_the_node_s_checks_before_its_own(fil
 async def test_a_check_s_definition_is_kept_with_canonical_durations(filled):
     await filled.put("/v1/catalog/register", {"Node": "n1", "Address": "10.0.0.1", "Check": CHECK_C8})
     check = next(c for c in (await filled.get("/v1/health/node/n1")).json if c["CheckID"] == "c8")
-    assert (check["Type"], check["Status"]) == ("http", "critical")
+    assert check["Type"] == "http"
+    assert check["Status"] == "critical"
     assert check["Definition"] == {**CHECK_C8["Definition"], "DeregisterCriticalServiceAfter": "1m0s"}
 
 
@@ -99,7 +100,8 @@ async def test_passing_omits_instances_with_a_non_passing_check(filled):
     for everything in ("passing=false", "passing=0", ""):
         assert ids(await filled.get(f"/v1/health/service/web?{everything}")) == ["web", "web-2"]
     refused = await filled.get("/v1/health/service/web?passing=zz")
-    assert (refused.status, refused.text) == (400, "Invalid value for ?passing")
+    assert refused.status == 400
+    assert refused.text == "Invalid value for ?passing"
 
 
 async def test_instances_are_filtered_by_tags_and_node_meta(filled):
@@ -132,7 +134,8 @@ async def test_checks_are_shown_by_node_service_and_state(filled):
 async def test_unknown_names_are_empty_lists(api):
     for path in ("service/nope", "connect/nope", "node/nope", "checks/nope", "state/bogus"):
         reply = await api.get(f"/v1/health/{path}")
-        assert (reply.status, reply.text) == (200, "[]")
+        assert reply.status == 200
+        assert reply.text == "[]"
 
 
 async def test_connect_shows_proxies_and_native_instances(api):

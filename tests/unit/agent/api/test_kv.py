@@ -28,7 +28,8 @@ async def test_an_empty_value_is_null_and_raw_is_empty(api):
     await api.put("/v1/kv/e", b"")
     assert (await api.get("/v1/kv/e")).json[0]["Value"] is None
     raw = await api.get("/v1/kv/e?raw")
-    assert (raw.status, raw.body) == (200, b"")
+    assert raw.status == 200
+    assert raw.body == b""
 
 
 async def test_raw_is_the_value_and_cannot_run_in_a_browser(api):
@@ -45,13 +46,15 @@ async def test_raw_is_the_value_and_cannot_run_in_a_browser(api):
 )
 async def test_a_missing_key_is_404_without_a_body_but_with_an_index(api, path):
     reply = await api.get(path)
-    assert (reply.status, reply.body) == (404, b"")
+    assert reply.status == 404
+    assert reply.body == b""
     assert reply.index >= 1
 
 
 async def test_keys_of_the_empty_root_are_an_empty_list(api):
     reply = await api.get("/v1/kv/?keys")
-    assert (reply.status, reply.json) == (200, [])
+    assert reply.status == 200
+    assert reply.json == []
 
 
 async def test_keys_may_hold_encoded_slashes_spaces_and_other_scripts(api):
@@ -98,7 +101,8 @@ async def test_a_lock_is_acquired_shown_and_released(api):
     session = (await api.put("/v1/session/create")).json["ID"]
     assert (await api.put(f"/v1/kv/lk?acquire={session}", b"y")).text == "true"
     row = (await api.get("/v1/kv/lk")).json[0]
-    assert (row["LockIndex"], row["Session"]) == (1, session)
+    assert row["LockIndex"] == 1
+    assert row["Session"] == session
     assert (await api.put(f"/v1/kv/lk?release={session}", b"z")).text == "true"
     assert "Session" not in (await api.get("/v1/kv/lk")).json[0]
 
@@ -131,13 +135,15 @@ async def test_a_lock_is_acquired_shown_and_released(api):
 )
 async def test_errors_have_consuls_statuses_and_texts(api, method, path, status, text):
     reply = await api.call(method, path, b"x" if method == "PUT" else None)
-    assert (reply.status, reply.text) == (status, text)
+    assert reply.status == status
+    assert reply.text == text
 
 
 async def test_an_unknown_session_is_500_invalid_session(api):
     session = str(uuid.uuid4())
     reply = await api.put(f"/v1/kv/a?acquire={session}", b"x")
-    assert (reply.status, reply.text) == (500, f'invalid session "{session}"')
+    assert reply.status == 500
+    assert reply.text == f'invalid session "{session}"'
 
 
 async def test_the_empty_forms_of_index_and_wait_are_ignored(api):

@@ -53,4 +53,6 @@ async def test_why_tells_who_holds_a_lock_and_what_ended_the_last_hold(api, sess
 async def test_never_locked_key_has_no_holder_or_history(api, session):
     await api.put("/v1/kv/a", b"1")
     told = (await api.get("/v1/kv/a?why")).json
-    assert (told["Holder"], told["LastHold"], told["LockIndex"]) == (None, None, 0)
+    assert told["Holder"] is None
+    assert told["LastHold"] is None
+    assert told["LockIndex"] == 0

@@ -38,12 +38,14 @@ async def test_a_query_is_made_changed_and_deleted(api: Any) -> None:
     where = f"{QUERY}/{made.json['ID']}"
     assert [q["Service"]["Tags"] for q in (await api.get(where)).json] == [[]]
     changed = await api.put(where, {"Name": "r", "Service": {"Service": "web"}, "CreateIndex": 5})
-    assert (changed.status, changed.body) == (200, b"")
+    assert changed.status == 200
+    assert changed.body == b""
     assert [(q["Name"], q["Service"]["Tags"]) for q in (await api.get(QUERY)).json] == [("r", None)]
     assert (await api.delete(where)).status == 200
     for gone in (where, f"{where}/execute", f"{where}/explain", f"{QUERY}/r/execute"):
         reply = await api.get(gone)
-        assert (reply.status, reply.text) == (404, "Query not found")
+        assert reply.status == 404
+        assert reply.text == "Query not found"
 
 
 async def test_a_watcher_of_one_query_is_woken_by_its_change_alone(api: Any) -> None:
@@ -77,7 +79,9 @@ async def test_a_cached_query_is_answered_while_the_servers_are_away(web: Any) -
     await run(web, "q/execute?cached")
     web.servers.disconnect()
     reply = await web.get(f"{QUERY}/q/execute?cached")
-    assert (reply.status, reply.headers["X-Cache"], len(reply.json["Nodes"])) == (200, "HIT", 4)
+    assert reply.status == 200
+    assert reply.headers["X-Cache"] == "HIT"
+    assert len(reply.json["Nodes"]) == 4
     assert (await web.get(f"{QUERY}/q/execute")).status == 500
 
 
@@ -88,7 +92,8 @@ async def test_a_cached_read_of_several_queries_is_answered_while_the_servers_ar
     web.servers.disconnect()
     reply = await web.get(f"/v1/{path}&cached")
     assert reply.status == 200
-    assert (reply.headers["X-Cache"], reply.json) == ("HIT", before.json)
+    assert reply.headers["X-Cache"] == "HIT"
+    assert reply.json == before.json
 
 
 async def test_a_deregistered_instance_is_chosen_no_more(web: Any) -> None:
@@ -119,7 +124,8 @@ def template(service: str = "web", regexp: str = "") -> dict[str, Any]:
 )
 async def test_invalid_query_is_a_one_line_error(api: Any, body: Any, status: int, text: str) -> None:
     reply = await api.call("POST", QUERY, body)
-    assert (reply.status, reply.text.count("\n")) == (status, 0)
+    assert reply.status == status
+    assert reply.text.count("\n") == 0
     assert text in reply.text
     assert (await api.get(QUERY)).json == []
 

@@ -34,7 +34,10 @@ async def test_a_session_without_a_body_has_the_defaults(api):
 async def test_fields_are_found_in_lower_case_too(api):
     session = await create(api, {"name": "n", "ttl": "15s", "lockdelay": "1ms", "checks": [], "behavior": "delete"})
     (row,) = (await api.get(f"/v1/session/info/{session}")).json
-    assert (row["Name"], row["TTL"], row["LockDelay"], row["NodeChecks"]) == ("n", "15s", 1000000, [])
+    assert row["Name"] == "n"
+    assert row["TTL"] == "15s"
+    assert row["LockDelay"] == 1000000
+    assert row["NodeChecks"] == []
     assert row["Behavior"] == "delete"
 
 
@@ -67,7 +70,8 @@ async def test_lock_delay_is_seconds_below_a_thousand_and_nanoseconds_above(api,
 )
 async def test_mistakes_in_a_session_have_known_texts(api, body, status, text):
     reply = await api.put("/v1/session/create", body)
-    assert (reply.status, reply.text) == (status, text)
+    assert reply.status == status
+    assert reply.text == text
 
 
 async def test_malformed_json_is_400_and_names_the_place(api):
@@ -92,7 +96,8 @@ async def test_sessions_are_renewed_listed_and_destroyed(api):
 async def test_renewing_an_unknown_session_is_404(api):
     session = str(uuid.uuid4())
     reply = await api.put(f"/v1/session/renew/{session}")
-    assert (reply.status, reply.text) == (404, f"Session id '{session}' not found")
+    assert reply.status == 404
+    assert reply.text == f"Session id '{session}' not found"
 
 
 @pytest.mark.parametrize(
@@ -110,7 +115,8 @@ async def test_renewing_an_unknown_session_is_404(api):
 )
 async def test_mistakes_in_a_path_have_known_texts(api, method, path, status, text):
     reply = await api.call(method, path)
-    assert (reply.status, reply.text) == (status, text)
+    assert reply.status == status
+    assert reply.text == text
 
 
 @pytest.mark.parametrize(
@@ -132,7 +138,8 @@ async def test_checks_add_to_the_health_of_the_node_and_node_checks_replace_it(a
     await api.put("/v1/catalog/register", body)
     session = await create(api, {"Node": "e9", **fields})
     (row,) = (await api.get(f"/v1/session/info/{session}")).json
-    assert (row["NodeChecks"], row.get("Checks")) == (node_checks, checks)
+    assert row["NodeChecks"] == node_checks
+    assert row.get("Checks") == checks
     await api.put("/v1/catalog/register", {**body, "Checks": [{"CheckID": "serfHealth", "Status": "critical"}]})
     assert bool((await api.get(f"/v1/session/info/{session}")).json) is ("serfHealth" not in node_checks)
 
@@ -141,7 +148,8 @@ async def test_a_node_without_health_can_hold_a_session_by_node_checks_only(api)
     check = {"CheckID": "c1", "Name": "c1", "Status": "passing"}
     await api.put("/v1/catalog/register", {"Node": "e8", "Address": "10.9.0.1", "Check": check})
     reply = await api.put("/v1/session/create", {"Node": "e8", "Checks": ["c1"]})
-    assert (reply.status, reply.text) == (500, "Missing check 'serfHealth' registration")
+    assert reply.status == 500
+    assert reply.text == "Missing check 'serfHealth' registration"
     await create(api, {"Node": "e8", "NodeChecks": ["C1"]})
 
 

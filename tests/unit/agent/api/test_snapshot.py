@@ -51,17 +51,20 @@ async def test_snapshot_is_an_archive_of_the_servers_state(api: Api) -> None:
             "12",
         ]
         found = Archive(io.BytesIO(reply.body))
-        assert (found.origin.id.rpartition("-")[0], b"".join(found.state())) == ("2-7", STATE)
+        assert found.origin.id.rpartition("-")[0] == "2-7"
+        assert b"".join(found.state()) == STATE
         assert api.servers.asked[-1] == ("snapshot.save", {"mode": mode})
 
 
 async def test_wrong_datacenter_and_lost_server_are_reported_before_streaming(api: Api) -> None:
     api.servers.replies["snapshot.save"] = NoLeader()
     reply = await api.get("/v1/snapshot")
-    assert (reply.status, reply.text) == (500, "No cluster leader")
+    assert reply.status == 500
+    assert reply.text == "No cluster leader"
     for method in ("GET", "PUT"):
         reply = await api.call(method, "/v1/snapshot?dc=dc9")
-        assert (reply.status, reply.text) == (500, "No path to datacenter")
+        assert reply.status == 500
+        assert reply.text == "No path to datacenter"
 
 
 async def test_interrupted_archive_is_visibly_truncated(api: Api) -> None:
@@ -75,7 +78,9 @@ async def test_a_restore_gives_the_servers_the_state_and_what_to_keep(api: Api) 
     api.servers.apply(SetKey("a", b"1"))
     data = snapshot_of(api.servers.store, cluster_id="another")
     reply = await api.put("/v1/snapshot?keep=ca,acl", data)
-    assert (reply.status, reply.body, reply.headers["X-Consul-Index"]) == (200, b"", "99")
+    assert reply.status == 200
+    assert reply.body == b""
+    assert reply.headers["X-Consul-Index"] == "99"
     _, args = api.servers.asked[-1]
     assert args.pop("body") == b"".join(Archive(io.BytesIO(data)).state())
     assert args == {"level": LEVEL, "cluster_id": "another", "keep": ("ca", "acl"), "force": False}
@@ -120,14 +125,16 @@ async def test_full_disk_is_reported(api: Api, monkeypatch: pytest.MonkeyPatch) 
 
     monkeypatch.setattr(tempfile, "TemporaryFile", full)
     reply = await api.put("/v1/snapshot", snapshot_of(api.servers.store))
-    assert (reply.status, reply.text) == (500, "this agent's disk has no room for the snapshot: nothing was restored")
+    assert reply.status == 500
+    assert reply.text == "this agent's disk has no room for the snapshot: nothing was restored"
 
 
 async def test_one_snapshot_is_restored_at_a_time(api: Api) -> None:
     data = snapshot_of(api.servers.store)
     async with api.agent.restoring:
         reply = await api.put("/v1/snapshot", data)
-    assert (reply.status, "wait until that finishes" in reply.text) == (409, True)
+    assert reply.status == 409
+    assert "wait until that finishes" in reply.text
 
 
 async def test_client_that_stops_reading_releases_the_server(api: Api) -> None:

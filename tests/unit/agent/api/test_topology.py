@@ -34,8 +34,11 @@ async def test_registered_upstreams_are_shown_with_health_and_intention(api):
     await write(api, "service-intentions", "api", Sources=[{"Name": "web", "Action": "deny"}])
     assert await edges(api, "api") == [{"db": "proxy-registration"}, {"web": "proxy-registration"}]
     (upstream,) = (await api.get(f"{PATH}/web?kind=")).json["Upstreams"]
-    assert (upstream["Name"], upstream["InstanceCount"], upstream["ChecksCritical"]) == ("api", 1, 1)
-    assert (upstream["Intention"]["Allowed"], upstream["Intention"]["HasExact"]) == (False, True)
+    assert upstream["Name"] == "api"
+    assert upstream["InstanceCount"] == 1
+    assert upstream["ChecksCritical"] == 1
+    assert upstream["Intention"]["Allowed"] is False
+    assert upstream["Intention"]["HasExact"] is True
 
 
 async def test_a_redirect_makes_its_callers_downstreams_of_the_target(api):
@@ -74,4 +77,5 @@ async def test_a_gateway_has_the_services_of_its_listeners(api):
 )
 async def test_incomplete_requests_are_refused(api, path, text):
     refused = await api.get(f"{PATH}/{path}")
-    assert (refused.status, text in refused.text) == (400, True)
+    assert refused.status == 400
+    assert text in refused.text

@@ -46,8 +46,10 @@ async def test_read_only_transaction_writes_no_raft_entry(api):
     api.servers.apply(SetKey("a", b"1"))
     before = api.servers.store.index
     reply = await api.put("/v1/txn?consistent", [kv("get"), kv("get-tree", ""), {"Node": {"Verb": "get"}}][:1])
-    assert (reply.status, reply.json["Results"][0]["KV"]["Value"]) == (200, "MQ==")
-    assert (reply.headers["X-Consul-KnownLeader"], reply.json["KnownLeader"]) == ("true", True)
+    assert reply.status == 200
+    assert reply.json["Results"][0]["KV"]["Value"] == "MQ=="
+    assert reply.headers["X-Consul-KnownLeader"] == "true"
+    assert reply.json["KnownLeader"] is True
     assert api.servers.store.index == before
     assert api.servers.asked[-1][1]["mode"] == "consistent"
 
@@ -70,14 +72,16 @@ async def test_read_only_transaction_writes_no_raft_entry(api):
 )
 async def test_invalid_body_is_a_one_line_error(api, body, text):
     reply = await api.put("/v1/txn", body)
-    assert (reply.status, reply.text[: 22 + len(text)]) == (400, f"Failed to parse body: {text}")
+    assert reply.status == 400
+    assert reply.text[: 22 + len(text)] == f"Failed to parse body: {text}"
     assert "\n" not in reply.text
 
 
 async def test_a_transaction_has_sixty_four_operations_at_most(api):
     assert (await api.put("/v1/txn", [kv("set")] * 128)).status == 200
     reply = await api.put("/v1/txn", [kv("get")] * 129)
-    assert (reply.status, reply.text) == (413, "Transaction contains too many operations (129 > 128)")
+    assert reply.status == 413
+    assert reply.text == "Transaction contains too many operations (129 > 128)"
 
 
 async def test_a_transaction_may_be_larger_than_a_value_in_it():
@@ -85,7 +89,8 @@ async def test_a_transaction_may_be_larger_than_a_value_in_it():
     value = "x" * (1 << 18)
     assert (await api.put("/v1/txn", [kv("set", value=value), kv("set", value=value)])).status == 200
     reply = await api.put("/v1/txn", [kv("set", value=value * 2 + "x")])
-    assert (reply.status, reply.text) == (413, 'Value for key "a" is too large (524289 > 524288 bytes)')
+    assert reply.status == 413
+    assert reply.text == 'Value for key "a" is too large (524289 > 524288 bytes)'
     reply = await api.put("/v1/txn", [kv("set", value=value * 4)])
     assert reply.status == 413
     assert reply.text.endswith(" limits.txn_max_req_len changes it.")
@@ -114,7 +119,8 @@ async def test_a_transaction_may_be_larger_than_a_value_in_it():
 async def test_validation_error_is_reported_for_its_operation(api, operation, why):
     before = api.servers.store.index
     reply = await api.put("/v1/txn", [kv("set"), operation])
-    assert (reply.status, reply.json["Errors"]) == (409, [{"OpIndex": 1, "What": why}])
+    assert reply.status == 409
+    assert reply.json["Errors"] == [{"OpIndex": 1, "What": why}]
     assert api.servers.store.index == before
 
 
@@ -150,10 +156,12 @@ async def test_nodes_services_and_checks_are_set_read_and_deleted_in_one(api):
 async def test_invalid_operation_does_not_hide_the_errors_of_the_others(api, write):
     api.servers.apply(SetKey("kept", b"1"))
     reply = await api.put("/v1/txn", [kv("lock"), kv("get"), kv("set", ""), *write])
-    assert (reply.status, [(one["OpIndex"], one["What"]) for one in reply.json["Errors"]]) == (
-        409,
-        [(0, "missing session"), (1, 'key "a" doesn\'t exist'), (2, "Must provide key")],
-    )
+    assert reply.status == 409
+    assert [(one["OpIndex"], one["What"]) for one in reply.json["Errors"]] == [
+        (0, "missing session"),
+        (1, 'key "a" doesn\'t exist'),
+        (2, "Must provide key"),
+    ]
     assert list(api.servers.store.tables.kv.rows) == ["kept"]
 
 
@@ -174,4 +182,5 @@ async def test_get_or_empty_shows_a_missing_key_without_a_value(api):
     written = await api.put("/v1/txn", [kv("set", value="1"), kv("get-or-empty"), kv("get-or-empty", "b")])
     read = await api.put("/v1/txn", [kv("get-or-empty"), kv("get-or-empty", "b")])
     assert written.json["Results"][1:] == read.json["Results"]
-    assert (read.json["Results"][0]["KV"]["Value"], read.json["Results"][1]["KV"]) == ("MQ==", empty)
+    assert read.json["Results"][0]["KV"]["Value"] == "MQ=="
+    assert read.json["Results"][1]["KV"] == empty

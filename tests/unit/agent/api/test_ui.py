@@ -15,7 +15,8 @@ async def test_blocking_ui_query_returns_when_one_of_its_lists_changes(api):
     first = await api.get("/v1/internal/ui/services")
     waiting = asyncio.create_task(api.get(f"/v1/internal/ui/services?index={first.index}&wait=20s"))
     same = await api.get(f"/v1/internal/ui/services?index={first.index}&wait=30ms")
-    assert (same.index, same.json) == (first.index, first.json)
+    assert same.index == first.index
+    assert same.json == first.json
     api.servers.apply(service("n1", "w1", "web"))
     changed = await waiting
     assert changed.index > first.index
@@ -55,5 +56,6 @@ async def test_keyring_lists_a_limited_number_of_nodes(api):
         api.servers.apply(BindNode(f"c{n:02}", f"key{n}", "client", "127.0.0.1", node_id=f"id{n}"))
     reply = await api.get("/v1/operator/keyring?local-only=true")
     lines = reply.text.splitlines()
-    assert (reply.status, lines[1]) == (500, "\t* dc1 (LAN) error: 21/21 nodes reported failure")
+    assert reply.status == 500
+    assert lines[1] == "\t* dc1 (LAN) error: 21/21 nodes reported failure"
     assert len(lines) <= 11

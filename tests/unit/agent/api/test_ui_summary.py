@@ -33,7 +33,8 @@ async def test_a_draft_is_explained_and_linted_among_stored_intentions_and_is_no
     draft = json.dumps({"Kind": "service-intentions", "Name": "db", "Sources": [{"Name": "*", "Action": "allow"}]})
     path = "/v1/connect/intentions/explain?source=web&destination=db"
     told = (await api.call("POST", path, draft.encode())).json
-    assert (told["Allowed"], told["Overruled"]) == (True, ["web => * (deny), precedence 6"])
+    assert told["Allowed"] is True
+    assert told["Overruled"] == ["web => * (deny), precedence 6"]
     remarks = (await api.call("POST", "/v1/connect/intentions/lint", draft.encode())).json
     assert [one["Rule"] for one in remarks] == ["widening", "shadowed"]
     assert not (await api.get(path)).json["Allowed"]

@@ -76,7 +76,8 @@ def test_damping_limits_writes_and_never_hides_failures(pattern, more) -> None:
         last = status
         assert STATUSES.index(check.row.status) >= STATUSES.index(status)
         if now - fell_at > 120:
-            assert (check.row.status, check.row.definition) == (status, {})
+            assert check.row.status == status
+            assert check.row.definition == {}
         if (before.status, before.definition) != (check.row.status, check.row.definition):
             written.append(now)
         elif before.definition:

@@ -51,13 +51,15 @@ def health() -> Iterator[str]:
 )
 async def test_grpc_check_passes_while_serving(health: str, service: str, status: str, said: str) -> None:
     result = await http2.grpc(spec(grpc=health + service))
-    assert (result.status, said in result.output) == (status, True), result
+    assert result.status == status, result
+    assert said in result.output, result
 
 
 async def test_h2ping_passes_with_http2_server(health: str) -> None:
     assert (await http2.ping(spec(h2ping=health, h2ping_use_tls=False))).status == "passing"
     over_tls = await http2.ping(spec(h2ping=health))
-    assert (over_tls.status, "tls" in over_tls.output) == ("critical", True), over_tls
+    assert over_tls.status == "critical", over_tls
+    assert "tls" in over_tls.output, over_tls
 
 
 @pytest.mark.parametrize(
@@ -89,7 +91,8 @@ async def test_closed_or_forbidden_target_is_critical() -> None:
     assert "connection refused" in (await udp.run(spec(udp=closed))).output
     targets = Targets(["10.0.0.0/8"])
     for result in (await http2.grpc(spec(grpc=closed), targets), await udp.run(spec(udp=closed), targets)):
-        assert (result.status, "check_targets" in result.output) == ("critical", True), result
+        assert result.status == "critical", result
+        assert "check_targets" in result.output, result
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])  # which may be ::1 first, where nobody listens
@@ -97,7 +100,8 @@ async def test_udp_check_passes_without_response(host: str) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as line:
         line.bind(("127.0.0.1", 0))
         result = await udp.run(spec(udp=f"{host}:{line.getsockname()[1]}", timeout_s=0.1))
-        assert (result.status, line.recv(100)) == ("passing", b"rostra")
+        assert result.status == "passing"
+        assert line.recv(100) == b"rostra"
 
 
 async def test_os_service_passes_while_unit_is_active(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

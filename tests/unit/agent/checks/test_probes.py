@@ -490,7 +490,8 @@ async def test_checks_never_reach_cloud_metadata(host: str, monkeypatch: pytest.
 async def test_http_check_with_disabled_redirects_reports_the_redirect() -> None:
     async with server(b"HTTP/1.1 302 Found\r\nLocation: /next\r\nContent-Length: 0\r\n\r\n") as (port, asked):
         result = await http.run(spec(http=f"http://127.0.0.1:{port}/", disable_redirects=True))
-    assert (result.status, len(asked)) == ("critical", 1)
+    assert result.status == "critical"
+    assert len(asked) == 1
     assert "302 Found" in result.output
 
 

@@ -43,7 +43,8 @@ async def test_last_known_permissions_apply_without_servers(policy: str) -> None
     assert (await rights(Caller("known"))).can.service_write("web")
     servers.is_there = False
     can = (await rights(Caller("known"))).can
-    assert (can.service_write("web"), can.service_write("db")) == (True, False)
+    assert can.service_write("web") is True
+    assert can.service_write("db") is False
     with pytest.raises(NoLeader):
         await rights(Caller("new"))
 

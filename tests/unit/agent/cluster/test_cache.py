@@ -48,7 +48,8 @@ async def test_a_second_fetch_asks_for_a_barrier_but_reads_nothing(servers, resu
     first = await results.fetch(GetKey("a"))
     barriers = servers.barriers
     assert await results.fetch(GetKey("a")) is first
-    assert (servers.reads, servers.barriers) == (1, barriers + 1)
+    assert servers.reads == 1
+    assert servers.barriers == barriers + 1
 
 
 async def test_invalidation_drops_only_the_affected_entry(servers, results):
@@ -60,7 +61,8 @@ async def test_invalidation_drops_only_the_affected_entry(servers, results):
     again = await results.fetch(GetKey("a"))
     assert again.rows["a"][1] == b"2"
     assert await results.fetch(GetKey("b")) is b
-    assert (a.valid, b.valid) == (False, True)
+    assert a.valid is False
+    assert b.valid is True
 
 
 async def test_an_absent_key_and_a_prefix_are_cached_and_follow_changes(servers, results):

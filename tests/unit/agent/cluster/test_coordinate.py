@@ -65,7 +65,8 @@ async def test_lost_server_is_ignored_after_some_rounds(monkeypatch: pytest.Monk
     place = CoordinateUpdater("n1", session, known)
     await place.report()
     first = told[-1]
-    assert (first["node"], len(first["vec"])) == ("n1", 8)
+    assert first["node"] == "n1"
+    assert len(first["vec"]) == 8
     assert first["vec"][1] == pytest.approx(0.02 / math.sqrt(2), rel=1e-3)
     ways["k2"] = math.inf
     for _ in range(KEPT - 1):

@@ -192,7 +192,8 @@ async def test_write_that_an_overloaded_leader_refused_gets_429(start: Any, writ
     session, _ = await start(("err", "no_leader", "The server is overloaded: too many writes"))
     with pytest.raises(NoLeader) as raised:
         await write(session, 5)
-    assert (error_response(raised.value).status, outcome_header(raised.value)) == (429, "not-done")
+    assert error_response(raised.value).status == 429
+    assert outcome_header(raised.value) == "not-done"
 
 
 @pytest.mark.parametrize(("knows_leader", "status"), [(True, 429), (False, 500)])

@@ -16,15 +16,18 @@ CONFIG = Config(token_default=Secret("configured"))
 async def test_token_set_at_runtime_wins_and_is_stored_for_its_owner_only(tmp_path: Path) -> None:
     tokens = Tokens(tmp_path)
     tokens.follow(CONFIG)
-    assert (tokens.default, tokens.agent) == ("configured", "configured")
+    assert tokens.default == "configured"
+    assert tokens.agent == "configured"
     await tokens.give("default", "given")
     path = tmp_path / FILE_NAME
-    assert (json.loads(path.read_bytes()), path.stat().st_mode & 0o777) == ({"default": "given"}, 0o600)
+    assert json.loads(path.read_bytes()) == {"default": "given"}
+    assert path.stat().st_mode & 0o777 == 0o600
     again = Tokens(tmp_path)
     again.follow(CONFIG)
     assert again.default == "given"
     await again.give("default", "")
-    assert (again.default, json.loads(path.read_bytes())) == ("configured", {})
+    assert again.default == "configured"
+    assert json.loads(path.read_bytes()) == {}
 
 
 def test_services_of_files_may_be_registered_with_the_agents_own_token() -> None:
@@ -56,7 +59,8 @@ def test_dns_is_answered_with_a_token_of_its_own_or_the_default_one() -> None:
     tokens.follow(Config(token_default=Secret("default")))
     assert tokens.dns == "default"
     tokens.follow(Config(token_default=Secret("default"), token_dns=Secret("reader")))
-    assert (tokens.dns, tokens.default) == ("reader", "default")
+    assert tokens.dns == "reader"
+    assert tokens.default == "default"
 
 
 async def test_dns_falls_back_to_the_agent_token_if_it_is_the_only_one() -> None:
@@ -72,7 +76,8 @@ async def test_dns_falls_back_to_the_agent_token_if_it_is_the_only_one() -> None
 async def test_consuls_own_file_is_read(tmp_path: Path) -> None:
     (tmp_path / FILE_NAME).write_text('{"default": "d", "agent": "a", "agent_master": "m", "replication": "r"}')
     tokens = Tokens(tmp_path)
-    assert (tokens.default, tokens.agent) == ("d", "a")
+    assert tokens.default == "d"
+    assert tokens.agent == "a"
 
 
 async def test_without_a_directory_nothing_is_stored_and_listeners_are_notified() -> None:

@@ -169,8 +169,12 @@ def test_a_sidecar_takes_name_tags_and_destination_from_its_service() -> None:
     )
     assert parsed.sidecar is not None
     row = parsed.sidecar.row
-    assert (row.id, row.name, row.kind, row.port) == ("x1-sidecar-proxy", "x-sidecar-proxy", "connect-proxy", 0)
-    assert (row.tags, row.meta) == (("a",), {"k": "v"})
+    assert row.id == "x1-sidecar-proxy"
+    assert row.name == "x-sidecar-proxy"
+    assert row.kind == "connect-proxy"
+    assert row.port == 0
+    assert row.tags == ("a",)
+    assert row.meta == {"k": "v"}
     assert row.proxy == {
         "destination_service_name": "x",
         "destination_service_id": "x1",
@@ -234,7 +238,8 @@ def test_bad_check_has_consul_message(definition: Any, message: str) -> None:
 
 def test_failures_before_warning_is_failures_before_critical_unless_given() -> None:
     spec = parse_check({"Name": "a", "TCP": "h:1", "Interval": "1s", "FailuresBeforeCritical": 3})
-    assert (spec.failures_before_warning, spec.failures_before_critical) == (3, 3)
+    assert spec.failures_before_warning == 3
+    assert spec.failures_before_critical == 3
 
 
 def test_every_check_field_reaches_spec() -> None:

@@ -29,7 +29,8 @@ ASKED: list[tuple[dict[str, Any], str, dict[str, Any]]] = [
 @pytest.mark.parametrize(("given", "path", "query"), ASKED)
 def test_each_watch_type_builds_its_query(given: dict[str, Any], path: str, query: dict[str, Any]) -> None:
     watch = read_watch(given)
-    assert (" ".join(watch.parts), watch.query) == (path, query)
+    assert " ".join(watch.parts) == path
+    assert watch.query == query
 
 
 def test_every_watch_type_is_tested_and_documented() -> None:

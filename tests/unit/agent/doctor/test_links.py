@@ -94,7 +94,8 @@ def test_every_link_test_can_fail() -> None:
 )
 def test_notes_are_not_failures(note: str, changes: dict[str, Any]) -> None:
     (found,) = (one for one in findings(**changes) if one.found)
-    assert (found.status, note in found.found) == (HEALTHY, True)
+    assert found.status == HEALTHY
+    assert note in found.found
 
 
 def test_primary_datacenter_of_a_client_agent_is_ignored() -> None:

@@ -41,17 +41,20 @@ def test_only_the_named_connection_is_reset(host: str) -> None:
         with holding(listener, *accepted) as pid:
             before = os.listdir("/proc/self/fd")
             assert sockets.reset(pid, {ends, (ends[0], ("192.0.2.1", 1))}) == {ends}
-            assert (sockets.reset(pid, {ends}), os.listdir("/proc/self/fd")) == (set(), before)
+            assert sockets.reset(pid, {ends}) == set()
+            assert os.listdir("/proc/self/fd") == before
         with pytest.raises(ConnectionResetError):
             denied.recv(1)
         allowed.sendall(b"?")
-        assert (accepted[1].recv(1), os.get_blocking(accepted[1].fileno())) == (b"?", True)
+        assert accepted[1].recv(1) == b"?"
+        assert os.get_blocking(accepted[1].fileno()) is True
 
 
 def test_process_that_has_exited_has_no_connections() -> None:
     with holding() as pid:
         assert sockets.why_not_permitted(pid) == ""
-    assert (sockets.reset(pid, ()), sockets.why_not_permitted(pid)) == (set(), "No such process")
+    assert sockets.reset(pid, ()) == set()
+    assert sockets.why_not_permitted(pid) == "No such process"
 
 
 def test_peer_of_a_unix_socket_is_identified() -> None:

@@ -92,7 +92,9 @@ def test_path_and_peer_cardinality_is_limited(monkeypatch: Any) -> None:
     flow_log.take([(FLOW._replace(source=str(i)), ONE) for i in range(1000)], NOON)
     flow_log.take([(other := FLOW._replace(destination="db"), ONE)], NOON)
     found = flow_log.answer(FlowQuery(by=("route",)), NOON).tallies
-    assert (len(found), other in found, FLOW._replace(source=OTHERS) in found) == (202, True, True)
+    assert len(found) == 202
+    assert other in found
+    assert FLOW._replace(source=OTHERS) in found
     assert total(flow_log, 60, NOON + 60) == (2001, False)
 
 

@@ -20,7 +20,10 @@ def test_a_denied_grpc_request_counts_once() -> None:
     for flow, counts in Lines({}).calls(log.encode()):
         count(tallies, flow, counts, 1000)
     (row,) = flow_stats(tallies, FlowQuery(60, ("source", "destination")), 60.0)
-    assert (row["Requests"], row["Denied"], row["Success"], row["CountedBy"]) == (1, 1, None, "both")
+    assert row["Requests"] == 1
+    assert row["Denied"] == 1
+    assert row["Success"] is None
+    assert row["CountedBy"] == "both"
 
 
 def test_calls_to_services_of_the_same_name_at_different_sites_stay_apart() -> None:
@@ -58,4 +61,5 @@ def test_an_unimplemented_grpc_method_is_a_failure() -> None:
     for flow, counts in Lines({}).calls(log.encode()):
         count(tallies, flow, counts, 1000)
     (row,) = flow_stats(tallies, FlowQuery(60, ("source", "destination")), 60.0)
-    assert (row["Requests"], row["Success"]) == (1, 0)
+    assert row["Requests"] == 1
+    assert row["Success"] == 0

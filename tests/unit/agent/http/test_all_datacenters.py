@@ -57,7 +57,8 @@ async def blocked(api: Api, path: str) -> tuple[asyncio.Task[Reply], int]:
 
 async def test_instances_of_all_datacenters_come_nearest_first_with_filters(api: Api) -> None:
     reply = await api.get(WEB)
-    assert (nodes(reply), reply.headers["X-Rostra-Datacenters"]) == ("a c b", "dc1, dc3, dc2")
+    assert nodes(reply) == "a c b"
+    assert reply.headers["X-Rostra-Datacenters"] == "dc1, dc3, dc2"
     assert MISSING not in reply.headers
     assert STALE not in reply.headers
     assert nodes(await api.get(WEB + "&passing")) == "a b"
@@ -108,7 +109,8 @@ async def test_cached_read_has_last_known_instances_with_their_age(api: Api, sit
     reply = await api.get(WEB + "&cached")
     assert nodes(reply) == "a c b"
     name, _, rest = reply.headers[STALE].partition("=")
-    assert (name, rest.lstrip("0123456789")) == ("dc2", f';reason="{DOWN}"')
+    assert name == "dc2"
+    assert rest.lstrip("0123456789") == f';reason="{DOWN}"'
 
 
 async def test_blocking_query_returns_for_a_remote_change_that_passes_its_filter(
@@ -154,11 +156,14 @@ async def test_translation_changes_remote_addresses_after_filtering(serve: Any, 
     assert reply.headers["X-Consul-Translate-Addresses"] == "true"
     assert [row["Node"]["Address"] for row in reply.json] == ["10.1.0.1", "10.3.0.1", "192.0.2.2"]
     (row,) = (await api.get('/v1/catalog/service/web?dc=dc2&filter=Address=="10.2.0.1"')).json
-    assert (row["Address"], row["ServiceAddress"], row["ServicePort"]) == ("192.0.2.2", "192.0.2.7", 99)
+    assert row["Address"] == "192.0.2.2"
+    assert row["ServiceAddress"] == "192.0.2.7"
+    assert row["ServicePort"] == 99
     assert (await api.get('/v1/catalog/nodes?dc=dc2&filter=Address=="192.0.2.2"')).json == []
     assert (await api.get("/v1/catalog/nodes?dc=dc2")).json[0]["Address"] == "192.0.2.2"
     node = (await api.get("/v1/catalog/node/b?dc=dc2")).json
-    assert (node["Node"]["Address"], node["Services"]["web"]["Port"]) == ("192.0.2.2", 99)
+    assert node["Node"]["Address"] == "192.0.2.2"
+    assert node["Services"]["web"]["Port"] == 99
     await define(api, {"NearestN": 2}, Tags=[])
     register(api.servers, "a", "10.1.0.1", "critical")
     assert (await api.get("/v1/query/q/execute")).json["Nodes"][0]["Node"]["Address"] == "192.0.2.2"
@@ -245,7 +250,9 @@ async def test_query_of_another_datacenter_fails_over_to_this_one(api: Api) -> N
 
 async def test_explanation_names_the_datacenters_and_their_links(api: Api, sites: StoreDatacenters) -> None:
     (site,) = (await api.get("/v1/health/service/web?dc=dc2&explain")).json["Source"]["Datacenters"]
-    assert (site["Name"], site["Data"], site["Link"]["State"]) == ("dc2", "current", "active")
+    assert site["Name"] == "dc2"
+    assert site["Data"] == "current"
+    assert site["Link"]["State"] == "active"
     sites.cut("dc2")
     told = (await api.get(WEB + "&explain&passing")).json
     assert [(one["Datacenter"], one["In"]) for one in told["Candidates"]] == [("dc1", True), ("dc3", False)]

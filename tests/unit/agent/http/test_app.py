@@ -22,24 +22,29 @@ async def test_unknown_path_is_404_and_is_named(api):
     for method in ("GET", "PUT", "OPTIONS", "HEAD"):
         reply = await api.call(method, "/v1/nope")
         said = "" if method == "HEAD" else f"there is no endpoint {method} /v1/nope"
-        assert (reply.status, reply.text) == (404, said)
+        assert reply.status == 404
+        assert reply.text == said
 
 
 async def test_a_wrong_method_is_405_and_names_those_allowed(api):
     reply = await api.call("POST", "/v1/kv/a", b"x")
-    assert (reply.status, reply.text) == (405, "method POST not allowed")
+    assert reply.status == 405
+    assert reply.text == "method POST not allowed"
     assert reply.headers["Allow"] == "OPTIONS,GET,PUT,DELETE"
 
 
 async def test_head_is_405_without_a_body(api):
     reply = await api.call("HEAD", "/v1/catalog/nodes")
-    assert (reply.status, reply.body) == (405, b"")
+    assert reply.status == 405
+    assert reply.body == b""
     assert reply.headers["Content-Length"] == "23"
 
 
 async def test_options_lists_the_methods(api):
     reply = await api.call("OPTIONS", "/v1/catalog/nodes")
-    assert (reply.status, reply.body, reply.headers["Allow"]) == (200, b"", "OPTIONS,GET")
+    assert reply.status == 200
+    assert reply.body == b""
+    assert reply.headers["Allow"] == "OPTIONS,GET"
 
 
 @pytest.mark.parametrize(
@@ -53,12 +58,14 @@ async def test_options_lists_the_methods(api):
 )
 async def test_unclean_paths_are_redirected(api, path, location):
     reply = await api.get(path)
-    assert (reply.status, reply.headers["Location"]) == (301, location)
+    assert reply.status == 301
+    assert reply.headers["Location"] == location
 
 
 async def test_root_path_names_the_product(api):
     reply = await api.get("/")
-    assert (reply.status, reply.text) == (200, "Consul Agent")
+    assert reply.status == 200
+    assert reply.text == "Consul Agent"
 
 
 async def test_a_redirect_cannot_smuggle_a_header(api):
@@ -197,7 +204,8 @@ async def test_a_request_that_takes_too_long_is_ended_with_500(monkeypatch):
     monkeypatch.setattr("rostra.agent.http.app.REQUEST_S", 0.05)
     api = await make_api([Route("GET", "/v1/endless", endless, anybody)])
     reply = await api.get("/v1/endless")
-    assert (reply.status, reply.text) == (500, "The request took too long")
+    assert reply.status == 500
+    assert reply.text == "The request took too long"
     await api.server.close(1.0)
 
 
@@ -255,7 +263,8 @@ async def test_without_servers_every_read_and_write_is_500_no_cluster_leader(api
         ("GET", "/v1/catalog/nodes"),
     ]:
         reply = await api.call(method, path)
-        assert (reply.status, reply.text) == (500, "No cluster leader")
+        assert reply.status == 500
+        assert reply.text == "No cluster leader"
 
 
 async def test_requests_are_counted_by_route_not_by_path(api):

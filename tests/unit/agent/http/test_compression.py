@@ -47,7 +47,8 @@ async def test_only_clients_that_accept_gzip_get_it_on_either_path(api, size):
 async def test_small_responses_are_not_compressed(api):
     api.servers.apply(SetKey("a", b"1"))
     reply = await api.get("/v1/kv/a?raw", **{"Accept-Encoding": "gzip"})
-    assert (reply.body, reply.headers["Content-Encoding"]) == (b"1", None)
+    assert reply.body == b"1"
+    assert reply.headers["Content-Encoding"] is None
 
 
 async def test_body_is_compressed_once_and_the_cache_is_limited():

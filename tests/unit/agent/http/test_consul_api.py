@@ -102,7 +102,8 @@ async def test_each_value_has_its_responses_and_both_count_them(agent):
         await manage_empty(agent, f"agent/{path}")
     assert await ask(agent, "PUT agent/check/pass/x", "") == NO_CHECK
     refused = await agent.call("GET", "/v1/catalog/nodes", None, {"X-Consul-Partition": "x"})
-    assert (refused.status, refused.text.partition(" - ")[0]) == (400, 'Invalid header: "X-Consul-Partition"')
+    assert refused.status == 400
+    assert refused.text.partition(" - ")[0] == 'Invalid header: "X-Consul-Partition"'
 
 
 async def test_operator_read_shows_the_ca_configuration_by_default(agent):
@@ -149,7 +150,8 @@ async def test_version_follows_the_setting_everywhere(agent):
             *(one["Service"]["Meta"]["version"] for one in await manage(agent, "GET", "health/service/consul")),
         } == {version}
         services = (await manage(agent, "GET", "catalog/node/n"))["Services"]
-        assert (services["consul"]["Meta"]["version"], services["w"]["Meta"]["version"]) == (version, "1.8.7")
+        assert services["consul"]["Meta"]["version"] == version
+        assert services["w"]["Meta"]["version"] == "1.8.7"
     assert own["Config"]["PrimaryDatacenter"] == "dc1"
 
 
@@ -185,7 +187,9 @@ def test_counts_are_limited_and_printable():
     for number in range(CLIENTS_MAX + 5):
         counts.count("d", "r", f"{number}\x1b" + "x" * 500)
     first, second, *rest = counts.as_json()
-    assert (first["UserAgent"], first["Count"], len(rest)) == (OTHERS, 5, CLIENTS_MAX - 1)
+    assert first["UserAgent"] == OTHERS
+    assert first["Count"] == 5
+    assert len(rest) == CLIENTS_MAX - 1
     assert second["UserAgent"] == "0?" + "x" * 98
 
 

@@ -68,7 +68,8 @@ async def test_unknown_field_is_ignored_only_if_empty(api, method, path, body_wi
         assert reply.headers["X-Rostra-Warning"].endswith('Later" was ignored')
     for value in (1, "0", True, ["x"], {"A": [{"B": 0.5}]}):
         reply = await api.call(method, path, body_with({"Later": value}))
-        assert (reply.status, "Later" in reply.text) == (400, True)
+        assert reply.status == 400
+        assert "Later" in reply.text
 
 
 async def test_bodies_as_the_go_client_always_sends_them(api):
@@ -83,7 +84,8 @@ def test_empty_unknown_fields_are_dropped_at_every_depth_of_a_definition():
     sidecar = {"A": 0, "Proxy": {"Upstreams": [{"B": "", "C": 1}], "Config": {"mine": 0}}}
     service = {"Name": "s", "Meta": {"mine": ""}, "check": {"D": None}, "Connect": {"SidecarService": sidecar}}
     assert drop_empty_unknown(SERVICE, service, is_json=False) == ["D", "A", "B"]
-    assert (service["Meta"], sidecar) == ({"mine": ""}, {"Proxy": {"Upstreams": [{"C": 1}], "Config": {"mine": 0}}})
+    assert service["Meta"] == {"mine": ""}
+    assert sidecar == {"Proxy": {"Upstreams": [{"C": 1}], "Config": {"mine": 0}}}
 
 
 def test_entry_file_with_an_empty_unknown_field_is_read_with_a_warning(tmp_path, capsys):
@@ -107,7 +109,8 @@ async def test_discovery_chain_has_the_fields_of_current_consul(api):
     api.servers.apply(SetRoot(ROOT, "key"))
     await api.put("/v1/config", {"Kind": "service-resolver", "Name": "b", "ConnectTimeout": "7s"})
     a, b = [(await api.get(f"/v1/discovery-chain/{name}")).json["Chain"] for name in "ab"]
-    assert (a["Default"], "Default" in b) == (True, False)
+    assert a["Default"] is True
+    assert "Default" not in b
     assert [target["ConnectTimeout"] for chain in (a, b) for target in chain["Targets"].values()] == ["5s", "7s"]
 
 
@@ -115,4 +118,5 @@ async def test_discovery_chain_has_the_fields_of_current_consul(api):
 async def test_misspelled_field_is_refused_if_its_zero_has_a_meaning(api, name):
     router = {"Kind": "service-router", "Name": "s", "Routes": [{"Destination": {name: 0}}]}
     reply = await api.put("/v1/config", router)
-    assert (reply.status, 'did you mean "NumRetries"' in reply.text) == (400, True), reply.text
+    assert reply.status == 400, reply.text
+    assert 'did you mean "NumRetries"' in reply.text, reply.text

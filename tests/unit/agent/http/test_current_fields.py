@@ -24,9 +24,12 @@ async def test_catalog_keeps_named_ports_and_locality(api) -> None:
     service = {"Service": "web", "Ports": PORTS, "Locality": PLACE, "Partition": "default"}
     assert (await api.put("/v1/catalog/register", {**NODE, "Locality": PLACE, "Service": service})).status == 200
     (flat,) = (await api.get("/v1/catalog/service/web")).json
-    assert (flat["ServicePort"], flat["ServicePorts"], flat["ServiceLocality"]) == (80, PORTS, PLACE)
+    assert flat["ServicePort"] == 80
+    assert flat["ServicePorts"] == PORTS
+    assert flat["ServiceLocality"] == PLACE
     (instance,) = (await api.get("/v1/health/service/web")).json
-    assert (instance["Node"]["Locality"], instance["Service"]["Ports"]) == (PLACE, PORTS)
+    assert instance["Node"]["Locality"] == PLACE
+    assert instance["Service"]["Ports"] == PORTS
     written_back = await api.put(
         "/v1/txn", [{"Service": {"Verb": "set", "Node": "n1", "Service": instance["Service"]}}]
     )

@@ -23,4 +23,5 @@ async def test_a_write_between_two_reads_ends_the_blocking_query(serve):
     before = await api.get("/both")
     writes.append(SetKey("b", b""))
     after = await api.get(f"/both?index={before.index}&wait=10m")
-    assert (after.json, after.index) == (["a", "b"], api.servers.store.index)
+    assert after.json == ["a", "b"]
+    assert after.index == api.servers.store.index

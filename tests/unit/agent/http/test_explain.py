@@ -278,17 +278,20 @@ async def test_a_name_of_any_bytes_is_explained_or_refused(api):
 async def test_explanation_reports_its_staleness(api):
     api.servers.last_contact_ms = 40
     fresh = (await api.get("/v1/catalog/nodes?explain")).json["Source"]
-    assert (fresh["Mode"], fresh["Stale"]) == ("leader", False)
+    assert fresh["Mode"] == "leader"
+    assert fresh["Stale"] is False
     stale = (await api.get("/v1/catalog/nodes?explain&stale")).json["Source"]
     assert stale == {"Mode": "stale", "Stale": True, "Text": "a server that heard from the leader 40 ms ago"}
     told = (await api.get("/v1/agent/dns/web.service.consul")).json
-    assert (told["Rcode"], told["Source"]["Stale"]) == ("NXDOMAIN", False)
+    assert told["Rcode"] == "NXDOMAIN"
+    assert told["Source"]["Stale"] is False
     api.servers.disconnect()
     api.agent.results.connected_at -= 70
     for live in api.agent.results._lives.values():
         live._fresh_at -= 70
     source = (await api.get("/v1/agent/dns/web.service.consul")).json["Source"]
-    assert (source["Mode"], source["Stale"]) == ("cached", True)
+    assert source["Mode"] == "cached"
+    assert source["Stale"] is True
 
 
 async def test_explanation_blocks_until_it_changes(api):
@@ -336,7 +339,8 @@ async def test_what_cannot_be_explained_is_refused_in_one_line(api):
         ("agent/dns/a?type=X", "'X' is not a DNS record type; use A, AAAA, SRV, TXT, ANY …"),
     ):
         reply = await api.get(f"/v1/{path}")
-        assert (reply.status, reply.text) == (400, text)
+        assert reply.status == 400
+        assert reply.text == text
 
 
 async def test_services_of_a_peer_are_explained_without_a_filter(api):

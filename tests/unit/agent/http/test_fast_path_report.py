@@ -27,7 +27,8 @@ async def report(api):
 
 async def test_fast_path_is_on_by_default(logged, api):
     assert api.server.fast_reads.enabled
-    assert (await report(api), logged) == ({"DisabledBy": [], "Problem": ""}, [])
+    assert await report(api) == {"DisabledBy": [], "Problem": ""}
+    assert logged == []
 
 
 @pytest.mark.parametrize(

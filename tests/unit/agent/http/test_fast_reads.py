@@ -155,7 +155,8 @@ async def test_cached_response_takes_the_fast_path_without_a_server_call(api, cl
     hot = await client.ask(CACHED)
     plain = await client.ask(CACHED.replace(b"Host: x", b"Host: y"))
     assert (hot_count(api), api.servers.reads, api.servers.barriers) == (before + 1, *asked)
-    assert (without_date(hot[0]), hot[1]) == (without_date(plain[0]), plain[1])
+    assert without_date(hot[0]) == without_date(plain[0])
+    assert hot[1] == plain[1]
     assert {b"X-Cache: HIT", b"Age: 0"} <= without_date(hot[0])
 
 

@@ -38,7 +38,8 @@ async def test_second_write_with_the_same_headers_takes_the_fast_path(api, clien
     assert len(api.servers.begun) == 1
     assert first[1] == second[1] == b"true"
     assert without_date(first[0]) == without_date(second[0])
-    assert (value_of(api, "a"), value_of(api, "folder/b.c/")) == (b"11", b"\r\n")
+    assert value_of(api, "a") == b"11"
+    assert value_of(api, "folder/b.c/") == b"\r\n"
 
 
 @pytest.mark.parametrize(
@@ -83,7 +84,8 @@ async def test_different_headers_skip_the_fast_path(api, client, lines):
 async def test_request_specific_response_is_not_reused(api, client):
     first, _ = await client.ask(put("a?nobody=reads-this", b"1"))
     second, _ = await client.ask(put("a", b"2"))
-    assert (b"X-Rostra-Warning" in first, b"X-Rostra-Warning" in second) == (True, False)
+    assert b"X-Rostra-Warning" in first
+    assert b"X-Rostra-Warning" not in second
 
 
 async def test_a_write_with_a_token_is_made_with_that_token(api, client):
@@ -100,7 +102,9 @@ async def test_delayed_or_pipelined_body_is_framed_correctly(api, client):
     await eventually(lambda: any(each._parser._body_left == 3 for each in api.server.connections.all))
     client.writer.write(request[-3:] + put("b", b"abcde") + put("c", b"fghij"))
     assert [(await client.answer())[1] for _ in range(3)] == [b"true"] * 3
-    assert (value_of(api, "a"), value_of(api, "b"), value_of(api, "c")) == (b"67890", b"abcde", b"fghij")
+    assert value_of(api, "a") == b"67890"
+    assert value_of(api, "b") == b"abcde"
+    assert value_of(api, "c") == b"fghij"
 
 
 async def test_request_after_a_fast_write_sees_it_and_is_served_after_it(api, client):
@@ -158,7 +162,8 @@ async def test_write_is_checked_again_after_a_reload_or_agent_token_change(api, 
     for n in range(1, 4):
         await client.ask(put("a", b"1"))
         head, _ = await client.ask(put("a", b"2"))
-        assert (len(api.servers.begun), b"X-Of-The-House: 1" in head) == (n, n == 2)
+        assert len(api.servers.begun) == n
+        assert (b"X-Of-The-House: 1" in head) == (n == 2)
         if n == 1:
             api.server.follow(Config(http_response_headers={"X-Of-The-House": "1"}))
         else:

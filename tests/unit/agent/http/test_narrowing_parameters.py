@@ -41,13 +41,16 @@ async def defaults(api, name, protocol):
 async def test_peer_never_gives_local_rows(api, path):
     assert (await api.get(f"/v1/{path}&peer=")).json
     reply = await api.get(f"/v1/{path}&peer=other")
-    assert (reply.status, bool(reply.json), reply.headers["X-Rostra-Warning"]) == (200, False, None)
+    assert reply.status == 200
+    assert not reply.json
+    assert reply.headers["X-Rostra-Warning"] is None
     assert (await api.get(f"/v1/{path}")).json
 
 
 async def test_sameness_group_is_refused(api):
     reply = await api.get("/v1/health/service/web?sameness-group=g")
-    assert (reply.status, '"sameness-group"' in reply.text) == (400, True)
+    assert reply.status == 400
+    assert '"sameness-group"' in reply.text
 
 
 async def test_service_names_are_filtered_by_their_instances(api):
@@ -71,7 +74,8 @@ async def test_node_meta_selects_services_on_any_number_of_nodes(api):
 async def test_lists_of_the_web_ui_are_filtered(api):
     assert [one["Node"] for one in (await api.get("/v1/internal/ui/nodes?filter=Services.Port==80")).json] == ["n2"]
     (web,) = (await api.get("/v1/internal/ui/services?filter=Service.Port==80")).json
-    assert (web["Name"], web["Nodes"]) == ("web", ["n2"])
+    assert web["Name"] == "web"
+    assert web["Nodes"] == ["n2"]
 
 
 async def test_newer_selectors_are_empty(api):
@@ -109,11 +113,13 @@ async def test_proxies_are_shown_with_central_defaults_and_a_change_of_these_end
 async def test_lists_are_empty_without_peerings(api):
     for path in ("peerings", "exported-services", "imported-services", "internal/federation-states"):
         reply = await api.get(f"/v1/{path}")
-        assert (reply.json, reply.index > 0) == ([], True)
+        assert reply.json == []
+        assert reply.index > 0
     assert (await api.get("/v1/peering/a")).status == 404
     for path, body, field in (("token", {}, "PeerName"), ("establish", {"PeerName": "a"}, "PeeringToken")):
         refused = await api.call("POST", f"/v1/peering/{path}", body)
-        assert (refused.status, f"{field} is required" in refused.text) == (400, True)
+        assert refused.status == 400
+        assert f"{field} is required" in refused.text
 
 
 async def test_services_of_a_gateway_have_the_indexes_of_its_entry(api):
@@ -131,7 +137,8 @@ async def test_catalog_overview_counts_by_status(api):
     shown = (await api.get("/v1/internal/ui/catalog-overview")).json
     assert shown["Nodes"] == [{"Total": 3, "Passing": 3, "Warning": 0, "Critical": 0}]
     web = {"Name": "web", "Total": 2, "Passing": 0, "Warning": 0, "Critical": 2}
-    assert (shown["Services"][-1], shown["Checks"][-1]) == (web, web)
+    assert shown["Services"][-1] == web
+    assert shown["Checks"][-1] == web
 
 
 async def test_gateway_intentions_are_those_of_its_services(api):

@@ -48,7 +48,8 @@ async def test_unknown_row_field_changes_no_response(api, path):
     ):
         api.servers.apply(command)
     before = await api.get(path)
-    assert (before.status, bool(before.json)) == (200, True)
+    assert before.status == 200
+    assert before.json
     read = api.servers.read
 
     async def read_of_a_newer_one(query, **how):
@@ -58,4 +59,5 @@ async def test_unknown_row_field_changes_no_response(api, path):
     api.servers.read = read_of_a_newer_one
     api.agent.results.entries.invalidate(0, None)
     after = await api.get(path)
-    assert (after.status, after.json) == (before.status, before.json)
+    assert after.status == before.status
+    assert after.json == before.json

@@ -41,7 +41,8 @@ async def test_all_writes_report_each_failure_in_the_same_way(api, change):
     ):
         api.servers.write_errors = [error]
         reply = await api.call(*change)
-        assert (reply.status, reply.headers["X-Rostra-Outcome"]) == (status, outcome)
+        assert reply.status == status
+        assert reply.headers["X-Rostra-Outcome"] == outcome
         assert error.message in reply.text
     done = await api.call(*change)
     assert "X-Rostra-Outcome" not in done.headers
@@ -49,14 +50,16 @@ async def test_all_writes_report_each_failure_in_the_same_way(api, change):
 
 async def test_request_refused_by_the_http_layer_is_reported_as_not_done(api):
     reply = await api.put("/v1/kv/a?cas=x")
-    assert (reply.status, reply.headers["X-Rostra-Outcome"]) == (500, "refused")
+    assert reply.status == 500
+    assert reply.headers["X-Rostra-Outcome"] == "refused"
     assert "X-Rostra-Outcome" not in (await api.get("/v1/kv/?raw")).headers
 
 
 async def test_rpc_call_on_lost_connection_has_unknown_outcome(api):
     api.servers.replies["session.renew"] = Lost()
     reply = await api.put("/v1/session/renew/b4b1d3d2-5d6b-4f0e-9a4e-6c1f0c7d7d11")
-    assert (reply.status, reply.headers["X-Rostra-Outcome"]) == (500, "unknown")
+    assert reply.status == 500
+    assert reply.headers["X-Rostra-Outcome"] == "unknown"
 
 
 async def test_timed_out_or_crashed_write_has_unknown_outcome(monkeypatch):
@@ -72,7 +75,8 @@ async def test_timed_out_or_crashed_write_has_unknown_outcome(monkeypatch):
     api = await make_api([Route("PUT", "/v1/endless", endless, anybody), Route("PUT", "/v1/broken", broken, anybody)])
     for path in ("/v1/endless", "/v1/broken"):
         reply = await api.put(path)
-        assert (reply.status, reply.headers["X-Rostra-Outcome"]) == (500, "unknown")
+        assert reply.status == 500
+        assert reply.headers["X-Rostra-Outcome"] == "unknown"
     await api.server.close(1.0)
 
 
@@ -89,7 +93,8 @@ async def test_an_intention_that_moves_to_another_pair_is_never_without_a_rule(a
     assert await pairs() == {("web", "db")}
     api.servers.write_errors = [NoLeader()]
     reply = await api.put(path, moved)
-    assert (reply.status, reply.headers["X-Rostra-Outcome"]) == (500, "not-done")
+    assert reply.status == 500
+    assert reply.headers["X-Rostra-Outcome"] == "not-done"
     assert await pairs() == {("web", "db")}
     assert (await api.put(path, moved)).status == 200
     assert await pairs() == {("web", "db2")}

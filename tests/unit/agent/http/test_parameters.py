@@ -40,24 +40,24 @@ def with_service(**fields):
 )
 async def test_an_unknown_field_of_a_registration_is_refused_at_every_depth(api, body, field):
     reply = await api.put("/v1/catalog/register", body)
-    assert (reply.status, reply.text) == (400, f'Request decode failed: json: unknown field "{field}"')
+    assert reply.status == 400
+    assert reply.text == f'Request decode failed: json: unknown field "{field}"'
     assert (await api.get("/v1/catalog/node/n9")).json is None
 
 
 async def test_a_misspelled_deregistration_removes_nothing(api):
     await api.put("/v1/catalog/register", with_service())
     reply = await api.put("/v1/catalog/deregister", {"Node": "n9", "Name": "s"})
-    assert (reply.status, reply.text) == (400, 'Request decode failed: json: unknown field "Name"')
+    assert reply.status == 400
+    assert reply.text == 'Request decode failed: json: unknown field "Name"'
     assert "s" in (await api.get("/v1/catalog/node/n9")).json["Services"]
 
 
 @pytest.mark.parametrize("body", [{**NODE, "Namespace": "t"}, with_service(Namespace="t")])
 async def test_a_namespace_in_a_registration_is_refused_by_name(api, body):
     reply = await api.put("/v1/catalog/register", body)
-    assert (reply.status, reply.text) == (
-        400,
-        f'Request decode failed: json: unknown field "Namespace" - {ENTERPRISE}',
-    )
+    assert reply.status == 400
+    assert reply.text == f'Request decode failed: json: unknown field "Namespace" - {ENTERPRISE}'
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,8 @@ async def test_a_namespace_in_a_registration_is_refused_by_name(api, body):
 )
 async def test_other_strict_routes_have_their_own_error_texts(api, method, path, status, text):
     reply = await api.call(method, path, {"Foo": 1})
-    assert (reply.status, reply.text) == (status, text)
+    assert reply.status == status
+    assert reply.text == text
 
 
 async def test_field_that_consul_ignores_is_ignored_with_a_warning(api):
@@ -88,7 +89,8 @@ async def test_field_that_consul_ignores_is_ignored_with_a_warning(api):
     assert reply.status == 200
     assert reply.headers["X-Rostra-Warning"] == r'unknown field "lock_delay", unknown field "Fo\r\no" were ignored'
     (row,) = (await api.get("/v1/session/list")).json
-    assert (row["Name"], row["LockDelay"]) == ("n", 15 * 10**9)
+    assert row["Name"] == "n"
+    assert row["LockDelay"] == 15 * 10**9
 
 
 @pytest.mark.parametrize(
@@ -106,13 +108,12 @@ async def test_field_that_consul_ignores_is_ignored_with_a_warning(api):
 )
 async def test_namespace_is_refused_unless_empty(api, method, path):
     by_query = await api.call(method, path + "?ns=team1", b"")
-    assert (by_query.status, by_query.text) == (400, f'Bad request: Invalid query parameter: "ns" - {ENTERPRISE}')
+    assert by_query.status == 400
+    assert by_query.text == f'Bad request: Invalid query parameter: "ns" - {ENTERPRISE}'
     header = {"X-Consul-Namespace": "team1"}
     by_header = await api.call(method, path, b"", header)
-    assert (by_header.status, by_header.text) == (
-        400,
-        f'Bad request: Invalid header: "X-Consul-Namespace" - {ENTERPRISE}',
-    )
+    assert by_header.status == 400
+    assert by_header.text == f'Bad request: Invalid header: "X-Consul-Namespace" - {ENTERPRISE}'
     body = {"Node": "n", "Address": "10.0.0.1"} if path.endswith("register") else b""
     empty = await api.call(method, path + "?ns=", body, {"X-Consul-Namespace": ""})
     assert empty.status in (200, 404)
@@ -122,10 +123,8 @@ async def test_namespace_is_refused_unless_empty(api, method, path):
 async def test_unknown_parameter_is_named_in_each_response(api):
     for _ in range(3):  # the third comes from what is stored
         reply = await api.get("/v1/catalog/nodes?passing&stale&tag=x")
-        assert (reply.status, reply.headers["X-Rostra-Warning"]) == (
-            200,
-            'parameter "passing", parameter "tag" were ignored',
-        )
+        assert reply.status == 200
+        assert reply.headers["X-Rostra-Warning"] == 'parameter "passing", parameter "tag" were ignored'
     assert "X-Rostra-Warning" not in (await api.get("/v1/catalog/nodes?stale&pretty&dc=dc1&node-meta=a:b")).headers
     reply = await api.call("GET", "/v1/catalog/nodes", headers={"X-Consul-Namespace": "t"})
     assert reply.headers["X-Rostra-Warning"] == "header X-Consul-Namespace was ignored"
@@ -171,7 +170,8 @@ async def test_cluster_routes_refuse_an_unknown_datacenter(api, route):
     path = re.sub(r"{\w+}", "x", route.path)
     index = api.servers.store.index
     reply = await api.call(route.method, f"{path}?dc=elsewhere", b"{}" if route.method != "GET" else b"")
-    assert (reply.status, reply.text) == (500, "No path to datacenter")
+    assert reply.status == 500
+    assert reply.text == "No path to datacenter"
     assert api.servers.store.index == index
 
 

@@ -58,8 +58,10 @@ async def test_refused_by_the_agent_api_before_any_work(error):
         for path in ("register", "register/preview"):
             for definition in (as_proxy(BEYOND[error]), as_sidecar(BEYOND[error])):
                 status, text = await a.put(f"/v1/agent/service/{path}", definition)
-                assert (status, error in text) == (400, True), text
-        assert (a.local.services, a.results._lives) == ({}, {})
+                assert status == 400, text
+                assert error in text, text
+        assert a.local.services == {}
+        assert a.results._lives == {}
 
 
 async def test_refused_by_the_catalog_and_by_transactions(api):
@@ -70,7 +72,8 @@ async def test_refused_by_the_catalog_and_by_transactions(api):
             ("txn", [{"Service": {"Verb": "set", "Node": "s1", "Service": service}}]),
         ):
             reply = await api.put(f"/v1/{path}", body)
-            assert (reply.status, error in reply.text) == (400, True), reply.text
+            assert reply.status == 400, reply.text
+            assert error in reply.text, reply.text
     assert (await api.get("/v1/catalog/services")).json == {}
 
 
@@ -97,7 +100,8 @@ async def test_limits_apply_to_ids_and_to_gateways():
             (as_sidecar({"Port": 10000, **upstreams()}), "both bind 127.0.0.1:10000"),  # the agent's own address
         ):
             status, text = await a.put("/v1/agent/service/register", definition)
-            assert (status, error in text) == (400, True), text
+            assert status == 400, text
+            assert error in text, text
 
 
 @pytest.mark.parametrize(
@@ -109,7 +113,8 @@ async def test_proxy_is_refused_if_no_certificate_can_have_its_name(name, error)
     async with agent_api() as a:
         for definition in ({**as_sidecar({}), "Name": name}, {"Name": name, "Kind": "ingress-gateway"}):
             status, text = await a.put("/v1/agent/service/register", {"ID": "x", **definition})
-            assert (status, error in text) == (400, True), text
+            assert status == 400, text
+            assert error in text, text
         assert await a.put("/v1/agent/service/register", {"ID": "x", "Name": name}) == (200, "")
 
 

@@ -179,7 +179,8 @@ def _run(ask: Both, path: str) -> None:
     for _, answer in (ours, theirs):
         if isinstance(answer, dict):
             answer["Nodes"].sort(key=lambda row: row["Node"]["Node"])
-    assert (ours[0], shown(ours[1])) == (theirs[0], shown(theirs[1])), path
+    assert ours[0] == theirs[0], path
+    assert shown(ours[1]) == shown(theirs[1]), path
 
 
 def queries_of_sessions(ask: Both) -> None:

@@ -181,8 +181,11 @@ async def test_cached_is_a_miss_and_then_hits_that_ask_no_server(api):
     reads = api.servers.reads
     barriers = api.servers.barriers
     reply = await api.get("/v1/health/service/web?cached")
-    assert (reply.headers["X-Cache"], reply.headers["Age"], reply.json) == ("HIT", "0", first.json)
-    assert (api.servers.reads, api.servers.barriers) == (reads, barriers)
+    assert reply.headers["X-Cache"] == "HIT"
+    assert reply.headers["Age"] == "0"
+    assert reply.json == first.json
+    assert api.servers.reads == reads
+    assert api.servers.barriers == barriers
 
 
 async def test_cached_works_without_servers_and_reports_its_age(api):
@@ -201,17 +204,21 @@ async def test_cached_works_without_servers_and_reports_its_age(api):
     reply = await api.get("/v1/health/service/web?cached", **{"Cache-Control": "max-age=600"})
     assert reply.status == 200
     reply = await api.get("/v1/health/service/web?cached", **{"Cache-Control": "private, Max-Age=1"})
-    assert (reply.status, reply.text) == (500, "No cluster leader")  # of whom a newer answer would have come
+    # of whom a newer answer would have come
+    assert reply.status == 500
+    assert reply.text == "No cluster leader"
 
 
 async def test_an_age_that_is_no_number_is_refused(api):
     reply = await api.get("/v1/health/service/web?cached", **{"Cache-Control": "max-age=x"})
-    assert (reply.status, reply.text) == (400, "Invalid Cache-Control header.")
+    assert reply.status == 400
+    assert reply.text == "Invalid Cache-Control header."
 
 
 async def test_cached_and_consistent_contradict_each_other(api):
     reply = await api.get("/v1/catalog/services?cached&consistent")
-    assert (reply.status, reply.text) == (400, "Cannot specify ?cached with ?consistent, conflicting semantics.")
+    assert reply.status == 400
+    assert reply.text == "Cannot specify ?cached with ?consistent, conflicting semantics."
 
 
 @pytest.mark.parametrize("path", ["/v1/catalog/nodes?cached", "/v1/kv/a?cached"])

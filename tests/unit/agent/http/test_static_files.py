@@ -59,7 +59,8 @@ async def test_head_is_get_without_the_body(serve, has_ui) -> None:
     for path in ("/", "/ui", "/ui/", "/ui/app.js"):
         get = await api.get(path)
         head = await api.call("HEAD", path)
-        assert (head.status, int(head.headers["Content-Length"])) == (get.status, len(get.body))
+        assert head.status == get.status
+        assert int(head.headers["Content-Length"]) == len(get.body)
 
 
 async def test_if_none_match_is_a_list_of_weakly_compared_tags(serve) -> None:

@@ -96,7 +96,8 @@ async def api(streams: Streams) -> AsyncIterator[Api]:
 
 async def test_response_is_chunked_and_the_connection_stays_open(api: Api) -> None:
     reply = await api.get("/v1/pieces")
-    assert (reply.status, reply.body) == (200, WHOLE)
+    assert reply.status == 200
+    assert reply.body == WHOLE
     assert reply.headers["Transfer-Encoding"] == "chunked"
     assert reply.headers["Content-Length"] is None
     ask = b"GET /v1/pieces HTTP/1.1\r\nHost: a\r\n%s\r\n"
@@ -112,7 +113,8 @@ async def test_http_1_0_stream_ends_by_closing_the_connection(api: Api) -> None:
 
 async def test_failure_before_the_first_chunk_is_a_normal_error(api: Api) -> None:
     reply = await api.get("/v1/refused")
-    assert (reply.status, reply.text) == (409, "not now")
+    assert reply.status == 409
+    assert reply.text == "not now"
 
 
 async def test_failure_mid_stream_omits_the_final_chunk(api: Api) -> None:

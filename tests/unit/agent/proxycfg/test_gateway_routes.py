@@ -62,7 +62,8 @@ def test_services_beyond_the_size_limit_are_left_out_and_counted(monkeypatch: py
     monkeypatch.setattr(gateway_routes, "DESTINATIONS_BYTES_MAX", 500)
     results = Results({MeshInstances(): {n: instance(f"s{n}", 1) for n in range(5)}})
     found = gateway_routes.destinations(results, {})
-    assert (len(found.by_key), found.left_out) == (2, 3)
+    assert len(found.by_key) == 2
+    assert found.left_out == 3
 
 
 @pytest.mark.parametrize("has_datacenter", [False, True])

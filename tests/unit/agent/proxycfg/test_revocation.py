@@ -253,6 +253,9 @@ async def test_a_deregistered_proxy_may_drain_only_with_the_token_of_a_service()
 
 def test_closed_snapshot_also_denies_all_in_older_proxies():
     snapshot = ProxySnapshot.from_json(closed_snapshot.closed_snapshot())
-    assert (snapshot.is_closed, snapshot.public, snapshot.upstreams) == (True, None, ())
-    assert (decide(snapshot, "web").allowed, decide(snapshot, "web").drain_s) == (False, 0)
+    assert snapshot.is_closed is True
+    assert snapshot.public is None
+    assert snapshot.upstreams == ()
+    assert decide(snapshot, "web").allowed is False
+    assert decide(snapshot, "web").drain_s == 0
     assert tls_context(ssl.PROTOCOL_TLS_SERVER, snapshot.leaf, snapshot.roots)

@@ -109,7 +109,8 @@ def gateways(world: World) -> World:
 
 def test_local_upstream_watches_nothing_of_other_sites(world: World) -> None:
     upstream = world.upstream(mesh_gateway={"mode": "local"})
-    assert (upstream.priorities, len(upstream.endpoints)) == ((), 1)
+    assert upstream.priorities == ()
+    assert len(upstream.endpoints) == 1
     assert not world.asked & {Links(), SiteTrusts(), MeshGateways()}
 
 
@@ -117,7 +118,8 @@ def test_other_datacenter_has_its_own_identity_and_older_proxies_get_no_endpoint
     upstream = world.upstream(datacenter="dc2")
     (priority,) = upstream.priorities
     assert priority.identity == "spiffe://dc2.consul/ns/default/dc/dc2/svc/web"
-    assert (priority.endpoints[0].address, priority.connect_timeout_ms) == ("10.2.0.1", 2000)
+    assert priority.endpoints[0].address == "10.2.0.1"
+    assert priority.connect_timeout_ms == 2000
     assert upstream.endpoints == ()
     assert ImportedInstances("dc2", "web", connect=True) in world.asked  # this watch makes the agent request the import
 
@@ -155,7 +157,8 @@ def test_entries_of_a_peer_never_lead_away_from_it(world: World, fields: Any) ->
     assert set(world.addresses()[1:]) <= {"10.4.0.1"}
     if "Datacenter" not in str(fields.get("Redirect")) and "Peer" not in str(fields.get("Redirect")):
         upstream = world.upstream(destination_peer="eu")
-        assert ({one.site for one in upstream.priorities}, upstream.endpoints) == ({"eu"}, ())
+        assert {one.site for one in upstream.priorities} == {"eu"}
+        assert upstream.endpoints == ()
 
 
 def test_nearest_sites_are_ordered_by_round_trip_and_those_that_are_down_come_last(world: World) -> None:
@@ -284,10 +287,12 @@ def test_target_of_a_peers_chain_needs_no_export_of_its_own(world: World, is_red
     world.put(ImportedServices("eu", "canary"), ImportedService("eu", "canary", NOT_EXPORTED, "not exported"))
     world.write(entry("service-resolver", Redirect={"Service": "web", "Peer": "eu"}))
     fields = {} if is_redirected else {"destination_peer": "eu"}
-    assert (world.addresses(**fields), world.upstream(**fields).problem) == (["10.4.0.2"], "")
+    assert world.addresses(**fields) == ["10.4.0.2"]
+    assert world.upstream(**fields).problem == ""
     watched: Any = world
     [[[target]]] = upstream_path(watched, {"destination_name": "web"} | fields, HERE, "caller")["Routes"]
-    assert (target["Service"], target["Import"]) == ("canary", IMPORTED)
+    assert target["Service"] == "canary"
+    assert target["Import"] == IMPORTED
     assert ImportedServices("eu", "canary") not in world.asked  # a peer cannot use up the proxy's watches
 
 

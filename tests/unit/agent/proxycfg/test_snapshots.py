@@ -79,7 +79,8 @@ async def test_snapshot_is_valid_and_complete() -> None:
         assert str(accepted.local) == "127.0.0.1:80"
         assert [(r.source, r.destination, r.action) for r in accepted.intentions] == [("api", "web", "deny")]
         (upstream,) = accepted.upstreams
-        assert (str(upstream.bind), upstream.connect_timeout_ms) == ("127.0.0.1:9001", 700)
+        assert str(upstream.bind) == "127.0.0.1:9001"
+        assert upstream.connect_timeout_ms == 700
         assert upstream.identity == f"spiffe://{TRUST_DOMAIN}/ns/default/dc/dc1/svc/api"
         assert [(e.address, e.port) for e in upstream.endpoints] == [("10.0.0.1", 21000), ("10.9.9.9", 21000)]
         assert len(served.hash) == 16

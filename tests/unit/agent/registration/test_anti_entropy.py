@@ -49,7 +49,10 @@ def test_equal_views_need_no_writes() -> None:
 
 def test_missing_node_is_registered_first() -> None:
     first, second = commands([WEB], [CHECK], picture(node=None))
-    assert (first.node, first.address, first.node_id, first.skip_node_update) == ("n", "127.0.0.1", NODE_ID, False)
+    assert first.node == "n"
+    assert first.address == "127.0.0.1"
+    assert first.node_id == NODE_ID
+    assert first.skip_node_update is False
     assert first.service is None
     assert second.skip_node_update
     assert second.service["name"] == "web"
@@ -66,10 +69,8 @@ def test_ids_differing_by_case_are_written_once() -> None:
     last = ServiceRow("n", "app-1", "app", port=2)
     checks = [CHECK._replace(id="C1", service_id="App-1"), CHECK._replace(id="c2", service_id="app-1")]
     (command,) = commands([first, last], checks, picture(services=(first,)))
-    assert (command.service["id"], [(c["id"], c["service_id"]) for c in command.checks]) == (
-        "app-1",
-        [("C1", "app-1"), ("c2", "app-1")],
-    )
+    assert command.service["id"] == "app-1"
+    assert [(c["id"], c["service_id"]) for c in command.checks] == [("C1", "app-1"), ("c2", "app-1")]
     there = tuple(check._replace(service_id="app-1") for check in checks)
     assert commands([first, last], checks, picture(services=(last,), checks=there)) == []
 
@@ -489,7 +490,8 @@ async def test_a_withheld_service_leaves_the_catalog_and_comes_back_with_its_che
         w.local.withhold("web", True)
         await w.local.set_ttl_status("service:web", "passing")
         assert await w.sync.settled("web", within_s=60) == ""
-        assert (w.services(), w.checks()) == ({}, {})
+        assert w.services() == {}
+        assert w.checks() == {}
         w.local.withhold("web", False)
         assert await w.sync.settled("web", within_s=60) == ""
         assert w.checks() == {"service:web": "passing"}

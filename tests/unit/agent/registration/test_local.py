@@ -125,7 +125,9 @@ async def test_reregistration_keeps_status_and_running_check() -> None:
         await local.register_service({"Name": "web", "Tags": ["new"], "Check": {"TTL": "2h"}})
         check = local.checks["service:web"]
         assert check is not running
-        assert (check.row.status, check.row.output, check.row.service_tags) == ("passing", "fine", ("new",))
+        assert check.row.status == "passing"
+        assert check.row.output == "fine"
+        assert check.row.service_tags == ("new",)
 
 
 async def test_omitted_checks_stay_unless_replaced() -> None:
@@ -199,7 +201,10 @@ async def test_maintenance_is_a_critical_check_with_the_reason() -> None:
         await local.register_service({"Name": "web", "Tags": ["t"]})
         await local.service_maintenance("web", True, "broken")
         row = local.checks["_service_maintenance:web"].row
-        assert (row.status, row.notes, row.service_name, row.service_tags) == ("critical", "broken", "web", ("t",))
+        assert row.status == "critical"
+        assert row.notes == "broken"
+        assert row.service_name == "web"
+        assert row.service_tags == ("t",)
         await local.service_maintenance("web", False)
         await local.node_maintenance(True)
         assert "no reason was provided" in local.checks["_node_maintenance"].row.notes
@@ -293,13 +298,12 @@ async def test_a_sidecar_gets_a_port_a_listener_check_and_an_alias() -> None:
         listener = local.checks["service:web-sidecar-proxy:1"].spec
         alias = local.checks["service:web-sidecar-proxy:2"].spec
         assert listener is not None
-        assert (listener.name, listener.tcp, listener.interval_s) == (
-            "Connect Sidecar Listening",
-            "127.0.0.9:21000",
-            10.0,
-        )
+        assert listener.name == "Connect Sidecar Listening"
+        assert listener.tcp == "127.0.0.9:21000"
+        assert listener.interval_s == 10.0
         assert alias is not None
-        assert (alias.name, alias.alias_service) == ("Connect Sidecar Aliasing web", "web")
+        assert alias.name == "Connect Sidecar Aliasing web"
+        assert alias.alias_service == "web"
 
 
 async def test_a_sidecar_leaves_with_its_service() -> None:
@@ -546,7 +550,8 @@ async def test_flapping_check_and_alias_are_held_unless_disabled() -> None:
         announced: list[None] = []
         local.on_change(lambda: announced.append(None))
         await flap(local, "c")
-        assert (statuses(local), announced) == ({"c": "critical", "alias": "critical"}, [])
+        assert statuses(local) == {"c": "critical", "alias": "critical"}
+        assert announced == []
         assert local.checks["c"].critical_since is None  # so its service stays
         await local.register_check(check | {"Notes": "another definition"})
         await local.set_ttl_status("c", "passing")
@@ -564,7 +569,8 @@ async def test_disabling_flap_damping_ends_hold() -> None:
         assert statuses(local) == {"c": "critical"}
         local.disable_flap_damping = True
         await flap(local, "c")
-        assert (statuses(local), local.checks["c"].hold_timer) == ({"c": "passing"}, None)
+        assert statuses(local) == {"c": "passing"}
+        assert local.checks["c"].hold_timer is None
 
 
 async def test_a_hold_ends_without_another_result(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -577,7 +583,8 @@ async def test_a_hold_ends_without_another_result(monkeypatch: pytest.MonkeyPatc
         monkeypatch.setattr(flaps, "FREE_AT", flaps.SCORE_MAX * 0.999)  # the next hold takes a fifth of a second
         await flap(local, "c", 1)
         await eventually(lambda: statuses(local) == {"c": "passing"})
-        assert (output(local, "c"), local.checks["c"].row.definition) == ("passing 0", {})
+        assert output(local, "c") == "passing 0"
+        assert local.checks["c"].row.definition == {}
 
 
 async def test_a_restart_ends_a_hold(tmp_path: Path) -> None:

@@ -46,7 +46,8 @@ async def test_reserved_id_is_refused_over_http(check_id):
         ):
             with pytest.raises(BadRequest, match=f"check ID '{check_id}' is taken"):
                 await register(definition)
-        assert (list(local.services), statuses(local)) == (["web"], {})
+        assert list(local.services) == ["web"]
+        assert statuses(local) == {}
 
 
 @pytest.mark.parametrize("check_id", RESERVED)

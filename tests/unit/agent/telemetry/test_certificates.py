@@ -36,4 +36,5 @@ def test_day_thresholds_apply_only_without_automatic_renewal(
     (tmp_path / "a").write_bytes(made.public_bytes(Encoding.PEM))
     held = [Held("agent", "", file, renews_itself, "", str(tmp_path / file), failures) for file in ("a", "missing")]
     summary = report(held, Config(), (life_days - left_days) * DAY_S)["summary"]
-    assert (summary["by_severity"], summary["total_with_failures"]) == ({severity: 1}, bool(failures))
+    assert summary["by_severity"] == {severity: 1}
+    assert summary["total_with_failures"] == bool(failures)

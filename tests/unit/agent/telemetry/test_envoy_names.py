@@ -19,7 +19,8 @@ def values(page, name):
 def test_proxy_with_a_malformed_report_is_down(report):
     page = Page()
     page.add_builtin(WEB, (), [report])
-    assert (values(page, "rostra_proxy_up"), values(page, "envoy_server_uptime")) == ([0], [])
+    assert values(page, "rostra_proxy_up") == [0]
+    assert values(page, "envoy_server_uptime") == []
 
 
 def test_a_name_has_one_type_and_the_memory_of_a_shared_envoy_is_counted_once():

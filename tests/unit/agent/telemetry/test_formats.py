@@ -23,9 +23,13 @@ def test_each_kind_of_metric_keeps_its_name_labels_and_values() -> None:
     found = {one["name"]: parsed(json.dumps(one), Metric()) for one in otlp_metrics(metrics.to_prometheus(), 1, 2)}
     (asked,) = found["consul_asked"].sum.data_points
     (step,) = found["consul_step"].histogram.data_points
-    assert (asked.as_double, attributes(asked), asked.start_time_unix_nano) == (3, labels, 1)
+    assert asked.as_double == 3
+    assert attributes(asked) == labels
+    assert asked.start_time_unix_nano == 1
     assert found["consul_key_count"].gauge.data_points[0].as_double == 1.5
-    assert (step.count, step.sum, tuple(step.explicit_bounds)) == (4, 100_000, BUCKETS_MS)
+    assert step.count == 4
+    assert step.sum == 100_000
+    assert tuple(step.explicit_bounds) == BUCKETS_MS
     assert step.bucket_counts == [1, 2, *[0] * (len(BUCKETS_MS) - 2), 1]
     assert [one.quantile for one in found["consul_commit"].summary.data_points[0].quantile_values] == [0.5, 0.9, 0.99]
     assert not found["consul_idle"].summary.data_points[0].quantile_values

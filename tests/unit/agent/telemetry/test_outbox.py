@@ -60,7 +60,8 @@ async def test_failures_are_all_counted_and_logged_once_a_minute(way: Any) -> No
     way.add("a")
     for way.now in range(0, 120, 10):
         await way.box.flush()
-    assert (way.count("failures"), len(way.said)) == (12, 2)
+    assert way.count("failures") == 12
+    assert len(way.said) == 2
 
 
 async def test_hung_collector_times_out(way: Any, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -77,7 +77,8 @@ async def test_rejected_items_are_dropped_and_logged_but_not_retried(sender, mes
     sender.response = {"text": MessageToJson(message(partial_success={field: 2, "error_message": "too old"}))}
     assert await sender.box.flush()
     assert await sender.box.flush()
-    assert (sender.counts(), len(sender.requests)) == ([3, 2], 1)
+    assert sender.counts() == [3, 2]
+    assert len(sender.requests) == 1
     assert "too old" in sender.logged[0]
 
 
@@ -97,7 +98,8 @@ async def test_rejected_items_are_dropped_and_logged_but_not_retried(sender, mes
 async def test_every_item_is_counted_once_whatever_the_response_says(sender, partial, counts, is_logged):
     sender.response = {"text": json.dumps({"partialSuccess": partial})}
     assert await sender.box.flush()
-    assert (sender.counts(), bool(sender.logged)) == (counts, is_logged)
+    assert sender.counts() == counts
+    assert bool(sender.logged) == is_logged
 
 
 @pytest.mark.parametrize(

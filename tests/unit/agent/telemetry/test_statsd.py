@@ -101,10 +101,12 @@ def test_only_the_busiest_timer_is_sampled_and_keeps_its_count_and_proportions()
         for _ in range(count):
             seen.summary(name).add(value_ms)
     fast, slow, quiet = sorted(Changes().of(seen))
-    assert (quiet.value, quiet.lines) == ("4.2|ms", 300)
+    assert quiet.value == "4.2|ms"
+    assert quiet.lines == 300
     assert fast.lines + slow.lines + quiet.lines == TIMER_LINES_MAX
     rate = fast.value.partition("@")[2]
-    assert (fast.value, slow.value) == (f"1.5|ms|@{rate}", f"75|ms|@{rate}")
+    assert fast.value == f"1.5|ms|@{rate}"
+    assert slow.value == f"75|ms|@{rate}"
     assert (fast.lines / float(rate), slow.lines / float(rate)) == pytest.approx((45_000, 5000))
 
 

@@ -136,7 +136,9 @@ async def test_remote_name_uses_the_fast_path_and_follows_its_watch(dns: Dns) ->
     register(dns.dc2, "b", "10.2.0.9")
     await eventually(lambda: not dns.resolver.fast_path)
     assert await dns.data(name) == ["10.2.0.9"]
-    assert (dns.dc2.watches_started, dns.dc2.reads, dns.dc3.watches_started) == (2, 0, 0)
+    assert dns.dc2.watches_started == 2
+    assert dns.dc2.reads == 0
+    assert dns.dc3.watches_started == 0
 
 
 async def test_first_query_starts_both_watches_at_once_and_random_names_open_few(dns: Dns) -> None:

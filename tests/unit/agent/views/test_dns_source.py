@@ -179,7 +179,10 @@ def test_the_worst_check_decides(statuses: Any, worst: Any) -> None:
 
 def test_a_row_of_an_older_server_makes_an_instance() -> None:
     instance = make_instance((("n1", "", "10.0.0.1", ""), ("n1", "web", "web", "", 80, ("A",)), ()), Place("dc9"))
-    assert (instance.node, instance.datacenter, instance.port, instance.tags) == ("n1", "dc9", 80, frozenset({"a"}))
+    assert instance.node == "n1"
+    assert instance.datacenter == "dc9"
+    assert instance.port == 80
+    assert instance.tags == frozenset({"a"})
 
 
 async def test_ptr_of_a_service_address_names_the_service_and_follows_changes(dns: Dns) -> None:

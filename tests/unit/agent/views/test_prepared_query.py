@@ -175,7 +175,8 @@ class PreparedQueries(RuleBasedStateMachine):
             assert query is expected
             return
         tags = [self.model.filled(tag, expected, name) for tag in expected["tags"]]
-        assert (query.name, list(query.tags or ())) == (expected["name"], tags)
+        assert query.name == expected["name"]
+        assert list(query.tags or ()) == tags
         chooses = chooser(query)
         found = {key[0] for key, row in self._rows(ServiceInstances(query.service)).items() if chooses(row)}
         assert found == self.model.chosen(expected, tags)

@@ -28,11 +28,11 @@ def test_sds_of_a_tcp_route_overrides_that_of_the_listener_and_the_gateway() -> 
     general = sds("gateway", ClusterName="vault") | {"TLSMinVersion": "TLSv1_3"}
     for own, routed, name in ((None, None, "gateway"), (sds("a"), None, "a"), (sds("a"), sds("db"), "db")):
         listeners, problems = compiled(general, own, routed)
-        assert (re.findall(r"cert-\w+", listeners), problems) == ([f"cert-{name}"], [])
-        assert ("'cluster_name': 'vault'" in listeners, "TLSv1_3" in listeners) == (True, True)
+        assert re.findall(r"cert-\w+", listeners) == [f"cert-{name}"]
+        assert problems == []
+        assert "'cluster_name': 'vault'" in listeners
+        assert "TLSv1_3" in listeners
     assert "transport_socket" not in compiled(None, None, None)[0]
     listeners, problems = compiled(None, None, sds("db"))
-    assert ("tcp_proxy" in listeners, problems) == (
-        False,
-        ["port 1 is closed: its tcp-route needs a TLS.SDS.ClusterName"],
-    )
+    assert "tcp_proxy" not in listeners
+    assert problems == ["port 1 is closed: its tcp-route needs a TLS.SDS.ClusterName"]

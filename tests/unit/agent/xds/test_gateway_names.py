@@ -45,7 +45,8 @@ def test_two_spellings_of_a_host_are_refused_and_a_stored_entry_keeps_the_usual_
 def test_one_service_may_spell_its_host_in_several_ways():
     entry, faults = ingress({"Name": "a", "Hosts": ["a.test", "a.test.", "a.test:80"]}, TLS={"Enabled": True})
     alone = compiled(ingress({"Name": "a", "Hosts": ["a.test"]}, TLS={"Enabled": True}).entry, "a")
-    assert (faults, compiled(entry, "a")) == ([], alone)
+    assert faults == []
+    assert compiled(entry, "a") == alone
     assert certificate_names(entry, "dc1") == ["*.ingress.consul", "*.ingress.dc1.consul", "a.test"]
 
 
@@ -60,7 +61,8 @@ def test_hosts_that_differ_by_port_share_one_certificate():
 
     made = compiled(ingress(service("ported", "a.test:8443"), service("plain", "a.test")).entry, "ported", "plain")
     (chain,) = made.resources[LISTENERS, f"ingress:{AT.host}:80"]["filter_chains"]
-    assert (chain["filter_chain_match"], "plain.pem" in repr(chain)) == ({"server_names": ["a.test"]}, True)
+    assert chain["filter_chain_match"] == {"server_names": ["a.test"]}
+    assert "plain.pem" in repr(chain)
     assert "a.test is served with the certificate of plain, not that of ported" in made.problems[0]
 
 

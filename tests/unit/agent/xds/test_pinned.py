@@ -65,7 +65,9 @@ def test_a_changed_binary_is_refused_before_it_is_run(tmp_path):
     assert expected in unusable(str(program))
     assert not (tmp_path / "ran").exists()
     done = launch(program, tmp_path)
-    assert (done.returncode, done.stdout, expected in done.stderr) == (1, "", True)
+    assert done.returncode == 1
+    assert done.stdout == ""
+    assert expected in done.stderr
 
 
 def test_a_version_without_a_pin_runs_with_a_warning(tmp_path):
@@ -80,7 +82,9 @@ def test_no_package_is_built_from_an_unverified_binary(tmp_path, version, error)
     wheel(tmp_path, version)
     words = [sys.executable, REPO / "deploy/packages/deb.py", tmp_path, tmp_path]
     done = subprocess.run(words, capture_output=True, text=True, timeout=120)
-    assert (done.returncode, error in done.stderr, done.stderr.count("\n")) == (1, True, 1)
+    assert done.returncode == 1
+    assert error in done.stderr
+    assert done.stderr.count("\n") == 1
     assert list(tmp_path.glob("*.deb")) == []
 
 

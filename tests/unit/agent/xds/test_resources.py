@@ -67,7 +67,8 @@ def test_resources_are_as_recorded_and_have_only_fields_of_envoys_api(kind: str)
     made = Compiler().compile(replace(SNAPSHOT, service=traffic.own.service), traffic)
     if os.environ.get("ROSTRA_RECORD_GOLDEN"):
         file.write_text(json.dumps(dump(made), indent=1) + "\n")
-    assert (dump(made), made.problems) == (json.loads(file.read_text()), [])
+    assert dump(made) == json.loads(file.read_text())
+    assert made.problems == []
     assert all(protos.encode(key[0], body).data for key, body in made.resources.items())
     assert LEAF.key_pem not in file.read_text()
 
@@ -89,7 +90,8 @@ def test_telemetry_hides_its_sinks_from_envoy_and_sampling_changes_no_listener(k
     before = resources(1)
     after = resources(2)
     assert all(protos.encode(key[0], body).data for key, body in after.items())
-    assert ("rostra.log" in repr(after), "chosen" in repr(after).lower()) == (True, False)
+    assert "rostra.log" in repr(after)
+    assert "chosen" not in repr(after).lower()
     assert {key[0] for key in after if after[key] != before[key]} <= {"routes"}
 
 
@@ -115,7 +117,8 @@ def test_proxies_that_share_an_envoy_name_only_their_own_resources() -> None:
 
 def test_cloud_metadata_address_is_refused_as_local_service() -> None:
     made = Compiler().compile(replace(SNAPSHOT, local=Address("169.254.169.254", 80)), traffic_of("connect-proxy"))
-    assert ("169.254" in str(made.resources), "cloud metadata" in made.notes[0]) == (False, True)
+    assert "169.254" not in str(made.resources)
+    assert "cloud metadata" in made.notes[0]
 
 
 def test_a_header_cannot_ask_for_envoys_environment() -> None:
@@ -143,7 +146,9 @@ def test_long_request_timeout_extends_the_idle_timeout() -> None:
     slow = Outbound(compile_chain("api", given.get, Options("dc1", "td.consul")).chain, {}, {})
     made = Compiled(Own("web", "td.consul", "dc1", True, {}, (), ""))
     report, *_, other = (route["route"] for route in routes.of_chain(made, slow))
-    assert (report["timeout"], report["idle_timeout"], "idle_timeout" in other) == ("600s", "600s", False)
+    assert report["timeout"] == "600s"
+    assert report["idle_timeout"] == "600s"
+    assert "idle_timeout" not in other
 
 
 def test_inline_certificate_is_served_and_its_key_redacted() -> None:
@@ -156,7 +161,8 @@ def test_inline_certificate_is_served_and_its_key_redacted() -> None:
         "private_key": {"inline_string": "its secret"},
     }
     assert "inline-certificate:shop" in str(dump(made)["listeners"])
-    assert (made.problems, "its secret" in str(dump(made))) == ([], False)
+    assert made.problems == []
+    assert "its secret" not in str(dump(made))
 
 
 def test_rate_limit_entry_overrides_the_rate_of_service_defaults() -> None:

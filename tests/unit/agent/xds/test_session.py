@@ -47,15 +47,19 @@ def test_route_waits_for_its_cluster_and_the_old_cluster_is_removed_last(session
     session.want(MOVE, 0)
     (cluster,) = session.updates(0)
     session.receive(Asked(ENDPOINTS, names=("new",)), 0)
-    assert (settle(session), session.has_all(*KINDS)) == (["endpoints new"], False)
+    assert settle(session) == ["endpoints new"]
+    assert session.has_all(*KINDS) is False
     session.receive(Asked(CLUSTERS, cluster.nonce), 0)
-    assert (settle(session), session.has_all(*KINDS), session.due_at(0)) == (["routes r"], True, LINGER_S)
+    assert settle(session) == ["routes r"]
+    assert session.has_all(*KINDS) is True
+    assert session.due_at(0) == LINGER_S
     assert settle(session, LINGER_S) == ["clusters -old"]
 
 
 def test_a_cluster_that_never_gets_warm_does_not_hold_up_a_deny_for_long(session: Session) -> None:
     session.want(MOVE, 0)
-    assert (told(session.updates(0)), session.due_at(0)) == (["clusters new"], WARMING_S)
+    assert told(session.updates(0)) == ["clusters new"]
+    assert session.due_at(0) == WARMING_S
     assert settle(session, WARMING_S) == ["routes r"]
 
 
@@ -67,8 +71,10 @@ def test_changed_cluster_resends_endpoints_and_unchanged_resources_are_skipped(s
 def test_rejected_resource_is_isolated_and_retried(session: Session) -> None:
     session.want({(LISTENERS, "bad"): ONE, (LISTENERS, "good"): ONE}, 0)
     assert settle(session, refuses="bad") == ["listeners bad good", "listeners bad", "listeners good"]
-    assert (list(session.refused), session.due_at(0)) == ([(LISTENERS, "bad")], AGAIN_S)
-    assert (settle(session, AGAIN_S), session.refused) == (["listeners bad"], {})
+    assert list(session.refused) == [(LISTENERS, "bad")]
+    assert session.due_at(0) == AGAIN_S
+    assert settle(session, AGAIN_S) == ["listeners bad"]
+    assert session.refused == {}
 
 
 def test_the_last_good_route_keeps_its_cluster(session: Session) -> None:

@@ -52,7 +52,8 @@ def test_installing_adds_one_line_and_uninstalling_takes_it_away(
     for name in ("XDG_CONFIG_HOME", "ZDOTDIR"):
         monkeypatch.delenv(name, raising=False)
     done = rostra_cli("-autocomplete-install")
-    assert (done.status, "rostra completion bash|zsh|fish" in done.err) == (1, True)
+    assert done.status == 1
+    assert "rostra completion bash|zsh|fish" in done.err
     bashrc = tmp_path / ".bashrc"
     fish = tmp_path / ".config/fish"
     bashrc.write_text("alias a=b")

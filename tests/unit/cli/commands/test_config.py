@@ -22,7 +22,8 @@ def test_schema_lists_the_kinds_and_shows_that_of_one(rostra_cli: Any) -> None:
     assert [line.split()[0] for line in rostra_cli("config", "schema").out.splitlines()] == [*KINDS]
     assert json.loads(rostra_cli("config", "schema", "mesh").out) == schema(KINDS["mesh"])
     done = rostra_cli("config", "schema", "service-routr")
-    assert (done.status, "service-router" in done.err) == (1, True)
+    assert done.status == 1
+    assert "service-router" in done.err
 
 
 def test_a_diff_says_that_a_private_key_changes_and_shows_neither(rostra_cli: Any, agent: Any, tmp_path: Path) -> None:
@@ -32,7 +33,8 @@ def test_a_diff_says_that_a_private_key_changes_and_shows_neither(rostra_cli: An
     agent.on("PUT", "/v1/config/apply", {"Applied": True, "Warnings": []})
     for verb, status in (("diff", 2), ("apply", 0)):
         done = rostra_cli("config", verb, files(tmp_path, new))
-        assert (done.status, [line[0] for line in done.out.splitlines() if "PrivateKey" in line]) == (status, [*"-+"])
+        assert done.status == status
+        assert [line[0] for line in done.out.splitlines() if "PrivateKey" in line] == [*"-+"]
         assert not [one for one in pairs if one.key_pem.splitlines()[2] in done.out + done.err]
     assert agent.asked[-1].json()["Write"][0]["PrivateKey"] == new["PrivateKey"]
 
@@ -41,7 +43,8 @@ def test_lint_finds_a_split_to_a_subset_that_no_resolver_defines(rostra_cli: Any
     splitter = entry("service-splitter", "api", Splits={"Weight": 100, "ServiceSubset": "v2"})
     resolver = entry("service-resolver", "api", Subsets={"v1": {}})
     done = rostra_cli("intention", "lint", files(tmp_path, all_http(), splitter, resolver))
-    assert (done.status, done.out) == (1, 'contradiction: service "api" does not have a subset named "v2"\n')
+    assert done.status == 1
+    assert done.out == 'contradiction: service "api" does not have a subset named "v2"\n'
 
 
 @pytest.mark.parametrize(
@@ -53,7 +56,8 @@ def test_a_plan_says_where_it_cannot_be_complete(rostra_cli: Any, tmp_path: Path
     new = files(tmp_path / "new", all_http(), intentions("db", web=[permission("allow", **match)]))
     done = rostra_cli("intention", "plan", "-format=json", f"-against={old}", new)
     rules = [one["Rule"] for one in json.loads(done.out)]
-    assert (done.status, rules) == (2, ["may-differ" if may_differ else "newly-allowed"])
+    assert done.status == 2
+    assert rules == ["may-differ" if may_differ else "newly-allowed"]
 
 
 def test_list_prints_the_entries_as_json_on_request(rostra_cli: Any, agent: Any) -> None:

@@ -58,7 +58,8 @@ def test_setup_prints_the_file_and_writes_it_only_with_apply(
     assert not list(tmp_path.iterdir())
     assert [json.loads(rostra_cli(*words, "-apply", "-format=json").out)["Changed"] for _ in range(2)] == [True, False]
     file = tmp_path / RESOLVERS[resolver].file[1:]
-    assert (file.read_text(), file.stat().st_mode & 0o777) == (shown.out, 0o644)
+    assert file.read_text() == shown.out
+    assert file.stat().st_mode & 0o777 == 0o644
 
 
 @pytest.mark.parametrize(
@@ -73,7 +74,8 @@ def test_setup_prints_the_file_and_writes_it_only_with_apply(
 )
 def test_invalid_setup_gives_one_line_error(flag: str, said: str, rostra_cli: Any) -> None:
     done = rostra_cli("dns", "setup", *GIVEN, flag)
-    assert (done.status, done.err.count("\n")) == (1, 1)
+    assert done.status == 1
+    assert done.err.count("\n") == 1
     assert said in done.err
 
 
@@ -112,12 +114,14 @@ def test_ineffective_or_invalid_file_is_rolled_back(tmp_path: Path) -> None:
     host.is_asked = False
     with pytest.raises(Failed, match=r"cannot resolve names under consul .* /etc/resolv.conf points at it"):
         apply(host, "dnsmasq", TARGET, within_s=0)
-    assert (host.read(file), host.restarted_with[1:]) == (None, [None])
+    assert host.read(file) is None
+    assert host.restarted_with[1:] == [None]
     host.write(file, "former")
     host.refuses = "dnsmasq"
     with pytest.raises(Failed, match="dnsmasq: no"):
         apply(host, "dnsmasq", TARGET)
-    assert (host.read(file), len(host.restarted_with)) == ("former", 2)
+    assert host.read(file) == "former"
+    assert len(host.restarted_with) == 2
 
 
 def test_failed_rollback_reports_both_errors(tmp_path: Path) -> None:

@@ -52,9 +52,11 @@ def test_json_lists_every_test_by_name(rostra_cli: Any, tmp_path: Path) -> None:
     (tmp_path / "agent.json").write_text('{"data_dri": 1}')
     done = rostra_cli("doctor", f"-config-dir={tmp_path}", "-format=json")
     told = json.loads(done.out)
-    assert (done.status, told["Healthy"]) == (1, False)
+    assert done.status == 1
+    assert told["Healthy"] is False
     first = told["Findings"][0]
-    assert (first["Name"], first["Status"]) == ("configuration", "fault")
+    assert first["Name"] == "configuration"
+    assert first["Status"] == "fault"
     assert 'data_dri: unknown configuration key; did you mean "data_dir"?' in first["Found"]
     assert {one["Status"] for one in told["Findings"]} == {"fault", "unknown"}
     assert {(one["Skipped"], one["Found"]) for one in told["Findings"] if one["Status"] == "unknown"} == {
@@ -92,7 +94,9 @@ def test_an_unusable_client_setting_is_named_in_one_line(
     settings = {"data_dir": f"{tmp_path}/data", "bind_addr": "127.0.0.91", "client_addr": "127.0.0.91"}
     (tmp_path / "agent.json").write_text(json.dumps(settings))
     done = rostra_cli("doctor", f"-config-dir={tmp_path}", f"-http-addr={agent.address}")
-    assert (done.status, done.out, done.err.count("\n")) == (2, "", 1)
+    assert done.status == 2
+    assert done.out == ""
+    assert done.err.count("\n") == 1
     assert (f"token file {tmp_path}/missing" if variable.endswith("FILE") else variable) in done.err
 
 
@@ -103,7 +107,8 @@ def test_unresponsive_address_is_the_only_failure_without_a_configuration(
     address = f"127.0.0.1:{kept_port()}"
     done = rostra_cli("doctor", f"-http-addr={address}", "-format=json")
     (failed,) = (one for one in json.loads(done.out)["Findings"] if one["Status"] == "fault")
-    assert (done.status, failed["Name"]) == (1, "agent")
+    assert done.status == 1
+    assert failed["Name"] == "agent"
     assert address in failed["Found"]
 
 

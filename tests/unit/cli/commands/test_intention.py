@@ -140,4 +140,5 @@ def test_an_agent_without_the_exact_paths_is_asked_by_id(rostra_cli: Any, agent:
     assert json.loads(agent.asked[-1].body)["Action"] == "allow"
     assert agent.asked[-1].path == by_id
     assert rostra_cli("intention", "delete", "web", "db").out == "Intention deleted.\n"
-    assert (agent.asked[-1].method, agent.asked[-1].path) == ("DELETE", by_id)
+    assert agent.asked[-1].method == "DELETE"
+    assert agent.asked[-1].path == by_id

@@ -72,7 +72,8 @@ def test_get_keys_with_a_separator(rostra_cli: Any, agent: Any) -> None:
 def test_put_sends_what_the_flags_say(rostra_cli: Any, agent: Any, words: Any, query: dict[str, str], out: str) -> None:
     agent.on("PUT", "/v1/kv/k", b"true")
     assert rostra_cli("kv", "put", *words) == (0, out, "")
-    assert (agent.asked[-1].query, agent.asked[-1].body) == (query, b"v")
+    assert agent.asked[-1].query == query
+    assert agent.asked[-1].body == b"v"
 
 
 @pytest.mark.parametrize(
@@ -172,11 +173,13 @@ def test_what_the_api_prints_can_be_imported(rostra_cli: Any, agent: Any) -> Non
     agent.on("PUT", "/v1/kv/a/b", True)
     rows = [{"LockIndex": 0, "Key": "a/b", "Flags": 7, "Value": "eA==", "CreateIndex": 3, "ModifyIndex": 3}]
     assert rostra_cli("kv", "import", json.dumps(rows)) == (0, "Imported: a/b\n", "")
-    assert (agent.asked[-1].query, agent.asked[-1].body) == ({"flags": "7"}, b"x")
+    assert agent.asked[-1].query == {"flags": "7"}
+    assert agent.asked[-1].body == b"x"
 
 
 @pytest.mark.parametrize("verb", ["put", "delete"])
 def test_modify_index_without_cas_warns(rostra_cli: Any, agent: Any, verb: str) -> None:
     agent.on(verb.upper(), "/v1/kv/k", b"true")
     done = rostra_cli("kv", verb, "-modify-index=3", "k")
-    assert (done.status, done.err) == (0, "Warning: -modify-index is not checked without -cas\n")
+    assert done.status == 0
+    assert done.err == "Warning: -modify-index is not checked without -cas\n"

@@ -76,15 +76,15 @@ async def locks(rostra_process: Any) -> AsyncIterator[Locks]:
 async def test_a_program_runs_while_the_lock_is_held_and_nothing_is_left_behind(locks: Locks) -> None:
     status, out, err = await locks.run("-verbose", "/x/", "echo $CONSUL_LOCK_HELD", "$ROSTRA_LOCK_INDEX")
     said = out.splitlines()
-    assert (status, err, said[0], said[4:]) == (
-        0,
-        "",
-        "Setting up lock at path: x/.lock",
-        ["Child terminated, releasing lock", "Cleanup succeeded"],
-    )
+    assert status == 0
+    assert err == ""
+    assert said[0] == "Setting up lock at path: x/.lock"
+    assert said[4:] == ["Child terminated, releasing lock", "Cleanup succeeded"]
     held, index = said[3].split()
-    assert (held, int(index) > 1) == ("true", True)
-    assert (locks.rows(), locks.sessions()) == ({}, [])
+    assert held == "true"
+    assert int(index) > 1
+    assert locks.rows() == {}
+    assert locks.sessions() == []
 
 
 async def test_the_next_one_waits_for_the_lock_and_has_a_higher_index(locks: Locks) -> None:
@@ -145,7 +145,8 @@ async def test_stop_signal_terminates_the_program_and_releases_the_lock(locks: L
     process.send_signal(signal.SIGTERM)
     await asyncio.to_thread(process.wait)
     assert await locks.ended(process) == (0, "bye\n", "Shutdown triggered, terminating the child\n")
-    assert (locks.rows(), locks.sessions()) == ({}, [])
+    assert locks.rows() == {}
+    assert locks.sessions() == []
 
 
 @pytest.mark.parametrize(
@@ -165,7 +166,10 @@ async def test_stop_signal_terminates_the_program_and_releases_the_lock(locks: L
 async def test_errors_are_one_line(locks: Locks, words: tuple[str, ...], status: int, err: str) -> None:
     locks.api.servers.apply(SetKey("taken/.lock", b"somebody else's"))
     done = await locks.run(*words)
-    assert (done[0], done[1], done[2][: len(err)], done[2].count("\n")) == (status, "", err, 1)
+    assert done[0] == status
+    assert done[1] == ""
+    assert done[2][: len(err)] == err
+    assert done[2].count("\n") == 1
     assert locks.sessions() == []
 
 

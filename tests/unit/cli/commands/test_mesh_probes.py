@@ -36,7 +36,8 @@ def test_nothing_is_sent_to_the_unix_socket_of_another_program(tmp_path: Path) -
         result = mesh_probes.send("x", Listener(path=str(tmp_path / "s")), Request("/"), "api")
         with server.accept()[0] as connection:
             assert connection.recv(1) == b""
-    assert (result.status, "not by the proxy" in result.found) == (FAIL, True)
+    assert result.status == FAIL
+    assert "not by the proxy" in result.found
 
 
 @pytest.mark.parametrize(("connect_timeout_s", "expected"), [(0.01, OK), (0.1, SKIP), (60, SKIP)])
@@ -52,4 +53,6 @@ def test_a_silent_connection_passes_only_after_the_connect_timeout(
 @pytest.mark.parametrize("path", ["health", "/a b", "/a\r\nHost: x", "/" + "x" * 2048])
 def test_an_invalid_path_is_refused_before_any_request(rostra_cli: Any, agent: Any, path: str) -> None:
     done = rostra_cli("mesh", "check", f"-path={path}", "web")
-    assert (done.status, "-path must start with /" in done.err, agent.asked) == (1, True, [])
+    assert done.status == 1
+    assert "-path must start with /" in done.err
+    assert agent.asked == []

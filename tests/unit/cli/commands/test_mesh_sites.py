@@ -19,7 +19,8 @@ OVER_QUOTA = {"Import": "over quota", "ImportReason": "too many"}
 
 class RefusingSite:
     def get(self, path: str, query: dict[str, str]) -> None:
-        assert (query["dc"], query["source"]) == ("dc2", "peer:dc1/web")
+        assert query["dc"] == "dc2"
+        assert query["source"] == "peer:dc1/web"
         raise ApiError(403, "ACL not found")
 
 
@@ -46,7 +47,8 @@ def check(site: dict[str, Any], target: dict[str, Any], *, is_filtered: bool = F
 )
 def test_first_broken_step_is_named(site: Any, target: Any, status: str, name: str, found: str) -> None:
     first = check(site, target)[0]
-    assert (first.status, first.name) == (status, name)
+    assert first.status == status
+    assert first.name == name
     assert found in first.found
     assert first.fix
 

@@ -59,7 +59,8 @@ def test_unknown_checks_are_polled_from_consul_and_refused_at_take_over(rostra_c
     (only,) = json.loads(rostra_cli("migrate", "agent", there).out)["services"][0]["checks"]
     assert only["http"].endswith("/v1/agent/health/service/id/web?format=text")
     refused = rostra_cli("migrate", "agent", there, "-take-over")
-    assert (refused.status, "does not report how it runs service:web of web" in refused.err) == (1, True)
+    assert refused.status == 1
+    assert "does not report how it runs service:web of web" in refused.err
 
 
 def test_a_mesh_gateway_is_copied_and_a_sidecar_comes_with_its_service(rostra_cli: Any, consul: Any) -> None:
@@ -70,7 +71,8 @@ def test_a_mesh_gateway_is_copied_and_a_sidecar_comes_with_its_service(rostra_cl
     gateway, web = json.loads(done.out)["services"]
     upstreams = [{"destination_name": "db", "local_bind_port": 9191}]
     assert web["connect"] == {"sidecar_service": {"proxy": {"upstreams": upstreams}}}
-    assert (gateway["kind"], done.err) == ("mesh-gateway", "")
+    assert gateway["kind"] == "mesh-gateway"
+    assert done.err == ""
 
 
 def test_a_file_that_the_agent_would_refuse_is_not_written(rostra_cli: Any, consul: Any, tmp_path: Path) -> None:
@@ -82,8 +84,10 @@ def test_a_file_that_the_agent_would_refuse_is_not_written(rostra_cli: Any, cons
     script = defined("web", {"ScriptArgs": ["true"], "Interval": "10s"})
     there = consul([service("web")], [check("service:web", "web")], Services=[script])
     refused = rostra_cli("migrate", "agent", there, f"-out={file}")
-    assert (refused.status, "enable_local_script_checks" in refused.err) == (1, True), refused
-    assert (file.read_text(), len(list(tmp_path.iterdir()))) == (before, 2)
+    assert refused.status == 1, refused
+    assert "enable_local_script_checks" in refused.err, refused
+    assert file.read_text() == before
+    assert len(list(tmp_path.iterdir())) == 2
 
 
 def test_a_sidecar_keeps_its_mode_and_the_peer_of_an_upstream(rostra_cli: Any, consul: Any) -> None:

@@ -121,7 +121,8 @@ def test_refusal_shows_the_agents_message(rostra_cli: Any, agent: Any) -> None:
 def test_waiting_server_is_admitted(rostra_cli: Any, agent: Any) -> None:
     agent.on("POST", PEER, {"ID": "i4", "Node": "s4", "Address": "10.0.0.4:8300", "Suffrage": "learner"})
     done = rostra_cli("operator", "raft", "add-peer", "s4")
-    assert (done.status, done.out) == (0, "Added s4 (10.0.0.4:8300) as learner\n")
+    assert done.status == 0
+    assert done.out == "Added s4 (10.0.0.4:8300) as learner\n"
     assert "It becomes a voter once it has caught up" in done.err
     assert agent.asked[-1].query == {"name": "s4"}
     rostra_cli("operator", "raft", "add-peer", "-id=i4")
@@ -180,7 +181,9 @@ def test_set_config_uses_check_and_set(rostra_cli: Any, agent: Any) -> None:
 )
 def test_invalid_setting_is_not_sent(rostra_cli: Any, agent: Any, flags: list[str], message: str) -> None:
     done = rostra_cli("operator", "autopilot", "set-config", *flags)
-    assert (done.status, done.out, message in done.err) == (1, "", True)
+    assert done.status == 1
+    assert done.out == ""
+    assert message in done.err
     assert agent.asked == []
 
 
@@ -197,7 +200,8 @@ def test_autopilot_state_as_text_and_json(rostra_cli: Any, agent: Any) -> None:
     state: dict[str, Any] = {"Healthy": True, "FailureTolerance": 1, "OptimisticFailureTolerance": 1, "Leader": "i1"}
     agent.on("GET", STATE, state | {"Servers": {"i1": server}, "Voters": ["i1"]})
     done = rostra_cli("operator", "autopilot", "state")
-    assert (done.status, done.err) == (0, "")
+    assert done.status == 0
+    assert done.err == ""
     lines = done.out.splitlines()
     assert lines[0].split() == ["Healthy:", "true"]
     assert "      Node Type:       voter" in lines
@@ -208,4 +212,5 @@ def test_autopilot_state_as_text_and_json(rostra_cli: Any, agent: Any) -> None:
 
 def test_an_agent_of_consul_1_8_has_no_state_to_show(rostra_cli: Any, agent: Any) -> None:
     done = rostra_cli("operator", "autopilot", "state")
-    assert (done.status, "Consul supports this from version 1.9" in done.err) == (1, True)
+    assert done.status == 1
+    assert "Consul supports this from version 1.9" in done.err

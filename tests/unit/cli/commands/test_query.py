@@ -28,7 +28,8 @@ def test_set_replaces_the_query_with_the_same_name(rostra_cli: Any, agent: Any) 
     assert agent.asked[-1].method == "POST"
     for wrong, said in (("{", "invalid JSON"), ("[]", "it must be a JSON object"), ("@/nope", "/nope")):
         done = rostra_cli("query", "set", wrong)
-        assert (done.status, done.err.count("\n")) == (1, 1)
+        assert done.status == 1
+        assert done.err.count("\n") == 1
         assert said in done.err
 
 

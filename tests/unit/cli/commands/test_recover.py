@@ -31,7 +31,8 @@ def test_a_plan_tells_what_is_in_each_directory(rostra_cli: Any, tmp_path: Path)
     directory = make(tmp_path / "s1", "s1", "01122", commit=4)
     write_snapshot(directory, "s1", 3, 1, tuple(map(member, ("s1", "s2", "s3"))))
     done = rostra_cli("recover", "plan", str(directory))
-    assert (done.status, done.err) == (0, "")
+    assert done.status == 0
+    assert done.err == ""
     told = done.out.splitlines()
     assert told[:2] == [f"{directory}: server s1", f"    node {node_id('s1')}, cluster {CLUSTER}"]
     assert told[2].startswith("    term 2; log entries 1 to 5, the last of term 2; newest command of 1970-01-01")
@@ -58,10 +59,15 @@ def test_json_plan_describes_each_directory(rostra_cli: Any, tmp_path: Path) -> 
     empty = tmp_path / "s2"
     (empty / "server" / "raft").mkdir(parents=True)
     kept, lost = json.loads(rostra_cli("recover", "plan", "-format=json", str(s1), str(empty)).out)["Directories"]
-    assert (kept["Name"], kept["ClusterID"], kept["CanBeKept"]) == ("s1", CLUSTER, True)
-    assert (kept["LastTerm"], kept["LastIndex"], kept["Committed"]) == (2, 4, 2)
+    assert kept["Name"] == "s1"
+    assert kept["ClusterID"] == CLUSTER
+    assert kept["CanBeKept"] is True
+    assert kept["LastTerm"] == 2
+    assert kept["LastIndex"] == 4
+    assert kept["Committed"] == 2
     assert [one["Name"] for one in kept["Members"] if one["Votes"]] == ["s1", "s2", "s3"]
-    assert (lost["CanBeKept"], lost["LastIndex"]) == (False, 0)
+    assert lost["CanBeKept"] is False
+    assert lost["LastIndex"] == 0
 
 
 def test_values_are_not_shown(rostra_cli: Any, tmp_path: Path) -> None:
@@ -78,7 +84,8 @@ def test_a_majority_is_told_to_start(rostra_cli: Any, tmp_path: Path) -> None:
     done = rostra_cli("recover", "plan", str(s1), str(s2))
     assert done.out.splitlines()[-1] == "No recovery is needed: a majority is here. Start s1, s2."
     done = rostra_cli("recover", "apply", f"-keep={s1}", "-members=s1", str(s2))
-    assert (done.status, done.out) == (1, "")
+    assert done.status == 1
+    assert done.out == ""
     assert done.err == "a majority of the voting servers is here, no recovery is needed: start s1, s2\n"
 
 
@@ -89,7 +96,8 @@ def test_the_command_that_a_plan_ends_with_works(rostra_cli: Any, tmp_path: Path
     words = command_in(plan)
     assert words == ["recover", "apply", f"-keep={s2}", "-members=s2", "-lose=s1", str(s1)]
     done = rostra_cli(*words)
-    assert (done.status, done.err) == (0, "")
+    assert done.status == 0
+    assert done.err == ""
     assert f"Written into {s2}: entry 6 of term 3, which makes the members" in done.out
     assert "1. s1, s3, s4, s5: must never be started again on the data that they have." in done.out
     assert lines(done.out, "Start s2 on") == [
@@ -116,7 +124,8 @@ def test_discarding_entries_needs_the_lose_flag(rostra_cli: Any, tmp_path: Path)
     s1 = make(tmp_path / "s1", "s1", "011", of=FIVE)
     s2 = make(tmp_path / "s2", "s2", "01111", of=FIVE)
     done = rostra_cli("recover", "apply", f"-keep={s1}", "-members=s1", str(s2))
-    assert (done.status, done.out) == (1, "")
+    assert done.status == 1
+    assert done.out == ""
     assert done.err == (
         f"s2 ({s2}) has 2 entries that {s1} does not have: 2 possibly acknowledged. To give them up, say -lose=s2\n"
     )
@@ -130,7 +139,8 @@ def test_peers_json_is_read(rostra_cli: Any, tmp_path: Path) -> None:
     peers = s1 / "server" / "raft" / "peers.json"
     peers.write_text(json.dumps([{"id": node_id("s1"), "address": "10.1.1.1:8300", "non_voter": False}]))
     done = rostra_cli("recover", "apply", f"-keep={s1}", f"-peers={peers}")
-    assert (done.status, done.err) == (0, "")
+    assert done.status == 0
+    assert done.err == ""
     assert [(m.name, m.host, m.port) for m in look(s1).members] == [("s1", "10.1.1.1", 8300)]
     assert not peers.exists()
 
@@ -170,9 +180,8 @@ def test_a_running_server_is_seen(rostra_cli: Any, tmp_path: Path) -> None:
 def test_empty_directory_cannot_be_kept(rostra_cli: Any, tmp_path: Path) -> None:
     s1 = make(tmp_path / "s1", "s1")
     done = rostra_cli("recover", "plan", str(s1))
-    assert (done.status, lines(done.out, "no Raft log")) == (
-        1, ["no Raft log: nothing to keep (an emptied directory, or a client's)"],
-    )  # fmt: skip
+    assert done.status == 1
+    assert lines(done.out, "no Raft log") == ["no Raft log: nothing to keep (an emptied directory, or a client's)"]
     done = rostra_cli("recover", "apply", f"-keep={s1}", "-members=s1")
     assert done.err == f"{s1} cannot be kept: there is no log in it\n"
 
@@ -189,7 +198,8 @@ def test_empty_directory_cannot_be_kept(rostra_cli: Any, tmp_path: Path) -> None
 )
 def test_missing_arguments_are_reported(rostra_cli: Any, words: list[str], problem: str) -> None:
     done = rostra_cli("recover", *words)
-    assert (done.status, done.out) == (1, "")
+    assert done.status == 1
+    assert done.out == ""
     assert problem in done.err
     assert done.err.count("\n") == 1
 
@@ -199,7 +209,8 @@ def test_invalid_choice_is_reported(rostra_cli: Any, tmp_path: Path) -> None:
 
     def refused(*words: str) -> str:
         done = rostra_cli("recover", "apply", f"-keep={s1}", *words)
-        assert (done.status, done.out) == (1, "")
+        assert done.status == 1
+        assert done.out == ""
         return str(done.err)
 
     assert "no server is called 'x'" in refused("-members=x")

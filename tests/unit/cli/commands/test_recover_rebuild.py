@@ -64,7 +64,9 @@ class Site:
     def refusal(self, *flags: str) -> str:
         before = set(self.directory.rglob("*"))
         done = self.rebuild(*flags)
-        assert (done.status, done.out, set(self.directory.rglob("*"))) == (1, "", before)
+        assert done.status == 1
+        assert done.out == ""
+        assert set(self.directory.rglob("*")) == before
         assert done.err.startswith("Nothing was changed: ")
         return str(done.err)
 
@@ -191,7 +193,8 @@ def test_a_later_rebuild_has_higher_indexes_whichever_snapshot_it_uses(
         monkeypatch.setattr("rostra.server.backup.rebuild.time", SimpleNamespace(time=lambda: began + rebuilt_s))
         with site.save(saved_at_ms=(began + saved_s) * 1000, at_index=at_index).open("rb") as file:
             rebuild = Rebuild(open_with_key(file, KEY))
-        assert (list(rebuild.tables.members.rows), list(rebuild.tables.revoked.rows)) == (["c1"], ["ab" * 32])
+        assert list(rebuild.tables.members.rows) == ["c1"]
+        assert list(rebuild.tables.revoked.rows) == ["ab" * 32]
         return rebuild.tables.replaced.rows[""]
 
     first = floor(-86400, 0)
@@ -204,6 +207,7 @@ def test_a_later_rebuild_has_higher_indexes_whichever_snapshot_it_uses(
 def test_a_rebuild_keeps_links_but_revokes_link_tokens(site: Site) -> None:
     with site.save().open("rb") as file:
         tables = Rebuild(open_with_key(file, KEY)).tables
-    assert (list(tables.links.rows), tables.link_tokens.rows) == (["dc2"], {})
+    assert list(tables.links.rows) == ["dc2"]
+    assert tables.link_tokens.rows == {}
     assert tables.link_ca.rows
     assert "PRIVATE KEY" in tables.secrets.rows[LINK_CA_KEY]

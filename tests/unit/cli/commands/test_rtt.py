@@ -41,5 +41,7 @@ def test_rtt_is_printed_in_consuls_format(rostra_cli: Any, located: Any, words: 
 )
 def test_node_without_a_coordinate_gives_one_line_error(rostra_cli: Any, located: Any, words: str, said: str) -> None:
     done = rostra_cli("rtt", *words.split())
-    assert (done.status, done.out, done.err.count("\n")) == (1, "", 1)
+    assert done.status == 1
+    assert done.out == ""
+    assert done.err.count("\n") == 1
     assert said in done.err

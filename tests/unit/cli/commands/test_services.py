@@ -103,7 +103,8 @@ def test_the_agents_refusal_names_the_service(rostra_cli: Any, agent: Any) -> No
 
 def test_deregistering_what_is_not_there_is_an_error(rostra_cli: Any, agent: Any) -> None:
     done = rostra_cli("services", "deregister", "-id=nosuch")
-    assert (done.status, done.out) == (1, "")
+    assert done.status == 1
+    assert done.out == ""
     assert done.err.startswith("Error deregistering service 'nosuch': this agent has no service with that ID")
     assert [asked.method for asked in agent.asked] == ["GET"]
 
@@ -129,7 +130,8 @@ def test_the_datacenter_is_passed_on_by_every_command_that_has_it_in_consul(
 def test_create_token_registers_nothing_at_an_agent_that_would_ignore_it(rostra_cli, agent):
     agent.on("PUT", "/v1/agent/service/register/preview", {"Changes": []})
     done = rostra_cli("services", "register", "-create-token", "-name=web")
-    assert (done.status, "does not support -create-token" in done.err) == (1, True)
+    assert done.status == 1
+    assert "does not support -create-token" in done.err
     assert [one.path for one in agent.asked] == ["/v1/agent/service/register/preview"]
 
 

@@ -38,7 +38,8 @@ def data(log: Log, agent: Agent) -> bytes:
 def test_save_verifies_and_says_so(rostra_cli: Any, data: bytes, log: Log, tmp_path: Path) -> None:
     file = tmp_path / "a.snap"
     done = rostra_cli("snapshot", "save", str(file))
-    assert (done.status, done.out) == (0, f"Saved and verified snapshot to index {log.store.index}\n")
+    assert done.status == 0
+    assert done.out == f"Saved and verified snapshot to index {log.store.index}\n"
     assert "1 kv" in done.err
     assert "does not include the CAs" in done.err
     assert file.read_bytes() == data
@@ -47,7 +48,8 @@ def test_save_verifies_and_says_so(rostra_cli: Any, data: bytes, log: Log, tmp_p
 def test_save_replaces_no_device_and_no_directory(rostra_cli: Any, data: bytes, tmp_path: Path) -> None:
     for where in ("/dev/null", str(tmp_path)):
         done = rostra_cli("snapshot", "save", where)
-        assert (done.status, done.err) == (1, f"{where}: exists and is not a regular file; nothing was saved\n")
+        assert done.status == 1
+        assert done.err == f"{where}: exists and is not a regular file; nothing was saved\n"
 
 
 def test_a_disk_that_fills_up_leaves_no_partial_file_and_the_older_one_whole(data: bytes, tmp_path: Path) -> None:
@@ -57,7 +59,9 @@ def test_a_disk_that_fills_up_leaves_no_partial_file_and_the_older_one_whole(dat
     code = f"import resource as r; r.setrlimit(r.RLIMIT_FSIZE, ({room}, {room})); import rostra.cli.main as m"
     argv = [sys.executable, "-BP", "-c", f"{code}; raise SystemExit(m.main())", "snapshot", "save", str(file)]
     done = subprocess.run(argv, capture_output=True, text=True)
-    assert (done.returncode, done.stdout, done.stderr) == (1, "", f"Error saving snapshot: {file}: File too large\n")
+    assert done.returncode == 1
+    assert done.stdout == ""
+    assert done.stderr == f"Error saving snapshot: {file}: File too large\n"
     assert {one: one.read_bytes() for one in tmp_path.iterdir()} == {file: b"of yesterday"}
 
 
@@ -79,7 +83,8 @@ def test_save_and_read_errors_are_one_line(rostra_cli: Any, agent: Agent, data: 
         done = rostra_cli("snapshot", *words)
         assert done.status == 1
         assert why in done.err
-        assert (done.out, done.err.count("\n")) == ("", 1)
+        assert done.out == ""
+        assert done.err.count("\n") == 1
     agent.on("GET", SNAPSHOT, b"No cluster leader", 500)
     done = rostra_cli("snapshot", "save", str(tmp_path / "a.snap"))
     assert done.err == "Error saving snapshot: Unexpected response code: 500 (No cluster leader)\n"
@@ -100,7 +105,8 @@ def test_restore_sends_the_file_and_what_to_keep(rostra_cli: Any, agent: Agent, 
     file.write_bytes(snapshot_of(log.store))
     agent.on("PUT", SNAPSHOT, b"")
     done = rostra_cli("snapshot", "restore", "-keep=ca,acl", str(file))
-    assert (done.status, done.out) == (0, "Restored snapshot\n")
+    assert done.status == 0
+    assert done.out == "Restored snapshot\n"
     assert agent.asked[-1].query == {"keep": "ca,acl"}
 
 
@@ -140,7 +146,8 @@ def test_retention_removes_only_old_snapshots(rostra_cli: Any, data: bytes, tmp_
         file.touch()
     assert rostra_cli("snapshot", "agent", "-interval=0", "-retain=3", f"-local-path={tmp_path}").status == 0
     *kept, new, last = sorted(tmp_path.iterdir())
-    assert (kept, last) == (old[-2:], mine)
+    assert kept == old[-2:]
+    assert last == mine
     assert new.read_bytes() == data
 
 
@@ -148,13 +155,15 @@ def test_while_leading_saves_only_on_the_leader(rostra_cli: Any, agent: Agent, d
     words = ("snapshot", "agent", "-interval=0", f"-local-path={tmp_path}")
     agent.on("GET", "/v1/status/leader", b'"10.0.0.11:8300"')
     done = rostra_cli(*words, "-while-leading=10.0.0.12")
-    assert (done.status, done.out) == (0, "Skipped: the leader is 10.0.0.11, and only the leader saves\n")
+    assert done.status == 0
+    assert done.out == "Skipped: the leader is 10.0.0.11, and only the leader saves\n"
     assert not list(tmp_path.iterdir())
     assert rostra_cli(*words, "-while-leading=10.0.0.11").status == 0
     assert len(list(tmp_path.iterdir())) == 1
     agent.on("GET", "/v1/status/leader", b'""')
     done = rostra_cli(*words, "-while-leading=10.0.0.11")
-    assert (done.status, done.err) == (1, "No cluster leader: nothing was saved\n")
+    assert done.status == 1
+    assert done.err == "No cluster leader: nothing was saved\n"
 
 
 def test_a_save_that_fails_is_tried_again_and_a_signal_ends_it(

@@ -7,5 +7,6 @@ import pytest
 def test_older_agent_causes_an_error_instead_of_unfiltered_results(agent, rostra_cli, line):
     agent.on("GET", "/v1/operator/audit", b'{"End": 0}\n')
     done = rostra_cli(*line.split())
-    assert (done.status, done.out) == (1, "")
+    assert done.status == 1
+    assert done.out == ""
     assert "the agent is too old" in done.err

@@ -28,5 +28,7 @@ def test_cycles_orphans_skew_and_damaged_lines_are_reported(
     assert b.startswith("  unknown: b")
     assert b.endswith("(clock skew: 3.00 ms or more)")
     assert c.endswith("(its parent is not in the file)")
-    assert ("\x1b" in out, "-" in out, "not OTLP JSON: 2" in err) == (False, False, True)
+    assert "\x1b" not in out
+    assert "-" not in out
+    assert "not OTLP JSON: 2" in err
     assert main(["trace", "show", str(file), "ff"]) == main(["trace", "list", str(tmp_path)]) == 1

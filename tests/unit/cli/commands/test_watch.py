@@ -18,7 +18,8 @@ ROWS = [{"Key": "a", "Value": "MQ==", "ModifyIndex": 7}]
 def test_without_a_program_the_present_state_is_printed_once(rostra_cli: Any, agent: Any) -> None:
     agent.on("GET", "/v1/kv/a", ROWS)
     done = rostra_cli("watch", "-type=key", "-key=a", "-stale", "-datacenter=dc2")
-    assert (json.loads(done.out), done.status) == ({**ROWS[0], "Session": ""}, 0)
+    assert json.loads(done.out) == {**ROWS[0], "Session": ""}
+    assert done.status == 0
     assert agent.asked[-1].query == {"stale": "", "dc": "dc2"}
     assert len(agent.asked) == 1
     assert rostra_cli("watch", "-type=key", "-key=none").out == "null\n"
@@ -40,7 +41,9 @@ def test_the_id_of_an_agents_service_is_given_as_its_service(rostra_cli: Any, ag
 )
 def test_invalid_watch_fails_before_any_request(rostra_cli: Any, agent: Any, words: Any, said: str) -> None:
     done = rostra_cli("watch", *words)
-    assert (done.status, done.out, done.err.count("\n")) == (1, "", 1)
+    assert done.status == 1
+    assert done.out == ""
+    assert done.err.count("\n") == 1
     assert said in done.err
     assert not agent.asked
 

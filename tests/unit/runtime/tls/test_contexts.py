@@ -197,7 +197,8 @@ def test_contexts_follow_certificate_and_anchors_without_being_made_again(tmp_pa
 
     enrol(a, trust_enrolment=True)
     server_saw, client_saw = run(exchange(server, client))  # b knows only the enrolment CA
-    assert (server_saw[0], client_saw[0]) == (b.key_hash, a.key_hash)
+    assert server_saw[0] == b.key_hash
+    assert client_saw[0] == a.key_hash
     run(exchange(b.server_context(), a.client_context()))
     enrol(a, trust_enrolment=False)
     with pytest.raises((ssl.SSLError, ConnectionError)):

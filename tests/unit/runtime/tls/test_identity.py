@@ -380,7 +380,8 @@ def test_certificates_that_are_not_for_this_node_are_refused(tmp_path):
 
 def test_a_certificate_is_due_after_two_thirds_of_its_life(tmp_path):
     node = NodeIdentity.open(tmp_path, "web-1", [FIXED])
-    assert (node.is_enrolled, node.renew_at) == (False, 0.0)
+    assert node.is_enrolled is False
+    assert node.renew_at == 0.0
     node.install_certificate(*cluster_certificate(node, ttl_s=3600))
     assert node.is_enrolled
     assert 0.58 < (node.renew_at - time.time()) / 3600 < 0.92

@@ -255,9 +255,12 @@ def test_a_slow_reader_holds_the_writer_back_and_gets_all_that_was_written(new_l
             plain = socket.create_connection(listener.getsockname(), 60)
             with await asyncio.to_thread(node.client_context().wrap_socket, plain) as client:
                 await eventually(lambda: large.told)
-                assert (large.is_tls, large.told) == (True, ["pause"])
+                assert large.is_tls is True
+                assert large.told == ["pause"]
                 got = await asyncio.to_thread(lambda: b"".join(iter(lambda: client.recv(1 << 16), b"")))
-            assert (len(got), got[-3:], large.told) == ((8 << 20) + 3, b"end", ["pause", "resume"])
+            assert len(got) == (8 << 20) + 3
+            assert got[-3:] == b"end"
+            assert large.told == ["pause", "resume"]
             serving.cancel()
 
     with asyncio.Runner(loop_factory=new_loop) as runner:

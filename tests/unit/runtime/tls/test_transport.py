@@ -102,12 +102,15 @@ async def test_each_gets_its_own_bytes_while_others_send_garbage_or_end(identity
     while left := [link for link in (*good, garbling, ending) if link.outgoing.pending]:
         link = chance.choice(left)
         link.layer.data_received(link.outgoing.read(chance.choice((1, 3, 500, 20_000))))
-        assert (buffers.incoming.pending, buffers.outgoing.pending) == (0, 0)
+        assert buffers.incoming.pending == 0
+        assert buffers.outgoing.pending == 0
         await link.is_read()
 
     assert [link.got == sent[link] == link.read() for link in good] == [True] * 4
-    assert (garbling.got, garbling.ended) == (b"", "aborted")
-    assert (ending.got, ending.ended) == (b"last words", "closed")
+    assert garbling.got == b""
+    assert garbling.ended == "aborted"
+    assert ending.got == b"last words"
+    assert ending.ended == "closed"
 
 
 async def test_untrusted_peer_gets_an_alert_and_reaches_no_protocol(identity, tmp_path):
@@ -125,7 +128,8 @@ async def test_untrusted_peer_gets_an_alert_and_reaches_no_protocol(identity, tm
     await link.handshake()
     link.layer.connection_lost(None)
 
-    assert (link.got, link.ended) == (b"", "aborted")
+    assert link.got == b""
+    assert link.ended == "aborted"
     assert isinstance(link.shaken.exception(), ssl.SSLCertVerificationError)
     with pytest.raises(ssl.SSLError, match="ALERT"):
         link.read()

@@ -41,7 +41,8 @@ def test_saved_snapshot_is_private_and_verified(log: Log, file: Path) -> None:
     assert file.read_bytes() == data
     assert file.stat().st_mode & 0o777 == 0o600
     assert saved.tables.kv.rows == log.store.tables.kv.rows
-    assert (saved.bytes, saved.rows) == (len(data), "2 kv, 1 nodes, 1 services")
+    assert saved.bytes == len(data)
+    assert saved.rows == "2 kv, 1 nodes, 1 services"
     assert dict(saved.describe())["Index"] == str(log.store.index)
 
 
@@ -110,4 +111,6 @@ def test_preview_omits_kept_parts(log: Log) -> None:
 
 def test_many_names_are_counted_and_not_shown() -> None:
     lines = list(Change("kv", [f"{i:02}" for i in range(30)], [], []).describe())
-    assert (len(lines), lines[0], lines[-1]) == (12, "kv: 30 added", "  + and 20 more")
+    assert len(lines) == 12
+    assert lines[0] == "kv: 30 added"
+    assert lines[-1] == "  + and 20 more"

@@ -65,7 +65,10 @@ def test_root_fields_match_consul(root):
     assert row.id == certificate.fingerprint(hashes.SHA1()).hex(":")
     assert len(row.signing_key_id.split(":")) == 32
     assert row.serial == certificate.serial_number == 7
-    assert (row.key_type, row.key_bits, row.active, row.trust_domain) == ("ec", 256, True, TRUST_DOMAIN)
+    assert row.key_type == "ec"
+    assert row.key_bits == 256
+    assert row.active is True
+    assert row.trust_domain == TRUST_DOMAIN
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     assert list(names) == [x509.UniformResourceIdentifier(f"spiffe://{TRUST_DOMAIN}")]
     years = (row.not_after_ms - row.not_before_ms) / (365 * 86400_000)

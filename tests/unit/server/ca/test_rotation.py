@@ -199,7 +199,8 @@ def test_rotation_can_be_paused_and_rolled_back() -> None:
     world.passes(HOUR)
     assert world.ca.active == before.active
     world.write(rotation.roll_back(world.ca, world.now_ms))
-    assert (world.ca.roots, world.ca.secrets) == (before.roots, before.secrets)
+    assert world.ca.roots == before.roots
+    assert world.ca.secrets == before.secrets
     with pytest.raises(Conflict, match="has changed meanwhile"):
         world.write(before)
 
@@ -246,7 +247,8 @@ def test_previous_root_stays_until_its_last_leaf_expires() -> None:
     world.passes(72 * HOUR)
     assert len(world.ca.roots) == 2
     world.passes(2 * MINUTE)
-    assert (len(world.ca.roots), len(world.ca.secrets)) == (1, 2)
+    assert len(world.ca.roots) == 1
+    assert len(world.ca.secrets) == 2
 
 
 def test_previous_root_is_removed_early_only_if_unused() -> None:
@@ -279,7 +281,8 @@ def test_intermediate_is_renewed_before_its_alarms(hours: int, is_due: bool, ala
 def test_truncated_report_hides_no_bundle() -> None:
     behind = Holder("z", ("old",))
     told = some_of_each([*(Holder(f"p{n}", ("new", "old")) for n in range(200)), behind])
-    assert (len(told), behind in told) == (HOLDERS_MAX, True)
+    assert len(told) == HOLDERS_MAX
+    assert behind in told
 
 
 @pytest.mark.parametrize(

@@ -34,7 +34,8 @@ def test_invalid_configuration_is_refused(fields, error):
 def test_stored_configuration_has_no_params_and_reads_back_unchanged():
     method = {"type": "approle", "params": [{"role_id": "r", "secret_id": "s"}]}
     stored, handed = read_config(config(auth_method=method, tls_skip_verify=False, intermediate_pki_namespace="n"))
-    assert (stored, list(handed)) == (config(AuthMethod={"Type": "approle"}), ["Params"])
+    assert stored == config(AuthMethod={"Type": "approle"})
+    assert list(handed) == ["Params"]
     assert read_config(stored) == (stored, {})
 
 

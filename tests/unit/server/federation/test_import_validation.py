@@ -151,6 +151,7 @@ def test_site_confirms_only_the_roots_of_all_its_nodes_and_names_none_to_a_peer(
     members += [members[0]._replace(name="gone", status="left"), members[0]._replace(name="old", version="0.2.0")]
     reports = {"a": NodeSiteRootsRow("a", (old, new)), "b": NodeSiteRootsRow("b", (old,), "web-proxy")}
     trusted, told, named = confirmed(trust, members, reports)
-    assert (trusted, named) == ((old,), "b: web-proxy has not confirmed the root")
+    assert trusted == (old,)
+    assert named == "b: web-proxy has not confirmed the root"
     assert "web-proxy" not in told
     assert confirmed(trust, members, reports | {"b": reports["a"]}) == (tuple(sorted((old, new))), "", "")

@@ -170,7 +170,8 @@ async def test_primary_cannot_change_local_tokens(log: Log) -> None:
         with pytest.raises(Stopped, match="local token t1"):
             await plan(log.store.tables, {("tokens", row.accessor): row})
     log.do(applying(token(1), ("tokens", "t1", None), token(2, is_local=True)))
-    assert (log.store.tables.tokens.get("t1"), log.store.tables.tokens.get("t2")) == (local, None)
+    assert log.store.tables.tokens.get("t1") == local
+    assert log.store.tables.tokens.get("t2") is None
 
 
 def test_deleting_an_auth_method_spares_the_tokens_of_the_primary(log: Log) -> None:

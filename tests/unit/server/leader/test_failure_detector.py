@@ -86,7 +86,8 @@ class Fleet:
 def test_connected_nodes_are_not_probed() -> None:
     fleet = Fleet(30)
     fleet.run(60)
-    assert (fleet.rounds, fleet.failed) == ([], {})
+    assert fleet.rounds == []
+    assert fleet.failed == {}
 
 
 @pytest.mark.parametrize("name", ["n0", "n1"], ids=["of the leader", "of a follower"])
@@ -168,7 +169,8 @@ def test_many_slow_agents_are_neither_probed_nor_failed(size: int, slow: int) ->
     fleet.run(55)
     fleet.sessions = connected
     fleet.run(10)
-    assert (len(fleet.failed), len(fleet.rounds)) == (0, 0)
+    assert len(fleet.failed) == 0
+    assert len(fleet.rounds) == 0
 
 
 def test_agents_that_slow_down_and_recover_one_by_one_do_not_fail() -> None:
@@ -259,7 +261,9 @@ def test_overloaded_leader_fails_a_dead_host_but_no_agent_with_an_open_port() ->
 
 def test_large_fleet_allows_longer_silence_but_still_detects_a_dead_node() -> None:
     fleet = Fleet(2000)
-    assert (respite_s(1000), respite_s(2000), respite_s(1_000_000)) == (0.0, 0.5, 0.5)
+    assert respite_s(1000) == 0.0
+    assert respite_s(2000) == 0.5
+    assert respite_s(1_000_000) == 0.5
     cut_at = fleet.cut("n1")
     fleet.run(2.5)
     assert not fleet.rounds

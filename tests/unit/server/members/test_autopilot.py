@@ -95,15 +95,19 @@ def test_contact_threshold_grows_with_the_heartbeat():
 
 def test_health_keeps_the_time_of_its_last_change():
     first = update_health({}, [seen("s1")], CONFIG, 0.05, 1.0)
-    assert (first["id-s1"].healthy, first["id-s1"].since) == (True, 1.0)
+    assert first["id-s1"].healthy is True
+    assert first["id-s1"].since == 1.0
     second = update_health(first, [seen("s1")], CONFIG, 0.05, 2.0)
     assert second["id-s1"].since == 1.0
     ill = update_health(second, [seen("s1", status="failed", is_up=False)], CONFIG, 0.05, 3.0)
-    assert (ill["id-s1"].healthy, ill["id-s1"].since, ill["id-s1"].dead_since) == (False, 3.0, 3.0)
+    assert ill["id-s1"].healthy is False
+    assert ill["id-s1"].since == 3.0
+    assert ill["id-s1"].dead_since == 3.0
     still = update_health(ill, [seen("s1", status="failed", is_up=False)], CONFIG, 0.05, 4.0)
     assert still["id-s1"].dead_since == 3.0
     back = update_health(still, [seen("s1")], CONFIG, 0.05, 5.0)
-    assert (back["id-s1"].since, back["id-s1"].dead_since) == (5.0, None)
+    assert back["id-s1"].since == 5.0
+    assert back["id-s1"].dead_since is None
 
 
 def test_reachable_server_is_not_dead_despite_a_failed_agent():

@@ -363,7 +363,8 @@ def test_listed_voter_without_a_log_waits_for_replacement():
     lost = {**let_in(one, C), "membership": dump_membership(Membership("old", "dc1", (A, C)))}
     assert one.handle_join_reply(lost, C.key_hash) == Stored()
     remark = one.plan(0).remarks[0]
-    assert (remark.level, "log is missing" in remark.event) == ("err", True)
+    assert remark.level == "err"
+    assert "log is missing" in remark.event
     assert f"remove-peer -id={A.node_id}" in remark.fields["hint"]
     assert one.handle_join_reply({"state": WAITING, "leader": ""}, C.key_hash) == Stored()  # it was removed
     assert "is waiting to be admitted" in one.plan(0).remarks[0].event
@@ -464,7 +465,8 @@ def test_prepare_and_refuse_exclude_each_other():
 def test_proposal_of_the_lower_id_wins():
     one = founder(C, 2, Stored(prepared=Membership("p", "dc1", (B, C))))
     stored, reply = one.answer(PREPARE, proposal(A, C, cluster_id="q"), A.key_hash, 0)
-    assert (stored, reply["ok"]) == (one.stored, False)
+    assert stored == one.stored
+    assert reply["ok"] is False
     one = founder(C, 2, Stored(prepared=Membership("p", "dc1", (A, C))))
     stored, reply = one.answer(PREPARE, proposal(B, C, cluster_id="q"), B.key_hash, 0)
     assert stored.refused == ("q",)
@@ -479,13 +481,16 @@ def test_proposal_with_our_stale_address_is_refused():
 def test_commit_of_an_unknown_proposal_changes_nothing():
     one = founder(B, 2)
     stored, reply = one.answer(COMMIT, {"cluster_id": "p"}, A.key_hash, 0)
-    assert (stored, reply["ok"]) == (Stored(), False)
+    assert stored == Stored()
+    assert reply["ok"] is False
 
 
 def test_committed_server_prepares_no_other_cluster():
     one = founder(B, 2, Stored(committed=Membership("p", "dc1", (A, B))))
     stored, reply = one.answer(PREPARE, proposal(B, C, cluster_id="q"), C.key_hash, 0)
-    assert (stored, reply["ok"], reply["cluster_id"]) == (one.stored, False, "p")
+    assert stored == one.stored
+    assert reply["ok"] is False
+    assert reply["cluster_id"] == "p"
     assert one.answer(COMMIT, {"cluster_id": "p"}, A.key_hash, 0)[1]["ok"]
 
 
@@ -708,7 +713,9 @@ def test_format_1_file_implies_a_log(tmp_path):
         held = {"format": 1, "prepared": None, "committed": committed, "refused": ["x"]}
         (tmp_path / FILE_NAME).write_text(json.dumps(held))
         stored = load(tmp_path / FILE_NAME)
-        assert (stored.started, stored.refused, bool(stored.committed)) == (started, ("x",), started)
+        assert stored.started == started
+        assert stored.refused == ("x",)
+        assert bool(stored.committed) == started
     (tmp_path / FILE_NAME).write_text(json.dumps({**held, "committed": data}))
     assert Bootstrap(tmp_path, A, 1, has_data=True).committed == Membership("p", "dc1", (A,))
     with pytest.raises(Conflict, match="is gone"):
@@ -718,7 +725,8 @@ def test_format_1_file_implies_a_log(tmp_path):
 def test_replica_never_bootstraps(tmp_path):
     b = Bootstrap(tmp_path, A, 1, suffrage="replica")
     assert b._protocol.plan(0).stored == Stored()
-    assert (b.hello()["expect"], b.join_request()["suffrage"]) == (0, "replica")
+    assert b.hello()["expect"] == 0
+    assert b.join_request()["suffrage"] == "replica"
 
 
 async def test_empty_server_repeats_its_join_request_until_admitted(tmp_path):
@@ -731,7 +739,8 @@ async def test_empty_server_repeats_its_join_request_until_admitted(tmp_path):
     def handle(kind, args, key_hash, real=cluster.handle):
         if kind != JOIN:
             return real(kind, args, key_hash)
-        assert (args["name"], args["suffrage"]) == (C.name, "learner")
+        assert args["name"] == C.name
+        assert args["suffrage"] == "learner"
         reply = {**cluster.hello(), "state": WAITING, "leader": B.host_port}
         if len(answers) == 2:
             infos = (B, replace(C, suffrage="learner"))

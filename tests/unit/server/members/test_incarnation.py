@@ -58,14 +58,17 @@ def refusal(directory: Directory, stored: Stored | None = None, **options: Any) 
 
 def test_directory_without_records_is_accepted(tmp_path: Path) -> None:
     life = Directory(tmp_path, starts=0).read_incarnation()
-    assert (life.starts, life.place, len(life.lineage)) == (1, (0, 0), 1)
+    assert life.starts == 1
+    assert life.place == (0, 0)
+    assert len(life.lineage) == 1
 
 
 def test_lineage_keeps_only_the_latest_processes(tmp_path: Path) -> None:
     directory = Directory(tmp_path, starts=0)
     names = [directory.start().lineage[-1] for _ in range(LINEAGE_MAX + 3)]
     found = directory.read_incarnation()
-    assert (found.starts, found.lineage[:-1]) == (LINEAGE_MAX + 4, tuple(names[1 - LINEAGE_MAX :]))
+    assert found.starts == LINEAGE_MAX + 4
+    assert found.lineage[:-1] == tuple(names[1 - LINEAGE_MAX :])
 
 
 def test_starts_are_counted_and_the_position_never_decreases(tmp_path: Path) -> None:
@@ -74,7 +77,8 @@ def test_starts_are_counted_and_the_position_never_decreases(tmp_path: Path) -> 
     life.reached((2, 700))
     life.reached((1, 900))  # a thread that was late
     found = directory.read_incarnation()
-    assert (found.starts, found.place) == (4, (2, 700))
+    assert found.starts == 4
+    assert found.place == (2, 700)
     assert found.lineage[:3] == life.lineage
     assert noted_places(tmp_path) == [(2, 700)] * 2
 

@@ -15,7 +15,8 @@ ROW = ("api", "v2", "shared", (3, 1))
 def test_report_is_kept_until_it_expires_or_is_evicted() -> None:
     stats = CanaryStats()
     stats.take("n", checked((ROW,)), 0)
-    assert (stats.of("API", 1), stats.of("api", KEPT_S)) == ([("n", *ROW[1:])], [])
+    assert stats.of("API", 1) == [("n", *ROW[1:])]
+    assert stats.of("api", KEPT_S) == []
     for n in range(ROWS_MAX // OF_NODE_MAX + 1):
         stats.take(str(n), (("other", *ROW[1:]),) * OF_NODE_MAX, 0)
     assert stats.of("api", 1) == []

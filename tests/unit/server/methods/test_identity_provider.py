@@ -217,7 +217,9 @@ def test_client_authenticates_as_the_provider_requires(provider, server, announc
     provider.authentication = required
     provider.discovery = {"token_endpoint_auth_methods_supported": announced} if announced else {}
     user = server.log_in()
-    assert (user.claims["groups"], user.userinfo_error, provider.count("/token")) == (["ops"], "", requests)
+    assert user.claims["groups"] == ["ops"]
+    assert user.userinfo_error == ""
+    assert provider.count("/token") == requests
     server.log_in()
     assert provider.count("/token") == requests + 1
 
@@ -268,5 +270,6 @@ def test_signed_userinfo_is_verified_and_used(provider, server):
 def test_unusable_userinfo_is_left_out_with_the_reason(provider, server, response, reason):
     provider.responses = {"/userinfo": response(provider)}
     user = server.log_in()
-    assert (user.claims["sub"], "groups" in user.claims) == ("ann", False)
+    assert user.claims["sub"] == "ann"
+    assert "groups" not in user.claims
     assert reason in user.userinfo_error

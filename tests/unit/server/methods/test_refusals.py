@@ -22,7 +22,8 @@ def test_oldest_reports_are_dropped_at_the_limit() -> None:
     for n in range(ROWS_MAX + 1):
         refusals.take(f"c{n}", (ROW,), 0.0)
     listed = refusals.listed(EVERYTHING, "", 0.0)
-    assert (listed[0][0], len(listed)) == ("c1", LISTED_MAX)
+    assert listed[0][0] == "c1"
+    assert len(listed) == LISTED_MAX
 
 
 @pytest.mark.parametrize(

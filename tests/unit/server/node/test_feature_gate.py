@@ -61,7 +61,8 @@ async def test_old_or_unreachable_server_blocks_the_raise_and_is_named(s3: Any, 
     with pytest.raises(Conflict, match=f"^cluster.raise-level needs level 3, this cluster is at 2: {why}$"):
         server.level.check(*encode_value(RaiseLevel(3)))
     shown = server.level.describe()
-    assert (shown["level"], shown["wanted"]) == (FIRST_LEVEL, LEVEL)
+    assert shown["level"] == FIRST_LEVEL
+    assert shown["wanted"] == LEVEL
     assert [f for f in shown["features"] if f["name"] == RaiseLevel.kind] == [
         {"name": RaiseLevel.kind, "level": 3, "in_force": False, "reason": why}
     ]

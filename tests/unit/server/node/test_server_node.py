@@ -548,7 +548,8 @@ async def test_installed_snapshot_sends_watches_the_difference() -> None:
     assert len(same.chunks) == 1, "nothing of it has changed"
     behind.watches.subscribe(ListKeys("k/"), fresh.stream, EVERYTHING)
     await fresh.has(1)
-    assert (fresh.chunks[-1][1], fresh.view) == (truth.index, changed.view)
+    assert fresh.chunks[-1][1] == truth.index
+    assert fresh.view == changed.view
     behind.apply([encode_entry(SetKey("k/c", b"5"), cluster_id=CLUSTER)])
     ahead.apply([encode_entry(SetKey("k/c", b"5"), cluster_id=CLUSTER)])
     await same.has(2)
@@ -585,7 +586,8 @@ async def test_snapshot_restarts_session_ttls_and_keeps_lock_delays() -> None:
     assert behind.session_seen == {"next": clock.now}
     assert behind.lock_delays == {"lock": clock.now + 12}
     assert behind.store is store
-    assert (store.hash(), store.cluster_id) == (ahead.store.hash(), CLUSTER)
+    assert store.hash() == ahead.store.hash()
+    assert store.cluster_id == CLUSTER
     assert barrier == frozenset()
     assert store.invalidated_since(store.index - 1) is None
     assert store.invalidated_since(store.index) == frozenset()

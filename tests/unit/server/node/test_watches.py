@@ -161,7 +161,8 @@ async def test_service_list_without_tags_ignores_tag_changes() -> None:
     await server.settled()
     server.do(Register("n", "10.0.0.1", service={"name": "web", "tags": ("b",)}))
     await server.settled()
-    assert (server.wire.chunks[bare], server.wire.chunks[tagged]) == (1, 2)
+    assert server.wire.chunks[bare] == 1
+    assert server.wire.chunks[tagged] == 2
     server.do(Register("n", "10.0.0.1", service={"name": "db", "tags": ("c",)}))
     await server.settled()
     assert server.wire.views[bare] == {"db": ((),), "web": ((),)}
@@ -536,9 +537,11 @@ def test_offer_bytes_are_limited_per_node() -> None:
     marks = bytes(ROWS_MAX * MARK_BYTES)
     of_rogue = [answers.offered(marks, "rogue") for _ in range(200)]
     assert answers.offered(marks, "another") is not None
-    assert (of_rogue[0] is None, of_rogue[-1] is None) == (False, True)
+    assert of_rogue[0] is not None
+    assert of_rogue[-1] is None
     del of_rogue
-    assert (answers.offered_bytes, answers.offered_by) == (0, {})
+    assert answers.offered_bytes == 0
+    assert answers.offered_by == {}
 
 
 async def test_blocked_connection_holds_few_responses_and_blocks_no_other() -> None:

@@ -71,7 +71,8 @@ def test_h21_member_list_applies_once_appended() -> None:
     membership = Membership(0, THREE)
     membership.on_change = lambda: changes.append(membership.members)
     membership.appended([(b"\0x", 7, 1), entry(8, FOUR), (b"\0y", 9, 1)])
-    assert (membership.index, membership.members) == (8, FOUR)
+    assert membership.index == 8
+    assert membership.members == FOUR
     membership.appended([(b"\0z", 10, 1)])
     assert changes == [FOUR]
 
@@ -86,7 +87,8 @@ def test_h21_truncation_restores_the_previous_member_list() -> None:
     membership.truncated(12)
     assert membership.members == FOUR
     membership.truncated(3)
-    assert (membership.index, membership.members) == (0, THREE)
+    assert membership.index == 0
+    assert membership.members == THREE
     assert changes == [FOUR, THREE]
     membership.truncated(1)
     assert membership.members == THREE, "what counted before the log stays"
@@ -107,9 +109,11 @@ def test_a_snapshot_carries_the_list_of_its_own_index() -> None:
 def test_installed_snapshot_sets_members_and_later_entries_override_them() -> None:
     membership = Membership(0, THREE)
     membership.replaced(8, FOUR, [])
-    assert (membership.index, membership.members) == (8, FOUR)
+    assert membership.index == 8
+    assert membership.members == FOUR
     membership.replaced(8, FOUR, [entry(12, PROMOTED)])
-    assert (membership.index, membership.members) == (12, PROMOTED)
+    assert membership.index == 12
+    assert membership.members == PROMOTED
 
 
 # -- changes --------------------------------------------------------------------------------------------------------

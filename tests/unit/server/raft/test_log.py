@@ -178,7 +178,9 @@ async def test_another_version_of_the_library_is_refused(machine: Machine, monke
 
 async def test_a_server_without_a_leader_refuses_writes_and_reads(machine: Machine, tmp_path: Path) -> None:
     raft = await machine.start(tmp_path, ["b", "c"])
-    assert (raft.is_leader, raft.leader_id, raft.lease_valid()) == (False, None, False)
+    assert raft.is_leader is False
+    assert raft.leader_id is None
+    assert raft.lease_valid() is False
     with pytest.raises(NoLeader):
         await propose(raft, b"x")
     with pytest.raises(NoLeader):
@@ -246,10 +248,13 @@ async def test_a_follower_answers_heartbeats_while_its_disk_is_slow(machine: Mac
     peer.say(**append, r=1, entries=[(b"\0\x91\xc4\x01x", 2, 3)])
     peer.say(**{**append, "prevLogIdx": 2, "prevLogTerm": 3}, r=2, entries=[])
     heard = await peer.hears("next_node_idx")
-    assert (heard["r"], heard["success"], heard["next_node_idx"]) == (2, False, 1)
+    assert heard["r"] == 2
+    assert heard["success"] is False
+    assert heard["next_node_idx"] == 1
     release.set()
     heard = await peer.hears("next_node_idx", r=1)
-    assert (heard["success"], heard["next_node_idx"]) == (True, 3)
+    assert heard["success"] is True
+    assert heard["next_node_idx"] == 3
 
 
 async def test_a_follower_writes_before_it_applies_and_still_applies_when_appends_never_end(
@@ -325,7 +330,10 @@ async def test_leader_change_makes_writes_in_flight_unknown(machine: Machine, tm
     other.say(type="append_entries", term=5, commit_index=1, prevLogIdx=1, prevLogTerm=0, r=1, entries=[])
     outcomes = await asyncio.gather(on_its_way, not_yet, read, return_exceptions=True)
     assert [type(outcome) for outcome in outcomes] == [Timeout, NoLeader, NoLeader]
-    assert (raft.is_leader, raft.leader_id, raft.term, raft.lease_valid()) == (False, "c", 5, False)
+    assert raft.is_leader is False
+    assert raft.leader_id == "c"
+    assert raft.term == 5
+    assert raft.lease_valid() is False
     assert machine.roles[-1] == (False, "c", 5)
 
 
@@ -357,7 +365,8 @@ async def test_a_leader_whose_disk_hangs_lets_another_one_lead(
         async with asyncio.timeout(10):
             with pytest.raises(Timeout, match="may or may not"):
                 await propose(raft, b"held by the disk")
-        assert (raft.is_leader, raft.term) == (False, 1)
+        assert raft.is_leader is False
+        assert raft.term == 1
         following.cancel()
         peer.heard.clear()
         await eventually(lambda: raft._syncobj.campaigns_in() < -STEADY.election_min_s / 2)  # its turn is long past
@@ -366,7 +375,8 @@ async def test_a_leader_whose_disk_hangs_lets_another_one_lead(
         release.set()
     await peer.votes()  # with its disk back it campaigns again, since no other server has
     await peer.hears_entries()
-    assert (raft.is_leader, raft.term) == (True, 2)
+    assert raft.is_leader is True
+    assert raft.term == 2
 
 
 async def test_stalled_follower_logs_once_and_forgets_a_lost_leader(
@@ -485,7 +495,8 @@ async def test_a_new_connection_replaces_the_old_one(machine: Machine, tmp_path:
     raft = await machine.start(tmp_path, ["b", "c"], timing=STEADY)
     old = Peer(raft, "b")
     new = Peer(raft, "b")
-    assert (old.open, new.open) == (False, True)
+    assert old.open is False
+    assert new.open is True
     await new.votes()
     assert raft.is_leader
     assert not [message for message in old.heard if message["type"] == "append_entries"]

@@ -250,9 +250,12 @@ def test_h11_a_follower_that_misses_entries_asks_for_what_follows_its_commit_ind
     server = Server()
     server.append("b", 1, 1, 0, entries(2, 9, 1), commit_index=4)
     answer = server.append("c", 2, 300, 2)
-    assert (answer["reset"], answer["success"], answer["next_node_idx"]) == (True, False, 5)
+    assert answer["reset"] is True
+    assert answer["success"] is False
+    assert answer["next_node_idx"] == 5
     answer = server.append("c", 2, 8, 2)
-    assert (answer["reset"], answer["next_node_idx"]) == (True, 5)
+    assert answer["reset"] is True
+    assert answer["next_node_idx"] == 5
 
 
 def test_h13_stale_leader_is_told_the_term() -> None:
@@ -269,7 +272,8 @@ def test_h13_stale_candidate_is_told_the_term() -> None:
     assert asked == [{"type": "stale", "term": 68}]
     server.wait(1.0)
     asked = server.hear("c", type="pre_vote", term=5, last_log_index=9, last_log_term=5)
-    assert (asked[0]["granted"], asked[0]["current"]) == (False, 68)
+    assert asked[0]["granted"] is False
+    assert asked[0]["current"] == 68
 
 
 def test_h13_terms_never_fall() -> None:
@@ -277,18 +281,23 @@ def test_h13_terms_never_fall() -> None:
     server.lead()
     for term in (0, 1):
         server.hear("c", type="stale", term=term)
-        assert (server.core.is_leader(), server.core.term()) == (True, 1)
+        assert server.core.is_leader() is True
+        assert server.core.term() == 1
     server.hear("c", type="pre_vote_reply", term=9, current=1, granted=False)
-    assert (server.core.is_leader(), server.core.term()) == (True, 1)
+    assert server.core.is_leader() is True
+    assert server.core.term() == 1
     server.hear("c", type="pre_vote_reply", term=9, current=7, granted=False)
-    assert (server.core.state(), server.core.term()) == (FOLLOWER, 7)
+    assert server.core.state() == FOLLOWER
+    assert server.core.term() == 7
 
 
 def test_h13_a_leader_follows_a_higher_term_so_that_the_other_can_rejoin() -> None:
     server = Server()
     server.lead()
     server.hear("c", type="stale", term=68)
-    assert (server.core.state(), server.core.term(), server.journal.getCurrentTerm()) == (FOLLOWER, 68, 68)
+    assert server.core.state() == FOLLOWER
+    assert server.core.term() == 68
+    assert server.journal.getCurrentTerm() == 68
 
 
 # -- what a leader believes -----------------------------------------------------------------------------------------
@@ -312,7 +321,8 @@ def test_h10_response_to_a_deposed_leader_is_dropped() -> None:
     assert server.hear("b", type="next_node_idx", next_node_idx=2, reset=False, success=True, **about) == []
     assert server.hear("b", type="snapshot_answer", id="x", index=1, offset=9, done=True, **about) == []
     assert server.guard.dropped == dropped + 2
-    assert (server.core.match_index(Node("b")), server.pieces) == (0, [])
+    assert server.core.match_index(Node("b")) == 0
+    assert server.pieces == []
 
 
 def test_an_answer_for_what_was_never_sent_closes_the_link() -> None:
@@ -509,7 +519,8 @@ def test_leader_stickiness_refuses_votes_and_campaigns() -> None:
     assert server.hear("c", type="request_vote", transfer=False, term=2, **ask) == []
     server.core.campaign_in(-1.0)
     server.core.doTick(0)
-    assert (server.core.term(), server.core.leader_id()) == (1, "b")
+    assert server.core.term() == 1
+    assert server.core.leader_id() == "b"
     server.wait(0.1)
     assert server.hear("c", type="pre_vote", term=2, **ask)[0]["granted"] is True
     assert server.hear("c", type="request_vote", transfer=False, term=2, **ask) == [
@@ -531,7 +542,8 @@ def test_a_pre_vote_is_refused_to_a_shorter_log_and_a_known_term() -> None:
     server.wait(1.0)
     for term, index, log_term in ((4, 4, 3), (4, 9, 2), (3, 5, 3)):
         reply = server.hear("c", type="pre_vote", term=term, last_log_index=index, last_log_term=log_term)[0]
-        assert (reply["granted"], reply["current"]) == (False, 3)
+        assert reply["granted"] is False
+        assert reply["current"] == 3
     assert server.hear("c", type="pre_vote", term=4, last_log_index=5, last_log_term=3)[0]["granted"] is True
 
 
@@ -573,7 +585,8 @@ def test_a_leader_grants_nobody_a_pre_vote() -> None:
     server.lead()
     server.wait(1.0)
     reply = server.hear("c", type="pre_vote", term=9, last_log_index=99, last_log_term=9)[0]
-    assert (reply["granted"], server.core.is_leader()) == (False, True)
+    assert reply["granted"] is False
+    assert server.core.is_leader() is True
 
 
 def test_refusals_and_grants_for_another_term_are_no_grants() -> None:
@@ -584,7 +597,8 @@ def test_refusals_and_grants_for_another_term_are_no_grants() -> None:
     for refusal in ({"term": 1, "granted": False}, {"term": 2, "granted": True}):
         server.hear("b", type="pre_vote_reply", current=0, **refusal)
         server.hear("c", type="pre_vote_reply", current=0, **refusal)
-        assert (server.core.term(), server.core.state()) == (0, FOLLOWER)
+        assert server.core.term() == 0
+        assert server.core.state() == FOLLOWER
 
 
 def test_pre_vote_for_another_term_is_ignored() -> None:
@@ -614,9 +628,11 @@ def test_transfer_offer_of_another_term_is_ignored() -> None:
     server.append("b", 3, 1, 0)
     for term in (2, 4):
         server.hear("b", type="timeout_now", term=term)
-        assert (server.core.term(), server.core.state()) == (3, FOLLOWER)
+        assert server.core.term() == 3
+        assert server.core.state() == FOLLOWER
     server.hear("b", type="timeout_now", term=3)
-    assert (server.core.term(), server.core.state()) == (4, CANDIDATE)
+    assert server.core.term() == 4
+    assert server.core.state() == CANDIDATE
 
 
 def test_an_offer_of_leadership_is_taken_at_once_or_never() -> None:
@@ -624,7 +640,9 @@ def test_an_offer_of_leadership_is_taken_at_once_or_never() -> None:
     server = Server()
     server.append("b", 3, 1, 0)
     server.guard.inbound("b", {"type": "timeout_now", "term": 3})
-    assert (server.core.term(), server.core.state()) == (4, CANDIDATE)  # before anything else is read
+    # before anything else is read
+    assert server.core.term() == 4
+    assert server.core.state() == CANDIDATE
     assert [said["transfer"] for _, said in server.sent if said["type"] == "request_vote"] == [True, True]
     server.append("b", 5, 1, 0)
     server.core.campaign_in(-1.0)
@@ -719,7 +737,8 @@ def test_h21_non_voter_never_campaigns() -> None:
         server.wait(1.0)
         server.core.campaign_in(-1.0)
         server.core.doTick(0)
-    assert (server.core.term(), server.sent) == (0, [])
+    assert server.core.term() == 0
+    assert server.sent == []
     server.elections.set_voters("b")  # alone, and not this one
     server.core.campaign_in(-1.0)
     server.core.doTick(0)
@@ -804,7 +823,9 @@ def test_replication_resumes_after_a_snapshot() -> None:
     server.sent.clear()
     server.replication.send_appends()
     (append,) = (message for to, message in server.sent if to == "b")
-    assert (append["prevLogIdx"], append["entries"][0][1], append["entries"][-1][1]) == (50, 51, 59)
+    assert append["prevLogIdx"] == 50
+    assert append["entries"][0][1] == 51
+    assert append["entries"][-1][1] == 59
 
 
 def test_h10_an_answer_about_a_snapshot_of_an_earlier_term_counts_for_nothing() -> None:
@@ -832,7 +853,8 @@ def test_snapshot_chunk_is_accepted_only_from_the_current_leader() -> None:
     assert server.hear("c", type="snapshot", term=2, **piece) == [{"type": "stale", "term": 3}]
     server.hear("c", type="snapshot", term=3, **piece)
     server.hear("b", type="snapshot", term=4, **piece)
-    assert (server.core.term(), server.pieces) == (3, [])
+    assert server.core.term() == 3
+    assert server.pieces == []
     server.hear("b", type="snapshot", term=3, **piece)
     assert len(server.pieces) == 1
 

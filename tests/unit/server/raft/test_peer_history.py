@@ -88,7 +88,9 @@ def test_history_survives_a_restart(tmp_path: Path) -> None:
 async def test_first_message_lists_own_incarnations(machine: Machine, tmp_path: Path) -> None:
     peer = Peer(await start(machine, tmp_path), "b")
     first = peer.heard[0]
-    assert (first["type"], first["starts"], first["lineage"]) == ("lived", 1, ("ours",))
+    assert first["type"] == "lived"
+    assert first["starts"] == 1
+    assert first["lineage"] == ("ours",)
 
 
 async def test_vote_of_a_peer_with_lost_data_is_ignored(machine: Machine) -> None:

@@ -163,7 +163,9 @@ async def test_h24_a_commit_index_beyond_the_log_is_not_believed(machine: Machin
     await raft.stop()
     again = Machine()
     raft = await again.start(tmp_path, ["b", "c"])
-    assert (raft.commit_index, raft._journal.last_index, raft.applied_index) == (2, 2, 2)
+    assert raft.commit_index == 2
+    assert raft._journal.last_index == 2
+    assert raft.applied_index == 2
     await raft.stop()
 
 
@@ -258,7 +260,9 @@ async def test_transfer_voids_the_lease_until_declined(machine: Machine, tmp_pat
     assert await raft.read_index() == 2
     with pytest.raises(Timeout, match="did not take it"):
         await offer
-    assert (raft.is_leader, raft.term, raft.lease_valid()) == (True, term, False)
+    assert raft.is_leader is True
+    assert raft.term == term
+    assert raft.lease_valid() is False
     heir.heard.clear()
     heir.answers(await heir.hears("append_entries"))
     await until(raft.lease_valid)
@@ -331,7 +335,8 @@ async def test_paused_leader_reads_messages_before_judging_peers(machine: Machin
     following = asyncio.ensure_future(peer.follows())
     async with asyncio.timeout(30):
         assert await propose(raft, b"x") == 1
-    assert (raft.is_leader, raft.term) == (True, 1)
+    assert raft.is_leader is True
+    assert raft.term == 1
     following.cancel()
 
 

@@ -122,7 +122,8 @@ async def test_h3_restart_reconciles_snapshot_and_log_after_a_crash(machine: Mac
     raft = await again.start(tmp_path, ["b", "c"])
     assert again.applied == [b"%d" % number for number in range(250)]
     assert [(index, term) for _, index, term in raft._journal[:]] == [(4, 2)]
-    assert (raft.applied_index, raft.commit_index) == (4, 4)
+    assert raft.applied_index == 4
+    assert raft.commit_index == 4
     assert raft.term == 2, "whoever has an entry of a term is in that term"
     await raft.stop()
 
@@ -382,9 +383,12 @@ async def test_a_snapshot_is_installed_whole_and_found_again_after_a_restart(mac
     everything = [b"%d" % number for number in range(600)]
     leader = Leader(raft, tmp_path / "b", everything)
     answer = await leader.sends_all()
-    assert (answer["index"], answer["done"]) == (900, True)
+    assert answer["index"] == 900
+    assert answer["done"] is True
     assert machine.applied == everything
-    assert (raft.applied_index, raft.commit_index, raft.members) == (900, 900, MEMBERS)
+    assert raft.applied_index == 900
+    assert raft.commit_index == 900
+    assert raft.members == MEMBERS
     leader.append(900, 2, (b"\0\x91\xc4\x04more", 901, 3), commit=901)
     await eventually(lambda: machine.applied[-1] == b"more")
     await raft.stop()
@@ -419,7 +423,8 @@ async def test_h3_entries_that_fit_the_snapshot_stay_behind_it(machine: Machine,
     leader.append(1, 0, *((b"\0\x91\xc4\x01x", index, 3) for index in range(2, 8)))
     assert (await leader.sends_all())["done"]
     assert raft._journal.last_index == 7
-    assert (raft.applied_index, machine.applied) == (4, [b"s"])
+    assert raft.applied_index == 4
+    assert machine.applied == [b"s"]
     leader.append(7, 3, commit=7)
     await eventually(lambda: machine.applied == [b"s", b"x", b"x", b"x"])
 
@@ -461,7 +466,9 @@ async def test_h9_a_snapshot_that_the_state_refuses_is_not_acknowledged_and_chan
     await verdict(raft)
     await asyncio.sleep(0.01)
     assert not [said for said in leader.peer.heard if said["type"] == "snapshot_answer" and said["done"]]
-    assert (machine.applied, raft.commit_index, machine.stops) == ([b"x"], 2, [])
+    assert machine.applied == [b"x"]
+    assert raft.commit_index == 2
+    assert machine.stops == []
     await raft.stop()
     again = Machine()
     raft = await again.start(tmp_path / "a", ["b", "c"], timing=PATIENT)
@@ -477,8 +484,11 @@ async def test_a_snapshot_that_was_damaged_on_its_way_is_asked_for_again(machine
     leader.piece(0, bad)
     await verdict(raft)
     answer = await leader.says(0, b"")
-    assert (answer["offset"], answer["done"]) == (0, False)
-    assert (machine.applied, raft.applied_index, machine.stops) == ([], 1, [])
+    assert answer["offset"] == 0
+    assert answer["done"] is False
+    assert machine.applied == []
+    assert raft.applied_index == 1
+    assert machine.stops == []
     assert (await leader.sends_all())["done"]
     assert machine.applied == [b"%d" % number for number in range(600)]
 
@@ -541,7 +551,8 @@ async def test_another_snapshot_takes_the_place_of_one_that_is_unfinished(machin
     later = Leader(raft, tmp_path / "b", [b"%d" % number for number in range(700)], index=950)
     assert (await later.says(0, b""))["offset"] == 0
     assert (await later.sends_all())["done"]
-    assert (raft.applied_index, len(machine.applied)) == (950, 700)
+    assert raft.applied_index == 950
+    assert len(machine.applied) == 700
 
 
 async def test_outdated_snapshot_rolls_nothing_back(machine: Machine, tmp_path: Path) -> None:
@@ -575,7 +586,9 @@ async def test_round_of_a_previous_leader_is_not_echoed(machine: Machine, tmp_pa
     leader = Leader(raft, tmp_path / "b", [b"x"])
     leader.piece(0, leader.data)
     answer = await c.hears("snapshot_answer")
-    assert (answer["term"], answer["r"], answer["done"]) == (4, 0, True)
+    assert answer["term"] == 4
+    assert answer["r"] == 0
+    assert answer["done"] is True
 
 
 async def test_a_snapshot_of_what_this_server_has_already_changes_nothing(machine: Machine, tmp_path: Path) -> None:
@@ -584,7 +597,8 @@ async def test_a_snapshot_of_what_this_server_has_already_changes_nothing(machin
     leader.append(1, 0, *((b"\0\x91\xc4\x01x", index, 3) for index in range(2, 6)), commit=5)
     await eventually(lambda: raft.applied_index == 5)
     answer = await leader.says(0, leader.data)
-    assert (answer["done"], answer["index"]) == (True, 3)
+    assert answer["done"] is True
+    assert answer["index"] == 3
     assert machine.applied == [b"x"] * 4
 
 
@@ -616,7 +630,9 @@ async def test_h22_a_snapshot_is_sent_piece_by_piece_as_the_follower_asks_for_it
 ) -> None:
     raft, peer, snapshot = await sending(machine, tmp_path)
     question = await peer.hears("snapshot")
-    assert (question["index"], question["size"], question["data"]) == (snapshot.index, snapshot.size, b"")
+    assert question["index"] == snapshot.index
+    assert question["size"] == snapshot.size
+    assert question["data"] == b""
     data = b""
     while len(data) < snapshot.size:
         wants(peer, question, len(data))
@@ -643,7 +659,9 @@ async def test_a_follower_that_says_nothing_about_its_snapshot_is_asked_again(
     wants(peer, question, 0)
     assert (await peer.hears("snapshot"))["data"]
     again = await peer.hears("snapshot")
-    assert (again["id"], again["offset"], again["data"]) == (question["id"], 0, b"")
+    assert again["id"] == question["id"]
+    assert again["offset"] == 0
+    assert again["data"] == b""
 
 
 async def test_response_about_another_snapshot_is_ignored(machine: Machine, tmp_path: Path) -> None:
@@ -664,6 +682,7 @@ async def test_h22_transfer_resumes_after_reconnect(machine: Machine, tmp_path: 
     append = await peer.hears("append_entries")
     peer.say(type="next_node_idx", term=raft.term, r=append["r"], next_node_idx=1, reset=True, success=False)
     question = await peer.hears("snapshot")
-    assert (question["offset"], question["data"]) == (0, b"")
+    assert question["offset"] == 0
+    assert question["data"] == b""
     wants(peer, question, 1234)
     assert (await peer.hears("snapshot"))["offset"] == 1234

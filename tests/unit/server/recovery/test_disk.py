@@ -33,10 +33,19 @@ def change_for(keep: Found, *others: Found, names: tuple[str, ...] = ("s1",), lo
 
 def test_look_reports_the_state_at_startup(tmp_path):
     found = look(make(tmp_path / "s1", "s1", "01122", commit=4))
-    assert (found.name, found.node_id, found.cluster_id) == ("s1", node_id("s1"), CLUSTER)
-    assert (found.term, found.first_index, found.last_index, found.last_term, found.committed) == (2, 1, 5, 2, 4)
+    assert found.name == "s1"
+    assert found.node_id == node_id("s1")
+    assert found.cluster_id == CLUSTER
+    assert found.term == 2
+    assert found.first_index == 1
+    assert found.last_index == 5
+    assert found.last_term == 2
+    assert found.committed == 4
     assert found.members == tuple(map(member, NAMES))
-    assert (found.founding, found.problems, found.in_use, found.snapshot) == (True, (), "", None)
+    assert found.founding is True
+    assert found.problems == ()
+    assert found.in_use == ""
+    assert found.snapshot is None
 
 
 def test_looking_changes_nothing(tmp_path):
@@ -52,7 +61,9 @@ def test_looking_changes_nothing(tmp_path):
 def test_the_directory_may_be_named_by_its_inside(tmp_path, below):
     directory = make(tmp_path / "s1", "s1", "011")
     found = look(directory / below)
-    assert (found.path, found.last_index, found.problems) == (str(directory), 3, ())
+    assert found.path == str(directory)
+    assert found.last_index == 3
+    assert found.problems == ()
 
 
 def test_the_log_alone_can_be_compared_and_not_kept(tmp_path):
@@ -77,7 +88,8 @@ def test_other_directory_is_refused(tmp_path):
 
 def test_a_directory_without_a_log_is_empty(tmp_path):
     found = look(make(tmp_path / "s1", "s1"))
-    assert (found.is_empty, found.node_id) == (True, node_id("s1"))
+    assert found.is_empty is True
+    assert found.node_id == node_id("s1")
 
 
 def test_damage_is_reported_with_file_and_offset(tmp_path):
@@ -89,7 +101,8 @@ def test_damage_is_reported_with_file_and_offset(tmp_path):
     path.write_bytes(data)
     found = look(directory)
     assert f"{path} is damaged at byte " in found.problems[0]
-    assert (found.is_sound, found.last_index) == (False, 3)
+    assert found.is_sound is False
+    assert found.last_index == 3
 
 
 def test_torn_tail_is_reported_as_harmless(tmp_path):
@@ -108,8 +121,11 @@ def test_a_snapshot_ahead_of_the_log_counts(tmp_path):
     directory = make(tmp_path / "s1", "s1", "011")
     write_snapshot(directory, "s1", 40, 3, (member("s1"), member("s2")))
     found = look(directory)
-    assert (found.last_index, found.last_term, found.committed) == (40, 3, 40)
-    assert (found.members_index, len(found.members)) == (2, 2)
+    assert found.last_index == 40
+    assert found.last_term == 3
+    assert found.committed == 40
+    assert found.members_index == 2
+    assert len(found.members) == 2
 
 
 def test_damaged_snapshot_matters_only_if_the_log_needs_it(tmp_path):
@@ -119,7 +135,8 @@ def test_damaged_snapshot_matters_only_if_the_log_needs_it(tmp_path):
     path.write_bytes(path.read_bytes()[:-3])
     found = look(directory)
     assert path.name in found.notes[0]
-    assert (found.is_sound, found.snapshot) == (True, None)
+    assert found.is_sound is True
+    assert found.snapshot is None
 
 
 def test_the_members_are_those_of_the_last_list_in_the_log(tmp_path):
@@ -130,7 +147,9 @@ def test_the_members_are_those_of_the_last_list_in_the_log(tmp_path):
     journal.close()
     disk.close()
     found = look(directory)
-    assert ([m.name for m in found.members], found.members_index, found.founding) == (["s1", "s2"], 4, False)
+    assert [m.name for m in found.members] == ["s1", "s2"]
+    assert found.members_index == 4
+    assert found.founding is False
 
 
 def test_a_lost_log_is_no_empty_directory(tmp_path):
@@ -168,9 +187,11 @@ def test_the_written_journal_is_one_that_a_server_reads(tmp_path):
     write(change)
     disk = DirectoryDisk(tmp_path / "s1" / "server" / "raft", inline=True)
     journal = Journal.open(disk, cluster_id=CLUSTER, node_id=node_id("s1"))
-    assert (journal.getCurrentTerm(), journal.getVotedForNodeId()) == (3, None)
+    assert journal.getCurrentTerm() == 3
+    assert journal.getVotedForNodeId() is None
     assert journal.entry(6) == (encode_members((member("s1"),)), 6, 3)
-    assert (journal.last_index, journal.getRaftCommitIndex()) == (6, 6)
+    assert journal.last_index == 6
+    assert journal.getRaftCommitIndex() == 6
     assert [journal.entry(i) for i in range(1, 6)] == list(found.entries)
     journal.close()
     disk.close()
@@ -204,10 +225,12 @@ def test_a_snapshot_ahead_of_the_log_is_gone_on_from(tmp_path):
     write(change_for(look(directory)))
     log = inspect_journal(DirectoryDisk(directory / "server" / "raft", lock=False))
     assert [entry[1:] for entry in log.entries] == [(40, 3), (41, 4)]
-    assert (log.commit_index, log.members) == (41, (member("s1"),))
+    assert log.commit_index == 41
+    assert log.members == (member("s1"),)
     snapshot, problems = newest(DirectoryDisk(directory / "server" / "raft", lock=False), CLUSTER)
     assert snapshot is not None
-    assert (snapshot.index, problems) == (40, [])
+    assert snapshot.index == 40
+    assert problems == []
 
 
 def test_a_torn_end_is_written_over(tmp_path):
@@ -219,7 +242,9 @@ def test_a_torn_end_is_written_over(tmp_path):
     path.write_bytes(data)
     write(change_for(look(directory)))
     found = look(directory)
-    assert (found.last_index, found.torn_bytes, found.problems) == (4, 0, ())
+    assert found.last_index == 4
+    assert found.torn_bytes == 0
+    assert found.problems == ()
 
 
 @pytest.mark.parametrize("lock", ["agent.lock", "server/lock", "server/raft/lock"])

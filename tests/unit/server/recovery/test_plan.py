@@ -113,7 +113,8 @@ def losses(plan: RecoveryPlan, path: str) -> dict[str, tuple[int, int, int, int]
 def test_two_logs_are_equal_up_to_their_first_difference(a, b, up_to, unknown_to):
     one = directory("s1", a)
     two = directory("s2", b)
-    assert (compare(one, two).up_to, compare(one, two).unknown_to) == (up_to, unknown_to)
+    assert compare(one, two).up_to == up_to
+    assert compare(one, two).unknown_to == unknown_to
     assert compare(two, one) == compare(one, two)
 
 
@@ -127,7 +128,8 @@ def test_disjoint_logs_agree_on_the_committed_prefix():
     behind = directory("s1", "01112", commit=3)
     ahead = directory("s2", "33", first=8, snapshot=(9, 3))
     shared = compare(behind, ahead)
-    assert (shared.up_to, shared.unknown_to) == (3, 5)
+    assert shared.up_to == 3
+    assert shared.unknown_to == 5
 
 
 def test_the_place_holder_of_an_installed_snapshot_is_the_entry_that_it_stands_for():
@@ -149,12 +151,16 @@ def test_an_entry_with_another_content_in_the_same_term_is_a_contradiction():
 
 def test_a_snapshot_that_is_ahead_of_its_log_takes_its_place_as_it_would_at_a_start():
     found = directory("s1", "0112", commit=3, snapshot=(9, 3))
-    assert (found.last_index, found.last_term, found.committed, found.is_sound) == (9, 3, 9, True)
+    assert found.last_index == 9
+    assert found.last_term == 3
+    assert found.committed == 9
+    assert found.is_sound is True
 
 
 def test_a_snapshot_of_another_leader_than_the_log_s_takes_its_place():
     found = directory("s1", "01112", snapshot=(4, 3))
-    assert (found.last_index, found.last_term) == (4, 3)
+    assert found.last_index == 4
+    assert found.last_term == 3
 
 
 def test_a_log_without_the_snapshot_under_it_cannot_be_kept():
@@ -273,14 +279,17 @@ def test_a_snapshot_ahead_of_the_other_s_log_loses_nothing():
 def test_entries_in_another_snapshot_count_as_lost():
     found = plan(directory("s1", "44", of=5, first=8, snapshot=(9, 4)), directory("s2", "0111", of=5, commit=4))
     choice = next(c for c in found.choices if c.keep.path == "/data/s2")
-    assert (choice.losses[0].first, choice.losses[0].last, choice.losses[0].committed) == (5, 9, 5)
+    assert choice.losses[0].first == 5
+    assert choice.losses[0].last == 9
+    assert choice.losses[0].committed == 5
 
 
 def test_an_end_that_cannot_be_compared_with_a_snapshot_does_not_count_as_a_part_of_it():
     ahead = directory("s1", "44", of=5, first=8, snapshot=(9, 4))
     found = plan(ahead, directory("s2", "01112", of=5, commit=3))
     choice = next(c for c in found.choices if c.keep.path == "/data/s2")
-    assert (choice.losses[0].first, choice.losses[0].committed) == (4, 6)
+    assert choice.losses[0].first == 4
+    assert choice.losses[0].committed == 6
 
 
 def test_incomparable_entries_are_neither_committed_nor_void():
@@ -355,7 +364,8 @@ def test_lost_entries_show_keys_but_never_values():
 
 def test_entries_of_a_later_release_are_counted():
     found = contents_of([(b"\x00" + msgpack.packb([msgpack.packb([99])]), 5, 1), (b"\x00\xc1", 6, 1)])
-    assert (found.commands, found.unreadable) == (1, 2)
+    assert found.commands == 1
+    assert found.unreadable == 2
 
 
 def test_the_time_of_the_newest_command_is_found_behind_entries_without_one():
@@ -369,7 +379,8 @@ def test_the_time_of_the_newest_command_is_found_behind_entries_without_one():
 def test_change_is_one_entry_in_a_new_term():
     found = plan(directory("s1", "0112", of=5), directory("s2", "011", of=5, term=9))
     change = choose(found, found.found[0], members_by_name(found, found.found[0], ["s1"]), [])
-    assert (change.index, change.term) == (5, 10)
+    assert change.index == 5
+    assert change.term == 10
     assert change.members == (member("s1"),)
     assert change.emptied == ("s2", "s3", "s4", "s5")
 

@@ -30,6 +30,7 @@ async def test_agent_is_not_silent_while_its_heartbeat_waits_for_a_busy_server()
 
     connection.data_received(frame(b"ping"))
 
-    assert (handled, list(agents.heard())) == ([], [("a1", "key")])
+    assert handled == []
+    assert list(agents.heard()) == [("a1", "key")]
     await eventually(lambda: handled)
     assert list(agents.heard()) == []

@@ -21,7 +21,9 @@ WELL = Use(2000, 65_536, 1 << 30, 8 << 30, busy=0.2, members=6000, members_max=1
 )
 def test_only_the_near_limit_is_named(name: str, found: str, changes: dict[str, int]) -> None:
     (near,) = [bound for bound in bounds_of(WELL._replace(**changes)) if bound.share >= NEAR]
-    assert (near.name, found in near.found, near.share < 1) == (name, True, True)
+    assert near.name == name
+    assert found in near.found
+    assert near.share < 1
 
 
 def test_warning_is_logged_once_and_clears(capsys: pytest.CaptureFixture[str]) -> None:

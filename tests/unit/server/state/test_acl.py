@@ -123,7 +123,9 @@ def test_version_dependent_validation_happens_before_logging(acls, command, said
 def test_an_identity_of_a_later_version_grants_nothing_here(acls):
     token(acls, "a1", identities=(LATER,))
     can = rights(acls)(Caller("a1"))
-    assert (can.service_write("x"), can.service_read("x"), can.node_write("x")) == (False, False, False)
+    assert can.service_write("x") is False
+    assert can.service_read("x") is False
+    assert can.node_write("x") is False
 
 
 def test_token_has_the_permissions_of_its_policies_roles_and_identities(acls):
@@ -132,8 +134,11 @@ def test_token_has_the_permissions_of_its_policies_roles_and_identities(acls):
     acls.do(SetRole("r1", {"name": "ops", "policies": ("p1", "p2"), "identities": (("node", "n1", ("dc1",)),)}))
     token(acls, "a1", "secret", roles=("r1",), identities=(("service", "api", ("dc2",)),))
     can = rights(acls)(Caller("secret"))
-    assert (can.service_write("web"), can.node_write("n1")) == (True, True)
-    assert (can.key_write("a"), can.service_write("api"), can.acl_read()) == (False, False, False)
+    assert can.service_write("web") is True
+    assert can.node_write("n1") is True
+    assert can.key_write("a") is False
+    assert can.service_write("api") is False
+    assert can.acl_read() is False
 
 
 def test_revoked_permission_takes_effect_at_once(acls):

@@ -186,7 +186,9 @@ def test_checks_follow_the_name_and_tags_of_their_service(log):
     log.register("n1", {"id": "w", "name": "web2", "tags": ("t",)})
     assert log.ask(ServiceInstances("web")) == {}
     check = log.ask(ServiceInstances("web2"))["n1", "w"][2][0]
-    assert (check.status, check.service_name, check.service_tags) == ("passing", "web2", ("t",))
+    assert check.status == "passing"
+    assert check.service_name == "web2"
+    assert check.service_tags == ("t",)
     assert {"service:web", "service:web2"} <= log.invalidated()
 
 
@@ -304,7 +306,10 @@ def test_ids_of_services_and_checks_do_not_differ_by_case(log):
     created = log.store.index
     log.register("n1", {"id": "app-1", "name": "app", "port": 2}, {"id": "c1", "service_id": "APP-1"})
     ((key, (_, service, checks)),) = log.ask(ServiceInstances("app")).items()
-    assert (key, service.id, service.port, service.create_index) == (("n1", "app-1"), "app-1", 2, created)
+    assert key == ("n1", "app-1")
+    assert service.id == "app-1"
+    assert service.port == 2
+    assert service.create_index == created
     assert [(c.id, c.service_id, c.status, c.create_index) for c in checks] == [("c1", "app-1", "passing", created)]
     log.do(Deregister("n1", check_id="C1"))
     assert log.ask(NodeChecks("n1")) == {}

@@ -34,7 +34,10 @@ def member(log, name):
 def test_bootstrap_creates_the_cluster_with_voting_servers(log):
     assert log.store.cluster_id
     row = member(log, "s1")
-    assert (row.role, row.voter, row.key_hash, row.status) == ("server", True, "key-1", "alive")
+    assert row.role == "server"
+    assert row.voter is True
+    assert row.key_hash == "key-1"
+    assert row.status == "alive"
     assert log.store.secret("cluster-ca") == "CA KEY"
     assert "CA KEY" not in repr(log.ask(Members()))
 
@@ -88,7 +91,8 @@ def test_the_name_of_a_voting_server_is_not_free_even_when_it_failed(log):
 def test_the_same_key_coming_back_makes_a_member_alive(log):
     log.do(SetMemberStatus("s1", "failed"))
     log.do(BindNode("s1", "key-1", "client", "10.0.0.1"))
-    assert (member(log, "s1").status, member(log, "s1").role) == ("alive", "server")
+    assert member(log, "s1").status == "alive"
+    assert member(log, "s1").role == "server"
 
 
 def test_a_status_for_another_key_does_nothing(log):
@@ -108,7 +112,8 @@ def test_a_client_cannot_vote(log):
 
 def test_a_report_that_says_nothing_new_moves_no_index(log):
     log.do(NodeReports((("s1", "1.0", ("anchor",)), ("ghost", "1.0", ()))))
-    assert (member(log, "s1").version, member(log, "s1").anchors) == ("1.0", ("anchor",))
+    assert member(log, "s1").version == "1.0"
+    assert member(log, "s1").anchors == ("anchor",)
     log.do(NodeReports((("s1", "1.0", ("anchor",)),)))
     assert log.last.invalidated == ()
 
@@ -222,7 +227,8 @@ def test_reaping_never_lowers_an_index(log, reloaded):
     assert log.store.tables.kv_directories == {}
     for entry in log.entries[entries:]:
         apply(copy, entry)
-    assert (copy.hash(), copy.history) == (log.store.hash(), log.store.history)
+    assert copy.hash() == log.store.hash()
+    assert copy.history == log.store.history
 
 
 def test_recreated_things_are_not_reaped(log):

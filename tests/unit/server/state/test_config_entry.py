@@ -99,7 +99,9 @@ def test_legacy_api_deletion_fails_a_stale_cas(log: Any) -> None:
     (before,) = log.ask(IntentionsFor("db")).values()
     log.do(ChangeEntries((intentions("db", b="deny"),)))
     (after,) = log.ask(IntentionsFor("db")).values()
-    assert (after.action, after.id, after.meta) == ("deny", before.id, {"by": "hand"})
+    assert after.action == "deny"
+    assert after.id == before.id
+    assert after.meta == {"by": "hand"}
 
 
 def test_l4_proxies_deny_all_sources_of_an_entry_with_jwt(log: Any) -> None:

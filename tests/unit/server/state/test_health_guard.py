@@ -66,7 +66,8 @@ def test_held_instances_check_keeps_its_status_and_ends_sessions(log: Log) -> No
     log.do(CreateSession("s", "n3", node_checks=("up",)))
     log.do(report(3, check="up", of=""))
     assert served(log) == {3}
-    assert (log.ask(Checks())["n3", "up"].status, log.ask(Sessions())) == ("critical", {})
+    assert log.ask(Checks())["n3", "up"].status == "critical"
+    assert log.ask(Sessions()) == {}
 
 
 @pytest.mark.parametrize(
@@ -83,7 +84,8 @@ def test_held_instances_check_keeps_its_status_and_ends_sessions(log: Log) -> No
 def test_deliberate_removal_takes_effect_at_once(log: Log, command: Any, failing: int) -> None:
     outage(log, 4, failing)
     log.do(command)
-    assert (served(log), log.store.tables.held) == (set(), set())
+    assert served(log) == set()
+    assert log.store.tables.held == set()
 
 
 def test_check_registered_as_failing_ends_a_hold_without_raising_the_limit(log: Log) -> None:
@@ -99,12 +101,14 @@ def test_releasing_a_service_releases_its_sidecars(log: Log) -> None:
     do(log, [instance(n, name, name) for n in range(4) for name in ("web", "db")])
     do(log, [report(n, check="up", of="") for n in range(4)])
     assert log.do(ReleaseGuard("web")) == 2
-    assert (served(log, ConnectInstances("web")), log.store.tables.held) == (set(), {("n3", "db")})
+    assert served(log, ConnectInstances("web")) == set()
+    assert log.store.tables.held == {("n3", "db")}
 
 
 def test_nothing_is_held_at_the_first_feature_level(early_log: Log) -> None:
     outage(early_log, 12, 8)
-    assert (served(early_log), early_log.store.tables.losses.rows) == ({8, 9, 10, 11}, {})
+    assert served(early_log) == {8, 9, 10, 11}
+    assert early_log.store.tables.losses.rows == {}
     do(early_log, [RaiseLevel(LEVEL), *map(report, range(8, 12))])
     assert served(early_log) == {11}
 
@@ -114,7 +118,8 @@ def test_one_command_ends_a_large_hold_in_parts(log: Log, end: Any) -> None:
     outage(log, 250, 250)
     assert log.do(ReleaseGuard("other")) == 0
     assert log.do(end) == (125 if isinstance(end, ReleaseGuard) else None)
-    assert (served(log), list(log.ask(GuardState()))) == (set(), [("",)])
+    assert served(log) == set()
+    assert list(log.ask(GuardState())) == [("",)]
 
 
 def test_guard_events_are_batched_and_limited(log: Log) -> None:
@@ -126,7 +131,8 @@ def test_guard_events_are_batched_and_limited(log: Log) -> None:
     first, *ours = log.ask(Events()).values()
     assert first.name == "deploy"
     assert [(one.name, one.payload) for one in ours] == 16 * [("rostra:guard", b"a\nb\n")]
-    assert (len({one.id for one in ours}), log.store.tables.guard_trips.rows) == (16, {"": 40})
+    assert len({one.id for one in ours}) == 16
+    assert log.store.tables.guard_trips.rows == {"": 40}
 
 
 @pytest.mark.parametrize(
@@ -260,5 +266,6 @@ def test_guard_keeps_the_minimum_and_holds_for_at_most_a_window(log: Log, reload
             copied = len(log.entries)
     for entry in log.entries[copied:]:
         apply(copy, entry)
-    assert (copy.hash(), copy.history) == (log.store.hash(), log.store.history)
+    assert copy.hash() == log.store.hash()
+    assert copy.history == log.store.history
     assert watcher.holds, "the history has not tried the guard"

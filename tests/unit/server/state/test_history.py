@@ -104,7 +104,8 @@ def test_reads_and_rollbacks_give_exactly_the_earlier_state(log: Log, seed: int)
             result = log.apply(RollbackTree("app/", *point), client=("client", now, now), at_ms=now).result
             assert (result[0] == "ok") == is_retained
             assert log.apply(RollbackTree("app/", *point), client=("client", now, now)).result == result
-            assert (tree(log), tree(log, "secret")) == (states[point] if is_retained else before, outside)
+            assert tree(log) == (states[point] if is_retained else before)
+            assert tree(log, "secret") == outside
             if is_retained:
                 assert tree_at(log, Point(log.store.index - 1)) == before
         elif draw < 0.25:
@@ -132,7 +133,8 @@ def test_reads_and_rollbacks_give_exactly_the_earlier_state(log: Log, seed: int)
     assert bool(outcomes[False]) == forgets
     assert "secret" not in log.store.tables.versions[KV].of_name
     replayed = log.replayed()
-    assert (replayed.hash(), replayed.history) == (log.store.hash(), log.store.history)
+    assert replayed.hash() == log.store.hash()
+    assert replayed.history == log.store.history
     assert replayed.tables.versions == loaded(log.store.capture()).tables.versions
     assert not replayed.internal_errors
 
@@ -160,7 +162,8 @@ def test_purged_and_disabled_values_leave_the_snapshot(log: Log) -> None:
     for value in (b"leaked", b"harmless", b"current"):
         log.do(transact([SetKey(key, value) for key in KEYS]))
     assert log.do(PurgeVersions(KV, "app/", is_prefix=True, version=log.store.index - 2)) == 5
-    assert (b"leaked" in saved(log), b"harmless" in saved(log)) == (False, True)
+    assert b"leaked" not in saved(log)
+    assert b"harmless" in saved(log)
     log.do(DisableHistory("app/"))
     assert b"harmless" not in saved(log)
     assert log.store.tables.versions[KV].size_bytes == 0

@@ -14,8 +14,12 @@ def test_an_intention_is_created_and_changed_under_one_id(log):
     created = log.store.index
     assert log.do(SetIntention("web", "db", "deny"), at_ms=9) == "chosen"
     row = log.ask(Intentions())["web", "db"]
-    assert (row.action, row.precedence, row.created_at_ms, row.updated_at_ms) == ("deny", 9, 5, 9)
-    assert (row.create_index, row.modify_index) == (created, log.store.index)
+    assert row.action == "deny"
+    assert row.precedence == 9
+    assert row.created_at_ms == 5
+    assert row.updated_at_ms == 9
+    assert row.create_index == created
+    assert row.modify_index == log.store.index
 
 
 def test_generated_id_is_deterministic(log):

@@ -21,7 +21,8 @@ def test_only_an_accepted_request_replaces_a_waiting_link(log):
     with pytest.raises(Conflict, match="another link to far is waiting"):
         log.do(asks("far", "other"))
     assert log.do(asks("far", "other", "OTHER", is_accepted=True)) == "establishing"
-    assert (link(log, "far").cluster_id, link(log, "far").ca_pems) == ("other", ("OTHER",))
+    assert link(log, "far").cluster_id == "other"
+    assert link(log, "far").ca_pems == ("OTHER",)
 
 
 def test_request_never_changes_the_ca_of_an_accepted_link(log):

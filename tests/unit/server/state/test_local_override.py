@@ -88,7 +88,8 @@ def test_blocks_cannot_lock_the_operator_out(secured):
 def test_overrides_are_limited(secured, monkeypatch):
     monkeypatch.setattr(local_override, "OVERRIDES_MAX", 1)
     for first, second in ((BlockToken("a"), BlockToken("b")), (AddLocalDeny("a", "db"), AddLocalDeny("b", "db"))):
-        assert (secured.do(first), secured.do(first)) == (True, False)
+        assert secured.do(first) is True
+        assert secured.do(first) is False
         with pytest.raises(Conflict, match="which is the limit"):
             secured.do(second)
 
@@ -126,7 +127,10 @@ def test_deny_hides_l7_permissions_and_drain_times_but_leaves_the_stored_intenti
     log.do(AddLocalDeny("*", "*"))
 
     row = log.ask(IntentionsFor("db"))["web", "db"]
-    assert (row.action, row.permissions, row.drain_ms, row.meta) == ("deny", (), 0, {LOCAL_DENY: "* => *"})
+    assert row.action == "deny"
+    assert row.permissions == ()
+    assert row.drain_ms == 0
+    assert row.meta == {LOCAL_DENY: "* => *"}
     assert log.ask(Intentions(id=made)) == log.ask(Intentions(pair=("web", "db"))) == stored
     assert log.ask(ConfigEntries("service-intentions")) == entry
 

@@ -33,8 +33,11 @@ def test_hold_records_its_start_and_session(locked):
     locked.do(SetKey("l", b"3"), at_ms=3000)
     about = about_lock(locked.store.tables, "l")
     assert about["hold"] == ("l", index, 1000)
-    assert (about["key"].value, about["key"].session, about["past"]) == (b"", "s", None)
-    assert (about["session"].name, about["checks"]) == ("job", (("C", "passing"),))
+    assert about["key"].value == b""
+    assert about["key"].session == "s"
+    assert about["past"] is None
+    assert about["session"].name == "job"
+    assert about["checks"] == (("C", "passing"),)
 
 
 @pytest.mark.parametrize(

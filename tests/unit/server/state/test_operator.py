@@ -18,7 +18,9 @@ def test_before_it_is_set_autopilot_has_the_defaults(log):
 def test_what_is_set_is_read_back_also_after_a_snapshot(log, reloaded):
     assert log.do(SetAutopilot(min_quorum=3, auto_admit_servers=True)) is True
     row = configuration(log)
-    assert (row.min_quorum, row.auto_admit_servers, row.max_trailing_logs) == (3, True, 250)
+    assert row.min_quorum == 3
+    assert row.auto_admit_servers is True
+    assert row.max_trailing_logs == 250
     assert row.create_index == row.modify_index == log.store.index
     again = reloaded(log.store)
     assert again.hash() == log.store.hash()
@@ -31,7 +33,8 @@ def test_cas_sets_only_what_nobody_changed_meanwhile(log):
     assert log.do(SetAutopilot(min_quorum=5, cas=0)) is False
     assert log.do(SetAutopilot(min_quorum=5, cas=index)) is True
     row = configuration(log)
-    assert (row.min_quorum, row.create_index) == (5, index)
+    assert row.min_quorum == 5
+    assert row.create_index == index
     assert row.modify_index > index
 
 

@@ -20,8 +20,11 @@ def test_a_query_is_kept_as_it_was_given_until_it_is_deleted(log, reloaded):
     log.do(SetQuery("1", {"name": "Q2", "service": "web", "tags": ["a"]}, exists=True))
     for store in (log.store, log.replayed(), reloaded(log.store)):
         (row,) = (row for _, row in store.evaluate(Queries()).rows())
-        assert (row.name, row.tags, row.node_meta) == ("Q2", ("a",), None)
-        assert (row.create_index, row.modify_index) == (created, created + 1)
+        assert row.name == "Q2"
+        assert row.tags == ("a",)
+        assert row.node_meta is None
+        assert row.create_index == created
+        assert row.modify_index == created + 1
     log.do(DeleteQuery("1"))
     assert log.ask(Queries()) == {}
 

@@ -38,7 +38,8 @@ def test_primary_steps_down_only_if_the_successor_has_the_last_replicated_change
         check_not_handing_over(primary.store.tables)
 
     assert primary.do(HandOver(suspension, changed)) is True
-    assert (primary.store.tables.primary.rows[""], primary.store.tables.handover.rows) == (("dc2", "f", 2), {})
+    assert primary.store.tables.primary.rows[""] == ("dc2", "f", 2)
+    assert primary.store.tables.handover.rows == {}
 
 
 def test_handover_needs_writes_to_have_stayed_suspended(primary):
@@ -46,7 +47,8 @@ def test_handover_needs_writes_to_have_stayed_suspended(primary):
     assert primary.do(ResumeWrites(first)) is True
     assert primary.do(HandOver(first, 1000)) is False
     primary.do(SuspendWrites("dc3", "f", 1))
-    assert (primary.do(HandOver(first, 1000)), primary.do(ResumeWrites(first))) == (False, False)
+    assert primary.do(HandOver(first, 1000)) is False
+    assert primary.do(ResumeWrites(first)) is False
 
 
 def test_only_the_primary_of_the_named_epoch_suspends_writes(primary):

@@ -375,13 +375,16 @@ def test_a_server_restored_from_a_snapshot_goes_on_like_the_others(make_log, loa
     assert (copy.hash(), copy.history) == expected, "what came later does not show"
     for data, ours in zip(log.entries[before:], applied):
         assert apply(copy, data) == ours
-    assert (copy.hash(), copy.history) == (log.store.hash(), log.store.history)
+    assert copy.hash() == log.store.hash()
+    assert copy.history == log.store.history
     for data in log.entries[1:]:  # repeated: results are remembered, or known to be forgotten, in the same way
         assert apply(copy, data) == apply(log.store, data)
     for query in QUERIES:
         ours = log.store.evaluate(query)
         theirs = copy.evaluate(query)
-        assert (ours.index, ours.watch_keys, ours.rows()) == (theirs.index, theirs.watch_keys, theirs.rows())
+        assert ours.index == theirs.index
+        assert ours.watch_keys == theirs.watch_keys
+        assert ours.rows() == theirs.rows()
 
 
 @settings(deadline=None, max_examples=100)
@@ -398,4 +401,5 @@ def test_repeated_entries_change_nothing_however_often_they_come(make_log, comma
         assert apply(often.store, entries[at]).result == results[at]
         again = data.draw(st.integers(0, at))
         assert apply(often.store, entries[again]).result == results[again]
-    assert (often.store.hash(), often.store.history) == (once.store.hash(), once.store.history)
+    assert often.store.hash() == once.store.hash()
+    assert often.store.history == once.store.history

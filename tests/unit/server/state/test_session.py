@@ -123,7 +123,9 @@ def test_the_end_of_a_session_frees_its_locks(node, end, behavior):
     assert held(node, "a") == ("" if behavior == "release" else None)
     if behavior == "release":
         row = node.ask(GetKey("a"))["a"]
-        assert (row.value, row.lock_index, row.modify_index) == (b"v", 1, node.store.index)
+        assert row.value == b"v"
+        assert row.lock_index == 1
+        assert row.modify_index == node.store.index
     assert node.effects("lock-released") == [("a", 5000), ("b", 5000)]
     assert node.effects("session-gone") == [("s",)]
     assert {"kv:a", "kv:b", "kvdir:", "session:s", "table:sessions"} <= node.invalidated()

@@ -88,7 +88,8 @@ def test_a_command_that_fails_leaves_nothing_behind(explosive, reloaded, how):
     with pytest.raises(Conflict if how == "refused" else Internal):
         explosive.do(Explode(how))
     assert explosive.store.index == index + 1
-    assert (explosive.last.invalidated, explosive.last.effects) == ((), ())
+    assert explosive.last.invalidated == ()
+    assert explosive.last.effects == ()
     assert [(q, explosive.ask(q), explosive.index_of(q)) for q in QUERIES] == answers
     assert derived(explosive.store) == before
     assert explosive.store.hash() == reloaded(explosive.store).hash()
@@ -160,7 +161,10 @@ def test_duplicate_entry_is_applied_once_with_the_same_result(log):
     index = log.store.index
     again = log.apply(SetKey("a", b"1", cas=0), client=("c", 1, 1))
     assert again.result == first.result == ("ok", True)
-    assert (again.invalidated, again.effects, again.index, log.store.index) == ((), (), index, index)
+    assert again.invalidated == ()
+    assert again.effects == ()
+    assert again.index == index
+    assert log.store.index == index
 
 
 def test_a_refusal_is_repeated_too(log):
@@ -272,7 +276,8 @@ def test_a_snapshot_makes_the_same_store(log, reloaded):
     fill(log)
     copy = reloaded(log.store)
     assert copy.hash() == log.store.hash()
-    assert (copy.index, copy.history) == (log.store.index, log.store.history)
+    assert copy.index == log.store.index
+    assert copy.history == log.store.history
     assert derived(copy) == derived(log.store)
     assert captured(copy) == captured(log.store)
 
@@ -338,7 +343,8 @@ def test_no_step_removes_more_than_a_slice_of_a_tree_of_100000_keys(log):
         before = len(rows)
         results = log.store.apply_all([entry])[0]
         assert 0 < before - len(rows) <= 256
-    assert (len(rows), log.store.is_partly_applied) == (0, False)
+    assert len(rows) == 0
+    assert log.store.is_partly_applied is False
 
 
 def test_a_command_that_is_half_done_ends_before_another_begins(log):
@@ -347,9 +353,12 @@ def test_a_command_that_is_half_done_ends_before_another_begins(log):
     index = log.store.index
     entries = [encode_entry(command, cluster_id=CLUSTER) for command in (DeleteTree("many/"), SetKey("many/9", b"new"))]
     parts = [len(log.store.apply_all(entries)[0]) for _ in range(2)]
-    assert (parts, log.store.is_partly_applied, log.store.index) == ([0, 0], True, index)
+    assert parts == [0, 0]
+    assert log.store.is_partly_applied is True
+    assert log.store.index == index
     assert len(log.store.apply_all(entries)[0]) == 2
-    assert (log.store.is_partly_applied, log.store.index) == (False, index + 2)
+    assert log.store.is_partly_applied is False
+    assert log.store.index == index + 2
     assert set(log.ask(ListKeys(""))) == {"many/9"}
 
 
@@ -375,7 +384,8 @@ def test_cached_proposal_applies_like_a_decoded_entry(log, reloaded):
         log.store.expect(data, log.store.cluster_id, client, 7, "who", command.kind, command)
         for _ in range(2):
             assert apply(log.store, data) == apply(copy, data)
-    assert (log.store.hash(), log.store.history) == (copy.hash(), copy.history)
+    assert log.store.hash() == copy.hash()
+    assert log.store.history == copy.history
 
 
 def test_a_snapshot_shows_the_moment_at_which_its_tables_were_copied(log, loaded):
@@ -476,11 +486,13 @@ def test_store_continues_from_a_loaded_snapshot(log, make_log):
         loader.feed(chunk)
     loader.finish()
     other.store.adopt(loader)
-    assert (other.store.hash(), other.store.history) == (log.store.hash(), log.store.history)
+    assert other.store.hash() == log.store.hash()
+    assert other.store.history == log.store.history
     assert other.store.cluster_id == log.store.cluster_id
     log.do(SetKey("a/b", b"next"), client=("c", 6, 5))
     assert apply(other.store, log.entries[-1]) == log.last
-    assert (other.store.hash(), other.store.history) == (log.store.hash(), log.store.history)
+    assert other.store.hash() == log.store.hash()
+    assert other.store.history == log.store.history
 
 
 # -- what others ask ----------------------------------------------------------------------------------------------

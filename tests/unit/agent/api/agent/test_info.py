@@ -13,9 +13,14 @@ async def test_self_has_what_clients_read(serve):
     api.servers.apply(BindNode("o", "key", "client", "127.0.0.35", node_id="id-o"))
     shown = (await api.get("/v1/agent/self")).json
     config = shown["Config"]
-    assert (config["Datacenter"], config["NodeName"], config["NodeID"]) == ("dc1", "o", "id-o")
-    assert (config["Version"], config["Server"], config["SessionTTLMin"]) == ("1.8.7", False, 10_000_000_000)
-    assert (shown["Member"]["Addr"], shown["Member"]["Tags"]["role"]) == ("127.0.0.35", "node")
+    assert config["Datacenter"] == "dc1"
+    assert config["NodeName"] == "o"
+    assert config["NodeID"] == "id-o"
+    assert config["Version"] == "1.8.7"
+    assert config["Server"] is False
+    assert config["SessionTTLMin"] == 10_000_000_000
+    assert shown["Member"]["Addr"] == "127.0.0.35"
+    assert shown["Member"]["Tags"]["role"] == "node"
     assert shown["Stats"]["consul"]["leader_addr"] == "127.0.0.1:8300"
     assert {"DebugConfig", "Coord", "Meta"} <= set(shown)
 
@@ -30,7 +35,8 @@ async def test_self_has_the_nodes_coordinates(api):
 async def test_self_answers_without_servers(api):
     api.servers.disconnect()
     shown = (await api.get("/v1/agent/self")).json
-    assert (shown["Member"]["Name"], shown["Stats"]["consul"]["leader_addr"]) == ("s1", "")
+    assert shown["Member"]["Name"] == "s1"
+    assert shown["Stats"]["consul"]["leader_addr"] == ""
 
 
 async def test_self_shows_no_secret(serve):
@@ -41,10 +47,8 @@ async def test_self_shows_no_secret(serve):
 
 async def test_host_and_version_are_reported(api):
     host = (await api.get("/v1/agent/host")).json
-    assert (host["Memory"]["total"] > 0, len(host["CPU"]) > 0, host["Disk"]["path"], host["Errors"]) == (
-        True,
-        True,
-        "/",
-        None,
-    )
+    assert host["Memory"]["total"] > 0
+    assert len(host["CPU"]) > 0
+    assert host["Disk"]["path"] == "/"
+    assert host["Errors"] is None
     assert (await api.get("/v1/agent/version")).json["HumanVersion"] == "1.8.7"

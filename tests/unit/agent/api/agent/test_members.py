@@ -17,7 +17,9 @@ def client_node(api):
 async def test_wan_members_are_the_servers_with_consuls_names_and_port(api):
     for query in ("wan=1", "wan=true"):
         (server,) = (await api.get(f"/v1/agent/members?{query}")).json
-        assert (server["Name"], server["Port"], server["Tags"]["role"]) == ("s1.dc1", 8302, "consul")
+        assert server["Name"] == "s1.dc1"
+        assert server["Port"] == 8302
+        assert server["Tags"]["role"] == "consul"
         assert "wan_join_port" not in server["Tags"]
     for query in ("wan", "wan=", "segment=_all"):
         lan = {m["Name"]: m for m in (await api.get(f"/v1/agent/members?{query}")).json}
@@ -29,9 +31,14 @@ async def test_members_have_the_fields_that_consuls_cli_prints(api):
     members = {m["Name"]: m for m in (await api.get("/v1/agent/members")).json}
     server = members["s1"]
     client = members["c1"]
-    assert (server["Status"], server["Tags"]["role"], server["Tags"]["port"]) == (1, "consul", "8300")
-    assert (client["Addr"], client["Port"], client["Status"]) == ("127.0.0.35", 8301, 1)
-    assert (client["Tags"]["build"], client["ProtocolCur"]) == ("1.8.7:", 2)
+    assert server["Status"] == 1
+    assert server["Tags"]["role"] == "consul"
+    assert server["Tags"]["port"] == "8300"
+    assert client["Addr"] == "127.0.0.35"
+    assert client["Port"] == 8301
+    assert client["Status"] == 1
+    assert client["Tags"]["build"] == "1.8.7:"
+    assert client["ProtocolCur"] == 2
 
 
 async def test_force_leave_forwards_the_node_and_reports_an_unknown_one(serve):
@@ -53,7 +60,8 @@ async def test_force_leave_forwards_the_node_and_reports_an_unknown_one(serve):
         ("alive", 409, "node 'alive' is alive: stop its agent first"),
     ):
         reply = await api.put(f"/v1/agent/force-leave/{path}")
-        assert (reply.status, reply.text) == (status, text)
+        assert reply.status == status
+        assert reply.text == text
     assert told == [("c1", False), ("c/1", True), ("nope", False), ("alive", False)]
 
 
@@ -65,7 +73,8 @@ async def test_failed_join_reports_the_reason(serve):
     api = await serve(join=join)
     assert (await api.put("/v1/agent/join/10.0.0.1")).status == 200
     refused = await api.put("/v1/agent/join/10.0.0.2")
-    assert (refused.status, refused.text) == (500, "Failed to join 10.0.0.2: connection refused")
+    assert refused.status == 500
+    assert refused.text == "Failed to join 10.0.0.2: connection refused"
     assert (await api.put("/v1/agent/join/10.0.0.1?wan=1")).status == 500
 
 
@@ -75,4 +84,5 @@ async def test_refused_leave_reports_the_reason(serve):
 
     api = await serve(leave=leave)
     reply = await api.put("/v1/agent/leave")
-    assert (reply.status, reply.text.startswith("without s1")) == (409, True)
+    assert reply.status == 409
+    assert reply.text.startswith("without s1")

@@ -59,13 +59,15 @@ async def test_logjson_gives_one_object_per_line(api: Api) -> None:
 
 async def test_an_unknown_level_is_400(api: Api) -> None:
     reply = await api.get("/v1/agent/monitor?loglevel=loud")
-    assert (reply.status, reply.text) == (400, "Bad request: Unknown log level: loud")
+    assert reply.status == 400
+    assert reply.text == "Bad request: Unknown log level: loud"
 
 
 async def test_concurrent_monitors_are_limited(api: Api) -> None:
     writers = [(await follow(api, ""))[1] for _ in range(FOLLOWERS_MAX)]
     reply = await api.get("/v1/agent/monitor")
-    assert (reply.status, "the log already has" in reply.text) == (409, True)
+    assert reply.status == 409
+    assert "the log already has" in reply.text
     for writer in writers:
         writer.close()
 

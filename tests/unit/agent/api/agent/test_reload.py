@@ -29,14 +29,17 @@ async def test_a_reload_names_what_needs_a_restart_and_what_was_wrong(serve):
 
     api = await serve(reload=reload)
     done = await api.put("/v1/agent/reload")
-    assert (done.status, done.headers["X-Rostra-Warning"]) == (200, "ports.http (needs a restart) was ignored")
+    assert done.status == 200
+    assert done.headers["X-Rostra-Warning"] == "ports.http (needs a restart) was ignored"
     refused = await api.put("/v1/agent/reload")
-    assert (refused.status, refused.text) == (500, "b.hcl:1:1: foo: unknown key")
+    assert refused.status == 500
+    assert refused.text == "b.hcl:1:1: foo: unknown key"
 
 
 async def test_without_acls_there_are_no_tokens_to_set(api):
     reply = await api.put("/v1/agent/token/default", {"Token": "x"})
-    assert (reply.status, reply.text) == (401, "ACL support disabled")
+    assert reply.status == 401
+    assert reply.text == "ACL support disabled"
 
 
 async def test_token_is_set_under_each_of_consuls_names(guarded):
@@ -55,7 +58,8 @@ async def test_token_is_set_under_each_of_consuls_names(guarded):
         ("default", {"Token": 5}, 400, "Request decode failed: Token must be a string"),
     ):
         reply = await guarded.put(f"/v1/agent/token/{name}", body)
-        assert (reply.status, reply.text) == (status, text)
+        assert reply.status == status
+        assert reply.text == text
     assert tokens.default == "of-acl_token"
 
 
@@ -80,8 +84,6 @@ async def test_a_refusal_says_that_the_agents_own_token_was_refused(serve):
     guarded = await serve(config=Config(acl_enabled=True), authorize=authorize)
     await guarded.agent.tokens.give("default", "of-the-agent")
     reply = await guarded.get("/v1/agent/members")
-    assert (reply.status, reply.text) == (
-        403,
-        "ACL not found (the request has no token, so this agent's acl.tokens.default decided)",
-    )
+    assert reply.status == 403
+    assert reply.text == "ACL not found (the request has no token, so this agent's acl.tokens.default decided)"
     assert (await guarded.get("/v1/agent/members", **{"X-Consul-Token": "mine"})).text == "ACL not found"

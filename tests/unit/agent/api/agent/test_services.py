@@ -198,7 +198,8 @@ async def test_errors_have_consuls_status_and_text(path: str, body: Any, status:
 async def test_an_unknown_service_is_not_found() -> None:
     async with api() as a:
         response = await a.call("GET", "/v1/agent/service/nope")
-        assert (response.status, response.body) == (404, b"unknown service ID: nope")
+        assert response.status == 404
+        assert response.body == b"unknown service ID: nope"
 
 
 async def test_an_id_with_a_slash_is_one_id() -> None:
@@ -215,7 +216,8 @@ async def test_ttl_checks_take_status_and_note() -> None:
         for verb, status in (("pass", "passing"), ("warn", "warning"), ("fail", "critical")):
             assert await a.put(f"/v1/agent/check/{verb}/t?note=hello%20there") == (200, "")
             shown = (await a.get("/v1/agent/checks"))["t"]
-            assert (shown["Status"], shown["Output"]) == (status, "hello there")
+            assert shown["Status"] == status
+            assert shown["Output"] == "hello there"
         await a.put("/v1/agent/check/update/t", {"status": "passing", "output": "fine"})
         assert (await a.get("/v1/agent/checks"))["t"]["Output"] == "fine"
 
@@ -227,21 +229,26 @@ async def test_health_of_a_service_is_its_status_code() -> None:
             await a.put(f"/v1/agent/check/{verb}/service:y1")
             by_id = await a.call("GET", "/v1/agent/health/service/id/y1?format=text")
             by_name = await a.call("GET", "/v1/agent/health/service/name/y")
-            assert (by_id.status, by_id.body, by_id.headers["X-Consul-Reason"]) == (code, text, text.decode())
+            assert by_id.status == code
+            assert by_id.body == text
+            assert by_id.headers["X-Consul-Reason"] == text.decode()
             assert by_name.status == code
             assert [s["AggregatedStatus"] for s in json.loads(by_name.body)] == [text.decode()]
         await a.put("/v1/agent/maintenance?enable=true&reason=why")
         by_id = await a.call("GET", "/v1/agent/health/service/id/y1?format=text")
-        assert (by_id.status, by_id.body) == (503, b"maintenance")
+        assert by_id.status == 503
+        assert by_id.body == b"maintenance"
 
 
 async def test_health_of_an_unknown_service_is_404() -> None:
     async with api() as a:
         by_id = await a.call("GET", "/v1/agent/health/service/id/nope")
         by_name = await a.call("GET", "/v1/agent/health/service/name/nope")
-        assert (by_id.status, by_id.headers["X-Consul-Reason"]) == (404, "ServiceId nope not found")
+        assert by_id.status == 404
+        assert by_id.headers["X-Consul-Reason"] == "ServiceId nope not found"
         assert json.loads(by_id.body) == {"AggregatedStatus": "critical", "Service": None, "Checks": None}
-        assert (by_name.status, by_name.body) == (404, b"[]")
+        assert by_name.status == 404
+        assert by_name.body == b"[]"
 
 
 async def test_hash_query_blocks_until_the_service_changes() -> None:
@@ -286,7 +293,8 @@ async def test_authorize_tells_which_intention_decided() -> None:
             "Reason": "Matched intention: DENY default/web => default/x (ID: the-id, Precedence: 9)",
         }
         status, allowed = await ask(Target="z", ClientCertURI=uri)
-        assert (status, allowed["Authorized"]) == (200, True)
+        assert status == 200
+        assert allowed["Authorized"] is True
         other = uri.replace(TRUST_DOMAIN[:8], "22222222")
         assert (await ask(Target="z", ClientCertURI=other))[1]["Authorized"] is False
 
@@ -311,7 +319,8 @@ async def test_a_namespace_in_a_registration_is_refused() -> None:
             ("check/register", {"Name": "x", "TTL": "10s", "Namespace": "t"}),
         ):
             response = await a.call("PUT", f"/v1/agent/{path}", body)
-            assert (response.status, b"Namespaces are a Consul Enterprise feature" in response.body) == (400, True)
+            assert response.status == 400
+            assert b"Namespaces are a Consul Enterprise feature" in response.body
 
 
 async def test_unknown_body_field_is_refused() -> None:
@@ -321,10 +330,8 @@ async def test_unknown_body_field_is_refused() -> None:
             ("POST", "connect/authorize", {"Target": "x", "Foo": 1}, "Bad request: Request"),
         ):
             response = await a.call(method, f"/v1/agent/{path}", body)
-            assert (response.status, response.body.decode()) == (
-                400,
-                f'{text} decode failed: json: unknown field "Foo"',
-            )
+            assert response.status == 400
+            assert response.body.decode() == f'{text} decode failed: json: unknown field "Foo"'
 
 
 async def test_authorize_finds_the_target_in_any_spelling() -> None:
@@ -436,7 +443,8 @@ async def test_what_a_proxy_exposes_is_shown_as_consul_shows_it(given: Any, show
 async def test_invalid_expose_configuration_is_refused(paths: Any, said: str) -> None:
     async with api() as a:
         status, text = await a.put("/v1/agent/service/register", _proxy({"Paths": paths}))
-        assert (status, said in text) == (400, True), text
+        assert status == 400, text
+        assert said in text, text
 
 
 async def test_null_means_unset_at_every_depth() -> None:
@@ -454,6 +462,8 @@ async def test_null_means_unset_at_every_depth() -> None:
     async with api() as a:
         assert await a.put("/v1/agent/service/register", body) == (200, "")
         shown = await a.get("/v1/agent/service/x")
-        assert (shown["Tags"], shown["Meta"], shown["Port"]) == (["", "a"], {"k": ""}, 0)
+        assert shown["Tags"] == ["", "a"]
+        assert shown["Meta"] == {"k": ""}
+        assert shown["Port"] == 0
         assert shown["TaggedAddresses"] == {"lan": {"Address": "", "Port": 0}}
         assert (await a.put("/v1/agent/service/register", b"null"))[0] == 400

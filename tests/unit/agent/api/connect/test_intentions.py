@@ -53,7 +53,8 @@ async def test_roots_name_the_active_one_and_the_trust_domain(api):
         ],
     }
     pem = await api.get("/v1/connect/ca/roots?pem=true")
-    assert (pem.text, pem.headers["Content-Type"]) == (PEM, "application/pem-certificate-chain")
+    assert pem.text == PEM
+    assert pem.headers["Content-Type"] == "application/pem-certificate-chain"
 
 
 async def test_the_agent_s_roots_are_cached_and_follow_changes(api):
@@ -61,7 +62,8 @@ async def test_the_agent_s_roots_are_cached_and_follow_changes(api):
     first = await api.get("/v1/agent/connect/ca/roots")
     assert first.headers["X-Cache"] == "MISS"
     again = await api.get(f"/v1/agent/connect/ca/roots?index={first.index - 1}")
-    assert (again.headers["X-Cache"], again.headers["Age"]) == ("HIT", "0")
+    assert again.headers["X-Cache"] == "HIT"
+    assert again.headers["Age"] == "0"
     api.servers.apply(SetRoot({**ROOT, "id": "2a:2b"}, "key2"))
     changed = await api.get(f"/v1/agent/connect/ca/roots?index={first.index}&wait=5s")
     assert changed.json["ActiveRootID"] == "2a:2b"
@@ -132,7 +134,8 @@ async def test_intentions_are_written_and_read_by_their_names(api):
     assert (await api.get(exact)).json["Action"] == "deny"
     assert (await api.delete(exact)).text == "true"
     gone = await api.get(exact)
-    assert (gone.status, gone.text) == (404, "Intention not found")
+    assert gone.status == 404
+    assert gone.text == "Intention not found"
 
 
 async def test_match_sorts_by_precedence_and_gives_null_for_no_match(api):
@@ -201,7 +204,8 @@ async def test_check_answers_with_the_winner_or_the_default(api):
 )
 async def test_errors_have_consuls_texts(api, method, path, body, status, text):
     reply = await api.call(method, "/v1/connect/intentions" + (f"/{path}" if path else ""), body)
-    assert (reply.status, reply.text) == (status, text)
+    assert reply.status == status
+    assert reply.text == text
 
 
 async def test_a_second_intention_for_the_same_pair_is_refused_with_the_first_one_s_id(api):
@@ -210,7 +214,8 @@ async def test_a_second_intention_for_the_same_pair_is_refused_with_the_first_on
         "POST", "/v1/connect/intentions", {"SourceName": "web", "DestinationName": "db", "Action": "deny"}
     )
     expected = f"duplicate intention found: ALLOW default/web => default/db (ID: {first}, Precedence: 9)"
-    assert (reply.status, reply.text) == (500, expected)
+    assert reply.status == 500
+    assert reply.text == expected
 
 
 @pytest.mark.parametrize("destination", ["db", "DB", "dB"])
@@ -232,13 +237,14 @@ async def test_names_that_differ_by_case_are_one_intention(api):
     first = await create(api, "Api", "DB", "deny")
     body = {"SourceName": "api", "DestinationName": "db", "Action": "allow"}
     reply = await api.call("POST", "/v1/connect/intentions", body)
-    assert (reply.status, reply.text) == (
-        500,
-        f"duplicate intention found: DENY default/Api => default/DB (ID: {first}, Precedence: 9)",
-    )
+    assert reply.status == 500
+    assert reply.text == f"duplicate intention found: DENY default/Api => default/DB (ID: {first}, Precedence: 9)"
     assert (await api.put("/v1/connect/intentions/exact?source=api&destination=db", body)).text == "true"
     (row,) = (await api.get("/v1/connect/intentions")).json
-    assert (row["ID"], row["SourceName"], row["DestinationName"], row["Action"]) == (first, "api", "db", "allow")
+    assert row["ID"] == first
+    assert row["SourceName"] == "api"
+    assert row["DestinationName"] == "db"
+    assert row["Action"] == "allow"
 
 
 async def test_an_update_by_id_never_becomes_another_intention(api):
@@ -248,7 +254,8 @@ async def test_an_update_by_id_never_becomes_another_intention(api):
         body = {"SourceName": name, "DestinationName": "ud", "Action": "deny"}
         reply = await api.put(f"/v1/connect/intentions/{x}", body)
         text = f"duplicate intention found: ALLOW default/u2 => default/ud (ID: {y}, Precedence: 9)"
-        assert (reply.status, reply.text) == (500, text)
+        assert reply.status == 500
+        assert reply.text == text
     rows = (await api.get("/v1/connect/intentions")).json
     assert [(i["ID"], i["SourceName"], i["Action"]) for i in rows] == [(x, "u1", "deny"), (y, "u2", "allow")]
     body = {"SourceName": "U1", "DestinationName": "ud", "Action": "allow"}
@@ -304,7 +311,8 @@ ACTION = "Action must be set to 'allow' or 'deny'"
 async def test_invalid_intention_is_refused_as_in_consul(api, fields, text):
     body = {"SourceName": "web", "DestinationName": "db", "Action": "deny", **fields}
     reply = await api.call("POST", "/v1/connect/intentions", body)
-    assert (reply.status, reply.text) == (500, text)
+    assert reply.status == 500
+    assert reply.text == text
     assert (await api.get("/v1/connect/intentions")).json == []
 
 
@@ -326,7 +334,8 @@ async def test_unused_address_is_ignored_with_a_warning(api):
 async def test_an_update_without_all_fields_is_refused(api):
     intention = await create(api, "web", "db")
     reply = await api.put(f"/v1/connect/intentions/{intention}", {"Description": "only"})
-    assert (reply.status, reply.text) == (500, errors("SourceName must be set", "DestinationName must be set", ACTION))
+    assert reply.status == 500
+    assert reply.text == errors("SourceName must be set", "DestinationName must be set", ACTION)
 
 
 @pytest.mark.parametrize(("source", "destination"), [("web", "db"), ("*", "*"), ("a/b", "db"), ("web", "a/b")])
@@ -335,6 +344,8 @@ async def test_plain_intention_write_warns_only_about_a_name_that_cannot_match(a
     made = await api.call("POST", "/v1/connect/intentions", body)
     changed = await api.put(f"/v1/connect/intentions/{made.json['ID']}", body)
     exact = await api.put(f"/v1/connect/intentions/exact?source={source}&destination={destination}", body)
-    assert ([*made.json], changed.json, exact.json) == (["ID"], made.json, True)
+    assert [*made.json] == ["ID"]
+    assert changed.json == made.json
+    assert exact.json is True
     wanted = r'["\"a/b\" is not a valid service name in a certificate"]' if "a/b" in (source, destination) else None
     assert [reply.headers["X-Rostra-Warnings"] for reply in (made, changed, exact)] == 3 * [wanted]

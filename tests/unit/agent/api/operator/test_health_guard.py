@@ -39,7 +39,8 @@ async def test_a_held_instance_is_in_every_answer_and_marked(held: Api) -> None:
     assert [check[name] for name in ("Status", "GuardedStatus", "Definition")] == ["passing", "critical", {}]
     await held.call("POST", "/v1/query", {"Name": "q", "Service": {"Service": "web"}})
     executed = await held.get("/v1/query/q/execute")
-    assert (executed.headers["X-Rostra-Guarded"], len(executed.json["Nodes"])) == ("true", 1)
+    assert executed.headers["X-Rostra-Guarded"] == "true"
+    assert len(executed.json["Nodes"]) == 1
     for path in (PASSING + "&explain", "/v1/agent/dns/web.service.consul"):
         told = (await held.get(path)).json
         assert [one["Why"] for one in told["Candidates"] if one["In"]] == [[{"Rule": "guard", "Text": WHY}]]
@@ -50,7 +51,9 @@ async def test_a_held_instance_is_in_every_answer_and_marked(held: Api) -> None:
     assert [event["Name"] for event in (await held.get("/v1/event/list")).json] == ["rostra:guard"]
     report(held, "passing", 4)
     answer = await held.get(PASSING)
-    assert (len(answer.json), "Guarded" in answer.text, answer.headers["X-Rostra-Guarded"]) == (1, False, None)
+    assert len(answer.json) == 1
+    assert "Guarded" not in answer.text
+    assert answer.headers["X-Rostra-Guarded"] is None
 
 
 async def test_an_operator_sees_the_hold_ends_it_and_sets_the_guard(held: Api, capsys: Any) -> None:
@@ -64,7 +67,9 @@ async def test_an_operator_sees_the_hold_ends_it_and_sets_the_guard(held: Api, c
     assert await run("release", "web") == (0, "Instances taken out: 1\n")
     assert (await held.get(PASSING)).json == []
     status, said = await run("set-config", "-percent=0", "-at-least=0")
-    assert (status, said.count("\n"), "could never let" in said) == (1, 1, True)
+    assert status == 1
+    assert said.count("\n") == 1
+    assert "could never let" in said
     assert (await run("set-config", "-window=0s"))[0] == (await run("set-config"))[0] == 1
     assert (await run("set-config", "-window=2m"))[0] == (await run("set-config", "-percent=0"))[0] == 0
     assert (await held.get("/v1/operator/guard")).json == {"Percent": 0, "AtLeast": 3, "Window": "2m0s", "Held": []}
@@ -84,4 +89,6 @@ async def test_marks_forged_by_an_agent_are_not_shown(api: Api) -> None:
     report(api, "critical", 1, definition={"FlapScore": odd, "Guarded": odd})
     for path in ("/v1/health/service/web", "/v1/internal/page/problems", PASSING + "&explain"):
         answer = await api.get(path)
-        assert (answer.status, "toString" in answer.text, "Guarded" in answer.text) == (200, False, False)
+        assert answer.status == 200
+        assert "toString" not in answer.text
+        assert "Guarded" not in answer.text

@@ -64,14 +64,19 @@ async def test_the_configuration_has_consuls_fields_and_ours(api):
     }
     assert [(s["Voter"], s["Suffrage"]) for s in body["Servers"][1:]] == [(True, "voter"), (False, "learner")]
     (row,) = body["Waiting"]
-    assert (row["ID"], row["Node"], row["Address"], row["Suffrage"]) == ("id-s4", "s4", "127.0.0.1:8300", "replica")
-    assert (row["WaitingFor"], row["Problem"]) == ("1m1.5s", "its name is taken")
+    assert row["ID"] == "id-s4"
+    assert row["Node"] == "s4"
+    assert row["Address"] == "127.0.0.1:8300"
+    assert row["Suffrage"] == "replica"
+    assert row["WaitingFor"] == "1m1.5s"
+    assert row["Problem"] == "its name is taken"
 
 
 async def test_stale_query_is_forwarded_as_stale_without_the_leader(api):
     api.servers.replies |= {"raft.configuration": {"index": 0, "members": []}, "raft.waiting": NoLeader()}
     reply = await api.get("/v1/operator/raft/configuration?stale")
-    assert (reply.status, reply.json) == (200, {"Servers": [], "Index": 0, "Waiting": []})
+    assert reply.status == 200
+    assert reply.json == {"Servers": [], "Index": 0, "Waiting": []}
     assert api.servers.asked == [("raft.configuration", {"stale": True})]
     for query in ("", "?consistent"):
         assert (await api.get(f"/v1/operator/raft/configuration{query}")).status == 500
@@ -82,7 +87,8 @@ async def test_stale_query_is_forwarded_as_stale_without_the_leader(api):
 async def test_a_server_is_removed_by_its_id_or_its_address(api, query):
     api.servers.replies |= {"raft.configuration": {"index": 1, "members": [server("s2")]}, "raft.remove-peer": ()}
     reply = await api.delete(f"/v1/operator/raft/peer?{query}")
-    assert (reply.status, reply.body) == (200, b"")
+    assert reply.status == 200
+    assert reply.body == b""
     assert api.servers.asked[-1] == ("raft.remove-peer", dict([query.split("=")]))
 
 
@@ -98,7 +104,8 @@ async def test_a_server_is_removed_by_its_id_or_its_address(api, query):
 )
 async def test_server_must_be_identified_in_exactly_one_way(api, method, query, text):
     reply = await api.call(method, f"/v1/operator/raft/peer{query}")
-    assert (reply.status, text in reply.text) == (400, True)
+    assert reply.status == 400
+    assert text in reply.text
     assert not api.servers.asked
 
 
@@ -115,7 +122,8 @@ async def test_failed_membership_change_reports_the_reason(api, error, status):
     api.servers.replies |= dict.fromkeys(("raft.remove-peer", "raft.add-peer", "raft.transfer-leader"), error)
     for method, path in (("DELETE", "peer?id=id-s1"), ("POST", "peer?name=s4"), ("PUT", "transfer-leader?id=id-s1")):
         reply = await api.call(method, f"/v1/operator/raft/{path}")
-        assert (reply.status, reply.text) == (status, error.message)
+        assert reply.status == status
+        assert reply.text == error.message
 
 
 async def test_unknown_server_has_the_error_text_that_clients_match(api):
@@ -123,9 +131,11 @@ async def test_unknown_server_has_the_error_text_that_clients_match(api):
     api.servers.replies["raft.transfer-leader"] = NotFound("no such server")
     for query, meant in (("address=1.2.3.4:8300", 'address "1.2.3.4:8300"'), ("id=x", 'id "x"')):
         reply = await api.delete(f"/v1/operator/raft/peer?{query}")
-        assert (reply.status, reply.text.partition(";")[0]) == (500, f"{meant} was not found in the Raft configuration")
+        assert reply.status == 500
+        assert reply.text.partition(";")[0] == f"{meant} was not found in the Raft configuration"
     reply = await api.put("/v1/operator/raft/transfer-leader?id=x")
-    assert (reply.status, reply.text.partition(":")[0]) == (500, 'id "x" was not found in the Raft configuration')
+    assert reply.status == 500
+    assert reply.text.partition(":")[0] == 'id "x" was not found in the Raft configuration'
 
 
 async def test_name_is_accepted_in_place_of_an_id(api):
@@ -142,7 +152,8 @@ async def test_server_removed_by_autopilot_is_reported_as_such(api):
     api.servers.replies["raft.configuration"] = {"index": 1, "members": [server("s1")], "removed": removed}
     for query in ("id=s2", "id=id-s2", "address=127.0.0.2:8300"):
         reply = await api.delete(f"/v1/operator/raft/peer?{query}")
-        assert (reply.status, "autopilot removed s2 10 s ago, because it had failed" in reply.text) == (500, True)
+        assert reply.status == 500
+        assert "autopilot removed s2 10 s ago, because it had failed" in reply.text
 
 
 @pytest.mark.parametrize("error", [NotFound("no such server"), Timeout("it may or may not have been done")])
@@ -165,7 +176,8 @@ async def test_lost_response_is_resolved_from_the_server_list(api, error):
 async def test_pending_server_is_admitted_by_name(api):
     api.servers.replies["raft.add-peer"] = server("s4", "learner")
     reply = await api.call("POST", "/v1/operator/raft/peer?name=s4")
-    assert (reply.status, api.servers.asked[-1]) == (200, ("raft.add-peer", {"name": "s4"}))
+    assert reply.status == 200
+    assert api.servers.asked[-1] == ("raft.add-peer", {"name": "s4"})
     expected = {"ID": "id-s4", "Node": "s4", "Address": "127.0.0.1:8300", "Voter": False, "Suffrage": "learner"}
     assert reply.json == expected
     api.servers.replies |= {"raft.add-peer": NotFound("no server named s5 waits"), "raft.configuration": NoLeader()}
@@ -176,7 +188,9 @@ async def test_leadership_is_moved_by_put_and_by_post(api):
     api.servers.replies["raft.transfer-leader"] = server("s2", leader=True)
     for method, query, args in (("PUT", "", {}), ("POST", "?id=", {}), ("POST", "?id=id-s2", {"id": "id-s2"})):
         reply = await api.call(method, f"/v1/operator/raft/transfer-leader{query}")
-        assert (reply.status, reply.json["Success"], reply.json["Leader"]["Node"]) == (200, True, "s2")
+        assert reply.status == 200
+        assert reply.json["Success"] is True
+        assert reply.json["Leader"]["Node"] == "s2"
         assert api.servers.asked[-1] == ("raft.transfer-leader", args)
 
 
@@ -191,7 +205,8 @@ async def test_leadership_is_moved_by_put_and_by_post(api):
 )
 async def test_other_methods_are_refused(api, method, path, allow):
     reply = await api.call(method, f"/v1/operator/{path}")
-    assert (reply.status, reply.headers["Allow"]) == (405, allow)
+    assert reply.status == 405
+    assert reply.headers["Allow"] == allow
 
 
 @pytest.mark.parametrize(
@@ -209,7 +224,8 @@ async def test_other_methods_are_refused(api, method, path, allow):
 )
 async def test_another_datacenter_is_not_asked(api, method, path):
     reply = await api.call(method, f"/v1/operator/{path}dc=nope", b"{}")
-    assert (reply.status, reply.text) == (500, "No path to datacenter")
+    assert reply.status == 500
+    assert reply.text == "No path to datacenter"
     assert not api.servers.asked
 
 
@@ -229,8 +245,10 @@ async def test_field_names_are_taken_in_any_case_and_durations_as_text_or_nanose
     given = {"cleanupDEADservers": False, "LASTcontactthreshold": "1m30s", "serverstabilizationtime": 1_500_000_000}
     assert (await api.put(CONFIGURATION, {**given, "maxtrailinglogs": 9})).status == 200
     body = (await api.get(CONFIGURATION)).json
-    assert (body["CleanupDeadServers"], body["LastContactThreshold"]) == (False, "1m30s")
-    assert (body["ServerStabilizationTime"], body["MaxTrailingLogs"]) == ("1.5s", 9)
+    assert body["CleanupDeadServers"] is False
+    assert body["LastContactThreshold"] == "1m30s"
+    assert body["ServerStabilizationTime"] == "1.5s"
+    assert body["MaxTrailingLogs"] == 9
 
 
 async def test_what_was_read_can_be_written_back(api):
@@ -244,7 +262,8 @@ async def test_consul_client_writing_back_known_fields_keeps_the_admission_setti
     await api.put(CONFIGURATION, {"AutoAdmitServers": True})
     await api.put(CONFIGURATION, {"MinQuorum": 5})
     body = (await api.get(CONFIGURATION)).json
-    assert (body["AutoAdmitServers"], body["MinQuorum"]) == (True, 5)
+    assert body["AutoAdmitServers"] is True
+    assert body["MinQuorum"] == 5
     await api.put(CONFIGURATION, {"AutoAdmitServers": False})
     assert (await api.get(CONFIGURATION)).json["AutoAdmitServers"] is False
 
@@ -282,14 +301,16 @@ async def test_cas_writes_only_over_the_version_that_was_read(api):
 )
 async def test_invalid_configuration_is_refused_and_changes_nothing(api, body, text):
     reply = await api.put(CONFIGURATION, body)
-    assert (reply.status, text in reply.text) == (400, True), reply.text
+    assert reply.status == 400, reply.text
+    assert text in reply.text, reply.text
     assert (await api.get(CONFIGURATION)).json["ModifyIndex"] == 0
 
 
 @pytest.mark.parametrize("cas", ["=", "", "=-1", "=x", f"={2**64}"])
 async def test_a_cas_that_is_no_index_is_refused(api, cas):
     reply = await api.put(f"{CONFIGURATION}?cas{cas}", {})
-    assert (reply.status, "?cas" in reply.text) == (400, True)
+    assert reply.status == 400
+    assert "?cas" in reply.text
 
 
 async def test_a_stale_configuration_is_read_without_asking_the_leader(api):
@@ -305,7 +326,9 @@ async def test_health_is_200_while_all_servers_are_healthy(api):
         "servers": [row, condition(server("s2"))],
     }
     reply = await api.get("/v1/operator/autopilot/health")
-    assert (reply.status, reply.json["Healthy"], reply.json["FailureTolerance"]) == (200, True, 0)
+    assert reply.status == 200
+    assert reply.json["Healthy"] is True
+    assert reply.json["FailureTolerance"] == 0
     assert reply.json["Servers"][0] == {
         "ID": "id-s1",
         "Name": "s1",
@@ -333,9 +356,12 @@ async def test_health_is_429_with_the_same_body_if_a_server_is_unhealthy(api):
         "servers": [condition(server("s1", leader=True)), lost],
     }
     reply = await api.get("/v1/operator/autopilot/health")
-    assert (reply.status, reply.json["Healthy"]) == (429, False)
+    assert reply.status == 429
+    assert reply.json["Healthy"] is False
     row = reply.json["Servers"][1]
-    assert (row["SerfStatus"], row["LastContact"], row["StableSince"]) == ("failed", "-1ns", "0001-01-01T00:00:00Z")
+    assert row["SerfStatus"] == "failed"
+    assert row["LastContact"] == "-1ns"
+    assert row["StableSince"] == "0001-01-01T00:00:00Z"
 
 
 async def test_the_state_lists_servers_by_id_and_is_200_either_way(api):
@@ -348,7 +374,9 @@ async def test_the_state_lists_servers_by_id_and_is_200_either_way(api):
         "servers": [*rows, condition(server("s4", "replica"))],
     }
     reply = await api.get("/v1/operator/autopilot/state")
-    assert (reply.status, reply.json["Leader"], reply.json["Voters"]) == (200, "id-s1", ["id-s1", "id-s2"])
+    assert reply.status == 200
+    assert reply.json["Leader"] == "id-s1"
+    assert reply.json["Voters"] == ["id-s1", "id-s2"]
     shown = {s["Name"]: (s["Status"], s["NodeType"], s["ReadReplica"]) for s in reply.json["Servers"].values()}
     assert shown == {
         "s1": ("leader", "voter", False),
@@ -363,7 +391,8 @@ async def test_the_state_lists_servers_by_id_and_is_200_either_way(api):
 async def test_health_is_not_reported_without_a_leader(api):
     api.servers.replies["autopilot.health"] = NoLeader()
     reply = await api.get("/v1/operator/autopilot/health")
-    assert (reply.status, reply.text) == (500, "No cluster leader")
+    assert reply.status == 500
+    assert reply.text == "No cluster leader"
 
 
 # -- features ----------------------------------------------------------------------------------------------------------
@@ -388,7 +417,8 @@ async def test_each_feature_reports_whether_it_is_active_and_which_server_blocks
 async def test_a_server_that_is_older_than_the_list_of_features_is_named_as_the_reason(api):
     api.servers.replies["feature.list"] = BadRequest("unknown act 'feature.list'")
     reply = await api.get("/v1/operator/features")
-    assert (reply.status, "upgrade the servers" in reply.text) == (409, True)
+    assert reply.status == 409
+    assert "upgrade the servers" in reply.text
 
 
 async def test_the_leader_and_the_peers_are_asked_of_the_servers(api):

@@ -93,7 +93,9 @@ def test_a_reopened_journal_has_its_entries_term_vote_and_commit_index(disk: Rec
 
     again = open_journal(disk)
     assert again[:] == [(b"\0" + bytes([i]) * 10, i, 1) for i in (1, 2, 3)]
-    assert (again.getCurrentTerm(), again.getVotedForNodeId(), again.getRaftCommitIndex()) == (7, "n2", 2)
+    assert again.getCurrentTerm() == 7
+    assert again.getVotedForNodeId() == "n2"
+    assert again.getRaftCommitIndex() == 2
     assert again.wiped_bytes == 0
     assert again.log_bytes == journal.log_bytes
 
@@ -154,7 +156,8 @@ def test_a_reset_leaves_a_placeholder_and_survives_a_restart(disk: RecordedDisk)
     add(journal, 1, 2, 3)
     journal.setRaftCommitIndex(2)
     journal.reset_to(50, 6)
-    assert (journal[:], journal.getRaftCommitIndex()) == ([(b"\x01", 50, 6)], 50)
+    assert journal[:] == [(b"\x01", 50, 6)]
+    assert journal.getRaftCommitIndex() == 50
     add(journal, 51, term=7)
     journal.close()
     again = open_journal(disk)
@@ -411,7 +414,8 @@ def test_obsolete_segments_are_deleted_and_term_and_vote_survive(disk: RecordedD
     assert segments(disk) == [FOURTH]
     assert journal.bytes == inspect_journal(disk).segments[0].end
     again = open_journal(disk.power_cut())
-    assert (again.getCurrentTerm(), again.getVotedForNodeId()) == (3, "n2")
+    assert again.getCurrentTerm() == 3
+    assert again.getVotedForNodeId() == "n2"
     assert indexes_of(again) == [25]
 
 
@@ -442,7 +446,8 @@ def test_a_reset_removes_all_older_segments_once_it_is_on_the_disk(disk: Recorde
     assert segments(disk) == [FOURTH]
     again = open_journal(disk.power_cut(), segment_bytes=1024)
     assert again[:] == [(b"\x01", index, 4)]
-    assert (again.getCurrentTerm(), again.getVotedForNodeId()) == (3, "n2")
+    assert again.getCurrentTerm() == 3
+    assert again.getVotedForNodeId() == "n2"
 
 
 def test_fully_replaced_segment_is_deleted(
@@ -470,19 +475,23 @@ def test_records_added_during_rotation_go_to_the_next_segment(disk: RecordedDisk
     journal.start_sync()  # this closes the first segment
     journal.add(b"\0c", 3, 1)
     journal.setCurrentTerm(5, "n3")
-    assert (journal.durable_index, journal.is_durable) == (1, False)
+    assert journal.durable_index == 1
+    assert journal.is_durable is False
     journal.start_sync()
     assert len(disk.held) == 1
     disk.run()
-    assert (journal.durable_index, journal.is_durable) == (2, False)
+    assert journal.durable_index == 2
+    assert journal.is_durable is False
     assert segments(disk) == [FIRST, SECOND]
     assert indexes_of(open_journal(disk.power_cut())) == [1, 2]
     journal.start_sync()
     disk.run()
-    assert (journal.durable_index, journal.is_durable) == (3, True)
+    assert journal.durable_index == 3
+    assert journal.is_durable is True
     again = open_journal(disk.power_cut())
     assert indexes_of(again) == [1, 2, 3]
-    assert (again.getCurrentTerm(), again.getVotedForNodeId()) == (5, "n3")
+    assert again.getCurrentTerm() == 5
+    assert again.getVotedForNodeId() == "n3"
 
 
 def test_nothing_is_written_on_the_loop_and_space_is_zeroed_before_it_is_used(disk: RecordedDisk) -> None:
@@ -761,7 +770,9 @@ async def test_records_added_during_a_sync_join_the_next_sync(slow: SlowDisk) ->
     journal.start_sync()
     journal.add(b"\0b", 2, 1)
     journal.start_sync()
-    assert (journal.durable_lsn, journal.lsn, journal.durable_index) == (0, 2, 0)
+    assert journal.durable_lsn == 0
+    assert journal.lsn == 2
+    assert journal.durable_index == 0
 
     slow.go.release()
     await until(lambda: journal.durable_lsn == 1)
@@ -825,9 +836,12 @@ def test_without_a_disk_all_is_durable_at_once() -> None:
     journal.add(b"\x01", 1, 0)
     journal.add(b"\0", 2, 1)
     journal.set_base(2)
-    assert (journal.is_durable, journal.durable_index, journal.first_index) == (True, 2, 2)
+    assert journal.is_durable is True
+    assert journal.durable_index == 2
+    assert journal.first_index == 2
     journal.reset_to(9, 1)
-    assert (journal.is_durable, journal.durable_index) == (True, 9)
+    assert journal.is_durable is True
+    assert journal.durable_index == 9
     journal.start_sync()
     journal.close()
 
@@ -875,14 +889,18 @@ def test_a_journal_of_format_2_can_be_read(disk: RecordedDisk) -> None:
     disk.put(SECOND, (GOLDEN / "journal-2.bin").read_bytes())
     journal = open_journal(disk, cluster_id="5e1f", node_id="node-a")
     assert journal[:] == [(b"\x00after", 21, 3), (b"\x00the snapshot", 22, 3)]
-    assert (journal.getCurrentTerm(), journal.getVotedForNodeId(), journal.getRaftCommitIndex()) == (3, None, 22)
+    assert journal.getCurrentTerm() == 3
+    assert journal.getVotedForNodeId() is None
+    assert journal.getRaftCommitIndex() == 22
 
 
 def test_a_journal_of_format_1_can_be_read_and_goes_on(disk: RecordedDisk) -> None:
     disk.put(FIRST, (GOLDEN / "journal-1.bin").read_bytes())
     journal = open_journal(disk, cluster_id="5e1f", node_id="node-a", segment_bytes=1024)
     assert journal[:] == [(b"\x00" + bytes(range(40)), 2, 1), (b"\x00other", 3, 3)]
-    assert (journal.getCurrentTerm(), journal.getVotedForNodeId(), journal.getRaftCommitIndex()) == (3, None, 3)
+    assert journal.getCurrentTerm() == 3
+    assert journal.getVotedForNodeId() is None
+    assert journal.getRaftCommitIndex() == 3
     for index in range(4, 12):
         add(journal, index, term=4)
     assert segments(disk) == [FIRST, SECOND]
@@ -913,17 +931,28 @@ def test_inspection_reads_without_writing(disk: RecordedDisk) -> None:
     disk.read_only = True
 
     found = inspect_journal(disk)
-    assert (found.cluster_id, found.node_id, found.term, found.vote) == ("c1", "n1", 3, "n2")
-    assert (found.first_index, found.last_index, found.last_term, found.commit_index) == (9, 27, 3, 26)
-    assert (found.members, found.members_index) == (members, 27)
-    assert (found.damage, found.torn_bytes > 0) == ("", True)
+    assert found.cluster_id == "c1"
+    assert found.node_id == "n1"
+    assert found.term == 3
+    assert found.vote == "n2"
+    assert found.first_index == 9
+    assert found.last_index == 27
+    assert found.last_term == 3
+    assert found.commit_index == 26
+    assert found.members == members
+    assert found.members_index == 27
+    assert found.damage == ""
+    assert found.torn_bytes > 0
     assert [found.term_at(index) for index in (8, 9, 27, 28)] == [None, 3, 3, None]
     assert [segment.number for segment in found.segments] == [2, 3, 4]
 
 
 def test_an_inspection_of_nothing_finds_nothing(disk: RecordedDisk) -> None:
     found = inspect_journal(disk)
-    assert (found.segments, found.cluster_id, found.last_index, found.damage) == ([], "", 0, "")
+    assert found.segments == []
+    assert found.cluster_id == ""
+    assert found.last_index == 0
+    assert found.damage == ""
 
 
 def test_an_inspection_reports_a_later_format_a_strange_file_and_an_unreadable_list_as_damage(

@@ -107,7 +107,10 @@ def disk() -> RecordedDisk:
 def test_chunks_are_read_back_in_order(disk: RecordedDisk) -> None:
     snapshot = write(disk)
     assert disk.names() == ["snapshot-00000000000000000040-0000000003"] == [snapshot.name]
-    assert (snapshot.index, snapshot.term, snapshot.members, snapshot.members_index) == (40, 3, MEMBERS, 7)
+    assert snapshot.index == 40
+    assert snapshot.term == 3
+    assert snapshot.members == MEMBERS
+    assert snapshot.members_index == 7
     assert snapshot.size == len(disk.image(snapshot.name))
     assert newest(disk, "c1") == (snapshot, [])
     assert newest(disk.power_cut(), None) == (snapshot, [])
@@ -120,7 +123,8 @@ def test_newest_snapshot_is_chosen(disk: RecordedDisk) -> None:
         write(disk, index, term)
     found, problems = newest(disk, "c1")
     assert found is not None
-    assert ((found.index, found.term), problems) == ((100, 10), [])
+    assert (found.index, found.term) == (100, 10)
+    assert problems == []
 
 
 def test_large_states_go_to_the_disk_in_blocks_while_they_are_added(disk: RecordedDisk) -> None:
@@ -336,7 +340,9 @@ def test_receiving_goes_on_where_it_was_after_a_restart(disk: RecordedDisk) -> N
     image = disk.image(snapshot.name)
     receive(other, snapshot, image, stop=500)
     again = Incoming(other, "c1", snapshot.id, snapshot.index, snapshot.term, snapshot.size)
-    assert (again.offset, again.size, again.id) == (500, snapshot.size, snapshot.id)
+    assert again.offset == 500
+    assert again.size == snapshot.size
+    assert again.id == snapshot.id
     assert finish(receive(other, snapshot, image)).snapshot == snapshot
 
 
@@ -495,5 +501,8 @@ def test_a_snapshot_of_format_1_can_be_read(disk: RecordedDisk) -> None:
     snapshot, problems = newest(disk, "c1")
     assert problems == []
     assert snapshot is not None
-    assert (snapshot.index, snapshot.term, snapshot.members, snapshot.members_index) == (40, 3, MEMBERS, 7)
+    assert snapshot.index == 40
+    assert snapshot.term == 3
+    assert snapshot.members == MEMBERS
+    assert snapshot.members_index == 7
     assert list(chunks(disk, snapshot)) == CHUNKS
