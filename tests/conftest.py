@@ -9,6 +9,9 @@ import signal
 import sys
 from collections.abc import AsyncIterator, Callable
 from functools import partial
+from importlib.machinery import PathFinder
+from importlib.util import module_from_spec
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -17,6 +20,11 @@ from hypothesis import HealthCheck, settings
 from tests.support import clock
 
 pytest_plugins = ["tests.support.skips"]
+
+TESTS = Path(__file__).parent
+
+# Let tests import `docs.generate`. The repository's root stays off `sys.path`, where `dns/` would clash with dnspython.
+sys.modules["docs"] = module_from_spec(PathFinder.find_spec("docs", [str(TESTS.parent)]))
 
 clock.install()
 
@@ -50,7 +58,8 @@ def _steady_on_a_loop(request: pytest.FixtureRequest) -> None:
     """Use the steady clock in async tests, except in e2e tests and those marked `real_time`, which involve other
     processes.
     """
-    is_real = request.path.parent.name in ("e2e", "lab") or request.node.get_closest_marker("real_time")
+    suite = request.path.relative_to(TESTS).parts[0]
+    is_real = suite in ("e2e", "lab") or request.node.get_closest_marker("real_time")
     if inspect.iscoroutinefunction(request.function) and not is_real:
         request.getfixturevalue("steady_clock")
 

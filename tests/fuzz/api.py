@@ -2,9 +2,9 @@
 
     make fuzz-api N=1000000 [SEED=…]      against a development agent that it starts
 
-Routes and parameters come from the route table; bodies are random mutations of those in `tests/e2e/http_beside_consul`.
-The agent must not crash, hang or leak: periodically, all registrations are removed and memory use is compared.
-`http.py` in this directory fuzzes framing: which client gets which response.
+Routes and parameters come from the route table; bodies are random mutations of those in
+`tests/e2e/compatibility/http_beside_consul`. The agent must not crash, hang or leak: periodically, all registrations
+are removed and memory use is compared. `http.py` in this directory fuzzes framing: which client gets which response.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ import psutil
 from rostra.agent.http.parameters import BLOCKING, EVERYWHERE, MODES
 from rostra.agent.http.routing import Route, Router
 from rostra.agent.routes import all_routes
-from tests.e2e.test_http_beside_consul import FILES, requests
+from tests.e2e.compatibility.test_http_beside_consul import FILES, requests
 from tests.fuzz.http import chunked
 from tests.support.isolation import is_isolated, isolate
 from tests.support.processes import Agent, processes

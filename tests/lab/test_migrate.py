@@ -36,7 +36,7 @@ OWN = {"rostra_config": {"ports": {"server": 18300, "serf_lan": 18301}}}
 #: On a host: fills Consul, asks both until stdin ends, and then compares what clients see of them.
 USERS = """
 import sys
-from tests.e2e.test_migrate import LISTS, asking, clients, seed, seen
+from tests.e2e.migration.test_migrate import LISTS, asking, clients, seed, seen
 consul, rostra = asking("127.0.0.1", 8500, sys.argv[1]), asking("127.0.0.1", 18500, sys.argv[2])
 seed(consul)
 with clients(consul, rostra):

@@ -1,7 +1,8 @@
 """The role rostra_monitoring: what it puts beside Prometheus lets that read every agent, and do nothing else.
 
-`tests/e2e/test_monitoring.py` has a real Prometheus. No mirror has one that knows both `scrape_config_files` and the
-discovery for Consul, so here a unit stands in its place, and a program asks with what the role gave.
+`tests/e2e/observability/test_monitoring.py` has a real Prometheus. No mirror has one that knows both
+`scrape_config_files` and the discovery for Consul, so here a unit stands in its place, and a program asks with what the
+role gave.
 """
 
 from __future__ import annotations

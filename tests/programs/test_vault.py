@@ -1,6 +1,6 @@
 """Vault with Rostra as its storage, and Vault's Consul secrets engine.
 
-Vault as the mesh's CA is tested in tests/cluster/test_vault_ca.py and tests/e2e/test_mesh_ca.py.
+Vault as the mesh's CA is tested in tests/cluster/test_vault_ca.py and tests/e2e/mesh/test_mesh_ca.py.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""Runs cloud lookups against stubs on loopback. `tests/e2e/test_cloud_discovery.py` starts it in a network namespace.
+"""Runs cloud lookups against stubs on loopback.
+
+`tests/e2e/agent/test_cloud_discovery.py` starts it in a network namespace.
 
 Its arguments are a directory and entries of `retry_join`, in which $URL and $DIR are replaced. It prints, as JSON, the
 addresses or the failure of each. The stubs accept the credential `right-s3cret`, and quote any other in their errors.

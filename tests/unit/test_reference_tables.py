@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.reference_tables import REFERENCE, TABLES, generated
+from docs.generate.reference_tables import REFERENCE, TABLES, generated
 
 
 @pytest.mark.parametrize("page", TABLES)

@@ -1,6 +1,7 @@
 """A model of Consul's keys, sessions and one ACL policy, behind its HTTP API.
 
-It has no lock delays and no TTLs. `tests/e2e/test_migrate_live.py` runs the same code against the real Consul.
+It has no lock delays and no TTLs. `tests/e2e/migration/test_migrate_live.py` runs the same code against the real
+Consul.
 """
 
 from __future__ import annotations

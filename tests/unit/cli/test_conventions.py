@@ -6,12 +6,12 @@ import sys
 
 import pytest
 
+from docs.generate import cli_page
 from rostra.cli import output
 from rostra.cli.command import check_arguments, parse
 from rostra.cli.errors import UsageError
 from rostra.cli.help import example_lines, help_text
 from rostra.cli.main import GROUPS, NOUNS, choose, commands_of
-from tests.support import cli_page
 
 COMMANDS = {f"{noun} {name}".strip(): command for noun in NOUNS for name, command in commands_of(noun).items()}
 ID = "0b6f3c1e-52a4-4c0b-9d57-3f1c2a7e8d90"

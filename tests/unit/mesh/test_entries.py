@@ -9,13 +9,13 @@ from typing import Any
 import jsonschema
 import pytest
 
+from docs.generate import entries_page
 from rostra.agent.config.check_entries import read_entry
 from rostra.mesh import fields
 from rostra.mesh.entries import KINDS, decode, key_of, schema, show
 from rostra.mesh.graph import contradictions_among
 from rostra.mesh.lint import remarks_among
 from rostra.wire.hcl import parse_hcl
-from tests.support import entries_page
 from tests.support.mesh_certs import MeshCA
 from tests.support.mesh_entries import entry
 

@@ -6,6 +6,7 @@ import json
 
 import pytest
 
+from docs.generate import support_page
 from rostra.agent import config
 from rostra.agent.config.check_entries import read_entry
 from rostra.agent.definitions.definition import parse_service
@@ -20,7 +21,6 @@ from rostra.mesh.merge import merged
 from rostra.mesh.support import SIDECARS, Proxy, Support
 from rostra.mesh.support_table import declarations
 from rostra.server.state.config_entry import checked
-from tests.support import support_page
 from tests.support.mesh_entries import all_http, by_key, entry
 
 WASM = entry("service-defaults", "db", EnvoyExtensions=[{"Name": "builtin/wasm", "Required": True}])

@@ -1,4 +1,7 @@
-"""The summary of a gateway for the web UI. tests/e2e/test_page.py covers an API gateway with a real Envoy."""
+"""The summary of a gateway for the web UI.
+
+tests/e2e/observability/test_web_ui.py covers an API gateway with a real Envoy.
+"""
 
 from __future__ import annotations
 

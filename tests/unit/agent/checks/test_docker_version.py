@@ -1,4 +1,7 @@
-"""The Docker check uses the API version that the engine announces. tests/e2e/test_docker_check.py has a real engine."""
+"""The Docker check uses the API version that the engine announces.
+
+tests/e2e/agent/test_docker_check.py has a real engine.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The evaluation of facts by `rostra doctor`. tests/e2e/test_doctor.py causes the real problems."""
+"""The evaluation of facts by `rostra doctor`. tests/e2e/observability/test_doctor.py causes the real problems."""
 
 from __future__ import annotations
 

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
+from docs.generate.api_page import BEGIN, MEANINGS, PAGE, tables, told
 from rostra.agent.http.routing import Route
 from rostra.agent.routes import all_routes
 from rostra.server.state.ca import SetRoot
-from tests.support.api_page import BEGIN, MEANINGS, PAGE, tables, told
 from tests.unit.agent.api.connect.test_intentions import ROOT
 
 #: What stands for the placeholders of paths, and what some routes need besides.

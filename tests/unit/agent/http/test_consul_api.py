@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from docs.generate.consul_api_page import PAGE, generated
 from rostra.agent.api_differences import CLIENTS_MAX, OTHERS, ApiDifferences
 from rostra.agent.config import Config, ConfigErrors, load
 from rostra.agent.http.consul_api import DIFFERENCES
@@ -12,7 +13,6 @@ from rostra.agent.registration.local import LocalAgent
 from rostra.agent.routes import all_routes
 from rostra.runtime.consul_version import consul_api_for
 from tests.support.acl_cluster import MANAGEMENT_TOKEN, acl_cluster, manage
-from tests.support.consul_api_page import PAGE, generated
 
 UNKNOWN = "11111111-2222-3333-4444-555555555555"
 NO_SERVICE = (404, 'Unknown service ID "x". Ensure that the service ID is passed, not the service name.')
@@ -211,4 +211,4 @@ def test_closest_value_for_a_version(version, value):
 def test_table_names_existing_routes_and_is_in_the_docs():
     routes = {f"{route.method} {route.path}" for route in all_routes()}
     assert {route for row in DIFFERENCES for route in row.routes} <= routes
-    assert PAGE.read_text() == generated(), "run python -m tests.support.consul_api_page"
+    assert PAGE.read_text() == generated(), "run make docs"

@@ -1,4 +1,7 @@
-"""`rostra trace` on files that are not as they should be. tests/e2e/test_telemetry.py has a real trace."""
+"""`rostra trace` on files that are not as they should be.
+
+tests/e2e/observability/test_telemetry.py has a real trace.
+"""
 
 from __future__ import annotations
 

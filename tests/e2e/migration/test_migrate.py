@@ -1,0 +1,331 @@
+"""Migration from a real Consul 1.8 to a Rostra cluster with ACLs: nothing is lost, and both keep serving."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import http.client
+import json
+import threading
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+from tests.e2e.security.test_acl import CLOSED, MANAGEMENT
+from tests.support.processes import Agent, Done, HealthPage, Processes, eventually
+from tests.support.real_consul import Asked, needs_consul, running_consul
+
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_consul]
+
+KEYS = 1000
+SERVICES = 100
+INTENTIONS = 50
+POLICIES = 20
+FIRST = "99999999-2222-3333-4444-555555555555"  # Consul's management token
+ACLS = f'-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ master = "{FIRST}" agent = "{FIRST}" }} }}'
+
+Ask = Callable[..., Any]
+
+
+class Sides(NamedTuple):
+    consul: Ask
+    rostra: Ask
+    agent: Agent
+    source: list[str]  # how the command is told of Consul
+    directory: Path  # configuration of our agent
+
+    def migrate(self, what: str, *words: str) -> Done:
+        return self.agent.rostra("migrate", what, *self.source, *words)
+
+    def copy(self, *words: str) -> dict[str, Any]:
+        """Run the copy, which must succeed, and return its report for each resource."""
+        done = self.migrate("cluster", f"-token={MANAGEMENT}", "-format=json", *words)
+        assert done.status in (0, 2), done.err
+        return dict(json.loads(done.out)["Resources"])
+
+
+def asking(host: str, port: int, token: str) -> Ask:
+    """Build requests to one side that return the response and fail unless the status is 200."""
+
+    def ask(method: str, path: str, body: Any = None) -> Any:
+        connection = Asked(host, port)
+        try:
+            status, said = connection(method, path, body, **{"X-Consul-Token": token})
+        finally:
+            connection.close()
+        assert status == 200, f"{method} {path}: {status} {said}"
+        return said
+
+    return ask
+
+
+@pytest.fixture(scope="module")
+def sides(module_processes: Processes, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sides]:
+    """Both on one host: the agents have the same name."""
+    directory = tmp_path_factory.mktemp("migrate")
+    (directory / "ours").mkdir()
+    (directory / "ours/rostra.json").write_text(json.dumps({"data_dir": str(directory / "data")}))
+    agent = module_processes.agent("o", "-server", "-bootstrap", CLOSED, f"-config-dir={directory / 'ours'}")
+    rostra = asking(agent.host, agent.ports.http, MANAGEMENT)
+    eventually("our agent is registered", lambda: rostra("GET", "/v1/health/node/o"), 20)
+    (directory / "token").write_text(FIRST)
+    with running_consul(ACLS, f"-data-dir={directory / 'consul'}", token=FIRST) as (host, port):
+        consul = asking(host, port, FIRST)
+        seed(consul)
+        source = [f"-from={host}:{port}", f"-from-token-file={directory / 'token'}"]
+        yield Sides(consul, rostra, agent, source, directory / "ours")
+
+
+def seed(ask: Ask) -> None:
+    """As many of each as the bar says, of every form that clients write."""
+    for at in range(0, KEYS, 50):
+        values = [base64.b64encode(f"value {n}\0ü".encode() * (n % 7)).decode() for n in range(at, at + 50)]
+        sets = [{"Verb": "set", "Key": f"app/{n % 9}/ü {n}", "Value": v, "Flags": n} for n, v in enumerate(values, at)]
+        ask("PUT", "/v1/txn", [{"KV": one} for one in sets])
+    ask("PUT", "/v1/kv/large", b"x" * 500_000)
+    for n in range(SERVICES):
+        service = {
+            "ID": f"s{n}-1",
+            "Service": f"s{n}",
+            "Port": 1000 + n,
+            "Tags": ["v1", f"t{n}"],
+            "Meta": {"n": str(n)},
+        }
+        alive = {"Name": "alive", "Status": "passing", "Output": "well"}
+        definition = {"TCP": f"10.1.0.{n}:1000", "Interval": "10s"}
+        check = {"CheckID": f"c{n}", "ServiceID": f"s{n}-1", "Definition": definition, **alive}
+        meta = {"external-node": "true", "external-probe": "true"}
+        node = {"Node": f"ext{n % 30}", "Address": f"10.1.0.{n % 30}", "NodeMeta": meta}
+        ask("PUT", "/v1/catalog/register", {**node, "Service": service, "Check": check})
+    for n in range(INTENTIONS):
+        intention = {"SourceName": f"s{n}", "DestinationName": f"s{n + 1}" if n else "*", "SourceType": "consul"}
+        ask("POST", "/v1/connect/intentions", {**intention, "Action": ("allow", "deny")[n % 2], "Meta": {"n": str(n)}})
+    for n in range(POLICIES):
+        rules = f'key_prefix "app/{n}" {{ policy = "write" }}\nservice "s{n}" {{ policy = "read" }}\n'
+        ask("PUT", "/v1/acl/policy", {"Name": f"p{n}", "Description": f"of {n}", "Rules": rules})
+        given = {"Policies": [{"Name": f"p{n}"}], "ServiceIdentities": [{"ServiceName": f"s{n}"}]}
+        ask("PUT", "/v1/acl/role", {"Name": f"r{n}", **given})
+        ask("PUT", "/v1/acl/token", {"SecretID": secret(n), "Description": f"for {n}", "Roles": [{"Name": f"r{n}"}]})
+    key = (
+        ec.generate_private_key(ec.SECP256R1())
+        .public_key()
+        .public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
+    )
+    config = {"JWTValidationPubKeys": [key.decode()], "JWTSupportedAlgs": ["ES256"], "ClaimMappings": {"sub": "name"}}
+    ask("PUT", "/v1/acl/auth-method", {"Name": "ci", "Type": "jwt", "MaxTokenTTL": "1h", "Config": config})
+    for selector in ("value.name==a", "value.name==b"):
+        rule = {"AuthMethod": "ci", "BindType": "service", "BindName": "${value.name}", "Selector": selector}
+        ask("PUT", "/v1/acl/binding-rule", rule)
+    ask("PUT", "/v1/config", {"Kind": "service-resolver", "Name": "z", "Subsets": {"v1": {}}, "ConnectTimeout": "3s"})
+    redirect = {"Service": "z", "ServiceSubset": "v1"}
+    ask("PUT", "/v1/config", {"Kind": "service-resolver", "Name": "a", "Redirect": redirect})
+    for n in range(5):
+        what = {"Service": f"s{n}", "OnlyPassing": True, "Tags": ["v1"]}
+        ask("POST", "/v1/query", {"Name": f"q{n}", "Service": what, "DNS": {"TTL": "10s"}, "Token": secret(n)})
+
+
+def secret(n: int) -> str:
+    return f"{n:08}-aaaa-bbbb-cccc-dddddddddddd"
+
+
+@contextlib.contextmanager
+def clients(*sides: Ask) -> Iterator[list[int]]:
+    """Ask each side all the time; at the end nobody has had an error. How often each has asked."""
+    stop = threading.Event()
+    counts = [0] * len(sides)
+    errors = list[str]()
+
+    def ask_on(at: int) -> None:
+        while not stop.is_set():
+            try:
+                sides[at]("GET", "/v1/health/service/web?passing")
+                sides[at]("GET", "/v1/catalog/services")
+            except (AssertionError, OSError, http.client.HTTPException) as e:
+                errors.append(f"{at}: {e!r}")
+            counts[at] += 1
+            stop.wait(0.005)  # a pace
+
+    threads = [threading.Thread(target=ask_on, args=(at,)) for at in range(len(sides))]
+    for thread in threads:
+        thread.start()
+    try:
+        yield counts
+    finally:
+        stop.set()
+        for thread in threads:
+            thread.join()
+    assert not errors, errors[:5]
+
+
+#: What clients see, and what in it is of one cluster alone.
+LISTS = (
+    "/v1/kv/?recurse",
+    "/v1/connect/intentions",
+    "/v1/acl/roles",
+    "/v1/acl/auth-method/ci",
+    "/v1/acl/binding-rules",
+    "/v1/config/service-resolver",
+    *(f"/v1/catalog/node/ext{n}" for n in range(30)),
+    *(f"/v1/health/node/ext{n}" for n in range(30)),
+    *(f"/v1/acl/policy/name/p{n}" for n in range(POLICIES)),
+)
+OWN = {"CreateIndex", "ModifyIndex", "LockIndex", "ID", "CreatedAt", "UpdatedAt", "Hash", "Connect", "Proxy"}
+
+
+def seen(ask: Ask, path: str) -> Any:
+    def plain(value: Any) -> Any:
+        if isinstance(value, dict):
+            return {name: plain(one) for name, one in sorted(value.items()) if name not in OWN and one}
+        return sorted(map(plain, value), key=str) if isinstance(value, list) else value
+
+    return plain(ask("GET", path))
+
+
+def test_migration_copies_everything_while_both_sides_serve(sides: Sides) -> None:
+    assert {one["Written"] for one in sides.copy("-preview").values()} == {0}
+    with clients(sides.consul, sides.rostra) as counts:
+        told = sides.copy()
+        assert {name: (one["Consul"], len(one["Differ"])) for name, one in told.items()} == {
+            "policies": (POLICIES, 0),
+            "roles": (POLICIES, 0),
+            "auth methods": (1, 0),
+            "binding rules": (1, 0),
+            "JWT requirements": (0, 0),
+            "tokens": (POLICIES + 2, 0),
+            "keys": (KEYS + 1, 0),
+            "external nodes": (30, 0),
+            "intentions": (INTENTIONS, 0),
+            "configuration entries": (2, 0),
+            "prepared queries": (5, 0),
+            "agents' services": (0, 0),
+        }
+        for path in LISTS:
+            assert seen(sides.rostra, path) == seen(sides.consul, path), path
+        assert len(sides.rostra("GET", "/v1/kv/?keys")) == KEYS + 1
+        before = sides.rostra("GET", "/v1/kv/?recurse")
+        assert {one["Written"] for one in sides.copy().values()} == {0}
+        assert sides.rostra("GET", "/v1/kv/?recurse") == before, "no index moves where nothing changed"
+    assert min(counts) > 10, counts
+    api = sides.agent.api
+    assert api.get(f"/v1/kv/app/3/%C3%BC%203?raw&token={secret(3)}").status == 200, (
+        "secrets of before open what they did"
+    )
+    assert api.get(f"/v1/kv/app/4/%C3%BC%204?raw&token={secret(3)}").status == 403
+    assert len(sides.rostra("GET", "/v1/query/q1/execute")["Nodes"]) == 1
+
+
+def test_second_run_copies_changes_and_deletes_only_on_request(sides: Sides) -> None:
+    sides.copy()
+    sides.consul("PUT", "/v1/kv/app/new", b"1")
+    sides.consul("DELETE", "/v1/kv/large")
+    sides.consul("PUT", "/v1/catalog/deregister", {"Node": "ext7", "ServiceID": "s7-1"})
+    policy = sides.consul("GET", "/v1/acl/policy/name/p1")
+    sides.consul("PUT", f"/v1/acl/policy/{policy['ID']}", {**policy, "Rules": 'operator = "read"'})
+    written = {name: one["Written"] for name, one in sides.copy().items() if one["Written"]}
+    assert written == {"keys": 1, "external nodes": 1, "policies": 1}
+    assert "s7" not in sides.rostra("GET", "/v1/catalog/services")
+    shown = sides.migrate("cluster", f"-token={MANAGEMENT}").out
+    assert "These keys are only here, and -prune deletes them:\n    large\n" in shown
+    assert sides.migrate("cluster", f"-token={MANAGEMENT}", "-prune").status == 0
+    assert "large" not in sides.rostra("GET", "/v1/kv/?keys")
+
+
+def test_with_a_record_consuls_revocations_apply_and_local_writes_stay(sides: Sides, tmp_path: Path) -> None:
+    record = f"-record={tmp_path / 'record'}"
+    for key in ("moved", "both", "gone"):
+        sides.consul("PUT", f"/v1/kv/{key}", b"1")
+    sides.copy(record)
+    token = sides.consul("GET", f"/v1/acl/token/self?token={secret(9)}")
+    sides.consul("DELETE", f"/v1/acl/token/{token['AccessorID']}")
+    sides.consul("DELETE", f"/v1/acl/policy/{sides.consul('GET', '/v1/acl/policy/name/p8')['ID']}")
+    role = sides.consul("GET", "/v1/acl/role/name/r3")
+    sides.consul("PUT", f"/v1/acl/role/{role['ID']}", {**role, "Name": "renamed"})
+    sides.consul("DELETE", "/v1/kv/gone")
+    sides.consul("PUT", "/v1/kv/both", b"3")
+    for key in ("moved", "both", "own"):
+        sides.rostra("PUT", f"/v1/kv/{key}", b"2")
+    assert token["AccessorID"] in sides.copy(record, "-preview")["tokens"]["Differ"]
+
+    differ = {name: why for one in sides.copy(record).values() for name, why in one["Differ"].items()}
+    assert differ == {"both": "has changed on both sides since it was copied: make them equal"}
+    assert sides.agent.api.get(f"/v1/acl/token/self?token={secret(9)}").status == 403
+    assert sides.rostra("GET", f"/v1/acl/token/self?token={secret(3)}")["Roles"][0]["Name"] == "renamed"
+    assert "p8" not in [one["Name"] for one in sides.rostra("GET", "/v1/acl/policies")]
+    assert "gone" not in sides.rostra("GET", "/v1/kv/?keys")
+    assert {sides.rostra("GET", f"/v1/kv/{key}")[0]["Value"] for key in ("moved", "both", "own")} == {"Mg=="}
+
+
+def test_services_keep_their_health_when_our_agent_takes_over(sides: Sides) -> None:
+    up = HealthPage("127.0.0.1")
+    down = HealthPage("127.0.0.1")
+    down.status = 500
+    for name, page in (("up", up), ("down", down)):
+        checks = [{"HTTP": page.url, "Interval": "1s"}, {"Name": "beats", "TTL": "1h", "Status": "passing"}]
+        sides.consul("PUT", "/v1/agent/service/register", {"Name": name, "Port": 80, "Tags": ["a"], "Checks": checks})
+    eventually("it is up there", lambda: sides.consul("GET", "/v1/health/service/up?passing"))
+    file = sides.directory / "from-consul.json"
+    try:
+        for words in ((), ("-take-over",)):
+            differs = sides.copy("-preview")["agents' services"]["Differ"]
+            assert words or differs == {f"{name} on o": "is not here" for name in ("up", "down")}
+            done = sides.migrate("agent", f"-out={file}", *words)
+            assert done.status == 0, done
+            assert done.out[:8] == "Written:", done
+            assert "of a server" in done.out  # the Ansible role finds Consul's servers by these words
+            assert file.stat().st_mode & 0o777 == 0o640
+            assert sides.migrate("agent", f"-out={file}", *words).out.startswith("Unchanged")
+            assert sides.agent.rostra("reload", f"-token={MANAGEMENT}").status == 0
+            eventually("both are as there", lambda: not sides.copy("-preview")["agents' services"]["Differ"], 20)
+            assert FIRST not in json.dumps(sides.rostra("GET", "/v1/health/state/any"))
+        sides.consul("PUT", "/v1/agent/check/fail/service:up:2")  # from now on it says so to our agent
+        assert sides.rostra("GET", "/v1/health/service/up?passing")
+        sides.rostra("PUT", "/v1/agent/check/fail/service:up:2")
+        eventually("it fails here", lambda: not sides.rostra("GET", "/v1/health/service/up?passing"))
+    finally:
+        up.close()
+        down.close()
+
+
+def test_indexes_and_fencing_tokens_continue_above_consuls(sides: Sides) -> None:
+    def lock(ask: Ask) -> Any:
+        session = ask("PUT", "/v1/session/create")["ID"]
+        assert ask("PUT", f"/v1/kv/lock?acquire={session}")
+        assert ask("PUT", f"/v1/kv/lock?release={session}")
+        return ask("GET", "/v1/kv/lock")[0]
+
+    lock(sides.consul)
+    sides.copy()
+    last = lock(sides.consul)
+    first = lock(sides.rostra)
+    assert [name for name in ("LockIndex", "CreateIndex", "ModifyIndex") if first[name] <= last[name]] == []
+    assert sides.rostra("GET", f"/v1/catalog/service/unchanged?index={last['ModifyIndex']}") == []  # does not block
+    raised = sides.rostra("PUT", "/v1/rostra/index", {"Above": last["ModifyIndex"]})
+    assert raised["Index"] < first["CreateIndex"], "only the first copy raises the index"
+    assert sides.rostra("PUT", "/v1/rostra/index", {"Above": 2**33})["Index"] > 2**33
+    with pytest.raises(AssertionError, match="400 Above must be between"):
+        sides.rostra("PUT", "/v1/rostra/index", {"Above": 2**53})
+
+
+def test_copy_warns_if_it_may_not_raise_the_index(sides: Sides) -> None:
+    kinds = ("key", "node", "query", "agent", "session")
+    rules = " ".join(f'{kind}_prefix "" {{ policy = "write" }}' for kind in kinds)
+    rules += ' acl = "write" operator = "read" service_prefix "" { policy = "write" intentions = "write" }'
+    sides.rostra("PUT", "/v1/acl/policy", {"Name": "copier", "Rules": rules})
+    token = sides.rostra("PUT", "/v1/acl/token", {"Policies": [{"Name": "copier"}]})["SecretID"]
+    done = sides.migrate("cluster", f"-token={token}")
+    assert done.status == 0, done
+    assert "Warning: Indexes and LockIndex do not continue" in done.out, done
+
+
+def test_source_and_destination_cannot_be_confused(sides: Sides) -> None:
+    consul = sides.source[0].removeprefix("-from=")
+    done = sides.agent.rostra("migrate", "cluster", f"-http-addr={consul}", *sides.source)
+    assert done.status == 1, done
+    assert "is not Rostra" in done.err, done
+    done = sides.agent.rostra("migrate", "cluster", f"-from={sides.agent.api.address}")
+    assert done.status == 1, done
+    assert "is Rostra, not Consul" in done.err, done

@@ -1,0 +1,403 @@
+"""The servers' side of a live migration, against a real Consul. The tests run in order, through the phases.
+
+The test reports for the only host, so that it needs no redirect. `test_front.py` covers the agent's side.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+import os
+import signal
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import padding, rsa
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+from rostra.server.migration.consul import MARKER
+from rostra.server.state.migration import CurrentPhase
+from rostra.wire.connection import FrameConnection
+from rostra.wire.errors import RostraError
+from rostra.wire.methods.migration import COPIER_ACCESSOR, MIGRATION_REPORT
+from rostra.wire.rpc import RpcClient, check_hello, hello
+from tests.e2e.migration.test_migrate import ACLS, FIRST, Ask, asking, secret
+from tests.e2e.security.test_acl import CLOSED, MANAGEMENT
+from tests.support.processes import Agent, Done, Processes, eventually
+from tests.support.real_consul import Asked, needs_consul, running_consul
+
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_consul, pytest.mark.timeout(300)]
+
+RULES = {
+    "app": '# ours\nkey_prefix "" { policy = "write" }\nservice "web" { policy = "write" intentions = "write" }'
+    '\nacl = "read"',
+    "json": '{"key": {"caf\u00e9": {"policy": "write"}}, "session_prefix": {"": {"policy": "write"}}}',
+}
+APP = secret(1)
+
+
+class Host(threading.Thread):
+    """Reports to the server as the agent of a fronted host does."""
+
+    def __init__(self, data_dir: Path) -> None:
+        super().__init__(daemon=True)
+        self.data_dir = data_dir
+        self.is_attached = False
+        self.acknowledges_holds = True
+        self.is_stopped = False
+
+    def run(self) -> None:
+        while not self.is_stopped:
+            with suppress(OSError, RostraError):
+                asyncio.run(self._report())
+
+    async def _report(self) -> None:
+        await asyncio.sleep(0.1)  # the interval between connection attempts
+        connection = FrameConnection()
+        first = connection.first_frame()
+        socket = (self.data_dir / "server/socket").read_text()
+        node_id = (self.data_dir / "node-id").read_text().strip()
+        await asyncio.get_running_loop().create_unix_connection(lambda: connection, socket)
+        with closing(connection):
+            connection.send(
+                hello("rpc", name="o", node_id=node_id, datacenter="dc1", address="127.0.0.1", serf_port=8301)
+            )
+            client = RpcClient(connection, check_hello(await first))
+            connection.on_frame = client.on_frame
+            connection.on_lost = client.on_lost
+            while not self.is_stopped:
+                chunk: Any = await client.stream("read", CurrentPhase.kind, {}, 0, {}).next()
+                phase, epoch = chunk.rows[0][1]
+                is_silent = phase in ("cutting-over", "going-back") and not self.acknowledges_holds
+                report: Any = dict.fromkeys(("problems", "differences", "consul_sidecars"), ())
+                report |= {"attached": self.is_attached, "fronted": True, "compared": 0}
+                await MIGRATION_REPORT.call(client, report | {"acknowledged": 0 if is_silent else epoch}, {})
+                await asyncio.sleep(0.05)  # the interval between reports
+
+
+class Pair:
+    def __init__(self, agent: Agent, consul: tuple[str, int], directory: Path) -> None:
+        assert agent.data_dir is not None
+        self.agent = agent
+        self.address = consul
+        self.directory = directory
+        self.consul = asking(*consul, FIRST)
+        self.rostra = asking(agent.host, agent.ports.http, MANAGEMENT)
+        self.host = Host(agent.data_dir)
+
+    def source(self, token: str = FIRST) -> list[str]:
+        (self.directory / token).write_text(token)
+        return ["-from={}:{}".format(*self.address), f"-from-token-file={self.directory / token}"]
+
+    def migrate(self, step: str, *words: str) -> Done:
+        return self.agent.rostra("migrate", step, f"-token={MANAGEMENT}", *words)
+
+    def obstacles(self, step: str, **body: object) -> str:
+        return "\n".join(self.rostra("PUT", f"/v1/operator/migration/{step}", body)["Obstacles"])
+
+    def move(self, step: str, **body: object) -> None:
+        """Repeat a step until it is done, because on a busy machine it may undo itself."""
+
+        def is_done() -> bool:
+            outcome = self.rostra("PUT", f"/v1/operator/migration/{step}", body)
+            print(step, outcome)
+            assert outcome["Obstacles"] == []
+            return True
+
+        eventually(step, is_done, every_s=0.5)
+
+    def status(self) -> Any:
+        return self.rostra("GET", "/v1/operator/migration")
+
+    def status_in_consul(self, method: str, path: str, token: str = APP) -> int:
+        with closing(Asked(*self.address)) as ask:
+            return ask(method, path, **{"X-Consul-Token": token})[0]
+
+    def rules_in_consul(self) -> dict[str, str]:
+        return {name: self.consul("GET", f"/v1/acl/policy/name/{name}")["Rules"] for name in RULES}
+
+
+@pytest.fixture(scope="module")
+def pair(module_processes: Processes, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
+    agent = module_processes.server("o", CLOSED, wait=False)
+    with running_consul(ACLS, token=FIRST) as address:
+        made = Pair(agent, address, tmp_path_factory.mktemp("live"))
+        eventually("our agent is registered", lambda: made.rostra("GET", "/v1/health/node/o"), 20)
+        seed(made.consul)
+        made.rostra("PUT", "/v1/acl/role", {"Name": "of-rostra"})
+        made.host.start()
+        yield made
+        made.host.is_stopped = True
+        made.host.join()
+
+
+def seed(ask: Ask) -> None:
+    for name, rules in RULES.items():
+        ask("PUT", "/v1/acl/policy", {"Name": name, "Rules": rules})
+    ask("PUT", "/v1/acl/token", {"SecretID": APP, "Policies": [{"Name": name} for name in RULES]})
+    ask("PUT", "/v1/kv/counter?flags=18446744073709551615", "1")
+    lock(ask, "leader")
+    web = {"Name": "web", "Port": 80, "Check": {"TTL": "1h", "Status": "passing"}, "Connect": {"SidecarService": {}}}
+    ask("PUT", "/v1/agent/service/register", web)
+    add_objects(ask, "old")
+
+
+def add_objects(ask: Ask, name: str) -> None:
+    ask("PUT", "/v1/acl/policy", {"Name": name, "Rules": 'key_prefix "" { policy = "write" }'})
+    ask("PUT", "/v1/acl/role", {"Name": name, "Policies": [{"Name": name}]})
+    check = {"Name": "up", "ServiceID": "db", "Status": "passing", "Definition": {"TCP": "db:1", "Interval": "10s"}}
+    node = {"Node": name, "Address": "10.1.0.1", "NodeMeta": {"a": "b", "empty": ""}}
+    ask("PUT", "/v1/catalog/register", node | {"Service": {"Service": "db", "Port": 1}, "Check": check})
+    ask("PUT", "/v1/config", {"Kind": "service-defaults", "Name": name, "Protocol": "http"})
+    ask("POST", "/v1/connect/intentions", {"SourceName": name, "DestinationName": "web", "Action": "allow"})
+    ask("POST", "/v1/query", {"Name": name, "Service": {"Service": "db"}})
+
+
+def lock(ask: Ask, key: str) -> str:
+    session = str(ask("PUT", "/v1/session/create", {"TTL": "1h", "LockDelay": "60s"})["ID"])
+    return session if ask("PUT", f"/v1/kv/{key}?acquire={session}", "mine") else ""
+
+
+def row(ask: Ask, key: str) -> Any:
+    return ask("GET", f"/v1/kv/{key}")[0]
+
+
+def values(ask: Ask) -> dict[str, object]:
+    return {one["Key"]: (one["Value"], one["Flags"]) for one in ask("GET", "/v1/kv/?recurse") if one["Key"] != MARKER}
+
+
+def log_in(ask: Ask) -> str:
+    key = rsa.generate_private_key(65537, 2048)
+    public = key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
+    method = {"Name": "ci", "Type": "jwt", "MaxTokenTTL": "1h", "Config": {"JWTValidationPubKeys": [public]}}
+    ask("PUT", "/v1/acl/auth-method", method)
+    ask("PUT", "/v1/acl/binding-rule", {"AuthMethod": "ci", "BindType": "service", "BindName": "task"})
+
+    def encoded(data: bytes) -> bytes:
+        return base64.urlsafe_b64encode(data).rstrip(b"=")
+
+    claims = {"sub": "task", "iat": int(time.time()), "exp": int(time.time()) + 600}
+    signed = encoded(b'{"alg":"RS256"}') + b"." + encoded(json.dumps(claims).encode())
+    return (signed + b"." + encoded(key.sign(signed, padding.PKCS1v15(), hashes.SHA256()))).decode()
+
+
+def test_bad_input_is_named_and_begins_nothing(pair: Pair) -> None:
+    done = pair.migrate("follow", *pair.source(APP))
+    assert done.status == 2, done
+    assert "lacks the policy global-management" in done.out, done
+    assert "is Rostra, not Consul" in pair.obstacles("follow", Addresses=[f"http://{pair.agent.api.address}"])
+    assert "not migrating" in pair.obstacles("cut-over")
+    with pytest.raises(AssertionError, match=r"400 .*is not http://HOST:PORT"):
+        pair.obstacles("follow", Addresses=["http://127.0.0.1/path"])
+    pair.rostra("PUT", "/v1/kv/only-here", "1")
+    assert "only Rostra has key only-here" in pair.migrate("follow", *pair.source()).out
+    assert pair.status()["Phase"] == "none"
+
+
+def active_root(ask: Ask) -> tuple[str, str]:
+    roots = ask("GET", "/v1/connect/ca/roots")
+    return roots["TrustDomain"], next(one["RootCert"].strip() for one in roots["Roots"] if one["Active"])
+
+
+def test_share_root_gives_both_clusters_one_root(pair: Pair) -> None:
+    before = active_root(pair.consul), active_root(pair.rostra)
+    assert "writes to Consul" in pair.migrate("share-root", *pair.source(), "-preview").err
+    assert (active_root(pair.consul), active_root(pair.rostra)) == before
+    done = pair.migrate("share-root", *pair.source())
+    assert done.status == 0, done
+    assert active_root(pair.consul) == active_root(pair.rostra) != before[0]
+    for ask in (pair.consul, pair.rostra):
+        assert before[0][1] in [one["RootCert"].strip() for one in ask("GET", "/v1/connect/ca/roots")["Roots"]]
+        assert before[0][0] in ask("GET", "/v1/agent/connect/ca/leaf/web")["ServiceURI"]
+
+
+def test_follow_copies_rows_with_their_ids_and_indexes(pair: Pair) -> None:
+    done = pair.migrate("follow", *pair.source(), "-prune")
+    assert done.status == 0, done
+    assert pair.status()["Problems"] == []
+    assert pair.rostra("GET", "/v1/kv/?recurse") == pair.consul("GET", "/v1/kv/?recurse")
+    assert pair.rostra("GET", "/v1/session/list") == pair.consul("GET", "/v1/session/list")
+    for path in ("query", "acl/roles", "connect/intentions"):
+        assert pair.consul("GET", f"/v1/{path}")[0]["ID"] in [one["ID"] for one in pair.rostra("GET", f"/v1/{path}")]
+    assert pair.rostra("GET", "/v1/health/connect/web")[0]["Service"]["Port"] == 21000
+    with pytest.raises(AssertionError, match=r"409 .*follows Consul"):
+        pair.rostra("PUT", "/v1/kv/counter", "2")
+
+
+def test_follow_copies_later_changes_and_logins(pair: Pair) -> None:
+    login = asking(*pair.address, "")("POST", "/v1/acl/login", {"AuthMethod": "ci", "BearerToken": log_in(pair.consul)})
+    pair.consul("PUT", "/v1/kv/counter", "2")
+    pair.consul("PUT", "/v1/agent/check/warn/service:web")
+    policy = pair.consul("GET", "/v1/acl/policy/name/old")
+    pair.consul("PUT", f"/v1/acl/policy/{policy['ID']}", policy | {"Name": "renamed"})
+    task = asking(pair.agent.host, pair.agent.ports.http, login["SecretID"])
+    eventually("the login", lambda: task("GET", "/v1/acl/token/self")["AuthMethod"] == "ci")
+    eventually("the key", lambda: row(pair.rostra, "counter") == row(pair.consul, "counter"))
+    eventually("the check", lambda: pair.rostra("GET", "/v1/health/checks/web")[0]["Status"] == "warning")
+    eventually("the name", lambda: pair.rostra("GET", f"/v1/acl/policy/{policy['ID']}")["Name"] == "renamed")
+
+
+def test_token_revoked_between_two_attempts_is_not_kept(pair: Pair) -> None:
+    accessor = pair.consul("PUT", "/v1/acl/token", {"Description": "revoked"})["AccessorID"]
+    eventually("the token", lambda: pair.rostra("GET", f"/v1/acl/token/{accessor}"))
+    pair.move("abandon")
+    pair.consul("DELETE", f"/v1/acl/token/{accessor}")
+    done = pair.migrate("follow", *pair.source(), "-prune")
+    assert done.status == 2, done
+    assert f"{accessor} may have been revoked" in done.out, done
+    assert pair.migrate("follow", *pair.source(), "-old-acls=delete").status == 0
+    assert accessor not in str(pair.rostra("GET", "/v1/acl/tokens"))
+
+
+def test_unfronted_host_and_unsupported_object_stop_the_cut_over(pair: Pair) -> None:
+    legacy = pair.consul("PUT", "/v1/acl/create", {"Rules": 'key "" { policy = "read" }'})["ID"]
+    pair.consul("PUT", "/v1/kv/bad%FF", "1")
+    eventually("the legacy token", lambda: "1 legacy tokens" in pair.obstacles("cut-over"))
+    done = pair.migrate("cut-over")
+    assert done.status == 2
+    assert "host o is not fronted" in done.out
+    assert "its name is not UTF-8" in done.out
+    assert pair.rules_in_consul() == RULES
+    pair.consul("PUT", f"/v1/acl/destroy/{legacy}")
+    pair.consul("DELETE", "/v1/kv/bad%FF")
+
+
+def test_cut_over_undoes_itself_without_an_acknowledgement(pair: Pair) -> None:
+    pair.host.acknowledges_holds = False
+    pair.host.is_attached = True
+    eventually("the host is fronted", lambda: not pair.status()["HostsLeft"])
+    assert "host o is attached" in pair.obstacles("abandon")
+    assert pair.obstacles("cut-over") == "the step was undone: it ran out of time while waiting for o"
+    assert pair.status()["Phase"] == "following"
+    pair.host.acknowledges_holds = True
+
+
+def test_cut_over_keeps_locks_and_lock_delays_and_fences_consul(pair: Pair) -> None:
+    pair.consul("PUT", f"/v1/session/destroy/{lock(pair.consul, 'lost')}")
+    pair.consul("PUT", f"/v1/kv/released?release={lock(pair.consul, 'released')}")
+    leader = row(pair.consul, "leader")
+    pair.move("cut-over")
+    assert not lock(pair.rostra, "lost")
+    assert lock(pair.rostra, "released")
+    answer = pair.agent.api.get(f"/v1/kv/leader?token={APP}")
+    assert answer.json() == [leader]
+    assert int(answer.headers["X-Consul-Index"]) == leader["ModifyIndex"]
+    assert pair.rostra("PUT", f"/v1/session/renew/{leader['Session']}")
+    assert pair.rostra("PUT", f"/v1/kv/counter?cas={row(pair.consul, 'counter')['ModifyIndex']}", "3")
+    assert [pair.status_in_consul("PUT", f"/v1/kv/{key}") for key in ("counter", "caf%C3%A9")] == [403, 403]
+    assert [pair.status_in_consul("GET", f"/v1/{path}") for path in ("kv/?keys", "acl/roles")] == [200, 200]
+    assert pair.status_in_consul("PUT", "/v1/agent/check/pass/service:web") == 200
+
+
+def test_changes_are_written_behind(pair: Pair) -> None:
+    add_objects(pair.rostra, "new")
+    pair.rostra("PUT", "/v1/acl/token", {"SecretID": secret(2), "Roles": [{"Name": "new"}]})
+    pair.rostra("DELETE", "/v1/connect/intentions/exact?source=old&destination=web")
+    pair.rostra("PUT", "/v1/kv/large", b"x" * 500_000)
+    pair.rostra("DELETE", "/v1/kv/lost")
+    assert pair.obstacles("go-back", Preview=True) == ""
+    assert values(pair.consul) == values(pair.rostra)
+    assert [pair.status_in_consul(method, "/v1/kv/counter", secret(2)) for method in ("GET", "PUT")] == [200, 403]
+    assert [one["SourceName"] for one in pair.consul("GET", "/v1/connect/intentions")] == ["new"]
+    assert len(pair.consul("GET", "/v1/query/new/execute")["Nodes"]) == 2
+    moved = {"Node": "new", "SkipNodeUpdate": True, "Service": {"Service": "db", "Port": 2}}
+    pair.rostra("PUT", "/v1/catalog/register", moved)
+    eventually("the port", lambda: pair.consul("GET", "/v1/catalog/node/new")["Services"]["db"]["Port"] == 2)
+    assert pair.consul("GET", "/v1/catalog/node/new")["Node"]["Meta"] == {"a": "b", "empty": ""}
+
+
+def test_entry_that_consul_cannot_hold_stops_the_way_back(pair: Pair) -> None:
+    pair.rostra("PUT", "/v1/config", {"Kind": "mesh"})
+    obstacles = pair.obstacles("go-back", Preview=True)
+    pair.rostra("DELETE", "/v1/config/mesh/mesh")
+    assert "mesh cannot be copied to Consul" in obstacles
+
+
+def test_bypassing_writes_are_named_even_across_a_restart(pair: Pair) -> None:
+    pair.consul("DELETE", "/v1/config/service-defaults/new")
+    assert "service-defaults/new was deleted directly in Consul" in pair.obstacles("finalize")
+    os.kill(pair.agent.server_pid(), signal.SIGKILL)
+    pair.consul("PUT", "/v1/kv/counter", "bypassed")
+    eventually("the new leader notices", lambda: "key counter was changed directly" in pair.obstacles("go-back"), 30)
+    assert len(pair.status()["Bypassed"]) == 2
+    assert pair.consul("GET", "/v1/kv/counter?raw") == "bypassed"
+    done = pair.migrate("status")
+    assert done.status == 2
+    assert "writing-behind" in done.out
+    assert "key counter" in done.out
+    assert pair.agent.api.get("/v1/operator/migration").status == 403
+    config = pair.directory / "rostra.json"
+    config.write_text(json.dumps({"data_dir": str(pair.agent.data_dir), "bind_addr": pair.agent.host}))
+    done = pair.agent.rostra("doctor", f"-config-file={config}", f"-token={MANAGEMENT}")
+    assert "key counter was changed directly" in done.out, done
+
+
+def test_go_back_keeps_every_lock_taken(pair: Pair) -> None:
+    pair.rostra("PUT", f"/v1/session/destroy/{lock(pair.rostra, 'lost-here')}")
+    holder = row(pair.rostra, "leader")["Session"]
+    expected = values(pair.rostra)
+    pair.rostra("GET", f"/v1/kv/counter?wait=50ms&index={row(pair.rostra, 'counter')['ModifyIndex']}")  # opens a watch
+    pair.move("go-back", Discard=True)
+    assert values(pair.consul) == expected
+    assert pair.rules_in_consul() == RULES
+    assert pair.consul("GET", "/v1/config/service-defaults/new")
+    assert row(pair.consul, "leader")["Session"] == holder
+    assert [lock(pair.consul, key) for key in ("leader", "released", "lost-here")] == ["", "", ""]
+    eventually("the index falls to Consul's", lambda: row(pair.rostra, "counter") == row(pair.consul, "counter"))
+    eventually("the marker is removed", lambda: pair.status_in_consul("GET", f"/v1/kv/{MARKER}") == 404)
+
+
+def test_own_role_can_be_deleted_in_consul_after_the_way_back(pair: Pair) -> None:
+    pair.consul("DELETE", f"/v1/acl/role/{pair.consul('GET', '/v1/acl/role/name/of-rostra')['ID']}")
+    pair.obstacles("cut-over", Preview=True)
+    assert "of-rostra" not in str(pair.rostra("GET", "/v1/acl/roles"))
+
+
+def test_second_cut_over_may_fence_afterwards(pair: Pair) -> None:
+    add_keys(pair, keys=600, locks=30)
+    pair.move("cut-over", Discard=True)
+    eventually("the fence follows", lambda: pair.rules_in_consul()["app"] != RULES["app"])
+    assert pair.rostra("GET", "/v1/kv/counter?index=1") == pair.consul("GET", "/v1/kv/counter")
+    assert pair.rostra("GET", "/v1/kv/many/?recurse") == pair.consul("GET", "/v1/kv/many/?recurse")
+
+
+def add_keys(pair: Pair, *, keys: int, locks: int) -> None:
+    value = base64.b64encode(b"v" * 200).decode()
+    sessions = [pair.consul("PUT", "/v1/session/create", {"TTL": "1h"})["ID"] for _ in range(locks)]
+    writes = [{"Verb": "set", "Key": f"many/{n}", "Value": value} for n in range(keys)]
+    for write, session in zip(writes, sessions):
+        write |= {"Verb": "lock", "Session": session}
+    for at in range(0, len(writes), 64):
+        pair.consul("PUT", "/v1/txn", [{"KV": one} for one in writes[at : at + 64]])
+
+
+def test_finalize_rotates_the_root_and_leaves_no_trace(pair: Pair) -> None:
+    pair.move("finalize")
+    assert "needs the phase writing-behind" in pair.obstacles("go-back")
+    assert pair.status_in_consul("GET", f"/v1/kv/{MARKER}") == 404
+    pair.host.is_attached = False
+    eventually("the migration ends", lambda: pair.status()["Phase"] == "none")
+    eventually("a new root", lambda: len(pair.rostra("GET", "/v1/connect/ca/roots")["Roots"]) == 3)
+    assert COPIER_ACCESSOR not in [one["AccessorID"] for one in pair.rostra("GET", "/v1/acl/tokens")]
+    eventually("secrets are only hashed", lambda: APP not in str(pair.rostra("GET", "/v1/acl/tokens")))
+
+
+def test_abandoned_migration_without_acls_leaves_no_copied_agent(processes: Processes, tmp_path: Path) -> None:
+    agent = processes.server("other")
+    with running_consul() as address:
+        pair = Pair(agent, address, tmp_path)
+        lock(pair.consul, "leader")
+        assert pair.migrate("follow", pair.source()[0]).status == 0
+        assert agent.api.check_status("o") == "passing"
+    eventually("the outage is named", lambda: "cannot reach" in pair.status()["Problems"][0])
+    pair.move("abandon")
+    assert [one["Node"] for one in pair.rostra("GET", "/v1/catalog/nodes")] == ["other"]
+    assert pair.rostra("GET", "/v1/session/list") == []
+    assert agent.api.write_key("leader", "free")

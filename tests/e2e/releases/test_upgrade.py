@@ -1,0 +1,217 @@
+"""Released versions and this one in one cluster: each order of an upgrade, back again, and what older servers hold up.
+
+Clients write and ask all the time: nothing that was acknowledged may be lost, no answer wrong, and nothing may restart
+but what is upgraded.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import closing
+
+import pytest
+
+from rostra import __version__
+from rostra.runtime.tls.secret import generate_secret
+from rostra.wire.feature_level import FIRST_LEVEL, LEVEL
+from tests.e2e.mesh.test_mesh import register
+from tests.support.load import Load
+from tests.support.processes import Cluster, EchoServer, Processes, eventually
+from tests.support.releases import PREVIOUS_LEVEL_VERSION, VERSIONS, release, versions_with_long
+
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(600)]
+
+SERVERS = ["s1", "s2", "s3"]
+CLIENTS = ["c1", "c2"]
+NAME = "steady"
+ADDRESS = "10.9.8.7"
+NEW: dict[str, str] = {}
+
+
+class Fleet:
+    """Three servers and two clients under load, all of one earlier release at first."""
+
+    def __init__(self, processes: Processes, version: str, *, writes_per_s: float, questions_per_s: float) -> None:
+        self.old = release(version, processes.directory)
+        self.cluster = cluster = Cluster(processes, SERVERS, CLIENTS)
+        cluster.start(env=self.old)
+        cluster.wait_until_healthy()
+        service = {"ID": NAME, "Service": NAME, "Port": 80}
+        registration = {"Node": "elsewhere", "Address": ADDRESS, "Service": service}
+        cluster.agents["c1"].api.done("/v1/catalog/register", registration)
+        agents = cluster.agents.values()
+        for agent in agents:
+            eventually("all know the service", lambda a=agent: a.dig(f"{NAME}.service.consul") == [ADDRESS])  # type: ignore[misc]
+        self.load = Load(
+            [agent.api for agent in agents],
+            [(agent.host, agent.ports.dns) for agent in agents],
+            writes_per_s=writes_per_s,
+            questions_per_s=questions_per_s,
+            name=f"{NAME}.service.consul",
+            address=ADDRESS,
+        )
+        self._pids = {name: self._pids_of(name) for name in cluster.agents}
+
+    def _pids_of(self, name: str) -> tuple[int, ...]:
+        agent = self.cluster.agents[name]
+        return (agent.process.pid, agent.server_pid()) if name in SERVERS else (agent.process.pid,)
+
+    def change(self, version: Mapping[str, str], *names: str) -> None:
+        """These, one after the other, stop and start again as that version."""
+        for name in names:
+            self.cluster.agents[name].process.stop()
+            self.cluster.start(name, env=version)
+            self.cluster.wait_until_healthy()
+            self._pids[name] = self._pids_of(name)
+
+    def features(self, name: str) -> dict[str, object]:
+        found: dict[str, object] = self.cluster.agents[name].api.get("/v1/operator/features").json()
+        return found
+
+    def fire(self, name: str) -> tuple[int, str]:
+        """A command that 0.1.0 does not know."""
+        answer = self.cluster.agents[name].api.put("/v1/event/fire/deploy")
+        return answer.status, answer.text
+
+    def judge(self) -> None:
+        """Once the load has ended."""
+        assert {name: self._pids_of(name) for name in self._pids} == self._pids, "something else was restarted"
+        assert self.load.wrong == []
+        assert self.load.acknowledged
+        assert self.load.answered
+        for agent in self.cluster.agents.values():
+            assert self.load.lost(agent.api) == []
+
+
+def test_mixed_versions_work_and_feature_level_rises_with_the_last_server(processes: Processes) -> None:
+    fleet = Fleet(processes, "0.1.0", writes_per_s=40, questions_per_s=80)
+    agents = fleet.cluster.agents
+
+    def is_held_up() -> bool:
+        """On a busy machine an old server may win the lead back meanwhile."""
+        fleet.cluster.lead("s1")
+        assert fleet.features("s1")["Level"] == FIRST_LEVEL
+        shown = agents["s1"].said("operator", "feature", "list")
+        assert "s2 runs 0.1.0, which supports feature level 2: upgrade it; s3 runs 0.1.0" in shown
+        status, why = fleet.fire("s1")
+        assert status == 409
+        assert "this cluster is at 2: s2 runs 0.1.0, which supports feature level 2: upgrade it" in why
+        saved = agents["s1"].api.get("/v1/snapshot")
+        put = agents["s1"].api.put("/v1/snapshot", saved.body)
+        assert saved.status == 200
+        assert put.status == 409
+        assert "state.stage needs level 3" in put.text
+        return True
+
+    with fleet.load.running():
+        fleet.change(NEW, "c1")  # an agent before the servers
+        refused = agents["c1"].rostra("operator", "feature", "list")
+        assert refused.status == 1
+        assert "upgrade the servers" in refused.err
+        status, why = fleet.fire("c1")
+        assert status == 409
+        assert "event.fire needs level 3: upgrade server s" in why
+        history = agents["c1"].api.get("/v1/rostra/history/kv/a")
+        assert history.status == 409
+        assert "upgrade" in history.text
+        saved = agents["c1"].api.get("/v1/snapshot")  # it knows no streams of bytes
+        assert saved.status == 400
+        assert "runs version 0.1.0, which does not support this" in saved.text
+
+        fleet.change(NEW, "s1")
+        eventually("a new leader says who holds it up", is_held_up, 20)
+        fleet.change(fleet.old, "s1")  # and back: nothing new is in its log
+
+        fleet.change(NEW, "s1", "s2", "s3")
+        eventually("an event can be fired", lambda: fleet.fire("c1")[0] == 200)
+        # Each server tells the level that it knows: a follower learns of a new one a moment after the leader.
+        eventually("the level at the agent's server", lambda: fleet.features("c1")["Level"] == LEVEL)
+        assert "false" not in agents["c1"].said("operator", "feature", "list")
+        # c2 stays as it is: an agent that is upgraded after the servers
+    fleet.judge()
+
+
+@pytest.mark.parametrize("version", versions_with_long("0.2.0.dev0", among=VERSIONS[1:]))
+def test_rolling_upgrade_and_rollback_lose_nothing(processes: Processes, version: str) -> None:
+    fleet = Fleet(processes, version, writes_per_s=40, questions_per_s=80)
+    with fleet.load.running():
+        fleet.change(NEW, "c1", "s1")
+        fleet.cluster.lead("s1")  # old followers apply what a new leader writes
+        assert fleet.fire("c2")[0] == 200
+        fleet.change(fleet.old, "s1")
+        fleet.change(NEW, "s1", "s2", "s3")
+        eventually("the new level is in force", lambda: fleet.features("c2")["Level"] == LEVEL)
+    fleet.judge()
+
+
+@pytest.mark.parametrize("version", versions_with_long("0.1.0", "0.2.0.dev0", PREVIOUS_LEVEL_VERSION))
+def test_old_and_new_proxies_work_with_both_servers_and_fail_closed_on_l7_rules(
+    processes: Processes, version: str
+) -> None:
+    old = release(version, processes.directory)
+    cluster = Cluster(processes, ["s1"], CLIENTS)
+    cluster.start("s1", "c1", env=old)
+    cluster.start("c2", env=NEW)
+    cluster.wait_until_healthy()
+    c1, c2 = (cluster.agents[name] for name in CLIENTS)
+    with closing(EchoServer(c1.host, "api")) as api1, closing(EchoServer(c2.host, "api")) as api2:
+        meshes = [register(c1, api1), register(c2, api2)]
+
+        def greetings() -> set[bool]:
+            return {mesh.greeted() for mesh in meshes for _ in range(8)}
+
+        meshes[0].intend("allow")
+        eventually("both instances", lambda: len(c2.api.get("/v1/health/connect/api?passing").json()) == 2)
+        eventually("servers that know no entries serve both", lambda: greetings() == {True})
+        cluster.agents["s1"].process.stop()
+        cluster.start("s1", env=NEW)
+        resolver = {"Kind": "service-resolver", "Name": "api", "Redirect": {"Service": "nowhere"}}
+        eventually("entries can be written", lambda: c2.api.put("/v1/config", resolver).status == 200)
+        eventually("the new agent follows them without a restart", lambda: not meshes[1].greeted())
+        c2.said("config", "delete", "-kind=service-resolver", "-name=api")
+        eventually("both reach api again", lambda: greetings() == {True})
+        source = {"Name": "web", "Permissions": [{"Action": "allow", "HTTP": {"PathExact": "/open"}}]}
+        c2.api.done("/v1/config", {"Kind": "service-intentions", "Name": "api", "Sources": [source]})
+        eventually("neither lets in what it cannot look into", lambda: greetings() == {False})
+
+
+def test_server_below_the_feature_level_is_refused_with_the_reason(processes: Processes) -> None:
+    secret = f"-encrypt={generate_secret()}"
+    server = processes.server("s1", secret)
+    eventually("the level", lambda: server.api.get("/v1/operator/features").json()["Level"] == LEVEL)
+    late = processes.agent(
+        "s2",
+        "-server",
+        f"-retry-join={server.host}:{server.ports.serf}",
+        secret,
+        ports=server.ports,
+        data_dir=processes.directory / "s2",
+        env=release("0.1.0", processes.directory),
+    )
+    why = (
+        f"s2 runs 0.1.0, which supports feature level 2, and this cluster is at {LEVEL}:"
+        f" install {__version__} or a newer version"
+    )
+    eventually("it is told", lambda: why in late.process.log)
+    waiting = server.api.get("/v1/operator/raft/configuration").json()["Waiting"]
+    assert [(row["Node"], why in row["Problem"]) for row in waiting] == [("s2", True)]
+    refused = server.rostra("operator", "raft", "add-peer", "s2")
+    assert refused.status == 1
+    assert why in refused.err
+    assert late.process.popen.poll() is None
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize("order", [(*SERVERS, *CLIENTS), (*CLIENTS, *SERVERS)], ids=["servers first", "agents first"])
+def test_an_upgrade_under_full_load_loses_nothing(processes: Processes, version: str, order: tuple[str, ...]) -> None:
+    fleet = Fleet(processes, version, writes_per_s=200, questions_per_s=500)
+    with fleet.load.running():
+        for n, name in enumerate(order):
+            fleet.change(NEW, name)
+            if n < 2:  # and back again, while the level has not risen
+                fleet.change(fleet.old, name)
+                fleet.change(NEW, name)
+        eventually("the level has risen", lambda: fleet.features("s1")["Level"] == LEVEL)
+        print(f"\n{fleet.load}")
+    fleet.judge()

@@ -1,0 +1,101 @@
+"""`rostra audit` on a server with ACLs, and resetting the ACL bootstrap."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import re
+import socket
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.security.test_join_tokens import PORTS, Founded, Host
+from tests.support.processes import Processes, eventually
+
+pytestmark = pytest.mark.e2e
+
+
+@pytest.fixture(scope="module")
+def founded(module_processes: Processes) -> Founded:
+    server = Host.new(module_processes, "s1")
+    done = server.init()
+    assert done.status == 0, done.err
+    server.start()
+    found = Founded(server, next(line.strip() for line in done.out.splitlines() if line.startswith("    ")), "")
+    eventually("the server runs again", lambda: found.members() == {"s1": "server"}, 20)
+    return found
+
+
+def test_audit_log_records_the_token_of_each_write_and_export_verifies(founded: Founded, tmp_path: Path) -> None:
+    server = founded.server
+    token = founded.management
+    assert server.rostra("kv", "put", "config/db", "s3cret-value", token=token).status == 0
+    own = json.loads(server.rostra("acl", "token", "read", "-self", "-format=json", token=token).out)["AccessorID"]
+    done = server.rostra("audit", "tail", "-name=config/", "-format=json", token=token)
+    assert done.status == 0, done.err
+    entry = json.loads(done.out)
+    assert entry["Actor"] == f"{own} at s1"
+    assert entry["Kind"] == "kv.set"
+    assert entry["On"] == ["key=config/db"]
+    everything = server.rostra("audit", "search", "-format=json", token=token).out
+    assert "acl.bootstrap" in everything
+    for secret in ("s3cret-value", token):
+        assert secret not in everything
+    export = tmp_path / "audit.jsonl"
+    done = server.rostra("audit", "export", str(export), token=token)
+    assert done.status == 0, done.err
+    assert "CN=s1" in server.rostra("audit", "verify", str(export)).out
+    tls = server.directory / "data" / "tls"
+    assert "-signer" in server.rostra("audit", "verify", str(export)).err
+    done = server.rostra("audit", "verify", f"-signer={tls}/node.pem", str(export))
+    assert done.status == 0
+    assert done.err == ""
+    for other, problem in (("anchors.pem", "signed with another key"), ("node.key", "not a PEM certificate")):
+        done = server.rostra("audit", "verify", f"-signer={tls}/{other}", str(export))
+        assert done.status == 1
+        assert problem in done.err
+    export.write_bytes(export.read_bytes().replace(b"config/db", b"config/DB"))
+    done = server.rostra("audit", "verify", str(export))
+    assert done.status == 1
+    assert "it was changed" in done.err
+    assert server.rostra("audit", "verify", token=token).status == 0
+    refused = server.rostra("audit", "tail")
+    assert refused.status == 1
+    assert "lacks permission" in refused.err
+
+
+def test_search_for_a_key_names_the_token_that_deleted_its_tree(founded: Founded) -> None:
+    def rostra(*words: str) -> str:
+        return founded.server.rostra(*words, token=founded.management).out
+
+    rostra("kv", "delete", "-recurse", "app/prod")
+    description = json.loads(rostra("acl", "token", "read", "-self", "-format=json"))["Description"]
+    found = rostra("audit", "search", "-name=key=app/prod/db/host", "-since=1h")
+    assert "prefix=app/prod" in found
+    assert f"at s1 ({description})" in found
+    assert rostra("audit", "search", "-until=1h").strip() == "No entries match."
+
+
+def test_an_entry_names_the_address_of_a_client_that_is_not_on_loopback(founded: Founded) -> None:
+    with socket.socket(type=socket.SOCK_DGRAM) as probe:
+        unreachable, own = probe.connect_ex(("192.0.2.1", 9)), probe.getsockname()[0]  # nothing is sent
+    if unreachable or own.startswith("127."):
+        pytest.skip("this host has no address but loopback")
+    connection = http.client.HTTPConnection(founded.server.address, PORTS.http, timeout=60, source_address=(own, 0))
+    for _ in range(3):  # the later ones take the direct path
+        connection.request("PUT", "/v1/kv/from/afar", b"1", {"X-Consul-Token": founded.management})
+        assert connection.getresponse().read().strip() == b"true"
+    connection.close()
+    lines = founded.server.rostra("audit", "tail", "-name=from/afar", "-format=json", token=founded.management).out
+    assert {json.loads(line)["Source"].partition(" via ")[0] for line in lines.splitlines()} == {own}
+
+
+def test_a_file_in_the_leaders_data_directory_allows_one_more_bootstrap(founded: Founded) -> None:
+    server = founded.server
+    (index,) = re.findall(r"reset index: (\d+)", server.rostra("acl", "bootstrap").err)
+    (server.directory / "data" / "acl-bootstrap-reset").write_text(f"{index}\n")
+    done = server.rostra("acl", "bootstrap", "-format=json")
+    assert done.status == 0, done.err
+    assert server.rostra("acl", "policy", "list", token=json.loads(done.out)["SecretID"]).status == 0
+    assert "no longer allowed" in server.rostra("acl", "bootstrap").err  # though the file is still there
