@@ -1,7 +1,7 @@
 """The flow log of one host: counts of the calls between services, as this host's proxies report them.
 
 A flow is a group of calls with the same source, destination and outcome. See
-docs/internals/adr/0026-flows-stay-where-they-arise.md.
+docs/internals/adr/0026-each-host-stores-its-flow-log.md.
 
     pipes.py          reads Envoy's access log from a FIFO; `lines.py` parses each line into a flow
     flow_log.py       counts the current minute, enforces limits, and answers queries
