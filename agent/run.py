@@ -107,15 +107,10 @@ def main_server(argv: Sequence[str]) -> int:
 
 
 def _check_python(*, is_server: bool) -> None:
-    if lacking := [f"os.{name}" for name in ("memfd_create", "pidfd_open") if not hasattr(os, name)]:
-        raise BadRequest(
-            f"{sys.executable} was built for an old Linux, as conda's is, and lacks {' and '.join(lacking)}:"
-            " install Rostra with your distribution's Python"
-        )
     if is_server and find_spec("_sqlite3") is None:
         raise BadRequest(
             f"{sys.executable} was built without SQLite, in which a server keeps the health history:"
-            " install Rostra with your distribution's Python"
+            " install Rostra with a Python from your distribution, conda or uv"
         )
 
 

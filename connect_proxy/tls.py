@@ -23,6 +23,7 @@ from weakref import WeakKeyDictionary
 
 from rostra.acl.identity import is_ambiguous, trust_domain_of
 from rostra.connect_proxy.snapshot import Leaf, Site, TlsSettings, port_name_in
+from rostra.runtime import syscalls
 from rostra.runtime.limited_map import LimitedMap
 from rostra.runtime.tls.group import GROUP
 
@@ -353,7 +354,7 @@ def trust_also(context: ssl.SSLContext, certificates: Iterable[str]) -> None:
 
 def _load_leaf(context: ssl.SSLContext, leaf: Leaf) -> None:
     """Load the leaf through a memfd: the ssl module reads keys only from files, and this one must stay off disk."""
-    fd = os.memfd_create("leaf", os.MFD_CLOEXEC)
+    fd = syscalls.memfd_create("leaf")
     try:
         os.write(fd, f"{leaf.cert_pem.strip()}\n{leaf.key_pem.strip()}\n".encode())
         # The password: an encrypted key must fail, not ask at the terminal.

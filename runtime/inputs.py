@@ -11,12 +11,13 @@ from __future__ import annotations
 
 import codecs
 import io
-import os
 import re
 import sys
 from collections.abc import Generator, Iterator
 from contextlib import closing, contextmanager, nullcontext
 from typing import Any, cast
+
+from rostra.runtime import syscalls
 
 STDIN = "-"
 #: The default limit of a text file, and of one line of a file that is read line by line.
@@ -177,7 +178,7 @@ def pem_path(name: str) -> Iterator[str]:
 @contextmanager
 def in_memory(pem: str) -> Iterator[str]:
     """Yield the path of an in-memory file (memfd) that contains `pem`."""
-    with open(os.memfd_create("pem"), "w", encoding="ascii") as file:
+    with open(syscalls.memfd_create("pem"), "w", encoding="ascii") as file:
         file.write(pem)
         file.flush()
         yield f"/proc/self/fd/{file.fileno()}"

@@ -21,6 +21,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any
 
+from rostra.runtime import syscalls
 from rostra.wire.frames import RPC_FRAME_BYTES_MAX, FrameDecoder, FrameTooLarge, frame, pack, unpack
 
 #: The flag that passes the child its end of the socketpair.
@@ -194,7 +195,7 @@ def spawn(
             cwd=cwd,
         )
         try:
-            pidfd = os.pidfd_open(process.pid)
+            pidfd = syscalls.pidfd_open(process.pid)
         except OSError:
             process.kill()
             process.wait()

@@ -12,6 +12,8 @@ import select
 import signal
 import sys
 
+_SYS_PIDFD_OPEN = 434
+
 
 def main(argv: list[str]) -> None:
     lifeline = int(argv[1])
@@ -34,7 +36,7 @@ def main(argv: list[str]) -> None:
         os.write(lifeline, _answer(-1, False, _not_started(program[0], error)))
         return
     os.close(out_write)
-    ended = os.pidfd_open(script)
+    ended = _pidfd_open(script)
     tail, total, timed_out = _watch(lifeline, out_read, ended, timeout_s, keep)
     try:
         os.killpg(script, signal.SIGKILL)
@@ -45,6 +47,18 @@ def main(argv: list[str]) -> None:
         os.write(lifeline, _answer(os.waitstatus_to_exitcode(status), timed_out, tail, total))
     except OSError:
         pass  # the agent is gone
+
+
+def _pidfd_open(pid: int) -> int:
+    """Do the same as `runtime.syscalls.pidfd_open`, which a plain file cannot import."""
+    if hasattr(os, "pidfd_open"):
+        return os.pidfd_open(pid)  # noqa: TID251
+    import ctypes
+
+    pidfd: int = ctypes.CDLL(None, use_errno=True).syscall(_SYS_PIDFD_OPEN, pid, 0)
+    if pidfd < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return pidfd
 
 
 def _watch(lifeline: int, out: int, ended: int, timeout_s: float, keep: int) -> tuple[bytes, int, bool]:

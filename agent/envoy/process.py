@@ -20,6 +20,7 @@ from typing import Any
 from rostra.agent.envoy.admin import ask_admin, short_path
 from rostra.agent.xds.program import user_ids
 from rostra.runtime import log as _log
+from rostra.runtime import syscalls
 from rostra.runtime.lifeline import Child, child_process
 from rostra.runtime.tasks import TaskExited
 from rostra.wire.errors import Timeout
@@ -77,7 +78,7 @@ class EnvoyProcess:
     @asynccontextmanager
     async def _process(self, directory: Path, base_id: int, epoch: int) -> AsyncIterator[Child]:
         wanted = self.wanted
-        with open(os.memfd_create("bootstrap"), "wb", buffering=0) as file:  # noqa: ASYNC230 - it is memory
+        with open(syscalls.memfd_create("bootstrap"), "wb", buffering=0) as file:  # noqa: ASYNC230 - it is memory
             file.write(json.dumps(wanted["start"]).encode())
             program = ["-P", "-m", "rostra.connect_proxy.xds.program", str(directory), str(wanted["memory_mb"] << 20)]
             flags = (

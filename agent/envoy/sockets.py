@@ -10,16 +10,16 @@ import errno
 import os
 import socket
 import struct
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
-from functools import cache
+
+from rostra.runtime import syscalls
 
 #: A host and a port.
 Address = tuple[str, int]
 #: The local and the remote address of a TCP socket.
 Ends = tuple[Address, Address]
 
-_PIDFD_GETFD = 438  # on every architecture that Envoy supports
 _CREDENTIALS = struct.Struct("iII")
 _UNSPECIFIED = struct.pack("H14x", socket.AF_UNSPEC)
 
@@ -59,7 +59,7 @@ def reset(pid: int, wanted: Collection[Ends]) -> set[Ends]:
             try:
                 if (ends := _ends_of(duplicate)) is not None and ends in wanted:
                     # Unlike shutdown(2), this discards buffered data, and cannot be taken for a half-close.
-                    _call_libc("connect", duplicate, _UNSPECIFIED, len(_UNSPECIFIED))
+                    syscalls.call_libc("connect", duplicate, _UNSPECIFIED, len(_UNSPECIFIED))
                     done.add(ends)
             finally:
                 os.close(duplicate)
@@ -74,7 +74,7 @@ def parse_address(text: str) -> Address:
 
 @contextmanager
 def _opened(pid: int) -> Iterator[int]:
-    pidfd = os.pidfd_open(pid)
+    pidfd = syscalls.pidfd_open(pid)
     try:
         yield pidfd
     finally:
@@ -84,29 +84,11 @@ def _opened(pid: int) -> Iterator[int]:
 def _duplicate(pidfd: int, descriptor: int) -> int | None:
     """Return a duplicate of the process's descriptor, or None if the process has closed it. Raises OSError."""
     try:
-        return _call_libc("syscall", _PIDFD_GETFD, pidfd, descriptor, 0)
+        return syscalls.pidfd_getfd(pidfd, descriptor)
     except OSError as error:
         if error.errno != errno.EBADF:
             raise
     return None
-
-
-def _call_libc(function: str, *arguments: int | bytes) -> int:
-    """Call a function of the C library that sets errno. Raises OSError."""
-    import ctypes  # imported late: most agents do not need it
-
-    converted = [ctypes.c_long(one) if isinstance(one, int) else one for one in arguments]
-    result = _libc_function(function)(*converted)
-    if result < 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    return result
-
-
-@cache
-def _libc_function(name: str) -> Callable[..., int]:
-    import ctypes
-
-    return ctypes.CDLL(None, use_errno=True)[name]
 
 
 def _ends_of(descriptor: int) -> Ends | None:

@@ -22,7 +22,7 @@ from typing import Any
 
 from rostra.agent.config import Config, ConfigErrors, load
 from rostra.agent.envoy.process import EnvoyProcess
-from rostra.runtime import core_dumps, systemd
+from rostra.runtime import core_dumps, syscalls, systemd
 from rostra.runtime import log as _log
 from rostra.runtime.data_directory import DataDirectory, is_locked
 from rostra.runtime.escape import escape
@@ -160,7 +160,7 @@ class ProxyProcesses:
         If cancelled, stop the process before returning.
         """
         # A memfd keeps the token out of directories, arguments and the environment: only parent and child can open it.
-        running.token_fd = os.memfd_create("token")
+        running.token_fd = syscalls.memfd_create("token")
         try:
             self._tell_token(proxy_id, running)
             which = ["-shared"] if proxy_id == SHARED else ["-proxy-id", proxy_id, "-token-file"]

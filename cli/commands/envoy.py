@@ -13,6 +13,7 @@ from rostra.cli.command import Call, Command, Flag, unsupported
 from rostra.cli.commands.proxy import of_envoy
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import as_json, say, tabbed_json
+from rostra.runtime import syscalls
 from rostra.runtime.inputs import read_pem
 
 
@@ -29,7 +30,7 @@ def _run(call: Call) -> None:
         start = _bootstrap(call, proxy, features_of(program))
         if why := altered(program) if program and call["ignore-envoy-compatibility"] else unusable(program):
             raise Failed(why)
-        file = os.memfd_create("bootstrap", 0)  # in memory, because it contains the token
+        file = syscalls.memfd_create("bootstrap", 0)  # in memory, because it contains the token
         os.write(file, json.dumps(start).encode())
         restarts = any(word.startswith("--restart-epoch") or word == "--disable-hot-restart" for word in call.args)
         os.execvp(program, [program, "-c", f"/dev/fd/{file}", *["--disable-hot-restart"] * (not restarts), *call.args])  # noqa: S606

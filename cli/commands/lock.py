@@ -28,6 +28,7 @@ from rostra.cli.jobs.mutex import Lock, Semaphore, below, holders_in
 from rostra.cli.jobs.process_tree import ProcessTree
 from rostra.cli.jobs.program import by_shell
 from rostra.cli.output import flush, joined, note, say, wide_columns
+from rostra.runtime import syscalls
 
 #: Time between SIGTERM and SIGKILL.
 GRACE_S = 5.0
@@ -181,7 +182,7 @@ def _wait(child: subprocess.Popen[bytes], stop_reader: int, woken: int) -> str:
     Return "" if the program has exited. Otherwise return the reason to stop it, which is read from the pipe
     `stop_reader`. `woken` is the signal wakeup pipe.
     """
-    ended = os.pidfd_open(child.pid)
+    ended = syscalls.pidfd_open(child.pid)
     ready: list[int] = []
     while not ready:
         ready, _, _ = select.select([ended, stop_reader, woken], [], [])

@@ -16,6 +16,8 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 
+from rostra.runtime import syscalls
+
 _PIECE_BYTES = 1 << 16
 #: Limit of chunks that are read after the program has exited.
 _REST_PIECES = 64
@@ -68,7 +70,7 @@ class Program:
         """Yield the program's output until it exits. Yield b"" whenever it has been silent for `within_s` seconds."""
         assert self._process.stdout is not None
         out = self._process.stdout.fileno()
-        ended = os.pidfd_open(self._process.pid)
+        ended = syscalls.pidfd_open(self._process.pid)
         poll = select.poll()
         poll.register(out, select.POLLIN)
         poll.register(ended, select.POLLIN)

@@ -11,7 +11,6 @@ data directory could block this loop on a slow disk, and end the process with SI
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import mmap
 import os
 import secrets
@@ -19,6 +18,7 @@ import socket
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from rostra.runtime import syscalls
 from rostra.runtime.accept import accept
 from rostra.runtime.log import get
 from rostra.server.node.server_node import Effects, ServerNode
@@ -51,16 +51,16 @@ class SharedBarrier:
         try:
             with ExitStack() as resources:
                 self._greeting = greeting(record_id)
-                self._fd = os.memfd_create("rostra-barrier", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+                self._fd = syscalls.memfd_create("rostra-barrier", syscalls.MFD_CLOEXEC | syscalls.MFD_ALLOW_SEALING)
                 resources.callback(os.close, self._fd)
                 os.write(self._fd, WITHDRAWN)
-                fcntl.fcntl(self._fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK)  # a shorter file would cause SIGBUS
+                syscalls.forbid_shrinking(self._fd)  # a shorter file would cause SIGBUS
                 memory = resources.enter_context(mmap.mmap(self._fd, SIZE_BYTES))
                 self._listener = resources.enter_context(listen_locally(path))
                 resources.callback(_remove, path)
                 self._listener.setblocking(False)
                 self._resources = resources.pop_all()
-        except (OSError, AttributeError) as e:  # AttributeError: this Python was built without memfd_create
+        except OSError as e:
             log.warn("cannot share memory with this host's agent; its reads will be slower", reason=str(e))
             return False
         self._memory = memory

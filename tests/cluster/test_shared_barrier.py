@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import os
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
@@ -20,6 +19,7 @@ import pytest
 from rostra.agent.cluster import shared_barrier
 from rostra.agent.cluster.interface import Barrier, Mode
 from rostra.agent.cluster.server_link import ServerLink
+from rostra.runtime import syscalls
 from rostra.server.raft.elections import boottime_ns
 from rostra.server.raft.log import RaftLog
 from rostra.server.rpc import shared_barrier as publishing
@@ -317,7 +317,7 @@ async def test_barriers_are_sent_if_the_memory_cannot_be_shared(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, obstacle: str
 ) -> None:
     if obstacle == "no memfd":  # to the agent, this looks like an older server
-        monkeypatch.setattr(os, "memfd_create", no_memory)
+        monkeypatch.setattr(syscalls, "memfd_create", no_memory)
     async with Cluster(tmp_path, size=1) as cluster:
         server = await cluster.leading()
         if obstacle == "an older agent":

@@ -8,7 +8,6 @@ import re
 import signal
 import socket
 import subprocess
-import sys
 import threading
 from functools import partial
 from pathlib import Path
@@ -354,11 +353,3 @@ def test_agent_creates_no_process_group_and_children_hold_its_lifeline(processes
     for pid in agent.process.tree():
         assert os.getpgid(pid) == agent.process.pid  # the group that the test made for it
     assert "-lifeline-fd" in command_line(agent.server_pid())
-
-
-def test_a_python_that_was_built_for_an_old_linux_is_refused_in_one_line(processes: Processes) -> None:
-    without = "import os, sys; del os.pidfd_open; from rostra.cli.main import main; sys.exit(main())"
-    process = processes.start([sys.executable, "-P", "-c", without, "agent", "-dev"])
-    assert process.wait(20) == 1
-    (line,) = process.log.splitlines()
-    assert line.endswith("lacks os.pidfd_open: install Rostra with your distribution's Python")
