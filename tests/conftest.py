@@ -72,7 +72,14 @@ def caplog(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
 
 
 def pytest_collection_finish() -> None:
-    gc.freeze()  # six thousand tests and their modules stay: each full collection would walk them again
+    gc.freeze()  # the tests and their modules stay: each full collection would walk them again
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _free_previous_module() -> None:
+    """Free the garbage of the previous test module, and exclude what remains from later collections."""
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:

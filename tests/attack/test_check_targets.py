@@ -15,6 +15,8 @@ from tests.support.floods import worked_s
 from tests.support.processes import Agent, Ports, eventually, new_host
 from tests.support.waiting import PATIENCE
 
+pytestmark = pytest.mark.slow
+
 HEAD = b"HTTP/1.1 200 OK\r\n"
 CHUNKED = HEAD + b"Transfer-Encoding: chunked\r\n\r\n"
 #: What is sent first, what is sent again and again, and what becomes of the check.

@@ -21,7 +21,7 @@ import pytest
 from tests.e2e.security.test_acl import CLOSED, MANAGEMENT
 from tests.support.processes import Agent, Answer, Cluster, Processes, dig, eventually
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 #: Appears in all data that only its owner may see.
 MARKER = "s3cret-marker"

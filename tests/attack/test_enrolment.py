@@ -28,7 +28,7 @@ from rostra.wire.rpc import RpcClient, hello
 from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 def identity_of(cluster: Cluster, name: str, directory: str) -> NodeIdentity:
@@ -168,6 +168,7 @@ async def test_name_takeover_ends_the_old_keys_connection_and_writes(
         await eventually(lambda: row(second, "c2").key_hash == victim.key_hash)
 
 
+@pytest.mark.smoke
 async def test_join_token_for_the_name_overrides_a_silent_connection(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 2) as cluster:
         servers = cluster.servers.values()
@@ -182,6 +183,7 @@ async def test_join_token_for_the_name_overrides_a_silent_connection(tmp_path: P
         await eventually(lambda: not any(session.open for session in sessions))
 
 
+@pytest.mark.smoke
 async def test_heartbeat_with_another_key_is_ignored(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         server = cluster.servers["s1"]

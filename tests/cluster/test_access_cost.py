@@ -20,6 +20,8 @@ from rostra.server.state.auth_method import SetBinding, SetMethod
 from rostra.server.state.intention import SetIntention
 from tests.support.acl_cluster import MANAGEMENT_TOKEN, acl_cluster
 
+pytestmark = pytest.mark.slow
+
 STORED = 200
 ID = r"[0-9a-f-]{36}"
 KEY = ec.generate_private_key(ec.SECP256R1())

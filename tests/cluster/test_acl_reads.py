@@ -24,6 +24,8 @@ from tests.support.acl_cluster import MANAGEMENT_TOKEN, AclCluster, acl_cluster,
 from tests.support.partial_agent import partial_agent
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 ROOT = {"X-Consul-Token": MANAGEMENT_TOKEN}
 
 
@@ -47,6 +49,7 @@ async def after(api, path, change, headers=ROOT):
     return second
 
 
+@pytest.mark.smoke
 async def test_reads_block_until_acls_change(api):
     assert "p" in (await after(api, "policies", ("acl/policy", {"Name": "p"}))).text
     assert (await after(api, "role/name/r", ("acl/role", {"Name": "r"}))).json["Name"] == "r"
@@ -78,6 +81,7 @@ async def test_own_token_blocks_by_polling_at_an_older_server(api, monkeypatch):
     assert (await after(api, "token/self", change, own)).json["Description"] == "new"
 
 
+@pytest.mark.smoke
 async def test_tokens_by_service_identity_and_expanded(api):
     await manage(api, "PUT", "acl/policy", {"Name": "p", "Rules": 'operator = "read"'})
     await manage(api, "PUT", "acl/role", {"Name": "r", "Policies": [{"Name": "p"}]})

@@ -15,6 +15,8 @@ from rostra.server.state.kv import GetKey
 from tests.support.acl_cluster import acl_cluster, manage
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 RULES = 'service_prefix "" { policy = "read" }\nnode_prefix "" { policy = "read" }'
 #: In the response of each of READS while the token has RULES.
 MARK = "zq9xw7k"
@@ -95,6 +97,7 @@ async def test_no_cached_read_shows_the_old_rows_after_a_revocation_at_any_agent
         assert await world.showing() == [], how
 
 
+@pytest.mark.smoke
 async def test_blocking_query_works_as_soon_as_a_permission_is_granted_again(world, monkeypatch):
     monkeypatch.setattr("rostra.agent.cluster.live.Backoff", lambda *_, **__: Backoff(600, 600))
     await world.new_token()
@@ -111,6 +114,7 @@ async def test_blocking_query_works_as_soon_as_a_permission_is_granted_again(wor
     assert (await world.read(path)).status == 404
 
 
+@pytest.mark.smoke
 async def test_no_read_shows_the_old_rows_once_the_token_has_expired(world, monkeypatch):
     await world.new_token()
     node = world.core.node

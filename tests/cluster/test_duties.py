@@ -25,7 +25,7 @@ from rostra.wire.feature_level import FIRST_LEVEL, LEVEL
 from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 WEB = {"id": "web", "name": "web", "port": 80}
 
@@ -57,6 +57,7 @@ async def enrol(server: Server, name: str) -> None:
     )
 
 
+@pytest.mark.smoke
 async def test_failed_node_turns_critical_despite_leadership_loss(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -79,6 +80,7 @@ async def test_failed_node_turns_critical_despite_leadership_loss(
         await eventually(lambda: status(server, "a1") == ("failed", "critical"), within_s=3.0)
 
 
+@pytest.mark.smoke
 async def test_node_heard_during_probes_does_not_fail(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         server, node, leader = server_of(cluster)
@@ -104,6 +106,7 @@ async def test_node_heard_during_probes_does_not_fail(tmp_path: Path, monkeypatc
         assert failed == ["a2"]
 
 
+@pytest.mark.smoke
 async def test_session_renewed_during_expiry_round_survives(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         server, node, leader = server_of(cluster)
@@ -131,6 +134,7 @@ async def test_session_renewed_during_expiry_round_survives(tmp_path: Path, monk
         assert len(node.store.tables.sessions.rows) == 1
 
 
+@pytest.mark.smoke
 async def test_refused_registration_does_not_block_other_duties(
     tmp_path: Path,
 ) -> None:

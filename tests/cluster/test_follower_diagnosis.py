@@ -26,6 +26,8 @@ from tests.support.followers import Following
 from tests.support.waiting import eventually
 from tests.unit.agent.conftest import Api
 
+pytestmark = pytest.mark.slow
+
 Cli = Callable[..., Awaitable[tuple[int, str, str]]]
 EXACT = "connect/intentions/exact?source=web&destination=db"
 WEB = {"Kind": "service-defaults", "Name": "web"}
@@ -71,6 +73,7 @@ async def stop_replication(sites: Following, follower: str) -> None:
     await sites.problem(follower, "twin")
 
 
+@pytest.mark.smoke
 async def test_primary_shows_the_replication_of_each_follower(
     tmp_path: Path, cli: Cli, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -116,7 +119,7 @@ async def test_refused_trust_bundle_is_a_failure(tmp_path: Path, cli: Cli) -> No
         assert (await cli(dc1, "link status"))[0] == 2
 
 
-@pytest.mark.parametrize("through", ["dc1", pytest.param("dc3", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("through", ["dc1", "dc3"])
 async def test_every_revocation_warns_of_a_stopped_follower(tmp_path: Path, cli: Cli, through: str) -> None:
     sites = Following(tmp_path, dict.fromkeys(("dc1", "dc2", through), 1))
     async with sites, sites.api(through) as api, sites.api("dc1") as dc1:

@@ -24,6 +24,8 @@ from tests.support.followers import Following
 from tests.support.waiting import eventually
 from tests.unit.agent.conftest import Api
 
+pytestmark = pytest.mark.slow
+
 Cli = Callable[..., Awaitable[str]]
 PAIR = "source=web&destination=db"
 EXACT = f"connect/intentions/exact?{PAIR}"
@@ -60,6 +62,7 @@ async def token_with(api: Api, name: str, rules: str) -> str:
     return str(token["SecretID"])
 
 
+@pytest.mark.smoke
 async def test_deleted_tree_is_explained_and_undone(tmp_path: Path, cli: Cli) -> None:
     async with acl_cluster(tmp_path) as (_, (api,)):
         await manage(api, "PUT", "kv/app/a", b"one\x1b[2J")
@@ -104,6 +107,7 @@ async def test_deleted_tree_is_explained_and_undone(tmp_path: Path, cli: Cli) ->
         assert "of 64 MiB" in await cli(api, "history status")
 
 
+@pytest.mark.smoke
 async def test_entries_intentions_and_policies_are_rolled_back_like_other_writes(tmp_path: Path, cli: Cli) -> None:
     async with acl_cluster(tmp_path) as (_, (api,)):
 
@@ -245,7 +249,6 @@ def _some_request(chance: random.Random, policy: str) -> tuple[str, str, Any]:
     )
 
 
-@pytest.mark.slow
 async def test_history_is_exact_after_leader_changes_and_restarts(tmp_path: Path) -> None:
     chance = random.Random(1)
     states: dict[int, dict[str, Any]] = {}
@@ -278,7 +281,6 @@ async def test_history_is_exact_after_leader_changes_and_restarts(tmp_path: Path
                 await cluster.start(node.name)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("count", [3000, pytest.param(20_000, marks=pytest.mark.long)])
 async def test_large_tree_comes_back_beside_other_writes_and_is_pruned(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, count: int

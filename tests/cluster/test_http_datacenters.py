@@ -28,6 +28,8 @@ from tests.support.sites import Sites, connections
 from tests.support.waiting import eventually
 from tests.unit.agent.conftest import Api, Reply
 
+pytestmark = pytest.mark.slow
+
 #: The management token of each site. The sites are independent, so neither knows the other's.
 TOKENS = {"dc1": "11111111-7b52-4c1e-9d0f-6a8b2e4f7c91", "dc2": "22222222-7b52-4c1e-9d0f-6a8b2e4f7c91"}
 FAR = {"X-Consul-Token": TOKENS["dc2"]}
@@ -162,6 +164,7 @@ async def test_routes_that_are_not_forwarded_say_so(tmp_path: Path) -> None:
         assert reply.headers["X-Rostra-Outcome"] == "refused"
 
 
+@pytest.mark.smoke
 async def test_body_chooses_the_datacenter_of_registrations_and_sessions(tmp_path: Path) -> None:
     async with linked(tmp_path) as (sites, api):
         reply = await api.put("/v1/catalog/register?dc=dc2", {"Node": "near", "Address": "192.0.2.1"})

@@ -39,6 +39,8 @@ from tests.support.imports import ask, export, peer, register, register_proxy, w
 from tests.support.sites import Sites, connections
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -59,6 +61,7 @@ def stored(server: Server, site: str) -> int:
     return server._federation.imports._running[site].importer.rows_stored
 
 
+@pytest.mark.smoke
 async def test_datacenter_imports_what_its_agents_watch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Sites(tmp_path, {"dc1": 1, "dc2": 1}) as sites:
         here = await sites["dc1"].leading()
@@ -107,6 +110,7 @@ async def test_datacenter_imports_what_its_agents_watch(tmp_path: Path, monkeypa
         await eventually(lambda: not here.node.tables.imported.rows)
 
 
+@pytest.mark.smoke
 async def test_peer_gets_only_what_is_exported(tmp_path: Path) -> None:
     async with Sites(tmp_path, {"dc1": 1, "dc2": 1}) as sites:
         here = await sites["dc1"].leading()
@@ -242,7 +246,7 @@ async def test_chain_is_exported_as_far_as_it_stays_in_the_datacenter(tmp_path: 
         assert chains == {name: [("service-resolver", name)] for name in ("api", "web")}
 
 
-@pytest.mark.parametrize("size", [1, pytest.param(3, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("size", [1, 3])
 async def test_idle_stream_writes_nothing_and_the_next_leader_knows_its_age(tmp_path: Path, size: int) -> None:
     async with Sites(tmp_path, {"dc1": size, "dc2": 1}) as sites:
         cluster = sites["dc1"]

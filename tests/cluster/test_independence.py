@@ -13,6 +13,8 @@ from tests.support.acl_cluster import manage
 from tests.support.followers import Following
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 FOLLOW = "operator/primary/follow"
 WEB_TO_DB = "connect/intentions/exact?source=web&destination=db"
 DENY_ALL = {"SourceName": "*", "DestinationName": "*", "Action": "deny"}
@@ -79,6 +81,7 @@ async def test_upgrade_frees_a_site_that_recorded_a_primary_but_never_replicated
         assert not sites["dc2"].leader().node.tables.primary.rows
 
 
+@pytest.mark.smoke
 async def test_site_stays_independent_after_its_last_intention_is_deleted(tmp_path):
     async with without_acls(tmp_path, makes_links=False) as sites, sites.api("dc1") as dc1, sites.api("dc2") as dc2:
         await manage(dc1, "PUT", WEB_TO_DB, {"Action": "allow"})

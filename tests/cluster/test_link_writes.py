@@ -20,6 +20,8 @@ from tests.support.acl_cluster import MANAGEMENT_TOKEN
 from tests.support.sites import Sites, connections
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 def remote(sites, here, there, server="s1"):
     """Return the requests of an agent at `here` for the datacenter `there`."""
@@ -47,6 +49,7 @@ async def lose_the_response(sites, command):
     return write
 
 
+@pytest.mark.smoke
 async def test_write_whose_response_is_lost_is_applied_once(sites):
     write = await lose_the_response(sites, SetKey("lock", b"mine", cas=0))
     sites.heal("dc1", "dc2")

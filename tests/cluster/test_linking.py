@@ -30,6 +30,8 @@ from tests.support.acl_cluster import MANAGEMENT_TOKEN
 from tests.support.sites import Sites, connections
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 SHARED = {"secrets": (base64.b64encode(os.urandom(32)).decode(),)}
 ACLS = {"acl_enabled": True, "acl_default_allow": False, "acl_management": MANAGEMENT_TOKEN}
 
@@ -83,6 +85,7 @@ async def operating(directory: Path, size: int = 1, **settings: dict[str, Any]) 
         yield Operator(sites)
 
 
+@pytest.mark.smoke
 async def test_token_links_once_and_only_the_named_datacenter(tmp_path: Path) -> None:
     async with operating(tmp_path, dc1=ACLS, dc2={}, dc3={}, twin={"datacenter": "dc2"}) as at:
         token = await at.token("dc1", "dc2")

@@ -31,6 +31,8 @@ from tests.support.mesh_entries import entry
 from tests.support.sites import connections
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 #: The simulated network refuses this address, so that only a gateway leads to such a site's server.
 HIDDEN = {"advertise_wan": "192.0.2.1"}
 OUTSIDER = "198.51.100.7"
@@ -68,6 +70,7 @@ async def register(at: Operator, site: str, port: int, name: str = "gw", **meta:
     await at.server(site).node.own_write(Register("edge", "127.0.0.1", service=service))
 
 
+@pytest.mark.smoke
 async def test_link_is_made_through_a_gateway_and_follows_its_address(tmp_path: Path) -> None:
     async with operating(tmp_path, dc1=HIDDEN | {"links_through_gateways": True}, dc2={}) as at:
         at.sites.block("dc1", "dc2")

@@ -32,7 +32,7 @@ from rostra.wire.frames import unpack
 from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 def status(server: Server, name: str) -> tuple[str, str]:
@@ -67,6 +67,7 @@ async def is_vouched_for(server: Server, round_: Round) -> bool:
     return alive.is_set()
 
 
+@pytest.mark.smoke
 async def test_indirect_probe_reaches_node_that_leader_cannot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(tmp_path, 2) as cluster, Tasks("test") as tasks:
         listener, member = await listening(cluster, "far")
@@ -91,6 +92,7 @@ async def test_indirect_probe_reaches_node_that_leader_cannot(tmp_path: Path, mo
         await eventually(lambda: known.fleet == 3 or known.learn(session))
 
 
+@pytest.mark.smoke
 async def test_prober_cannot_forge_proofs_or_order_probes(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster, Tasks("test") as tasks:
         server = cluster.servers["s1"]
@@ -119,6 +121,7 @@ async def test_prober_cannot_forge_proofs_or_order_probes(tmp_path: Path) -> Non
             await liar.call("probe.ask", {"name": "dead", "nonce": b"n" * 16})
 
 
+@pytest.mark.smoke
 async def test_open_port_of_stalled_agent_shows_host_is_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         server = cluster.servers["s1"]

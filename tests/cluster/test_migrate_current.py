@@ -13,6 +13,8 @@ from rostra.mesh.entries import KINDS
 from tests.support.acl_cluster import MANAGEMENT_TOKEN, acl_cluster, manage
 from tests.unit.cli.conftest import agent  # noqa: F401
 
+pytestmark = pytest.mark.slow
+
 ID = "11111111-2222-3333-4444-555555555555"
 ADDED = {"Hash": 123, "CreateIndex": 5, "ModifyIndex": 6}
 TEMPLATES = [
@@ -107,6 +109,7 @@ def having(told, what):
     return {name: one[what] for name, one in told["Resources"].items() if one[what]}
 
 
+@pytest.mark.smoke
 async def test_current_objects_arrive_and_follow_changes(tmp_path, consul, copy):
     async with acl_cluster(tmp_path) as (_, (api,)):
         told = await copy(api)

@@ -10,6 +10,8 @@ from rostra.server.state.migration import BeginMigration
 from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 BAD_CERTIFICATE = json.dumps({"ca_pem": "not a certificate", "client_pem": ""})
 
 

@@ -17,6 +17,8 @@ from tests.support.acl_cluster import MANAGEMENT_TOKEN, manage
 from tests.support.followers import Following
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 MANAGER = {"X-Consul-Token": MANAGEMENT_TOKEN}
 PROMOTE = "operator/primary/promote"
 FOLLOW = "operator/primary/follow"
@@ -73,6 +75,7 @@ async def save(api):
     return (await api.call("GET", "/v1/snapshot", None, MANAGER)).body
 
 
+@pytest.mark.smoke
 async def test_follower_stays_with_a_working_primary_when_another_is_promoted(tmp_path):
     async with federation(tmp_path, "dc2", "dc3") as (sites, dc1, dc2, _):
         sites.cut("dc1", "dc2")

@@ -23,6 +23,8 @@ from tests.support.site_certs import PEER
 from tests.support.waiting import eventually
 from tests.unit.agent.conftest import Api
 
+pytestmark = pytest.mark.slow
+
 ENTRY = "config/service-intentions/db"
 WEB = {"Name": "web", "Action": "allow"}
 PEERS_WEB = {"Name": "web", "Peer": "p", "Action": "allow"}
@@ -59,6 +61,7 @@ async def site(tmp_path: Path) -> AsyncIterator[tuple[Api, Any]]:
         yield api, node
 
 
+@pytest.mark.smoke
 async def test_peer_needs_an_export_and_its_own_intention(site: tuple[Api, Any]) -> None:
     api, node = site
 

@@ -19,6 +19,8 @@ from tests.cluster.test_linking import ACLS, SHARED, Operator, operating
 from tests.support.sites import connections
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 DC1 = {"datacenter": "dc1"}
 
 
@@ -38,6 +40,7 @@ async def peer(at: Operator, acceptor: str, dialer: str) -> str:
     return token
 
 
+@pytest.mark.smoke
 async def test_peers_with_the_same_datacenter_get_nothing_but_their_own_verbs_and_keys(tmp_path: Path) -> None:
     primary = DC1 | {"primary_datacenter": "dc1"}
     async with operating(tmp_path, a=primary | ACLS, b=primary, c=DC1, dc2={}) as at:

@@ -28,6 +28,8 @@ from tests.support.sites import connections
 from tests.support.waiting import eventually
 from tests.unit.agent.conftest import Api
 
+pytestmark = pytest.mark.slow
+
 MANAGER = {"X-Consul-Token": MANAGEMENT_TOKEN}
 PROMOTE = "operator/primary/promote"
 FOLLOW = "operator/primary/follow"
@@ -91,6 +93,7 @@ async def test_overrides_apply_while_cut_off_and_are_offered_to_the_primary(tmp_
         assert [one["Kind"] for one in await manage(dc2, "GET", "operator/overrides")] == ["intention"]
 
 
+@pytest.mark.smoke
 async def test_handover_under_writes_loses_nothing_and_moves_the_other_follower(tmp_path: Path) -> None:
     async with Following(tmp_path, {"dc1": 1, "dc2": 1, "dc3": 1}) as sites, sites.api("dc1") as dc1:
         await asyncio.gather(sites.follow("dc2"), sites.follow("dc3"))

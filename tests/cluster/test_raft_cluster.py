@@ -22,7 +22,11 @@ from tests.support.raft_peers import propose
 from tests.support.raft_state import AppliedEntries
 from tests.support.waiting import PATIENCE, eventually
 
-pytestmark = [pytest.mark.cluster, pytest.mark.filterwarnings("ignore:Overriding the .event_loop_policy")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.cluster,
+    pytest.mark.filterwarnings("ignore:Overriding the .event_loop_policy"),
+]
 
 TIMING = Timing()
 
@@ -221,6 +225,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
     await cluster.stop()
 
 
+@pytest.mark.smoke
 async def test_leader_is_elected_and_all_apply_the_same_entries(cluster: Cluster) -> None:
     entries = [b"%d" % number for number in range(3000)]
 
@@ -249,6 +254,7 @@ async def test_leader_is_elected_and_all_apply_the_same_entries(cluster: Cluster
                 await propose(follower.raft, b"x")
 
 
+@pytest.mark.smoke
 async def test_a_follower_serves_a_consistent_read_with_the_leaders_index(cluster: Cluster) -> None:
     leader = await cluster.leader()
     assert leader.raft is not None
@@ -260,6 +266,7 @@ async def test_a_follower_serves_a_consistent_read_with_the_leaders_index(cluste
         assert server.applied == [b"seen"]
 
 
+@pytest.mark.smoke
 async def test_new_leader_is_elected_after_leader_stops(cluster: Cluster) -> None:
     leader = await cluster.leader()
     await cluster.write(b"before")
@@ -271,6 +278,7 @@ async def test_new_leader_is_elected_after_leader_stops(cluster: Cluster) -> Non
     assert await cluster.agree() == [b"before", b"after", b"with all"]
 
 
+@pytest.mark.smoke
 async def test_acknowledged_writes_survive_full_restart(cluster: Cluster) -> None:
     entries = [b"%d" % number for number in range(200)]
     for entry in entries:

@@ -19,6 +19,8 @@ from rostra.wire.fetch import FETCH_LEVEL, READS_MAX, ROWS_BYTES_MAX, ROWS_MAX, 
 from tests.support.acl_cluster import MANAGEMENT_TOKEN, acl_cluster, manage
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 READ_ALL = 'key_prefix "" { policy = "read" }\n'
 
 
@@ -56,6 +58,7 @@ async def world(tmp_path, monkeypatch):
         yield World(server, api)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("mode", ["default", "stale", "consistent"])
 async def test_misses_that_arrive_together_take_one_round_trip(world, mode):
     await asyncio.gather(*(world.put(f"k{n}", b"%d" % n) for n in range(READS_MAX)))
@@ -80,6 +83,7 @@ async def test_reads_beyond_the_servers_time_slice_are_sent_again_in_order(world
     assert finished == list(range(READS_MAX + 10))
 
 
+@pytest.mark.smoke
 async def test_each_read_of_a_batch_has_its_own_outcome(world):
     token = await world.secret(READ_ALL + 'key "secret" { policy = "deny" }')
     await asyncio.gather(*(world.put(f"many/{n}") for n in range(ROWS_MAX + 1)))

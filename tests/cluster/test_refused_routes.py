@@ -45,6 +45,8 @@ from tests.support.servers import Cluster, Server
 from tests.support.waiting import eventually
 from tests.unit.agent.conftest import Api
 
+pytestmark = pytest.mark.slow
+
 #: In every name, value and text that is stored; the addresses that are stored begin with the other one.
 #: It is so long that no certificate has it by chance.
 MARK = "zq9xw7k"
@@ -254,6 +256,7 @@ async def test_no_route_leaks_data_to_denied_caller(tmp_path: Path) -> None:
         assert blocked.body == b"[]"
 
 
+@pytest.mark.smoke
 async def test_no_dns_query_leaks_data_to_denied_caller(tmp_path: Path) -> None:
     async with refusing(tmp_path) as world:
         for token in ("owner", ""):
@@ -307,6 +310,7 @@ async def test_no_cli_command_leaks_data_to_denied_caller(tmp_path: Path, capsys
         assert f"{MARK}/key:{MARK}" in await said("kv get", "-token=owner")
 
 
+@pytest.mark.smoke
 def test_every_route_declares_its_permissions() -> None:
     open_to_all = {(r.method, r.path) for r in all_routes() if r.may is anybody and "/v1/acl/" not in r.path}
     assert open_to_all == {

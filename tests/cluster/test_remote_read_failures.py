@@ -32,6 +32,8 @@ from tests.support.acl_cluster import MANAGEMENT_TOKEN
 from tests.support.sites import Sites
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 ACLS = {"acl_enabled": True, "acl_default_allow": False, "acl_management": MANAGEMENT_TOKEN}
 INSTANCE = {"id": "web", "name": "web"}
 
@@ -64,6 +66,7 @@ async def test_token_check_during_a_large_replicated_change_does_not_stop_the_se
         await eventually(lambda: live.refusal)
 
 
+@pytest.mark.smoke
 async def test_failed_write_loses_neither_deletions_nor_other_results(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -94,6 +97,7 @@ async def test_failed_write_loses_neither_deletions_nor_other_results(
         assert len(list(directory.glob("*/*"))) == 1
 
 
+@pytest.mark.smoke
 def test_unreadable_directory_counts_as_empty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(*_: object, **__: object) -> None:
         raise OSError(errno.EIO, "Input/output error")
@@ -107,6 +111,7 @@ def test_unreadable_directory_counts_as_empty(tmp_path: Path, monkeypatch: pytes
     assert found is True
 
 
+@pytest.mark.smoke
 def test_last_known_result_has_an_age_after_the_clock_was_set_back() -> None:
     assert RemoteResult({}, 1, False, 0, 5000, False).last_known(1000).age_ms  # an age of 0 means "current"
 

@@ -33,6 +33,8 @@ from tests.support.partial_agent import partial_agent
 from tests.support.sites import Sites, connections
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 WEB = ServiceInstances("web")
 RULES = 'service_prefix "" { policy = "read" }\nnode_prefix "" { policy = "read" }'
 
@@ -131,6 +133,7 @@ async def ready(results: Results, query: Any = WEB, token: str = "") -> Live[Any
     return live
 
 
+@pytest.mark.smoke
 async def test_reads_are_conditional_and_show_every_acknowledged_write(tmp_path: Path) -> None:
     async with federated(tmp_path) as both:
         results = await both.agent()

@@ -30,6 +30,8 @@ from tests.support.followers import Following
 from tests.support.waiting import eventually
 from tests.unit.agent.conftest import Api
 
+pytestmark = pytest.mark.slow
+
 MANAGER = {"X-Consul-Token": MANAGEMENT_TOKEN}
 WEB = {"Kind": "service-defaults", "Name": "web", "Protocol": "http"}
 
@@ -50,6 +52,7 @@ async def add_tokens(server: Server, count: int) -> None:
     await asyncio.gather(*writes)
 
 
+@pytest.mark.smoke
 async def test_follower_uses_and_changes_what_the_primary_owns(tmp_path: Path) -> None:
     first_entries = {"dc2": {"first_entries": '[{"Kind": "service-defaults", "Name": "early"}]'}}
     async with Following(tmp_path, {"dc1": 1, "dc2": 1}, first_entries) as sites, sites.api("dc2") as dc2:

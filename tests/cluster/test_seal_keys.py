@@ -18,6 +18,8 @@ from rostra.wire.errors import Denied, RostraError
 from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 async def leaf(cluster: Cluster, at: str) -> Any:
     await cluster.leading()
@@ -43,6 +45,7 @@ async def test_keys_are_sealed_on_disk_and_new_server_gets_seal_key(tmp_path: Pa
             await cluster.call("seal-key.give", {"name": file.name})
 
 
+@pytest.mark.smoke
 async def test_log_without_seal_key_cannot_sign_until_rotation(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         first = await leaf(cluster, "s1")
@@ -61,6 +64,7 @@ async def test_log_without_seal_key_cannot_sign_until_rotation(tmp_path: Path) -
         assert f"intermediate:{authority_of(server.node.tables).active.id}".encode() in b"".join(saved)
 
 
+@pytest.mark.smoke
 async def test_the_leader_renews_an_intermediate_in_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         first = await leaf(cluster, "s1")

@@ -21,9 +21,10 @@ from rostra.wire.feature_level import LEVEL
 from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
+@pytest.mark.smoke
 async def test_a_write_through_any_server_is_seen_by_a_default_read_through_any_other(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         sessions = [cluster.session(server) for server in cluster.servers.values()]
@@ -59,6 +60,7 @@ async def test_no_garbage_collection_walks_rows_loaded_at_start(
         assert set(collects) == {False}
 
 
+@pytest.mark.smoke
 async def test_acknowledged_writes_survive_the_loss_of_the_leader_and_its_return(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         leader = await cluster.leading()
@@ -77,6 +79,7 @@ async def test_acknowledged_writes_survive_the_loss_of_the_leader_and_its_return
         )
 
 
+@pytest.mark.smoke
 async def test_everything_is_there_after_all_servers_were_stopped(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         session = cluster.session(cluster.followers()[0])

@@ -31,7 +31,7 @@ from rostra.wire.errors import Timeout
 from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 @contextmanager
@@ -82,6 +82,7 @@ def before(patch: pytest.MonkeyPatch, owner: object, method: str, look: Callable
     patch.setattr(owner, method, looking)
 
 
+@pytest.mark.smoke
 async def test_only_the_leaders_own_agent_gets_default_barriers_from_memory(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         leader = await cluster.leading()

@@ -18,6 +18,8 @@ from tests.support.imports import ask
 from tests.support.sites import Sites, connections
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 SHARED_DOMAIN = {"trust_domain": "11111111-2222-3333-4444-555555555555.consul"}
 
 
@@ -66,6 +68,7 @@ async def test_rotation_waits_for_a_linked_site(tmp_path: Path, monkeypatch: pyt
         assert not ask(there, SiteTrusts())
 
 
+@pytest.mark.smoke
 async def test_bundle_with_our_trust_domain_is_refused_with_a_reason(tmp_path: Path) -> None:
     async with Sites(tmp_path, {"dc1": 1, "dc2": 1}, {"dc1": SHARED_DOMAIN, "dc2": SHARED_DOMAIN}) as sites:
         await sites.link("dc1", "dc2")

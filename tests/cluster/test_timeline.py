@@ -24,7 +24,7 @@ from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 from tests.unit.agent.registration.test_local import agent as local_agent
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 OF_WEB = {"since_ms": 0, "until_ms": 1 << 60, "kinds": ["check"], "service": "web", "node": "", "limit": 100}
 
@@ -76,6 +76,7 @@ async def test_held_changes_outlive_their_service_and_every_servers_file(tmp_pat
         await expect_history("s4")
 
 
+@pytest.mark.smoke
 async def test_token_sees_only_what_it_may_read_also_across_a_link(tmp_path: Path) -> None:
     async with Following(tmp_path, {"dc1": 1, "dc2": 1}) as sites:
         await sites.follow("dc2")
@@ -162,6 +163,7 @@ async def test_token_sees_only_what_it_may_read_also_across_a_link(tmp_path: Pat
                 assert bad.partition("=")[0] in reply.text
 
 
+@pytest.mark.smoke
 async def test_node_that_leaves_is_not_attributed_to_the_anonymous_token(tmp_path: Path) -> None:
     async with AclCluster(tmp_path, 1) as cluster:
         server = await cluster.leading()

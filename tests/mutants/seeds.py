@@ -7,7 +7,6 @@ What the simulator says of itself ("no exceptions", "sync on the loop") does not
 
 from __future__ import annotations
 
-import gc
 import sys
 from functools import partial
 
@@ -32,8 +31,6 @@ def main(first: int, count: int, scenario: str = "cluster") -> int:
             print(f"seed {seed}: {outcome.invariant}")
             return BROKEN
         clumsy = clumsy or (f"seed {seed}: {outcome.invariant}: {outcome.detail}" if outcome.invariant else "")
-        if seed % 8 == 7:
-            gc.collect()
     if clumsy:
         print(clumsy)
         return CLUMSY

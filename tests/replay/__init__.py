@@ -1,4 +1,4 @@
-"""Record what each kept release does, and check that this version still does it. See CONTRIBUTING.md.
+"""Record what each kept release does, and check that this version still does it. See docs/contributing/releasing.md.
 
 A *scenario* is a directory of command lines and HTTP requests, its *steps*. Playing a step gives *facts*, such as its
 status and its JSON fields. A release's *recording* has the facts of all steps that the release knows. A *difference*

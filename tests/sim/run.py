@@ -120,7 +120,7 @@ def _run(seed: int, profile: Callable[[int, Any], Profile], trace: int) -> Outco
     world = World(seed)
     if trace:
         world.trace = deque(maxlen=trace)
-    with virtual(world), no_collections(), warnings.catch_warnings():
+    with no_collections(), virtual(world), warnings.catch_warnings():
         warnings.simplefilter("ignore", RuntimeWarning)  # coroutines that a crash kept from beginning
         cluster = Cluster(world, profile(seed, world.chance))
         faults = Faults(cluster)
@@ -322,13 +322,18 @@ def trace_writer(world: World) -> Callable[..., None]:
 
 @contextlib.contextmanager
 def no_collections() -> Iterator[None]:
-    """Disable garbage collection, so that finalizers run only after a run."""
-    was = gc.isenabled()
+    """Disable garbage collection, so that no finalizer runs during a run. Enter this before `virtual`.
+
+    It first frees the previous run, whose virtual disks are too few objects to trigger a collection, but take 60 MB.
+    """
+    was_enabled = gc.isenabled()
+    if was_enabled:
+        gc.collect()
     gc.disable()
     try:
         yield
     finally:
-        if was:
+        if was_enabled:
             gc.enable()
 
 

@@ -11,6 +11,8 @@ from tests.sim.links.procedures import Procedures
 from tests.sim.links.run import run_seed
 from tests.sim.run import Outcome
 
+pytestmark = pytest.mark.slow
+
 #: In 34, a watch resumes behind a lagging server. In 37, a write is retried at the previous primary after a promotion.
 SEEDS = (0, 1, 34, 37)
 
@@ -58,6 +60,7 @@ def test_no_procedure_undoes_a_revocation_without_consent() -> None:
     assert run_seed(0, "procedures").digest == outcomes[0].digest
 
 
+@pytest.mark.smoke
 def test_rebuild_of_a_waiting_follower_is_compared_with_the_other_follower(monkeypatch: pytest.MonkeyPatch) -> None:
     def play(self: Procedures) -> None:
         dc1, _, dc3 = self.sites.values()

@@ -11,7 +11,7 @@ from tests.sim.run import no_collections, virtual
 from tests.sim.server import Machine
 from tests.sim.world import World
 
-SEEDS = range(5)
+SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 5))]
 
 
 class Story:
@@ -65,7 +65,7 @@ class Story:
 def story(request: pytest.FixtureRequest) -> Iterator[Callable[[int], Story]]:
     stories: list[Story] = []
     world_of: World = World(request.param)
-    with virtual(world_of), no_collections():
+    with no_collections(), virtual(world_of):
 
         def tell(voters: int) -> Story:
             told = Story(request.param, voters)

@@ -25,23 +25,32 @@ def outcomes() -> list[Outcome]:
     return [run_seed(seed) for seed in SEEDS]
 
 
+def test_invariants_hold_for_one_seed() -> None:
+    outcome = run_seed(len(SEEDS))
+    assert not outcome.invariant, outcome.report()
+
+
+@pytest.mark.slow
 def test_invariants_hold_under_random_faults(outcomes: list[Outcome]) -> None:
     failed = [outcome.report() for outcome in outcomes if outcome.invariant]
     assert not failed, "\n\n".join(failed)
 
 
+@pytest.mark.slow
 def test_seeds_contain_enough_faults_and_operations(outcomes: list[Outcome]) -> None:
     assert sum(outcome.counts_as_seed for outcome in outcomes) >= 0.9 * len(outcomes)
     for has in ("has_snapshots", "has_members", "has_reads"):
         assert sum(getattr(outcome, has) for outcome in outcomes) >= 0.3 * len(outcomes), has
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [3, 8])
 def test_seed_is_deterministic_with_and_without_a_trace(outcomes: list[Outcome], seed: int) -> None:
     assert run_seed(seed).digest == run_seed(seed, trace=10).digest == outcomes[seed].digest
     assert outcomes[seed].digest != outcomes[seed + 1].digest
 
 
+@pytest.mark.slow
 def test_seed_does_not_depend_on_the_real_clock(outcomes: list[Outcome], monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(time, "monotonic", itertools.count(time.monotonic(), 30.0).__next__)  # a stall at every reading

@@ -1,4 +1,7 @@
-"""Earlier releases, to run beside this version. Their wheels are in `tests/releases/`; see CONTRIBUTING.md."""
+"""Earlier releases, to run beside this version. Their wheels are in `tests/releases/`.
+
+See docs/contributing/releasing.md.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""A pytest plugin that turns every skip into a failure, unless the file in ROSTRA_ALLOWED_SKIPS lists it.
+"""A pytest plugin that keeps skipped tests from going unnoticed.
 
-Without that variable, it does nothing. CI sets it, so that a missing program cannot leave its tests out unnoticed.
+`--list-skipped=FILE` writes their IDs to a file, from which `make test-skipped` runs them in a richer environment.
+If ROSTRA_ALLOWED_SKIPS is set, as in CI, every skip is a failure unless the file in that variable lists it.
 """
 
 from __future__ import annotations
@@ -20,6 +21,21 @@ class AllowedSkip(NamedTuple):
     test: str  # the start of a node ID
     message: str
     reason: str
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--list-skipped", type=Path, metavar="FILE", help="write the IDs of skipped tests to this file")
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    path = config.getoption("list_skipped")
+    if path is None or hasattr(config, "workerinput"):
+        return
+    skipped = dict.fromkeys(report.nodeid for report in terminalreporter.getreports("skipped"))
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text("".join(f"{test}\n" for test in skipped))
+    if skipped:
+        terminalreporter.write_line("Some tests need root or more software: see `make test-skipped`.")
 
 
 def pytest_configure(config: pytest.Config) -> None:

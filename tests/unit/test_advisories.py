@@ -25,6 +25,7 @@ def told(source: Path, constraints: Path) -> tuple[int, str]:
     return done.returncode, done.stdout + done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("entry", "is_affected"),
     [

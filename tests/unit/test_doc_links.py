@@ -1,6 +1,7 @@
 """Links between the Markdown pages, and the pages that source files name, lead somewhere."""
 
 import re
+from functools import cache
 from pathlib import Path
 
 REPO = Path(__file__).parents[2]
@@ -11,13 +12,14 @@ def prose(page):
     return re.sub(r"(?ms)^ *```.*?^ *```", "", page.read_text())
 
 
+@cache
 def anchors(page):
     headings = re.findall(r"(?m)^#+ (.*)", prose(page))
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
 def is_broken(page, anchor):
-    return not page.exists() or (bool(anchor) and page.suffix == ".md" and anchor not in anchors(page))
+    return not page.exists() or (bool(anchor) and page.suffix == ".md" and anchor not in anchors(page.resolve()))
 
 
 def test_links_in_pages_lead_to_existing_files_and_headings():

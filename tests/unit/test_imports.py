@@ -51,6 +51,7 @@ ALLOWED = {
         "runtime.flags",
         "runtime.inputs",
         "runtime.limited_map",
+        "runtime.syscalls",
         "wire.address",
         "wire.coordinate",
         "wire.durations",
@@ -142,16 +143,18 @@ def is_main(node: ast.AST) -> bool:
     return isinstance(node, ast.If) and ast.unparse(node.test) == "__name__ == '__main__'"
 
 
+def statements(node: ast.AST, is_lazy: bool = False) -> Iterator[tuple[ast.AST, bool]]:
+    """Yield each statement below a node, and whether importing the module skips it."""
+    is_lazy = is_lazy or isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) or is_for_types(node) or is_main(node)
+    for block in ("body", "handlers", "cases", "orelse", "finalbody"):
+        for child in getattr(node, block, ()):
+            yield child, is_lazy
+            yield from statements(child, is_lazy)
+
+
 def imports_of(path: Path) -> Iterator[Import]:
     module = ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
-    tree = ast.parse(path.read_text())
-    lazy = {
-        id(inner)
-        for function in ast.walk(tree)
-        if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef) or is_for_types(function) or is_main(function)
-        for inner in ast.walk(function)
-    }
-    for node in ast.walk(tree):
+    for node, is_lazy in statements(ast.parse(path.read_text())):
         if isinstance(node, ast.Import):
             names = [alias.name for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
@@ -162,7 +165,7 @@ def imports_of(path: Path) -> Iterator[Import]:
         else:
             continue
         for name in names:
-            yield Import(module, name, f"{path.relative_to(ROOT)}:{node.lineno}", id(node) in lazy)
+            yield Import(module, name, f"{path.relative_to(ROOT)}:{node.lineno}", is_lazy)
 
 
 @functools.cache  # read when the first test asks: what a module does at import, each worker does

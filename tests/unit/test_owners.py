@@ -55,7 +55,9 @@ def makers(path: Path) -> Iterator[tuple[str, str, int]]:
                     yield module, function, child.lineno
             yield from walk(child, inner)
 
-    yield from walk(ast.parse(path.read_text()), "")
+    source = path.read_text()
+    if any(name in source for name in MAKERS):
+        yield from walk(ast.parse(source), "")
 
 
 @functools.cache

@@ -41,6 +41,7 @@ def package(wheels: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return build(wheels, tmp_path_factory.mktemp("first") / "out")
 
 
+@pytest.mark.slow
 def test_equal_wheels_give_equal_bytes(wheels: Path, package: Path, tmp_path: Path) -> None:
     again = build(wheels, tmp_path / "out")
     assert again.name == package.name

@@ -15,7 +15,7 @@ import pytest
 from tests.support.ports import kept_port
 from tests.support.processes import ROSTRA, Agent, Done, Processes, eventually, run
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(300)]
 
 
 @pytest.fixture(scope="module")
@@ -26,6 +26,7 @@ def agent(module_processes: Processes) -> Agent:
 # -- ours ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.smoke
 def test_members_lists_the_node_as_alive(agent: Agent) -> None:
     head, row = agent.said("members").splitlines()
     assert head.split()[:4] == ["Node", "Address", "Status", "Type"]
@@ -33,6 +34,7 @@ def test_members_lists_the_node_as_alive(agent: Agent) -> None:
     assert agent.rostra("members", "-status=failed").status == 2
 
 
+@pytest.mark.smoke
 def test_catalog_lists_datacenters_nodes_and_services(agent: Agent) -> None:
     assert agent.said("catalog", "datacenters").split() == ["dc1"]
     assert re.search(rf"^cli-node\s+[0-9a-f]{{8}}\s+{agent.host}\s+dc1$", agent.said("catalog", "nodes"), re.MULTILINE)
@@ -64,6 +66,7 @@ def test_kv_is_put_read_listed_and_deleted(agent: Agent) -> None:
     agent.said("kv", "delete", "cli/a")
 
 
+@pytest.mark.smoke
 def test_services_are_registered_from_flags_and_files(agent: Agent, tmp_path: Path) -> None:
     said = agent.said("services", "register", "-name=flagged", "-port=81", "-tag=x", "-meta=a=b")
     assert said == "Registered service: flagged\n"
@@ -101,10 +104,12 @@ def test_intentions_are_created_checked_listed_and_deleted(agent: Agent) -> None
     assert agent.rostra("intention", "get", "cli-web", "cli-db").status == 1
 
 
+@pytest.mark.smoke
 def test_connect_shows_the_cas_configuration(agent: Agent) -> None:
     assert json.loads(agent.said("connect", "ca", "get-config"))["Provider"] == "consul"
 
 
+@pytest.mark.smoke
 def test_info_shows_stats(agent: Agent) -> None:
     said = agent.said("info")
     assert re.search(r"^raft:$", said, re.MULTILINE)
@@ -161,16 +166,19 @@ def test_keygen_prints_32_random_bytes_that_an_agent_accepts(processes: Processe
     assert processes.dev("keyed", f"-encrypt={first}").answers()
 
 
+@pytest.mark.smoke
 def test_version_names_the_program(agent: Agent) -> None:
     assert agent.said("version").startswith("Rostra v")
     assert agent.said("-version") == agent.said("version")
 
 
+@pytest.mark.smoke
 def test_validate_accepts_a_directory(agent: Agent, tmp_path: Path) -> None:
     (tmp_path / "a.hcl").write_text(f'ports {{ dns = 53, http = 8500 }}\nserver = true\ndata_dir = "{tmp_path}/data"\n')
     assert agent.said("validate", str(tmp_path)).splitlines()[-1] == "Configuration is valid!"
 
 
+@pytest.mark.smoke
 def test_unreachable_agent_is_a_one_line_error(agent: Agent) -> None:
     done = agent.rostra("members", f"-http-addr={agent.host}:1")
     assert done.status == 1

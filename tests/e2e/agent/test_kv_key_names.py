@@ -6,7 +6,7 @@ import pytest
 
 from rostra.cli.main import main
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 KEYS = ["app/a\tb", "app/a\nb", "app/\xa0", "app//b", "app/../b", "app/.", "app/" + "é" * 12_000, "/lead", ".."]
 NEIGHBOURS = ["app/b", "app/z", "b", "lead"]

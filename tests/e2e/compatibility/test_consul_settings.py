@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.processes import ROSTRA, eventually, free_port, new_host, run
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 CLUSTER_ID = "11111111-2222-3333-4444-555555555555"
 DISABLED = (500, "Connect must be enabled in order to use this endpoint")

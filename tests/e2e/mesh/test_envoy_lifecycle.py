@@ -58,7 +58,7 @@ from tests.support.traffic import (
     write,
 )
 
-pytestmark = [pytest.mark.e2e, needs_envoy]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_envoy]
 
 
 @dataclass

@@ -28,7 +28,7 @@ from tests.support.processes import (
     send,
 )
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(300)]
 
 
 @dataclass
@@ -90,6 +90,7 @@ def mesh(running: Mesh) -> Mesh:
     return running
 
 
+@pytest.mark.smoke
 def test_traffic_flows_both_ways_and_half_closes(mesh: Mesh) -> None:
     data = os.urandom(1 << 20)
     with mesh.connect() as connection:
@@ -106,6 +107,7 @@ def test_traffic_flows_both_ways_and_half_closes(mesh: Mesh) -> None:
     assert bytes(received) == data
 
 
+@pytest.mark.smoke
 def test_the_agent_runs_both_sidecars_with_checks_that_pass(mesh: Mesh) -> None:
     assert len(mesh.agent.proxy_pids()) == 2
     for name in ("web-sidecar-proxy", "api-sidecar-proxy"):
@@ -114,6 +116,7 @@ def test_the_agent_runs_both_sidecars_with_checks_that_pass(mesh: Mesh) -> None:
     assert [(r["Service"]["ID"], r["Service"]["Port"]) for r in rows] == [("api-sidecar-proxy", mesh.public[1])]
 
 
+@pytest.mark.smoke
 def test_public_port_requires_a_client_certificate(mesh: Mesh) -> None:
     before = mesh.api.accepted
     with socket.create_connection(mesh.public, timeout=30) as connection:
@@ -124,6 +127,7 @@ def test_public_port_requires_a_client_certificate(mesh: Mesh) -> None:
     assert mesh.api.accepted == before
 
 
+@pytest.mark.smoke
 def test_deny_closes_open_connection_at_once_and_allow_restores_traffic(mesh: Mesh) -> None:
     with mesh.connect() as connection:
         assert connection.recv(3) == b"api"
@@ -181,6 +185,7 @@ def test_unrelated_intention_keeps_connections_open(mesh: Mesh) -> None:
     eventually("the default is to allow", mesh.greeted, 5)
 
 
+@pytest.mark.smoke
 def test_a_killed_sidecar_is_started_again(mesh: Mesh) -> None:
     before = mesh.agent.proxy_pids()
     for pid in before:
@@ -190,6 +195,7 @@ def test_a_killed_sidecar_is_started_again(mesh: Mesh) -> None:
     assert set(mesh.agent.proxy_pids()).isdisjoint(before)
 
 
+@pytest.mark.smoke
 def test_an_api_that_is_critical_gets_no_traffic(mesh: Mesh) -> None:
     check = {"Name": "broken", "CheckID": "broken", "ServiceID": "api-sidecar-proxy", "TTL": "10m", "Status": "passing"}
     mesh.agent.api.done("/v1/agent/check/register", check)

@@ -26,7 +26,7 @@ from tests.support.mesh_entries import entry, intentions
 from tests.support.processes import ROSTRA, Agent, Ports, Processes, eventually, free_port, new_host
 from tests.support.traffic import ONE_THREAD, App, At, ask, caller, mesh_client, needs_envoy, over_tls, status, write
 
-pytestmark = [pytest.mark.e2e, needs_envoy]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_envoy]
 
 #: The built-in proxy serves the first, Envoy the second.
 PROTOCOLS = ("tcp", "http")
@@ -207,7 +207,6 @@ def test_a_narrowed_token_closes_its_proxies_until_it_has_the_permission_again(h
         grant.delete("role")
 
 
-@pytest.mark.slow
 def test_an_expired_token_closes_its_proxies(host: Host) -> None:
     callees, grant = both(host.agent, host.app, ExpirationTTL="1m")
     with closes(*callees):
@@ -414,7 +413,6 @@ def test_blocking_query_ends_when_its_token_loses_the_permission(host: Host) -> 
             assert [connection.getresponse().status for connection in connections] == [403] * 3
 
 
-@pytest.mark.slow
 def test_neither_the_leaf_nor_the_proxy_of_a_deleted_token_holds_up_a_rotation(processes: Processes) -> None:
     """On an agent of its own: any other leaf would be renewed at a random time within 30 seconds."""
     agent = processes.dev("n2", acl_flag(str(uuid.uuid4())), ONE_THREAD)
@@ -434,7 +432,6 @@ def test_neither_the_leaf_nor_the_proxy_of_a_deleted_token_holds_up_a_rotation(p
     assert [one["Value"] for one in gauges if "leaf-certs.failing" in one["Name"]] == [0]
 
 
-@pytest.mark.slow
 def test_proxies_outlive_an_outage_but_not_a_token_deleted_while_the_agent_was_away(
     processes: Processes,
 ) -> None:

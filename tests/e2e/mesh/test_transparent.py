@@ -19,7 +19,7 @@ from tests.support.mesh_entries import all_http, entry, intentions
 from tests.support.processes import ROSTRA, Done, Processes, eventually, run
 from tests.support.traffic import example, needs_envoy
 
-pytestmark = [pytest.mark.e2e, pytest.mark.netns, needs_envoy]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.netns, needs_envoy]
 
 HOST = "10.77.0.1"
 OUTSIDER = "10.77.0.2"

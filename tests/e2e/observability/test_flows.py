@@ -26,7 +26,7 @@ from tests.support.mesh_entries import by_key, entry, intentions, permission
 from tests.support.processes import ROSTRA, Agent, Cluster, EchoServer, Processes, eventually
 from tests.support.traffic import App, At, ask, caller, counted, flow, heard, needs_envoy, reaches, serve, status, write
 
-pytestmark = [pytest.mark.e2e, needs_envoy]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_envoy]
 
 OF_WEB = [
     permission("deny", PathPrefix="/admin"),

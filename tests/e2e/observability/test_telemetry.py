@@ -29,7 +29,7 @@ from tests.support.mesh_entries import all_http, entry, intentions, permission
 from tests.support.processes import REPO, Agent, Cluster, Processes, eventually, free_port
 from tests.support.traffic import App, At, ask, caller, counted, needs_envoy, reaches, serve, write
 
-pytestmark = [pytest.mark.e2e, needs_envoy]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_envoy]
 PARENT = "f7ad6b7169203331"
 ADMIN_ONLY = [permission("deny", PathPrefix="/admin"), permission("allow", PathPrefix="/")]
 

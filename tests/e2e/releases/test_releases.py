@@ -24,7 +24,7 @@ from tests.support.entries import encode_entry
 from tests.support.releases import LEVELS, VERSIONS, release, run_in
 from tests.unit.server.state.test_entry import CLUSTER, SAMPLES
 
-pytestmark = [pytest.mark.e2e, pytest.mark.parametrize("version", VERSIONS)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.parametrize("version", VERSIONS)]
 
 KNOWN = """
 import dataclasses, json
@@ -83,6 +83,7 @@ def tables(chunks: list[bytes]) -> dict[str, Any]:
     return found
 
 
+@pytest.mark.smoke
 def test_everything_unknown_to_a_release_declares_its_feature_level(version: str, tmp_path: Path) -> None:
     known = json.loads(run_in(release(version, tmp_path), KNOWN))
     assert known["level"] == LEVELS[version]

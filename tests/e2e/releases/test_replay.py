@@ -11,6 +11,8 @@ from tests.replay.facts import Facts, Result, facts_of, is_success
 from tests.replay.recordings import ALL_SCENARIOS, INTERFACE, RECORDED, load, play, releases_of, target_of
 from tests.replay.steps import Step, steps_of
 
+pytestmark = pytest.mark.slow
+
 #: The commands and routes that succeed in no scenario, by reason.
 NEVER_SUCCEED = {
     "legacy ACLs always get 410": [
@@ -48,7 +50,6 @@ def recorded_steps(version: str) -> Iterator[tuple[str, Step, Facts]]:
 
 
 @pytest.mark.e2e
-@pytest.mark.slow
 @pytest.mark.timeout(1000)
 @pytest.mark.parametrize("scenario", ALL_SCENARIOS)
 def test_every_difference_from_a_release_has_its_entry(scenario: str) -> None:

@@ -11,7 +11,7 @@ import pytest
 from tests.e2e.mesh.test_mesh import register
 from tests.support.processes import Answer, Cluster, EchoServer, Processes, dig, eventually
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 MANAGEMENT = "11111111-2222-3333-4444-555555555555"
 CLOSED = f"""-hcl=acl {{ enabled = true default_policy = "deny"

@@ -15,7 +15,7 @@ from tests.e2e.security.test_acl import CLOSED, MANAGEMENT
 from tests.support.processes import eventually
 from tests.support.real_consul import Asked, needs_consul, running_consul
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 KEY = ec.generate_private_key(ec.SECP256R1())
 PUBLIC_KEY = KEY.public_key().public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)

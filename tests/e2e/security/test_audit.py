@@ -13,7 +13,7 @@ import pytest
 from tests.e2e.security.test_join_tokens import PORTS, Founded, Host
 from tests.support.processes import Processes, eventually
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 
 @pytest.fixture(scope="module")

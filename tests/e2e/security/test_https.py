@@ -13,7 +13,7 @@ import pytest
 
 from tests.support.processes import ROSTRA, Agent, Processes, eventually, free_port, new_host, run
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 
 def tls(where: Path, *words: str) -> str:

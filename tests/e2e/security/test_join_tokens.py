@@ -26,7 +26,7 @@ from rostra.wire.rpc import RpcClient, check_hello, hello
 from tests.support import waiting
 from tests.support.processes import ROSTRA, Done, Ports, Process, Processes, dig_short, eventually, new_host, run
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 PORTS = Ports.free("127.0.0.1")
 

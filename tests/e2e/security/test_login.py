@@ -22,7 +22,7 @@ from tests.e2e.security.test_acl import CLOSED, MANAGEMENT
 from tests.support.identity_provider import CLIENT_ID, CLIENT_SECRET, running_provider
 from tests.support.processes import ROSTRA, Agent, Done, Processes, eventually, run
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 
 @pytest.fixture(scope="module")

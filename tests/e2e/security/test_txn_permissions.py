@@ -5,7 +5,7 @@ import pytest
 from tests.e2e.security.test_acl_management import api, consul  # noqa: F401 - fixtures
 from tests.support.real_consul import needs_consul
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 RULES = 'key_prefix "app/" { policy = "write" } key "app/secret" { policy = "deny" }'
 

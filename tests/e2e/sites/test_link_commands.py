@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from tests.support.processes import Agent, Ports, Processes, eventually
+
+pytestmark = pytest.mark.slow
 
 
 def states(agent: Agent) -> dict[str, str]:

@@ -11,6 +11,8 @@ import pytest
 
 from tests.support.processes import Agent, eventually, processes
 
+pytestmark = pytest.mark.slow
+
 
 def get(agent: Agent, path: str) -> Any:
     response = agent.api.get(f"/v1/{path}")

@@ -15,7 +15,7 @@ from tests.support.mesh_entries import entry
 from tests.support.processes import Agent, Processes, command_line, eventually, free_port, send
 from tests.support.traffic import ONE_THREAD, App, At, ask, calling, needs_envoy, serve, status, who, write
 
-pytestmark = [pytest.mark.e2e, needs_envoy]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_envoy]
 
 SITES = ("dc1", "dc2", "eu")
 #: Envoy carries `web`, and the built-in proxy `db`.

@@ -16,7 +16,7 @@ from rostra.connect_proxy.tls import tls_context
 from tests.support.processes import Agent, Processes, eventually
 from tests.support.traffic import ONE_THREAD, App, ask, needs_envoy, over_tls, serve, write
 
-pytestmark = needs_envoy
+pytestmark = [pytest.mark.slow, needs_envoy]
 
 #: `db` speaks TCP and has the built-in proxy. `api` speaks HTTP and has Envoy.
 SERVICES = ("db", "api")

@@ -6,7 +6,7 @@ from tests.support.mesh_entries import all_http, entry
 from tests.support.processes import eventually, free_port
 from tests.support.traffic import ONE_THREAD, App, ask, needs_envoy, serve, status, who, write
 
-pytestmark = [pytest.mark.e2e, needs_envoy]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_envoy]
 
 
 @pytest.fixture(scope="module")

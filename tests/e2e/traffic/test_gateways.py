@@ -43,7 +43,7 @@ from tests.support.traffic import (
     write,
 )
 
-pytestmark = [pytest.mark.e2e, needs_envoy]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_envoy]
 
 
 @dataclass
@@ -149,6 +149,7 @@ def test_a_token_of_one_of_several_providers_is_enough(site: Site) -> None:
         reaches(site.web, "old", authorization=token)
 
 
+@pytest.mark.smoke
 def test_api_gateway_admits_by_host_path_and_jwt(site: Site) -> None:
     agent = site.agent
     at = site.gateway("edge", "api-gateway")
@@ -251,6 +252,7 @@ def test_an_api_gateway_relays_tcp_and_weighs_services(site: Site) -> None:
     assert [one["Service"]["Name"] for one in behind] == ["api", "db", "spare"]
 
 
+@pytest.mark.smoke
 def test_an_ingress_gateway_is_found_by_dns_and_has_its_names_in_its_leaf(site: Site) -> None:
     agent = site.agent
     at = site.gateway("ingress", "ingress-gateway")
@@ -298,6 +300,7 @@ def test_a_gateway_is_registered_and_started_by_hand_with_consuls_flags(site: Si
     agent.api.done("/v1/agent/service/deregister/by-hand")
 
 
+@pytest.mark.smoke
 def test_terminating_gateway_gives_external_service_identity_and_intentions(site: Site) -> None:
     agent = site.agent
     outside = {"Service": "billing", "Port": site.outside.port}
@@ -317,7 +320,6 @@ def test_terminating_gateway_gives_external_service_identity_and_intentions(site
         flow(agent, "destination=billing&denied&by=source,rule", Source="old-style", Rule="* => billing")
 
 
-@pytest.mark.slow
 def test_terminating_gateway_logs_a_connection_for_an_unknown_service(processes: Processes, tmp_path: Path) -> None:
     agent = processes.dev("logs", f'-hcl=access_log_dir="{tmp_path}"')
     port = free_port(agent.host)

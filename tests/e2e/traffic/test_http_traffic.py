@@ -12,7 +12,6 @@ from threading import Event
 from types import SimpleNamespace
 from typing import Any
 
-import grpc
 import pytest
 
 from tests.support.mesh_entries import all_http, entry
@@ -80,6 +79,7 @@ def test_tls_listener_for_http_also_offers_http2(site: Any, offered: list[str]) 
 
 
 def test_event_streams_and_grpc_calls_outlast_the_default_timeout(site: Any) -> None:
+    grpc = pytest.importorskip("grpc")
     has_timed_out = Event()
 
     def watch(request: bytes, context: Any) -> Iterator[bytes]:

@@ -43,7 +43,7 @@ from tests.support.traffic import (
     write,
 )
 
-pytestmark = [pytest.mark.e2e, needs_envoy]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_envoy]
 
 
 METRICS = "/v1/agent/metrics/proxies"
@@ -108,6 +108,7 @@ def shop(running: Shop) -> Iterator[Shop]:
     eventually("Envoy takes all that it is told", lambda: not any(one["Problems"] for one in proxies().json()))
 
 
+@pytest.mark.smoke
 def test_all_services_of_a_host_share_one_unprivileged_envoy(shop: Shop) -> None:
     (pid,) = envoys_below(shop.agent.process.pid)
     assert shop.agent.proxy_pids() == []
@@ -139,6 +140,7 @@ def test_envoy_log_level_changes_at_runtime(shop: Shop) -> None:
         shop.agent.said("proxy", "log-level", "web", "warning")
 
 
+@pytest.mark.smoke
 def test_application_gets_the_callers_identity_and_no_forged_headers(shop: Shop) -> None:
     headers = ask(shop.web, x_forwarded_client_cert="URI=root", x_rostra_source="root").json()["headers"]
     assert re.search("URI=spiffe://[^;]*/svc/web", headers["x-forwarded-client-cert"][0])
@@ -164,11 +166,13 @@ def test_a_leg_leads_to_another_splitter(shop: Shop) -> None:
     assert "0.02% v2.api, 49.99% v1.api, 49.99% spare" in shop.agent.said("proxy", "routes", "web")
 
 
+@pytest.mark.smoke
 def test_a_redirect_leads_to_another_service(shop: Shop) -> None:
     shop.show("Redirect")
     reaches(shop.web, "spare")
 
 
+@pytest.mark.smoke
 def test_round_robin_policy_alternates_instances(shop: Shop) -> None:
     shop.show("Load balancing")
     shop.told("ROUND_ROBIN")
@@ -187,6 +191,7 @@ def test_timeouts_change_on_a_connection_that_is_open(shop: Shop) -> None:
         assert ask(connection, "/report", "POST").headers["x-rostra-reason"] == "stream_idle_timeout"
 
 
+@pytest.mark.smoke
 def test_router_matches_header_path_method_and_query(shop: Shop) -> None:
     shop.show("Routes")
     reaches(shop.web, "new", x_user="ada")
@@ -209,6 +214,7 @@ def test_writing_entries_fails_no_request(shop: Shop) -> None:
     assert set(answers) == {"a", "b", "new"}
 
 
+@pytest.mark.smoke
 def test_retries_reach_the_backend_as_often_as_configured(shop: Shop) -> None:
     a = shop.apps["a"]
     b = shop.apps["b"]
@@ -319,6 +325,7 @@ def test_circuit_breaker_trips_recovers_and_keeps_the_last_instance(shop: Shop) 
     assert counted(shop.web, 20) == {500: 20}
 
 
+@pytest.mark.smoke
 def test_failover_when_instances_fail_checks_or_requests(shop: Shop) -> None:
     shop.show("Failover")
     reaches(shop.web, "a", "b", "new")
@@ -338,6 +345,7 @@ def test_a_cookie_keeps_a_caller_at_its_instance(shop: Shop) -> None:
     assert counted(shop.web, 20, cookie=first.headers["set-cookie"].partition(";")[0]) == {who(first): 20}
 
 
+@pytest.mark.smoke
 def test_mirror_gets_copies_and_its_responses_are_ignored(shop: Shop) -> None:
     shop.apps["new"].status = lambda: 400
     shop.show("Mirroring")
@@ -358,6 +366,7 @@ def test_injected_fault_affects_only_its_targets_and_expires(shop: Shop) -> None
     reaches(shop.batch, "a", "b")
 
 
+@pytest.mark.smoke
 def test_rates_are_limited_by_source_path_and_header(shop: Shop) -> None:
     shop.show("Rate limits")
     eventually("batch is limited", lambda: ask(shop.batch).headers["retry-after"] == "1")
@@ -445,7 +454,6 @@ def test_automatic_shift_advances_rolls_back_or_stops(
     reaches(shop.web, *left)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_healthy", [True, False])
 def test_a_denied_caller_neither_fails_a_canary_nor_hides_its_errors(shop: Shop, is_healthy: bool) -> None:
     write(shop.agent, intentions("api", reports="deny"))
@@ -559,6 +567,7 @@ def test_unknown_keys_warn_and_a_registration_cannot_enable_escape_hatches(shop:
 # -- the corners of HTTP ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.smoke
 async def test_a_websocket_goes_through_and_outlives_a_change_of_routes_and_intentions(shop: Shop) -> None:
     async with aiohttp.ClientSession() as session, session.ws_connect("http://{}:{}/ws".format(*shop.web)) as ws:
         shop.show("Routes", intentions("api", batch="deny"))

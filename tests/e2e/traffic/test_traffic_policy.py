@@ -28,7 +28,7 @@ from tests.support.processes import Agent, EchoServer, Processes, eventually
 from tests.support.traffic import ONE_THREAD, App, At, ask, mesh_client, needs_envoy, over_tls, serve, status, write
 from tests.unit.acl.test_permission import EVASIONS
 
-pytestmark = [pytest.mark.e2e, needs_envoy]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_envoy]
 
 PIECES = r"/ / / . .. admin keys x ; ;a %2f %2F %2e %5c \ %25 %252e %3b %3f %00 %23 %61dmin %32%65 % %0a"
 HTTP = [entry("service-defaults", name, Protocol="http") for name in "abd"]

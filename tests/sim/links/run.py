@@ -53,8 +53,8 @@ def run_seed(seed: int, name: str = "faults", *, trace: int = 0) -> Outcome:
     random_state = random.getstate()
     if trace:
         world.trace = deque(maxlen=trace)
-    random.seed(seed)  # for the jitter of backoffs
-    with virtual(world, *_patches(world)), no_collections(), warnings.catch_warnings():
+    with no_collections(), virtual(world, *_patches(world)), warnings.catch_warnings():
+        random.seed(seed)  # for the jitter of backoffs
         warnings.simplefilter("ignore", RuntimeWarning)  # coroutines that a crash kept from beginning
         scenario = SCENARIOS[name](world, seed)
         try:

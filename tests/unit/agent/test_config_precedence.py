@@ -100,6 +100,7 @@ def load_shuffled(chance, given, directory):
     return {name: getattr(config, name) for name in SETTINGS}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_effective_settings_never_depend_on_the_order(seed, tmp_path):
     chance = random.Random(seed)

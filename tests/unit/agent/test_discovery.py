@@ -111,6 +111,7 @@ def test_unknown_address_type_is_ignored(value):
     assert "ignores these keys: addr_type" in config.concerns[0]
 
 
+@pytest.mark.slow
 async def test_fleet_without_servers_stays_within_the_quota_of_ec2(monkeypatch):
     async def run(*_):
         nonlocal tokens

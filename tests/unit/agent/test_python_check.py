@@ -7,6 +7,7 @@ import pytest
 from tests.support.processes import ROSTRA, run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [["agent", "-server"], ["server"]])
 def test_server_names_the_missing_sqlite_module(tmp_path, monkeypatch, command):
     (tmp_path / "sitecustomize.py").write_text("import sys\nsys.modules['_sqlite3'] = None\n")

@@ -5,6 +5,7 @@ import base64
 import json
 import subprocess
 import unicodedata
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -13,15 +14,19 @@ import rostra.cli
 from rostra.cli.main import main
 from rostra.cli.output import as_json, block, columns, note, say
 
-MODULES = {path.name: ast.parse(path.read_text()) for path in Path(rostra.cli.__file__).parent.rglob("*.py")}
 BIDI = "\u061c\u200e\u200f\u202a\u202b\u202c\u202d\u202e\u2066\u2067\u2068\u2069"
 CONTROLS = BIDI + "".join(c for c in map(chr, range(0x3000)) if unicodedata.category(c) in ("Cc", "Zl", "Zp"))
+
+
+@cache
+def modules():
+    return [(path.name, ast.parse(path.read_text())) for path in Path(rostra.cli.__file__).parent.rglob("*.py")]
 
 
 def places(is_wrong):
     return [
         f"{name}:{node.lineno}"
-        for name, tree in MODULES.items()
+        for name, tree in modules()
         for node in ast.walk(tree)
         if name != "output.py" and is_wrong(node)
     ]

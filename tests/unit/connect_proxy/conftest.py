@@ -21,6 +21,7 @@ from mesh_certs import LeafPair, MeshCA, service_uri
 from rostra.connect_proxy.log import Log
 from rostra.connect_proxy.serve import Limits, Proxy
 from rostra.connect_proxy.snapshot import Address, Endpoint, Leaf, ProxySnapshot, Upstream
+from rostra.connect_proxy.source import Source
 from tests.support.waiting import PATIENCE
 
 
@@ -210,3 +211,15 @@ def _eventually() -> Callable[..., Any]:
 @pytest.fixture(name="as_leaf")
 def _as_leaf() -> Callable[[LeafPair], Leaf]:
     return as_leaf
+
+
+@pytest.fixture(autouse=True)
+def _stop_sources(monkeypatch, request):
+    """Stop every source that the test starts. Its thread would otherwise keep retrying during all later tests."""
+    start = Source.start
+
+    def start_until_teardown(source, failed):
+        request.addfinalizer(source.stop)
+        start(source, failed)
+
+    monkeypatch.setattr(Source, "start", start_until_teardown)

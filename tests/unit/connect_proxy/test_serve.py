@@ -642,6 +642,7 @@ def test_bytes_are_counted(mesh, eventually):
     assert server.stats["bytes_to_mesh"] == 1000
 
 
+@pytest.mark.slow
 def test_many_connections_at_once_are_all_served(mesh):
     def patient_echo(connection):
         connection.settimeout(120)

@@ -156,6 +156,7 @@ def test_caches_are_bounded_by_count_and_bytes(catalog: Any, asking: Any) -> Non
     assert len(asker.resolver.fast_path) < 300
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("instances", "names"), [(1, 300), (10, 100), (100, 20)])
 def test_byte_limits_cover_the_real_memory(catalog: Any, asking: Any, instances: int, names: int) -> None:
     catalog.set("web", many(instances, tags=[f"t{n}" for n in range(names)]))
@@ -368,6 +369,7 @@ def _shares(asker: Any, qtype: str, edns: int | None, a_second: int) -> tuple[Co
     return named, first
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("size", "qtype", "edns", "a_second"),
     [

@@ -401,6 +401,7 @@ def test_datagrams_over_the_budget_are_queued_and_answered(
         runner.run(body())
 
 
+@pytest.mark.slow
 @both_loops
 @pytest.mark.parametrize("trusted", ["127.0.0.0/8", "10.0.0.0/8"])
 def test_only_the_flooding_sender_loses_datagrams(

@@ -39,6 +39,7 @@ def _followed(nodes: Any, name: str) -> dict[str, float]:
     return dict(shares)
 
 
+@pytest.mark.slow
 def test_chain_routes_like_naive_model_and_depends_only_on_entries_read() -> None:
     chance = Random(1)
     entries = by_key(all_http())

@@ -119,6 +119,7 @@ def _something(of: fields.Type, chance: Random, odd: float) -> Any:
     return "1s" if isinstance(of, fields.Duration) else {"a": [1]} if isinstance(of, fields.Opaque) else True
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_random_entry_is_refused_or_round_trips_and_fits_schema(kind: str) -> None:
     chance = Random(kind)

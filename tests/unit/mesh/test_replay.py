@@ -43,6 +43,7 @@ def some_permission(chance: Random) -> Json:
     return permission(chance.choice(("allow", "deny")), **match, Methods=["GET"] * chance.randrange(2))
 
 
+@pytest.mark.slow
 def test_path_class_verdict_holds_for_each_request() -> None:
     chance = Random(16)
     said = Counter[str]()

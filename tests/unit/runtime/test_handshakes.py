@@ -104,6 +104,7 @@ HALVES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
 @pytest.mark.parametrize("part", HALVES)
 def test_stalled_handshakes_block_no_others_and_time_out(tmp_path, part, loop):

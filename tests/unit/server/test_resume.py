@@ -192,6 +192,7 @@ def some_change(chance: random.Random) -> Any:
     return chance.choice([*[SetKey(key, value), register] * 3, DeleteKey(key), Deregister(node), DeleteTree("a/1")])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 async def test_resumed_watch_is_correct_under_random_histories(directory: Path, seed: int) -> None:
     chance = random.Random(seed)

@@ -92,6 +92,7 @@ def stored(archive: Archive, service: str = "") -> Iterator[int]:
         before = batch[-1][0]
 
 
+@pytest.mark.slow
 def test_disk_and_memory_stop_growing_at_the_size_limit(tmp_path: Path) -> None:
     with opened(tmp_path / "db") as archive:
         archive.add(rows(range(100)))

@@ -66,6 +66,7 @@ def run(request: pytest.FixtureRequest) -> Callable[[Any], Any]:
     return run
 
 
+@pytest.mark.slow
 def test_flood_keeps_its_order_and_does_not_block_other_work(run: Callable[[Any], Any]) -> None:
     async def main() -> None:
         ends = await Ends().open()

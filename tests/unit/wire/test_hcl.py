@@ -151,6 +151,7 @@ JSON_VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.text(), JSON_VALUES, max_size=5), st.sampled_from([None, 2, "\t"]), st.booleans())
 def test_json_is_read_as_the_standard_library_reads_it(value: Any, indent: Any, ascii_only: Any) -> None:
     text = json.dumps(value, indent=indent, ensure_ascii=ascii_only)

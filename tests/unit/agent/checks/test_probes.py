@@ -220,6 +220,7 @@ async def test_fragmented_response_is_parsed_in_bounded_memory(data: bytes) -> N
         assert bytes(response.tail) == b"x" * 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["plain", "chunked", "bomb"])
 def test_no_more_than_a_mebibyte_is_read_or_unpacked_of_a_body(kind: str) -> None:
     response = Response(100)

@@ -149,6 +149,7 @@ def name_of(candidate: dict[str, Any]) -> Any:
     return tuple(names) if len(names) > 1 else names[0]
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(
     catalogs,
@@ -175,6 +176,7 @@ def test_explanation_includes_what_the_response_has_and_gives_reasons_for_the_re
     with_agent(found, ask)
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(catalogs, st.booleans(), st.sampled_from(("A", "AAAA", "SRV", "ANY", "TXT")))
 def test_dns_explanation_includes_what_dns_returns(found: list[dict[str, Any]], only_passing: bool, qtype: str) -> None:

@@ -18,6 +18,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(value=VALUES, compact=st.booleans(), ascii_only=st.booleans())
 def test_indentation_matches_pythons(value: Any, compact: bool, ascii_only: bool) -> None:
     body = json.dumps(value, separators=(",", ":") if compact else None, ensure_ascii=ascii_only).encode()

@@ -161,6 +161,7 @@ def test_body_fields_match_case_insensitively_in_lists_and_maps():
 OF_THE_CLUSTER = [route for route in all_routes() if route.datacenter]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "route",
     [r for r in OF_THE_CLUSTER if not r.path.startswith("/v1/agent/")],

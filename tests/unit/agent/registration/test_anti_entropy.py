@@ -507,6 +507,7 @@ async def test_a_foreign_service_in_another_spelling_of_one_just_removed_is_remo
         await eventually(lambda: not w.services())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 async def test_catalog_converges_after_random_changes_without_a_full_round(
     monkeypatch: pytest.MonkeyPatch, seed: int

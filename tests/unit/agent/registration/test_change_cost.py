@@ -9,6 +9,8 @@ import sys
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
 
+import pytest
+
 from rostra.agent.cluster.cache import Results
 from rostra.agent.cluster.interface import Delta
 from rostra.agent.envoy.instances import Envoys
@@ -183,6 +185,7 @@ async def lines_run(change, host):
     return count
 
 
+@pytest.mark.slow
 async def test_work_of_a_change_does_not_grow_with_the_number_of_services(monkeypatch):
     # Real time must not decide which lines run.
     monkeypatch.setattr("rostra.agent.registration.anti_entropy.time", CLOCK)

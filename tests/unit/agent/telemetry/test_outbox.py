@@ -39,6 +39,7 @@ async def way() -> AsyncIterator[Any]:
         await client.close()
 
 
+@pytest.mark.slow
 async def test_collector_outage_keeps_only_the_newest_items(way: Any) -> None:
     way.collector.status = lambda: 503
     tracemalloc.start()

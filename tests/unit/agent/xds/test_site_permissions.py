@@ -112,6 +112,7 @@ def shakes_hands(own: Own, inbound: Inbound, uri: str) -> bool:
     return any(fits(one, uri) for site in sites for one in rbac.callers(Compiled(own), inbound, site))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_only_a_peers_own_intentions_can_allow_it(seed: int) -> None:
     chance = random.Random(seed)

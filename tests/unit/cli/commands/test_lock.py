@@ -149,6 +149,7 @@ async def test_stop_signal_terminates_the_program_and_releases_the_lock(locks: L
     assert locks.sessions() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "status", "err"),
     [
@@ -189,6 +190,7 @@ async def test_semaphore_enforces_its_limit(locks: Locks) -> None:
     assert locks.rows() == {}
 
 
+@pytest.mark.slow
 async def test_why_names_the_holder_and_what_ended_the_last_hold(locks: Locks) -> None:
     assert await locks.run("why", "x") == (1, "", "No lock is held at x, and no earlier holder is recorded\n")
     process = await locks.started("-name=backup", "x", HOLD)

@@ -140,6 +140,7 @@ class World:
         return self.hosts[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 20))])
 def test_no_handshake_fails_in_ten_rotations_with_partitions(seed: int) -> None:
     world = World(seed)

@@ -161,6 +161,7 @@ def test_stalled_leader_probes_once_more() -> None:
     assert list(fleet.failed) == ["n1"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "slow"), [(30, 10), (1000, 385), (2000, 90), (2000, 2000)])
 def test_many_slow_agents_are_neither_probed_nor_failed(size: int, slow: int) -> None:
     fleet = Fleet(size)
@@ -384,6 +385,7 @@ def test_removed_members_are_forgotten() -> None:
     assert list(fleet.liveness.heard_at) == [("n1", "k1")]
 
 
+@pytest.mark.slow
 def test_dead_node_fails_while_a_third_of_a_large_fleet_reconnects() -> None:
     fleet = Fleet(10_000)
     moving = [name for name, server in fleet.sessions.items() if server == "s1"]

@@ -209,6 +209,7 @@ def test_crashes_and_lost_messages_end_in_one_cluster(expect):
         assert world.disks[0].committed, f"seed {seed}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "expect"), [(4, 2), (5, 2), (4, 3), (6, 3), (7, 3)])
 def test_partitions_never_bootstrap_overlapping_clusters(count, expect):
     for seed in range(SEEDS // 2):

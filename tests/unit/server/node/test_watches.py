@@ -168,6 +168,7 @@ async def test_service_list_without_tags_ignores_tag_changes() -> None:
     assert server.wire.views[bare] == {"db": ((),), "web": ((),)}
 
 
+@pytest.mark.slow
 async def test_deltas_stay_ordered_while_subscribers_change() -> None:
     server = Server()
     chance = random.Random(7)
@@ -304,6 +305,7 @@ async def test_partly_deleted_tree_is_never_visible() -> None:
     assert [view for view in server.wire.views.values() if view] == []
 
 
+@pytest.mark.slow
 async def test_index_is_sent_with_all_its_rows() -> None:
     server = Server()
     chance = random.Random(11)

@@ -183,6 +183,7 @@ def check(history: History, survivors: Sequence[Server]) -> str:
     return "losses" if lost else "no losses"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [3, 4, 5, 7])
 def test_recovery_plan_is_correct_for_random_histories(size):
     seen: dict[str, int] = {}

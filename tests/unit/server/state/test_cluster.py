@@ -242,6 +242,7 @@ def test_recreated_things_are_not_reaped(log):
     assert {"session:x", "node:x", "service:x"} <= log.store.tables.watch_keys.rows.keys()
 
 
+@pytest.mark.slow
 def test_ended_sessions_leave_no_rows_after_reaping(log):
     sizes = []
     for batch in range(10):

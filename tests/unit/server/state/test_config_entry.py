@@ -56,6 +56,7 @@ def test_consistent_set_applies_in_any_order_and_a_partial_one_is_refused(log: A
         assert not log.store.tables.entries_needing
 
 
+@pytest.mark.slow
 def test_incremental_validation_equals_full_validation(log: Any, reloaded: Any) -> None:
     chance = Random(2)
     entries = by_key()
@@ -173,6 +174,7 @@ def _naive(entries: Any, source: str, destination: str, request: HttpRequest | N
     return default
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pairs", [4_000, pytest.param(100_000, marks=pytest.mark.long)])
 def test_proxy_api_command_line_and_plan_decide_as_the_naive_model_does(log: Any, pairs: int) -> None:
     chance = Random(pairs)

@@ -242,6 +242,7 @@ class Watcher:
             assert len(self.taken) <= max(self.at_least, instances * self.percent // 100), "below the floor"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(8), 105, 134, 164, 191])
 def test_guard_keeps_the_minimum_and_holds_for_at_most_a_window(log: Log, reloaded: Any, seed: int) -> None:
     chance = random.Random(seed)

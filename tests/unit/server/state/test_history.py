@@ -84,6 +84,7 @@ def some_write(chance: random.Random) -> Any:
     return chance.choice([write] * 6 + [DeleteKey(key), DeleteTree(chance.choice(["", "app/sub"]))])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(16))
 def test_reads_and_rollbacks_give_exactly_the_earlier_state(log: Log, seed: int) -> None:
     chance = random.Random(seed)

@@ -135,6 +135,7 @@ def test_deny_hides_l7_permissions_and_drain_times_but_leaves_the_stored_intenti
     assert log.ask(ConfigEntries("service-intentions")) == entry
 
 
+@pytest.mark.slow
 def test_local_denies_win_and_change_nothing_else_in_every_query_and_watch(log):
     rng = random.Random(5)
     queries = [Intentions(), Intentions(source="web"), IntentionsFor("db"), IntentionsFor("DB", "web")]

@@ -319,6 +319,7 @@ def test_keys_sessions_and_locks_do_what_the_naive_model_does(make_log, commands
         assert set(log.store.tables.holds.rows) == {key for key, row in shown.items() if row[3]}
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=200)
 @given(histories(all_commands, FURNITURE))
 def test_watch_keys_cover_every_change_of_a_result(make_log, commands):
@@ -356,6 +357,7 @@ def test_watch_keys_cover_every_change_of_a_result(make_log, commands):
             answers[query] = rows
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=150)
 @given(histories(all_commands, FURNITURE), st.integers(0, 25), st.integers(1, 300))
 def test_a_server_restored_from_a_snapshot_goes_on_like_the_others(make_log, loaded, commands, cut, chunk_rows):
@@ -387,6 +389,7 @@ def test_a_server_restored_from_a_snapshot_goes_on_like_the_others(make_log, loa
         assert ours.rows() == theirs.rows()
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=100)
 @given(histories(all_commands, PRELUDE), st.data())
 def test_repeated_entries_change_nothing_however_often_they_come(make_log, commands, data):

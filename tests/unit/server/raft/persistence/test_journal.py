@@ -662,6 +662,7 @@ def story(disk: RecordedDisk, seed: int) -> tuple[list[Any], list[tuple[int, int
     return states, known
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2, 3, 4])
 def test_power_failure_at_any_point_keeps_synced_records_and_invents_none(seed: int) -> None:
     disk = RecordedDisk()
