@@ -18,7 +18,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stages: [check, collect test, collect slow, programs, demo, lab]
+        stages: [check, demo test skipped, slow, programs, conda, lab]
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     container:
@@ -33,14 +33,11 @@ jobs:
           persist-credentials: false
       - run: git config --global --add safe.directory "$PWD"
       - uses: mamba-org/setup-micromamba@v2
+        if: contains(fromJSON('["check", "slow", "programs", "conda"]'), matrix.stages)
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - run: bash .ci/run install
-      - name: Install a newer Python for the demo
-        if: matrix.stages == 'demo'
-        run: UV_PYTHON_BIN_DIR=/usr/local/bin .venv/bin/uv python install 3.13
-      - run: bash .ci/run ${{ matrix.stages }}
+      - run: bash .ci/run install ${{ matrix.stages }}
       - uses: actions/upload-artifact@v4
         if: ${{ !cancelled() }}
         with:

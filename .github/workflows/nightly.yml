@@ -15,6 +15,10 @@ jobs:
       fail-fast: false
       matrix:
         target: [mutants, test-combinations, sim-links, torture, torture-sites, fuzz-http, fuzz-api, fuzz-dns]
+        include:
+          - { target: test-combinations, packages: bind9-dnsutils iproute2 nftables }
+          - { target: torture, packages: bind9-dnsutils iproute2 nftables }
+          - { target: torture-sites, packages: bind9-dnsutils iproute2 nftables vde-switch vde-wirefilter }
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     container:
@@ -28,6 +32,30 @@ jobs:
       - name: Install Debian packages
         run: |
           apt-get update -qq
-          apt-get install -y -qq --no-install-recommends \
-            bind9-dnsutils iproute2 nftables python3-venv vde-switch vde-wirefilter
-      - run: make compiled ${{ matrix.target }}
+          apt-get install -y -qq --no-install-recommends python3-venv ${{ matrix.packages }}
+      - run: make ${{ matrix.target }}
+
+  image:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: docker build --file Containerfile --tag rostra .
+      - run: docker run --detach --name rostra --publish 127.0.0.1:8500:8500 rostra
+      - run: curl --fail --retry 30 --retry-delay 1 --retry-all-errors -X PUT -d yes http://127.0.0.1:8500/v1/kv/works
+      - run: docker exec rostra rostra kv get works
+      - run: docker logs rostra
+        if: failure()
+
+  uv-python:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: pipx install "$(grep ^uv== constraints.txt)"
+      - run: uv python install 3.14
+      - run: make demo test PYTHON="$(uv python find --managed-python 3.14)"

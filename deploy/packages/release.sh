@@ -13,7 +13,7 @@ export SOURCE_DATE_EPOCH PIP_CONSTRAINT LC_ALL=C
 export PIP_NO_CACHE_DIR=1 # a wheel that pip has built earlier has other times in it
 git archive --prefix=rostra/ HEAD | tar -x --no-same-permissions -C "$scratch"
 
-make -s -C "$source" -o "$venv/.installed" VENV="$venv" deb envoy-deb sbom >&2
+make -s -C "$source" PYTHON="$venv/bin/python" deb envoy-deb sbom >&2
 "$venv/bin/python" -m venv "$scratch/tool"
 "$scratch/tool/bin/python" -m pip install --quiet --disable-pip-version-check build
 "$scratch/tool/bin/python" -m build --sdist --outdir "$scratch/sdist" "$source" >"$scratch/log" 2>&1 || { cat "$scratch/log" >&2; exit 1; }

@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.processes import REPO, Done, run
 
-STAGES = ["install", "collect", "check", "test", "slow", "programs", "demo", "lab"]
+STAGES = ["install", "check", "demo", "test", "skipped", "slow", "programs", "conda", "lab"]
 SKIPPING_TESTS = """
 import pytest
 
@@ -41,9 +41,21 @@ def test_only_listed_skips_are_accepted(tmp_path: Path) -> None:
     assert "unexpected skip: could not import 'no_such_module'" in done.out
 
 
+def test_skipped_tests_and_modules_are_listed_for_another_run(tmp_path: Path) -> None:
+    (tmp_path / "test_a.py").write_text("import pytest\ndef test_runs(): pass\ndef test_skips(): pytest.skip('no')")
+    (tmp_path / "test_b.py").write_text("import pytest\npytest.importorskip('no_such_module')")
+    env = {"PYTHONPATH": str(REPO), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+
+    flags = ["-p", "tests.support.skips", "--list-skipped=build/skipped"]
+    done = run([sys.executable, "-m", "pytest", *flags], env=env, cwd=tmp_path)
+
+    assert done.status == 0
+    assert (tmp_path / "build/skipped").read_text() == "test_b.py\ntest_a.py::test_skips\n"
+
+
 def run_ci(checkout: Path, *stages: str, failing: str) -> Done:
     """Run `.ci/run` in a checkout whose commands only fail if they match the regular expression `failing`."""
-    for name in (".ci/install", ".ci/demo-on-pythons", ".venv/bin/pytest", "bin/make"):
+    for name in (".ci/install", ".ci/demo-on-python", ".ci/as-new-user", "bin/make"):
         program = checkout / name
         program.parent.mkdir(parents=True, exist_ok=True)
         program.write_text(f'#!/bin/sh\n! echo {program.name} "$@" | grep -Ex "{failing}"\n')
@@ -58,7 +70,7 @@ def summary(done: Done) -> dict[str, str]:
 
 @pytest.mark.parametrize(
     ("failing", "failed"),
-    [("", []), ("make test-programs", ["programs"]), ("pytest.*|make test|demo.*", ["collect", "test", "demo"])],
+    [("", []), ("make test-programs", ["programs"]), ("as-new-user.*|demo.*", ["demo", "test", "conda"])],
 )
 def test_all_stages_run_and_each_failure_is_reported(tmp_path: Path, failing: str, failed: list[str]) -> None:
     done = run_ci(tmp_path, failing=failing)
@@ -68,14 +80,14 @@ def test_all_stages_run_and_each_failure_is_reported(tmp_path: Path, failing: st
 
 
 def test_failed_installation_ends_the_run(tmp_path: Path) -> None:
-    done = run_ci(tmp_path, failing="install")
+    done = run_ci(tmp_path, failing="install.*")
 
     assert done.status == 1
     assert summary(done) == {"install": "FAILED"}
 
 
 def test_one_stage_runs_alone(tmp_path: Path) -> None:
-    done = run_ci(tmp_path, "slow", failing="make test")
+    done = run_ci(tmp_path, "slow", failing="as-new-user test")
 
     assert done.status == 0
     assert summary(done) == {"slow": "ok"}

@@ -1,0 +1,76 @@
+"""The Makefile checks Python and the programs before it installs anything, and says what to install."""
+
+import os
+import re
+import shutil
+import sys
+
+import pytest
+
+from tests.support.processes import REPO, run
+
+
+def check(setup, *needs):
+    """Run the check in a Python that the statement `setup` has changed."""
+    script = REPO / "deploy/local/prerequisites.py"
+    code = f"import os, runpy, sys; {setup}; runpy.run_path('{script}', run_name='__main__')"
+    return run([sys.executable, "-c", code, *needs])
+
+
+def make(*arguments, path=None):
+    return run([shutil.which("make"), *arguments], cwd=REPO, env={"PATH": path or os.environ["PATH"]})
+
+
+@pytest.mark.parametrize(
+    ("setup", "remedy"),
+    [
+        ("sys.version_info = (3, 10, 0)", "install Python 3.11 to 3.14"),
+        ("sys.version_info = (3, 15, 0)", "install Python 3.11 to 3.14"),
+        ("sys.modules['ensurepip'] = None", f"install the package python3.{sys.version_info.minor}-venv"),
+        ("sys.modules['_sqlite3'] = None", "libsqlite3-dev"),
+        ("sys.platform = 'darwin'", "with Linux"),
+        ("os.confstr = lambda _: 'glibc 2.28'", "glibc 2.31"),
+        ("os.confstr = lambda _: None", "glibc 2.31"),
+    ],
+)
+def test_unusable_python_or_system_gets_one_remedy(setup, remedy):
+    done = check(setup, "envoy")
+
+    assert done.status == 1
+    _heading, problem = done.err.splitlines()
+    assert remedy in problem
+
+
+def test_old_glibc_is_accepted_without_envoy():
+    assert check("os.confstr = lambda _: 'glibc 2.28'").status == 0
+
+
+def test_all_missing_programs_are_named_before_anything_is_installed(tmp_path):
+    (tmp_path / "sed").symlink_to(shutil.which("sed"))
+
+    done = make("test", f"VENV={tmp_path}/venv", f"PYTHON={sys.executable}", path=str(tmp_path))
+
+    assert done.status != 0
+    assert "bind9-dnsutils" in done.err
+    assert "install the package openssl" in done.err
+    assert not (tmp_path / "venv").exists()
+
+
+def test_environment_of_another_python_is_refused(tmp_path):
+    (tmp_path / "bin").mkdir()
+    (tmp_path / "bin/python").symlink_to(shutil.which("true"))
+
+    done = make("same-python", f"VENV={tmp_path}", f"PYTHON={sys.executable}")
+
+    assert done.status != 0
+    assert "run `make clean` first" in done.err
+
+
+def test_help_lists_every_target_that_the_manual_names():
+    pages = [REPO / "README.md", REPO / "CONTRIBUTING.md", *REPO.glob("docs/**/*.md")]
+    named = {target for page in pages for target in re.findall(r"(?:`|    )make ([a-z-]+)", page.read_text())}
+
+    listed = set(re.findall(r"(?m)^  (\S+)", make("help").out))
+
+    assert "wheelhouse" in named
+    assert named <= listed
