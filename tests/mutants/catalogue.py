@@ -954,7 +954,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "LEASE.1",
         "the lease is longer than the followers' loyalty",
         ELECTIONS,
-        ("STICKINESS, LEASE = 0.9, 0.8", "STICKINESS, LEASE = 0.9, 1.2"),
+        ("LEASE = 0.8", "LEASE = 1.2"),
         by="test_message_filter.py test_the_lease_ends_before_its_followers_may_elect_another",
     ),
     _mutant(
@@ -1526,7 +1526,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "DEDUP.2",
         "what clients were told is not part of a snapshot",
         "server/state/store.py",
-        ("self.tables, self.clients = loaded.tables, loaded.clients", "self.tables = loaded.tables"),
+        ("        self.clients = loaded.clients\n", ""),
         by="tests/unit/server/state/test_store.py test_a_restored_server_repeats_results_as_well",
         seeds=SEEDS,
     ),
