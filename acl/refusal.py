@@ -19,7 +19,8 @@ def refusal(who: str, can: Authorizer, allowed: Callable[[Authorizer], bool], as
     recorder = RecordingAuthorizer(can)
     if allowed(recorder) or recorder.refused is None:  # no rule could allow it, or it was just granted
         return DENIED
-    question, name, *_ = *recorder.refused, ""
+    question, *names = recorder.refused
+    name = names[0] if names else ""
     resource, verb, *all_below = question.split("_")
     is_told = name in asked
     on = f' on "{name}"' if is_told and resource not in SINGLE else ""

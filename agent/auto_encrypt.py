@@ -89,7 +89,8 @@ class AutoEncrypt:
         key_pem, csr_pem = await asyncio.to_thread(create_csr, uri)
         names = [*config.auto_encrypt_dns_san, *config.auto_encrypt_ip_san]
         signed = await servers.call(SIGN_AGENT_LEAF, {"csr_pem": csr_pem, "names": names})
-        self.pem, end_s = f"{signed['cert_pem']}\n{key_pem}", signed["valid_before_ms"] / 1000
+        end_s = signed["valid_before_ms"] / 1000
+        self.pem = f"{signed['cert_pem']}\n{key_pem}"
         for callback in self.on_change:
             callback()
         log.info("serving a certificate from the mesh CA", serial=signed["serial"])

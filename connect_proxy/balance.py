@@ -69,7 +69,8 @@ class Balancer:
         for endpoint in endpoints:
             key = (endpoint.address, endpoint.port)
             target = known.get(key) or Target(endpoint)
-            target.endpoint, target.turn = endpoint, max(target.turn, turn)
+            target.endpoint = endpoint
+            target.turn = max(target.turn, turn)
             targets[key] = target
         self.targets = list(targets.values())
         heavy = any(t.endpoint.weight for t in self.targets)

@@ -35,7 +35,8 @@ class Records:
 
         A connection from an unidentified peer, such as a TCP health check, gets no record.
         """
-        policy, dice = link.policy, randrange(10**6)  # noqa: S311
+        policy = link.policy
+        dice = randrange(10**6)  # noqa: S311
         if not policy.edge.peer or (link.has_relayed and dice >= self.ppm):
             return
         if len(self.waiting) >= WAITING_MAX:

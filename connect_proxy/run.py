@@ -143,7 +143,8 @@ def parse_options(argv: Sequence[str], env: dict[str, str]) -> Options:
     if words:
         raise UsageError(f"unexpected argument {words[0]!r}")
     if not any(_ways(options)):
-        options.sidecar_for, options.proxy_id = env.get("CONNECT_SIDECAR_FOR", ""), env.get("CONNECT_PROXY_ID", "")
+        options.sidecar_for = env.get("CONNECT_SIDECAR_FOR", "")
+        options.proxy_id = env.get("CONNECT_PROXY_ID", "")
     _check(options)
     if not options.help:
         # A proxy that the agent supervises has its service's token or none, never one from the agent's environment.

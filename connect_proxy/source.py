@@ -242,7 +242,8 @@ class AgentSource(Source):
           rotation waits until proxies have applied their new certificates.
         """
         super().__init__(log, use)
-        self._client, self._teller = client, copy.copy(client)  # the first is busy long-polling
+        self._client = client
+        self._teller = copy.copy(client)  # `_client` is busy long-polling
         self._proxy_id = proxy_id
         self._sidecar_for = sidecar_for
         self._read_token = read_token

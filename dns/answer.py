@@ -293,7 +293,9 @@ def plan_node(node: Node | None, qtype: int, config: DnsConfig, soa: bytes, *, h
         return plan_nothing(NOERROR if has_below else NXDOMAIN, soa)
     records, is_cname = _address_records([node], qtype, config.node_ttl_s)
     if qtype == TYPE_TXT and node.meta:
-        records, is_cname = [], False  # the requested TXT records take precedence over a CNAME
+        # The requested TXT records take precedence over a CNAME.
+        records = []
+        is_cname = False
     if qtype in (TYPE_TXT, TYPE_ANY) and not (records and is_cname):
         for key, value in sorted(node.meta.items()):
             text = value if key.lower().startswith("rfc1035-") else f"{key}={value}"

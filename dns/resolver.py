@@ -191,7 +191,8 @@ class _Wheel:
         # Weighted sampling without replacement (Efraimidis, Spirakis): the earlier, the likelier by weight.
         self._records = sorted(records, key=lambda r: -math.log(1 - chance()) / (r.weight or 1e-9))
         self._ends = list(accumulate(r.weight for r in self._records))
-        self._orders, self._start = orders, int(chance() * self._ends[-1])
+        self._orders = orders
+        self._start = int(chance() * self._ends[-1])
         # A golden-ratio stride spreads even a partial round evenly.
         self._stride = next(n for n in count(round(orders * 0.618)) if math.gcd(n, orders) == 1)
 

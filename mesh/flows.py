@@ -203,7 +203,8 @@ def count(tallies: Tallies, flow: Flow, counts: Counts, now_ms: int) -> None:
 def joined(one: Sequence[int], other: Sequence[int] | None) -> Tally:
     if other:
         found = [*map(add, one, other), *(one[len(other) :] or other[len(one) :])]
-        found[FIRST], found[LAST] = min(one[FIRST], other[FIRST]), max(one[LAST], other[LAST])
+        found[FIRST] = min(one[FIRST], other[FIRST])
+        found[LAST] = max(one[LAST], other[LAST])
     else:
         found = list(one)
     return found if sum(found) <= _SUM_MAX else [min(n, _SUM_MAX) for n in found]

@@ -12,7 +12,10 @@ from rostra.mesh.entries import EntryKey, Find
 from rostra.mesh.fields import Json
 from rostra.mesh.hosts import Host
 
-INGRESS, TERMINATING, API = GATEWAYS = ("ingress-gateway", "terminating-gateway", "api-gateway")
+INGRESS = "ingress-gateway"
+TERMINATING = "terminating-gateway"
+API = "api-gateway"
+GATEWAYS = (INGRESS, TERMINATING, API)
 #: The gateway between sites. Unlike those above, it has no config entry and no certificate.
 MESH = "mesh-gateway"
 ROUTES = ("http-route", "tcp-route")

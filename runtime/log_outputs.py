@@ -87,7 +87,9 @@ class _Output:
                 self._retry_at = None
                 return
             except OSError as e:
-                is_new, self._retry_at, reason = self._retry_at is None, self._now() + RETRY_S, e.strerror or str(e)
+                is_new = self._retry_at is None
+                self._retry_at = self._now() + RETRY_S
+                reason = e.strerror or str(e)
         if is_new:
             self._warn(reason)
 
@@ -120,7 +122,8 @@ class LogFile(_Output):
                         os.fchmod(fd, 0o640)
                 about = os.fstat(fd)
                 if self._file != (about.st_dev, about.st_ino) or not about.st_size:
-                    self._file, self._since = (about.st_dev, about.st_ino), self._now()
+                    self._file = (about.st_dev, about.st_ino)
+                    self._since = self._now()
                 if not (may_rotate and self._is_due(about) and self._rotate(fd, about)):
                     os.write(fd, line + b"\n")
                     return

@@ -50,7 +50,10 @@ class Histogram:
         self.low = math.inf
         self.high = 0.0
         #: The buckets at the last two reads of the quantiles.
-        self._looked, self._looked_at, self._before = self.buckets[:], -math.inf, self.buckets[:]
+        self._looked = self.buckets[:]
+        self._before = self.buckets[:]
+        #: When `_looked` was copied.
+        self._looked_at = -math.inf
 
     def add(self, value: float) -> None:
         self.buckets[bisect_left(self.bounds, value)] += 1
@@ -78,7 +81,8 @@ class Histogram:
             self._looked = self._before = [0] * len(self.buckets)
         self.count = sum(self.buckets)
         self.total = times * told.get("sum_s", told.get("sum_ms", 0.0))
-        self.low, self.high = 0.0, times * told.get("max_s", told.get("longest_ms", 0.0))
+        self.low = 0.0
+        self.high = times * told.get("max_s", told.get("longest_ms", 0.0))
 
     @property
     def unit_ms(self) -> int:

@@ -59,7 +59,8 @@ class Response:
         self._data = bytearray()
         self._searched = 0  # `_data` has no line feed before this offset
         self._next: Callable[[], bool] = self._status_line
-        self._head_left, self._left = HEAD_BYTES_MAX, 0  # `_left`: unread bytes of the body or its current chunk
+        self._head_left = HEAD_BYTES_MAX
+        self._left = 0  # unread bytes of the body or its current chunk
         self._body_left = self._shown_left = body_bytes_max
         self._interim = 0
         self._name = ""

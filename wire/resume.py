@@ -76,7 +76,8 @@ class Held:
             marks += map(mark_of_row, zip(part, map(rows.__getitem__, part), strict=True))
         if len(offered) < len(rows):  # the server sends the others again
             self._rows = {key: rows[key] for key in offered}
-        self._offered, self._offer = offered, b"".join(marks)
+        self._offered = offered
+        self._offer = b"".join(marks)
         return self._offer
 
     def take(self, chunk: Chunk) -> Chunk | None:

@@ -324,9 +324,11 @@ def service_map(given: dict[str, Any]) -> dict[str, object]:
         raise HttpError(500, "Invalid service address")
     same = ("address", "tags", "meta", "tagged_addresses", "enable_tag_override", "kind")
     row = {name: given[name] for name in same if given[name]} | location_fields(given)
-    row["id"], row["name"] = given["id"] or given["service"], given["service"]
+    row["id"] = given["id"] or given["service"]
+    row["name"] = given["service"]
     if (weights := given["weights"]) and weights["passing"] >= 1:
-        row["weight_passing"], row["weight_warning"] = weights["passing"], weights["warning"]
+        row["weight_passing"] = weights["passing"]
+        row["weight_warning"] = weights["warning"]
     if given["proxy"] is not None:
         row["proxy"] = stored(given["proxy"], _PROXY)
     if given["connect"] and given["connect"]["native"]:
@@ -339,7 +341,8 @@ def service_map(given: dict[str, Any]) -> dict[str, object]:
 def check_map(given: dict[str, Any]) -> dict[str, object]:
     """Convert a catalog registration's Check to fields of CheckRow."""
     row = {name: given[name] for name in ("name", "notes", "output", "service_id", "type") if given[name]}
-    row["id"], row["status"] = given["check_id"] or given["name"], given["status"] or "critical"
+    row["id"] = given["check_id"] or given["name"]
+    row["status"] = given["status"] or "critical"
     if given["definition"]:
         definition = {name: value for name, value in given["definition"].items() if value}
         row["type"] = given["type"] or kinds.shown_as({**definition, "args": definition.get("script_args")})

@@ -46,7 +46,8 @@ class ExposedChecks:
         From then on, the agent sends these checks to the listeners of `proxy` on `host`. No check gets or keeps one of
         the `reserved` ports. If no port is free for a check, `problem` is called with a message.
         """
-        _, exposed = self._served[proxy] = host, set()
+        exposed: set[str] = set()
+        self._served[proxy] = (host, exposed)
         for spec in specs:
             if (path := _path_of(spec)) is None:
                 continue

@@ -237,7 +237,9 @@ class Live(RowSet[R]):
         removed = [key for key in self.keys if key not in new]
         # Different rows at the same index mean a restored state or changed permissions. Waiters would miss them.
         went_back = self.is_ready and (index < self.index or (index == self.index and bool(changed or removed)))
-        self.rows, self.keys, self.index = new, sorted(new), max(1, index)
+        self.keys = sorted(new)
+        self.rows = new
+        self.index = max(1, index)
         self.changed_keys = [*changed, *removed]
         self._forget_rows(changed, removed)
         if went_back:

@@ -101,7 +101,9 @@ class ServerProcess:
             await child.wait()
             raise from_wire(*message["error"])
         about = message["ready"]
-        self._path, self.pid, self.node_id = about["socket"], about["pid"], about["node_id"]
+        self._path = about["socket"]
+        self.pid = about["pid"]
+        self.node_id = about["node_id"]
 
     async def live(self) -> None:
         """Start the server process if needed, and raise TaskExited when it exits, so that `Tasks.supervise` restarts

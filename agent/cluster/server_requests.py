@@ -153,7 +153,9 @@ class ServerRequests:
                     if (chunk := held.take(came)) is None:
                         continue
                     # That server has come as far, but its watch may be older: an index moves only with rows there.
-                    full, seen, present = False, max(seen, chunk.index), 0
+                    full = False
+                    seen = max(seen, chunk.index)
+                    present = 0
                     yield Delta(
                         seen,
                         bool(chunk.flags & FULL),

@@ -36,7 +36,9 @@ class SharedBarrier:
         """
         data = self._memory[:]
         if data != self._data:
-            self._data, self._record, self._barrier = data, read_record(data), None
+            self._record = read_record(data)
+            self._data = data
+            self._barrier = None
         if self._record is None or mode == "consistent":
             return None
         index, stale_until_ns, default_until_ns, token_expiry_ms, leader_heard_ns, known_leader = self._record

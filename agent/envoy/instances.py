@@ -95,7 +95,9 @@ class _Divided:
         self._due = self._due or asyncio.get_running_loop().call_soon(self._decide)
 
     def _decide(self) -> None:
-        self._due, watched, given = None, self._watched, settings_of(self.row)
+        watched = self._watched
+        given = settings_of(self.row)
+        self._due = None
         try:
             proxy = (watched.gather(lambda: (watched.rows(Roots()), with_defaults(given, watched))) or (None, None))[1]
         except RostraError:

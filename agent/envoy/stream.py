@@ -208,7 +208,8 @@ class Feed:
         compiled = fed.compiled
         fed.followed.view = None
         fed.view = fed.compiled = fed.held = None
-        fed.since, fed.unfit = now - AGAIN_S, {}  # so that its watches restart as soon as its token is accepted
+        fed.since = now - AGAIN_S  # so that its watches restart as soon as its token is accepted
+        fed.unfit = {}
         self._want(dict.fromkeys(compiled.resources if compiled else ()), now)
 
     async def _close_routes(self, clock: Callable[[], float]) -> None:

@@ -56,7 +56,8 @@ class Lines:
         self.services = services
         self.unreadable = 0
         self._origins = {domain: origin for one in services.values() for domain, origin in one.origins.items()}
-        self._of_line, self._of_head = lru_cache(_KEPT_MAX)(self._flow), lru_cache(_KEPT_MAX)(self._head)
+        self._of_line = lru_cache(_KEPT_MAX)(self._flow)
+        self._of_head = lru_cache(_KEPT_MAX)(self._head)
 
     def calls(self, lines: bytes) -> Iterator[tuple[Flow, Counts]]:
         for line in lines.split(b"\n")[:-1]:

@@ -82,7 +82,8 @@ class Connection(asyncio.Protocol):
         self.client = ""  # the same, but "" for any client on this host
         self._task: asyncio.Task[None] | None = None
         # Input.
-        self._buffer, self._at = b"", 0  # the input, and the offset of its first unparsed byte
+        self._buffer = b""
+        self._at = 0  # the offset of the first unparsed byte
         self._is_reading_paused = False
         self._has_eof = False
         self._slice_ends = 0.0  # 0 if nothing was parsed since the task last waited

@@ -99,7 +99,8 @@ class RequestParser:
             return None, end
         self.framing_bytes = 0
         self._has_request_line = False
-        head.raw, head.body_bytes = raw, _body_length(head)
+        head.body_bytes = _body_length(head)
+        head.raw = raw
         self._body_left = head.body_bytes or 0
         if head.body_bytes != 0:
             head.awaits_continue = head.is_http_11 and head.headers.get("Expect", "").lower() == "100-continue"
@@ -170,7 +171,8 @@ class RequestParser:
         is_http_11 = llhttp.get_http_version() == "1.1"
         self._is_too_long |= len(self._target) > LINE_BYTES_MAX
         self._head = RequestHead(method, self._target.decode(), self._headers, is_http_11, llhttp.should_keep_alive())
-        self._target, self._headers = b"", CIMultiDict()
+        self._target = b""
+        self._headers = CIMultiDict()
         self.in_body = True
 
     def on_body(self, part: bytes) -> None:

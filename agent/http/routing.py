@@ -183,7 +183,8 @@ class Query:
             if "%" in part or "+" in part:
                 check_escapes(part)
                 try:
-                    name, value = unquote_plus(name, errors="strict"), unquote_plus(value, errors="strict")
+                    name = unquote_plus(name, errors="strict")
+                    value = unquote_plus(value, errors="strict")
                 except UnicodeDecodeError:
                     raise BadRequest("the query is not UTF-8") from None
             if name in pairs:

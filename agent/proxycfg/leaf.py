@@ -234,7 +234,8 @@ class Leaves:
                 error = e if isinstance(e, RostraError) else Internal(repr(e))
                 if isinstance(error, Denied):
                     self.watches.enable(self.servers)
-                held.failures, held.failure = held.failures + 1, type(error).__name__
+                held.failures += 1
+                held.failure = type(error).__name__
                 if held.leaf is None or self._now_ms() >= held.leaf.valid_before_ms:
                     held.leaf = None
                     held.error = error

@@ -129,7 +129,8 @@ class FollowedGateway:
             self._due = loop.call_later(max(0.0, self._not_before - time.monotonic()), self._build)
 
     def _build(self) -> None:
-        self._due, began = None, time.thread_time()
+        self._due = None
+        began = time.thread_time()
         try:
             snapshot = self._make()
         except Exception as error:

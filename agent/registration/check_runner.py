@@ -116,7 +116,8 @@ class CheckRunner:
             check.size_bytes = check_bytes(self._settings.node, spec)
         self.add(check)
         if before is not None and before.spec is not None:
-            check.flaps, check.row = before.flaps, row._replace(definition=before.row.definition)
+            check.flaps = before.flaps
+            check.row = row._replace(definition=before.row.definition)
             if before.row.definition:  # flap damping continues, unless the new definition disables it
                 self._set(check, check.flaps.status, row.output)
         check.critical_since = time.monotonic() if check.flaps.status == CRITICAL else None

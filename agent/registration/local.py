@@ -122,7 +122,8 @@ class LocalAgent:
 
     def __post_init__(self) -> None:
         self.inventory = Inventory(self.node)
-        self.services, self.checks = self.inventory.services, self.inventory.checks
+        self.services = self.inventory.services
+        self.checks = self.inventory.checks
         #: IDs of services that are kept out of the catalog, see `withhold`.
         self.withheld: set[str] = set()
         self._changes = ChangeFeed()

@@ -191,7 +191,9 @@ def _commands(tokens: list[str]) -> list[list[str | list[str]]]:
     depth = start = 0
     for at, word in enumerate(tokens):
         if word == "(":
-            depth, start = depth + 1, start if depth else at + 1
+            if not depth:
+                start = at + 1
+            depth += 1
         elif word.startswith(")") and depth:
             depth -= 1
             if not depth:

@@ -125,7 +125,8 @@ def _pairs(text: str) -> dict[str, str]:
             value = re.sub(r'\\(["\\])', r"\1", value[1:-1])
         elif value[0] == "'":
             value = value[1:-1]
-        pairs[key], at = value, match.end()
+        pairs[key] = value
+        at = match.end()
     return pairs
 
 

@@ -74,7 +74,8 @@ class Exporter:
         if (wanted := (bool(tracing), metrics, level)) == self._running:
             return
         await self._entry_tasks.stop()
-        self._running, self._entry_tasks = wanted, Tasks("agent.telemetry")
+        self._running = wanted
+        self._entry_tasks = Tasks("agent.telemetry")
         if "Enabled" in metrics:
             self._entry_tasks.supervise(
                 "push metrics", partial(self._push, metrics.get("Interval", 30 * SECOND) / SECOND)
@@ -100,7 +101,8 @@ class Exporter:
         await self._backend_tasks.stop()
         if self._collector is not None:
             await self._collector.close()
-        self._backend, self._backend_tasks = backend, Tasks("agent.telemetry")
+        self._backend = backend
+        self._backend_tasks = Tasks("agent.telemetry")
         self._tracer = next((name for name in formats.TRACES if name in backend), "")
         self._collector = Collector(lambda: self._agent.local.targets, backend.get("CACert", "")) if backend else None
         for signal, box in self._boxes.items():

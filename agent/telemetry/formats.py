@@ -158,7 +158,8 @@ def _series(page: str) -> dict[tuple[str, str, tuple[tuple[str, str], ...]], dic
         }
         family = name if name in kinds else re.sub(r"_(bucket|sum|count)$", "", name)
         if kinds.get(family) in ("histogram", "summary"):
-            name, step = family, labels.pop("le", "") or labels.pop("quantile", "") or name.removeprefix(family)
+            step = labels.pop("le", "") or labels.pop("quantile", "") or name.removeprefix(family)
+            name = family
         if math.isfinite(value):
             found.setdefault((name, kinds.get(name, "gauge"), tuple(labels.items())), {})[step] = value
     return found

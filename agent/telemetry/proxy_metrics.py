@@ -151,7 +151,8 @@ class _Port:
                 method, _, rest = (await reader.readuntil(b"\r\n\r\n")).partition(b" ")
                 if method in (b"GET", b"HEAD") and rest.startswith((b"/metrics ", b"/metrics?")):
                     self._text = self._text or self._tasks.start("ask the proxies", self._gather())
-                    status, body = "200 OK", await asyncio.shield(self._text)
+                    body = await asyncio.shield(self._text)
+                    status = "200 OK"
                 head = f"Content-Type: {CONTENT_TYPE}\r\nContent-Length: {len(body)}\r\nConnection: close"
                 writer.write(f"HTTP/1.1 {status}\r\n{head}\r\n\r\n".encode())
                 for at in range(0, len(body), _PIECE_BYTES) if method != b"HEAD" else ():

@@ -394,7 +394,8 @@ class _Nodes(_Watched):
         address = row.address
         tagged = row.tagged_addresses
         if self._place.is_translated:
-            address, tagged = wan_address(address, tagged), _wan_ips(address, tagged)
+            address = wan_address(row.address, row.tagged_addresses)
+            tagged = _wan_ips(row.address, row.tagged_addresses)
         return Node(row.name, self._place.of(row), address, row.meta, tagged)
 
     def has_below(self, name: str) -> bool:

@@ -21,7 +21,9 @@ from rostra.mesh.fields import Json
 from rostra.mesh.kinds.parts import can_be_service
 from rostra.mesh.kinds.routing import http_match
 
-SOURCE, _NOW = OWN_HEADERS = ("x-rostra-source", "x-rostra-now")
+SOURCE = "x-rostra-source"
+_NOW = "x-rostra-now"
+OWN_HEADERS = (SOURCE, _NOW)
 _RATE = "filters.http.local_ratelimit.v3.LocalRateLimit"
 _FAULT = "filters.http.fault.v3.HTTPFault"
 #: Maximum number of sources with their own token bucket, for a rate limit on `*`.

@@ -215,7 +215,9 @@ def revocations(fleet: Fleet, rounds: int) -> list[float]:
     put(leader, "/v1/kv/gone/a", "x")
     for _ in range(rounds):
         made = put(leader, "/v1/acl/token", {"Policies": [{"ID": policy}]})
-        secret, accessor, at = made["SecretID"], made["AccessorID"], fleet["c1"]
+        secret = made["SecretID"]
+        accessor = made["AccessorID"]
+        at = fleet["c1"]
         while (status := ask(at, "GET", "/v1/kv/gone/a", token=secret)[0]) != 200:
             if status not in (403, 404):
                 raise Failure(f"a read with a new token: {status}")

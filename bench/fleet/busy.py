@@ -106,7 +106,8 @@ class BusyLoop(FreeLoop):
         self._now = world.now
         self._is_busy = True
         _set_running_loop(self)
-        self._more_s, self._began = more_s, thread_time()
+        self._more_s = more_s
+        self._began = thread_time()
         for _ in range(len(ready)):
             handle = ready.popleft()
             if handle.callback is not None:

@@ -132,7 +132,9 @@ class Crowd:
 
     async def begin(self, judges: bool = False) -> None:
         self._tally.begin(judges=judges)
-        self._made, self._late_s, self._sessions = {}, 0.0, self._count_sessions()
+        self._made = {}
+        self._late_s = 0.0
+        self._sessions = self._count_sessions()
 
     async def seen(self) -> dict[str, Any]:
         """Return the watch statistics since `begin`."""

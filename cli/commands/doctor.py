@@ -167,7 +167,8 @@ def _client(config: Config, flags: Mapping[str, Any]) -> Client | None:
         if not own["http-addr"]:
             return None
     client = client_for(own)
-    client.timeout_s, client.notes_filtering = ANSWER_S, False  # a test that ACLs hinder is reported as skipped
+    client.timeout_s = ANSWER_S
+    client.notes_filtering = False  # a test that ACLs hinder is reported as skipped
     return client
 
 

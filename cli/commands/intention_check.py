@@ -86,7 +86,8 @@ def _verified(client: Client, token: str, providers: set[str]) -> Iterator[tuple
         try:
             keys: list[Any] = jwt.PyJWKSet.from_json(base64.b64decode(given).decode()).keys if given else []
             named = [key for key in keys if key.key_id == jwt.get_unverified_header(token).get("kid")]
-            key, skew_s = (named or keys or [""])[0], provider.get("ClockSkewSeconds", 30)
+            key = (named or keys or [""])[0]
+            skew_s = provider.get("ClockSkewSeconds", 30)
             yield name.lower(), jwt.decode(token, key, options=checks, leeway=skew_s, **wanted)
         except (jwt.PyJWTError, ValueError, AttributeError) as e:
             note(f"{name} rejects the JWT: {e}")

@@ -71,7 +71,8 @@ def _proxy(call: Call) -> int:
 
 
 def _ports(call: Call) -> int:
-    host, ports = call["host"] or address_from(os.environ), (call["ports"] or _PORTS).split(",")
+    host = call["host"] or address_from(os.environ)
+    ports = (call["ports"] or _PORTS).split(",")
     if host.count(":") == 1 or "//" in host or host.startswith("["):  # an agent's address, with a port or a scheme
         try:
             host = urlsplit(host if "//" in host else f"//{host}").hostname or ""

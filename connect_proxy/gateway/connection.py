@@ -287,14 +287,14 @@ class Connection:
         buffers = self._owner.buffers
         client = self._client
         keep_alive(client)
-        up, down = self._pumps = (
-            Pump(loop, buffers, client, server, self._pump_ended),
-            Pump(loop, buffers, server, client, self._pump_ended),
-        )
+        up = Pump(loop, buffers, client, server, self._pump_ended)
+        down = Pump(loop, buffers, server, client, self._pump_ended)
+        self._pumps = (up, down)
         up.reverse = down
         down.reverse = up
         up.moved = len(self._reader.received)
-        self.state, self._reader = State.RELAYING, HelloReader()
+        self.state = State.RELAYING
+        self._reader = HelloReader()
         loop.expect(self, CHECK_S)
         down.run()
         up.run()

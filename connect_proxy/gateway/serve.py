@@ -42,7 +42,9 @@ class Gateway(ListenerOwner):
 
     def __init__(self, log: Log, limits: Limits, *, succeeded: Callable[[], None] | None = None) -> None:
         """Create a gateway. In a hot restart, `succeeded` is called once, when it listens on all its ports."""
-        self.log, self.loop, self.buffers = log, Loop(self._fault), Buffers()
+        self.log = log
+        self.loop = Loop(self._fault)
+        self.buffers = Buffers()
         self.snapshot: GatewaySnapshot | None = None
         self.handshake_timeout_s = limits.handshake_timeout_s
         self.connect_timeout_s = CONNECT_TIMEOUT_MS / 1000

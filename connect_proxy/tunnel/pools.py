@@ -94,7 +94,8 @@ class Pools:
             self._pools[site.name] = pool
             pool.site = site
         for pool in before.values():
-            pool.site, pool.known_at = replace(pool.site, identities=()), float("-inf")
+            pool.site = replace(pool.site, identities=())
+            pool.known_at = float("-inf")
         for pool in (*before.values(), *self._pools.values()):
             for tunnel in [one for one in pool.tunnels if one.identity not in pool.site.identities]:
                 tunnel.control.close("it is no longer a gateway of a linked site that dials out")

@@ -138,7 +138,9 @@ class Reloading(_Handing):
         cls, protocol: int, identity: Identity, make: Callable[[int, Identity], ssl.SSLContext] | None = None
     ) -> Reloading:
         self = super().__new__(cls, protocol)
-        self._identity, self._make, self._making = identity, make or _context, threading.Lock()
+        self._identity = identity
+        self._make = make or _context
+        self._making = threading.Lock()
         self._current = self._make(protocol, identity)
         self._version = identity.version
         return self

@@ -231,7 +231,9 @@ class Autopilot:
     async def tick(self) -> None:
         raft = self._node.raft
         if raft is None or not raft.is_leader:
-            self._health, self.rounds = {}, 0  # start afresh in the next term
+            # Start afresh in the next term.
+            self._health = {}
+            self.rounds = 0
             return
         await self._node.leader_index("default")  # raises NoLeader if leadership was lost
         await self._roster.sync_rows()

@@ -173,7 +173,9 @@ class BootstrapProtocol:
             return False
         before = self.peers.pop(key_hash, None)
         if address:
-            peer.reached_at, peer.address, peer.fresh_s = now, address, max(FRESH_S, 3 * took_s)
+            peer.reached_at = now
+            peer.address = address
+            peer.fresh_s = max(FRESH_S, 3 * took_s)
         elif before is not None:
             peer.reached_at = before.reached_at
             peer.address = before.address

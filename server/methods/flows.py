@@ -79,7 +79,8 @@ class _Merged:
                 if not self._may_see(flow.source, flow.destination):
                     continue
                 if host and (skew_ms or flow.node != node):
-                    tally[FIRST], tally[LAST] = max(0, tally[FIRST] - skew_ms), max(0, tally[LAST] - skew_ms)
+                    tally[FIRST] = max(0, tally[FIRST] - skew_ms)
+                    tally[LAST] = max(0, tally[LAST] - skew_ms)
                     moved_ms = flow.time_ms and max(0, flow.time_ms - round(skew_ms / unit_ms) * unit_ms)
                     flow = flow._replace(node=node, time_ms=moved_ms)
                 if known := tallies.get(flow):

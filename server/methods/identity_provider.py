@@ -263,7 +263,8 @@ class Providers:
                 if required not in document:
                     raise Unreachable(f'{url[:200]}: the response has no "{required}"')
             except Unreachable as e:
-                cached.error, cached.rests_until = str(e), self._clock() + (STALE_REST_S if fallback else REST_S)
+                cached.error = str(e)
+                cached.rests_until = self._clock() + (STALE_REST_S if fallback else REST_S)
             else:
                 cached.document = document
                 cached.fetched_at = now

@@ -447,7 +447,8 @@ class ServerNode:
         if (before_log := getattr(command, "before_log", None)) is not None:
             logged = before_log(self)
             if logged is not command:
-                command, args = logged, encode_value(logged)[1]
+                args = encode_value(logged)[1]
+                command = logged
         if kind in TIMED:
             outcome = TimedOutcome(outcome, [self.timers[name] for name in TIMED[kind]])
         cluster_id = self.cluster_id

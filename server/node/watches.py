@@ -308,7 +308,8 @@ class SharedWatch:
         return rows
 
     def _answer_waiting(self) -> None:
-        self._copy, self._revision = None, object()
+        self._copy = None
+        self._revision = object()
         for subscriber in self.subscribers:
             if not subscriber.started:
                 self._start_first_answer(subscriber)

@@ -106,7 +106,9 @@ class RaftLog:
         self._dial = dial
         self._timing = timing
         self._limits = limits
-        self._clock, self._perf, self._chance = clock, perf, chance or random.Random()  # noqa: S311
+        self._clock = clock
+        self._perf = perf
+        self._chance = chance or random.Random()  # noqa: S311
         self._on_role_change = on_role_change
         self._on_members = on_members
         self._on_opened = on_opened

@@ -185,7 +185,8 @@ class Endpoint:
         servers = Handshakes(context)
         others = Handshakes(context, pace=OF_AGENTS)
         outsiders = Handshakes(context)
-        self._networks, self._wan_networks = Networks(networks), Networks(wan_networks)
+        self._networks = Networks(networks)
+        self._wan_networks = Networks(wan_networks)
         self._has_wan_networks = bool(wan_networks)
 
         async def serve(accepted: socket.socket, address: str) -> None:
@@ -435,7 +436,8 @@ class Endpoint:
             raise Denied(OUTSIDE)
         if is_of_a_site and not peer.local and peer.address not in self._wan_networks:
             raise Denied(OUTSIDE_WAN)
-        peer.level, peer.version = level_in(message), version_in(message)
+        peer.level = level_in(message)
+        peer.version = version_in(message)
         cluster = text_in(message, "cluster", 64)
         ours = self._node.cluster_id
         if cluster and ours and cluster != ours and not is_of_a_site:

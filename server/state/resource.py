@@ -140,7 +140,8 @@ class Table(Generic[K, R]):
                 changed(key, row, None)
             self.rows, other.rows = other.rows, {}
             self.order, other.order = other.order, self.order
-            self.get, other.get = self.rows.get, other.rows.get
+            self.get = self.rows.get
+            other.get = other.rows.get
             for key, row in self.rows.items():
                 changed(key, None, row)
         elif callable(stays):

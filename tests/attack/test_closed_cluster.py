@@ -108,7 +108,8 @@ def closed(module_processes: Processes) -> Iterator[Closed]:
     done("/v1/connect/intentions/exact?source=web&destination=db", {"Action": "deny", "Description": MARKER})
     found.policy = done("/v1/acl/policy", {"Name": "team", "Rules": TEAM})["ID"]
     made = done("/v1/acl/token", {"Policies": [{"ID": found.policy}], "Description": "of the team"})
-    found.token, found.accessor = made["SecretID"], made["AccessorID"]
+    found.token = made["SecretID"]
+    found.accessor = made["AccessorID"]
     eventually("the service is in the catalog", lambda: found.state()[1], 20)
     yield found
     log = found.agent.process.log

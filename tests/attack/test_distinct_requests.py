@@ -71,7 +71,8 @@ class Meter:
 
     def _measure(self) -> None:
         agent_mib, server_mib = (now - before for now, before in zip(self._resident_mib(), self._before))
-        self.agent_mib, self.server_mib = max(self.agent_mib, agent_mib), max(self.server_mib, server_mib)
+        self.agent_mib = max(self.agent_mib, agent_mib)
+        self.server_mib = max(self.server_mib, server_mib)
 
 
 @pytest.mark.slow

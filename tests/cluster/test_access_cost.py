@@ -57,7 +57,8 @@ class Client:
         self.step = ""
 
     async def __call__(self, method, path, body=None, *, status=200, token=MANAGEMENT_TOKEN):
-        self.step, before = f"{len(self.lines)}: {method} {re.sub(ID, 'ID', path)}", sys.gettrace()
+        self.step = f"{len(self.lines)}: {method} {re.sub(ID, 'ID', path)}"
+        before = sys.gettrace()
         sys.settrace(self._trace)
         try:
             self.reply = await self.api.call(method, f"/v1/{path}", body, {"X-Consul-Token": token})

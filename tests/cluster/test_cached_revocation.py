@@ -64,7 +64,8 @@ class World:
         role = {"Name": self.name, "Policies": [{"ID": self.policy}]}
         self.role = (await manage(self.api, "PUT", "acl/role", role))["ID"]
         token = await manage(self.api, "PUT", "acl/token", {"Roles": [{"ID": self.role}], "ExpirationTTL": "1h"})
-        self.accessor, self.secret = token["AccessorID"], token["SecretID"]
+        self.accessor = token["AccessorID"]
+        self.secret = token["SecretID"]
         await self.showing()
         await eventually(lambda: all(live.is_ready or live.error for live in self.api.agent.results._lives.values()))
         assert await self.showing() == list(READS)

@@ -151,7 +151,8 @@ async def test_peering_write_cannot_admit_a_datacenter(tmp_path: Path) -> None:
 
 
 async def token_with(at: Operator, rules: str) -> str:
-    node, policy, accessor, secret = at.server("a").node, *(str(uuid.uuid4()) for _ in range(3))
+    node = at.server("a").node
+    policy, accessor, secret = (str(uuid.uuid4()) for _ in range(3))
     await node.own_write(SetPolicy(policy, {"name": policy, "rules": rules}))
     await node.own_write(SetToken(accessor, {"policies": (policy,)}, secret=secret))
     return secret

@@ -376,7 +376,8 @@ async def in_process(seed: int, requests: int, clients: int, *, is_https: bool) 
     api = await make_api()
     assert api.server.fast_reads.enabled
     try:
-        address, style = (api.host, api.port), Style()
+        address = (api.host, api.port)
+        style = Style()
         if is_https:
             with tempfile.TemporaryDirectory() as directory:
                 node = NodeIdentity.open(Path(directory), "fuzzed", [Secret(os.urandom(32))])

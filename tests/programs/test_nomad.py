@@ -16,7 +16,9 @@ from tests.support.traffic import over_tls
 pytestmark = [pytest.mark.programs, needs("bin/nomad")]
 needs_mesh = needs(f"{CNI_PLUGINS}/bridge", IPTABLES, str(ENVOY))
 
-APP_PORT, UPSTREAM_PORT = 7001, 7002  # inside an allocation's own network
+# Inside an allocation's own network.
+APP_PORT = 7001
+UPSTREAM_PORT = 7002
 BRIDGE = {"Mode": "bridge"}
 
 

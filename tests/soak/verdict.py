@@ -72,7 +72,8 @@ class Verdict:
         for sample in self._records["sample"]:
             if not sample.get("is_transient"):
                 self.samples[sample["process"]].append(sample)
-        self.faults, self.failures = self._records["fault"], self._records["failure"]
+        self.faults = self._records["fault"]
+        self.failures = self._records["failure"]
         self.unexpected_failures = [failure for failure in self.failures if not self._is_during_fault(failure)]
         self.done: dict[str, int] = self._records["totals"][-1]["done"] if self._records["totals"] else {}
         self.changes: list[Change] = []

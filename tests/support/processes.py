@@ -651,7 +651,8 @@ class EchoServer:
 
     def __init__(self, host: str, name: str = "") -> None:
         self._listener = socket.create_server((host, 0))
-        self.host, self.port = host, int(self._listener.getsockname()[1])
+        self.host = host
+        self.port = int(self._listener.getsockname()[1])
         self._greeting = name.encode()
         self.accepted = 0
         threading.Thread(target=self._accept, daemon=True).start()
@@ -705,7 +706,8 @@ class HealthPage:
         self.posted: list[tuple[dict[str, str], bytes]] = []
         self._server = ThreadingHTTPServer((host, 0), Handler)
         self._server.daemon_threads = True
-        self.host, self.port = host, self._server.server_address[1]
+        self.host = host
+        self.port = self._server.server_address[1]
         threading.Thread(target=self._server.serve_forever, kwargs={"poll_interval": 0.05}, daemon=True).start()
 
     @property

@@ -224,7 +224,8 @@ class Load:
             return False
         if answer.status == 200:
             row = json.loads(answer.body)[0]
-            op.value, op.version = base64.b64decode(row["Value"]).decode(), row["ModifyIndex"]
+            op.version = row["ModifyIndex"]
+            op.value = base64.b64decode(row["Value"]).decode()
         elif answer.status != 404:
             self.texts[f"read: {answer.status} {answer.text[:100]}"] += 1
             self.history.end(op, NOT_DONE, self.now())

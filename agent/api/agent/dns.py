@@ -255,7 +255,8 @@ async def _candidates(
     answered = set() if instead else records(beside or instances)
     told = []
     async for _, instance in in_turns(dict(enumerate(instances))):
-        row, own = instance.row, records([instance])
+        row = instance.row
+        own = records([instance])
         is_in = not own.isdisjoint(answered)
         why = _consent(row) if is_in else _objections(row, asked.wants, is_chosen)
         if not why and instead:

@@ -326,7 +326,8 @@ class ExportFeed:
         place = (*key, *row_key)
         old = topic.sent.pop(row_key, None)
         if old is not None:
-            self._rows, self._size_bytes = self._rows - 1, self._size_bytes - old[1]
+            self._rows -= 1
+            self._size_bytes -= old[1]
         topic.withheld.discard(row_key)
         if data is not None and not self._fits(row_key, data):
             topic.withheld.add(row_key)

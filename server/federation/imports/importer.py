@@ -69,7 +69,9 @@ class LinkImporter:
         self.wants_changed = asyncio.Event()
         self.rows_stored = 0
         self._stream_id = ""  # "" if the next stream needs a new claim
-        self._confirmed_ms, self._confirmed_at = 0, node.clock()  # when the last batch arrived
+        # When the last batch arrived.
+        self._confirmed_ms = 0
+        self._confirmed_at = node.clock()
         self._backoff = Backoff(2 * RETRY_S, RETRY_MAX_S, jitter=NO_JITTER)
         self._writes_left = float(WRITES_BURST)
         self._counted_at = node.clock()
@@ -145,7 +147,8 @@ class LinkImporter:
             self.rows_stored += len(chunk)
         self._stream_id = stream_id
         self._backoff.reset()
-        self._confirmed_ms, self._confirmed_at = arrived_ms, node.clock()
+        self._confirmed_ms = arrived_ms
+        self._confirmed_at = node.clock()
         await self._record_current(batch.withheld, next(iter(receiver.invalid.values()), ""))
 
     async def _record_current(self, withheld: int, invalid: str) -> None:

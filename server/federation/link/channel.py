@@ -137,7 +137,8 @@ class Channel:
         is_heard = self.connection.heard_at != self._heard_at
         self._heard_at = self.connection.heard_at
         self._silent_beats = 0 if is_heard and self.card else self._silent_beats + 1
-        self._control_frames, self._cards_left = 0, min(CARDS_BURST, self._cards_left + CARDS_PER_BEAT)
+        self._control_frames = 0
+        self._cards_left = min(CARDS_BURST, self._cards_left + CARDS_PER_BEAT)
         if self._silent_beats >= SILENT_BEATS:
             self.close(SILENT)
         elif len(self._unanswered) >= UNANSWERED_BEATS:

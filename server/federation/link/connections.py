@@ -253,7 +253,8 @@ class LinkConnections:
             try:
                 while peer is not None:
                     view = await LINK_VIEW.call(peer, {"datacenter": link.name, "version": version})
-                    link.views[server_id], version = view, view["version"]
+                    version = view["version"]
+                    link.views[server_id] = view
                     link.refresh()
             except RostraError:
                 pass  # that server is down, or has not applied the link's row yet

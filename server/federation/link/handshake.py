@@ -259,7 +259,8 @@ def _identified(peer: Peer, datacenter: str, message: dict[str, object]) -> Peer
     peer.role = "link"
     peer.link = datacenter
     peer.key_hash = f"link:{datacenter}"
-    peer.level, peer.version = level_in(message), version_in(message)
+    peer.level = level_in(message)
+    peer.version = version_in(message)
     return peer
 
 

@@ -232,7 +232,8 @@ class Mirror:
 
         That server responds once it has caught up. Only if it does not is the subscriber told to forget its index.
         """
-        subscriber.is_index_forwarded, subscriber.since = True, self._node.clock() + SILENT_S
+        subscriber.is_index_forwarded = True
+        subscriber.since = self._node.clock() + SILENT_S
         if subscriber.min_index > self._seen:
             self._seen = subscriber.min_index
             self._restart()
@@ -270,7 +271,9 @@ class Mirror:
         return self._context.router.route_now(self.asked.datacenter, may_hand_off=not self._neighbours, shared=True)
 
     def _restart(self) -> None:
-        previous, self.client, self._started_at = self._task, self._route(), self._node.clock()
+        previous = self._task
+        self.client = self._route()
+        self._started_at = self._node.clock()
         if previous is not None:
             previous.cancel()
         self._task = self._context.spawn(self._run())
@@ -414,7 +417,8 @@ class Mirror:
         await self._publish(list(delta_chunks(list(update.rows.items()), removed, result.index, ())))
 
     def _changed(self, result: RemoteResult, checker: RowChecker) -> None:
-        self._copy, self._edition = None, object()
+        self._copy = None
+        self._edition = object()
         if result.size_bytes > RESULT_BYTES_MAX:
             raise checker.too_large()
         self._count(result.size_bytes)

@@ -207,7 +207,9 @@ class Follower:
             self._errors.warn(event, key=text, primary=self._node.named_primary, problem=text)
         elif self._is_running:
             self._errors.info("replication was interrupted; retrying", primary=self._node.followed, reason=text)
-        self._error, self._error_ms, self._problem = text, self._node.wall_ms(), text if is_problem else ""
+        self._error = text
+        self._error_ms = self._node.wall_ms()
+        self._problem = text if is_problem else ""
         self._wake_waiters()
 
     async def _settle_primary(self) -> None:
@@ -259,7 +261,8 @@ class Follower:
         def is_valid() -> bool:
             return node.is_leader and node.tables is tables and is_claimed(tables, stream_id)
 
-        self._open, reporting = _OpenStream(stream, is_valid), self._spawn(self._report(stream))
+        reporting = self._spawn(self._report(stream))
+        self._open = _OpenStream(stream, is_valid)
         try:
             batch, is_continued = await self._first_batch(receiver, own)
             del own

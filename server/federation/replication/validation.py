@@ -63,7 +63,8 @@ def validated(chunk: bytes, level: int, primary_level: int) -> list[Change]:
             what = _described(name, key, fields)
             require(len(changes) < CHUNK_ROWS, f"a message has more than {CHUNK_ROWS} rows")
             changes.append((name, key, _row(name, key, fields, level, primary_level > LEVEL)))
-            what, done = "a row", unpacker.tell()
+            what = "a row"
+            done = unpacker.tell()
         require(done == len(chunk), "it is incomplete")
     except Exception as e:  # the decoders raise many types for bad input
         reason = printable(e.message if isinstance(e, RostraError) else str(e) or type(e).__name__)

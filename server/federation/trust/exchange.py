@@ -125,7 +125,8 @@ class TrustExchange:
         card = self._connections.received_card(link.name)
         if card is not None and card["cluster_id"] == link.cluster_id and self._is_newest(site, card.get(KEY)):
             if card.get(KEY) != site.card:
-                site.card, site.bundle = card.get(KEY), bundle_in(card.get(KEY), link, node.datacenter)
+                site.bundle = bundle_in(card.get(KEY), link, node.datacenter)
+                site.card = card.get(KEY)
             wanted = {"refusal": await self._record_bundle(link, site), **confirmation_in(site.card)}
         old = node.tables.site_reports.get(link.name)
         if old is None and not wanted:

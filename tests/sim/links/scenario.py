@@ -226,7 +226,8 @@ def _profile(seed: int, chance: Any) -> Profile:
     profile.voters = chance.choice((1, 3, 3))
     profile.keys = 3
     profile.operator = False
-    profile.rate, profile.fault_rate = 12.0, chance.choice((0.4, 0.8, 1.2))
+    profile.rate = 12.0
+    profile.fault_rate = chance.choice((0.4, 0.8, 1.2))
     return profile
 
 

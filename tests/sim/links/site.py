@@ -42,7 +42,8 @@ class WideNetwork(Network):
         is_new = (source, target) not in self._paths
         path = super().path(source, target)
         if is_new and site_of(source) != site_of(target):
-            path.delay_s, path.jitter_s = self.delay_s, self.delay_s / 5
+            path.delay_s = self.delay_s
+            path.jitter_s = self.delay_s / 5
         return path
 
     async def connect(self, process: Process, factory: Callable[[], Any], host: str) -> tuple[End, Any]:

@@ -92,7 +92,8 @@ def test_withdrawal_closes_only_that_peers_connections(db, change, logged):
     [(PEER, PEER, True), (PEER, OURS, False), (PEER, THIRD, False), (OURS, PEER, False), (OURS, OURS, True)],
 )
 def test_dialled_identity_is_verified_with_its_own_roots_only(mesh, signer, named, is_accepted):
-    mesh.ca, uri = OURS, service_uri("db", named.trust_domain)
+    mesh.ca = OURS
+    uri = service_uri("db", named.trust_domain)
     server = mesh.server(mesh.app(), "db", leaf=signer.leaf("db", uris=[uri]))
     upstream = mesh.upstream("db", server.address(), identity=uri)
     client = mesh.proxy("web", upstreams=(upstream,), sites=SITES, site_anchors=ANCHORS)

@@ -66,7 +66,8 @@ class Upstream(asyncio.DatagramProtocol):
         self.asked: list[tuple[bytes, Any]] = []
 
     def connection_made(self, transport: Any) -> None:
-        self.transport, self.address = transport, f"127.0.0.1:{transport.get_extra_info('sockname')[1]}"
+        self.transport = transport
+        self.address = f"127.0.0.1:{transport.get_extra_info('sockname')[1]}"
 
     def datagram_received(self, data: bytes, addr: Any) -> None:
         self.asked.append((data, addr))

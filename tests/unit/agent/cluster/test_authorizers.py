@@ -51,7 +51,8 @@ async def test_last_known_permissions_apply_without_servers(policy: str) -> None
 
 async def test_the_down_policy_may_deny_or_allow_everything_instead() -> None:
     servers = Servers()
-    strict, open_ = AgentAuthorizers(servers, "deny"), AgentAuthorizers(servers, "allow")  # type: ignore[arg-type]
+    strict = AgentAuthorizers(servers, "deny")  # type: ignore[arg-type]
+    open_ = AgentAuthorizers(servers, "allow")  # type: ignore[arg-type]
     assert not (await strict(Caller("known"))).can.service_write("db")
     assert not (await open_(Caller("known"))).can.service_write("db")
     servers.is_there = False

@@ -172,7 +172,8 @@ async def test_a_refusal_by_a_server_without_a_leader_closes_nothing():
     async with world() as w:
         await w.register()
         await w.knows("first-secret")
-        w.servers.has_leader, asked = False, w.servers.barriers
+        asked = w.servers.barriers
+        w.servers.has_leader = False
         w.servers.set("first-secret", None)
         await eventually(lambda: w.servers.barriers >= asked + 2)
         assert not w.closed

@@ -19,7 +19,8 @@ from rostra.server.state.rows import ServiceRow
 from rostra.wire.errors import BadRequest, Denied, RostraError
 from tests.support.store_servers import StoreServers
 
-SERVICE, SOURCE = 1, 0  # positions in the rows of instances and of intentions
+SERVICE = 1  # position in the row of an instance
+SOURCE = 0  # position in the row of an intention
 PORT = ServiceRow._fields.index("port")
 
 

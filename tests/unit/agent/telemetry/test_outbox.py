@@ -67,7 +67,8 @@ async def test_failures_are_all_counted_and_logged_once_a_minute(way: Any) -> No
 
 async def test_hung_collector_times_out(way: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(outbox, "ANSWER_S", 0.05)
-    way.collector.status, client = lambda: None, outbox.Collector(lambda: ANYWHERE, "")
+    way.collector.status = lambda: None
+    client = outbox.Collector(lambda: ANYWHERE, "")
     with pytest.raises(OSError, match="did not respond"):
         await client.post(way.url, b"")
     await client.close()

@@ -40,7 +40,8 @@ class Dns:
         self.local = StoreServers()
         self.sites = StoreDatacenters()
         self.results = Results(self.local)
-        self.dc2, self.dc3 = self.sites.link("dc2", 40), self.sites.link("dc3", 10)
+        self.dc2 = self.sites.link("dc2", 40)
+        self.dc3 = self.sites.link("dc3", 10)
         self.start()
 
     def start(self, *, translates: bool = False) -> None:

@@ -283,7 +283,8 @@ def meet(one: BootstrapProtocol, *others: BootstrapProtocol, now=0.0) -> None:
 
 
 def test_only_the_lowest_node_id_proposes():
-    low, high = founder(A, 2), founder(B, 2)
+    low = founder(A, 2)
+    high = founder(B, 2)
     meet(low, founder(B, 2))
     meet(high, founder(A, 2))
     assert low.plan(0).stored.prepared == Membership("new", "dc1", (A, B))

@@ -213,7 +213,8 @@ class Leader:
         self._connection = FrameConnection()
         self._connection.connection_made(self)  # type: ignore[arg-type]
         self.client = RpcClient(self._connection)
-        self._connection.on_frame, self._connection.on_lost = self.client.on_frame, self.client.on_lost
+        self._connection.on_frame = self.client.on_frame
+        self._connection.on_lost = self.client.on_lost
 
     # what the connection writes to
 

@@ -508,7 +508,8 @@ async def test_long_responses_go_oldest_first_and_block_nothing() -> None:
 async def test_many_large_watches_do_not_starve_others() -> None:
     server = Server()
     other = Wire()
-    server.watches.answers.long, server.watches.answers.filling = WorkQueue(share_s=0), WorkQueue(share_s=0)
+    server.watches.answers.long = WorkQueue(share_s=0)
+    server.watches.answers.filling = WorkQueue(share_s=0)
     for i in range(SLICE_ROWS * 12):
         server.do(SetKey(f"large/{i}" if i % 6 else f"medium/{i}", b"0"))
     for end in range(1, 7):
@@ -596,7 +597,8 @@ async def test_evaluation_stops_without_subscribers() -> None:
         def __init__(self, query: Any) -> None:
             self._inner = evaluate(query)
             self.view = self._inner.view
-            self.watch_keys, self.index = self._inner.watch_keys, self._inner.index
+            self.watch_keys = self._inner.watch_keys
+            self.index = self._inner.index
 
         def step(self, rows: int) -> Any:
             nonlocal steps

@@ -403,7 +403,8 @@ async def test_snapshot_is_acknowledged_only_when_durable(machine: Machine, tmp_
     raft = await machine.start(tmp_path / "a", ["b", "c"], timing=PATIENT)
     leader = Leader(raft, tmp_path / "b", [b"%d" % number for number in range(600)])
     answer = await leader.says(0, b"")
-    go, submit = threading.Event(), raft._storage.disk.submit  # type: ignore[union-attr]
+    go = threading.Event()
+    submit = raft._storage.disk.submit  # type: ignore[union-attr]
 
     def slow(lane: str, work: Callable[[], Any], done: Any) -> None:
         submit(lane, (lambda: (go.wait(20), work())[1]) if lane == JOURNAL else work, done)
