@@ -87,7 +87,11 @@ def written_action(action: str, permissions: Sequence[Json], jwt: Json) -> str:
     An intention with HTTP permissions has no action of its own, so the result is "". An intention with only a JWT
     requirement was written as "allow", because a deny intention is never stored with such a requirement.
     """
-    return "" if permissions else "allow" if jwt else action
+    if permissions:
+        return ""
+    if jwt:
+        return "allow"
+    return action
 
 
 def decide_request(

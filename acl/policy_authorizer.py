@@ -98,7 +98,9 @@ class PolicyAuthorizer:
     def decides(self, resource: str, name: str = "") -> Grant | None:
         """Return the rule that applies to the named resource, or None if the default policy applies."""
         names = self._of.get(resource)
-        found = None if names is None else names.decides(name.lower() if resource in _FOLDED else name)
+        found = None
+        if names is not None:
+            found = names.decides(name.lower() if resource in _FOLDED else name)
         return self.decides("operator") if found is None and resource in _OF_OPERATORS else found
 
     @staticmethod

@@ -316,7 +316,13 @@ class Verdicts:
 
     def add(self, what: str, figure: str, bar: str = "", ok: bool | None = None) -> None:
         self._missed += ok is False
-        self._rows.append((what, figure, bar, "" if ok is None else "ok" if ok else "MISSED"))
+        if ok is None:
+            verdict = ""
+        elif ok:
+            verdict = "ok"
+        else:
+            verdict = "MISSED"
+        self._rows.append((what, figure, bar, verdict))
 
     def most(self, what: str, value: float, bar: float, unit: str = "s", *, digits: int = 2) -> None:
         """Record a result that must not exceed its target."""

@@ -160,7 +160,12 @@ class Client:
 
     def put(self, path: str, body: object = None, query: Query | None = None, *, method: str = "PUT") -> HttpReply:
         """Send `body`: bytes unchanged, anything else as JSON. Raises ApiError unless the status is 2xx."""
-        data = body if isinstance(body, bytes) else b"" if body is None else json.dumps(body).encode()
+        if isinstance(body, bytes):
+            data = body
+        elif body is None:
+            data = b""
+        else:
+            data = json.dumps(body).encode()
         answer = self._check_status(self.request(method, path, query, data))
         if self.datacenter and 'parameter "dc"' in answer.headers.get("X-Rostra-Warning", ""):
             note(f"Warning: -datacenter={self.datacenter} was ignored, because this command changes only its own agent")

@@ -47,7 +47,12 @@ def show(status: str, text: str, fix: str = "", indent: int = 0) -> None:
 def verdict(results: Sequence[Result]) -> dict[str, object]:
     """Return the JSON fields that summarize a report."""
     statuses = {one.status for one in results}
-    word = "failed" if FAIL in statuses else "incomplete" if SKIP in statuses else "healthy"
+    if FAIL in statuses:
+        word = "failed"
+    elif SKIP in statuses:
+        word = "incomplete"
+    else:
+        word = "healthy"
     return {"Healthy": word == "healthy", "Verdict": word}
 
 

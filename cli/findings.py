@@ -45,7 +45,11 @@ def report(findings: Sequence[Finding], form: str, tool: str, nothing: str) -> i
         say(_junit(findings, tool))
     else:
         say(joined(": ".join(filter(None, (f.where, f.rule, f.message))) for f in findings) or nothing)
-    return 1 if any(finding.level == "error" for finding in findings) else 2 if findings else 0
+    if any(finding.level == "error" for finding in findings):
+        return 1
+    if findings:
+        return 2
+    return 0
 
 
 def _result(finding: Finding) -> dict[str, object]:

@@ -57,7 +57,11 @@ _KEEPALIVE: Final = (
 
 
 def family_of(host: str, path: str) -> socket.AddressFamily:
-    return socket.AF_UNIX if path else socket.AF_INET6 if ":" in host else socket.AF_INET
+    if path:
+        return socket.AF_UNIX
+    if ":" in host:
+        return socket.AF_INET6
+    return socket.AF_INET
 
 
 def tune(sock: socket.socket) -> None:

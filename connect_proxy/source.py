@@ -82,8 +82,14 @@ class AgentClient:
         parts = urlsplit(address if "://" in address else f"http://{address}")
         if parts.scheme not in ("http", "https", "unix"):
             raise AgentError(f"-http-addr {address!r}: the scheme must be http, https or unix")
+        if parts.scheme == "https":
+            default_port = 443
+        elif "://" in address:
+            default_port = 80
+        else:
+            default_port = 8500
         try:
-            self._port = parts.port or (443 if parts.scheme == "https" else 8500 if "://" not in address else 80)
+            self._port = parts.port or default_port
         except ValueError:
             raise AgentError(f"-http-addr {address!r}: the port is not a number") from None
         self.address = address

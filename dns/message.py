@@ -494,7 +494,8 @@ _NAMES_IN = {TYPE_CNAME: (0, 1), TYPE_NS: (0, 1), TYPE_PTR: (0, 1), TYPE_MX: (2,
 
 def _whole_rdata(packet: bytes, rtype: int, at: int, size: int) -> bytes | None:
     if rtype in (TYPE_A, TYPE_AAAA):
-        return packet[at : at + size] if size == (4 if rtype == TYPE_A else 16) else None
+        address_bytes = 4 if rtype == TYPE_A else 16
+        return packet[at : at + size] if size == address_bytes else None
     if rtype not in _NAMES_IN:
         return packet[at : at + size]
     end = at + size

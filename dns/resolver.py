@@ -244,7 +244,12 @@ class _Rotation:
     def __init__(self, plan: AnswerPlan, key: _Key, limits: _Limits, watched: tuple[_Watched, ...]) -> None:
         self.plan = plan
         self.room, take, most = limits
-        self.take = 1 if plan.is_cname else len(plan.records) if plan.needs_all_records else take
+        if plan.is_cname:
+            self.take = 1
+        elif plan.needs_all_records:
+            self.take = len(plan.records)
+        else:
+            self.take = take
         self.most = min(len(plan.records), 1 if plan.is_cname else most)
         self.offset = 12 + len(key.name) + 4
         self.size = 0  # memory of the encoded orders

@@ -422,7 +422,9 @@ def _split(weight: float, next_node: str, outer: Json, inner: Json) -> Json:
         if name in outer or name in inner
     }
     changes |= {name: value for name, value in (outer | inner).items() if name == "OnEmpty"}
-    shown: Json = {"Weight": weight if weight % 1 else int(weight)} if weight else {}
+    shown: Json = {}
+    if weight:
+        shown["Weight"] = weight if weight % 1 else int(weight)
     return shown | {"NextNode": next_node} | ({"Definition": changes} if changes else {})
 
 

@@ -130,7 +130,12 @@ class Decoder:
     def items(self, collection: Collection, raw: object, at: Cursor) -> Iterable[tuple[str | int, object]] | None:
         """Return the indexes or keys of a list or map with their values, or report an error and return None."""
         is_map = isinstance(collection, MapOf)
-        pairs = _pairs(raw) if is_map else list(enumerate(raw if isinstance(raw, list | tuple) else (raw,)))
+        pairs: Iterable[tuple[str | int, object]] | None
+        if is_map:
+            pairs = _pairs(raw)
+        else:
+            items = raw if isinstance(raw, list | tuple) else (raw,)
+            pairs = list(enumerate(items))
         if pairs is None:
             at.wrong_type("an object", raw)
         elif len(pairs) > collection.count_max:

@@ -127,7 +127,11 @@ class FlowQuery(NamedTuple):
         """Return the length of the time slots that serve this query."""
         if "time" in self.by:
             return MINUTE if self.since_s <= KEPT_S[MINUTE] else DAY
-        return MINUTE if self.since_s <= 2 * HOUR else HOUR if self.since_s <= KEPT_S[HOUR] else DAY
+        if self.since_s <= 2 * HOUR:
+            return MINUTE
+        if self.since_s <= KEPT_S[HOUR]:
+            return HOUR
+        return DAY
 
     def begins(self, now_s: float) -> int:
         """Return the start of the earliest time slot that the query covers, in Unix seconds. The whole slot is
@@ -445,7 +449,11 @@ def _end_for(question: FlowQuery) -> str:
     if question.is_live:
         return ""
     by = set(question.by)
-    return DESTINATION if by & {"decision", "rule", "port", "node"} else SOURCE if by & {"subset", "class"} else ""
+    if by & {"decision", "rule", "port", "node"}:
+        return DESTINATION
+    if by & {"subset", "class"}:
+        return SOURCE
+    return ""
 
 
 def _shown(row: _Sum, seconds: float, now_ms: int) -> dict[str, object]:

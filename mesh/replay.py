@@ -131,7 +131,13 @@ def _as_far_as_known(permission: Json, flow: Flow) -> tuple[Json, bool | None]:
         for way in {"PathExact", "PathPrefix", "PathRegex"} & match.keys():
             path = plain_path(match.pop(way))
             rest.append(None if way == "PathRegex" else paths.fits(flow.route, path, is_prefix=way == "PathPrefix"))
-    return {"Action": permission["Action"], "HTTP": match}, False if False in rest else None if None in rest else True
+    if False in rest:
+        matches = False
+    elif None in rest:
+        matches = None
+    else:
+        matches = True
+    return {"Action": permission["Action"], "HTTP": match}, matches
 
 
 def _permissions(rows: list[Json]) -> list[Json]:

@@ -253,7 +253,9 @@ def _loop(tree: Any, fields: Fields, depth: int, clock: _Clock, unknown: Paths, 
     collection, place = _collection(path, fields)
     is_map = isinstance(place, ByName)
     names = [str(name) for name in variables]
-    key, value = names if len(names) == 2 else (names[0], "_") if is_map else ("_", names[0])
+    if len(names) == 1:
+        names = [names[0], "_"] if is_map else ["_", names[0]]
+    key, value = names
     if key == value != "_":
         raise BadRequest(f'"{key}" cannot name both the index and the value')
     bound = {

@@ -349,7 +349,9 @@ def _text(value: object) -> str:
 
 def _one_line(text: str) -> str:
     """Escape the characters that could forge a second line or control a terminal."""
-    return text if text.isprintable() else "".join(c if c.isprintable() else repr(c)[1:-1] for c in text)
+    if text.isprintable():
+        return text
+    return "".join(c if c.isprintable() else repr(c)[1:-1] for c in text)
 
 
 def _plain(value: object) -> str:
@@ -360,6 +362,11 @@ class _Foreign(logging.Handler):
     """Routes the warnings of asyncio, aiohttp and other libraries into our log."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        level = "err" if record.levelno >= logging.ERROR else "warn" if record.levelno >= logging.WARNING else "info"
+        if record.levelno >= logging.ERROR:
+            level = "err"
+        elif record.levelno >= logging.WARNING:
+            level = "warn"
+        else:
+            level = "info"
         fields = {"exc_info": record.exc_info} if record.exc_info else {}
         Log(record.name).write(level, record.getMessage(), fields)

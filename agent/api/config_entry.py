@@ -104,7 +104,11 @@ def _filter_field(of: Type) -> Any:
         item = _filter_field(of.item)
         if isinstance(of, MapOf):
             return item and filters.ByName(item)
-        return filters.Each(item) if isinstance(item, Fields) else Kind.TEXTS if item is Kind.TEXT else None
+        if isinstance(item, Fields):
+            return filters.Each(item)
+        if item is Kind.TEXT:
+            return Kind.TEXTS
+        return None
     if isinstance(of, Duration):
         return Kind.WHOLE if of.as_number else Kind.TEXT
     kinds = ((Text, Kind.TEXT), (Number, Kind.WHOLE), (Switch, Kind.SWITCH))

@@ -104,7 +104,11 @@ class _Mesh:
         if not kind:
             return protocol_of(service.name, self._entries.get)[0]
         listeners = self._entries.get((kind, service.name.lower()), {}).get("Listeners", ())
-        return "tcp" if any(one.get("Protocol", "tcp") == "tcp" for one in listeners) else "http" if listeners else ""
+        if any(one.get("Protocol", "tcp") == "tcp" for one in listeners):
+            return "tcp"
+        if listeners:
+            return "http"
+        return ""
 
     async def upstreams(self, own: _Service) -> list[Json]:
         found = []

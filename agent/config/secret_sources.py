@@ -98,7 +98,9 @@ def resolve_blocks(found: LoadState, blocks: object, where: str, key: str) -> ob
         return {name: field(name.replace("_", "").lower(), one, f"{path}.{name}") for name, one in value.items()}
 
     def field(name: str, value: Any, path: str) -> object:
-        block = (value[0] if isinstance(value, list) else value) if is_reference(value) else {}
+        block: Any = {}
+        if is_reference(value):
+            block = value[0] if isinstance(value, list) else value
         if name in _IN_BLOCKS and ("file" in block or "env" in block):
             return resolve(found, value, where, path, is_pem=name == "privatekey")
         return value if name in _FREE_MAPS else walk(value, path)

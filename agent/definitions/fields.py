@@ -168,11 +168,14 @@ def frozen(value: Any) -> Any:
     return value
 
 
+def _absent_value(field_type: object) -> object:
+    if isinstance(field_type, Scalar):
+        return field_type.absent
+    return {} if isinstance(field_type, MapOf) else None
+
+
 @cache
 def _absent_values(table: Table) -> tuple[Json, list[str]]:
     """Return the value of each field when it is absent, and the names of the fields that are maps."""
-    absent = {
-        name: field.type.absent if isinstance(field.type, Scalar) else {} if isinstance(field.type, MapOf) else None
-        for name, field in table.by_name.items()
-    }
+    absent = {name: _absent_value(field.type) for name, field in table.by_name.items()}
     return absent, [name for name, value in absent.items() if value == {}]

@@ -78,7 +78,11 @@ def _nanoseconds(value: object) -> int:
 
 def _duration(value: object) -> int | None:
     """Convert a duration to nanoseconds. 0 and "" mean not set (None), but "0s" is a value."""
-    return None if value == "" else _nanoseconds(value) if isinstance(value, str) else _nanoseconds(value) or None
+    if value == "":
+        return None
+    if isinstance(value, str):
+        return _nanoseconds(value)
+    return _nanoseconds(value) or None
 
 
 def _lock_delay(value: object) -> int:
@@ -95,9 +99,16 @@ def _free_map(value: object) -> dict[str, object]:
     return {str(k): v for k, v in value.items()}
 
 
+def _as_list(value: object) -> object:
+    """Accept null or a single string in place of a list of strings."""
+    if value is None:
+        return ()
+    return (value,) if isinstance(value, str) else value
+
+
 def _header(value: object) -> dict[str, tuple[str, ...]]:
     given = _free_map(value).items()
-    header = {key: values.TEXTS.read((v,) if isinstance(v, str) else () if v is None else v) for key, v in given}
+    header = {key: values.TEXTS.read(_as_list(texts)) for key, texts in given}
     if any(c in text for key, texts in header.items() for text in (key, *texts) for c in "\r\n"):
         raise ValueError("json: a line break in ", "")
     return header

@@ -216,14 +216,24 @@ def _config_access(facts: Facts) -> Verdict:
 
 def _may_read(user: User, file: File) -> bool:
     wanted = 0o5 if stat.S_ISDIR(file.mode) else 0o4
-    shift = 6 if user.uid == file.uid else 3 if file.gid in user.gids else 0
+    if user.uid == file.uid:
+        shift = 6
+    elif file.gid in user.gids:
+        shift = 3
+    else:
+        shift = 0
     return user.uid == 0 or file.mode >> shift & wanted == wanted
 
 
 def _secrets(facts: Facts) -> Verdict:
     faults = []
     for file in (*facts.config_files, *facts.data_files):
-        others = 0o077 if file.is_key else 0o004 if file.is_secret else 0
+        if file.is_key:
+            others = 0o077
+        elif file.is_secret:
+            others = 0o004
+        else:
+            others = 0
         if file.mode & others:
             closed = "0600" if file.is_key else "o-rwx"
             message = f"{file.path} contains a secret and is readable by other users"
@@ -480,7 +490,11 @@ def _span(seconds: float) -> str:
         return f"{seconds:.0f} seconds"
     days = seconds / 86_400
     hours = seconds / 3600
-    return f"{days:.0f} days" if days >= 2 else f"{hours:.0f} hours" if hours >= 2 else f"{seconds / 60:.0f} minutes"
+    if days >= 2:
+        return f"{days:.0f} days"
+    if hours >= 2:
+        return f"{hours:.0f} hours"
+    return f"{seconds / 60:.0f} minutes"
 
 
 def _join_token(facts: Facts) -> Verdict:

@@ -140,7 +140,12 @@ def parse_stats(page: bytes) -> dict[tuple[str, ...], _Counts]:
         if match := _COUNTER.match(stat["name"]):
             counts = found.setdefault((match[2].lower(), match[1], match[3], match[4] or ""), Counter())
             name = match[5]
-            kind = "403" if name == "grpc.7" else "grpc" if name.startswith("grpc") else name.rpartition("_")[2]
+            if name == "grpc.7":
+                kind = "403"
+            elif name.startswith("grpc"):
+                kind = "grpc"
+            else:
+                kind = name.rpartition("_")[2]
             counts[kind] += stat.get("value", 0)
             if name == "retry.upstream_rq_completed":
                 counts["retried"] += stat["value"]

@@ -105,7 +105,11 @@ def gateway_snapshot(envoys: Envoys, proxy_id: str) -> GatewaySnapshot | None:
     """Return a mesh gateway's current routes. This works for Envoy and for the built-in gateway."""
     view = envoys.view_of(proxy_id)
     builtin = envoys.configs.gateways.by_id.get(proxy_id)
-    return view.traffic.mesh_gateway if view else builtin.followed.snapshot if builtin else None
+    if view:
+        return view.traffic.mesh_gateway
+    if builtin:
+        return builtin.followed.snapshot
+    return None
 
 
 def gateway_listeners(envoys: Envoys, proxy_id: str) -> list[tuple[str, int]]:

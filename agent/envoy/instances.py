@@ -325,7 +325,11 @@ class Envoys:
         """Return the name of a proxy's Envoy. Sidecars with equal bootstrap settings share one."""
         is_apart = division.is_apart or self.config().proxy_shared is False
         mark = blake2b((proxy_id if is_apart else json.dumps(division.at_start)).encode(), digest_size=10).hexdigest()
-        return f"own-{mark}" if is_apart else f"{SHARED}-{mark}" if division.at_start else SHARED
+        if is_apart:
+            return f"own-{mark}"
+        if division.at_start:
+            return f"{SHARED}-{mark}"
+        return SHARED
 
     def _process(self, name: str, proxy_id: str) -> Json:
         config = self.config()

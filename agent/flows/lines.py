@@ -104,7 +104,12 @@ class Lines:
         service = unquote(service)
         peer = _service_of(uri)
         protocol = "http" if kind in ("request", "call") else "tcp"
-        outcome = _class_of(status) if protocol == "http" else "failed" if _UNREACHED.search(status) else "ok"
+        if protocol == "http":
+            outcome = _class_of(status)
+        elif _UNREACHED.search(status):
+            outcome = "failed"
+        else:
+            outcome = "ok"
         if kind in ("call", "dial"):
             meant, slash, subset = map(unquote, detail.partition("/"))
             if peer and self._origins:
@@ -166,4 +171,8 @@ def _class_of(status: str) -> str:
     http, _, grpc = status.partition(" ")
     if grpc == _GRPC_DENIED:
         return "4xx"
-    return "failed" if not 100 <= int(http) < 600 else "5xx" if grpc in _GRPC_FAILURES else f"{http[0]}xx"
+    if not 100 <= int(http) < 600:
+        return "failed"
+    if grpc in _GRPC_FAILURES:
+        return "5xx"
+    return f"{http[0]}xx"

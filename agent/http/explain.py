@@ -100,9 +100,15 @@ def about_site(agent: Agent, name: str, age_s: float, problem: str, *, is_missin
     """Return one entry of `Source.Datacenters`: whether a datacenter's rows are current, and the state of its link."""
     site = SiteInstances(name, (), age_s, problem, is_missing)
     link = agent.datacenters.links().get(name)
+    if is_missing:
+        freshness = "missing"
+    elif age_s:
+        freshness = "last-known"
+    else:
+        freshness = "current"
     return {
         "Name": name,
-        "Data": "missing" if is_missing else "last-known" if age_s else "current",
+        "Data": freshness,
         "AgeSeconds": int(age_s),
         "Link": {"State": link.state, "Since": rfc3339(link.since_ms), "Reason": link.reason} if link else None,
         "Text": site.condition,
@@ -113,7 +119,8 @@ def about_sites(mode: str, sites: Sequence[Json]) -> dict[str, object]:
     """Return the `Source` object for rows from these datacenters, which `about_site` describes."""
     is_stale = any(site["Data"] != "current" for site in sites)
     names = ", ".join(site["Name"] for site in sites if site["Data"] != "missing")
-    text = f"datacenter{'s' if ',' in names else ''} {names}" if names else "no datacenter"
+    noun = "datacenters" if "," in names else "datacenter"
+    text = f"{noun} {names}" if names else "no datacenter"
     return _source(mode, is_stale, text) | {"Datacenters": list(sites)}
 
 

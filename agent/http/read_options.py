@@ -42,7 +42,13 @@ def read_options(request: Request, agent: Agent) -> ReadOptions:
         raise BadRequest("Cannot specify ?stale with ?consistent, conflicting semantics.")
     if cached and consistent:
         raise BadRequest("Cannot specify ?cached with ?consistent, conflicting semantics.")
-    mode: Mode = "stale" if stale else "consistent" if consistent else "default"
+    mode: Mode
+    if stale:
+        mode = "stale"
+    elif consistent:
+        mode = "consistent"
+    else:
+        mode = "default"
     wait_s = blocking_wait_s(request, agent)
     return ReadOptions(mode, seen_index(request), wait_s, cached)
 

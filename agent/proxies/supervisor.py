@@ -254,11 +254,12 @@ def main(argv: Sequence[str]) -> int:
             asyncio.run(_serve(config))
         return 0
     except (ConfigErrors, RostraError, OSError) as e:
-        problems = (
-            e.problems
-            if isinstance(e, ConfigErrors)
-            else [e.message if isinstance(e, RostraError) else describe_os_error(e)]
-        )
+        if isinstance(e, ConfigErrors):
+            problems: list[object] = list(e.problems)
+        elif isinstance(e, RostraError):
+            problems = [e.message]
+        else:
+            problems = [describe_os_error(e)]
         for problem in problems:
             print(escape(f"rostra connect proxies: {problem}"), file=sys.stderr)
         return 1

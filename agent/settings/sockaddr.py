@@ -294,7 +294,9 @@ def _attr(name: str, value: object) -> str:
     read = _one_of(_ATTRIBUTES, name.lower(), "attribute")
     if not isinstance(value, list | _Address):
         raise ValueError("argument 2 of attr must be an interface or a list of interfaces")
-    return str(read(value[0] if isinstance(value, list) else value)) if value else ""
+    if not value:
+        return ""
+    return str(read(value[0] if isinstance(value, list) else value))
 
 
 def _join(name: str, separator: str, addresses: list[_Address]) -> str:

@@ -110,7 +110,12 @@ def _allowed_networks(value: object) -> tuple[str, ...]:
     """Read an allowlist. An invalid item is replaced rather than dropped, because an empty list allows everyone."""
     import ipaddress
 
-    items = value if isinstance(value, list) else [] if value == "" else [value]
+    if isinstance(value, list):
+        items = value
+    elif value == "":
+        items = []
+    else:
+        items = [value]
     networks = [part.strip() for item in items for part in str(item).split(",")]
     invalid = []
     for position, network in enumerate(networks):

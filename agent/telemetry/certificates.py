@@ -111,7 +111,12 @@ def _row(held: Held, config: Config, now: float) -> Json | None:
     if held.renews_itself:
         critical_s = warning_s = int(OVERDUE_SHARE * (ends - begins))
     left_s = ends - now
-    severity = "CRITICAL" if left_s < critical_s else "WARNING" if left_s < warning_s or held.failures else "INFO"
+    if left_s < critical_s:
+        severity = "CRITICAL"
+    elif left_s < warning_s or held.failures:
+        severity = "WARNING"
+    else:
+        severity = "INFO"
     failure = {"renewal_failure": {"failure_reason": held.failure, "failure_count": held.failures}}
     return {
         "id": f"{held.type}-{found.serial_number:x}",

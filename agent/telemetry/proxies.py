@@ -54,7 +54,12 @@ class Proxies:
         views = [fed.view for feed in self._agent.envoys.feeds if (fed := feed.proxies.get(proxy_id)) and fed.view]
         record = records.of_envoy(told, views[-1].traffic)
         if told["for"] == "span" and record["is_sampled"] and told["user_agent"] != "rostra-mesh-check":
-            what = "Received" if told["direction"] == "inbound" else "Continued" if record["parent"] else "Begun"
+            if told["direction"] == "inbound":
+                what = "Received"
+            elif record["parent"]:
+                what = "Continued"
+            else:
+                what = "Begun"
             self._agent.telemetry.note(proxy_id, what, self._agent.local.services)
         return record, views[-1].traffic.telemetry
 

@@ -143,11 +143,22 @@ def as_span(record: Json, tags: Json) -> Span:
     contain secrets.
     """
     method = record.get("method")
-    verb = method if method in _METHODS else "HTTP" if record.get("protocol") else "TCP"
+    if method in _METHODS:
+        verb = method
+    elif record.get("protocol"):
+        verb = "HTTP"
+    else:
+        verb = "TCP"
+    if record["is_sampled"]:
+        why_kept = "sampled"
+    elif record["error"]:
+        why_kept = "error"
+    else:
+        why_kept = "slow"
     own = {tag: record.get(key) for tag, key in _TAGS.items()} | {
         "url.path": (record.get("path") or "").partition("?")[0] or None,
         "rostra.response_flags": record["response_flags"].strip("-") or None,
-        "rostra.kept": "sampled" if record["is_sampled"] else "error" if record["error"] else "slow",
+        "rostra.kept": why_kept,
     }
     return Span(
         record["service"],

@@ -98,7 +98,13 @@ class Passing(NamedTuple):
                 f"the health guard keeps it in results because too many instances failed at once, but {failing}",
             )
         many = len(row[2])
-        return Reason("passing", f"its {many} checks pass" if many > 1 else "its check passes" if many else "no checks")
+        if many > 1:
+            text = f"its {many} checks pass"
+        elif many:
+            text = "its check passes"
+        else:
+            text = "no checks"
+        return Reason("passing", text)
 
 
 def guarded(checks: Sequence[Row]) -> list[Row]:
@@ -219,7 +225,8 @@ class Among(NamedTuple):
     metas: tuple[str, ...]
 
     def against(self, key: Key, row: Row) -> Collection[str]:
-        return () if (key if isinstance(key, str) else key[0]) in self.names else (", ".join(self.metas),)
+        node = key if isinstance(key, str) else key[0]
+        return () if node in self.names else (", ".join(self.metas),)
 
     def objection(self, found: str) -> Reason:
         return Reason("node-meta", f"it is on no node with {found}")

@@ -49,7 +49,12 @@ class Verifier(NamedTuple):
     def per_route(self, requirements: Iterable[Json] = ()) -> Json:
         """Return the `typed_per_filter_config` item that verifies all tokens, and consumes those of `requirements`."""
         names = names_in(requirements) & self.providers
-        selected = f"{_CONSUME} {min(names)}" if len(names) == 1 else _CONSUME if names else _VERIFY
+        if len(names) == 1:
+            selected = f"{_CONSUME} {min(names)}"
+        elif names:
+            selected = _CONSUME
+        else:
+            selected = _VERIFY
         return {self.name: typed("filters.http.jwt_authn.v3.PerRouteConfig", requirement_name=selected)}
 
 
@@ -126,7 +131,11 @@ def _requirement(entries: Mapping[str, Json], providers: Json, consumed: list[st
         {"requires_any": {"requirements": [*({"provider_name": key} for key in keys), {"allow_missing_or_failed": {}}]}}
         for keys in steps
     ]
-    return {"requires_all": {"requirements": tries}} if len(tries) > 1 else tries[0] if tries else {}
+    if len(tries) > 1:
+        return {"requires_all": {"requirements": tries}}
+    if tries:
+        return tries[0]
+    return {}
 
 
 def _provider(compiled: Compiled, name: str, entry: Json) -> Json:

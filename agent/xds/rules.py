@@ -14,11 +14,19 @@ def negated(rule: Json) -> Json:
 
 
 def all_of(rules: list[Json]) -> Json:
-    return {"and_rules": {"rules": rules}} if len(rules) > 1 else rules[0] if rules else ALL
+    if len(rules) > 1:
+        return {"and_rules": {"rules": rules}}
+    if rules:
+        return rules[0]
+    return ALL
 
 
 def any_of(rules: list[Json]) -> Json:
-    return {"or_rules": {"rules": rules}} if len(rules) > 1 else rules[0] if rules else negated(ALL)
+    if len(rules) > 1:
+        return {"or_rules": {"rules": rules}}
+    if rules:
+        return rules[0]
+    return negated(ALL)
 
 
 def metadata(of_filter: str, path: Iterable[str], value: Json) -> Json:

@@ -224,7 +224,11 @@ def path_test(match: Json) -> Json:
     """Return the path of an HTTP match as a matcher on the `:path` header, which also contains the query."""
 
     def embedded(part: re.Match[str]) -> str:
-        return f"(?:{_QUERY}$)" if part[2] else part[0] if part[1] is None else rf"\Q{part[1]}\E"
+        if part[2]:
+            return f"(?:{_QUERY}$)"
+        if part[1] is None:
+            return part[0]
+        return rf"\Q{part[1]}\E"
 
     whole = re.escape(match.get("PathExact", "")) or _OF_PATTERN.sub(embedded, match.get("PathRegex", ""))
     test = regex(f"(?:{whole}){_QUERY}") if whole else {"prefix": match.get("PathPrefix", "/")}

@@ -111,7 +111,12 @@ def _hold(sides: list[Side], results: list[Result], seconds: int) -> None:
         leader = side.cluster.leader()
         print(f"\n{side.name}: HTTP port {HTTP}, DNS port {DNS}, management token {leader.token}")
         for node in side.cluster.fleet.nodes.values():
-            place = Place.LEADER if node is leader else Place.FOLLOWER if node.is_server else Place.CLIENT
+            if node is leader:
+                place = Place.LEADER
+            elif node.is_server:
+                place = Place.FOLLOWER
+            else:
+                place = Place.CLIENT
             server = f", server process {pid}" if (pid := node.server_pid()) else ""
             print(f"  {node.address:<16}{place:<16}PID {node.tree()[0]}{server}, process log {node.log}")
         for result in results:

@@ -58,7 +58,12 @@ def _cells(result: Result) -> list[str]:
 
 
 def _note(result: Result) -> str:
-    note = f"skipped: {result.skipped}" if result.skipped else f"INVALID: {result.problem}" if result.problem else ""
+    if result.skipped:
+        note = f"skipped: {result.skipped}"
+    elif result.problem:
+        note = f"INVALID: {result.problem}"
+    else:
+        note = ""
     return " ".join(note.replace("|", "/").split())
 
 
@@ -84,7 +89,9 @@ def _ratio(result: Result) -> str:
 
 
 def _target(result: Result) -> str:
-    return "" if result.target is None else f"{result.target:g}{', MISSED' if result.is_missed else ''}"
+    if result.target is None:
+        return ""
+    return f"{result.target:g}{', MISSED' if result.is_missed else ''}"
 
 
 def _median(values: Iterable[float | None]) -> str:
@@ -93,4 +100,8 @@ def _median(values: Iterable[float | None]) -> str:
 
 
 def _number(value: float) -> str:
-    return f"{value:,.0f}" if value >= 100 else f"{value:.1f}" if value >= 10 else f"{value:.2f}"
+    if value >= 100:
+        return f"{value:,.0f}"
+    if value >= 10:
+        return f"{value:.1f}"
+    return f"{value:.2f}"

@@ -107,7 +107,11 @@ class Run:
                     self.read_errors += 1
                     await asyncio.sleep(0.02)
                 continue
-            seen = 0 if status == 404 else int(body if raw else base64.b64decode(json.loads(body)[0]["Value"]))
+            if status == 404:
+                seen = 0
+            else:
+                value = body if raw else base64.b64decode(json.loads(body)[0]["Value"])
+                seen = int(value)
             self.reads[node.name] += 1
             if seen < acknowledged:
                 self.stale.append(f"{key} at {node.name}: {seen} after {acknowledged} was acknowledged")

@@ -116,7 +116,12 @@ def _changes(call: Call) -> Json:
         if old != new:
             name = "/".join(key)
             ends = (name if old else "(new)", name if new else "(deleted)")
-            action = "update" if old and new else "create" if new else "delete"
+            if old and new:
+                action = "update"
+            elif new:
+                action = "create"
+            else:
+                action = "delete"
             lines = list(difflib.unified_diff(old, new, *ends, lineterm=""))
             diffs.append({"Kind": key[0], "Name": key[1], "Action": action, "Diff": lines})
             changes["Write" if new else "Delete"].append(after.get(key, name))

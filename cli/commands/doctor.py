@@ -90,7 +90,13 @@ def _result(one: Finding) -> Result:
 
     if one.not_run:
         return Result(SKIP if one.not_run.is_skipped else NOT_APPLICABLE, one.name, one.not_run.reason)
-    return Result(FAIL if one.status == FAULT else NOTE if one.found else OK, one.name, one.found, one.fix)
+    if one.status == FAULT:
+        status = FAIL
+    elif one.found:
+        status = NOTE
+    else:
+        status = OK
+    return Result(status, one.name, one.found, one.fix)
 
 
 def _show(findings: list[Finding], results: list[Result]) -> None:

@@ -167,7 +167,12 @@ def _roots(call: Call, *, is_needed: bool) -> str:
     directory = call["grpc-ca-path"] or os.environ.get("CONSUL_GRPC_CAPATH")
     if is_needed and not (file or directory) and not (file := call["ca-file"] or os.environ.get("CONSUL_CACERT")):
         raise Failed("the agent's gRPC port uses TLS: give the CA of its certificate with -grpc-ca-file")
-    files = [Path(file)] if file else sorted(filter(Path.is_file, Path(directory).iterdir())) if directory else []
+    if file:
+        files = [Path(file)]
+    elif directory:
+        files = sorted(filter(Path.is_file, Path(directory).iterdir()))
+    else:
+        files = []
     return "\n".join(read_pem(str(one)) for one in files)
 
 

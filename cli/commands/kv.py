@@ -100,7 +100,12 @@ def _put(call: Call) -> None:
         raise Failed("Error! Did not release lock")
     if not done:
         raise Failed(f"Error! Did not write to {key}: CAS failed")
-    what = "Lock acquired on" if call["acquire"] else "Lock released on" if call["release"] else "Data written to"
+    if call["acquire"]:
+        what = "Lock acquired on"
+    elif call["release"]:
+        what = "Lock released on"
+    else:
+        what = "Data written to"
     say(f"Success! {what}: {key}")
 
 

@@ -59,7 +59,12 @@ def delete_keys(client: Client, key: str, *, recurse: bool = False, cas: int | N
     Return False if `cas` is given and differs from the key's ModifyIndex.
     """
     query = {"recurse": "" if recurse else None, "cas": cas}
-    verb = "delete-tree" if recurse else "delete" if cas is None else "delete-cas"
+    if recurse:
+        verb = "delete-tree"
+    elif cas is None:
+        verb = "delete"
+    else:
+        verb = "delete-cas"
     return _by_path_or_transaction(
         key,
         lambda: client.put(key_path(key), None, query, method="DELETE").text == "true",

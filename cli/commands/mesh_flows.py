@@ -39,7 +39,11 @@ def _rate(per_s: float) -> str:
 
 
 def _ms(value: float | None) -> str:
-    return "-" if value is None else f"{value:.1f}ms" if value < 100 else f"{value:.0f}ms"
+    if value is None:
+        return "-"
+    if value < 100:
+        return f"{value:.1f}ms"
+    return f"{value:.0f}ms"
 
 
 #: The field and the formatter of each column. Other headings name fields that are shown unchanged.
@@ -212,7 +216,11 @@ def _simulate(call: Call) -> int:
         note("unknown: it depends on a header, a token or a part of the path that the flow log does not record")
     for gap in (gaps := list(_gaps(answer, with_clocks=False))):
         note(f"Warning: {gap}")
-    return 2 if any(one["Was"] == "allowed" for one in changes) else 3 if gaps else 0
+    if any(one["Was"] == "allowed" for one in changes):
+        return 2
+    if gaps:
+        return 3
+    return 0
 
 
 def _suggest(call: Call) -> None:

@@ -122,7 +122,12 @@ def _agent(call: Call) -> None:
     report = {"File": call["out"], "Changed": is_new, "Services": services}
     if call.print_if_json({**report, "Registered": registered, "Differences": plan.differences}):
         return
-    done = "Unchanged" if not is_new else "It would be written" if call["preview"] else "Written"
+    if not is_new:
+        done = "Unchanged"
+    elif call["preview"]:
+        done = "It would be written"
+    else:
+        done = "Written"
     say(f"{done}: {call['out']} ({services} services of {'a server' if plan.is_server else 'a client'})")
     _show_some(
         "It would register with Rostra's agent" if call["preview"] else "Registered with Rostra's agent", registered

@@ -56,7 +56,13 @@ def _engines(proxy: Json) -> str:
 def _state(proxy: Json) -> str:
     if not (envoy := proxy["Envoy"]):
         return "-"
-    return f"{envoy['Version']}, {'see below' if proxy['Problems'] else 'current' if envoy['Current'] else 'updating'}"
+    if proxy["Problems"]:
+        state = "see below"
+    elif envoy["Current"]:
+        state = "current"
+    else:
+        state = "updating"
+    return f"{envoy['Version']}, {state}"
 
 
 def _the_one(call: Call) -> str:

@@ -60,7 +60,12 @@ def watch_updates(client: Client, watch: Watch, failed: Callable[[Failed, float]
         content = answer.headers.get("X-Consul-ContentHash")
         # A lower index means that the state was replaced, as by a restore. An event index is a hash, and has no order.
         is_back = watch.parts[0] != "event" and index < int(since.get("index", 0))
-        since = {} if is_back else {"hash": content, **_WAIT} if content else {"index": str(index), **_WAIT}
+        if is_back:
+            since = {}
+        elif content:
+            since = {"hash": content, **_WAIT}
+        else:
+            since = {"index": str(index), **_WAIT}
         if last is None or value != last.value:
             last = WatchUpdate(index, value)
             yield last

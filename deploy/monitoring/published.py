@@ -22,7 +22,12 @@ def main(prometheus: str) -> int:
         if line.startswith("["):
             print(line)
         elif line and not line.startswith("#"):
-            verdict = "no meaning" if " -- " in line else "data" if has_data(prometheus, *line.split()) else "NO DATA"
+            if " -- " in line:
+                verdict = "no meaning"
+            elif has_data(prometheus, *line.split()):
+                verdict = "data"
+            else:
+                verdict = "NO DATA"
             counts[verdict] += 1
             print(f"  {verdict:<11}{line}")
     print(", ".join(f"{verdict}: {count}" for verdict, count in counts.items()))

@@ -180,7 +180,12 @@ class Extension(NamedTuple):
     @property
     def label(self) -> str:
         """The name of its case in the table of support."""
-        variant = self.authorizer.protocol if self.authorizer else "required" if self.is_required else "optional"
+        if self.authorizer:
+            variant = self.authorizer.protocol
+        elif self.is_required:
+            variant = "required"
+        else:
+            variant = "optional"
         return f"{self.name}, {variant}, {self.listeners}"
 
 
@@ -238,10 +243,16 @@ def _case(name: str, variant: str, listeners: str) -> Case:
     )
     where = "an API gateway" if is_at_gateway else "a sidecar's Envoy"
     at_gateway = "" if is_at_gateway else f'; an API gateway needs ProxyType = "{API_GATEWAY}"'
+    if variant == "optional":
+        protects = NO_PROXY
+    elif is_at_gateway:
+        protects = API_GATEWAYS
+    else:
+        protects = ALL_PROXIES
     support = Support(
         proxies if variant == "grpc" else proxies & HTTP,
         moves=variant == "grpc" and not is_at_gateway,
-        protects=NO_PROXY if variant == "optional" else API_GATEWAYS if is_at_gateway else ALL_PROXIES,
+        protects=protects,
         instead=f"with this ProxyType, it needs {where}{protocol}{at_gateway}",
         obstacle=_why_no_sidecar,
         listeners="upstreams" if listeners == OUTBOUND else "",

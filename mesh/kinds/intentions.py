@@ -79,7 +79,11 @@ def drain_ms(open_connections: str) -> int:
 
 def open_connections(ms: int) -> str:
     """Convert a drain time from `drain_ms` back to the value of `OpenConnections`. The default, 0, gives ""."""
-    return "keep" if ms == KEEP else format_duration(ms * MILLISECOND) if ms else ""
+    if ms == KEEP:
+        return "keep"
+    if ms:
+        return format_duration(ms * MILLISECOND)
+    return ""
 
 
 class _OpenConnections(Text):

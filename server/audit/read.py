@@ -188,7 +188,12 @@ def verified(directory: Path, is_ours: Callable[[bytes, bytes], bool]) -> Iterat
         else:
             problem = ""
         link = str(line.get("link"))
-        state = "changed" if problem else "whole" if path is not None else "no longer kept"
+        if problem:
+            state = "changed"
+        elif path is not None:
+            state = "whole"
+        else:
+            state = "no longer kept"
         yield {"Segment": name, "State": state, **({"Problem": problem} if problem else {})}
     for name in present:
         yield {"Segment": name, "State": "not sealed yet"}

@@ -72,9 +72,15 @@ class ClusterCa:
         row = tables.cluster_ca.get("") or ClusterCaRow()
         members = list(tables.members.rows.values())
         waits_for = [one async for some in in_slices(members) for one in awaited(tables, some)]
+        if row.next_pem:
+            step = "known"
+        elif row.former_pem:
+            step = "used"
+        else:
+            step = ""
         return {
             "ca": hash_of(trust_of(tables).ca_pem),
-            "step": "known" if row.next_pem else "used" if row.former_pem else "",
+            "step": step,
             "since_ms": row.since_ms,
             "trusts_secret": row.trusts_secret,
             "awaited": [[one.name, one.status, one.version, one.role] for one in waits_for[:SHOWN_MAX]],

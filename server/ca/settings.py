@@ -147,7 +147,11 @@ class _Lifetime(Duration):
         ns = super().read(given, at)
         if ns and abs(ns) > 100 * _YEAR_S * 10**9:
             return at.reject(f"{at.path[-1]} must be less than 100 years")
-        return None if ns is None else given if type(given) is str else self.show(ns)
+        if ns is None:
+            return None
+        if type(given) is str:
+            return given
+        return self.show(ns)
 
 
 def _together(config: Json) -> Iterator[str]:

@@ -114,9 +114,15 @@ def _alarms(ca: Authority, opened: Container[str], now_ms: int) -> Iterator[tupl
 
 def _root(ca: Authority, root: RootRow) -> dict[str, str]:
     former = ca.formers.get(root.id)
+    if root.active:
+        role = "active"
+    elif former:
+        role = "former"
+    else:
+        role = "next"
     return {
         "ID": root.id,
-        "Role": "active" if root.active else "former" if former else "next",
+        "Role": role,
         "Key": f"{root.key_type} {root.key_bits}",
         "TrustedUntil": show_time((former.leaves_end_ms if former else root.not_after_ms) / 1000),
         "IntermediateEnds": show_time(lives(root)[-1].ends_ms / 1000) if root.intermediates_pem else "",

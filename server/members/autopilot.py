@@ -84,12 +84,11 @@ def update_health(
         old = before.get(one.member.id)
         healthy = is_healthy(one, config, heartbeat_s)
         is_dead = one.status in ("failed", "left") and not one.is_up and not one.is_leader
-        found[one.member.id] = Health(
-            one,
-            healthy,
-            old.since if old is not None and old.healthy == healthy else now,
-            (old.dead_since if old is not None and old.dead_since is not None else now) if is_dead else None,
-        )
+        since = old.since if old is not None and old.healthy == healthy else now
+        dead_since = None
+        if is_dead:
+            dead_since = old.dead_since if old is not None and old.dead_since is not None else now
+        found[one.member.id] = Health(one, healthy, since, dead_since)
     return found
 
 

@@ -237,13 +237,12 @@ class Bootstrap:
             # The timeout grows, or servers that start together on a busy machine would time out and retry forever.
             async with asyncio.timeout(timeout_s * 2 ** min(state.failures, LONGER_MAX)):
                 # Send the current state, not the state when the call was planned.
-                args = (
-                    self._protocol.hello()
-                    if c.kind == HELLO
-                    else self._protocol.join_request()
-                    if c.kind == JOIN
-                    else c.args
-                )
+                if c.kind == HELLO:
+                    args = self._protocol.hello()
+                elif c.kind == JOIN:
+                    args = self._protocol.join_request()
+                else:
+                    args = c.args
                 reply, key_hash = await call(c.address, c.kind, args)
             took_s = self._now() - began
             delay_s = max(period_s, took_s)

@@ -145,7 +145,8 @@ class Providers:
         supported = provider.get("token_endpoint_auth_methods_supported")
         prefers_post = isinstance(supported, list) and _BASIC not in supported and _POST in supported
         first = self._accepted.get((url, settings.client_id), _POST if prefers_post else _BASIC)
-        methods = (first, _POST if first == _BASIC else _BASIC) if settings.client_secret else ("none",)
+        second = _POST if first == _BASIC else _BASIC
+        methods = (first, second) if settings.client_secret else ("none",)
         # RFC 6749, 2.3.1: both parts are form-encoded before base64.
         basic = base64.b64encode(f"{quote_plus(settings.client_id)}:{quote_plus(settings.client_secret)}".encode())
         secrets = settings.client_secret, quote_plus(settings.client_secret), basic.decode()

@@ -435,7 +435,9 @@ def on_behalf_of(caller: Caller | None, server: RpcClient) -> tuple[object, ...]
 
     The result is empty if `server` is below feature level 2 and so does not accept the argument.
     """
-    return () if server.level < 2 else (None if caller is None else caller.packed(),)
+    if server.level < 2:
+        return ()
+    return (None if caller is None else caller.packed(),)
 
 
 def _abandon(call: asyncio.Future[int]) -> None:

@@ -382,7 +382,12 @@ class Snapshots:
         syncobj = self._syncobj
         kept = self._limits.log_bytes_max // 3
         while journal.log_bytes > kept:
-            floor = syncobj.applied_index() if self._disk is None else self.newest.index if self.newest else 0
+            if self._disk is None:
+                floor = syncobj.applied_index()
+            elif self.newest:
+                floor = self.newest.index
+            else:
+                floor = 0
             if journal.log_bytes < self._limits.log_bytes_max:
                 for sending in self._sending.values():  # these followers resume from there
                     floor = min(floor, sending.snapshot.index)

@@ -271,7 +271,11 @@ class ServiceNames(CatalogQuery):
 
     def row(self, view: View, key: str) -> tuple[tuple[str, ...]] | None:
         name = view.tables.service_names.get(key)
-        return None if name is None else name.row if self.with_tags else ((),)
+        if name is None:
+            return None
+        if self.with_tags:
+            return name.row
+        return ((),)
 
     def visible(self, can: Authorizer, key: str, row: tuple[tuple[str, ...]]) -> bool:
         return can.service_read(key)

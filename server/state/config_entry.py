@@ -208,7 +208,9 @@ class ConfigEntries:
 
     def row(self, view: View, key: EntryKey) -> ConfigEntryRow | None:
         is_meant = key[0] == self.of_kind and self.name.lower() in ("", key[1])
-        row = (whole_entry_row if self.with_peers else entry_row)(view.tables, key) if is_meant else None
+        if not is_meant:
+            return None
+        row = whole_entry_row(view.tables, key) if self.with_peers else entry_row(view.tables, key)
         if row is None or key[0] not in _WITH_STATUS:
             return row
         found = conditions(row.entry, partial(find_entry, view.tables), entries_of(view.tables, "tcp-route"))

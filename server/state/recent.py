@@ -39,7 +39,12 @@ class Change(NamedTuple):
 def change_of(at_ms: int, old: object, new: object) -> Change | None:
     """Describe a row's change, or return None if it is not worth listing."""
     row = new or old
-    what = "added" if old is None else "removed" if new is None else "changed"
+    if old is None:
+        what = "added"
+    elif new is None:
+        what = "removed"
+    else:
+        what = "changed"
     if isinstance(row, CheckRow):
         if new is None or not isinstance(old, CheckRow) or old.status == row.status:
             return None

@@ -137,11 +137,13 @@ def _check_entry(tx: Tx, old: CheckRow | None, new: CheckRow | None) -> Entry | 
             held_by = HEALTH_GUARD
     else:
         return None
-    is_planned = is_maintenance(check.id)
+    output = ""
+    if new:
+        output = new.notes if is_maintenance(check.id) else new.output
     return Entry(
         *(tx.at_ms, tx.index, "check", action, check.id, check.node, check.service_name),
         status=new.status if new else "",
         previous_status=old.status if old else "",
-        output=(new.notes if is_planned else new.output)[:OUTPUT_CHARS_MAX] if new else "",
+        output=output[:OUTPUT_CHARS_MAX],
         held_by=held_by,
     )

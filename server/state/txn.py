@@ -75,7 +75,12 @@ class LookAtKey:
             if row is not None:
                 raise Conflict(f"{name} exists")
             return ()
-        checked = "index" if self.index is not None else "session" if self.session is not None else ""
+        if self.index is not None:
+            checked = "index"
+        elif self.session is not None:
+            checked = "session"
+        else:
+            checked = ""
         if row is None and self.or_empty:
             return (KVRow(self.key, b""),)
         if row is None:

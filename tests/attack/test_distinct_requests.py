@@ -41,9 +41,11 @@ def with_filter(n: int) -> str:
 
 def dns_name(n: int) -> str:
     """Return a name that exists if `n` is even, and otherwise one that does not."""
-    return (
-        f"{n:08x}.addr.consul" if n % 2 == 0 else f"t{n}.web.service.consul" if n % 4 == 1 else f"s{n}.service.consul"
-    )
+    if n % 2 == 0:
+        return f"{n:08x}.addr.consul"
+    if n % 4 == 1:
+        return f"t{n}.web.service.consul"
+    return f"s{n}.service.consul"
 
 
 class Meter:

@@ -35,7 +35,11 @@ def why_not() -> str:
     lacking = [
         name for name in ("systemd-nspawn", "mmdebstrap", "ip", "nsenter", "ssh-keygen") if not shutil.which(name)
     ]
-    return f"needs {', '.join(lacking)}" if lacking else "" if CGROUPS else "needs cgroups"
+    if lacking:
+        return f"needs {', '.join(lacking)}"
+    if CGROUPS:
+        return ""
+    return "needs cgroups"
 
 
 def run(*words: str, stdin: str = "", timeout_s: float = 300.0) -> str:

@@ -265,7 +265,12 @@ class Cluster:
             for _ in range(count):
                 self._write(client)
         else:
-            mode = "default" if what < 0.84 else "consistent" if what < 0.96 else "stale"
+            if what < 0.84:
+                mode = "default"
+            elif what < 0.96:
+                mode = "consistent"
+            else:
+                mode = "stale"
             client.read(mode, chance.choice(self.keys))
         rate = self.profile.rate
         if self.healed_at:

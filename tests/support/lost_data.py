@@ -206,7 +206,8 @@ def _state(servers: Servers) -> str:
         return ""
     known = {m["key_hash"] for m in servers.running["w3"]._servers()}
     is_new = server._identity.key_hash not in known
-    return "waits" if (MUST_WAIT if is_new else LOG_IS_GONE) in server._bootstrap.status else ""
+    expected = MUST_WAIT if is_new else LOG_IS_GONE
+    return "waits" if expected in server._bootstrap.status else ""
 
 
 # -- what is done to w2 ----------------------------------------------------------------------------------------------

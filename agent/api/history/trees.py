@@ -44,7 +44,12 @@ async def preview(request: Request, selection: Selection, point: Point) -> Json:
     changes = []
     last_change = 0
     async for key, row in _rows_at(request, selection, point, is_preview=True):
-        action = "delete" if row.value is None else "change" if row.exists_now else "create"
+        if row.value is None:
+            action = "delete"
+        elif row.exists_now:
+            action = "change"
+        else:
+            action = "create"
         changes.append({"Name": key, "Action": action, "Locked": row.is_locked})
         last_change = max(last_change, row.changed_index)
     return {"CAS": last_change, "Changes": changes}

@@ -73,9 +73,15 @@ async def preview(request: Request, agent: Agent) -> Response:
     wanted = history.shown(history.at(point))
     current = history.shown(history.current)
     keys = (await request.reads.rows(GetKey(selection.name))).rows if selection.of_kind == KV else {}
+    if wanted["Value"] is None:
+        action = "delete"
+    elif current["Value"] is None:
+        action = "create"
+    else:
+        action = "change"
     change = {
         "Name": history.name,
-        "Action": "delete" if wanted["Value"] is None else "create" if current["Value"] is None else "change",
+        "Action": action,
         "Locked": any(read_row(KVRow, row).session for row in keys.values()),
         "From": current["Value"],
         "To": wanted["Value"],

@@ -107,11 +107,17 @@ class Follower:
             age_s = min(age_s, max(0, now_ms - row.at_ms) / 1000)
         has_succeeded = math.isfinite(age_s)
         lag_s = age_s if has_succeeded else node.clock() - self._since
+        if self._is_running:
+            index = self._index
+        elif row is not None:
+            index = row.primary_index
+        else:
+            index = 0
         return {
             "primary": primary.datacenter if primary is not None else self._settings.primary_datacenter,
             "is_follower": bool(node.named_primary),
             "is_running": self._is_running,
-            "index": self._index if self._is_running else row.primary_index if row is not None else 0,
+            "index": index,
             "success_ms": now_ms - int(age_s * 1000) if has_succeeded else 0,
             "error_ms": self._error_ms,
             "error": error,

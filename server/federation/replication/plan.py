@@ -59,8 +59,12 @@ async def plan(tables: Tables, changes: Changes) -> Plan:
             alters_rules |= name in ("policies", "roles", "hash_keys")
             if name != "tokens" or key == ANONYMOUS:
                 together.append((name, key, row))
+            elif row is None:
+                deleted.append((name, key, row))
+            elif old is None:
+                created.append((name, key, row))
             else:
-                (deleted if row is None else created if old is None else updated).append((name, key, row))
+                updated.append((name, key, row))
     if room < 0 or keys > HASH_KEYS_MAX:
         raise Stopped(f"the primary has more than {ROWS_MAX} rows or {HASH_KEYS_MAX} hash keys, which are the limits")
     if sum(map(len, (deleted, together, updated, created))) <= CHUNK_ROWS:

@@ -84,7 +84,11 @@ def current_content(tables: Tables, kind: str, name: str) -> Content:
 
 
 def action_between(before: bytes | None, after: bytes | None) -> str:
-    return "deleted" if after is None else "created" if before is None else "changed"
+    if after is None:
+        return "deleted"
+    if before is None:
+        return "created"
+    return "changed"
 
 
 def beginning(tables: Tables, kind: str, name: str, value: bytes | None) -> tuple[str, int, int, str]:

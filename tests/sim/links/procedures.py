@@ -239,7 +239,12 @@ class Procedures:
         """Run `link promote` or `link follow`, and if that is refused, perhaps again with -force."""
         for force in (False, True)[: 1 + may_force]:
             reply = site.call(method, force=force, **arguments)
-            outcome = "failed" if reply is None else "done" if reply["done"] else "needs force"
+            if reply is None:
+                outcome = "failed"
+            elif reply["done"]:
+                outcome = "done"
+            else:
+                outcome = "needs force"
             self._note(site, f"{method}{' -force' * force}: {outcome}", (arguments, reply))
             if force and outcome == "done":
                 self._has_gone_back = True
@@ -257,7 +262,12 @@ class Procedures:
             was_alone = self._is_alone(site)
             reply = site.restore(snapshot, keep=keep, force=force)
             is_alone = was_alone or self._is_alone(site)
-            outcome = "failed" if reply is None else "done" if reply["index"] else "needs force"
+            if reply is None:
+                outcome = "failed"
+            elif reply["index"]:
+                outcome = "done"
+            else:
+                outcome = "needs force"
             self._note(site, f"restore{' -force' * force}{' of a site on its own' * is_alone}: {outcome}", reply)
             if outcome == "done":
                 if force:
@@ -285,7 +295,12 @@ class Procedures:
         rebuild, findings = site.prepare_rebuild(snapshot)
         if findings is None:
             return
-        outcome = "takes the primary's data" if findings.primary else "-force" if findings.needs_force else "done"
+        if findings.primary:
+            outcome = "takes the primary's data"
+        elif findings.needs_force:
+            outcome = "-force"
+        else:
+            outcome = "done"
         self._note(site, f"rebuild: {outcome}", findings)
         self.oracle.consent(findings.sites)
         tables = rebuild.tables

@@ -36,7 +36,12 @@ class ModelConsul:
         path = target.removeprefix("/v1/").partition("?")[0]
         found = self._read(path) if method == "GET" else self.write(path, json.loads(body or "null"))
         data = json.dumps(found).encode()
-        status = 404 if found is None else 409 if path == "txn" and found["Errors"] else 200
+        if found is None:
+            status = 404
+        elif path == "txn" and found["Errors"]:
+            status = 409
+        else:
+            status = 200
         return Reply(status, self.index, [data[at : at + 100] for at in range(0, len(data), 100)])
 
     def _read(self, path: str) -> Any:

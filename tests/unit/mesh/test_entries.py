@@ -116,7 +116,11 @@ def _something(of: fields.Type, chance: Random, odd: float) -> Any:
         return chance.choice(of.words.split() or ("a", "keep", "/a", "2030-01-01T00:00:00Z"))
     if isinstance(of, fields.Number):
         return chance.choice((of.low, of.high))
-    return "1s" if isinstance(of, fields.Duration) else {"a": [1]} if isinstance(of, fields.Opaque) else True
+    if isinstance(of, fields.Duration):
+        return "1s"
+    if isinstance(of, fields.Opaque):
+        return {"a": [1]}
+    return True
 
 
 @pytest.mark.slow

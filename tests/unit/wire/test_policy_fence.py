@@ -17,12 +17,12 @@ from rostra.wire.policy_fence import fenced, unfenced
     ],
 )
 def test_fence_removes_only_the_writing_of_keys_and_is_reversible(rules: str) -> None:
-    expected = [
-        one._replace(level="list" if one.is_prefix else "read")
-        if (one.resource, one.level) == ("key", "write")
-        else one
-        for one in read_rules(parse_entries(rules).entries).grants
-    ]
+    expected = []
+    for grant in read_rules(parse_entries(rules).entries).grants:
+        if (grant.resource, grant.level) == ("key", "write"):
+            expected.append(grant._replace(level="list" if grant.is_prefix else "read"))
+        else:
+            expected.append(grant)
     assert list(read_rules(parse_entries(fenced(rules)).entries).grants) == expected
     assert fenced(fenced(rules)) == fenced(rules) != rules
     assert unfenced(fenced(rules)) == rules

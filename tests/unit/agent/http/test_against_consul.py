@@ -555,7 +555,12 @@ def random_transactions(ask: Both, seed: int) -> None:
             else:
                 thing = "" if what == "Node" else rng.choice(("/x", "/y"))
                 verb = "set" if (what, verb) == ("Check", "cas") else verb  # without its node, theirs passes over it
-                fields = {"Address": "10.9.0.1"} if what == "Node" else {"Status": "passing"} if what == "Check" else {}
+                if what == "Node":
+                    fields = {"Address": "10.9.0.1"}
+                elif what == "Check":
+                    fields = {"Status": "passing"}
+                else:
+                    fields = {}
                 body.append(operation(what, verb, rng.choice(("n9", "m9")) + thing, **fields))
         ask("PUT", TXN, json.dumps(body))
         for view in ("kv/?recurse", "catalog/node/n9", "catalog/node/m9", "health/node/n9", "session/node/m9"):

@@ -49,7 +49,12 @@ class Api:
         path = target.partition("?")[0]
         match = self.router.find(path)
         assert match is not None, path
-        data = body if isinstance(body, bytes) else b"" if body is None else orjson.dumps(body)
+        if isinstance(body, bytes):
+            data = body
+        elif body is None:
+            data = b""
+        else:
+            data = orjson.dumps(body)
         request = Request(method, target, headers={}, body=data, params=match.params)
         try:
             return await run_handler(request, match.routes[method], self.agent)
