@@ -20,8 +20,9 @@ ALGORITHMS: Final = (
     "RS256", "RS384", "RS512", "ES256", "ES384", "ES512", "PS256", "PS384", "PS512", "EdDSA",
 )  # fmt: skip
 BIND_TYPES: Final = ("service", "node", "role", "policy", "templated-policy")
-#: The maximum items of a list or map, and characters of a string. A certificate fits.
+#: The maximum items of a list or map.
 ENTRIES_MAX = 64
+#: The maximum characters of a string. A certificate fits.
 CHARS_MAX = 16_384
 #: The assumed lifetime of a JWT that states only its start or only its expiry.
 _LEEWAY_S: Final = 150.0

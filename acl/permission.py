@@ -20,8 +20,9 @@ from rostra.wire.pattern import whole_pattern
 
 Json = dict[str, Any]
 
-#: A request is denied if its path has more readings or characters than this. An ordinary path has a few readings.
+#: A request is denied if its path has more readings than this. An ordinary path has a few.
 _FORMS_MAX = 64
+#: A request is denied if its path is longer than this.
 _PATH_CHARS_MAX = 8192
 
 

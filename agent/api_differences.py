@@ -7,8 +7,9 @@ from __future__ import annotations
 
 from collections import Counter
 
-#: Limits on the combinations of route and User-Agent that are counted separately, and on a User-Agent's length.
+#: The limit on the combinations of route and User-Agent that are counted separately.
 CLIENTS_MAX = 200
+#: The limit on a User-Agent's length.
 USER_AGENT_CHARS_MAX = 100
 OTHERS = "(others)"
 #: The `rostra` command works with both values.

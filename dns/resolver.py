@@ -82,11 +82,13 @@ from rostra.dns.source import Instance, LiveRows, NodesView, PreparedQuery, Quer
 ROTATIONS = 16
 #: Limit of orders per record in a round, if weights differ.
 _WEIGHED_MAX = 64
-#: Memory limit for one plan's encoded orders, and the overhead of each order.
+#: The memory limit for one plan's encoded orders.
 ROUND_BYTES_MAX = 256 << 10
+#: The overhead of each order.
 _ORDER_BYTES = 200
-#: The memory of a cached answer before any order is encoded: for the answer, and for each of its records.
+#: The memory of a cached answer before any order is encoded, without its records.
 _ANSWER_BYTES = 1500
+#: The memory of each of its records.
 _RECORD_BYTES = 150
 #: Encoded orders that one `tick` discards for a reshuffle. Encoding one again costs several fast path replies.
 RENEWED_ORDERS_MAX = 500

@@ -49,8 +49,9 @@ READY_TIMEOUT_S = 2.0
 #: Limits of time and rounds for resolving one query's aliases through recursors. Clients wait no longer.
 LOOK_TIMEOUT_S = 3.0
 LOOKS_MAX = 6
-#: An explanation costs as much as hundreds of answers. Limits: started per second, and in progress.
+#: The limit on explanations started per second. One costs as much as hundreds of answers.
 EXPLAINED_MAX = 20
+#: The limit on explanations in progress.
 EXPLAINING_MAX = 4
 TCP_CONNECTIONS_MAX = 512
 TCP_IDLE_S = 10.0
@@ -92,8 +93,9 @@ class DnsServer:
     ) -> None:
         self.resolver = Resolver(config, source, count=count)
         self.port = port
-        #: Latency in milliseconds of forward and reverse queries. Fast path replies are not timed.
+        #: Latency in milliseconds of forward queries. Fast path replies are not timed.
         self.of_names = Histogram()
+        #: The same for reverse queries.
         self.of_addresses = Histogram()
         self._timed = self._untimed = 0  # in this second
         self.tcp_idle_s = tcp_idle_s

@@ -22,8 +22,9 @@ SOURCE = "source"
 DESTINATION = "destination"
 ALLOWED = "allowed"
 DENIED = "denied"
-#: Placeholder names for a caller without a certificate, and for flows beyond the size limit.
+#: The placeholder name for a caller without a certificate.
 UNKNOWN = "(unknown)"
+#: The placeholder name for flows beyond the size limit.
 OTHERS = "(others)"
 MINUTE = 60
 HOUR = 3600

@@ -27,8 +27,9 @@ _ALIASES = {"warning": "warn", "error": "err"}
 _TAGS = {"trace": "[TRACE]", "debug": "[DEBUG]", "info": "[INFO] ", "warn": "[WARN] ", "err": "[ERROR]"}
 _JSON_NAMES = {"warn": "warn", "err": "error"}
 
-#: Length limits of one field's value, and of a traceback.
+#: The length limit of one field's value.
 VALUE_CHARS_MAX = 4096
+#: The length limit of a traceback.
 TRACE_CHARS_MAX = 8192
 
 _SECRET_NAMES = ("secret", "secretid", "token", "encrypt", "key_pem", "password", "authorization")

@@ -25,8 +25,9 @@ BUCKETS_MS = (0.25, 0.5, 1.0, 2.0, 3.0, 5.0, 10.0, 25.0, 50.0, 100.0, 250.0, 500
 #: Upper bounds in seconds, for disk and Raft latencies.
 BUCKETS_S = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0)
 
-#: The quantiles of a summary, and the minimum window that they cover. Totals since startup would hide the present.
+#: The quantiles of a summary.
 QUANTILES = (0.5, 0.9, 0.99)
+#: The minimum window that the quantiles cover. Totals since startup would hide the present.
 RECENT_S = 10.0
 
 Labels = tuple[tuple[str, str], ...]

@@ -20,8 +20,9 @@ from __future__ import annotations
 
 #: The feature level of a server that knows the verb.
 FETCH_LEVEL = 5
-#: The limits of a request: the number of its reads, and the size of each.
+#: The limit on the reads of a request.
 READS_MAX = 64
+#: The limit on the size of each read.
 READ_BYTES_MAX = 2048
 #: The limits of one answer. A larger result is streamed by the verb "read".
 ROWS_MAX = 32

@@ -16,13 +16,15 @@ import msgpack
 
 HEADER_BYTES = 4
 _length = struct.Struct(">I").unpack_from
-#: The limits on the containers and items of one request. Requests below the byte size are not counted.
+#: The limits on the containers and items of one request.
 CONTAINERS_MAX = 20_000
 ITEMS_MAX = 20_000
+#: Requests up to this size are not counted.
 _COUNTED_BYTES = 16 << 10
-#: The same limits for a response of another site. Above the byte size, it is checked for completeness first.
+#: The limits on the containers and items of a response of another site.
 RESPONSE_CONTAINERS_MAX = 50_000
 RESPONSE_ITEMS_MAX = 130_000
+#: Above this size, a response is checked for completeness first.
 _CHECKED_BYTES = 1 << 10
 #: The frame size limit of RPC requests.
 RPC_FRAME_BYTES_MAX = 1 << 20
@@ -129,6 +131,7 @@ def _new_pack() -> Callable[[object], bytes]:
 
 #: One packer for all messages: creating one costs more than packing a short message.
 _pack = _new_pack()
+#: The packer is replaced after a message larger than this.
 _KEPT_BYTES = 1 << 20
 
 

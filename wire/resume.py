@@ -23,9 +23,9 @@ from rostra.wire.scheduler import get_scheduler
 MARK_BYTES = 12
 #: The maximum number of marks in one request. The server sends any further rows again.
 ROWS_MAX = 75_000
-#: How many rows one step of the event loop hashes, and how many it sorts. Rows mostly arrive in order, and then
-#: sorting them takes linear time.
+#: How many rows one step of the event loop hashes.
 _SLICE_ROWS = 50
+#: How many rows one step sorts. Rows mostly arrive in order, and then sorting them takes linear time.
 _SORTED_ROWS = 4096
 
 

@@ -17,8 +17,9 @@ from rostra.wire.errors import NoLeader, RostraError
 
 T = TypeVar("T")
 
-#: The pause between the starts of overlapping calls, as a fraction of the latest call's duration, and its limits.
+#: The pause between the starts of overlapping calls, as a fraction of the latest call's duration.
 GAP_SHARE = 0.1
+#: The limits of that pause.
 GAP_MIN_S = 0.001
 GAP_MAX_S = 0.025
 #: The limit on calls in flight for one key.

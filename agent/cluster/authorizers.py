@@ -26,8 +26,9 @@ from rostra.wire.errors import Denied, NoLeader, Timeout
 from rostra.wire.methods.acl import ACL_RESOLVE
 
 KNOWN_MAX = 4096
-#: How long to wait for the servers: if the token is cached, and if it is not.
+#: How long to wait for the servers if the token is cached.
 FRESH_S = 0.2
+#: How long to wait for the servers if the token is not cached.
 ASK_S = 2.0
 _PERMISSIONS_HASH = watch_key_hash(PERMISSIONS_KEY)
 

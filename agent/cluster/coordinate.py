@@ -28,13 +28,15 @@ EVERY_S = 60.0
 CONNECTING_S = 2.0
 #: The shortest of this many measurements is used, because noise only adds delay.
 KEPT = 5
-#: A coordinate stays unchanged if it moves less than this time, or this share of its largest component.
+#: A coordinate stays unchanged if it moves less than this time.
 STILL_S = 1e-4
+#: It also stays unchanged if it moves less than this share of its largest component.
 STILL_SHARE = 0.1
 #: The reported error estimate. Distances between nodes are inexact: no server may be near either node.
 ERROR = 0.25
-#: Of the kernel's `struct tcp_info`: its size, and where the round-trip time is, in microseconds.
+#: The size of the kernel's `struct tcp_info`.
 _INFO_BYTES = 104
+#: The offset in that struct of the round-trip time, which is in microseconds.
 _RTT_AT = 68
 
 

@@ -24,8 +24,9 @@ from rostra.wire.targets import ANYWHERE
 
 #: A server asks for fewer. More are dropped.
 PROBES_AT_ONCE = 32
-#: Pause before volunteering again: after a lost connection, and if the server has enough probers or is too old.
+#: The pause before volunteering again after a lost connection.
 AGAIN_S = 1.0
+#: The pause if the server has enough probers or is too old.
 UNWANTED_S = 60.0
 
 

@@ -19,8 +19,9 @@ from rostra.wire.address import host_port
 from rostra.wire.errors import RostraError
 from rostra.wire.methods.status import LIST_SERVERS
 
-#: How often the list is refreshed: on a client, and on a server, whose agent is local and is asked by joining nodes.
+#: How often a client refreshes the list.
 EVERY_S = 60.0
+#: How often a server refreshes it. Its agent is local, and is asked by joining nodes.
 EVERY_AT_SERVER_S = 2.0
 #: A cluster with fewer servers may still be growing, and could soon outlive all that the agent knows.
 REDUNDANT_SERVERS = 3

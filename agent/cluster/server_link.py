@@ -61,8 +61,9 @@ RECONNECT_MIN_S = 0.05
 RECONNECT_MAX_S = 5.0
 #: How long to wait at most before the join addresses are asked again, while none of them knows a server.
 DISCOVER_MAX_S = 1.0
-#: Retry and log intervals after a rejection, which lasts until an operator acts or another node is declared dead.
+#: The retry interval after a rejection, which lasts until an operator acts or another node is declared dead.
 REFUSED_RETRY_S = 5.0
+#: How often a lasting rejection is logged.
 REFUSED_TELL_S = 60.0
 
 

@@ -24,8 +24,9 @@ from rostra.wire.methods.imports import IMPORTS_WANT, WANT_EVERY_S, WANT_SERVICE
 
 log = get("agent.imports")
 
-#: The pause after a request has failed, and after the servers have refused it.
+#: The pause after a request has failed.
 RETRY_S = 1.0
+#: The pause after the servers have refused a request.
 REFUSED_RETRY_S = 15.0
 
 

@@ -43,20 +43,25 @@ from rostra.wire.errors import BadRequest, Denied, NotFound, RostraError, Timeou
 from rostra.wire.http2_frames import Frames
 from rostra.wire.scheduler import get_scheduler
 
-#: Limits: unauthenticated connections; streams per connection; Envoys per proxy, including hot restart successors.
+#: The limit on unauthenticated connections.
 UNAUTHENTICATED_MAX = 128
+#: The limit on streams per connection.
 STREAMS_MAX = 4
+#: The limit on Envoys per proxy, including hot restart successors.
 OF_PROXY_MAX = 4
 HELLO_S = 10.0
 DUMP_S = 10.0
-#: For an Envoy whose token is refused: the time it has to name its listeners and routes, and the most routes closed.
+#: The time that an Envoy whose token is refused has to name its listeners and routes.
 CLOSING_S = 2.0
+#: The most routes that are closed for such an Envoy.
 CLOSED_ROUTES_MAX = 1024
-#: Envoy's headers take a few hundred bytes. A client's first frame follows the HTTP/2 preface.
+#: Envoy's headers take a few hundred bytes.
 HEADERS_BYTES_MAX = 2048
+#: A client's first frame follows the HTTP/2 preface.
 _PREFACE_BYTES = 24
-#: Burst and sustained rate that a connection may send, because grpclib buffers a message of any size.
+#: The burst that a connection may send. It is limited because grpclib buffers a message of any size.
 BURST_BYTES = 1 << 20
+#: The sustained rate that a connection may send.
 BYTES_PER_S = 64 << 10
 _SERVICE = "/envoy.service.discovery.v3.AggregatedDiscoveryService"
 _STATUSES = {Denied: Status.PERMISSION_DENIED, NotFound: Status.NOT_FOUND, BadRequest: Status.INVALID_ARGUMENT}

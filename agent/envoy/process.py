@@ -25,8 +25,9 @@ from rostra.runtime.lifeline import Child, child_process
 from rostra.runtime.tasks import TaskExited
 from rostra.wire.errors import Timeout
 
-#: How long connections drain after their listener changes, and how long a process outlives its successor's start.
+#: How long connections drain after their listener changes.
 DRAIN_S = 60
+#: How long a process outlives its successor's start.
 END_S = 90
 STOP_WITHIN_S = 1.0
 LOOK_S = 0.25

@@ -20,11 +20,13 @@ from rostra.mesh import flows, paths
 from rostra.mesh.flows import DAY, FLOWS_MAX, MINUTE, OTHERS, SOURCE, Counts, Flow, FlowQuery, Tallies, count, joined
 from rostra.runtime.metrics import Metrics
 
-#: Per pair of services and day: how many path classes are kept as they are, and how many more in a widened form.
+#: How many path classes are kept as they are, per pair of services and day.
 ROUTES_MAX = 64
+#: How many more are kept in a widened form.
 WIDER_MAX = 32
-#: Maximum flows per service and day. A flow with long names counts as several.
+#: Maximum flows per service and day.
 OF_SERVICE_MAX = 20_000
+#: A flow counts once more each time its names take this many bytes.
 _FLOW_BYTES = 128
 #: With more flows than this in memory, the current minute is stored early, in parts.
 PRESENT_MAX = 8192

@@ -12,8 +12,9 @@ import orjson
 WAITING_BYTES_MAX = 8 << 20
 _ROW_BYTES_MAX = 8 << 10
 _SLICE_S = 0.0005
-#: Number and maximum age of the recent spans that show whether an application propagates trace headers.
+#: The number of recent spans that show whether an application propagates trace headers.
 RECENT_MAX = 200
+#: The maximum age of those spans.
 RECENT_S = 3600
 
 

@@ -11,9 +11,11 @@ from collections.abc import Callable
 
 from rostra.runtime.limited_map import LimitedMap
 
-#: Refusals sent without delay, and refusals per second after that: for unknown tokens, and for known ones.
+#: Refusals sent without delay.
 FREE = 10
+#: Refusals per second after that, for unknown tokens.
 UNKNOWN_TOKEN_PER_SECOND = 10.0
+#: Refusals per second for known tokens.
 DENIED_PER_SECOND = 100.0
 WAIT_MAX_S = 2.0
 ADDRESSES_MAX = 4096

@@ -36,8 +36,9 @@ STATUS = {
 #: On responses to failed writes: refused (a retry would be too), not-done (safe to retry) or unknown.
 OUTCOME_HEADER = "X-Rostra-Outcome"
 
-#: "false" if a change was applied locally but is not in the catalog yet. The second header has the reason.
+#: "false" if a change was applied locally but is not in the catalog yet.
 SYNCED_HEADER = "X-Rostra-Synced"
+#: Why the change is not in the catalog.
 SYNC_ERROR_HEADER = "X-Rostra-Sync-Error"
 
 

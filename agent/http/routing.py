@@ -34,6 +34,7 @@ JSON_DEPTH_MAX = 100
 #: Limits on a body's structure: 170,000 empty objects fit in 512 KiB and would block the loop for 0.3 s.
 JSON_CONTAINERS_MAX = 5_000
 JSON_ITEMS_MAX = 20_000
+#: The structure of a body up to this size is not counted.
 _COUNTED_BYTES = 8 << 10
 #: Parameters of one request: a target of 64 KiB could name 30,000.
 PARAMETERS_MAX = 1_000

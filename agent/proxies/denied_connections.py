@@ -31,8 +31,9 @@ from rostra.runtime.tasks import wait_at_most
 
 #: Reports are collected for this long before a reset, because each reset inspects all of Envoy's descriptors.
 BATCH_S = 0.1
-#: Limits on the connections in one batch, and on the callers that are draining. Further callers get no drain time.
+#: The limit on the connections in one batch.
 BATCH_MAX = 65_536
+#: The limit on the callers that are draining. Further callers get no drain time.
 DRAINING_MAX = 65_536
 #: A caller without a report for this long has no connections left.
 FORGET_S = 10.0

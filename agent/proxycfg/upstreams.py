@@ -78,8 +78,9 @@ _WARNING_WEIGHT = ServiceRow._fields.index("weight_warning")
 _SERVICE_ADDRESS = ServiceRow._fields.index("address")
 _NODE_ADDRESS = NodeRow._fields.index("address")
 _MODES = ("none", "local", "remote")
-#: The part of a snapshot that the endpoints of other sites may take, and an endpoint's size besides its address.
+#: The part of a snapshot that the endpoints of other sites may take.
 REMOTE_BYTES_MAX = DOCUMENT_BYTES_MAX // 2
+#: An endpoint's size besides its address.
 _ENDPOINT_BYTES = 48
 
 _limited = _log.RateLimited(_log.get("agent.proxycfg"), 60.0)

@@ -22,8 +22,9 @@ from rostra.wire.errors import BadRequest, TooLarge
 from rostra.wire.feature_level import newer_fields
 from rostra.wire.frames import RPC_FRAME_BYTES_MAX, pack
 
-#: Maximum checks, and characters of checks, in one command. A single larger check is sent alone.
+#: Maximum checks in one command.
 CHECKS_AT_ONCE = 64
+#: Maximum characters of checks in one command. A single larger check is sent alone.
 CHECK_CHARS_AT_ONCE = 32 << 10
 SERVICE_BYTES_MAX = RPC_FRAME_BYTES_MAX // 2
 CHECK_BYTES_MAX = RPC_FRAME_BYTES_MAX // 4

@@ -34,8 +34,9 @@ from rostra.wire.scheduler import get_scheduler
 
 #: How long a stopping agent tries to flush the queues.
 LAST_S = 0.5
-#: Batch sizes: log lines per iteration of the event loop, and metric series per call of the worker thread.
+#: Log lines per iteration of the event loop.
 _LINES_MAX = 16
+#: Metric series per call of the worker thread.
 _SERIES_MAX = 200
 
 

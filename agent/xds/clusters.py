@@ -23,9 +23,9 @@ from rostra.wire.targets import Targets
 
 _UNLIMITED = 2**32 - 1
 #: A pooled connection may lead to a built-in proxy that has since handed its listener over to Envoy. It must be
-#: replaced before that proxy closes it, which would fail the request in flight. Right after a change of protocol it is
-#: replaced sooner, because its requests bypass the destination's Envoy.
+#: replaced before that proxy closes it, which would fail the request in flight.
 _POOLED_S = int(DRAIN_S * 3 / 4)
+#: Right after a change of protocol it is replaced sooner, because its requests bypass the destination's Envoy.
 _POOLED_AT_FIRST_S = 1
 #: Minimum retry concurrency. With less, one instance that hangs would fail a low-traffic caller's requests.
 _RETRIES_MIN = 32

@@ -23,12 +23,15 @@ Key = tuple[str, str]
 BY_ADS = {"ads": {}, "resource_api_version": "V3"}
 #: A JWT filter's resource is named by its listener's stat prefix and this suffix.
 JWT_SUFFIX = "~jwt"
-#: Response headers: why Envoy itself generated the response, and which rule denied the request.
+#: A response header: why Envoy itself generated the response.
 REASON = "x-rostra-reason"
+#: A response header: which rule denied the request.
 DENIED = "x-rostra-denied"
-#: A response header between proxies: the application surely never got the request, or closed without a response.
+#: A response header between proxies, with one of the two values below.
 UNSENT = "x-rostra-unsent"
+#: The application surely never got the request.
 SURELY = "1"
+#: The application closed the connection without a response.
 MAYBE = "maybe"
 #: `http_proxy` settings for untrusted clients. By default, one HTTP/2 connection can make Envoy buffer 16 GiB.
 FOR_UNTRUSTED: Json = {

@@ -14,9 +14,11 @@ from bench.compare.daemon import daemon
 from bench.compare.side import Side
 from bench.processes import ENVIRONMENT, HTTP, Failure, eventually
 
-#: All on one address: the caller's upstream listener, the backend's sidecar, and the backend.
+#: The caller's upstream listener. All three ports are on one address.
 ENTRY_PORT = 19_000
+#: The backend's sidecar.
 SIDECAR_PORT = 21_000
+#: The backend.
 BACKEND_PORT = 28_000
 _CALLER_SIDECAR_PORT = 21_001
 #: Rostra's proxy has no setting for this, because only a benchmark wants it.

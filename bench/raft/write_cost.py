@@ -26,7 +26,7 @@ MANAGEMENT = str(uuid.uuid4())
 TOKENS = {"initial_management": MANAGEMENT, "agent": MANAGEMENT, "default": MANAGEMENT}
 ACLS = {"acl": {"enabled": True, "default_policy": "deny", "tokens": TOKENS}}
 HEARTBEATS = 400
-#: The cluster is idle when it uses less than this share of a core for this long.
+#: The cluster is idle when it uses less than this share of a core for IDLE_S.
 IDLE_SHARE = 0.03
 IDLE_S = 0.7
 

@@ -22,8 +22,9 @@ from rostra.cli.commands import explain
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import block, note, say
 
-#: Timeouts for a command to finish, and for a restarted resolver to respond.
+#: The timeout for a command to finish.
 RUN_S = 60.0
+#: The timeout for a restarted resolver to respond.
 PROOF_S = 10.0
 RESOLVED = "systemd-resolved"
 _DOMAIN = re.compile(r"[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*")

@@ -29,8 +29,9 @@ Json = dict[str, Any]
 Listed = TypeVar("Listed")  # an object as `listed` returns it
 Value = TypeVar("Value")  # its normalized value
 
-#: Limits of one transaction: operations, and bytes of values, which must fit into its body as base64.
+#: The limit on the operations of one transaction.
 BATCH = 64
+#: The limit on the values of one transaction, which must fit into its body as base64.
 BATCH_BYTES = 256 * 1024
 BUILT_IN = "00000000-0000-0000-0000-00000000000"
 HIDDEN = "<hidden>"

@@ -17,8 +17,9 @@ from rostra.cli.output import flush, note, say
 from rostra.runtime.backoff import NO_JITTER, Backoff
 from rostra.wire.errors import RostraError
 
-#: First and longest delay before a failed save is retried.
+#: The first delay before a failed save is retried.
 RETRY_MIN_S = 5.0
+#: The longest such delay.
 RETRY_MAX_S = 300.0
 
 _NAME = "rostra-%Y%m%dT%H%M%SZ.snap"

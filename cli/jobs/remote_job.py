@@ -25,8 +25,9 @@ from rostra.cli.jobs.program import Program, by_shell, started, starting
 from rostra.wire.durations import SECOND
 
 EVENT = "_rexec"
-#: Output is sent in chunks of this size, or after this delay.
+#: Output is sent in chunks of this size.
 _PIECE_BYTES = 32 << 10
+#: A smaller chunk is sent after this delay.
 _PIECE_S = 0.5
 #: The rest is dropped, and the output says so.
 OUTPUT_BYTES_MAX = 16 << 20

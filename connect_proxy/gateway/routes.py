@@ -20,9 +20,11 @@ from rostra.wire.link_routing import is_link_name
 UNKNOWN_NAME = "unknown_name"
 NOT_EXPORTED = "not_exported"
 NOT_LOCAL = "client_not_local"
-#: The direction of a connection: to an instance of this site, to another site, or to a server of this site.
+#: The direction of a connection to an instance of this site.
 INBOUND = "inbound"
+#: The direction of a connection to another site.
 OUTBOUND = "outbound"
+#: The direction of a connection to a server of this site.
 LINK = "link"
 _MAPPED: Final = "::ffff:"
 

@@ -28,8 +28,9 @@ from rostra.connect_proxy.tunnel.sites import SiteContexts, TunnelConfig, Tunnel
 from rostra.runtime.backoff import NO_JITTER, Backoff
 from rostra.wire.address import host_port
 
-#: The first and the longest pause between attempts. The longest is well below `pools.FIRST_CONTACT_S`.
+#: The first pause between attempts.
 RETRY_S = 0.05
+#: The longest pause, which is well below `pools.FIRST_CONTACT_S`.
 RETRY_MAX_S = 1.0
 #: An idle connection that the other gateway has neither used nor replaced for this long is closed.
 ABANDONED_S: Final = 60.0

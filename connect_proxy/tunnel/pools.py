@@ -30,9 +30,11 @@ from rostra.connect_proxy.tunnel.sites import SiteContexts, TunnelSite
 #: The size of a pool at rest. It doubles when a caller finds it empty, and halves after `SHRINK_S` without that.
 POOL_MIN = 8
 SHRINK_S = 30.0
-#: The limits per site: control connections, idle and requested connections, and callers that wait for one.
+#: The limit per site on control connections.
 TUNNELS_MAX = 16
+#: The limit per site on idle and requested connections.
 SITE_POOL_MAX = 512
+#: The limit per site on callers that wait for a connection.
 WAITING_MAX = 1024
 #: The limit on unfinished handshakes of control connections. Beyond it, the host with the most loses its oldest.
 HANDSHAKES_MAX: Final = 64

@@ -14,8 +14,9 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 NONCE_BYTES = 16
-#: A public key of P-256 has 91 bytes, and a signature 72 at most.
+#: The size of a public key of P-256.
 _KEY_BYTES = 91
+#: A key and a signature, which has 72 bytes at most.
 PROOF_BYTES_MAX = 91 + 72
 #: Timeout of a probe, equal to that of the failure check that it is part of.
 PROBE_S = 2.5

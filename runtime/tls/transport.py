@@ -23,8 +23,9 @@ from rostra.wire.scheduler import HANDSHAKES, Scheduler, get_scheduler
 
 #: A peer that does not close its side within this time after ours is disconnected.
 CLOSING_S = 1.0
-#: Maximum size of a TLS record, and how much is encrypted before it is written.
+#: The maximum size of a TLS record.
 _RECORD_BYTES = 16 << 10
+#: How much is encrypted before it is written.
 _WRITE_BYTES = 256 << 10
 #: One read may hold ten thousand one-byte or key-update records. So the time budget is checked after each piece of this
 #: size, and the rest waits for the next turn.

@@ -81,8 +81,9 @@ from rostra.wire.methods.ca import (
 log = get("mesh-ca")
 
 LOOK_S = 1.0
-#: Retry intervals after a provider has failed: for the first root, and for renewing an intermediate.
+#: The retry interval after a provider has failed to supply the first root.
 FIRST_ROOT_RETRY_S = 5.0
+#: The retry interval after a provider has failed to renew an intermediate.
 RENEWAL_AGAIN_S = 600.0
 ALARM_AGAIN_S = 3600.0
 _T = TypeVar("_T")

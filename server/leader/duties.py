@@ -33,11 +33,13 @@ REST_S = 1e-5
 TOMBSTONE_S = 15 * 60.0
 #: The interval at which the current index is sampled, to date tombstones.
 NOTED_EVERY_S = 60.0
-#: The number of tombstones that one log entry reaps (0.6 ms), and the number of such entries per round.
+#: The number of tombstones that one log entry reaps (0.6 ms).
 REAPED_AT_ONCE = 128
+#: The number of such entries per round.
 REAPS_AT_ONCE = 16
-#: The interval and the batch size for writing coordinates, which nobody waits for.
+#: The interval for writing coordinates, which nobody waits for.
 COORDINATES_EVERY_S = 5.0
+#: The coordinates in one batch.
 COORDINATES_AT_ONCE = 256
 #: A staged restore is dropped after this long without a new chunk.
 STAGED_S = 120.0

@@ -30,16 +30,17 @@ from rostra.wire.jitter import respite_s, spread_s
 SILENT_S = 2.0
 #: A node that is not alive becomes alive again if it was heard within this time.
 BACK_S = 1.5
-#: A trial's number of probe rounds, their interval, and the wait after the last. Probes overlap, because on a lossy
-#: link a handshake takes longer than a round.
+#: A trial's number of probe rounds.
 ROUNDS = 4
+#: The interval of the rounds. Probes overlap, because on a lossy link a handshake takes longer than a round.
 ROUND_S = 0.45
+#: The wait after the last round.
 VERDICT_S = 0.7
 #: The number of other agents that probe indirectly in each round, besides the leader.
 WITNESSES = 3
-#: The rate and burst of probe rounds across all trials, since each may cost the leader a handshake. The burst lets a
-#: leader that plans only twice a second reach the rate.
+#: The rate of probe rounds across all trials, since each may cost the leader a handshake.
 ROUNDS_EACH_SECOND = 200.0
+#: The burst of probe rounds. It lets a leader that plans only twice a second reach the rate.
 ROUNDS_AT_ONCE = 100.0
 #: If more than this share of the fleet is suspect, the network is the likely cause, so each gets a second trial after
 #: RETRY_S.
@@ -52,8 +53,9 @@ SEVERAL = 10
 CALM_S = 10.0
 #: A node that has been silent for this long no longer counts as slow, even if its port is open.
 SLOW_MAX_S = 60.0
-#: The rate and burst of port checks before trials. Each costs the leader about a tenth of a probe.
+#: The rate of port checks before trials. Each costs the leader about a tenth of a probe.
 CHECKS_EACH_SECOND = 400.0
+#: The burst of port checks.
 CHECKS_AT_ONCE = 200.0
 #: A longer gap between plans means that the leader stalled. Its probes were late, and responses may be unread.
 STALL_S = 1.0
@@ -363,8 +365,9 @@ class TokenBucket:
         return True
 
 
-#: Per server: the number of agents that act as indirect probers, and the most probes per second for each.
+#: The number of agents per server that act as indirect probers.
 WITNESSES_MAX = 64
+#: The most probes per second for each of them.
 ASKED_EACH_SECOND = 8.0
 
 

@@ -40,13 +40,15 @@ log = get("enrolment")
 #: How long a refusal is cached, because a refused node keeps retrying.
 REFUSED_S = 1.0
 REFUSED_MAX = 1024
-#: The burst and the rate per second of new names from one address, on each server. A whole datacenter may be deployed
-#: at once from behind one NAT address.
+#: The burst of new names from one address, on each server. A whole datacenter may be deployed at once from behind one
+#: NAT address.
 BURST = 256
+#: The rate of new names after the burst.
 EACH_SECOND = 1.0
 SOURCES_MAX = 4096
-#: The cluster-wide limit on names that were enrolled but never used, and the interval at which they are counted.
+#: The cluster-wide limit on names that were enrolled but never used.
 UNUSED_MAX = 1024
+#: The interval at which those names are counted.
 COUNT_EVERY_S = 1.0
 #: The number of previous holders of names that are remembered, to tell them why they are refused.
 TAKEN_MAX = 1024

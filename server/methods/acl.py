@@ -43,8 +43,9 @@ log = get("acl")
 RESET_FILE = "acl-bootstrap-reset"
 #: Expired tokens that are deleted in one round of the leader's duties.
 ENDED_AT_ONCE = 64
-#: Rows that `who_can` evaluates before it yields to the event loop, and rows of each kind in its reply.
+#: Rows that `who_can` evaluates before it yields to the event loop.
 ROWS_AT_ONCE = 16
+#: Rows of each kind in its reply.
 SHOWN_MAX = 1000
 
 

@@ -40,8 +40,9 @@ log = get("connections")
 
 #: Timeout for one host's response.
 HOST_S = 5.0
-#: Concurrent queries per server (listing and closing count separately), and hosts that one query asks at a time.
+#: Concurrent queries per server. Listing and closing count separately.
 AT_ONCE_MAX = 8
+#: Hosts that one query asks at a time.
 HOSTS_AT_ONCE = 64
 #: Limit on the total size of the rows from one server's agents.
 _ROWS_BYTES_MAX = 1 << 20

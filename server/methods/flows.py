@@ -38,9 +38,11 @@ from rostra.wire.scheduler import get_scheduler
 
 #: Timeout for one host's response.
 HOST_S = 7.0
-#: A query costs every host some work. Limits on running queries, admitted queries, and hosts asked at a time.
+#: The limit on running queries. A query costs every host some work.
 AT_ONCE_MAX = 4
+#: The limit on admitted queries.
 WAITING_MAX = 64
+#: The limit on hosts asked at a time.
 HOSTS_AT_ONCE = 32
 #: A smaller clock skew is ignored.
 SKEW_MS = 2000

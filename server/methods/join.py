@@ -50,8 +50,9 @@ from rostra.wire.rpc import RpcClient
 
 log = get("joining")
 
-#: Join attempts that each server remembers for `rostra join why`, and the timeout for asking another server.
+#: Join attempts that each server remembers for `rostra join why`.
 ATTEMPTS_MAX = 256
+#: The timeout for asking another server.
 ASK_S = 2.0
 TOO_MANY = "too many nodes have come from {} in a short time: try again in a moment"
 

@@ -69,8 +69,9 @@ T = TypeVar("T")
 
 BEARER_CHARS_MAX = 16_384
 META_MAX = 32
-#: Logins of one auth method that may be pending, and the size of the thread pool that only logins use.
+#: Logins of one auth method that may be pending.
 WAITING_MAX = 64
+#: The size of the thread pool that only logins use.
 THREADS = 8
 #: How long a login waits for a thread. An agent gives up after 10 s.
 TURN_S = 6.0

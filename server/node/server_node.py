@@ -59,8 +59,9 @@ log = get("server")
 
 #: Expired lock-delays are purged only once there are this many.
 LOCK_DELAYS_MIN = 1024
-#: How long a replaced state is kept, and how many of its rows are freed per event loop step.
+#: How long a replaced state is kept.
 FREED_AFTER_S = 60.0
+#: How many of its rows are freed per event loop step.
 FREED_AT_ONCE = 1000
 
 

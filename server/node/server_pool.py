@@ -28,13 +28,14 @@ from rostra.wire.rpc import RpcClient, check_hello, hello
 
 log = get("peers")
 
-#: The initial and the maximum dial timeout. It doubles after each timeout, or servers on a busy machine would keep
-#: restarting their handshakes.
+#: The initial dial timeout. It doubles after each timeout, or servers on a busy machine would keep restarting their
+#: handshakes.
 DIAL_S = 2.0
+#: The maximum dial timeout.
 DIAL_MOST_S = 8.0
-#: The retry interval, and its maximum after refusals. Each refusal costs a handshake, and a removed server is refused
-#: permanently.
+#: The retry interval.
 RETRY_S = 0.2
+#: Its maximum after refusals. Each refusal costs a handshake, and a removed server is refused permanently.
 REFUSED_MOST_S = 2.0
 PING_EVERY_S = 0.5
 PING_TIMEOUT_S = 1.5

@@ -26,17 +26,20 @@ from rostra.wire.rpc import CHUNK_BYTES, DONE, END, FULL, HIDES, RESUMED, Served
 
 #: The number of rows processed in one slice of work: about 0.3 ms for joined rows.
 SLICE_ROWS = 100
-#: A queue's time budget per loop iteration, and how many waiters are woken to use it.
+#: A queue's time budget per loop iteration.
 BUDGET_S = 0.0005
+#: How many waiters are woken to use the budget.
 WOKEN_AT_ONCE = 8
 #: The number of long responses sent concurrently on one connection. Further ones wait without holding a chunk.
 LONG_AT_ONCE = 4
-#: Limits on the bytes of pending offers, in total and per node. A request over the limit gets a full response. An offer
-#: takes ten times its size while it is compared.
+#: The limit on the bytes of all pending offers. A request over the limit gets a full response. An offer takes ten times
+#: its size while it is compared.
 OFFERED_BYTES_MAX = 128 << 20
+#: The same limit per node.
 OFFERED_BYTES_OF_A_NODE_MAX = 4 << 20
-#: The lifetime and the size in bytes of the cache of encoded rows.
+#: The lifetime of the cache of encoded rows.
 PACKED_S = 30.0
+#: The size of that cache.
 PACKED_BYTES_MAX = 16 << 20
 #: The size in bytes of the cache of responses to resume offers. It also expires after PACKED_S.
 COMPARED_BYTES_MAX = 8 << 20

@@ -20,9 +20,9 @@ from rostra.server.raft.pysyncobj_adapter import BATCH, NO_OP, SyncObjAdapter
 from rostra.server.raft.snapshotting import Snapshots
 from rostra.wire.errors import Internal, NoLeader, Timeout
 
-#: Time limit for applying in one turn, and the number of proposals between two checks of it. A registration takes 0.1
-#: to 0.3 ms.
+#: The time limit for applying in one turn.
 APPLY_TURN_S = 0.001
+#: The number of proposals between two checks of the time limit. A registration takes 0.1 to 0.3 ms.
 APPLY_SLICE = 4
 
 

@@ -19,8 +19,9 @@ _INT_MAX = 1 << 62
 
 SNAPSHOT_ID_CHARS_MAX = 200
 TEXT_CHARS_MAX = 300
-#: Maximum number of start IDs in a "lived" message, and maximum length of an ID.
+#: The maximum number of start IDs in a "lived" message.
 LINEAGE_MAX = 64
+#: The maximum length of a start ID.
 PROCESS_CHARS_MAX = 64
 
 _FIELDS: dict[str, tuple[int, dict[str, type]]] = {

@@ -22,8 +22,9 @@ from rostra.wire.outcome import Outcome
 
 log = logging.get("raft")
 
-#: One Raft entry carries up to this many proposals and bytes; a single larger proposal has an entry of its own.
+#: One Raft entry carries up to this many proposals.
 BATCH_ENTRIES_MAX = 1024
+#: One Raft entry carries up to this many bytes; a single larger proposal has an entry of its own.
 BATCH_BYTES_MAX = 512 << 10
 PROPOSAL_BYTES_MAX = 2 << 20
 #: Limit on queued bytes, above which proposals are refused.

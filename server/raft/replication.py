@@ -20,8 +20,9 @@ from rostra.server.raft.messages import Message
 from rostra.server.raft.persistence.journal import Journal
 from rostra.server.raft.pysyncobj_adapter import SyncObjAdapter, server
 
-#: Size limits for one append (which has at least one entry), and for unacknowledged data per follower.
+#: The size limit for one append, which has at least one entry.
 MESSAGE_BYTES = 128 << 10
+#: The size limit for unacknowledged data per follower.
 WINDOW_BYTES = 512 << 10
 
 NEVER = -1

@@ -30,8 +30,9 @@ from rostra.wire.errors import BadRequest, Conflict
 #: (command, index, term), as in the journal.
 Entry = tuple[bytes, int, int]
 
-# First bytes of a batch of commands and of a no-op.
+#: The first byte of a batch of commands.
 _BATCH = b"\x00"
+#: The first byte of a no-op.
 _NO_OP = b"\x01"
 
 

@@ -24,8 +24,9 @@ from rostra.wire.methods import Method, NoArguments, Reply, Request, RequestOf
 from rostra.wire.rpc import RpcClient, ServedBytes
 from rostra.wire.scheduler import get_scheduler
 
-#: The timeouts for all hosts of this server, and for another server that queries its own hosts.
+#: The timeout for all hosts of this server.
 HOSTS_S = 20.0
+#: The timeout for another server that queries its own hosts.
 SERVER_S = 25.0
 
 

@@ -334,9 +334,11 @@ class NodeServices(PublicQuery):
 
 #: From this feature level on, a change invalidates `table:services`. All servers must do the same.
 SERVICES_SINCE = 3
-#: The kind of a mesh gateway, the watch key of all of them, and the feature level from which that key is invalidated.
+#: The kind of a mesh gateway.
 MESH_GATEWAY = MESH
+#: The watch key of all mesh gateways.
 MESH_GATEWAYS_KEY = "table:mesh-gateways"
+#: The feature level from which that key is invalidated.
 MESH_GATEWAYS_SINCE = 5
 #: The watch key of all instances to which a mesh gateway passes connections. It needs the same feature level.
 MESH_INSTANCES_KEY = "table:mesh-instances"

@@ -23,9 +23,11 @@ from rostra.wire.codec import Unknown
 from rostra.wire.errors import BadRequest, Conflict, NotFound
 from rostra.wire.feature_level import FIRST_LEVEL, LEVEL, Since, width_at
 
-#: Secrets: the key of the cluster CA, and during a rotation those of the next and the previous CA.
+#: The secret that holds the key of the cluster CA.
 CLUSTER_CA_KEY = "cluster-ca"
+#: During a rotation, the secret that holds the key of the next CA.
 NEXT_CA_KEY = "cluster-ca:next"
+#: During a rotation, the secret that holds the key of the previous CA.
 FORMER_CA_KEY = "cluster-ca:former"
 STATUSES = ("alive", "failed", "left")
 ROLES = ("server", "client")

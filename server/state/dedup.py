@@ -13,8 +13,9 @@ from typing import Any
 
 #: Results that a client may leave unacknowledged; further writes are refused until it reports progress.
 OUTSTANDING_MAX = 8192
-#: The number of clients remembered from feature level 3 on, and before. All servers must evict the same clients.
+#: The number of clients remembered from feature level 3 on. All servers must evict the same clients.
 CLIENTS_MAX = 32_768
+#: The number of clients remembered before feature level 3.
 CLIENTS_AT_FIRST_MAX = 16_384
 
 Result = tuple[Any, ...]

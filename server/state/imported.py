@@ -25,12 +25,15 @@ from rostra.server.state.rows import CheckRow, ConfigEntryRow, NodeRow, ServiceR
 from rostra.server.state.transaction import PART_ROWS, PublicQuery, ServerCommand, Tables, Tx, UnfilteredQuery, View
 from rostra.wire.errors import Conflict
 
-#: The parts of an import: a service's instances, its mesh endpoints, the entries of its discovery chain, its state, and
-#: the site's mesh gateways, whose service name is "".
+#: The part of an import that holds a service's instances.
 SERVICE = "service"
+#: The part that holds its mesh endpoints.
 CONNECT = "connect"
+#: The part that holds the entries of its discovery chain.
 CHAIN = "chain"
+#: The part that holds its state.
 STATE = "state"
+#: The part that holds the site's mesh gateways, whose service name is "".
 GATEWAYS = "gateways"
 #: The states of a service. It is unknown if the other site has not answered yet, or has no mesh endpoint of it.
 IMPORTED = "imported"

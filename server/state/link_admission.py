@@ -29,14 +29,18 @@ from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Conflict, Denied, NotFound
 
 TTL_MAX_MS = 30 * 86_400_000
-#: The limits on links that wait for an operator, on remembered removals, and on the extra addresses of a link.
+#: The limit on links that wait for an operator.
 WAITING_MAX = 16
+#: The limit on remembered removals.
 REMOVED_MAX = 256
+#: The limit on the extra addresses of a link.
 ADDRESSES_MAX = 8
 
-#: How a link was made: with a link token, with the shared `encrypt`, or by the primary that both sites follow.
+#: The link was made with a link token.
 BY_TOKEN = "token"  # noqa: S105
+#: The link was made with the shared `encrypt`.
 BY_WAN = "wan"
+#: The link was made by the primary that both sites follow.
 BY_PRIMARY = "primary"
 #: What `AdmitLink` returns instead of a state if an operator has removed the link.
 REMOVED = "removed"

@@ -14,8 +14,9 @@ from rostra.wire.errors import BadRequest
 STATUSES = ("passing", "warning", "critical")
 
 _EMPTY: dict[str, object] = {}
-#: The limits of the cache of shared strings: their number, and their length.
+#: The limit on the number of strings in the cache of shared strings.
 _SHARED_MAX = 4096
+#: The limit on the length of each.
 _SHARED_CHARS_MAX = 64
 
 

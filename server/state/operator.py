@@ -13,8 +13,9 @@ from rostra.server.state.rows import AutopilotRow
 from rostra.server.state.transaction import OperatorCommand, OperatorQuery, Tx, UnfilteredQuery, View
 from rostra.wire.errors import BadRequest, Denied
 
-#: The upper limit of times and counts: a day, or more servers or entries than there will be.
+#: The upper limit of times: a day.
 MILLISECONDS_MAX = 86_400_000
+#: The upper limit of counts: more servers or entries than there will be.
 COUNT_MAX = 1 << 31
 
 

@@ -39,8 +39,9 @@ from rostra.wire.reasons import REASONS_LEVEL
 CHECKPOINT_ENTRIES = 10_000
 #: Items packed at a time for the history checksum. The array header has 1 byte below 16 items, and 3 below 65,536.
 _FOLD_ITEMS = 192
-#: The leader caches the decoded commands that it proposes, up to this entry size and this number of entries.
+#: The leader caches the decoded commands that it proposes, up to this entry size.
 _EXPECTED_BYTES_MAX = 4096
+#: The limit on the entries in that cache.
 _EXPECTED_MAX = 8192
 
 #: The limits of the ring buffer that `invalidated_since` reads, in log entries and in invalidations.

@@ -47,9 +47,9 @@ from tests.unit.agent.conftest import Api
 
 pytestmark = pytest.mark.slow
 
-#: In every name, value and text that is stored; the addresses that are stored begin with the other one.
-#: It is so long that no certificate has it by chance.
+#: In every name, value and text that is stored. It is so long that no certificate has it by chance.
 MARK = "zq9xw7k"
+#: The prefix of the addresses that are stored.
 ADDRESSES = "192.0.2."
 SESSION = "5f0b9a1e-0000-4000-8000-00000000009f"
 #: What stands for each placeholder of a path.

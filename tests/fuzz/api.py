@@ -272,8 +272,9 @@ def _reason(body: bytes) -> str:
 # -- the run -----------------------------------------------------------------------------------------------------------
 
 ROUND = 10_000
-#: After so much of the run, memory may grow by so much more: what Python keeps of its peaks.
+#: The share of the run after which memory has settled.
 SETTLED = 0.3
+#: After that, memory may grow by this factor: what Python keeps of its peaks.
 GROWTH = 1.1
 GROWTH_MIB = 24
 

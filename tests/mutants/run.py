@@ -31,8 +31,9 @@ ROOT = Path(__file__).parents[2]
 LEFT_OUT = shutil.ignore_patterns(
     ".git", ".venv*", ".peers", "build", "*.egg-info", "__pycache__", ".*_cache", ".hypothesis", "node_modules"
 )
-#: For one mutant, whose simulations can take minutes, and for one test in it.
+#: The time limit for one mutant, whose simulations can take minutes.
 BOUND_S = 900
+#: The time limit for one of its tests.
 TEST_S = 30
 #: Exit status of tests/mutants/seeds.py when an invariant is broken.
 BROKEN = 3

@@ -24,8 +24,9 @@ OPERATIONS_MIN = 500
 FAULTS_MIN = 10
 LEADERSHIPS_MIN = 3
 
-#: Time limits after healing, in true seconds, for a write to succeed and for all servers to converge.
+#: The time limit after healing, in true seconds, for a write to succeed.
 WRITE_WITHIN_S = 8.0
+#: The same for all servers to converge.
 CONVERGED_WITHIN_S = 20.0
 
 

@@ -33,8 +33,9 @@ node_prefix "" { policy = "read" }
 """
 LARGE_KEYS = 4
 LARGE_BYTES = 256 << 10
-#: New keys per transaction, and the number of transactions after which they are deleted.
+#: New keys per transaction.
 BATCH_KEYS = 63
+#: The number of transactions after which they are deleted.
 BATCHES_KEPT = 10
 A = 1
 SRV = 33

@@ -21,8 +21,9 @@ from pysyncobj import syncobj
 
 socket.inet_ntop = _socket.inet_ntop  # importing the library breaks it, see server/raft/pysyncobj_adapter.py
 
-#: The loop looks at the clock so often. So a much longer gap between two looks is a stall.
+#: The loop looks at the clock this often.
 TICK_S = 0.01
+#: A longer gap than this between two looks is a stall.
 STALL_S = 0.04
 
 _monotonic = time.monotonic

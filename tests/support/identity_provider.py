@@ -26,8 +26,9 @@ class Provider:
         self.requests = []
         #: By path: (status, body) to send instead of the normal response.
         self.responses = {}
-        #: The client authentication that it requires, and more members of the discovery document.
+        #: The client authentication that it requires.
         self.authentication = "client_secret_basic"
+        #: More members of the discovery document.
         self.discovery = {}
         self.userinfo = {"sub": "ann", "groups": ["ops"]}
         self.token_delay_s = 0.0

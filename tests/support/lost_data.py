@@ -28,8 +28,9 @@ from tests.support.waiting import eventually
 NAMES = ("w1", "w2", "w3")
 WRITES = 200
 KEYS = frozenset(f"acknowledged/{n}" for n in range(WRITES))
-#: What servers say of themselves (bootstrap.py): one that is new here, and one that the others know.
+#: The status (bootstrap.py) of a server that is new here.
 MUST_WAIT = "is waiting to be admitted"
+#: The status of a server that the others know.
 LOG_IS_GONE = "log is missing"
 #: Where older copies of w2's directory lie, and which life they are of.
 FORMER_LIFE = "w2-of-a-former-life"

@@ -7,9 +7,9 @@ from typing import TypedDict
 
 from rostra.wire.methods import Method
 
-#: An agent repeats its request this often. The servers stop importing a service that nobody has asked for in
-#: WANT_EXPIRES_S.
+#: An agent repeats its request this often.
 WANT_EVERY_S = 120.0
+#: The servers stop importing a service that nobody has asked for in this time.
 WANT_EXPIRES_S = 900.0
 #: The limit on the services in one request.
 WANT_SERVICES_MAX = 256

@@ -32,8 +32,9 @@ from rostra.server.state.health import ConnectInstances, ServiceInstances
 from rostra.wire.errors import BadRequest, NoLeader
 
 READY_S = 2.0
-#: Limits on the instances in a TXT explanation, and on the characters about each.
+#: The limit on the instances in a TXT explanation.
 LINES_MAX = 200
+#: The limit on the characters about each instance.
 LINE_CHARS_MAX = 255
 
 _MEANINGS = {

@@ -55,8 +55,9 @@ VOTER = "voter"
 REPLICA = "replica"
 T = TypeVar("T")
 Members = Sequence[RaftMember]
-#: Timeouts for a change and for reading the list before and after it. All three fit into a request's deadline.
+#: The timeout for a change.
 CHANGE_S = 14.0
+#: The timeout for reading the list before and after a change. All three steps fit into a request's deadline.
 LOOK_S = 7.5
 #: After this long without a leader, a request for the list of servers fails at once. An election takes less.
 LEADERLESS_MS = 3000

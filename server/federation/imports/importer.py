@@ -25,15 +25,17 @@ from rostra.wire.rpc import ByteStream, Lost
 
 log = get("imports")
 
-#: A link may cause this many Raft entries at once, and then this many per second. An entry counts once more for each
-#: WRITE_BYTES of its rows.
+#: A link may cause this many Raft entries at once.
 WRITES_BURST = 1000
+#: After the burst, it may cause this many per second.
 WRITES_PER_S = 50
+#: An entry counts once more each time its rows take this many bytes.
 WRITE_BYTES = 16 << 10
-#: The pause before the next stream doubles from the first value: up to the second after an interruption, and up to the
-#: third if the exporter refuses the stream or violates the protocol.
+#: The pause before the next stream doubles from this value.
 RETRY_S = 0.05
+#: The longest pause after an interruption.
 RETRY_MAX_S = 1.0
+#: The longest pause if the exporter refuses the stream or violates the protocol.
 STOPPED_RETRY_MAX_S = 30.0
 #: Imports are recorded as stale once there has been no stream for this long, so that a reconnect writes nothing.
 STALE_AFTER_S = 2.0

@@ -26,8 +26,9 @@ from rostra.wire.rpc import CHUNK_BYTES, ByteStream
 
 #: Larger messages are validated in a thread, because decoding entries is slow.
 INLINE_BYTES_MAX = 4096
-#: The limits on the messages of one batch, and on the invalid rows that a stream remembers for its status.
+#: The limit on the messages of one batch.
 MESSAGES_MAX = 8192
+#: The limit on the invalid rows that a stream remembers for its status.
 INVALID_MAX = 64
 #: The names in one "want" message. A character takes at most four bytes.
 _NAMES_AT_ONCE = CHUNK_BYTES // (4 * NAME_CHARS_MAX + 64)

@@ -38,8 +38,9 @@ UNANSWERED_BEATS = 120
 #: The other end may send this many frames with the ID 0 between two of our beats. It normally sends two, but they may
 #: have queued behind a large transfer.
 CONTROL_FRAMES_MAX = 2 * UNANSWERED_BEATS + 64
-#: The cards that the other end may send at once, and then per beat. They cost more than other frames.
+#: The cards that the other end may send at once. They cost more than other frames.
 CARDS_BURST = UNANSWERED_BEATS + 8
+#: The cards that it may send per beat after the burst.
 CARDS_PER_BEAT = 4
 #: The limit of a response frame: a chunk of rows that ends with the largest possible row.
 RESPONSE_BYTES_MAX = INSTANCE_BYTES_MAX + 2 * CHUNK_BYTES

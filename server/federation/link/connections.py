@@ -41,8 +41,9 @@ log = get("link")
 
 #: While there are links, their tasks and their status are checked this often, besides after each change.
 CHECK_S = 0.5
-#: How long a server holds another server's request for its view, and the pause after such a request has failed.
+#: How long a server holds another server's request for its view.
 VIEW_WAIT_S = 5.0
+#: The pause after such a request has failed.
 VIEW_RETRY_S = 0.1
 _EFFECTS = frozenset(
     ("link-changed", "link-identity-changed", "primary-changed", "trust-changed", "adopted", "replaced")
@@ -61,8 +62,9 @@ class LinkConnections:
         #: Further keys of this site's card. Each function takes the other datacenter and returns the key's value. It is
         #: called twice a second per connection, so it must be cheap.
         self.card_keys: dict[str, Callable[[str], object]] = {}
-        #: The keys of `verbs` and of `card_keys` that apply to peers too. No other is served, sent or received.
+        #: The keys of `verbs` that apply to peers too. No other is served.
         self.peer_verbs = {"ping", "dc"}
+        #: The keys of `card_keys` that apply to peers too. No other is sent or received.
         self.peer_card_keys = set[str]()
         self._federates_through_gateways = settings.links_through_gateways
         self.card_keys[GATEWAYS_ONLY] = self._prefers_gateways

@@ -19,8 +19,9 @@ from rostra.server.node.server_node import ServerNode
 from rostra.server.state.link import ESTABLISHING, LinkRow
 from rostra.wire.errors import NoLeader
 
-#: The first and the longest pause between rounds of attempts.
+#: The first pause between rounds of attempts.
 RETRY_S = 0.05
+#: The longest such pause.
 RETRY_MAX_S = 2.0
 #: The pause while the other site's connections serve this server, although its own attempts fail.
 ONE_WAY_RETRY_S = 30.0

@@ -11,18 +11,20 @@ log = get("link")
 
 #: A link is failing once no server of this site has had a connection for this long.
 FAILING_AFTER_S = 5.0
-#: The reason of a link that stays failing is updated at most this often. So is the round trip time.
+#: The reason of a link that stays failing is updated at most this often.
 REASON_EVERY_S = 10.0
+#: The round trip time is updated at most this often.
 RTT_EVERY_S = 30.0
 #: The interval of the reason for a link that is being made, for which an operator is waiting.
 FIRST_REASON_EVERY_S = 0.5
 #: A lower round trip time is recorded sooner, because the first sample of a connection is often too high.
 LOWER_RTT_EVERY_S = 2.0
-#: The round trip time is updated if it changes by both this share and this many microseconds.
+#: The round trip time is updated if it changes by both this share and RTT_STEP_US.
 RTT_SHARE = 0.25
 RTT_STEP_US = 5000
-#: A link may cause this many writes at once, and then one per interval, whatever the other site announces.
+#: A link may cause this many writes at once, whatever the other site announces.
 WRITES_BURST = 20
+#: After the burst, it may cause one write per interval.
 WRITE_EVERY_S = 5.0
 #: This many gateways are remembered after the other site has withdrawn them. Gateways deregister one by one when a site
 #: shuts down, and the link must find whichever returns first.

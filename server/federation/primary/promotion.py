@@ -44,8 +44,9 @@ from rostra.wire.methods.replication import REPLICATION_CATCH_UP, REPLICATION_ST
 
 log = get("link")
 
-#: How long a follower tries to catch up for a handover, and how long its primary suspends writes after each request.
+#: How long a follower tries to catch up for a handover.
 CATCH_UP_S = 8.0
+#: How long its primary suspends writes after each request.
 SUSPEND_S = 4.0
 POLL_S = 0.02
 

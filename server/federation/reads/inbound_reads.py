@@ -40,6 +40,7 @@ STREAMS_MAX = 6144
 QUEUED_BYTES_MAX = 16 << 20
 #: The first credit of a stream while the link is quiet. With the usual one, every 800 rows would take a round trip.
 WINDOW_CHUNKS = 64
+#: A link is quiet while fewer bytes than this are queued.
 _QUIET_BYTES = 1 << 20
 _WIDENED_MAX = 4
 _WIDENED_WITHIN_S = 0.1

@@ -25,8 +25,9 @@ BYTES_MAX = 64 << 20
 RESULTS_MAX = 8192
 #: The queries whose results are kept on disk. They hold no KV data, sessions or ACLs.
 ON_DISK = ("catalog.", "health.", "gateway.instances", "query.run")
-#: The delay before the first write after a quiet time, and the pause between two batches of writes.
+#: The delay before the first write after a quiet time.
 WRITE_AFTER_S = 0.5
+#: The pause between two batches of writes.
 WRITE_EVERY_S = 5.0
 #: An unchanged result is written again after this time. After a crash, its age is overstated by at most this much.
 REWRITE_MS = 300_000

@@ -39,8 +39,9 @@ SILENT_S = 10.0
 CATCH_UP_S = 3.0
 #: How long a mirror outlives its last subscriber, who may be resuming.
 LINGER_S = 5.0
-#: How often a current result is dated again, and how often the other servers are asked for a missing one.
+#: How often a current result is dated again.
 CONFIRM_MS = 60_000
+#: How often the other servers are asked for a missing result.
 RECALL_S = 2.0
 #: The limit on the chunks that wait for the end of a subscriber's initial result.
 BACKLOG_CHUNKS = 1024

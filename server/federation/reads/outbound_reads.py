@@ -42,8 +42,9 @@ STALE_SILENT_S = 3.0
 NEIGHBOUR_SILENT_S = 1.0
 #: The time limit of a whole read.
 READ_S = 30.0
-#: The limits per link on the reads in flight, and on the size of their rows so far.
+#: The limit per link on the reads in flight.
 READS_MAX = 2048
+#: The limit per link on the size of their rows so far.
 BYTES_MAX = 128 << 20
 
 _Found = tuple[RemoteResult, Status]

@@ -49,10 +49,11 @@ log = get("replication")
 
 #: How often a server of a follower checks whether it has become the leader.
 LEADER_CHECK_S = 0.1
-#: The pause before the next stream doubles from the first value: up to the second after an error, and up to the third
-#: while replication is stopped.
+#: The pause before the next stream doubles from this value.
 RETRY_S = 0.1
+#: The longest pause after an error.
 RETRY_MAX_S = 2.0
+#: The longest pause while replication is stopped.
 STOPPED_RETRY_MAX_S = 30.0
 #: The lag is 0 while the primary has confirmed the local copy within this time.
 CURRENT_S = 2.5 * HEARTBEAT_S

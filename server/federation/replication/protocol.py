@@ -43,8 +43,9 @@ BUCKETS_MAX = 4096
 #: The size at which a "rows" message or a command is full. A larger row is sent alone.
 CHUNK_ROWS = 100
 CHUNK_BYTES = 64 << 10
-#: The limits of one row, and of one batch or of all replicated rows together.
+#: The limit of one row.
 ROW_BYTES_MAX = (1 << 20) + (64 << 10)
+#: The limits of one batch, or of all replicated rows together.
 ROWS_MAX = 1_000_000
 BATCH_BYTES_MAX = 256 << 20
 REPORT = struct.Struct(">QQ")

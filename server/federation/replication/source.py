@@ -41,8 +41,9 @@ log = get("replication")
 
 #: The limit on one site's streams at one server. A further stream ends the oldest, such as a previous leader's.
 STREAMS_MAX = 2
-#: The minimum time between the starts of one site's streams, and between two batches of a stream.
+#: The minimum time between the starts of one site's streams.
 START_EVERY_S = 0.25
+#: The minimum time between two batches of a stream.
 BATCH_EVERY_S = 0.002
 
 

@@ -37,13 +37,15 @@ from rostra.wire.methods.ca import CA_REPORT_SITE_ROOTS, SiteRootsReport
 
 log = get("site-trust")
 
-#: While there are links, their bundles are checked this often, and at most this often after a card has changed.
+#: While there are links, their bundles are checked this often.
 CHECK_S = 0.5
+#: After a card has changed, they are checked at most this often.
 CHECK_MIN_S = 0.1
 #: A card with an older CA is probably from a server that lags. It applies only after this long, as after a recovery.
 OLDER_CARD_S = 10.0
-#: A link may cause this many writes at once, and then one per interval. A new bundle reaches every proxy of this site.
+#: A link may cause this many writes at once. A new bundle reaches every proxy of this site.
 BUNDLES_BURST = 10
+#: After the burst, it may cause one write per interval.
 BUNDLE_EVERY_S = 30.0
 REPORTS_BURST = 30
 REPORT_EVERY_S = 5.0

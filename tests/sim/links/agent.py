@@ -25,8 +25,9 @@ from tests.sim.links.site import Site
 from tests.sim.server import PORT
 from tests.sim.world import Clock, Loop
 
-#: Operations a second, and the limit on writes in flight.
+#: Operations a second.
 RATE = 25.0
+#: The limit on writes in flight.
 OPEN_WRITES_MAX = 12
 PING_S = 0.5
 SILENT_S = 1.5

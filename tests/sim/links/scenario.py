@@ -29,14 +29,17 @@ from tests.sim.world import World
 
 #: How long faults are injected.
 FAULTS_S = 12.0
-#: The time limits for linking, for all requests to work after healing, and then for everything to converge.
+#: The time limit for linking.
 LINKED_WITHIN_S = 20.0
+#: The time limit for all requests to work after healing.
 AVAILABLE_WITHIN_S = 25.0
+#: The time limit for everything to converge after that.
 CONVERGED_WITHIN_S = 15.0
 #: The follower that is promoted, in the runs that have a promotion.
 SUCCESSOR = "dc2"
-#: Pauses in virtual time: before a condition is checked or a step is tried again, and between attempts to promote.
+#: The pause in virtual time before a condition is checked or a step is tried again.
 RETRY_S = 0.1
+#: The pause between attempts to promote.
 PROMOTE_AGAIN_S = 0.5
 
 

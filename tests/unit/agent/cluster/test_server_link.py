@@ -46,8 +46,9 @@ class Server:
         self.writes: list[tuple[Any, ...]] = []
         self.refuses_sessions = self.ignores_pings = False
         self.knows_leader = True
-        #: It answers no ping, and sends other frames all the time; the most pings that one connection has brought so.
+        #: It answers no ping, and sends other frames all the time.
         self.is_busy = False
+        #: The most pings that one connection has brought meanwhile.
         self.pings_max = 0
         #: For each watch in turn: rows and then the end of the stream, or a refusal. And the indexes that they name.
         self.watched: list[str] = []
