@@ -81,7 +81,7 @@ from rostra.server.methods.timeline import TimelineMethods
 from rostra.server.methods.token_secrets import TokenSecrets
 from rostra.server.methods.ui import UiSummaries
 from rostra.server.node.authorizers import AclSettings, TokenAuthorizers
-from rostra.server.node.server_node import Effects, ServerNode
+from rostra.server.node.server_node import ServerNode
 from rostra.server.node.server_pool import Peers, dial
 from rostra.server.raft.configuration import LEARNER, REPLICA, Members, voters
 from rostra.server.raft.log import RaftLog, Timing
@@ -94,6 +94,15 @@ from rostra.server.rpc.listeners import listen, socket_path
 from rostra.server.rpc.method import MethodHandler
 from rostra.server.rpc.shared_barrier import RECORD_S, SharedBarrier
 from rostra.server.settings import ServerSettings
+from rostra.server.state.effects import (
+    Effects,
+    JoinTokensChanged,
+    KeyRevoked,
+    NameBound,
+    SnapshotAdopted,
+    TrustChanged,
+    has_any,
+)
 from rostra.server.state.store import Store
 from rostra.server.state.watch_keys import hide_watch_keys
 from rostra.server.timeline.archive import Archive
@@ -671,17 +680,19 @@ class Server:
         """React to applied commands that assign a node name to a key, revoke a key, or change the trusted CAs or the
         join tokens.
         """
+        if not has_any(effects, {NameBound, KeyRevoked, TrustChanged, JoinTokensChanged, SnapshotAdopted}):
+            return  # most batches have only the effects of sessions
         for effect in effects:
-            if effect[0] == "name-bound":
-                self._enrolment.bound(*effect[1:])
-                self._agents.close_displaced(*effect[1:3])
-            elif effect[0] == "key-revoked":
-                self._endpoint.cut_off(effect[1])
-            elif effect[0] == "trust-changed":
+            if isinstance(effect, NameBound):
+                self._enrolment.bound(effect.name, effect.key_hash, effect.previous_key_hash, effect.at_ms)
+                self._agents.close_displaced(effect.name, effect.key_hash)
+            elif isinstance(effect, KeyRevoked):
+                self._endpoint.cut_off(effect.key_hash)
+            elif isinstance(effect, TrustChanged):
                 self._own_certificate.trust_changed()
-            elif effect[0] == "join-tokens-changed":
+            elif isinstance(effect, JoinTokensChanged):
                 self._follow_join_tokens()
-            elif effect[0] == "adopted":
+            elif isinstance(effect, SnapshotAdopted):
                 self._own_certificate.trust_changed()
                 self._follow_join_tokens()
                 self._agents.close_all_displaced(self.node.store.tables.members.rows)

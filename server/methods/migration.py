@@ -11,7 +11,7 @@ from rostra.mesh.fields import Json
 from rostra.server.ca.mesh_ca import MeshCa
 from rostra.server.ca.node_certificates import bound_member
 from rostra.server.ca.seal_keys import SealKeys
-from rostra.server.node.server_node import Effects, ServerNode
+from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import (
     by_node_key,
@@ -22,6 +22,7 @@ from rostra.server.rpc.method import (
     text_in,
 )
 from rostra.server.settings import ServerSettings
+from rostra.server.state.effects import Effects
 from rostra.server.state.migration import current_migration
 from rostra.wire.caller import Caller
 from rostra.wire.methods import Done, NoArguments

@@ -35,6 +35,18 @@ from rostra.server.state.acl import NO_ACLS, SetToken
 from rostra.server.state.catalog import Deregister
 from rostra.server.state.commands import COMMAND_VOCABULARY
 from rostra.server.state.dedup import Result
+from rostra.server.state.effects import (
+    BecameHome,
+    Effects,
+    LockReleased,
+    PermissionsChanged,
+    SessionCreated,
+    SessionEnded,
+    SessionRenewed,
+    SnapshotAdopted,
+    StateDiffers,
+    StateReplaced,
+)
 from rostra.server.state.entry import FORMAT as ENTRY_FORMAT
 from rostra.server.state.entry import UnknownEntry, pack_entry
 from rostra.server.state.independence import is_independent
@@ -67,8 +79,6 @@ FREED_AT_ONCE = 1000
 
 #: The AccessorID of the caller that the current task works for. Log entries name it beside the writing server.
 _acting_for: ContextVar[str] = ContextVar("acting for", default="")
-#: What applied commands report to the server: each is a name followed by its arguments.
-Effects = Sequence[tuple[Any, ...]]
 #: Takes a write's origin, kind, fields and caller, and the datacenter that it came from ("" for this one). Returns None
 #: if this site applies the write, or else a function that carries it out elsewhere and returns its value.
 DivertWrite = Callable[[Origin, str, dict[str, object], Caller, str], Callable[[], Awaitable[object]] | None]
@@ -171,7 +181,7 @@ class ServerNode:
         self.seal_secret = seal
 
     def subscribe(self, subscriber: Callable[[Effects], None]) -> None:
-        """Call `subscriber` after each applied batch of commands with the events that they caused, such as a revoked
+        """Call `subscriber` after each applied batch of commands with the effects that they caused, such as a revoked
         key.
         """
         self._subscribers.append(subscriber)
@@ -232,7 +242,7 @@ class ServerNode:
         self.store.adopt(loaded)
         self._reset_after_replacement(before)
         self._reached()
-        self._publish([("adopted",)])
+        self._publish([SnapshotAdopted()])
 
     def _reset_after_replacement(self, before: Tables) -> None:
         """Reset timers and watches after the state was replaced.
@@ -257,35 +267,34 @@ class ServerNode:
     def _note(self, effects: Effects) -> None:
         now = self.clock()
         for effect in effects:
-            what = effect[0]
-            if what in ("session-renewed", "session-created"):
-                self.session_seen[effect[1]] = now
-            elif what == "session-gone":
-                self.session_seen.pop(effect[1], None)
-            elif what == "lock-released" and effect[2]:
+            if isinstance(effect, (SessionRenewed, SessionCreated)):
+                self.session_seen[effect.session_id] = now
+            elif isinstance(effect, SessionEnded):
+                self.session_seen.pop(effect.session_id, None)
+            elif isinstance(effect, LockReleased) and effect.delay_ms:
                 if len(self.lock_delays) >= self._lock_delays_room:
                     self.lock_delays = {key: until for key, until in self.lock_delays.items() if until > now}
                     self._lock_delays_room = 2 * len(self.lock_delays) + LOCK_DELAYS_MIN
-                self.lock_delays[effect[1]] = now + effect[2] / 1000
-            elif what == "replaced" and effect[1] is self.store.tables:  # the rows are the same
+                self.lock_delays[effect.key] = now + effect.delay_ms / 1000
+            elif isinstance(effect, StateReplaced) and effect.previous is self.store.tables:  # the rows are the same
                 log.info("the index was raised", index=self.store.index)
                 self.watches.touch_all()
                 self.watches.end_streams()
-            elif what == "replaced":
+            elif isinstance(effect, StateReplaced):
                 log.warn("the whole state was replaced", index=self.store.index)
-                self._reset_after_replacement(effect[1])
-            elif what == "became-home":
+                self._reset_after_replacement(effect.previous)
+            elif isinstance(effect, BecameHome):
                 self.session_seen = dict.fromkeys(self.session_seen, now)
-                self.lock_delays = {key: now + left_ms / 1000 for key, left_ms in effect[1]}
-            elif what == "rights-changed":
+                self.lock_delays = {key: now + left_ms / 1000 for key, left_ms in effect.lock_delays}
+            elif isinstance(effect, PermissionsChanged):
                 self.watches.permissions_changed()
-            elif what == "state-differs":
+            elif isinstance(effect, StateDiffers):
                 log.err(
                     "this server's state differs from the leader's: stop it and keep its data directory for"
                     " investigation; a majority of the other servers continues without it",
-                    index=effect[1],
-                    leader=f"{effect[2]:016x}",
-                    here=f"{effect[3]:016x}",
+                    index=effect.index,
+                    leader=f"{effect.leader_checksum:016x}",
+                    here=f"{effect.own_checksum:016x}",
                 )
         self._publish(effects)
 

@@ -21,9 +21,10 @@ from pathlib import Path
 from rostra.runtime import syscalls
 from rostra.runtime.accept import accept
 from rostra.runtime.log import get
-from rostra.server.node.server_node import Effects, ServerNode
+from rostra.server.node.server_node import ServerNode
 from rostra.server.raft.elections import boottime_ns
 from rostra.server.rpc.listeners import listen_locally, peer_process
+from rostra.server.state.effects import Effects, SnapshotAdopted
 from rostra.wire.barrier_record import NEVER, SIZE_BYTES, WITHDRAWN, BarrierRecord, greeting, pack_record
 
 log = get("rpc")
@@ -122,7 +123,7 @@ class SharedBarrier:
         memory[:] = pack_record(record)
 
     def _on_effects(self, effects: Effects) -> None:
-        if effects[0][0] == "adopted":  # a snapshot from the leader has replaced the state, outside of a turn
+        if isinstance(effects[0], SnapshotAdopted):  # the state was replaced outside of a turn
             self.publish()
 
 

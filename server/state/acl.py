@@ -19,6 +19,7 @@ from sortedcontainers import SortedList
 
 from rostra.acl import templates
 from rostra.acl.authorizer import Authorizer
+from rostra.server.state.effects import PermissionsChanged
 from rostra.server.state.resource import R, Resource, Table, regroup
 from rostra.server.state.rows import WireRow, wire_row
 from rostra.server.state.transaction import (
@@ -658,7 +659,7 @@ def permissions_changed(tx: Tx, *, permissions: bool = True) -> None:
     tx.invalidate("table:acl")
     if permissions:
         tx.invalidate(PERMISSIONS_KEY)
-        tx.effect("rights-changed")
+        tx.effect(PermissionsChanged())
 
 
 def delete_token(tx: Tx, accessor: str) -> bool:

@@ -13,6 +13,7 @@ from operator import itemgetter
 from typing import Annotated, ClassVar
 
 from rostra.acl.authorizer import Authorizer
+from rostra.server.state.effects import LeaderChecksum, NameBound
 from rostra.server.state.independence import INDEPENDENCE_LEVEL, is_independent, record_independence
 from rostra.server.state.lineage import LINEAGE_LEVEL, record_first_lineage
 from rostra.server.state.normalize import shared_fields
@@ -91,7 +92,7 @@ class BindNode(ServerCommand):
         old = tx.tables.members.get(self.name)
         if old is None or old.key_hash != self.key_hash:
             # A node with this name and another key loses the name: see `server/rpc/agent_sessions.py`.
-            tx.effect("name-bound", self.name, self.key_hash, old.key_hash if old is not None else "", tx.at_ms)
+            tx.effect(NameBound(self.name, self.key_hash, old.key_hash if old is not None else "", tx.at_ms))
         if old is not None and old.key_hash != self.key_hash:
             if old.voter:
                 raise Conflict(
@@ -213,7 +214,7 @@ class StateHash(ServerCommand):
     hash: int
 
     def apply(self, tx: Tx) -> bool:
-        tx.effect("state-hash", self.index, self.hash)
+        tx.effect(LeaderChecksum(self.index, self.hash))
         return True
 
 

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from rostra.server.state.cluster import CLUSTER_CA_KEY, FORMER_CA_KEY, NEXT_CA_KEY
+from rostra.server.state.effects import TrustChanged
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.rows import MemberRow
 from rostra.server.state.transaction import PublicQuery, ServerCommand, Tables, Tx, UnfilteredQuery, View
@@ -165,7 +166,7 @@ class TrustSecret(ServerCommand):
 def _put(tx: Tx, row: ClusterCaRow) -> None:
     tx.put(tx.tables.cluster_ca, "", row)
     tx.invalidate(WATCH_KEY, "")
-    tx.effect("trust-changed")
+    tx.effect(TrustChanged())
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,6 +18,7 @@ from zlib import crc32
 import msgpack
 
 from rostra.acl.authorizer import Authorizer
+from rostra.server.state.effects import WantedImportsChanged
 from rostra.server.state.health import Instance, InstanceQuery, sees_instance
 from rostra.server.state.link import ACCEPTED
 from rostra.server.state.resource import Pair, Resource, Table, add, take
@@ -220,7 +221,7 @@ class WantImports(ServerCommand):
             raise Conflict(f"proxies may call at most {WANTED_MAX} services of {self.site}; remove unused upstreams")
         for name in (*self.removed, *self.added):
             tx.invalidate(SERVICES_KEY, (self.site, name))
-        tx.effect("imports-wanted", self.site)
+        tx.effect(WantedImportsChanged(self.site))
 
 
 def is_claimed(tables: Tables, site: str, stream: str) -> bool:

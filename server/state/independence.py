@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
+from rostra.server.state.effects import PrimaryChanged
 from rostra.server.state.primary import WATCH_KEY, SetPrimary, followed, has_reached_primary, is_site_entry
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.transaction import ServerCommand, Tables, Tx
@@ -72,7 +73,7 @@ class ForgetPrimary(ServerCommand):
         if followed(tx.tables) and not has_reached_primary(tx.tables):
             tx.delete(tx.tables.primary, "")
             tx.invalidate(WATCH_KEY, "")
-            tx.effect("primary-changed")
+            tx.effect(PrimaryChanged())
 
 
 class IndependenceResource(Resource, commands=(ForgetPrimary,)):

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from rostra.server.state.cluster import ROLES
+from rostra.server.state.effects import JoinTokensChanged
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.rows import WireRow, wire_row
 from rostra.server.state.transaction import (
@@ -193,4 +194,4 @@ def _put(tx: Tx, row: JoinTokenRow) -> None:
 
 def _told(tx: Tx) -> None:
     tx.invalidate("table:join-tokens")
-    tx.effect("join-tokens-changed")
+    tx.effect(JoinTokensChanged())

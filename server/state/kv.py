@@ -15,6 +15,7 @@ from typing import ClassVar
 from sortedcontainers import SortedList
 
 from rostra.acl.authorizer import Authorizer
+from rostra.server.state.effects import TreeDeleted
 from rostra.server.state.lock import DELETED, Ending, begin_hold, end_hold
 from rostra.server.state.resource import Deletions, Resource, Table
 from rostra.server.state.rows import KVRow, WireRow
@@ -142,7 +143,7 @@ class DeleteTree:
         for key in keys:
             remove_row(tx, key)
         if keys:
-            tx.effect("tree-deleted", self.prefix, len(keys))
+            tx.effect(TreeDeleted(self.prefix, len(keys)))
         tx.left = names[-1] if len(names) == PART_ROWS else None
         return True
 

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from rostra.mesh.entries import KINDS
+from rostra.server.state.effects import PrimaryChanged
 from rostra.server.state.primary import PrimaryRow, followed
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.transaction import ServerCommand, Tables, Tx, watch_key_index
@@ -140,7 +141,7 @@ class AcceptPosition(ServerCommand):
     def apply(self, tx: Tx) -> None:
         row = stored_lineage(tx.tables)._replace(accepted=self.position, accepted_digest=self.digest)
         tx.put(tx.tables.lineage, "", row)
-        tx.effect("primary-changed")
+        tx.effect(PrimaryChanged())
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
+from rostra.server.state.effects import LinkChanged
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.transaction import PublicQuery, ServerCommand, Tx, UnfilteredQuery, View
 from rostra.wire.codec import decode_row
@@ -172,7 +173,7 @@ def put_link(tx: Tx, row: LinkRow) -> None:
 
 def _changed(tx: Tx, name: str) -> None:
     tx.invalidate(WATCH_KEY, name)
-    tx.effect("link-changed", name)
+    tx.effect(LinkChanged(name))
     row = tx.tables.links.get(name)
     if row is None or row.state not in ACCEPTED or row.create_index == tx.index:
         tx.tables.forget_imports(tx, name)

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
+from rostra.server.state.effects import JoinTokensChanged
 from rostra.server.state.link import (
     ACCEPTED,
     ACTIVE,
@@ -88,7 +89,7 @@ class SetLinkToken(ServerCommand):
             raise BadRequest("a link token is valid for 30 days at most")
         replace_link(tx, LinkRow(self.name, PENDING, reason=self.reason))
         tx.put(tx.tables.link_tokens, self.name, LinkTokenRow(self.name, self.id, self.ca_pem, self.expires_ms))
-        tx.effect("join-tokens-changed")
+        tx.effect(JoinTokensChanged())
 
 
 @dataclass(frozen=True, slots=True)
@@ -300,7 +301,7 @@ def replace_link(tx: Tx, row: LinkRow) -> None:
 
 def forget_token(tx: Tx, name: str) -> None:
     if tx.delete(tx.tables.link_tokens, name) is not None:
-        tx.effect("join-tokens-changed")
+        tx.effect(JoinTokensChanged())
 
 
 class LinkAdmissionResource(Resource, commands=(SetLinkToken, UseLinkToken, AdmitLink, AcceptLink, RemoveLink)):

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from rostra.server.state.cluster import CLUSTER_CA_KEY
+from rostra.server.state.effects import LinkIdentityChanged
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.transaction import ServerCommand, Tx
 
@@ -44,7 +45,7 @@ class SetLinkCa(ServerCommand):
             return False
         tx.put(tx.tables.link_ca, "", LinkCaRow((self.cert_pem, *lineage)[:LINEAGE_MAX], self.cluster_ca))
         tx.put(tx.tables.secrets, LINK_CA_KEY, self.key_pem)
-        tx.effect("link-identity-changed")
+        tx.effect(LinkIdentityChanged())
         return True
 
 
@@ -64,7 +65,7 @@ class SetWanAddress(ServerCommand):
                 tx.delete(addresses, name)
         if self.address:
             tx.put(addresses, self.name, self.address)
-        tx.effect("link-identity-changed")
+        tx.effect(LinkIdentityChanged())
 
 
 class LinkIdentityResource(Resource, commands=(SetLinkCa, SetWanAddress)):

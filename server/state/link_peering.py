@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
+from rostra.server.state.effects import JoinTokensChanged
 from rostra.server.state.link import (
     ACCEPTED,
     ACTIVE,
@@ -76,7 +77,7 @@ class SetPeeringToken(ServerCommand):
             peering = old._replace(meta=self.meta)
         _put(tx, peering)
         tx.put(tables.link_tokens, self.name, LinkTokenRow(self.name, self.token_id, self.ca_pem, self.expires_ms))
-        tx.effect("join-tokens-changed")
+        tx.effect(JoinTokensChanged())
         return peering.id
 
 

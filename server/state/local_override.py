@@ -13,6 +13,7 @@ from typing import ClassVar, NamedTuple
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.intention import ANY, split_source
 from rostra.server.state.acl import ANONYMOUS, begun, permissions_changed
+from rostra.server.state.effects import OverridesChanged
 from rostra.server.state.resource import Pair, Resource, Table
 from rostra.server.state.transaction import AclCommand, IntentionCommand, PublicQuery, ServerCommand, Tables, Tx, View
 from rostra.wire.errors import BadRequest, Conflict, NotFound
@@ -199,7 +200,7 @@ def _denies_changed(tx: Tx, destination: str) -> None:
 
 def _overrides_changed(tx: Tx) -> None:
     tx.invalidate(WATCH_KEY)
-    tx.effect("overrides-changed")
+    tx.effect(OverridesChanged())
 
 
 class LocalOverrideResource(

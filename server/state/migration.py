@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, ClassVar, NamedTuple
 
+from rostra.server.state.effects import BecameHome, MigrationBegun, SessionCreated
 from rostra.server.state.kv import IMPORTED, remove_row, write_row
 from rostra.server.state.lock import Ending, begin_hold, end_hold
 from rostra.server.state.resource import Resource, Table
@@ -95,7 +96,7 @@ class BeginMigration(ServerCommand):
             return
         tx.put(table, "", MigrationRow(FOLLOWING, self.addresses, self.credentials, self.own))
         tx.invalidate(_WATCH_KEY)
-        tx.effect("migration-begun")
+        tx.effect(MigrationBegun())
         _raise_index(tx, self.consul_index)
 
 
@@ -171,7 +172,7 @@ class SetPhase(ServerCommand):
         for key, past in sorted(tables.past_holds.rows.items()):
             if past.lock_delay_ms and key not in delays:
                 tx.put(tables.past_holds, key, past._replace(lock_delay_ms=0))
-        tx.effect("became-home", self.lock_delays)
+        tx.effect(BecameHome(self.lock_delays))
         _raise_index(tx, self.consul_index)
 
 
@@ -220,7 +221,7 @@ class ImportRows(ServerCommand):
             session = session_row(*fields)
             tx.put(tables.sessions, session.id, session)
             touch_session(tx, session.id)
-            tx.effect("session-created", session.id)
+            tx.effect(SessionCreated(session.id))
         for fields in self.keys:
             _import_key(tx, KVRow(*fields))
         for key in self.deleted_keys:

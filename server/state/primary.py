@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
+from rostra.server.state.effects import PrimaryChanged
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.transaction import PublicQuery, ServerCommand, Tables, Tx, UnfilteredQuery, View
 
@@ -81,7 +82,7 @@ def put_primary(tx: Tx, row: PrimaryRow) -> None:
     if row != tx.tables.primary.get(""):
         tx.put(tx.tables.primary, "", row)
         tx.invalidate(WATCH_KEY, "")
-        tx.effect("primary-changed")
+        tx.effect(PrimaryChanged())
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated, ClassVar, NamedTuple
 
+from rostra.server.state.effects import HandoverChanged
 from rostra.server.state.lineage import (
     LINEAGE_LEVEL,
     AcceptPosition,
@@ -72,7 +73,7 @@ class SuspendWrites(ServerCommand):
         if tx.tables.primary.get("") != (site, self.federation_id, self.epoch):
             raise Conflict(f"{site} is not the primary of epoch {self.epoch}")
         tx.put(tx.tables.handover, "", HandoverRow(self.successor, tx.index))
-        tx.effect("handover-changed")
+        tx.effect(HandoverChanged())
         return tx.index
 
 

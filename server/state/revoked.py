@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
+from rostra.server.state.effects import KeyRevoked
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.transaction import (
     OperatorCommand,
@@ -45,7 +46,7 @@ class RevokeKey(ServerCommand):
             raise Conflict(f"{KEYS_MAX} keys are revoked already")
         tx.put(tables.revoked, self.key_hash, RevokedRow(self.key_hash, self.name, tx.at_ms))
         tx.invalidate("table:revoked")
-        tx.effect("key-revoked", self.key_hash)
+        tx.effect(KeyRevoked(self.key_hash))
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,6 +19,7 @@ from typing import ClassVar
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state import kv
+from rostra.server.state.effects import LockReleased, SessionCreated, SessionEnded, SessionRenewed
 from rostra.server.state.lock import Ending, end_hold
 from rostra.server.state.prepared_query import end_queries_of
 from rostra.server.state.resource import Pair, Resource, Table, add, take
@@ -92,7 +93,7 @@ class CreateSession:
         touch_session(tx, self.id)
         for check_id in following:
             tables.set_check_status(tx, (node, check_id), "passing", f"Session '{self.id}' in force")
-        tx.effect("session-created", self.id)
+        tx.effect(SessionCreated(self.id))
         return self.id
 
 
@@ -144,7 +145,7 @@ class RenewSessions(ServerCommand):
         for session_id in self.ids:
             if session_id in tx.tables.sessions.rows:
                 tx.put(tx.tables.renewals, session_id, tx.index)
-                tx.effect("session-renewed", session_id)
+                tx.effect(SessionRenewed(session_id))
 
 
 @dataclass(frozen=True, slots=True)
@@ -276,12 +277,12 @@ def _remove(tx: Tx, session_id: str, ending: Ending) -> None:
             held = tables.kv.rows[key]
             kv.write_row(tx, held._replace(session="", modify_index=tx.index), held)
             end_hold(tx, key, session_id, ending)
-        tx.effect("lock-released", key, row.lock_delay_ms)
+        tx.effect(LockReleased(key, row.lock_delay_ms))
     end_queries_of(tx, session_id)
     tx.delete(tables.sessions, session_id)
     tx.delete(tables.renewals, session_id)
     touch_session(tx, session_id)
-    tx.effect("session-gone", session_id)
+    tx.effect(SessionEnded(session_id))
 
 
 def end_sessions_of_check(tx: Tx, node: str, check_id: str, why: str) -> None:

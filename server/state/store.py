@@ -21,6 +21,7 @@ from rostra.server.state import recent, snapshot
 from rostra.server.state.cluster import StateHash
 from rostra.server.state.commands import COMMAND_VOCABULARY
 from rostra.server.state.dedup import Clients, Result
+from rostra.server.state.effects import Effect, LeaderChecksum, StateDiffers, StateReplaced, TreeDeleted
 from rostra.server.state.entry import UnknownEntry, read_entry
 from rostra.server.state.history.recording import record_keys, record_objects
 from rostra.server.state.independence import is_newly_independent, record_independence
@@ -115,7 +116,7 @@ class Store:
         self.cluster_id = ""  # set by the Bootstrap command
         #: The invalidations of the entries being applied, and their effects on this server's timers.
         self._invalidations: list[Invalidations] = []
-        self._effects: list[tuple[object, ...]] = []
+        self._effects: list[Effect] = []
         self._ring: deque[Invalidations] = deque()
         self._ring_size = 0
         self._ring_after = 1  # the ring has every invalidation after this index
@@ -131,7 +132,7 @@ class Store:
 
     # -- writing --------------------------------------------------------------------------------------------------
 
-    def apply_all(self, entries: Sequence[bytes]) -> tuple[list[Result], list[Invalidations], list[tuple[Any, ...]]]:
+    def apply_all(self, entries: Sequence[bytes]) -> tuple[list[Result], list[Invalidations], list[Effect]]:
         """Apply log entries in order. Return their results, the watch keys they invalidated, and their side effects.
 
         A large command is applied in steps. If there are fewer results than entries, the first entry without a result
@@ -260,7 +261,7 @@ class Store:
 
     def _become(self, tables: Tables, index: int) -> None:
         """Switch to the tables of a restored snapshot. The state's index will be `index` after this command."""
-        self._effects.append(("replaced", self.tables))
+        self._effects.append(StateReplaced(self.tables))
         if tables is not self.tables:
             self.timeline.note_restore(self._tx)
         self.tables = self._tx.tables = tables
@@ -317,23 +318,22 @@ class Store:
         self._invalidations.append((index, invalidated, tuple(keys)))
         tx.keys.clear()
 
-    def _real_effects(self, effects: list[tuple[Any, ...]]) -> Iterator[tuple[object, ...]]:
+    def _real_effects(self, effects: list[Effect]) -> Iterator[Effect]:
         """Yield a command's side effects for the server to carry out.
 
-        A "state-hash" effect carries the leader's checksum, and is handled here. If this server's checksum differs, a
-        "state-differs" effect is yielded in its place. Otherwise it is dropped.
+        `TreeDeleted` and `LeaderChecksum` are handled here. If this server's checksum differs from the leader's,
+        `StateDiffers` is yielded.
         """
         for effect in effects:
-            if effect[0] == "tree-deleted":
-                self.timeline.note_deleted_tree(self._tx, *effect[1:])
-                continue
-            if effect[0] == "state-hash":
-                _, index, theirs = effect
-                ours = self._checkpoints.get(index)
-                if ours is None or ours == theirs or ours >> 48 != theirs >> 48:
-                    continue
-                effect = ("state-differs", index, theirs, ours)
-            yield effect
+            if isinstance(effect, TreeDeleted):
+                self.timeline.note_deleted_tree(self._tx, effect.prefix, effect.key_count)
+            elif isinstance(effect, LeaderChecksum):
+                ours = self._checkpoints.get(effect.index)
+                theirs = effect.checksum
+                if ours is not None and ours != theirs and ours >> 48 == theirs >> 48:
+                    yield StateDiffers(effect.index, theirs, ours)
+            else:
+                yield effect
 
     def _note(self, kind: str, error: Exception) -> str:
         text = f"{kind}: {type(error).__name__}: {error}"[:500]

@@ -13,6 +13,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeVar
 
 from rostra.acl.authorizer import Authorizer
+from rostra.server.state.effects import Effect
 from rostra.server.state.resource import Table
 from rostra.server.state.rows import KVRow
 from rostra.server.state.watch_keys import directory_of
@@ -152,7 +153,7 @@ class Tx:
         self.invalidated: list[tuple[str, Key | None]] = []
         #: Changed KV keys. Each invalidates its own watch key and those of its parent directories.
         self.keys: list[str] = []
-        self.effects: list[tuple[object, ...]] = []
+        self.effects: list[Effect] = []
         self.replacement: tuple[Tables, int] | None = None
         #: The resume state of a partly applied command, which is then applied again at the same index. None: finished.
         self.left: Any = None
@@ -192,7 +193,7 @@ class Tx:
         """
         self.invalidated.append((watch_key, key))
 
-    def effect(self, *effect: object) -> None:
+    def effect(self, effect: Effect) -> None:
         """Record a side effect, such as starting a session's TTL timer, for the server to carry out after the commit.
 
         Effects are not part of the replicated state.

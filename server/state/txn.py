@@ -17,6 +17,7 @@ import msgpack
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.acl.refusal import refusal
 from rostra.server.state.catalog import Deregister, Register, find
+from rostra.server.state.effects import LockReleased
 from rostra.server.state.kv import NEVER, DeleteKey, DeleteTree, SetKey, delayed
 from rostra.server.state.protocols import Command
 from rostra.server.state.resource import R, Resource
@@ -309,7 +310,7 @@ def _is_released(tx: Tx, key: str) -> bool:
     """Return True if an earlier operation of the transaction ended the session that held `key`, starting a lock
     delay.
     """
-    return any(what == "lock-released" and rest[0] == key and rest[1] for what, *rest in tx.effects)
+    return any(isinstance(effect, LockReleased) and effect.key == key and effect.delay_ms for effect in tx.effects)
 
 
 def _refusal(part: Any) -> str:

@@ -850,7 +850,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "NAME.2",
         "the session of a key goes on when its name is another's",
         "server/run.py",
-        ("                self._agents.close_displaced(*effect[1:3])", "                pass"),
+        ("                self._agents.close_displaced(effect.name, effect.key_hash)", "                pass"),
         by="tests/attack/test_enrolment.py test_name_takeover_ends_the_old_keys_connection_and_writes",
     ),
     _mutant(

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from rostra.server.state.dedup import Result
+from rostra.server.state.effects import Effect
 from rostra.server.state.entry import FORMAT, pack_entry
 from rostra.server.state.store import Invalidations, Store
 from rostra.server.state.transaction import Key
@@ -35,14 +36,14 @@ class Applied:
     index: int  # of the store afterwards: a read at this index sees the effect
     result: Result
     invalidated: tuple[tuple[str, Key | None], ...] = ()
-    effects: tuple[tuple[Any, ...], ...] = ()
+    effects: tuple[Effect, ...] = ()
 
 
 def apply(store: Store, data: bytes) -> Applied:
     """Apply one entry of the log, in as many parts as it needs."""
     results: list[Result] = []
     touches: list[Invalidations] = []
-    effects: list[tuple[Any, ...]] = []
+    effects: list[Effect] = []
     while not results:
         results, invalidated, followed = store.apply_all((data,))
         touches += invalidated

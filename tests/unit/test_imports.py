@@ -272,8 +272,13 @@ def test_every_package_is_checked():
     assert len(imports()) > 100
 
 
-#: The only imports that may close a cycle, each for one annotation: the type of `Tx.tables`, and of `Request.reads`.
-FOR_TYPES = {("server.state.transaction", "server.state.tables"), ("agent.http.routing", "agent.http.reads")}
+#: The only imports that may close a cycle, each for one annotation: the types of `StateReplaced.previous`,
+#: `Tx.tables` and `Request.reads`.
+FOR_TYPES = {
+    ("server.state.effects", "server.state.tables"),
+    ("server.state.transaction", "server.state.tables"),
+    ("agent.http.routing", "agent.http.reads"),
+}
 
 
 def test_no_import_cycles() -> None:

@@ -20,9 +20,17 @@ from rostra.server.federation.link.live_link import CONTACT_MS_MAX
 from rostra.server.federation.metrics import Sample
 from rostra.server.federation.row_streams import relay
 from rostra.server.node.forwarding import Spawn
-from rostra.server.node.server_node import Effects, ServerNode
+from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.dispatch import BYTE_STREAMS_MAX
 from rostra.server.rpc.outcomes import settle
+from rostra.server.state.effects import (
+    Effects,
+    LinkChanged,
+    SnapshotAdopted,
+    StateReplaced,
+    WantedImportsChanged,
+    has_any,
+)
 from rostra.server.state.imported import PurgeImports
 from rostra.server.state.link import ACCEPTED
 from rostra.server.state.tables import Tables
@@ -33,7 +41,7 @@ log = get("imports")
 
 #: While there are links, a server checks this often whether it has become the leader.
 LEADER_CHECK_S = 0.2
-_EFFECTS = frozenset(("link-changed", "adopted", "replaced"))
+_EFFECTS = frozenset((LinkChanged, SnapshotAdopted, StateReplaced))
 
 
 class _Running(NamedTuple):
@@ -101,11 +109,11 @@ class Imports:
         near.on_cancel = self._spawn(settle(near.end, near.fail, work)).cancel
 
     def _on_effects(self, effects: Effects) -> None:
+        if has_any(effects, _EFFECTS):
+            self._changed.set()
         for effect in effects:
-            if effect[0] in _EFFECTS:
-                self._changed.set()
-            elif effect[0] == "imports-wanted" and effect[1] in self._running:
-                self._running[effect[1]].importer.wants_changed.set()
+            if isinstance(effect, WantedImportsChanged) and effect.site in self._running:
+                self._running[effect.site].importer.wants_changed.set()
 
     def _note_current(self) -> None:
         """Note which imports are current, at a server that does not lead: the leader would record any that are not."""

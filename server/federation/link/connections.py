@@ -25,10 +25,20 @@ from rostra.server.federation.link.own_site import OwnSite
 from rostra.server.federation.link.site_card import CARD_BYTES_MAX, GATEWAYS_ONLY, SiteCard, card_for_peer
 from rostra.server.federation.metrics import Sample
 from rostra.server.node.forwarding import Spawn
-from rostra.server.node.server_node import Effects, ServerNode
+from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import by_node_key, handle, method_table
 from rostra.server.settings import ServerSettings
+from rostra.server.state.effects import (
+    Effects,
+    LinkChanged,
+    LinkIdentityChanged,
+    PrimaryChanged,
+    SnapshotAdopted,
+    StateReplaced,
+    TrustChanged,
+    has_any,
+)
 from rostra.server.state.link import ACCEPTED, CONFLICT, PENDING, WAITING, LinkRow
 from rostra.server.state.link_admission import REMOVED
 from rostra.wire.caller import Caller
@@ -45,9 +55,7 @@ CHECK_S = 0.5
 VIEW_WAIT_S = 5.0
 #: The pause after such a request has failed.
 VIEW_RETRY_S = 0.1
-_EFFECTS = frozenset(
-    ("link-changed", "link-identity-changed", "primary-changed", "trust-changed", "adopted", "replaced")
-)
+_EFFECTS = frozenset((LinkChanged, LinkIdentityChanged, PrimaryChanged, TrustChanged, SnapshotAdopted, StateReplaced))
 
 
 class LinkConnections:
@@ -179,7 +187,7 @@ class LinkConnections:
     # -- following the state ------------------------------------------------------------------------------------
 
     def _on_effects(self, effects: Effects) -> None:
-        if self._site.has_ca and any(effect[0] in _EFFECTS for effect in effects):
+        if self._site.has_ca and has_any(effects, _EFFECTS):
             self._state_changed.set()
             self._record_due.set()
 

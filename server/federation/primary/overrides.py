@@ -14,9 +14,10 @@ from rostra.runtime.log import RateLimited, get
 from rostra.server.federation.link.connections import LinkConnections
 from rostra.server.federation.metrics import Sample
 from rostra.server.federation.replication.follower import Follower
-from rostra.server.node.server_node import Effects, ServerNode
+from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import checked_by_handler, handle, method_table
+from rostra.server.state.effects import Effects, PermissionsChanged, SnapshotAdopted, StateReplaced, has_any
 from rostra.server.state.link import ACCEPTED
 from rostra.server.state.local_override import (
     INTENTION,
@@ -106,9 +107,7 @@ class Overrides:
             await asyncio.sleep(RETRY_S)
 
     def _on_effects(self, effects: Effects) -> None:
-        if self._node.tables.blocks.rows and any(
-            one[0] in ("rights-changed", "adopted", "replaced") for one in effects
-        ):
+        if self._node.tables.blocks.rows and has_any(effects, {PermissionsChanged, SnapshotAdopted, StateReplaced}):
             self._is_due.set()
 
     def _own(self, datacenter: str) -> list[Offer]:

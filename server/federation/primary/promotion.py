@@ -18,9 +18,10 @@ from rostra.server.federation.replication.writes import COPY_WAIT_S
 from rostra.server.federation.requests.outbound import Outbound
 from rostra.server.federation.requests.router import Router
 from rostra.server.node.authorizers import TokenAuthorizers
-from rostra.server.node.server_node import Effects, ServerNode
+from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer, index_in
 from rostra.server.rpc.method import handle, method_table, operator_and_acl_write, text_in
+from rostra.server.state.effects import Effects, HandoverChanged, SnapshotAdopted, has_any
 from rostra.server.state.lineage import as_writer
 from rostra.server.state.link import REPLICATION, TERMINATED
 from rostra.server.state.primary import PrimaryRow
@@ -246,7 +247,7 @@ class Promotions:
                         log.warn("handover abandoned; this datacenter stays the primary", successor=row.successor)
 
     def _on_effects(self, effects: Effects) -> None:
-        if self._node.tables.handover.rows and any(one[0] in ("handover-changed", "adopted") for one in effects):
+        if self._node.tables.handover.rows and has_any(effects, {HandoverChanged, SnapshotAdopted}):
             self._handover_changed.set()
 
     async def _switch(self, peer: Peer, args: Claim, caller: Caller | None) -> bool:

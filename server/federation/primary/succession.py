@@ -24,7 +24,8 @@ from rostra.runtime.tasks import wait_at_most
 from rostra.server.federation.link.connections import LinkConnections
 from rostra.server.federation.replication.consent import has_newer_data
 from rostra.server.federation.replication.parts import Replication
-from rostra.server.node.server_node import Effects, ServerNode
+from rostra.server.node.server_node import ServerNode
+from rostra.server.state.effects import Effects, PrimaryChanged, SnapshotAdopted, has_any
 from rostra.server.state.link import ACCEPTED, ACTIVE, CONFLICT, GRANTS, LINKS_MAX, LinkRow
 from rostra.server.state.primary import PrimaryRow, has_reached_primary
 from rostra.server.state.promotion import ChangePrimary
@@ -193,7 +194,7 @@ class Succession:
         return False
 
     def _on_effects(self, effects: Effects) -> None:
-        if self._node.tables.primary.rows and any(one[0] in ("primary-changed", "adopted") for one in effects):
+        if self._node.tables.primary.rows and has_any(effects, {PrimaryChanged, SnapshotAdopted}):
             self._is_due.set()
 
     def _own_proofs(self, datacenter: str) -> list[bytes]:

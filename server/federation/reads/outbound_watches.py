@@ -16,9 +16,9 @@ from rostra.runtime.tasks import wait_at_most
 from rostra.server.federation.metrics import Sample
 from rostra.server.federation.reads.mirror import Mirror, MirrorContext, Subscriber
 from rostra.server.federation.reads.remote_query import LinkId, decode_query, serve_stream
-from rostra.server.node.server_node import Effects
 from rostra.server.node.watches import SLICE_SUBSCRIBERS
 from rostra.server.rpc.arguments import index_in
+from rostra.server.state.effects import Effects, PermissionsChanged, SnapshotAdopted, StateReplaced, has_any
 from rostra.server.state.protocols import Query
 from rostra.wire.caller import read_caller
 from rostra.wire.errors import NO_PATH, NoLeader, TooLarge
@@ -114,7 +114,7 @@ class OutboundWatches:
         return [mirror for mirrors in self._mirrors.values() for mirror in mirrors.values() if not mirror.is_closed]
 
     def _on_effects(self, effects: Effects) -> None:
-        if self._mirrors and any(effect[0] in ("rights-changed", "adopted", "replaced") for effect in effects):
+        if self._mirrors and has_any(effects, {PermissionsChanged, SnapshotAdopted, StateReplaced}):
             self._needs_check = True
             if self._checking is None or self._checking.done():
                 with suppress(NoLeader):  # this server is stopping

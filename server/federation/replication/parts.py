@@ -18,7 +18,7 @@ from rostra.server.federation.requests.outbound import Outbound
 from rostra.server.federation.requests.router import Router
 from rostra.server.federation.row_streams import relay
 from rostra.server.node.forwarding import Spawn
-from rostra.server.node.server_node import Effects, ServerNode
+from rostra.server.node.server_node import ServerNode
 from rostra.server.node.server_pool import Peers
 from rostra.server.rpc.arguments import Peer, index_in
 from rostra.server.rpc.dispatch import BYTE_STREAMS_MAX
@@ -26,6 +26,7 @@ from rostra.server.rpc.fanout import call_servers
 from rostra.server.rpc.method import acl_write, anyone, checked_by_handler, handle, method_table
 from rostra.server.rpc.outcomes import settle
 from rostra.server.settings import ServerSettings
+from rostra.server.state.effects import Effects, LinkChanged, PrimaryChanged, SnapshotAdopted, StateReplaced, has_any
 from rostra.server.state.primary import other_members
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied, TooLarge
@@ -42,7 +43,7 @@ from rostra.wire.rpc import RpcClient, Served
 
 #: How long a revocation waits for the followers before it reports those that are behind.
 CONFIRM_S = 1.0
-_EFFECTS = frozenset(("primary-changed", "link-changed", "adopted", "replaced"))
+_EFFECTS = frozenset((PrimaryChanged, LinkChanged, SnapshotAdopted, StateReplaced))
 
 
 class Replication:
@@ -118,12 +119,10 @@ class Replication:
         near.on_cancel = self._spawn(settle(near.end, near.fail, work)).cancel
 
     def _on_effects(self, effects: Effects) -> None:
-        for effect in effects:
-            if effect[0] in _EFFECTS:
-                self._divert_if_following()
-                self.follower.state_changed()
-                self.source.wake()
-                return
+        if has_any(effects, _EFFECTS):
+            self._divert_if_following()
+            self.follower.state_changed()
+            self.source.wake()
 
     def _divert_if_following(self) -> None:
         self._node.divert_write = self.writes.divert if self._node.named_primary else None

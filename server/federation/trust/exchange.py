@@ -17,9 +17,10 @@ from rostra.server.ca.rotation import ROOTS_MAX
 from rostra.server.federation.link.connections import LinkConnections
 from rostra.server.federation.trust.confirmation import confirmed
 from rostra.server.federation.trust.trust_card import KEY, Bundle, bundle_in, confirmation_in, index_in, own_trust_card
-from rostra.server.node.server_node import Effects, ServerNode
+from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import by_node_key, handle, method_table
+from rostra.server.state.effects import Effects, LinkChanged, SnapshotAdopted, StateReplaced, has_any
 from rostra.server.state.link import ACCEPTED, LINKS_MAX, LinkRow
 from rostra.server.state.site_trust import (
     NodeSiteRootsRow,
@@ -49,7 +50,7 @@ BUNDLES_BURST = 10
 BUNDLE_EVERY_S = 30.0
 REPORTS_BURST = 30
 REPORT_EVERY_S = 5.0
-_EFFECTS = frozenset(("link-changed", "adopted", "replaced"))
+_EFFECTS = frozenset((LinkChanged, SnapshotAdopted, StateReplaced))
 
 
 @dataclass(slots=True)
@@ -114,7 +115,7 @@ class TrustExchange:
             await wait_at_most(CHECK_S if links else None, self._changed.wait())
 
     def _on_effects(self, effects: Effects) -> None:
-        if any(effect[0] in _EFFECTS for effect in effects):
+        if has_any(effects, _EFFECTS):
             self._changed.set()
 
     def _site(self, link: LinkRow) -> _Site:

@@ -9,6 +9,7 @@ import pytest
 
 from rostra.server.state.catalog import Register
 from rostra.server.state.cluster import Bootstrap, RaiseLevel
+from rostra.server.state.effects import Effect
 from rostra.server.state.snapshot import Loader
 from rostra.server.state.store import Store
 from rostra.server.state.tables import Tables
@@ -45,9 +46,9 @@ class Log:
     def index_of(self, query: Any) -> int:
         return self.store.evaluate(query).index
 
-    def effects(self, name: str) -> list[tuple[Any, ...]]:
-        """The effects of the last command that are called `name`."""
-        return [effect[1:] for effect in self.last.effects if effect[0] == name]
+    def effects(self, kind: type[Effect]) -> list[Effect]:
+        """Return the last command's effects of this kind."""
+        return [effect for effect in self.last.effects if isinstance(effect, kind)]
 
     def invalidated(self) -> set[str]:
         return {watch_key for watch_key, _ in self.last.invalidated}

@@ -23,6 +23,7 @@ from rostra.server.state.acl import (
     Tokens,
 )
 from rostra.server.state.auth_method import SetBinding, SetMethod
+from rostra.server.state.effects import PermissionsChanged
 from rostra.server.state.prepared_query import Queries, SetQuery
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Conflict, Denied
@@ -149,7 +150,7 @@ def test_revoked_permission_takes_effect_at_once(acls):
     for command in (SetPolicy("p1", {"name": "web"}, exists=True), DeletePolicy("p1")):
         acls.do(command)
         assert PERMISSIONS_KEY in acls.invalidated()
-        assert acls.effects("rights-changed")
+        assert acls.effects(PermissionsChanged)
         assert not of(Caller("a1")).service_write("web")
     acls.do(DeleteToken("a1"))
     with pytest.raises(Denied, match=r"^ACL not found$"):

@@ -16,6 +16,7 @@ from rostra.server.state.cluster import (
     SetVoter,
 )
 from rostra.server.state.cluster_ca import Trust
+from rostra.server.state.effects import StateDiffers
 from rostra.server.state.entry import UnknownEntry
 from rostra.server.state.health import ConnectInstances, ServiceInstances
 from rostra.server.state.intention import DeleteIntention, IntentionsFor, SetIntention
@@ -285,7 +286,7 @@ def test_the_state_hash_of_another_server_is_reported_when_it_differs(log, monke
     log.do(command)
     assert log.last.effects == ()
     log.do(replace(command, hash=command.hash ^ 1))
-    assert log.effects("state-differs") == [(8, command.hash ^ 1, command.hash)]
+    assert log.effects(StateDiffers) == [StateDiffers(8, command.hash ^ 1, command.hash)]
     log.do(replace(command, hash=command.hash ^ (1 << 63)))
     assert log.last.effects == (), "a version whose rows have other fields has another hash"
     log.do(replace(command, hash=command.hash ^ 1, index=7))

@@ -13,6 +13,7 @@ from rostra.server.node.lockout import check_lockout
 from rostra.server.state import local_override
 from rostra.server.state.acl import ANONYMOUS, MANAGEMENT, PERMISSIONS_KEY, BeginAcls, DeleteToken, SetToken
 from rostra.server.state.config_entry import ConfigEntries
+from rostra.server.state.effects import PermissionsChanged
 from rostra.server.state.intention import DeleteIntention, Intentions, IntentionsFor, SetIntention
 from rostra.server.state.local_override import (
     AddLocalDeny,
@@ -44,7 +45,7 @@ def test_blocked_token_is_refused_with_the_next_request_until_it_is_unblocked(se
 
     assert secured.do(BlockToken("a")) is True
     assert PERMISSIONS_KEY in secured.invalidated()
-    assert secured.effects("rights-changed")
+    assert secured.effects(PermissionsChanged)
     with pytest.raises(TokenBlocked, match="AccessorID 'a' is blocked in dc1"):
         authorizers(caller)
     assert [authorizers.is_blocked(Caller(token)) for token in ("secret-a", "secret-b", "unknown", "")] == [

@@ -10,6 +10,7 @@ from rostra.server.state import snapshot
 from rostra.server.state.ca import Roots, SetRoot
 from rostra.server.state.catalog import Nodes, Register, ServiceNames
 from rostra.server.state.cluster import BindNode, Members, ReapTombstones
+from rostra.server.state.effects import StateReplaced
 from rostra.server.state.health import ServiceInstances
 from rostra.server.state.intention import Intentions, SetIntention
 from rostra.server.state.kv import DeleteKey, GetKey, KeyNames, ListKeys, SetKey
@@ -244,7 +245,7 @@ def test_restore_invalidates_agent_caches(log) -> None:
     at = replace(log, dump(log.store))
     assert log.store.invalidated_since(index) is None
     assert log.store.invalidated_since(at) == frozenset()
-    assert log.effects("replaced") != []
+    assert log.effects(StateReplaced) != []
 
 
 def test_registration_works_after_a_restore(log) -> None:

@@ -3,6 +3,7 @@ from __future__ import annotations
 import pytest
 
 from rostra.server.state.catalog import Deregister
+from rostra.server.state.effects import LockReleased, SessionCreated, SessionEnded, SessionRenewed
 from rostra.server.state.kv import GetKey, SetKey
 from rostra.server.state.session import (
     CreateSession,
@@ -35,7 +36,7 @@ def test_a_session_relies_on_the_node_by_default(node):
     row = node.ask(SessionInfo("s"))["s"]
     assert row[:8] == ("s", "n1", "", 15000, "release", 0, ("serfHealth",), ())
     assert row.create_index == row.modify_index == node.store.index
-    assert node.effects("session-created") == [("s",)]
+    assert node.effects(SessionCreated) == [SessionCreated("s")]
 
 
 @pytest.mark.parametrize(
@@ -126,8 +127,8 @@ def test_the_end_of_a_session_frees_its_locks(node, end, behavior):
         assert row.value == b"v"
         assert row.lock_index == 1
         assert row.modify_index == node.store.index
-    assert node.effects("lock-released") == [("a", 5000), ("b", 5000)]
-    assert node.effects("session-gone") == [("s",)]
+    assert node.effects(LockReleased) == [LockReleased("a", 5000), LockReleased("b", 5000)]
+    assert node.effects(SessionEnded) == [SessionEnded("s")]
     assert {"kv:a", "kv:b", "kvdir:", "session:s", "table:sessions"} <= node.invalidated()
     assert node.index_of(SessionInfo("s")) == node.store.index
 
@@ -137,7 +138,7 @@ def test_a_lock_given_back_is_not_freed_again(node):
     node.do(SetKey("a", b"v", acquire="s"))
     node.do(SetKey("a", b"v", release="s"))
     node.do(DestroySession("s"))
-    assert node.effects("lock-released") == []
+    assert node.effects(LockReleased) == []
 
 
 def test_a_warning_does_not_end_a_session(node):
@@ -160,7 +161,7 @@ def test_expiry_does_nothing_when_the_session_was_renewed_after_it_was_seen(node
     node.do(CreateSession("s", "n1", ttl_ms=10_000))
     seen = node.store.session_seen("s")
     node.do(RenewSessions(("s", "gone")))
-    assert node.effects("session-renewed") == [("s",)]
+    assert node.effects(SessionRenewed) == [SessionRenewed("s")]
     assert node.do(ExpireSession("s", seen)) is False
     assert node.do(ExpireSession("s", node.store.session_seen("s"))) is True
     assert node.do(ExpireSession("s", 1 << 60)) is False

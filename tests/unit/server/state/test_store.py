@@ -11,6 +11,7 @@ from rostra.server.state import store as module
 from rostra.server.state.catalog import Deregister, Nodes
 from rostra.server.state.cluster import RaiseLevel, ReapTombstones
 from rostra.server.state.commands import COMMANDS
+from rostra.server.state.effects import PermissionsChanged
 from rostra.server.state.entry import FORMAT, UnknownEntry, pack_entry
 from rostra.server.state.health import Checks, ServiceInstances
 from rostra.server.state.kv import DeleteKey, DeleteTree, GetKey, KeyNames, ListKeys, SetKey
@@ -40,7 +41,7 @@ class Explode:
         SetKey("dead", b"risen").apply(tx)
         DeleteKey("a/locked").apply(tx)
         Deregister("n1").apply(tx)
-        tx.effect("boom")
+        tx.effect(PermissionsChanged())
         raise {"refused": Conflict("no"), "bug": ZeroDivisionError("oops"), "memory": MemoryError(), "io": OSError()}[
             self.how
         ]

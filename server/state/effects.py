@@ -1,0 +1,194 @@
+"""Effects: what applied commands report to the server that applies them.
+
+A command records an effect with `Tx.effect`, and a rollback discards it. `Store.apply_all` returns the effects of a
+batch. `ServerNode` updates its timers from them, and passes them to its subscribers.
+
+Effects exist only in memory. They are in no log entry, snapshot, message or checksum. Subscribers share them and must
+not change them. The classes are not frozen, because frozen instances take longer to create.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence, Set
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from rostra.server.state.tables import Tables
+
+
+@dataclass(slots=True)
+class SessionCreated:
+    """A session was created or imported. Its TTL timer starts."""
+
+    session_id: str
+
+
+@dataclass(slots=True)
+class SessionRenewed:
+    """A session was renewed. Its TTL timer restarts."""
+
+    session_id: str
+
+
+@dataclass(slots=True)
+class SessionEnded:
+    """A session was destroyed or invalidated, or has expired."""
+
+    session_id: str
+
+
+@dataclass(slots=True)
+class LockReleased:
+    """The session that held `key` has ended. Nobody may acquire the key for `delay_ms`."""
+
+    key: str
+    delay_ms: int
+
+
+@dataclass(slots=True)
+class TreeDeleted:
+    """Keys were deleted recursively. The store adds this to the timeline, and does not pass it on."""
+
+    prefix: str
+    key_count: int
+
+
+@dataclass(slots=True)
+class PermissionsChanged:
+    """The permissions of some token may have changed."""
+
+
+@dataclass(slots=True)
+class NameBound:
+    """A node name was bound to a key. `previous_key_hash` is "" if the name was free."""
+
+    name: str
+    key_hash: str
+    previous_key_hash: str
+    at_ms: int
+
+
+@dataclass(slots=True)
+class KeyRevoked:
+    """A node's key was revoked."""
+
+    key_hash: str
+
+
+@dataclass(slots=True)
+class TrustChanged:
+    """The CAs that the cluster trusts have changed."""
+
+
+@dataclass(slots=True)
+class JoinTokensChanged:
+    """The join tokens or link tokens have changed."""
+
+
+@dataclass(slots=True)
+class LinkChanged:
+    """The link to a site was added, changed or removed."""
+
+    name: str
+
+
+@dataclass(slots=True)
+class LinkIdentityChanged:
+    """This site's link CA, or a server's address for links, has changed."""
+
+
+@dataclass(slots=True)
+class WantedImportsChanged:
+    """The services to import from `site` have changed."""
+
+    site: str
+
+
+@dataclass(slots=True)
+class PrimaryChanged:
+    """This site's primary has changed, or the position of the primary's data that it accepts."""
+
+
+@dataclass(slots=True)
+class HandoverChanged:
+    """The primary has begun to hand its role over to another site."""
+
+
+@dataclass(slots=True)
+class OverridesChanged:
+    """The local overrides have changed."""
+
+
+@dataclass(slots=True)
+class MigrationBegun:
+    """A live migration from Consul has begun."""
+
+
+@dataclass(slots=True)
+class BecameHome:
+    """A live migration has moved keys and sessions to this cluster. All session timers restart."""
+
+    #: Each key that is in a lock-delay, with the milliseconds that are left.
+    lock_delays: tuple[tuple[str, int], ...]
+
+
+@dataclass(slots=True)
+class LeaderChecksum:
+    """The leader's checksum of the state at `index`. The store compares it with its own, and does not pass it on."""
+
+    index: int
+    checksum: int
+
+
+@dataclass(slots=True)
+class StateDiffers:
+    """This server's state at `index` differs from the leader's."""
+
+    index: int
+    leader_checksum: int
+    own_checksum: int
+
+
+@dataclass(slots=True)
+class StateReplaced:
+    """A command has replaced the state. If `previous` is still the store's tables, it has only raised the index."""
+
+    previous: Tables
+
+
+@dataclass(slots=True)
+class SnapshotAdopted:
+    """A Raft snapshot has replaced the state. No command causes this effect, and it is published alone."""
+
+
+Effect = (
+    SessionCreated
+    | SessionRenewed
+    | SessionEnded
+    | LockReleased
+    | TreeDeleted
+    | PermissionsChanged
+    | NameBound
+    | KeyRevoked
+    | TrustChanged
+    | JoinTokensChanged
+    | LinkChanged
+    | LinkIdentityChanged
+    | WantedImportsChanged
+    | PrimaryChanged
+    | HandoverChanged
+    | OverridesChanged
+    | MigrationBegun
+    | BecameHome
+    | LeaderChecksum
+    | StateDiffers
+    | StateReplaced
+    | SnapshotAdopted
+)
+Effects = Sequence[Effect]
+
+
+def has_any(effects: Effects, kinds: Set[type[Effect]]) -> bool:
+    """Return True if an effect is of one of these kinds. For a large batch, this is much faster than `isinstance`."""
+    return not kinds.isdisjoint(map(type, effects))
