@@ -89,7 +89,7 @@ def main_server(argv: Sequence[str]) -> int:
         if "error" in message:
             print(escape(f"rostra server: {message['error'][1]}"), file=sys.stderr)
         else:
-            systemd.ready(f"{config.node_name}, core of a server")
+            systemd.ready(f"{config.node_name}, server process")
 
     try:
         _check_python(is_server=True)

@@ -188,7 +188,7 @@ class RunningAgent:
         self._stop_steps.append(("handlers", handlers.stop))
         reload.parts.append(handlers.follow)
         if is_server and not config.dev:
-            self._tasks.supervise("tell the core where to join", self._feed_join_addresses)
+            self._tasks.supervise("tell the server process where to join", self._feed_join_addresses)
         if is_server:
             self._tasks.supervise("link with other datacenters", self._configured_links(agent).run)
         if self._auto_encrypt is not None and max(config.https_port, config.grpc_tls_port) >= 0:
@@ -388,7 +388,7 @@ class RunningAgent:
     def _connect_to_cluster(self, tokens: Tokens) -> None:
         link = self._link
         if self._server_process is not None:
-            self._tasks.supervise("core", self._server_process.live)
+            self._tasks.supervise("server process", self._server_process.live)
         self._tasks.supervise("session with a server", link.run)
         link.on_connected.append(self._connected)
         self._tasks.supervise("follow the servers", partial(self._known.keep, link))
@@ -482,7 +482,7 @@ class RunningAgent:
             logging.configure(config.log_level, as_json=config.log_json)
             if self._server_process is not None:
                 self._tasks.start(
-                    "log level of the core",
+                    "log level of the server process",
                     self._server_process.log_as(config.log_level, config.log_json, self._link),
                 )
 
@@ -507,7 +507,7 @@ class RunningAgent:
         """
         if self._server_process is not None:
             await self._server_process.ready()
-            self._stop_steps.append(("core", self._server_process.stop))
+            self._stop_steps.append(("server process", self._server_process.stop))
             return self._server_process.node_id
         return (await self._own_identity()).node_id
 

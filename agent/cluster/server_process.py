@@ -58,7 +58,7 @@ class ServerProcess:
 
         Call this before importing the rest of the agent, so that both processes start up in parallel.
         """
-        path = _running_core(self._settings["data_dir"])
+        path = _socket_of_running_server(self._settings["data_dir"])
         if path:
             self.node_id = read_node_id(self._settings["data_dir"])
             if not self.node_id:
@@ -151,7 +151,7 @@ class ServerProcess:
             await self._child.stop(grace_s=3.0)  # a leader transfers leadership first
 
 
-def _running_core(data_dir: str) -> str:
+def _socket_of_running_server(data_dir: str) -> str:
     """Return the socket of a running server process on `data_dir`, or "" if there is none."""
     path = _noted_path(data_dir)
     if not path:

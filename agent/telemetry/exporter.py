@@ -84,7 +84,7 @@ class Exporter:
         if level:
             self._entry_tasks.supervise("send the log", partial(self._send_log, level))
         if self._agent.server_process is not None and (level or tracing):
-            self._entry_tasks.supervise("telemetry of the core", partial(self._follow_server_process, level))
+            self._entry_tasks.supervise("telemetry of the server process", partial(self._follow_server_process, level))
 
     async def stop(self) -> None:
         await wait_at_most(LAST_S, asyncio.gather(*(box.flush() for box in self._boxes.values())))

@@ -61,10 +61,10 @@ async def seen_now(agent: Agent) -> Metrics:
     The copy is safe to render in a worker thread.
     """
     config = agent.config
-    core = await server_stats(agent)
+    stats = await server_stats(agent)
     found = Metrics(config.metrics_prefix, config.metrics_filter, config.metrics_filter_default)
-    found.take("server", {name: core[name] for name in core if name not in APART}, counters=COUNTERS)
-    measure_server_process(core, agent.server_stats.timers, found)
+    found.take("server", {name: stats[name] for name in stats if name not in APART}, counters=COUNTERS)
+    measure_server_process(stats, agent.server_stats.timers, found)
     await measure_host(agent, found)
     found.include(agent.metrics)
     return found
@@ -75,11 +75,11 @@ async def server_stats(agent: Agent) -> Json:
     if agent.server_process is None and not (agent.config.server or agent.config.dev):
         return {}
     now = time.monotonic()
-    core = agent.server_stats
-    if now - core.asked_at >= SERVER_METRICS_EVERY_S:
-        core.numbers = await ask_servers(agent, SERVER_METRICS, {})
-        core.asked_at = now
-    return core.numbers
+    stats = agent.server_stats
+    if now - stats.asked_at >= SERVER_METRICS_EVERY_S:
+        stats.numbers = await ask_servers(agent, SERVER_METRICS, {})
+        stats.asked_at = now
+    return stats.numbers
 
 
 async def ask_servers(agent: Agent, method: Method[NoArguments, Reply], default: Reply) -> Reply:
@@ -124,12 +124,12 @@ async def measure_host(agent: Agent, found: Metrics) -> None:
             found.gauge("host.disk.available", disk.f_bavail * disk.f_frsize, {"path": place})
 
 
-def measure_server_process(core: Mapping[str, Any], timers: dict[str, Histogram], found: Metrics) -> None:
+def measure_server_process(stats: Mapping[str, Any], timers: dict[str, Histogram], found: Metrics) -> None:
     def timer(name: str) -> Histogram:
         found.alias(name, timers.setdefault(name, Histogram(tuple(1000 * bound for bound in BUCKETS_S))))
         return timers[name]
 
-    if consul := core.get("consul"):
+    if consul := stats.get("consul"):
         for name, value in consul["gauges"].items():
             found.gauge(name, value)
         for name, value in consul["counters"].items():
@@ -137,14 +137,14 @@ def measure_server_process(core: Mapping[str, Any], timers: dict[str, Histogram]
         for name, kinds in consul.get("by_kind", {}).items():
             for kind, value in kinds.items():
                 found.gauge(name, value, {"kind": kind})
-    for name, value, datacenter, is_counter in core.get("federation", ()):
+    for name, value, datacenter, is_counter in stats.get("federation", ()):
         (found.count if is_counter else found.gauge)(name, value, {"datacenter": datacenter} if datacenter else {})
-    raft = core.get("raft", {})
+    raft = stats.get("raft", {})
     of_raft = {"raft.commitTime": raft.get("commit"), "raft.leader.dispatchLog": raft.get("sync")}
-    for name, told in (of_raft | core.get("consul", {}).get("timers", {})).items():
+    for name, told in (of_raft | stats.get("consul", {}).get("timers", {})).items():
         if told:
             timer(name).follow(told, times=1000)
-    if autopilot := core.get("autopilot"):
+    if autopilot := stats.get("autopilot"):
         found.gauge("autopilot.healthy", int(autopilot["healthy"]))
         found.gauge("autopilot.failure_tolerance", autopilot["failure_tolerance"])
         contacts_ms = [about["last_contact_ms"] for about in autopilot["servers"].values()]

@@ -114,7 +114,7 @@ def steps_of(node: Node) -> dict[str, Buckets]:
     found: dict[str, Buckets] = {}
     for (name, labels), value in node.samples().items():
         bound = next((part[4:-1] for part in labels.split(",") if part.startswith('le="')), "")
-        loop = {"consul_loop_step_bucket": "agent", "consul_server_steps_bucket": "core"}.get(name)
+        loop = {"consul_loop_step_bucket": "agent", "consul_server_steps_bucket": "server process"}.get(name)
         if loop and bound:
             found.setdefault(f"{node.name} {loop}", {})[float(bound)] = int(value)
     return found

@@ -116,7 +116,7 @@ def main() -> int:
             dev = Dev(options.network + "40")
             try:
                 first, health = dev.up()
-                names = ["agent" if pid == dev.process.pid else "core" for pid in sorted(dev.pids)]
+                names = ["agent" if pid == dev.process.pid else "server process" for pid in sorted(dev.pids)]
                 if i:  # the first run only warms the file cache
                     firsts.append(first)
                     healths.append(health)

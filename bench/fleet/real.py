@@ -133,9 +133,9 @@ class Real:
 
     def used(self, server: str) -> Used:
         node = self.fleet[server]
-        if not (core := node.server_pid()):
-            raise Failure(f"the core of {server} does not run")
-        return Used(sum(map(cpu_s, node.tree())), rss_mb(core))
+        if not (server_pid := node.server_pid()):
+            raise Failure(f"the server process of {server} does not run")
+        return Used(sum(map(cpu_s, node.tree())), rss_mb(server_pid))
 
     def metrics(self, server: str) -> dict[str, Any]:
         def ask() -> Any:

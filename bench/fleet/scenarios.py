@@ -98,7 +98,7 @@ def rest(stage: Stage, options: Namespace, to: Verdicts) -> None:
     to.add("all servers together, for each agent", f"{each_us:.0f} µs a second")
     for name in stage.servers:
         if now := stage.used(name).rss_mb:
-            what = f"{name}: its core has {now:.0f} MB, had {empty[name]:.0f}; for each agent of the fleet"
+            what = f"{name}: its server process has {now:.0f} MB, had {empty[name]:.0f}; for each agent of the fleet"
             grown_kb = (now - empty[name]) * 2**20 / 1000
             to.most(what, grown_kb / agents, 20, "kB", digits=1)
             to.add("  for each of its own sessions", f"{grown_kb / max(1, window.held[name]):.0f} kB")
@@ -380,7 +380,11 @@ def catalog(stage: Any, options: Namespace, to: Verdicts) -> None:
     for name in stage.servers:
         now = stage.used(name).rss_mb
         to.most(
-            f"{name}: {(now - empty[name]) * 2**20 / count:.0f} bytes an instance; its core", now, 2000, "MB", digits=0
+            f"{name}: {(now - empty[name]) * 2**20 / count:.0f} bytes an instance; its server process",
+            now,
+            2000,
+            "MB",
+            digits=0,
         )
     follower = _a_server(stage, leads=False)
     window = Window(stage)
@@ -392,7 +396,7 @@ def catalog(stage: Any, options: Namespace, to: Verdicts) -> None:
     to.most(
         f"{follower} is killed and started: until it has all", stage.now() - window.began if is_back else math.inf, 30
     )
-    to.add("  processor time of that; its core", "{:.1f} s; {:.0f} MB".format(*stage.used(follower)))
+    to.add("  processor time of that; its server process", "{:.1f} s; {:.0f} MB".format(*stage.used(follower)))
     stage.ask("fill", first=0, last=count // 100, services=max(1, count // 100), per_node=20, status="warning")
     stage.sleep(options.seconds)
     others = [name for name in stage.servers if name != follower]

@@ -122,20 +122,22 @@ class Server:
             secrets=(secret,),
             version=__version__,
         )
-        self.core = run.Server(settings, lambda: None, exit=lambda status: stage.world.violated(name, "has stopped"))
+        self.process = run.Server(settings, lambda: None, exit=lambda status: stage.world.violated(name, "has stopped"))
 
     async def start(self) -> None:
-        await self.core.start()
-        self.host.identity = self.core._identity
+        await self.process.start()
+        self.host.identity = self.process._identity
 
     def _accept(self, wire: Wire) -> None:
         """Hand a connection to the RPC endpoint as if its TLS handshake had just finished."""
-        endpoint = self.core._endpoint
+        endpoint = self.process._endpoint
         shown = wire.there.identity
         connection, first = endpoint._expecting(wire.there.address)
         wire.carry(connection)
         known = {"key_hash": shown.key_hash, "node_id": shown.node_id, "name": shown.node_name}
-        self.core._spawn(endpoint._greet(connection, first, Peer(address=wire.there.address, public_key=b"?", **known)))
+        self.process._spawn(
+            endpoint._greet(connection, first, Peer(address=wire.there.address, public_key=b"?", **known))
+        )
 
 
 class Agent(LightAgent):
@@ -151,7 +153,7 @@ class Agent(LightAgent):
         self.host = stage.hosts[address] = Host(address, stage.loop, self._identity, self._answer_probe)
 
     async def _search(self) -> list[ServerHint]:
-        hosts = [server.host for server in self._stage.cores.values()]
+        hosts = [server.host for server in self._stage.simulated_servers.values()]
         first = self.number % len(hosts)
         return [ServerHint(host.address, RPC_PORT, host.identity.key_hash) for host in hosts[first:] + hosts[:first]]
 
@@ -186,12 +188,12 @@ class Virtual:
         self.world.now = 1000.0
         run.RaftLog = lambda **given: RaftLog(**given | asyncio.get_running_loop().process)
         secret = generate_secret()
-        self.cores = {name: Server(self, name, directory, secret) for name in self.servers}
-        self.hosts = {server.host.address: server.host for server in self.cores.values()}
+        self.simulated_servers = {name: Server(self, name, directory, secret) for name in self.servers}
+        self.hosts = {server.host.address: server.host for server in self.simulated_servers.values()}
         self.config = replace(load([f"-data-dir={directory}", "-bind=127.0.0.1", f"-encrypt={secret}"]), data_dir="")
         self.loop = FreeLoop(self.world, "agents")
         self.loop.dial = lambda factory, address, is_tls: SPEAKER.get().host.dial(self.hosts[address], factory, is_tls)
-        for server in self.cores.values():
+        for server in self.simulated_servers.values():
             server.loop.run_now(server.loop.create_task, server.start())
 
     def now(self) -> float:
@@ -219,15 +221,15 @@ class Virtual:
             return Crowd(self.layout, range(self.layout.agents), partial(Agent, self))
 
         self.sleep(1.0)
-        while not all(server.core.node.tables.roots.rows for server in self.cores.values()):
+        while not all(server.process.node.tables.roots.rows for server in self.simulated_servers.values()):
             self.sleep(LOOK_S)
-        leader = next(server for server in self.cores.values() if server.core.node.is_leader)
-        self._run(leader.loop, _enrol(leader.core.node, self.layout))
+        leader = next(server for server in self.simulated_servers.values() if server.process.node.is_leader)
+        self._run(leader.loop, _enrol(leader.process.node, self.layout))
         self._crowd = self._run(self.loop, gather())
         self.ask("start", at_once=self.layout.agents, over_s=STARTS_S)
         self.ask("watch", at_once=100)
         self.sleep(2.0)  # after its start, each agent runs a full anti-entropy sync and reports its coordinate
-        for server in self.cores.values():
+        for server in self.simulated_servers.values():
             server.loop.costs = self._costs
 
     def tell(self, order: str, **arguments: Any) -> list[Any]:
@@ -237,16 +239,16 @@ class Virtual:
         return self._run(self.loop, getattr(self._crowd, order)(**arguments))
 
     def used(self, server: str) -> Used:
-        return Used(self.cores[server].loop.used_s, 0.0)
+        return Used(self.simulated_servers[server].loop.used_s, 0.0)
 
     def metrics(self, server: str) -> dict[str, Any]:
-        return self.cores[server].core.metrics()
+        return self.simulated_servers[server].process.metrics()
 
     def agents_used(self) -> tuple[float, int]:
         return 0.0, self.loop.received_bytes
 
     def kill(self, server: str) -> None:
-        self.cores[server].host.die()
+        self.simulated_servers[server].host.die()
         self.servers.remove(server)
 
     def cut(self, agents: int) -> None:

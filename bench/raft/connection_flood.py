@@ -116,8 +116,8 @@ def main() -> int:
         for what in ("term", "elections"):
             grown = after[what] - before[what]
             verdicts.add(f"{what}: growth", str(grown), "0", grown == 0)
-        verdicts.most("memory of the core: growth", rss_after - rss, GROWTH_MB, "MB", digits=1)
-        verdicts.add("memory of the core", f"{rss_after:.0f} MB")
+        verdicts.most("memory of the server process: growth", rss_after - rss, GROWTH_MB, "MB", digits=1)
+        verdicts.add("memory of the server process", f"{rss_after:.0f} MB")
         in_log, entries = (after[what] - before[what] for what in ("log_bytes", "entries"))
         verdicts.add("  of the growth in the log", f"{in_log / 1e6:.1f} MB of {entries} entries")
         clean = "Traceback" not in log and not mark.exists()

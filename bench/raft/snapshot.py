@@ -195,7 +195,7 @@ def judge_memory(fleet: Fleet, verdicts: Verdicts) -> None:
         bound = number(node, "log_bytes_max")
         verdicts.add(
             f"{node.name}: the log in memory, peak",
-            f"{peak / 2**20:.1f} MiB (core's RSS {rss_mb(node.server_pid()):.0f} MB)",
+            f"{peak / 2**20:.1f} MiB (server process: RSS {rss_mb(node.server_pid()):.0f} MB)",
             f"≤ {bound / 2**20:.0f} MiB",
             peak <= bound,
         )

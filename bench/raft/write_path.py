@@ -61,13 +61,13 @@ async def load(node: Node, connections: int, seconds: float) -> list[float]:
 
 
 def measure(fleet: Fleet, node: Node, leader: Node, connections: int, seconds: float) -> str:
-    cores = {server.name: server.server_pid() for server in fleet.servers}
+    server_pids = {server.name: server.server_pid() for server in fleet.servers}
     agent = node.process.pid if node.process is not None else 0
     asyncio.run(load(node, connections, 1))
-    before = {name: cpu_us(pid) for name, pid in cores.items()}
+    before = {name: cpu_us(pid) for name, pid in server_pids.items()}
     before_agent = cpu_us(agent)
     took = asyncio.run(load(node, connections, seconds))
-    spent = {name: [now - then for now, then in zip(cpu_us(pid), before[name])] for name, pid in cores.items()}
+    spent = {name: [now - then for now, then in zip(cpu_us(pid), before[name])] for name, pid in server_pids.items()}
     spent_agent = sum(cpu_us(agent)) - sum(before_agent)
     n = len(took)
     others = [sum(spent[server.name]) for server in fleet.servers if server not in (leader, node)]

@@ -27,7 +27,7 @@ tests:
     promql_expr_test:
       - {expr: count(ALERTS), eval_time: 90m, exp_samples: []}
 
-  # no server leads, and one of two cores does not even answer
+  # no server leads, and one of two server processes does not even answer
   - interval: 1m
     input_series:
       - {series: 'up{job="rostra"}', values: 1x2000}

@@ -165,7 +165,7 @@ class Honest:
     def __init__(self, victim: Victim) -> None:
         self._api = victim.agent.api
         self._stop = threading.Event()
-        self._core = victim.agent.server_pid()
+        self._server_pid = victim.agent.server_pid()
         self._thread = threading.Thread(target=self._run)
         self.slowest_s = 0.0
         self.done = 0
@@ -181,7 +181,7 @@ class Honest:
 
     def _run(self) -> None:
         while not self._stop.is_set():
-            began_s = worked_s(self._core)
+            began_s = worked_s(self._server_pid)
             try:
                 if not self._api.write_key("honest", str(self.done)):
                     raise OSError("not written")
@@ -189,7 +189,7 @@ class Honest:
                     raise OSError("something else was read")
             except (OSError, AssertionError) as e:
                 self.failed.append(repr(e))
-            self.slowest_s = max(self.slowest_s, worked_s(self._core) - began_s)
+            self.slowest_s = max(self.slowest_s, worked_s(self._server_pid) - began_s)
             self.done += 1
 
 

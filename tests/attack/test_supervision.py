@@ -1,7 +1,7 @@
 """A supervisor never gives up: a process that cannot be started is retried, logged once, and reported.
 
-The core or a proxy is killed while nothing can be started (no file descriptors, the program's directory away), longer
-than one attempt takes; then it can be started again.
+The server process or a proxy is killed while nothing can be started (no file descriptors, the program's directory
+away), longer than one attempt takes; then it can be started again.
 """
 
 from __future__ import annotations
@@ -52,42 +52,44 @@ class KeptConnection:
         found: dict[str, object] = json.loads(body)
         return found
 
-    def core_up(self) -> float:
+    def server_process_up(self) -> float:
         gauges = self.json("/v1/agent/metrics")["Gauges"]
         assert isinstance(gauges, list)
         return float(next(g["Value"] for g in gauges if g["Name"] == "consul.core.up"))
 
-    def core_state(self) -> str:
+    def server_process_state(self) -> str:
         stats = self.json("/v1/agent/self")["Stats"]
         assert isinstance(stats, dict)
         return str(stats["core"]["state"])
 
 
 def failures_said(agent: Agent, reason: str) -> int:
-    return sum("what=core" in line and reason in line for line in agent.process.log.splitlines())
+    return sum('what="server process"' in line and reason in line for line in agent.process.log.splitlines())
 
 
-def core_of(agent: Agent) -> int:
+def server_pid_of(agent: Agent) -> int:
     return next((p for p in descendants(agent.process.pid) if "rostra.server" in command_line(p)), 0)
 
 
 def came_back(agent: Agent, old_pid: int) -> bool:
-    return core_of(agent) not in (0, old_pid) and agent.api.write_key("after", "it")
+    return server_pid_of(agent) not in (0, old_pid) and agent.api.write_key("after", "it")
 
 
 def test_server_process_restarts_after_descriptor_shortage(processes: Processes) -> None:
     agent = processes.dev()
     asking = KeptConnection(agent)
     pid = agent.server_pid()
-    assert asking.core_up() == 1.0
-    assert asking.core_state() == "up"
+    assert asking.server_process_up() == 1.0
+    assert asking.server_process_state() == "up"
     with no_descriptors(agent.process.pid):
         send(pid, signal.SIGKILL)
         eventually("the failed start is said", lambda: failures_said(agent, "Too many open files"))
-        eventually("its absence shows", lambda: asking.core_up() == 0.0 and asking.core_state() == "away")
-    eventually("the core is back", lambda: came_back(agent, pid), ATTEMPTS_S)
+        eventually(
+            "its absence shows", lambda: asking.server_process_up() == 0.0 and asking.server_process_state() == "away"
+        )
+    eventually("the server process is back", lambda: came_back(agent, pid), ATTEMPTS_S)
     assert failures_said(agent, "Too many open files") == 1
-    eventually("its return shows", lambda: (asking.core_up(), asking.core_state()) == (1.0, "up"))
+    eventually("its return shows", lambda: (asking.server_process_up(), asking.server_process_state()) == (1.0, "up"))
 
 
 def _python_that_can_move(directory: Path) -> Path:
@@ -122,7 +124,7 @@ def test_server_process_restarts_after_its_program_returns(processes: Processes)
     with moved_away(python.parent):
         send(pid, signal.SIGKILL)
         eventually("the failed start is said", lambda: failures_said(agent, "No such file or directory"))
-    eventually("the core is back", lambda: came_back(agent, pid), ATTEMPTS_S)
+    eventually("the server process is back", lambda: came_back(agent, pid), ATTEMPTS_S)
     assert failures_said(agent, "No such file or directory") == 1
 
 
@@ -149,5 +151,5 @@ def test_server_process_restarts_after_a_minute_long_outage_logged_once(processe
         send(pid, signal.SIGKILL)
         over_at = time.monotonic() + 60
         eventually("a minute is over", lambda: time.monotonic() > over_at, 60)
-    eventually("the core is back", lambda: came_back(agent, pid), ATTEMPTS_S)
+    eventually("the server process is back", lambda: came_back(agent, pid), ATTEMPTS_S)
     assert failures_said(agent, "Too many open files") == 1

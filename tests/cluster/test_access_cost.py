@@ -169,7 +169,7 @@ def grown(few, many):
 @pytest.mark.parametrize(("use", "store"), [(use_intentions, store_intentions), (use_acls, store_acls)])
 async def test_one_access_does_not_visit_the_other_objects(tmp_path, monkeypatch, use, store):
     monkeypatch.setattr("rostra.server.methods.login.TOGETHER_S", 0.0)
-    async with acl_cluster(tmp_path) as (core, (api,)):
+    async with acl_cluster(tmp_path) as (server, (api,)):
 
         async def lines_per_request():
             client = Client(api)
@@ -179,7 +179,7 @@ async def test_one_access_does_not_visit_the_other_objects(tmp_path, monkeypatch
         # A request also handles what the previous one changed, so the first run at each size is not comparable.
         await use(Client(api))
         few = await lines_per_request()
-        await store(lambda commands: asyncio.gather(*map(core.node.own_write, commands)))
+        await store(lambda commands: asyncio.gather(*map(server.node.own_write, commands)))
         await use(Client(api))
         # Background work can only add lines, so the lowest count of each request decides.
         many = await lines_per_request()
@@ -194,7 +194,7 @@ async def test_a_server_that_ignores_the_narrowing_fields_gives_the_same_results
     """Servers up to feature level 3 do, and send all rows."""
     monkeypatch.setattr("rostra.server.methods.login.TOGETHER_S", 0.0)
     monkeypatch.setattr(sys.modules[__name__], "STORED", 12)
-    async with acl_cluster(tmp_path) as (core, (api,)):
+    async with acl_cluster(tmp_path) as (server, (api,)):
         read = api.servers.read
 
         def read_all(query, **how):
@@ -205,5 +205,5 @@ async def test_a_server_that_ignores_the_narrowing_fields_gives_the_same_results
 
         monkeypatch.setattr(api.servers, "read", read_all)
         for use, store in ((use_intentions, store_intentions), (use_acls, store_acls)):
-            await store(lambda commands: asyncio.gather(*map(core.node.own_write, commands)))
+            await store(lambda commands: asyncio.gather(*map(server.node.own_write, commands)))
             await use(Client(api))

@@ -31,8 +31,8 @@ ROOT = {"X-Consul-Token": MANAGEMENT_TOKEN}
 
 @pytest.fixture
 async def api(tmp_path):
-    async with acl_cluster(tmp_path) as (core, (api,)):
-        await eventually(lambda: core.node.level.in_force == LEVEL)
+    async with acl_cluster(tmp_path) as (server, (api,)):
+        await eventually(lambda: server.node.level.in_force == LEVEL)
         yield api
 
 
@@ -125,9 +125,9 @@ async def test_login_names_its_token_and_its_role(api):
 
 async def test_bootstrap_also_gives_its_secret_as_id(tmp_path):
     async with AclCluster(tmp_path, size=1, acl_management="") as cluster:
-        core = await cluster.leading()
-        await eventually(lambda: core.node.tables.acl.get(""))
-        link = cluster.session(core)
+        server = await cluster.leading()
+        await eventually(lambda: server.node.tables.acl.get(""))
+        link = cluster.session(server)
         agent = partial_agent(link, Results(link), current_config=CurrentConfig(Config(acl_enabled=True)))
         (route,) = (route for route in ROUTES if route.path == "/v1/acl/bootstrap")
         made = json.loads((await run_handler(Request("PUT", route.path, {}), route, agent)).body)

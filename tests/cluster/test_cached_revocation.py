@@ -38,20 +38,20 @@ READS = (
 @pytest.fixture
 async def world(tmp_path, monkeypatch):
     monkeypatch.setattr(cache, "CHECK_S", 60.0)  # a busy machine is no outage
-    async with acl_cluster(tmp_path, agents=2) as (core, (api, other)):
+    async with acl_cluster(tmp_path, agents=2) as (server, (api, other)):
         service = {"id": "db", "name": "db", "tags": (MARK,), "native": True}
-        await core.node.own_write(Register("n1", "192.0.2.1", service=service))
+        await server.node.own_write(Register("n1", "192.0.2.1", service=service))
         intention = {"SourceName": "web", "DestinationName": "db", "Action": "deny", "Description": MARK}
         await manage(api, "POST", "connect/intentions", intention)
         await manage(api, "POST", "query", {"Name": "dbs", "Service": {"Service": "db"}})
         resolver = {"Kind": "service-resolver", "Name": "db", "DefaultSubset": MARK, "Subsets": {MARK: {}}}
         await manage(api, "PUT", "config", resolver)
-        yield World(core, api, other)
+        yield World(server, api, other)
 
 
 class World:
-    def __init__(self, core, api, other):
-        self.core = core
+    def __init__(self, server, api, other):
+        self.server = server
         self.api = api
         self.other = other
         self.made = 0
@@ -91,7 +91,7 @@ REVOCATIONS = {
 
 
 async def test_no_cached_read_shows_the_old_rows_after_a_revocation_at_any_agent(world, monkeypatch):
-    monkeypatch.setattr(world.core.node.watches, "permissions_changed", lambda: None)  # the watches are told late
+    monkeypatch.setattr(world.server.node.watches, "permissions_changed", lambda: None)  # the watches are told late
     for number, (how, revoke) in enumerate(REVOCATIONS.items()):
         await world.new_token()
         await revoke(world, world.api if number % 2 else world.other)
@@ -118,7 +118,7 @@ async def test_blocking_query_works_as_soon_as_a_permission_is_granted_again(wor
 @pytest.mark.smoke
 async def test_no_read_shows_the_old_rows_once_the_token_has_expired(world, monkeypatch):
     await world.new_token()
-    node = world.core.node
+    node = world.server.node
 
     def later():
         return time.time() + 7200
@@ -142,10 +142,10 @@ async def test_cached_reads_stay_hits_on_the_fast_path_when_another_token_is_del
     token = await manage(world.other, "PUT", "acl/token", {})
     await manage(world.other, "DELETE", f"acl/token/{token['AccessorID']}")
     assert (await world.read(READS[0])).headers["X-Cache"] == "HIT"
-    reads = world.core.node.counts["reads"]
+    reads = world.server.node.counts["reads"]
     hot = world.hot_reads()
     assert await world.showing(READS[:1] * 3) == [READS[0]] * 3
-    assert world.core.node.counts["reads"] == reads
+    assert world.server.node.counts["reads"] == reads
     assert world.hot_reads() == hot + 3
 
 
@@ -170,7 +170,7 @@ async def test_cached_reads_go_on_without_a_leader_and_are_checked_again_afterwa
     assert await world.showing(cached) == list(cached)
 
     monkeypatch.setattr(cache, "CHECK_S", 60.0)
-    monkeypatch.setattr(world.core.node.watches, "permissions_changed", lambda: None)
+    monkeypatch.setattr(world.server.node.watches, "permissions_changed", lambda: None)
     back.set()
     await eventually(world.api.agent.results.check_permissions)
     await REVOCATIONS["rules replaced"](world, world.other)
@@ -179,7 +179,7 @@ async def test_cached_reads_go_on_without_a_leader_and_are_checked_again_afterwa
 
 async def test_a_watch_gets_no_change_that_is_newer_than_the_revocation(world, monkeypatch):
     await world.new_token()
-    watches = world.core.node.watches
+    watches = world.server.node.watches
     go_on = asyncio.Event()
     monkeypatch.setattr(watches, "_recheck_permissions", go_on.wait)  # as if many other subscribers came first
     source = CatalogSource(world.api.agent.results, token=world.secret)
@@ -188,7 +188,7 @@ async def test_a_watch_gets_no_change_that_is_newer_than_the_revocation(world, m
     seen = set(names.rows)
     names.on_change(lambda: seen.update(names.rows))
     await REVOCATIONS["rules replaced"](world, world.other)
-    await world.core.node.own_write(Register("n1", "192.0.2.1", service={"id": "new", "name": "new"}))
+    await world.server.node.own_write(Register("n1", "192.0.2.1", service={"id": "new", "name": "new"}))
     await eventually(lambda: source.service("db") is None or "new" in seen)
     go_on.set()
     source.close()

@@ -283,7 +283,7 @@ def fuzz(agent: Agent, seed: int, count: int, *, clients: int = 8, tell: Any = N
     """Send `count` requests, and return how often each status and reason occurred. Raises Wrong."""
     told: Counter[str] = Counter()
     chance = random.Random(seed)
-    core = agent.server_pid()
+    server_pid = agent.server_pid()
     sizes = []
     sent = 0
     while sent < count:
@@ -293,9 +293,9 @@ def fuzz(agent: Agent, seed: int, count: int, *, clients: int = 8, tell: Any = N
         tidy(agent)
         if defect := DEFECTS.search(log := agent.process.log.encode()):
             raise Wrong(f"a defect: {log[max(0, defect.start() - 500) : defect.end() + 3000].decode(errors='replace')}")
-        if agent.server_pid() != core:
-            raise Wrong(f"another core: {agent.process.log[-3000:]}")
-        each = memory_mib(agent, core)
+        if agent.server_pid() != server_pid:
+            raise Wrong(f"another server process: {agent.process.log[-3000:]}")
+        each = memory_mib(agent, server_pid)
         sizes.append((sent, sum(each)))
         if tell is not None:
             tell(f"{sent} requests, memory of the agent and of the server without its log: {each[0]} and {each[1]} MiB")
@@ -305,13 +305,13 @@ def fuzz(agent: Agent, seed: int, count: int, *, clients: int = 8, tell: Any = N
     return told
 
 
-def memory_mib(agent: Agent, core: int) -> tuple[int, int]:
+def memory_mib(agent: Agent, server_pid: int) -> tuple[int, int]:
     """Of the agent and of the server, without its log: that has a bound of its own.
 
     The log counts with its peak, since a process keeps the pages that a compaction frees.
     """
     gauges = {gauge["Name"]: gauge["Value"] for gauge in agent.api.get("/v1/agent/metrics").json()["Gauges"]}
-    ours, servers = (psutil.Process(pid).memory_info().rss for pid in (agent.process.pid, core))
+    ours, servers = (psutil.Process(pid).memory_info().rss for pid in (agent.process.pid, server_pid))
     return ours >> 20, (servers - int(gauges["consul.server.raft.log_bytes_peak"])) >> 20
 
 

@@ -49,7 +49,7 @@ class Faults:
         self.missing: dict[str, str] = {}
         self.kinds: dict[str, Kind] = {
             "kill -9 of one": self._kill_one,
-            "kill -9 of a core": self._kill_core,
+            "kill -9 of a server process": self._kill_server_process,
             "kill -9 of an agent": self._kill_agent,
             "kill -9 of a majority": self._kill_majority,
             "kill -9 of all": self._kill_all,
@@ -170,10 +170,10 @@ class Faults:
     async def _kill_all(self) -> str:
         return await self._kill(len(self.cluster.servers))
 
-    async def _kill_core(self) -> str:
+    async def _kill_server_process(self) -> str:
         async with self._victims(1, leader=0.7) as (host,):
             pid = await asyncio.to_thread(host.server_pid)
-            assert pid, f"{host.name} has no core"
+            assert pid, f"{host.name} has no server process"
             send(pid, signal.SIGKILL)
             await self._hold(0.5, 1.0)
             await asyncio.to_thread(host.wait_up)
@@ -323,7 +323,7 @@ class Faults:
         until = time.monotonic() + FILL_S
         n = 0
         others = [other for other in self.cluster.hosts.values() if other is not host]
-        while _is_core(host, pid):
+        while _is_server_process(host, pid):
             if time.monotonic() > until:
                 raise NotYet(f"{host.name} still runs on a full disk after {FILL_S:g} s of writes")
             n += 1
@@ -333,9 +333,9 @@ class Faults:
 
     def _ended(self, host: Host, pid: int, within_s: float) -> None:
         until = time.monotonic() + within_s
-        while _is_core(host, pid):
+        while _is_server_process(host, pid):
             if time.monotonic() > until:
-                raise NotYet(f"the core of {host.name} still runs")
+                raise NotYet(f"the server process of {host.name} still runs")
             time.sleep(0.02)
 
     # -- the members
@@ -418,7 +418,7 @@ class Faults:
         return took
 
 
-def _is_core(host: Host, pid: int) -> bool:
+def _is_server_process(host: Host, pid: int) -> bool:
     return bool(pid) and host.server_pid() == pid
 
 

@@ -39,7 +39,7 @@ async def _lines(agent: Agent, level: str, as_json: bool, caller: Caller) -> Asy
         async with Tasks("monitor") as tasks:
             if agent.server_process is not None:
                 tasks.supervise(
-                    "log of the core", partial(_follow_server_process, agent, level, as_json, caller, lines)
+                    "log of the server process", partial(_follow_server_process, agent, level, as_json, caller, lines)
                 )
             yield b""  # sends the headers, so the client knows that the stream has begun
             while True:

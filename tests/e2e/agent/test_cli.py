@@ -127,7 +127,7 @@ def test_monitor_streams_agent_and_server_logs_until_interrupted(agent: Agent, m
         return all("wrote to the catalog" in log and "state was replaced" in log for log in (text.log, objects.log))
 
     ports = itertools.count(1)
-    eventually("lines of the agent and of its core are shown", lines_are_there)
+    eventually("lines of the agent and of its server process are shown", lines_are_there)
     assert text.stop(signal.SIGINT) == objects.stop(signal.SIGINT) == 0
     assert "Traceback" not in text.log + objects.log
     assert json.loads(objects.log.splitlines()[0])["@level"]

@@ -143,11 +143,11 @@ def test_kill_9_of_the_agent_takes_its_children_with_it(processes: Processes) ->
 def test_killed_server_process_restarts_without_data_loss(processes: Processes) -> None:
     agent = processes.server()
     agent.api.write_key("before", "1")
-    core = agent.server_pid()
-    send(core, signal.SIGKILL)
-    eventually("the core is gone", lambda: gone([core]), 2)
+    server_pid = agent.server_pid()
+    send(server_pid, signal.SIGKILL)
+    eventually("the server process is gone", lambda: gone([server_pid]), 2)
     eventually("it answers again", lambda: agent.api.write_key("after", "2"), 10)
-    assert agent.server_pid() != core
+    assert agent.server_pid() != server_pid
     assert is_alive(agent.process.pid)
     assert agent.api.keys("") == {"before": "1", "after": "2"}
     eventually("its node passes again", agent.is_registered, 10)
@@ -156,9 +156,9 @@ def test_killed_server_process_restarts_without_data_loss(processes: Processes) 
 def test_killed_dev_server_process_restarts(processes: Processes) -> None:
     agent = processes.dev()
     agent.api.done("/v1/agent/service/register", {"Name": "web", "Port": 80})
-    core = agent.server_pid()
-    send(core, signal.SIGKILL)
-    eventually("the core is gone", lambda: gone([core]), 2)
+    server_pid = agent.server_pid()
+    send(server_pid, signal.SIGKILL)
+    eventually("the server process is gone", lambda: gone([server_pid]), 2)
     eventually("it answers again", lambda: agent.api.write_key("after", "2"), 10)
     eventually("what the agent knows is in the catalog again", lambda: agent.api.passing("web") == ["web"], 15)
 

@@ -463,8 +463,8 @@ def test_proxies_outlive_an_outage_but_not_a_token_deleted_while_the_agent_was_a
         for at in upstreams:
             eventually("web reaches it", lambda at=at: ask(at).status == 200, 20, 0.1)
 
-        core = server.server_pid()
-        os.kill(core, signal.SIGSTOP)
+        server_pid = server.server_pid()
+        os.kill(server_pid, signal.SIGSTOP)
         try:
             client.process.stop()  # the proxies have to ask again, and no server can vouch for their token
             processes.restart(client)
@@ -472,7 +472,7 @@ def test_proxies_outlive_an_outage_but_not_a_token_deleted_while_the_agent_was_a
             eventually("the agent has refused the proxies repeatedly", refused, 30, 0.2)
             assert [ask(at).status for at in upstreams] == [200] * 3
         finally:
-            os.kill(core, signal.SIGCONT)
+            os.kill(server_pid, signal.SIGCONT)
         eventually("it has joined again", client.is_registered, 25)
 
         with closes(*callees, within_s=40):  # Envoy waits up to 30 s before it reconnects

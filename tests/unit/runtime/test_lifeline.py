@@ -39,7 +39,7 @@ def child(code=CHILD):
 
 async def started(**config):
     c = child()
-    await c.send({"name": "core", **config})
+    await c.send({"name": "server", **config})
     return c, await asyncio.wait_for(c.receive(), 10)
 
 
@@ -60,7 +60,7 @@ def gone(pid: int, timeout_s: float = 10.0) -> bool:
 def test_a_child_gets_its_config_and_says_that_it_is_ready(factory):
     async def story():
         c, ready = await started()
-        assert ready["ready"] == "core"
+        assert ready["ready"] == "server"
         assert ready["pid"] == c.pid
         assert ready["group"] == os.getpgid(0)
         assert ready["sigint"] == "1"  # SIG_IGN
@@ -121,7 +121,7 @@ def test_a_child_ends_when_its_parent_is_killed():
         "from rostra.runtime.lifeline import spawn\n"
         "async def main():\n"
         "    c = spawn([sys.executable, '-c', sys.argv[1]])\n"
-        "    await c.send({'name': 'core'})\n"
+        "    await c.send({'name': 'server'})\n"
         "    print((await c.receive())['pid'], flush=True)\n"
         "    await asyncio.sleep(60)\n"
         "asyncio.run(main())\n"

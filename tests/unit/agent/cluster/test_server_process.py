@@ -16,11 +16,11 @@ def test_server_process_is_found_after_restarting_elsewhere(tmp_path: Path) -> N
         listener.bind(str(tmp_path / "first.sock"))
         listener.listen()
         noted.write_text(str(tmp_path / "first.sock"))
-        core = ServerProcess({"data_dir": str(tmp_path)})
-        core.begin()
-    assert core.attached
-    assert core.socket_path == str(tmp_path / "first.sock")
+        process = ServerProcess({"data_dir": str(tmp_path)})
+        process.begin()
+    assert process.attached
+    assert process.socket_path == str(tmp_path / "first.sock")
     noted.write_text(str(tmp_path / "second.sock"))
-    assert core.socket_path == str(tmp_path / "second.sock")
+    assert process.socket_path == str(tmp_path / "second.sock")
     noted.unlink()
-    assert core.socket_path == str(tmp_path / "first.sock")
+    assert process.socket_path == str(tmp_path / "first.sock")

@@ -74,7 +74,7 @@ async def test_a_gateways_tls_needs_a_certificate(api, tls, text):
 
 
 async def test_chain_has_service_meta_and_roots_count_their_days(tmp_path, monkeypatch):
-    async with acl_cluster(tmp_path) as (core, (api,)):
+    async with acl_cluster(tmp_path) as (server, (api,)):
 
         async def roots(path="connect/ca/roots"):
             return (await api.get(f"/v1/{path}", **{"X-Consul-Token": MANAGEMENT_TOKEN})).json["Roots"]
@@ -87,7 +87,7 @@ async def test_chain_has_service_meta_and_roots_count_their_days(tmp_path, monke
             for path in 2 * ("connect/ca/roots", "agent/connect/ca/roots"):
                 assert (await roots(path))[0]["DaysRemaining"] == shown
 
-        await eventually(lambda: core.node.level.in_force == LEVEL)
+        await eventually(lambda: server.node.level.in_force == LEVEL)
         await manage(api, "PUT", "config", {"Kind": "service-defaults", "Name": "web", "Meta": {"team": "a"}})
         await manage(api, "PUT", "config", {"Kind": "service-resolver", "Name": "old", "Redirect": {"Service": "web"}})
         assert (await manage(api, "GET", "discovery-chain/web"))["Chain"]["ServiceMeta"] == {"team": "a"}

@@ -404,13 +404,13 @@ def test_expired_certificate_falls_back_to_the_secret(tmp_path):
 
 
 def test_reload_sees_a_certificate_installed_by_another_process(tmp_path):
-    core, agent = (NodeIdentity.open(tmp_path, "web-1", [FIXED]) for _ in range(2))
-    chain, cluster_ca = cluster_certificate(core)
-    core.install_certificate(chain, cluster_ca)
+    server, agent = (NodeIdentity.open(tmp_path, "web-1", [FIXED]) for _ in range(2))
+    chain, cluster_ca = cluster_certificate(server)
+    server.install_certificate(chain, cluster_ca)
     version = agent.version
     agent.reload()
     assert agent.is_enrolled
-    assert agent.anchors_pem == core.anchors_pem
+    assert agent.anchors_pem == server.anchors_pem
     assert agent.version == version + 1
     agent.reload()
     assert agent.version == version + 1

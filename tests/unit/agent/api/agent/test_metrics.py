@@ -6,7 +6,7 @@ import json
 from types import SimpleNamespace
 from typing import Any
 
-CORE: dict[str, Any] = {"counts": {"reads": 5}, "raft": {"term": 2, "elections": 1}}
+SERVER_STATS: dict[str, Any] = {"counts": {"reads": 5}, "raft": {"term": 2, "elections": 1}}
 
 
 async def test_metrics_are_served_as_json_and_for_prometheus(api):
@@ -20,7 +20,7 @@ async def test_metrics_are_served_as_json_and_for_prometheus(api):
 
 async def test_server_process_metrics_have_their_types(serve):
     api = await serve(server_process=SimpleNamespace())
-    api.servers.replies["server.metrics"] = CORE
+    api.servers.replies["server.metrics"] = SERVER_STATS
     lines = (await api.get("/v1/agent/metrics?format=prometheus")).text.splitlines()
     assert {
         "# TYPE consul_server_counts_reads counter",

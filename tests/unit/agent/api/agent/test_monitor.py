@@ -74,11 +74,11 @@ async def test_concurrent_monitors_are_limited(api: Api) -> None:
 
 async def test_local_server_process_log_is_included() -> None:
     api = await make_api()
-    api.servers.replies["server.log"] = b"a line of the core\n"
+    api.servers.replies["server.log"] = b"a line of the server process\n"
     agent = replace(api.agent, server_process=cast(Any, object()))
     lines = monitor._lines(agent, "info", False, ANONYMOUS)
     assert await anext(lines) == b""
-    assert b"a line of the core\n" in await anext(lines)
+    assert b"a line of the server process\n" in await anext(lines)
     await lines.aclose()
     await api.server.close(1.0)
     await api.agent.results.close()
@@ -91,7 +91,7 @@ async def test_split_line_from_the_server_process_is_reassembled(monkeypatch: py
     async def download(*args: Any, **options: Any) -> AsyncIterator[bytes]:
         yield b"a line of"
         await more.wait()
-        yield b" the core\n"
+        yield b" the server process\n"
 
     monkeypatch.setattr(api.servers, "download", download)
     lines = monitor._lines(replace(api.agent, server_process=cast(Any, object())), "info", False, ANONYMOUS)
@@ -100,7 +100,7 @@ async def test_split_line_from_the_server_process_is_reassembled(monkeypatch: py
     log.get("x").info("a line of the agent")
     assert (await anext(lines)).endswith(b"a line of the agent\n")
     more.set()
-    assert b"a line of the core\n" in await anext(lines)
+    assert b"a line of the server process\n" in await anext(lines)
     await lines.aclose()
     await api.server.close(1.0)
     await api.agent.results.close()
