@@ -47,7 +47,12 @@ def _rows(those: Iterable[Field], prefix: str, shared: list[Table]) -> Iterator[
         if isinstance(kind, Collection):
             name = name + ("[name]" if isinstance(kind, MapOf) else "[]")
             kind = kind.item
-        default = "required" if field.required else "" if field.default is None else f"`{field.default}`"
+        if field.required:
+            default = "required"
+        elif field.default is None:
+            default = ""
+        else:
+            default = f"`{field.default}`"
         yield f"`{name}`", _named(kind), default, field.since, _description(field)
         if _is_never_applied(field):
             continue

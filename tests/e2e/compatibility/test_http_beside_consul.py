@@ -38,8 +38,8 @@ from tests.unit.agent.http.test_against_consul import UUID, Both, as_in_1_8
 pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(300)]
 
 STORIES = Path(__file__).with_name("http_beside_consul")
-#: `closed`: to agents whose ACLs deny what no rule allows.
 FILES = sorted(STORIES.glob("*.txt"))
+#: Requests to agents whose ACLs deny what no rule allows.
 CLOSED = sorted(STORIES.glob("closed/*.txt"))
 #: What is compared, and how many in a hundred requests have to be equal.
 BARS = {"status": 99.0, "headers": 98.0, "shape": 98.0, "values": 98.0}

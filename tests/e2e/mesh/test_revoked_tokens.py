@@ -270,7 +270,8 @@ def behind_gateway(callees: list[Callee], port: int) -> None:
     for one in callees:
         domain = one.agent.api.get("/v1/connect/ca/roots").json()["TrustDomain"]
         one.agent.api.done("/v1/agent/service/register", {"Name": one.name, "Port": one.app.port})
-        one.port, one.server_name = port, f"{one.name}.default.dc1.internal.{domain}"
+        one.port = port
+        one.server_name = f"{one.name}.default.dc1.internal.{domain}"
 
 
 def test_proxies_that_were_started_by_hand_close_when_their_own_token_is_refused(
@@ -452,7 +453,8 @@ def test_proxies_outlive_an_outage_but_not_a_token_deleted_while_the_agent_was_a
     eventually("it has joined", client.is_registered, 25)
     with closing(App(client.host, "app")) as app:
         callees, grant = both(client, app)
-        grant.agent, bystander = server, Callee.of(client, app, "http")
+        bystander = Callee.of(client, app, "http")
+        grant.agent = server
         bystander.register()
         own = Callee.of(client, app, "http")  # an Envoy that is started by hand, with a token of its own
         own.register(supervise=False)

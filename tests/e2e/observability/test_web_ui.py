@@ -451,7 +451,10 @@ def test_versions_show_a_diff_as_text_and_a_rollback_does_only_what_it_previewed
 )
 def test_timeline_leads_to_the_rollback_of_a_deletion(tab: Visit, shop: Shop, name: str, route: str, body: Any) -> None:
     made = shop.api.put(f"/v1/{route}", body).json()
-    where = f"/v1/{route}" if "?" in route else f"/v1/{route}/{name if made is True else made['ID']}"
+    where = f"/v1/{route}"
+    if "?" not in route:
+        object_id = name if made is True else made["ID"]
+        where += f"/{object_id}"
     assert shop.api.request("DELETE", where).status == 200
     tab.open("history")
     shoot(tab, "history")

@@ -79,7 +79,8 @@ def test_search_for_a_key_names_the_token_that_deleted_its_tree(founded: Founded
 
 def test_an_entry_names_the_address_of_a_client_that_is_not_on_loopback(founded: Founded) -> None:
     with socket.socket(type=socket.SOCK_DGRAM) as probe:
-        unreachable, own = probe.connect_ex(("192.0.2.1", 9)), probe.getsockname()[0]  # nothing is sent
+        unreachable = probe.connect_ex(("192.0.2.1", 9))  # nothing is sent
+        own = probe.getsockname()[0]
     if unreachable or own.startswith("127."):
         pytest.skip("this host has no address but loopback")
     connection = http.client.HTTPConnection(founded.server.address, PORTS.http, timeout=60, source_address=(own, 0))

@@ -39,7 +39,8 @@ def is_limited_to_one(at) -> bool:
 
 
 def test_escape_hatch_moves_a_tcp_listener_to_envoy(agent, db):
-    host, port = agent.host, free_port(agent.host)
+    host = agent.host
+    port = free_port(host)
     relay = {"@type": "type.googleapis.com/envoy.extensions.filters.network.tcp_proxy.v3.TcpProxy"}
     relay |= {"stat_prefix": "own", "cluster": "local_app"}
     listener = {
