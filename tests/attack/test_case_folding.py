@@ -165,7 +165,8 @@ def compare(rng: random.Random, ours: Ours, theirs: Asked | None, pairs: int, co
             assert {t for t in there if folded(*t[:2])[1] in (destination.lower(), "*")} == set(mine[1]), shown
             if theirs is not None:
                 assert allowed(theirs, trust_domain, source, destination) == (expected, expected), shown
-                assert [matched(theirs, "source", source), matched(theirs, "destination", destination)] == mine, shown
+                assert matched(theirs, "source", source) == mine[0], shown
+                assert matched(theirs, "destination", destination) == mine[1], shown
 
 
 @contextlib.asynccontextmanager

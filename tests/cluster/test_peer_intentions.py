@@ -164,7 +164,10 @@ async def test_jwt_requirement_covers_both_kinds_of_source_and_protects_its_prov
     assert "referenced by an intention" in await ask(api, "DELETE", "config/jwt-provider/idp", status=500)
     for source in ("web", "peer:q/web"):
         await ask(api, "PUT", f"connect/intentions/exact?destination=db&source={source}", {"Action": "allow"})
-    assert ["JWT" in one for one in await ask(api, "GET", "connect/intentions")] == [True] * 3
+    intentions = await ask(api, "GET", "connect/intentions")
+    assert len(intentions) == 3
+    for intention in intentions:
+        assert "JWT" in intention
 
 
 async def test_peer_intentions_are_restored_from_a_saved_snapshot(site: tuple[Api, Any]) -> None:
@@ -189,7 +192,8 @@ async def test_peer_keeps_a_jwt_requirement_from_another_site_when_the_last_sour
             await sites.converged("dc2")
             await ask(there, "DELETE", "connect/intentions/exact?destination=db&source=web")
             await sites.converged("dc2")
-            assert ["JWT" in one for one in await ask(here, "GET", "connect/intentions")] == [True]
+            (intention,) = await ask(here, "GET", "connect/intentions")
+            assert "JWT" in intention
 
 
 async def test_source_whose_name_has_a_site_is_refused_also_from_an_older_agent(site):

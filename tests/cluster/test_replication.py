@@ -238,7 +238,8 @@ async def test_global_login_token_logs_out_at_the_primary_and_expires_without_it
         refused = await dc2.call("POST", "/v1/acl/login", {"AuthMethod": "sso", "BearerToken": "a.b.c"})
         assert "log in at dc1" in refused.text
         assert (await dc2.call("POST", "/v1/acl/logout", None, {"X-Consul-Token": "of a login"})).status == 200
-        assert ["login" in node.tables.tokens.rows for node in (primary, follower)] == [False, False]
+        assert "login" not in primary.tables.tokens.rows
+        assert "login" not in follower.tables.tokens.rows
 
         sites.cut("dc1", "dc2")
         follower._wall = lambda: time.time() + 61

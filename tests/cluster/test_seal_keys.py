@@ -37,7 +37,9 @@ async def test_keys_are_sealed_on_disk_and_new_server_gets_seal_key(tmp_path: Pa
         for path in filter(Path.is_file, tmp_path.rglob("*")):
             with suppress(FileNotFoundError):  # a thread has just renamed it into its place
                 written += path.read_bytes()
-        assert [key.splitlines()[1].encode() in written for key in keys.values()] == [False, False]
+        assert len(keys) == 2
+        for key in keys.values():
+            assert key.splitlines()[1].encode() not in written
         await cluster.grow("s4")
         (file,) = await eventually(lambda: list((tmp_path / "s4" / DIRECTORY).glob("?" * 32)))
         assert file.stat().st_mode & 0o777 == 0o600

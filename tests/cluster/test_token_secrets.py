@@ -74,7 +74,8 @@ async def test_secret_is_shown_to_acl_write_only_and_is_on_no_disk(tmp_path):
         assert "SecretID" not in (await api.call("GET", "/v1/acl/tokens", None, reader)).text
         with pytest.raises(Denied):
             await api.agent.servers.call("acl.secrets", {"accessors": [made["AccessorID"]]}, caller=Caller(secret))
-        assert [one.encode() in on_disk(tmp_path) for one in (secret, MANAGEMENT_TOKEN)] == [False, False]
+        assert secret.encode() not in on_disk(tmp_path)
+        assert MANAGEMENT_TOKEN.encode() not in on_disk(tmp_path)
 
         await manage(api, "DELETE", path)
         assert made["AccessorID"] not in server.node.tables.token_secrets.rows
@@ -149,4 +150,5 @@ async def test_snapshot_carries_secrets_under_the_cluster_secret(tmp_path, has_s
         assert (await session.call("acl.token", {}, caller=Caller(secret)))["token"][0] == accessor
         later, later_secret = await new_token(target)
         assert await shown(target, later) == later_secret
-        assert [one in data + on_disk(tmp_path) for one in (secret.encode(), key.value)] == [False, False]
+        assert secret.encode() not in data + on_disk(tmp_path)
+        assert key.value not in data + on_disk(tmp_path)

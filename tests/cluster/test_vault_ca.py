@@ -165,7 +165,9 @@ async def test_approle_credentials_are_sealed_hidden_and_kept(mesh, vault, tmp_p
     for file in filter(Path.is_file, tmp_path.rglob("*")):
         with suppress(FileNotFoundError):
             written += file.read_bytes()
-    assert [value.encode() in written for value in params.values()] == [False, False]
+    assert len(params) == 2
+    for value in params.values():
+        assert value.encode() not in written
 
     await mesh.use(path, AuthMethod=method, LeafCertTTL="24h")  # as get-config shows it
     before = mesh.ca.active.intermediates_pem

@@ -299,7 +299,8 @@ def test_the_real_consul_runs_our_agent(consul: Consul, agent: Agent) -> None:
     for words in (["keyring", "-list"], ["force-leave", "nope"], ["join", "127.0.0.1:1"]):
         theirs = consul(*words)
         ours = agent.rostra(*words)
-        assert (theirs.status, theirs.out) == (ours.status, ours.out) == (1, ours.out)
+        assert theirs.status == ours.status == 1
+        assert theirs.out == ours.out
 
 
 def test_dev_agent_that_tries_to_join_leaves_no_key_in_the_current_directory(tmp_path):

@@ -135,7 +135,8 @@ def test_autopilot_configuration_is_cluster_wide_and_supports_cas(cluster: Clust
 def test_consul_cli_works(cluster: Cluster) -> None:
     agent = client(cluster)
     theirs, ours = (f("operator", "raft", "list-peers") for f in (lambda *w: consul(agent, *w), agent.rostra))
-    assert (theirs.status, theirs.out) == (ours.status, ours.out) == (0, ours.out)
+    assert theirs.status == ours.status == 0
+    assert theirs.out == ours.out
     assert consul(agent, "operator", "raft", "list-peers", "-stale").status == 0
     done = consul(agent, "operator", "autopilot", "set-config", "-min-quorum=3", "-last-contact-threshold=300ms")
     assert done.status == 0, done

@@ -175,7 +175,8 @@ def test_api_gateway_admits_by_host_path_and_jwt(site: Site) -> None:
     write(agent, site.example("Permissions and tokens")[0])
     assert conditions() == {}
     eventually("a token opens", lambda: get("/staff/a", authorization=sign()).json()["path"] == "/a")
-    assert [who(get("/", x_user="ada")), who(get("/", "other.example.com"))] == ["new", 404]
+    assert who(get("/", x_user="ada")) == "new"
+    assert who(get("/", "other.example.com")) == 404
     assert {get(path).status for path in ("/staff", "/a/../staff", "/%73taff")} == {401}
     assert {get(path).status for path in ("//staff", "/;a/staff", "/a/..%2fstaff")} == {400}
     write(agent, intentions("api", edge=[permission("deny", PathExact="/no")]))

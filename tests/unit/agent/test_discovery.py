@@ -88,7 +88,10 @@ async def test_failure_is_retried_and_logged_once(tmp_path, monkeypatch):
         assert len(await discovery.addresses(entry)) == 3
     finally:
         leave()
-    assert ["cannot discover" in line for line in lines] == [True, False, True]
+    assert len(lines) == 3
+    assert "cannot discover" in lines[0]
+    assert "cannot discover" not in lines[1]
+    assert "cannot discover" in lines[2]
 
 
 async def test_large_result_is_sampled_again_for_each_search(monkeypatch):
@@ -102,7 +105,8 @@ async def test_large_result_is_sampled_again_for_each_search(monkeypatch):
     finally:
         leave()
     assert [len(sample) for sample in set(map(frozenset, samples))] == [256] * 3
-    assert ["found=10000" in line for line in lines] == [True]
+    assert len(lines) == 1
+    assert "found=10000" in lines[0]
 
 
 @pytest.mark.parametrize("value", ['""', "private"])

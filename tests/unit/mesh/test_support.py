@@ -117,7 +117,9 @@ def test_new_write_is_refused_but_servers_accept_the_stored_entry(given, words):
 )
 def test_only_fields_without_effect_cause_a_warning(entries, warned):
     found = entry_warnings(entries[0], by_key(*entries).get)
-    assert [warned in str(one) for one in found] == [True] * bool(warned), found
+    assert len(found) == (1 if warned else 0)
+    for warning in found:
+        assert warned in str(warning)
 
 
 @pytest.mark.parametrize(
@@ -213,4 +215,5 @@ def test_authorization_of_a_destination_is_refused():
 )
 def test_mesh_tls_that_allows_no_handshake_is_reported(incoming, outgoing, lacking):
     found = tls_conflicts({"Incoming": incoming, "Outgoing": outgoing})
-    assert [word in text for word, text in zip(lacking, found, strict=True)] == [True] * len(lacking)
+    for word, text in zip(lacking, found, strict=True):
+        assert word in text

@@ -16,7 +16,9 @@ def test_every_way_of_removing_an_entry_frees_its_size() -> None:
     cache = LimitedMap[str, str](10, len)
     cache.update(a="1", b="22", c="333", d="4444")
     del cache["a"]
-    assert [cache.pop("b"), cache.pop("b", ""), cache.popitem()] == ["22", "", ("d", "4444")]
+    assert cache.pop("b") == "22"
+    assert cache.pop("b", "") == ""
+    assert cache.popitem() == ("d", "4444")
     assert cache.size == 3
     cache["e"] = "88888888"
     assert list(cache) == ["e"]

@@ -66,7 +66,8 @@ def test_damaged_file_is_renamed_logged_and_skipped(tmp_path: Path) -> None:
     file = tmp_path / f"60-{NOON}"
     file.write_bytes(file.read_bytes()[:-6] + bytes(6))
     assert total(flow_log, HOUR, NOON + 600) == total(opened(tmp_path)[0], HOUR, NOON + 600) == (9, True)
-    assert ["damaged" in event for event in said] == [True]
+    assert len(said) == 1
+    assert "damaged" in said[0]
     assert Path(f"{file}.damaged").exists()
     assert flow_log.metrics().counter("ledger.damaged_total") == 1
 

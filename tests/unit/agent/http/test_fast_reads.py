@@ -150,11 +150,14 @@ async def watch(api, client):
 
 
 async def test_cached_response_takes_the_fast_path_without_a_server_call(api, client, watch):
-    asked = (api.servers.reads, api.servers.barriers)
+    reads = api.servers.reads
+    barriers = api.servers.barriers
     before = hot_count(api)
     hot = await client.ask(CACHED)
     plain = await client.ask(CACHED.replace(b"Host: x", b"Host: y"))
-    assert (hot_count(api), api.servers.reads, api.servers.barriers) == (before + 1, *asked)
+    assert hot_count(api) == before + 1
+    assert api.servers.reads == reads
+    assert api.servers.barriers == barriers
     assert without_date(hot[0]) == without_date(plain[0])
     assert hot[1] == plain[1]
     assert {b"X-Cache: HIT", b"Age: 0"} <= without_date(hot[0])

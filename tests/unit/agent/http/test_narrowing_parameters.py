@@ -125,7 +125,7 @@ async def test_lists_are_empty_without_peerings(api):
 async def test_services_of_a_gateway_have_the_indexes_of_its_entry(api):
     await api.put("/v1/config", {"Kind": "terminating-gateway", "Name": "g", "Services": [{"Name": "db"}]})
     (row,) = (await api.get("/v1/catalog/gateway-services/g")).json
-    assert (row["CreateIndex"], row["ModifyIndex"]) == (api.servers.store.index,) * 2
+    assert row["CreateIndex"] == row["ModifyIndex"] == api.servers.store.index
 
 
 async def test_members_are_filtered(api):

@@ -275,7 +275,10 @@ def test_envoy_keeps_its_member_clusters_when_a_link_goes_down(gateways: World, 
 
     order, members = clusters()
     assert [name.split(".")[2] for name in order] == ["dc1", "dc3", "eu", "dc2"]
-    assert ["upstream_bind_config" in members[name] for name in order] == [False, True, True, True]
+    assert len(order) == 4
+    assert "upstream_bind_config" not in members[order[0]]
+    for name in order[1:]:
+        assert "upstream_bind_config" in members[name]
     gateways.results[Links()]["dc3"] = LinkRow("dc3", FAILING, rtt_us=20_000)
     assert clusters() == ([order[0], *order[2:], order[1]], members)
 

@@ -343,10 +343,12 @@ async def test_everything_registered_survives_a_restart(tmp_path: Path) -> None:
         await local.service_maintenance("web", True, "why")
         await local.node_maintenance(True, "why")
         await local.set_ttl_status("service:web", "passing", "fine")
-        before = {i: s.row for i, s in local.services.items()}, {i: c.row for i, c in local.checks.items()}
+        services = {i: s.row for i, s in local.services.items()}
+        checks = {i: c.row for i, c in local.checks.items()}
         specs = {i: c.spec for i, c in local.checks.items()}
     async with agent(tmp_path) as local:
-        assert ({i: s.row for i, s in local.services.items()}, {i: c.row for i, c in local.checks.items()}) == before
+        assert {i: s.row for i, s in local.services.items()} == services
+        assert {i: c.row for i, c in local.checks.items()} == checks
         assert {i: c.spec for i, c in local.checks.items()} == specs
         assert local.services["web"].token == "t"
         assert local.services["web-sidecar-proxy"].sidecar_of == "web"

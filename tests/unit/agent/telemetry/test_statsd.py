@@ -107,7 +107,8 @@ def test_only_the_busiest_timer_is_sampled_and_keeps_its_count_and_proportions()
     rate = fast.value.partition("@")[2]
     assert fast.value == f"1.5|ms|@{rate}"
     assert slow.value == f"75|ms|@{rate}"
-    assert (fast.lines / float(rate), slow.lines / float(rate)) == pytest.approx((45_000, 5000))
+    assert fast.lines / float(rate) == pytest.approx(45_000)
+    assert slow.lines / float(rate) == pytest.approx(5000)
 
 
 def test_timer_reports_only_new_timings():

@@ -247,7 +247,8 @@ async def test_prepared_queries_choose_among_the_instances_that_dns_watches(dns:
     dns.servers.apply(SetQuery("2", ignoring))
     await eventually(lambda: (found := dns.source.queries.find("web-a")) and found.ttl_s == 90)
     answers = (await dns.ask("web-a.query.consul", tcp=True)).rr
-    assert [len(answers), *{rr.ttl for rr in answers}] == [4, 90]
+    assert len(answers) == 4
+    assert {rr.ttl for rr in answers} == {90}
     assert dns.source.queries.find("1") is None
 
 
@@ -287,7 +288,8 @@ async def test_near_ip_uses_and_echoes_the_client_subnet(dns: Dns) -> None:
         asked.add_ar(dnslib.EDNS0(udp_len=1232, opts=[dnslib.EDNSOption(8, bytes((0, family, bits, 0, *address)))]))
         reply = dnslib.DNSRecord.parse(dns.resolver.resolve(bytes(asked.pack())))
         echo = reply.ar[0].rdata[0].data
-        assert (*echo[:3], *echo[4:]) == (0, family, bits, *address)
+        assert tuple(echo[:3]) == (0, family, bits)
+        assert tuple(echo[4:]) == address
         return "".join(str(rr.rdata)[-1] for rr in reply.rr), echo[3]
 
     assert found("q0", 32, 10, 0, 0, 2) == ("231", 32)

@@ -36,7 +36,8 @@ def test_two_spellings_of_a_host_are_refused_and_a_stored_entry_keeps_the_usual_
     services = [{"Name": "usual", "Hosts": [usual]}, {"Name": "other", "Hosts": [other]}]
     for order in (services, services[::-1]):
         entry, faults = ingress(*order)
-        assert [f"{usual} is a host of" in str(fault) for fault in faults] == [True]
+        (fault,) = faults
+        assert f"{usual} is a host of" in str(fault)
         made = compiled(entry, "usual", "other")
         assert services_by_domain(made) == {"a.test": "usual"}
         assert made.problems == [f"port 80: other does not get the host {other}, because usual has {usual}"]

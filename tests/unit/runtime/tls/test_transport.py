@@ -106,7 +106,10 @@ async def test_each_gets_its_own_bytes_while_others_send_garbage_or_end(identity
         assert buffers.outgoing.pending == 0
         await link.is_read()
 
-    assert [link.got == sent[link] == link.read() for link in good] == [True] * 4
+    assert len(good) == 4
+    for link in good:
+        assert link.got == sent[link]
+        assert link.read() == sent[link]
     assert garbling.got == b""
     assert garbling.ended == "aborted"
     assert ending.got == b"last words"

@@ -73,9 +73,11 @@ def test_simultaneous_pre_votes_have_one_winner() -> None:
     network: dict[str, Server] = {}
     b = Server("b", network)
     c = Server("c", network)
-    assert [b.elections.may_campaign(), c.elections.may_campaign()] == [False, False]
+    assert b.elections.may_campaign() is False
+    assert c.elections.may_campaign() is False
     exchange(b, c)
-    assert [b.elections.may_campaign(), c.elections.may_campaign()] == [True, False]
+    assert b.elections.may_campaign() is True
+    assert c.elections.may_campaign() is False
 
 
 def test_longer_log_wins_the_pre_vote_regardless_of_rank() -> None:
@@ -85,7 +87,8 @@ def test_longer_log_wins_the_pre_vote_regardless_of_rank() -> None:
     b.elections.may_campaign()
     c.elections.may_campaign()
     exchange(b, c)
-    assert [b.elections.may_campaign(), c.elections.may_campaign()] == [False, True]
+    assert b.elections.may_campaign() is False
+    assert c.elections.may_campaign() is True
 
 
 def test_granting_a_pre_vote_delays_own_pre_vote() -> None:

@@ -101,10 +101,12 @@ def test_registering_the_same_again_moves_no_index_at_all(log):
     ],
 )
 def test_a_wrong_registration_is_refused_and_leaves_nothing_behind(log, command, text):
-    empty = log.ask(Nodes()), log.index_of(Nodes())
+    nodes = log.ask(Nodes())
+    index = log.index_of(Nodes())
     with pytest.raises(BadRequest, match=text):
         log.do(command)
-    assert (log.ask(Nodes()), log.index_of(Nodes())) == empty
+    assert log.ask(Nodes()) == nodes
+    assert log.index_of(Nodes()) == index
     assert log.ask(ServiceNames()) == log.ask(Checks()) == {}
 
 

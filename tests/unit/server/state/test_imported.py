@@ -38,16 +38,20 @@ def linked(log: Any) -> Any:
 
 
 def test_imports_are_in_raft_snapshots_and_survive_a_restore_but_are_in_no_backup(linked: Any) -> None:
-    before = linked.ask(WEB), linked.ask(SiteTrusts())
+    instances = linked.ask(WEB)
+    trusts = linked.ask(SiteTrusts())
     restarted = loaded(linked.store.capture())
-    assert (dict(restarted.evaluate(WEB).rows()), dict(restarted.evaluate(SiteTrusts()).rows())) == before
+    assert dict(restarted.evaluate(WEB).rows()) == instances
+    assert dict(restarted.evaluate(SiteTrusts()).rows()) == trusts
     assert restarted.tables.import_usage == linked.store.tables.import_usage
 
     backup = dump(linked.store)
     assert not any(text in b"".join(backup) for text in (b"10.9.9.9", b"two.consul"))
     replace(linked, backup)
-    assert (linked.ask(WEB), linked.ask(SiteTrusts())) == before
-    assert all(before)
+    assert linked.ask(WEB) == instances
+    assert linked.ask(SiteTrusts()) == trusts
+    assert instances
+    assert trusts
 
 
 def test_imports_and_trust_stay_while_a_link_fails_and_go_when_it_ends(linked: Any) -> None:

@@ -364,7 +364,8 @@ def test_a_server_restored_from_a_snapshot_goes_on_like_the_others(make_log, loa
     log = make_log()
     for sequence, command in enumerate(commands[:cut]):
         log.apply(as_command(command), client=(f"c{sequence % 3}", sequence, max(0, sequence - 5)))
-    expected = (log.store.hash(), log.store.history)
+    checksum = log.store.hash()
+    history = log.store.history
     with pytest.MonkeyPatch.context() as small:
         small.setattr(snapshot, "CHUNK_ROWS", chunk_rows)
         chunks = log.store.capture()
@@ -374,7 +375,8 @@ def test_a_server_restored_from_a_snapshot_goes_on_like_the_others(make_log, loa
             log.apply(as_command(command), client=("c0", 1000 + at, 0)) for at, command in enumerate(commands[cut:])
         ]
         copy = loaded([*taken, *chunks])
-    assert (copy.hash(), copy.history) == expected, "what came later does not show"
+    assert copy.hash() == checksum, "what came later does not show"
+    assert copy.history == history
     for data, ours in zip(log.entries[before:], applied):
         assert apply(copy, data) == ours
     assert copy.hash() == log.store.hash()

@@ -169,10 +169,12 @@ def test_expiry_does_nothing_when_the_session_was_renewed_after_it_was_seen(node
 
 def test_a_renewal_changes_nothing_that_a_query_shows(node):
     node.do(CreateSession("s", "n1"))
-    before = node.ask(Sessions()), node.index_of(Sessions())
+    sessions = node.ask(Sessions())
+    index = node.index_of(Sessions())
     node.do(RenewSessions(("s",)))
     assert node.last.invalidated == ()
-    assert (node.ask(Sessions()), node.index_of(Sessions())) == before
+    assert node.ask(Sessions()) == sessions
+    assert node.index_of(Sessions()) == index
 
 
 def test_sessions_of_a_node_are_listed_alone(node):
