@@ -202,7 +202,8 @@ class Client:
             if response.status != 200:
                 answer = read_response(response)
                 raise ApiError(answer.status, answer.text, self._token_hint)
-            while (left := until - time.monotonic()) > 0:
+            # Newer Pythons close the response and its socket as soon as they have read the last byte.
+            while not response.isclosed() and (left := until - time.monotonic()) > 0:
                 wait_s = min(left, timeout_s)
                 sock.settimeout(None if wait_s == math.inf else wait_s)
                 try:
