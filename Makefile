@@ -199,10 +199,12 @@ $(FULL_VENV)/.installed: pyproject.toml constraints.txt | same-python
 	@touch $@
 
 # pytest rewrites the assertions of each test file and caches the result. Otherwise all workers would do so at once.
+# The same goes for the Unicode tables of Hypothesis, which take 200 MB to compute.
 $(VENV)/.collected: $(VENV)/.installed-test
 $(FULL_VENV)/.collected: $(FULL_VENV)/.installed
 $(VENV)/.collected $(FULL_VENV)/.collected:
 	@$(@D)/bin/pytest --collect-only -qq >$@.log || { sed '/^tests.*: [0-9]*$$/d' $@.log; exit 1; }
+	@$(@D)/bin/python -c 'from hypothesis.strategies import text; text().validate()'
 	@touch $@
 
 compiled: $(VENV)/.installed-test

@@ -28,6 +28,7 @@ from rostra.server.node import server_pool as peers
 from rostra.server.raft import log as raft_log
 from rostra.server.raft import proposals, pysyncobj_adapter, replication, snapshotting
 from rostra.server.raft.persistence import journal_writer, snapshots, storage
+from rostra.wire import scheduler
 from tests.sim.cluster import (
     CONVERGED_WITHIN_S,
     FAULTS_MIN,
@@ -282,6 +283,7 @@ def virtual(world: World, *more: tuple[Any, str, Any]) -> Iterator[None]:
         (raft_log, "check_library", lambda: None),
         (raft_log, "Links", ObservedLinks),
         (raft_log, "Role", ObservedRole),
+        (scheduler, "_of_loop", {}),  # a scheduler refers to its loop, so the real table would keep every run alive
         # Scale the limits down, so that a small run reaches all of them.
         (proposals, "BATCH_BYTES_MAX", 4 << 10),
         (storage, "POSITION_EVERY_S", 0.3),

@@ -37,6 +37,8 @@ def versions_with_long(*in_ci: str, among: list[str] = VERSIONS) -> list[Any]:
 
 def release(version: str, into: Path) -> dict[str, str]:
     """Install a release in a directory. Returns the environment in which `rostra` and its child processes run it."""
+    if not (hasattr(os, "memfd_create") and hasattr(os, "pidfd_open")):
+        pytest.skip("releases up to 0.3.0 refuse this build of Python")
     directory = into / f"rostra-{version}"
     if not directory.exists():
         into.mkdir(parents=True, exist_ok=True)

@@ -71,6 +71,7 @@ def comes_from(at: At, app: str) -> None:
     eventually(f"{app} responds", look, 40, 0.1)
 
 
+@pytest.mark.smoke
 def test_upstreams_reach_the_site_that_they_name(world: World) -> None:
     places = {"dc1": {}, "dc2": {"Datacenter": "dc2"}, "eu": {"DestinationPeer": "eu"}}
     wanted = {f"{name}-{site}": {"DestinationName": name} | places[site] for name in SERVICES for site in SITES}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import ssl
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
@@ -28,8 +29,9 @@ def dial(db, context: ssl.SSLContext, session: ssl.SSLSession | None = None) -> 
 
 
 def echoes(connection: socket.socket) -> bool:
-    with suppress(OSError):
-        connection.sendall(b"ping")
+    # After a failed write, Python may report the same error for another TLS socket of that thread (gh-148594).
+    with suppress(OSError), ThreadPoolExecutor(1) as thread:
+        thread.submit(connection.sendall, b"ping").result()
         return connection.recv(4) == b"ping"
     return False
 

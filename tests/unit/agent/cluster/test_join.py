@@ -158,8 +158,8 @@ async def test_unreachable_addresses_are_reported_and_do_not_affect_others(tmp_p
     outsider = node(tmp_path, "x", Secret(os.urandom(32)))
     failures: dict[str, str] = {}
     async with listening(a, servers=[ServerHint("h", 1)]) as (_, good), listening(outsider) as (_, foreign):
-        silent = await asyncio.start_server(lambda r, w: None, "127.0.0.1", 0)
-        mute = f"127.0.0.1:{silent.sockets[0].getsockname()[1]}"
+        silent = socket.create_server(("127.0.0.1", 0))
+        mute = f"127.0.0.1:{silent.getsockname()[1]}"
         found = await discover(
             ["127.0.0.1:1", "bad:port", mute, foreign, good], b, timeout_s=3.0, on_failure=failures.__setitem__
         )

@@ -334,7 +334,7 @@ async def test_leader_change_makes_writes_in_flight_unknown(machine: Machine, tm
     assert raft.leader_id == "c"
     assert raft.term == 5
     assert raft.lease_valid() is False
-    assert machine.roles[-1] == (False, "c", 5)
+    await eventually(lambda: machine.roles[-1] == (False, "c", 5))
 
 
 async def test_a_leader_that_hears_nobody_steps_down(machine: Machine, tmp_path: Path) -> None:
