@@ -155,12 +155,20 @@ class Player:
     def _wait(self, name: str) -> Result:
         """Wait for a child process. One that does not end in time is killed, which its status shows."""
         pid = self._children.pop(name)
-        descriptor = os.pidfd_open(pid)
+        descriptor = _pidfd_open(pid)
         if not select.select([descriptor], [], [], STEP_S_MAX)[0]:
             os.killpg(pid, signal.SIGKILL)
         os.close(descriptor)
         status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
         return Result(status, Path(f"{name}.out").read_bytes(), Path(f"{name}.err").read_text())
+
+
+def _pidfd_open(pid: int) -> int:
+    if hasattr(os, "pidfd_open"):
+        return os.pidfd_open(pid)
+    from rostra.runtime import syscalls  # imported late: the player also runs releases that lack this module
+
+    return syscalls.pidfd_open(pid)
 
 
 def _assignments(text: str) -> dict[str, str]:

@@ -359,8 +359,9 @@ def test_a_native_service_closes_open_connections_after_a_deny_and_when_its_toke
             writer.write(data)
 
     def echoes(connection: Any) -> bool:
-        with suppress(OSError):
-            connection.sendall(b"x")
+        # After a failed write, Python may report the same error for another TLS socket of that thread (gh-148594).
+        with suppress(OSError), ThreadPoolExecutor(1) as thread:
+            thread.submit(connection.sendall, b"x").result()
             return connection.recv(1) == b"x"
         return False
 

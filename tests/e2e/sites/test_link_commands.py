@@ -29,8 +29,13 @@ def test_links_are_made_shown_and_removed(processes: Processes) -> None:
     dc3 = processes.server("s3", "-datacenter=dc3", f"-retry-join-wan={address}", wait=False)
     eventually("both links are active", lambda: states(dc1) == {"dc2": "active", "dc3": "active"}, 30)
     assert dc2.said("link", "establish", f"@{token}") == "Linked with datacenter dc1.\n"
-    (shown,) = json.loads(dc1.said("link", "status", "-format=json", "dc3"))["Links"]
-    assert shown == dc1.api.get("/v1/link/dc3").json()
+
+    def status_equal_to_api():
+        (link,) = json.loads(dc1.said("link", "status", "-format=json", "dc3"))["Links"]
+        assert link == dc1.api.get("/v1/link/dc3").json()
+        return link
+
+    shown = eventually("the new link does not change between two reads", status_equal_to_api)
     assert [server["Address"] for server in shown["Servers"]] == [f"{dc3.host}:{dc3.ports.server}"]
     assert [line.split()[:2] for line in dc1.said("link", "list").splitlines()[1:]] == [
         ["dc2", "active"],
