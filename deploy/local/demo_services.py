@@ -46,8 +46,12 @@ class Handler(BaseHTTPRequestHandler):
         connection = http.client.HTTPConnection(host, port, timeout=CALL_TIMEOUT_S)
         try:
             connection.request("GET", "/whoami")
-            said = connection.getresponse().read().decode()
-            self._reply(200, f"{self.server.name} got a response from {said}")
+            response = connection.getresponse()
+            body = response.read().decode()
+            if response.status == 200:
+                self._reply(200, f"{self.server.name} got a response from {body}")
+            else:
+                self._reply(502, f"{self.server.name} got status {response.status} from its upstream: {body.strip()}\n")
         except (OSError, http.client.HTTPException) as e:
             self._reply(502, f"{self.server.name} could not reach its upstream: {type(e).__name__}: {e}\n")
         finally:
