@@ -42,6 +42,7 @@ clean:  ## Remove the environments, build/ and the caches
 
 help:  ## List the targets
 	@awk -F ':.*  ## ' '/^## / { print "\n" substr($$0, 4) } /^[a-z]/ && NF == 2 { printf "  %-18s %s\n", $$1, $$2 }' Makefile
+	@printf '\nPYTHON=python3.14 selects the Python of a new environment.\n'
 
 ## More tests
 
@@ -160,39 +161,44 @@ sbom: wheelhouse  ## Build a CycloneDX list of all that is installed with Rostra
 	@rm -rf build/sbom
 
 release: build-venv  ## Build all of these, the wheel, the sdist and checksums from the last commit
-	@sh deploy/packages/release.sh $(abspath $(BUILD_VENV))
+	@sh deploy/packages/release.sh "$(abspath $(BUILD_VENV))"
 
 # The prerequisites of all goals are checked together, before anything is installed.
 needed_by = $(if $(filter $(1),$(or $(MAKECMDGOALS),demo)),$(2))
 PROGRAMS := $(call needed_by,demo test test-slow test-all,dig envoy)
 PROGRAMS += $(call needed_by,test test-slow test-all unit,openssl)
+PROGRAMS += $(call needed_by,fuzz-dns test-combinations,dig)
 PROGRAMS += $(call needed_by,test-slow test-all,curl)
 PROGRAMS += $(call needed_by,deb envoy-deb release,dpkg-deb)
 PROGRAMS += $(call needed_by,release,git)
 PROGRAMS += $(call needed_by,check-workflows,actionlint)
 
 prerequisites:
-	@command -v $(PYTHON) >/dev/null || { echo "$(PYTHON) was not found: install Python 3.11 to 3.14 (Debian: python3-venv)" >&2; exit 1; }
-	@$(PYTHON) deploy/local/prerequisites.py $(PROGRAMS)
+	@for python in $(wildcard $(VENV)/bin/python $(FULL_VENV)/bin/python); do \
+	  $$python -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null \
+	    || { echo "the Python behind $$python was removed or is too old: run \`make clean\` first" >&2; exit 1; }; \
+	done
+	@command -v "$(PYTHON)" >/dev/null || { echo "$(PYTHON) was not found: install Python 3.11 to 3.14 (Debian: python3-venv)" >&2; exit 1; }
+	@"$(PYTHON)" deploy/local/prerequisites.py $(sort $(PROGRAMS))
 
 # An existing environment keeps its Python, so it would silently ignore another PYTHON.
 same-python: prerequisites
 	@for venv in $(VENV) $(FULL_VENV); do \
-	  test ! -x $$venv/bin/python || test "$$($$venv/bin/python -VV)" = "$$($(PYTHON) -VV)" \
+	  test ! -x $$venv/bin/python || test "$$($$venv/bin/python -VV)" = "$$("$(PYTHON)" -VV)" \
 	    || { echo "$$venv was created with another Python than $(PYTHON): run \`make clean\` first" >&2; exit 1; }; \
 	done
 
 $(VENV)/.installed-%: pyproject.toml constraints.txt | same-python
 	@echo "installing Rostra with the extra '$*' into $(VENV)"
-	@test -x $(VENV)/bin/pip || $(PYTHON) -m venv $(VENV)
-	@$(VENV)/bin/python -m pip install $(PIP_FLAGS) -e '.[$*]'
+	@test -x $(VENV)/bin/pip || "$(PYTHON)" -m venv $(VENV)
+	@$(VENV)/bin/python -m pip install $(PIP_FLAGS) --use-pep517 -e '.[$*]'
 	@touch $@
 
 # uv takes seconds where pip takes minutes. It ignores pip's configuration, so pip remains the fallback.
 $(FULL_VENV)/.installed: PACKAGES := -e '.[test,lab,aws,azure,gce]'
 $(FULL_VENV)/.installed: pyproject.toml constraints.txt | same-python
 	@echo "installing Rostra with the optional packages into $(FULL_VENV)"
-	@test -x $(FULL_VENV)/bin/pip || $(PYTHON) -m venv $(FULL_VENV)
+	@test -x $(FULL_VENV)/bin/pip || "$(PYTHON)" -m venv $(FULL_VENV)
 	@$(FULL_VENV)/bin/python -m pip install $(PIP_FLAGS) uv
 	@$(FULL_VENV)/bin/uv pip install --quiet --python $(FULL_VENV)/bin/python -c constraints.txt $(PACKAGES) \
 	  || $(FULL_VENV)/bin/python -m pip install $(PIP_FLAGS) $(PACKAGES)
@@ -215,8 +221,8 @@ $(VENV)/import-linter: $(VENV)/.installed-lint
 	@rm -rf $@ && $(VENV)/bin/python -m pip install $(PIP_FLAGS) --no-compile --target $@ 'import-linter>=2.5,<3'
 
 build-venv: prerequisites
-	@test -x $(BUILD_VENV)/bin/pip && test "$$($(BUILD_VENV)/bin/python -VV)" = "$$($(PYTHON) -VV)" \
-	  || $(PYTHON) -m venv --clear $(BUILD_VENV)
+	@test -x $(BUILD_VENV)/bin/pip && test "$$($(BUILD_VENV)/bin/python -VV)" = "$$("$(PYTHON)" -VV)" \
+	  || "$(PYTHON)" -m venv --clear $(BUILD_VENV)
 
 deb-tools: build-venv
 	@$(BUILD_VENV)/bin/python -m pip install $(PIP_FLAGS) jinja2

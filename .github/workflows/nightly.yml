@@ -16,6 +16,7 @@ jobs:
       matrix:
         target: [mutants, test-combinations, sim-links, torture, torture-sites, fuzz-http, fuzz-api, fuzz-dns]
         include:
+          - { target: fuzz-dns, packages: bind9-dnsutils }
           - { target: test-combinations, packages: bind9-dnsutils iproute2 nftables }
           - { target: torture, packages: bind9-dnsutils iproute2 nftables }
           - { target: torture-sites, packages: bind9-dnsutils iproute2 nftables vde-switch vde-wirefilter }

@@ -55,7 +55,7 @@ def program_problems(programs):
     directories = os.environ.get("PATH", os.defpath).split(os.pathsep)
     for program in programs:
         if program == "envoy":  # pip installs it
-            if glibc_version() < ENVOY_GLIBC:
+            if sys.version_info >= OLDEST_PYTHON and glibc_version() < ENVOY_GLIBC:
                 yield "Envoy needs glibc %d.%d: use a system that docs/get-started/install.md lists" % ENVOY_GLIBC
         elif not any(os.access(os.path.join(directory, program), os.X_OK) for directory in directories):
             yield "`%s` is not on the PATH: install the package %s" % (program, PROGRAM_PACKAGES.get(program, program))

@@ -56,9 +56,10 @@ def test_all_missing_programs_are_named_before_anything_is_installed(tmp_path):
     assert not (tmp_path / "venv").exists()
 
 
-def test_environment_of_another_python_is_refused(tmp_path):
+@pytest.mark.parametrize("python", ["/bin/true", "/removed/python"])
+def test_environment_of_another_or_a_removed_python_is_refused(tmp_path, python):
     (tmp_path / "bin").mkdir()
-    (tmp_path / "bin/python").symlink_to(shutil.which("true"))
+    (tmp_path / "bin/python").symlink_to(python)
 
     done = make("same-python", f"VENV={tmp_path}", f"PYTHON={sys.executable}")
 
