@@ -20,6 +20,7 @@ from typing import Protocol, TextIO
 
 from rostra.runtime.escape import escape_block, escape_json
 from rostra.runtime.limited_map import LimitedMap
+from rostra.runtime.tracebacks import format_traceback
 
 LEVELS: dict[str, int] = {"trace": 5, "debug": 10, "info": 20, "warn": 30, "err": 40}
 #: Other spellings that Consul's `-log-level` accepts.
@@ -248,7 +249,7 @@ class _Emitter(Protocol):
 
 def _structlog() -> _Emitter:
     from structlog import BoundLoggerBase, DropEvent
-    from structlog.processors import TimeStamper, format_exc_info
+    from structlog.processors import ExceptionRenderer, TimeStamper
 
     class Bound(BoundLoggerBase):
         def emit(self, level: str, name: str, event: str, fields: Mapping[str, object]) -> None:
@@ -282,7 +283,7 @@ def _structlog() -> _Emitter:
         processors=[
             _redact_fields,
             TimeStamper(fmt="%Y-%m-%dT%H:%M:%S.%fZ", utc=True),
-            format_exc_info,
+            ExceptionRenderer(lambda exc_info: format_traceback(exc_info[1])),
             _bound_fields,
             tell,
         ],

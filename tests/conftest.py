@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 
+from rostra.runtime import conditions
 from tests.support import clock
 
 pytest_plugins = ["tests.support.skips"]
@@ -73,6 +74,11 @@ def caplog(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
 
 def pytest_collection_finish() -> None:
     gc.freeze()  # the tests and their modules stay: each full collection would walk them again
+
+
+@pytest.fixture(autouse=True)
+def _no_earlier_conditions() -> None:
+    conditions.reset()
 
 
 @pytest.fixture(autouse=True, scope="module")

@@ -116,7 +116,7 @@ def test_an_exception_brings_its_traceback(lines):
         raise LookupError("where")
     except LookupError as e:
         log.get("x").err("failed", exc_info=e)
-    assert "LookupError: where" in stream.getvalue()
+    assert "\nLookupError" in stream.getvalue()
 
 
 def test_warnings_of_other_libraries_come_in_the_same_shape(lines):

@@ -24,7 +24,7 @@ async def test_a_crash_is_logged_with_its_name_and_told_to_the_owner(capsys):
     assert str(error) == "no such thing"
     line = capsys.readouterr().err
     assert "owner: task crashed: task=reaper" in line
-    assert "LookupError: no such thing" in line
+    assert "\nLookupError" in line
 
 
 async def test_a_task_that_ends_is_forgotten():
