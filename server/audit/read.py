@@ -24,7 +24,7 @@ from typing import Any
 import msgpack
 
 from rostra.runtime.wall_clock import show_time
-from rostra.server.audit.trail import digest, next_link, read_chain, segments_in
+from rostra.server.audit.trail import CHAIN, DAMAGED, UNFINISHED, digest, next_link, read_chain, segments_in
 from rostra.server.raft.persistence.journal_format import COMMIT, ENTRY, RESET, TRUNC_FROM, DamagedJournal, logged
 from rostra.server.state.entry import Entry, UnknownEntry, decode_entry
 
@@ -173,16 +173,24 @@ def verified(directory: Path, is_ours: Callable[[bytes, bytes], bool]) -> Iterat
     link = ""
     present = {path.name: path for path in segments_in(trail)}
     oldest = min(present, default="")  # only the oldest segments are deleted to make room
-    for line in read_chain(trail):
-        name = str(line.get("segment"))
-        expected = next_link(link, {"segment": "", "at": "", "sha256": "", **line})
+    chain = read_chain(trail)
+    repair: dict[str, str] = {}  # the latest line that records a repair
+    for line in chain.lines:
+        name = line["segment"]
+        expected = next_link(link, line)
+        if name in (UNFINISHED, DAMAGED):
+            repair = line
+        is_signed_late = line["at"] == repair.get("at")
         path = present.pop(name, None)
         if expected != line.get("link"):
             problem = "the line of this segment in `chain`, or the one before, was changed"
         elif not is_ours(base64.b64decode(str(line.get("signature"))), expected.encode()):
             problem = "its line in `chain` is not signed by this server"
         elif path is not None and digest(path) != line["sha256"]:
-            problem = _damage(path)
+            problem = _damage(path, "it was changed after entry {}, or with its checksums")
+        elif path is not None and is_signed_late:
+            unproven = "it was signed after `chain` was damaged: compare it with the audit log of another server"
+            problem = _damage(path, unproven if repair["segment"] == DAMAGED else "")
         elif path is None and oldest and name > oldest:
             problem = "it is missing, although an older segment is kept"
         else:
@@ -190,24 +198,32 @@ def verified(directory: Path, is_ours: Callable[[bytes, bytes], bool]) -> Iterat
         link = str(line.get("link"))
         if problem:
             state = "changed"
+        elif line is repair:
+            state = "repaired"
+            problem = f"the server rebuilt `chain` at {line['at']}"
         elif path is not None:
-            state = "whole"
+            state = "signed after a repair" if is_signed_late else "whole"
         else:
             state = "no longer kept"
         yield {"Segment": name, "State": state, **({"Problem": problem} if problem else {})}
+    if chain.damage:
+        state = "unfinished" if chain.damage == UNFINISHED else "changed"
+        yield {"Segment": chain.damage, "State": state, "Problem": f"the server has yet to repair {trail / CHAIN}"}
     for name in present:
         yield {"Segment": name, "State": "not sealed yet"}
 
 
-def _damage(path: Path) -> str:
-    """Describe where a segment was modified, as far as its checksums show."""
+def _damage(path: Path, if_valid: str) -> str:
+    """Describe where a segment's checksums fail. If none does, return `if_valid`, formatted with the last index."""
     last = 0
     try:
         for kind, index, _ in logged(str(path), path.read_bytes(), int(path.name[8:])):
             last = index if kind == ENTRY else last
     except DamagedJournal as e:
         return e.message
-    return f"it was changed after entry {last}, or with its checksums"
+    except OSError as e:
+        return f"{path} cannot be read: {e.strerror}"
+    return if_valid.format(last)
 
 
 # -- lines that can be checked later -----------------------------------------------------------------------------------

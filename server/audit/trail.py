@@ -6,6 +6,9 @@ directory, so nothing is written twice and no write is delayed. `Trail.seal` add
 segment or a line breaks the chain at that point. Whoever has this server's key could forge a chain, but the forgery
 would disagree with the other servers' audit logs.
 
+A damaged `chain` is rebuilt from its well-formed lines, followed by a signed line that records the repair. The segments
+that are signed together with that line could have been changed earlier, so `read.py` never shows them as whole.
+
     <data_dir>/server/audit/journal-00000007    a segment, as the journal wrote it
     <data_dir>/server/audit/chain               one JSON object per segment, oldest first
 """
@@ -16,18 +19,32 @@ import base64
 import hashlib
 import json
 import os
+import re
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
-from rostra.runtime.files import sync
-from rostra.runtime.log import get
+from rostra.runtime import conditions, damaged_files
+from rostra.runtime.files import atomic_file
 from rostra.runtime.wall_clock import show_time
-
-log = get("audit")
 
 CHAIN = "chain"
 #: Limit on the total size of the segments. The oldest are deleted, but their lines in `chain` stay.
 BYTES_MAX = 256 << 20
+#: The `segment` of a line that records a repair: of an interrupted write, and of any other damage.
+UNFINISHED = "chain: unfinished last line"
+DAMAGED = "chain: damaged"
+DISK_REMEDY = "Check the free space and the permissions there, and look for disk errors in `dmesg`."
+_REPAIR_REMEDY = "Run `rostra audit verify` on this server, and compare its audit log with those of the other servers."
+_FIELDS = ("segment", "at", "sha256", "link", "signature")
+
+
+class Chain(NamedTuple):
+    """The well-formed lines of the file `chain`. `damage` is UNFINISHED, DAMAGED or ""."""
+
+    lines: list[dict[str, str]]
+    damage: str = ""
 
 
 class Trail:
@@ -39,62 +56,86 @@ class Trail:
         self._directory = directory
         self._sign = sign
         self._wall = wall
+        self._line_count = 0  # detects lines that are removed while the server runs
 
     def retire(self, segment: Path) -> None:
         """Move a segment file that the Raft log no longer needs into the archive. Any other kind of file is deleted.
 
-        This runs in the thread that writes the Raft log, so it must be quick. If archiving fails, the error is logged
-        and the segment is deleted, because the failure must not stop the server.
+        This runs in the thread that writes the Raft log, so it must be quick. If archiving fails, the error is
+        reported and the segment is deleted, because the failure must not stop the server.
         """
         if segment.name.startswith("journal-") and segment.name[8:].isdecimal():
             try:
                 self._directory.mkdir(mode=0o700, exist_ok=True)
                 os.rename(segment, self._directory / segment.name)
             except OSError as e:
-                log.err("cannot keep a Raft log segment for the audit log", segment=segment.name, reason=str(e))
+                problem = f"{segment.name} is lost, because it cannot be moved to {self._directory}: {e.strerror}"
+                conditions.report("audit log archive", problem, DISK_REMEDY, for_s=conditions.EVENT_S)
         segment.unlink(missing_ok=True)
 
     def seal(self) -> int:
         """Add a signed line to `chain` for each newly archived segment, and return how many there were. Blocks.
 
-        Also deletes the oldest segments while the archive is larger than BYTES_MAX.
+        Even if that fails, the oldest segments are deleted while the archive exceeds BYTES_MAX. Raises OSError.
         """
         kept = segments_in(self._directory)
-        lines = read_chain(self._directory)
+        try:
+            return self._extend_chain(kept)
+        finally:
+            _prune(kept)
+
+    def _extend_chain(self, segments: list[Path]) -> int:
+        lines, damage = read_chain(self._directory)
+        if len(lines) + (damage == UNFINISHED) < self._line_count:
+            damage = DAMAGED
         sealed = {line["segment"] for line in lines}
-        new = [path for path in kept if path.name not in sealed]
-        if new:
-            link = str(lines[-1]["link"]) if lines else ""
-            with open(os.open(self._directory / CHAIN, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600), "ab") as file:
-                for path in new:
-                    about = {"segment": path.name, "at": show_time(self._wall()), "sha256": digest(path)}
-                    link = next_link(link, about)
-                    signature = base64.b64encode(self._sign(link.encode())).decode()
-                    file.write(json.dumps({**about, "link": link, "signature": signature}).encode() + b"\n")
-                file.flush()
-                os.fsync(file.fileno())
-            sync(self._directory)
-        size = sum(path.stat().st_size for path in kept)
-        for path in kept:
-            if size <= BYTES_MAX:
-                break
-            size -= path.stat().st_size
-            path.unlink()
+        new = {path.name: digest(path) for path in segments if path.name not in sealed}
+        repair = {damage: digest(self._directory / CHAIN)} if damage else {}
+        at = show_time(self._wall())
+        for name, sha256 in (repair | new).items():
+            if name in new and not sha256:
+                damaged_files.report(self._directory / name, "cannot be read, so it is not signed", DISK_REMEDY)
+                del new[name]
+                continue
+            about = {"segment": name, "at": at, "sha256": sha256}
+            link = next_link(lines[-1]["link"] if lines else "", about)
+            lines.append({**about, "link": link, "signature": base64.b64encode(self._sign(link.encode())).decode()})
+        if new or damage:
+            self._write_chain(lines, damage)
+        self._line_count = len(lines)
         return len(new)
+
+    def _write_chain(self, lines: list[dict[str, str]], damage: str) -> None:
+        def put(temporary: str, path: Path) -> None:
+            if damage:  # only now, so that a failed write leaves the evidence in place
+                why = "its last line is unfinished" if damage == UNFINISHED else "lines are invalid or missing"
+                damaged_files.set_aside(path, why, _REPAIR_REMEDY)
+            os.replace(temporary, path)
+
+        self._directory.mkdir(mode=0o700, exist_ok=True)
+        with atomic_file(self._directory / CHAIN, put=put) as file:
+            file.writelines(json.dumps(line).encode() + b"\n" for line in lines)
 
 
 def segments_in(directory: Path) -> list[Path]:
     """List a directory's journal segments in order."""
-    return sorted(path for path in directory.glob("journal-*") if path.name[8:].isdecimal())
+    return sorted(path for path in directory.glob("journal-*") if path.name[8:].isdecimal() and path.is_file())
 
 
-def read_chain(directory: Path) -> list[dict[str, str]]:
-    """Return the lines of the `chain` file. Raises ValueError for a malformed line."""
+def read_chain(directory: Path) -> Chain:
+    """Read the file `chain`, however it is damaged."""
     try:
-        text = (directory / CHAIN).read_text()
-    except FileNotFoundError:
-        return []
-    return [json.loads(line) for line in text.splitlines()]
+        texts = damaged_files.read(directory / CHAIN, lambda data: data.splitlines(keepends=True))
+    except damaged_files.Damaged:
+        return Chain([], DAMAGED)
+    if texts is None:
+        return Chain([])
+    parsed = [_parse_line(text) for text in texts]
+    lines = [line for line in parsed if line]
+    if texts and all(parsed):
+        return Chain(lines)
+    is_unfinished = bool(texts) and all(parsed[:-1]) and _is_cut_short(directory, texts[-1])
+    return Chain(lines, UNFINISHED if is_unfinished else DAMAGED)
 
 
 def next_link(link: str, about: dict[str, str]) -> str:
@@ -107,5 +148,35 @@ def next_link(link: str, about: dict[str, str]) -> str:
 
 
 def digest(path: Path) -> str:
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
+    """Return the SHA-256 of a file, or "" if it cannot be read."""
+    with suppress(OSError):
+        if path.is_file():
+            with path.open("rb") as file:
+                return hashlib.file_digest(file, "sha256").hexdigest()
+    return ""
+
+
+def _prune(segments: list[Path]) -> None:
+    size = sum(path.stat().st_size for path in segments)
+    for path in segments:
+        if size <= BYTES_MAX:
+            break
+        size -= path.stat().st_size
+        path.unlink()
+
+
+def _parse_line(text: bytes) -> dict[str, str] | None:
+    try:
+        line: dict[str, str] = json.loads(text)
+        base64.b64decode(line["signature"])
+        return line if all(isinstance(line[name], str) for name in _FIELDS) else None
+    except (ValueError, KeyError, TypeError, RecursionError):
+        return None
+
+
+def _is_cut_short(directory: Path, text: bytes) -> bool:
+    """Return whether an interrupted write explains `text`: it begins a line, and contradicts no segment."""
+    if text.endswith(b"\n") or not text.startswith(b"{"):
+        return False
+    found = re.match(rb'{"segment": "(journal-[0-9]+)", "at": "[^"]*", "sha256": "([0-9a-f]*)', text)
+    return found is None or digest(directory / found[1].decode()).startswith(found[2].decode())

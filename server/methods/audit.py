@@ -11,9 +11,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 from rostra.acl.authorizer import Authorizer
-from rostra.runtime.log import get
+from rostra.runtime import conditions
+from rostra.runtime.tasks import describe_os_error
 from rostra.server.audit.read import signer
-from rostra.server.audit.trail import Trail
+from rostra.server.audit.trail import DISK_REMEDY, Trail
 from rostra.server.node.server_node import ServerNode
 from rostra.server.raft.persistence.disk import delete
 from rostra.server.rpc.arguments import Peer
@@ -24,8 +25,6 @@ from rostra.wire.errors import Conflict, Internal
 from rostra.wire.methods import Done
 from rostra.wire.methods.backup import AUDIT_READ, AUDIT_READ_RANGE, AuditQuery
 from rostra.wire.rpc import ServedBytes
-
-log = get("audit")
 
 SEAL_EVERY_S = 60.0
 #: Concurrent readers. Each is a subprocess.
@@ -61,13 +60,14 @@ class Audit:
     async def keep(self) -> None:
         """Periodically add newly archived segments to the signed hash chain, until cancelled."""
         while True:
-            await asyncio.sleep(SEAL_EVERY_S)
-            if self._trail is None:
-                continue
             try:
-                await asyncio.to_thread(self._trail.seal)
-            except (OSError, ValueError, KeyError) as e:
-                log.err("cannot seal the audit log; retrying", reason=str(e))
+                if self._trail is not None:
+                    await asyncio.to_thread(self._trail.seal)
+                conditions.clear("audit log")
+            except OSError as e:
+                problem = f"cannot sign or prune {self._directory}/server/audit: {describe_os_error(e)}"
+                conditions.report("audit log", problem, DISK_REMEDY, is_critical=True)
+            await asyncio.sleep(SEAL_EVERY_S)
 
     async def read(self, peer: Peer, args: AuditQuery, caller: Caller | None, stream: ServedBytes) -> Done:
         """Run `audit/read.py` in a subprocess and stream its output. Raises Conflict, Internal."""

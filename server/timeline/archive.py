@@ -13,11 +13,13 @@ import json
 import sqlite3
 import uuid
 from collections.abc import Callable
+from contextlib import closing
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
+from rostra.runtime import damaged_files
 from rostra.server.state.timeline import Entry, Filed
 from rostra.wire.methods.timeline import Batch, Cursor, TimelineQuery
 
@@ -66,6 +68,21 @@ _FIND = """
         ORDER BY at_ms DESC, position DESC LIMIT :rows
     )
 """
+_COLUMNS = """
+    SELECT tables.name, columns.name FROM sqlite_master AS tables, pragma_table_info(tables.name) AS columns
+"""
+_HAS_INVALID_VALUES = """
+    SELECT EXISTS (SELECT * FROM about WHERE typeof(file) != 'text' OR typeof(created_ms) != 'integer'
+            OR typeof(pruned_ms) != 'integer')
+        OR EXISTS (SELECT * FROM entries WHERE typeof(at_ms) != 'integer' OR typeof(services) != 'text'
+            OR coalesce(json_array_length(entry), 0) < 5)
+"""
+#: SQLite's primary result codes that blame the host, and not the content of the file.
+_HOST_ERRORS = (
+    *(sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN),
+    *(sqlite3.SQLITE_READONLY, sqlite3.SQLITE_BUSY),
+)
+_READ_ERRORS = (sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ)
 
 #: Where an entry is in the order of time: its time, and its position in the file.
 Place = tuple[int, int]
@@ -80,13 +97,19 @@ def row_of(filed: Filed, reported_ms: int = 0) -> tuple[object, ...]:
     return entry_id, entry.at_ms, entry.kind, _term(entry.node), names, entry
 
 
+def is_host_error(error: Exception) -> bool:
+    """Return whether an error, such as a full disk, would also occur with a new file."""
+    code = getattr(error, "sqlite_errorcode", 0)
+    return isinstance(error, OSError | MemoryError) or (code & 0xFF in _HOST_ERRORS and code not in _READ_ERRORS)
+
+
 def _term(name: str) -> str:
     """Return a name as it is searched: in lower case, in ASCII, and in quotes that do not occur within it."""
     return f'"{quote(name.lower())}"'
 
 
 class Archive:
-    """The file at `path`, which is opened on first use. Methods raise sqlite3.Error and OSError."""
+    """The file at `path`, which is opened on first use. If it is damaged, methods may raise any exception."""
 
     def __init__(self, path: Path, *, retention_ms: int, bytes_max: int, wall_ms: Callable[[], int]) -> None:
         self.path = path
@@ -94,10 +117,12 @@ class Archive:
         self._bytes_max = bytes_max
         self._wall_ms = wall_ms
         self._connection: sqlite3.Connection | None = None
+        self._is_header_checked = False
 
     @property
     def _database(self) -> sqlite3.Connection:
         if self._connection is None:
+            self._check_header()
             has_crashed = Path(f"{self.path}-wal").exists()
             self.path.touch(mode=0o600)
             database = sqlite3.connect(self.path)
@@ -116,6 +141,15 @@ class Archive:
             self._connection = database
         return self._connection
 
+    def _check_header(self) -> None:
+        """Detect damage that SQLite takes for a new or read-only file. Only once: a full disk leaves an empty file."""
+        if not self._is_header_checked and self.path.is_file():
+            with self.path.open("rb") as file:
+                write_version = file.read(19)[18:]
+            if write_version not in (b"\x01", b"\x02"):
+                self.set_aside()
+        self._is_header_checked = True
+
     def _value(self, statement: str) -> Any:
         return self._database.execute(statement).fetchone()[0]
 
@@ -124,11 +158,30 @@ class Archive:
             self._connection.close()
             self._connection = None
 
-    def discard(self) -> None:
-        """Delete the file. The next use creates an empty one."""
+    def is_damaged(self) -> bool:
+        """Read the whole file, and return whether it is invalid. SQLite itself has no checksums."""
         self.close()
-        for suffix in ("-wal", ""):
-            Path(f"{self.path}{suffix}").unlink(missing_ok=True)
+        try:
+            with closing(sqlite3.connect(":memory:")) as empty:
+                columns = set(empty.executescript(_SCHEMA).execute(_COLUMNS))
+            if not columns <= set(self._database.execute(_COLUMNS)):
+                return True
+            if self._value("PRAGMA integrity_check(1)") != "ok" or self._value(_HAS_INVALID_VALUES):
+                return True
+            self._database.execute("SELECT * FROM cursors").fetchall()  # only reading finds invalid UTF-8
+            batch = self.batch_after({"file": "", "position": 0})
+            while json.loads(batch["rows"]) and batch["more"]:
+                batch = self.batch_after(batch["next"])
+        except Exception as error:
+            return not is_host_error(error)
+        return False
+
+    def set_aside(self) -> None:
+        """Set the damaged file aside. The next use creates an empty one."""
+        self.close()
+        Path(f"{self.path}-wal").unlink(missing_ok=True)
+        remedy = "The server copies the health history from the other servers, if any. Look for disk errors in `dmesg`."
+        damaged_files.set_aside(self.path, "its content is invalid", remedy)
 
     def add(self, rows: str) -> None:
         """Add a JSON array of rows from `row_of`, and delete the oldest entries beyond the limits."""

@@ -9,22 +9,21 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
-import sqlite3
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import TypeVar
 
-from rostra.runtime.log import RateLimited, get
+from rostra.runtime import conditions
 from rostra.runtime.tasks import wait_at_most
 from rostra.server.node.server_node import ServerNode
-from rostra.server.timeline.archive import BATCH_ROWS, Archive, row_of
+from rostra.server.timeline.archive import BATCH_ROWS, Archive, is_host_error, row_of
 from rostra.wire.errors import Internal, RostraError
 from rostra.wire.methods.timeline import TIMELINE_COPY, TIMELINE_LEVEL
 from rostra.wire.rpc import RpcClient
 from rostra.wire.scheduler import get_scheduler
 
-log = get("timeline")
 T = TypeVar("T")
 
 WRITE_EVERY_S = 1.0
@@ -33,6 +32,17 @@ COPY_EVERY_S = 10.0
 READ_WAITS_S = 1.0
 COPY_S = 30.0
 _WRITES_PER_PRUNING = 60
+#: After the file was found intact, errors do not cause another search for damage for this long.
+_VERIFY_EVERY_S = 60.0
+#: How long a failure stays visible if nothing is written afterwards.
+_FAILURE_SHOWN_S = 90.0
+_PART = "health history"
+_ENTRIES_PART = "health history entries"
+_DISK_REMEDY = "Check the free space and the permissions there, and look for disk errors in `dmesg`."
+
+
+class _DiskFailure(Internal):
+    """The same work may succeed later."""
 
 
 class Recorder:
@@ -43,25 +53,32 @@ class Recorder:
         self._archive = archive
         self._others = others
         self._thread = ThreadPoolExecutor(1, "timeline")
-        self._errors = RateLimited(log, 60.0)
+        self._verify_at = 0.0
 
     async def use(self, work: Callable[[Archive], T]) -> T:
         """Run `work` in the archive's thread, after all earlier work. Raises Internal."""
         try:
             return await asyncio.get_running_loop().run_in_executor(self._thread, self._run, work)
-        except (sqlite3.Error, OSError) as e:
-            self._errors.err("cannot use the health history", path=str(self._archive.path), reason=str(e))
-            raise Internal(f"server {self._node.name} cannot use its health history: {e}") from None
+        except Exception as error:
+            failure = f"server {self._node.name} cannot use its health history"
+            if is_host_error(error):
+                problem = f"cannot use {self._archive.path}: {error}"
+                conditions.report(_PART, problem, _DISK_REMEDY, is_critical=True, for_s=_FAILURE_SHOWN_S)
+                raise _DiskFailure(f"{failure}: {error}") from None
+            conditions.report_defect(_ENTRIES_PART, error, path=str(self._archive.path))
+            raise Internal(f"{failure}: see its process log") from None
 
     def _run(self, work: Callable[[Archive], T]) -> T:
         try:
             return work(self._archive)
-        except sqlite3.DatabaseError as e:
-            if getattr(e, "sqlite_errorcode", 0) & 0xFF not in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
+        except Exception as error:
+            if is_host_error(error) or time.monotonic() < self._verify_at:
                 raise
-            log.warn("the health history is damaged; copying it from the other servers", reason=str(e))
-            self._archive.discard()
-            return work(self._archive)
+            if not self._archive.is_damaged():
+                self._verify_at = time.monotonic() + _VERIFY_EVERY_S
+                raise
+        self._archive.set_aside()
+        return work(self._archive)
 
     async def keep_writing(self) -> None:
         for number in itertools.count():
@@ -92,17 +109,24 @@ class Recorder:
 
     async def add(self, rows: list[tuple[object, ...]]) -> None:
         """Store rows from `row_of`. Raises Internal."""
-        encoded = json.dumps(rows)
-        await self.use(lambda archive: archive.add(encoded))
+        await self._add_encoded(json.dumps(rows))
+
+    async def _add_encoded(self, rows: str) -> None:
+        await self.use(lambda archive: archive.add(rows))
+        conditions.clear(_PART)
 
     async def _write_pending(self) -> None:
         queue = self._node.store.timeline.queue
         for _ in range(0, len(queue), BATCH_ROWS):
             await self._node.watches.until_fully_applied()  # or the newest entry may still change
             batch = [queue.popleft() for _ in range(min(BATCH_ROWS, len(queue)))]
+            rows = []
+            for filed in batch:
+                with conditions.contain(_ENTRIES_PART):
+                    rows.append(json.dumps(row_of(filed)))
             try:
-                await self.add([row_of(filed) for filed in batch])
-            except (Internal, asyncio.CancelledError):
+                await self._add_encoded(f"[{','.join(rows)}]")
+            except (_DiskFailure, asyncio.CancelledError):
                 queue.extendleft(reversed(batch))
                 raise
 

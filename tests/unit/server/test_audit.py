@@ -172,3 +172,48 @@ def test_a_deleted_segment_is_found_unless_it_was_the_oldest(written: Written) -
     written.trail.seal()
     sorted((written.directory / "server" / "audit").glob("journal-*"))[1].unlink()
     assert written.states()[:3] == ["whole", "changed", "whole"]
+
+
+def test_unfinished_last_line_is_repaired_and_the_repair_stays_visible(written: Written) -> None:
+    written.trail.seal()
+    chain = written.directory / "server" / "audit" / "chain"
+    chain.write_bytes(chain.read_bytes()[:-100])
+    assert written.states()[-2:] == ["unfinished", "not sealed yet"]
+
+    assert written.trail.seal() == 1
+    assert written.trail.seal() == 0
+    assert written.states()[-3:] == ["whole", "repaired", "signed after a repair"]
+    assert chain.with_suffix(".damaged").exists()
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        lambda data: data[:-100],
+        lambda data: data[:-100] + b"\n",
+        lambda data: data[: data.rindex(b"{")],
+        lambda data: b"",
+        lambda data: b"[]\n",
+        lambda data: b"\xff",
+    ],
+)
+def test_repair_of_the_chain_does_not_hide_a_changed_segment(written: Written, damage) -> None:
+    written.trail.seal()
+    audit = written.directory / "server" / "audit"
+    segment = max(audit.glob("journal-*"))
+    segment.write_bytes(segment.read_bytes() + b"\0")  # its checksums stay valid
+    (audit / "chain").write_bytes(damage((audit / "chain").read_bytes()))
+
+    written.trail.seal()
+    assert written.states()[-1] == "changed"
+
+
+def test_archive_is_pruned_although_signing_fails(written: Written, monkeypatch: pytest.MonkeyPatch) -> None:
+    def sign(data: bytes) -> bytes:
+        raise OSError("no key")
+
+    monkeypatch.setattr(trail_module, "BYTES_MAX", 2 * SEGMENT_BYTES)
+    audit = written.directory / "server" / "audit"
+    with pytest.raises(OSError, match="no key"):
+        Trail(audit, sign, lambda: 0.0).seal()
+    assert sum(path.stat().st_size for path in audit.iterdir()) <= 2 * SEGMENT_BYTES

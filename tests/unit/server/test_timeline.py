@@ -125,7 +125,7 @@ def test_expired_entries_are_hidden_and_free_the_disk(tmp_path: Path) -> None:
 def test_copy_is_complete_and_starts_again_for_a_new_file(tmp_path: Path) -> None:
     with opened(tmp_path / "a") as source, opened(tmp_path / "b") as target:
         for numbers in (range(600), range(590, 610)):
-            source.discard()
+            source.set_aside()
             source.add(rows(numbers))
             has_more = True
             while has_more:
