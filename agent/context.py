@@ -91,6 +91,8 @@ class Agent:
     reload: Callable[[], Awaitable[Config]]
     #: Resolves a caller's token, for endpoints that the agent serves itself; None if ACLs are off.
     authorize: Callable[[Caller], Awaitable[Known]] | None = None
+    #: Returns the seconds since the agent last heard from a server that had a leader.
+    without_leader_s: Callable[[], float] = field(default=lambda: 0.0)
     fast_path: FastPath = field(default_factory=FastPath)
     front: FrontHooks = field(default_factory=FrontHooks)
     api_differences: ApiDifferences = field(default_factory=ApiDifferences)

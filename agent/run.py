@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 from rostra.agent.cluster.node_settings import data_dir, log_outputs, server_settings
 from rostra.agent.cluster.server_process import ServerProcess
 from rostra.agent.config import Config, ConfigErrors, load
-from rostra.runtime import core_dumps, systemd, tuning
+from rostra.runtime import core_dumps, stored_sockets, systemd, tuning
 from rostra.runtime import log as logging
 from rostra.runtime.escape import escape
 from rostra.runtime.log_outputs import open_outputs
@@ -45,6 +45,7 @@ FDS_LEAST = 64  # with fewer, the event loop cannot be created and the process a
 def main(argv: Sequence[str]) -> int:
     """Run `rostra agent`. Return the exit status: 0 after a stop signal, non-zero if the agent could not start."""
     core_dumps.disable()
+    stored_sockets.take_over()
     tuning.collect_rarely()
     try:
         config = load(argv)
@@ -224,7 +225,7 @@ async def _serve(config: Config, server_process: ServerProcess | None, read: Cal
         await asyncio.wait((starting, stopping), return_when=asyncio.FIRST_COMPLETED)
         if starting.done() and not stop.is_set():
             starting.result()
-            systemd.forget_sockets()
+            stored_sockets.finish()
             systemd.ready(f"{config.node_name}, {'server' if config.server or config.dev else 'client'}")
             await stopping
         log.info("stopping")

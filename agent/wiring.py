@@ -80,7 +80,7 @@ from rostra.agent.telemetry.statsd import push_to_statsd
 from rostra.agent.views.dns_source import CatalogSource, dns_config
 from rostra.dns.serve import DnsServer
 from rostra.runtime import log as logging
-from rostra.runtime import systemd, tuning
+from rostra.runtime import stored_sockets, systemd, tuning
 from rostra.runtime.consul_version import node_meta
 from rostra.runtime.loop_lag import LoopSteps
 from rostra.runtime.metrics import Metrics
@@ -314,6 +314,7 @@ class RunningAgent:
             ),
             reload=lambda: self._shielded("reload", reload()),
             authorize=authorize,
+            without_leader_s=link.without_leader_s,
         )
         self._gauges(metrics, link, results, sync, leaves, agent.envoys)
         return agent, reload
@@ -447,7 +448,7 @@ class RunningAgent:
         follow_fleet()
         self._known.on_learnt.append(follow_fleet)
         tokens.on_change.append(follow_source)
-        if systemd.IS_AWAITED:
+        if stored_sockets.IS_AWAITED:
             await source.ready(AWAITED_S)
         await dns.start()
         self._stop_steps.append(("dns", dns.stop))
@@ -677,7 +678,7 @@ class RunningAgent:
             log.warn("stopping without having left the cluster", reason=e.message)
 
     async def announce_restart(self) -> None:
-        """Ask the leader not to declare this node failed while it restarts. Log a failure instead of raising it."""
+        """Ask the leader not to declare this node failed while it restarts, and keep its ports open meanwhile."""
         if self._sync is None:
             return
         try:
@@ -686,6 +687,9 @@ class RunningAgent:
             log.warn(
                 "cannot announce this restart to the servers: the node fails if the restart is slow", reason=e.message
             )
+            stored_sockets.store(stored_sockets.UNANNOUNCED_S)
+        else:
+            stored_sockets.store(stored_sockets.ANNOUNCED_S)
 
     async def _shielded(self, name: str, work: Coroutine[object, object, T]) -> T:
         """Run `work` to completion even if the requesting client disconnects. Return its result or raise its error."""

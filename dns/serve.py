@@ -30,7 +30,7 @@ from rostra.dns.recurse import Recursor
 from rostra.dns.resolver import AliasLookup, Count, Draw, Explain, Resolver, Wait
 from rostra.dns.source import LiveRows, Source
 from rostra.runtime import log as logging
-from rostra.runtime import systemd
+from rostra.runtime import stored_sockets
 from rostra.runtime.metrics import Histogram, Metrics
 from rostra.runtime.tasks import Tasks
 from rostra.wire.address import host_port
@@ -595,7 +595,7 @@ def bind_pairs(hosts: Sequence[str], port: int) -> list[tuple[socket.socket, soc
 
 
 def _bind_pair(host: str, port: int) -> tuple[socket.socket, socket.socket]:
-    kept = systemd.stored_socket("dns/udp", host, port), systemd.stored_socket("dns/tcp", host, port)
+    kept = stored_sockets.claim("dns/udp", host, port), stored_sockets.claim("dns/tcp", host, port)
     if kept[0] is not None and kept[1] is not None:
         return kept[0], kept[1]
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -614,8 +614,8 @@ def _bind_pair(host: str, port: int) -> tuple[socket.socket, socket.socket]:
         transport = "tcp"
         tcp.bind((host, udp.getsockname()[1]))
         tcp.listen(256)
-        systemd.store_socket("dns/udp", host, port, udp.fileno())
-        systemd.store_socket("dns/tcp", host, port, tcp.fileno())
+        stored_sockets.register("dns/udp", host, port, udp.fileno())
+        stored_sockets.register("dns/tcp", host, port, tcp.fileno())
     except OSError as e:
         bound = port or (udp.getsockname()[1] if transport == "tcp" else 0)
         udp.close()

@@ -1,8 +1,7 @@
-"""Notifies systemd of readiness, reloads, shutdown and liveness (sd_notify(3)), and stores listening sockets.
+"""Notifies systemd of readiness, reloads, shutdown and liveness (sd_notify(3)), and stores file descriptors.
 
 A unit with `Type=notify` counts as started once the program reports that it is ready. With `WatchdogSec=`, systemd ends
-a program whose event loop hangs. With `FileDescriptorStoreMax=`, systemd keeps listening sockets open across a restart,
-so clients wait instead of being refused. Without systemd, this module does nothing.
+a program whose event loop hangs. Without systemd, this module does nothing.
 
 Importing this module removes systemd's variables from the environment, so that child processes cannot use them. Import
 it before starting any child process.
@@ -10,6 +9,7 @@ it before starting any child process.
 
 from __future__ import annotations
 
+import math
 import os
 import socket
 import time
@@ -18,6 +18,7 @@ from contextlib import suppress
 _address = os.environ.pop("NOTIFY_SOCKET", "")
 _watchdog_us = os.environ.pop("WATCHDOG_USEC", "")
 _watchdog_pid = os.environ.pop("WATCHDOG_PID", "")
+_PING_EVERY_S = 1.0
 _FIRST_FD = 3  # sd_listen_fds(3)
 
 
@@ -32,9 +33,10 @@ def _given() -> dict[str, int]:
     return dict(zip(names.split(":"), fds))
 
 
-_kept = _given()
-#: True if sockets were kept across a restart, so that clients may already be waiting.
-IS_AWAITED = bool(_kept)
+PASSED_FDS = _given()
+#: A shorter timeout of the watchdog, and the monotonic time until which it applies.
+_short_timeout_s = math.inf
+_short_until = -math.inf
 
 
 def ready(status: str = "") -> None:
@@ -51,44 +53,35 @@ def stopping() -> None:
     _tell("STOPPING=1")
 
 
-def stored_socket(what: str, host: str, port: int) -> socket.socket | None:
-    """Return the socket that was stored before the restart, or None. `what` is for example "http" or "dns/udp"."""
-    fd = _kept.pop(_name(what, host, port), -1)
-    return socket.socket(fileno=fd) if fd >= 0 else None
+def store_fd(name: str, fd: int) -> None:
+    """Let systemd keep a descriptor open until the unit stops. After a restart, it is in `PASSED_FDS`."""
+    _tell(f"FDSTORE=1\nFDNAME={name}", fd)
 
 
-def store_socket(what: str, host: str, port: int, fd: int) -> None:
-    """Hand a listening socket to systemd, which keeps it open across a restart.
-
-    Does nothing if the configured port is 0, because the actual port then differs at each start.
-    """
-    if port:
-        _tell(f"FDSTORE=1\nFDNAME={_name(what, host, port)}", fd)
+def remove_fd(name: str) -> None:
+    _tell(f"FDSTOREREMOVE=1\nFDNAME={name}")
 
 
-def forget_sockets() -> None:
-    """Close the sockets that systemd kept but `stored_socket` never claimed, and remove them from systemd's store.
-
-    Such sockets remain if the listen addresses have changed since the last start.
-    """
-    while _kept:
-        name, fd = _kept.popitem()
-        os.close(fd)
-        _tell(f"FDSTOREREMOVE=1\nFDNAME={name}")
-
-
-def _name(what: str, host: str, port: int) -> str:
-    return f"{what} {host} {port}".replace(":", ".")  # colons separate descriptor names
+def shorten_watchdog(timeout_s: float, *, for_s: float) -> None:
+    """Limit the watchdog's timeout for the next `for_s` seconds. A unit without a watchdog does not get one."""
+    global _short_timeout_s, _short_until
+    _short_timeout_s = timeout_s
+    _short_until = time.monotonic() + for_s
 
 
 async def run_watchdog() -> None:
-    """Ping systemd's watchdog at half the unit's interval, until cancelled."""
+    """Ping systemd's watchdog until cancelled. Pings are frequent, so that only a stall near the timeout is fatal."""
     import asyncio  # here, because proxies do not load asyncio
 
-    every_s = int(_watchdog_us) / 1e6 / 2 if _watchdog_us.isdecimal() and _watchdog_pid in ("", str(os.getpid())) else 0
-    while every_s:
+    of_unit_s = int(_watchdog_us) / 1e6 if _watchdog_us.isdecimal() and _watchdog_pid in ("", str(os.getpid())) else 0
+    current_s = of_unit_s
+    while of_unit_s:
+        wanted_s = min(of_unit_s, _short_timeout_s) if time.monotonic() < _short_until else of_unit_s
+        if wanted_s != current_s:
+            current_s = wanted_s
+            _tell(f"WATCHDOG_USEC={round(current_s * 1e6)}")
         _tell("WATCHDOG=1")
-        await asyncio.sleep(every_s)
+        await asyncio.sleep(min(current_s / 2, _PING_EVERY_S))
     await asyncio.Event().wait()
 
 

@@ -125,12 +125,17 @@ class ServerLink(ServerRequests):
         self._quiet = RateLimited(log, REFUSED_TELL_S)
         self._leaderless = False  # the server that was left last knew no leader, and none has since
         self._leader_known_at = -math.inf  # when the latest response to a ping reported a leader
+        self._leader_contact_at = self._loop.time()
 
     # -- the port ---------------------------------------------------------------------------------------------
 
     @property
     def connected(self) -> bool:
         return self._client is not None and self._client.open
+
+    def without_leader_s(self) -> float:
+        """Return the seconds since this agent started, or last heard from a server that had a leader."""
+        return self._loop.time() - self._leader_contact_at
 
     def measure(self, metrics: Metrics) -> None:
         metrics.gauge("session.connected", lambda: int(self.connected))
@@ -345,6 +350,8 @@ class ServerLink(ServerRequests):
                 except TimeoutError:
                     await asyncio.sleep(LAST_LOOK_S)
                     if connection.has_unhandled_input or connection.heard_at > self._loop.time() - timeout_s / 2:
+                        if self._leader_known_at > -math.inf:
+                            self._leader_contact_at = connection.heard_at
                         continue  # its answer is on the way, behind others that are coming
                     if self._loop.time() - asked > 2 * timeout_s:
                         continue  # it was this process that stood still; the answer may lie unread
@@ -352,6 +359,7 @@ class ServerLink(ServerRequests):
                     return
                 now = self._loop.time()
                 self._leader_known_at = now if known_leader else -math.inf
+                self._leader_contact_at = max(self._leader_contact_at, self._leader_known_at)
                 if known_leader or address.path:
                     led = now
                     if self._leaderless:

@@ -87,6 +87,9 @@ class FrontServer(HttpServer):
                     return response
         return await self._at_home(request, route, to_consul, to_rostra)
 
+    def _needs_servers(self, request: Request, route: Route) -> bool:
+        return RELAY_HEADER not in request.headers and not self._stays_with_consul(request, route)
+
     def _stays_with_consul(self, request: Request, route: Route) -> bool:
         if self._attachment.is_retired:
             return False

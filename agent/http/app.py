@@ -42,6 +42,7 @@ from rostra.agent.http.fast_reads import FastReads
 from rostra.agent.http.fast_writes import FastWrites
 from rostra.agent.http.indent import indented
 from rostra.agent.http.interrupt import blocking_answer, next_piece
+from rostra.agent.http.lock_clients import LockClients, may_monitor_lock
 from rostra.agent.http.not_found import clean_path, moved, no_endpoint, origin_form, other_method
 from rostra.agent.http.open_connections import OpenConnections
 from rostra.agent.http.parameters import add_warning, check_parameters, warning
@@ -61,7 +62,7 @@ from rostra.agent.http.routing import (
 from rostra.agent.http.static_files import StaticFiles
 from rostra.agent.settings.table import Config
 from rostra.agent.views import translate
-from rostra.runtime import systemd
+from rostra.runtime import stored_sockets
 from rostra.runtime.log import RateLimited, get
 from rostra.runtime.metrics import Histogram
 from rostra.runtime.tasks import Tasks
@@ -98,6 +99,8 @@ class HttpServer:
         self._denied_throttle = AuthThrottle(per_second=DENIED_PER_SECOND)
         self._refusals = RateLimited(log, REFUSED_EVERY_S)
         self.fast_reads = FastReads(agent.results, agent.metrics)
+        # A retry on the fast path would wait for a leader.
+        self._lock_clients = LockClients(agent.without_leader_s, self.fast_reads.clear)
         self._histograms: dict[str, Histogram] = {}
         self.fast_writes = FastWrites(agent.servers, self._refused, self._histogram("PUT /v1/kv/{key}"))
         agent.tokens.on_change.append(self._clear_fast_path)
@@ -164,7 +167,7 @@ class HttpServer:
     ) -> tuple[str, int]:
         """Listen on `host:port` (0: any free port), or on the bound socket `sock`. Return the bound address."""
         loop = asyncio.get_running_loop()
-        sock = sock or systemd.stored_socket("http", host, port)
+        sock = sock or stored_sockets.claim("http", host, port)
         if tls is not None:
             from rostra.runtime.tls import listener as tls_port
 
@@ -180,7 +183,7 @@ class HttpServer:
         else:
             listener = await loop.create_server(self._new_connection, host, port, reuse_address=True, backlog=BACKLOG)
             if len(listener.sockets) == 1:
-                systemd.store_socket("http", host, port, listener.sockets[0].fileno())
+                stored_sockets.register("http", host, port, listener.sockets[0].fileno())
         self._listeners.append(listener)
         bound = listener.sockets[0].getsockname()
         return bound[0], bound[1]
@@ -312,7 +315,14 @@ class HttpServer:
         )
         if is_streamed:
             request.pieces = self._pieces(connection, head, route)
-        return await self._serve(connection, request, route), f"{method} {route.path}"
+        serving = self._serve(connection, request, route)
+        if may_monitor_lock(request, route) and self._needs_servers(request, route):
+            serving = self._lock_clients.serve(request, serving)
+        return await serving, f"{method} {route.path}"
+
+    def _needs_servers(self, request: Request, route: Route) -> bool:
+        """Return whether a request about keys or sessions depends on this cluster's servers."""
+        return True
 
     async def _serve(self, connection: Connection, request: Request, route: Route) -> Response:
         """Apply the limits on clients, choose the datacenter, and run the route."""

@@ -1,8 +1,8 @@
 """`rostra lock`: runs a program while holding a lock or semaphore that is compatible with `consul lock`.
 
 The main thread waits for the program. A second thread renews the session and monitors the lock. If the lock is lost,
-the second thread notifies the main thread through a pipe, and the program is terminated. The lock is released only
-after the program has exited.
+the second thread notifies the main thread through a pipe, and the program is terminated. It is also terminated if
+the second thread has not confirmed the lock in time. The lock is released only after the program has exited.
 """
 
 from __future__ import annotations
@@ -32,6 +32,10 @@ from rostra.runtime import syscalls
 
 #: Time between SIGTERM and SIGKILL.
 GRACE_S = 5.0
+#: The lock counts as lost this long after its last confirmation. With GRACE_S, that is less than the 4 s in which a
+#: node fails plus the lock delay of 15 s.
+UNCONFIRMED_S = 13.0
+CONFIRM_EVERY_S = 2.0
 _NOT_TAKEN = "Shutdown triggered or timeout during lock acquisition"
 _LOST = "Lock lost"
 
@@ -136,8 +140,9 @@ def _hold(call: Call, mutex: Lock | Semaphore, words: list[str], index: int) -> 
         return False
     finally:
         os.close(theirs)
-    threading.Thread(target=_watch, args=(mutex, call["monitor-retry"], stop_writer), daemon=True).start()
-    why = _wait(child, stop_reader, woken)
+    monitor = _Monitor(mutex)
+    threading.Thread(target=monitor.run, args=(call["monitor-retry"], stop_writer), daemon=True).start()
+    why = _wait(child, monitor, stop_reader, woken)
     if why:
         note(f"{why}, terminating the child")
         _end(partial(os.killpg, child.pid) if has_group else ProcessTree(child.pid).send, running, stop_reader)
@@ -149,34 +154,43 @@ def _hold(call: Call, mutex: Lock | Semaphore, words: list[str], index: int) -> 
     return not code and not why.startswith(_LOST)
 
 
-def _watch(mutex: Lock | Semaphore, retries: int, stop_writer: int) -> None:
-    """Renew the session and monitor the lock until it is lost. Then write the reason to the pipe."""
-    why = "monitoring stopped"
-    index = 0
-    failures = 0
-    try:
-        while True:
-            left_s = mutex.session.renewed_at + TTL_S - time.monotonic()  # nobody else can acquire it before then
-            mutex.client.timeout_s = max(left_s, 1.0)
-            try:
-                mutex.session.renew_if_due()
-                rows, index = mutex.read(index, WAIT_S, consistent="")
-                failures = 0
-                if not mutex.is_held(rows):
-                    why = "this session no longer holds it"
-                    return
-            except Failed as e:
-                failures = failures + 1
-                index = 0
-                if failures > retries or left_s < 1:
-                    why = str(e)
-                    return
-                time.sleep(1.0)
-    finally:
-        os.write(stop_writer, f"{_LOST} ({why})".encode())
+class _Monitor:
+    """Confirms that a lock is still held. The program may run until the monotonic time `held_until`."""
+
+    def __init__(self, mutex: Lock | Semaphore) -> None:
+        self._mutex = mutex
+        self.held_until = time.monotonic() + UNCONFIRMED_S
+
+    def run(self, retries: int, stop_writer: int) -> None:
+        """Renew the session and monitor the lock until it is lost. Then write the reason to the pipe."""
+        mutex = self._mutex
+        why = "monitoring stopped"
+        index = 0
+        failures = 0
+        try:
+            while time.monotonic() < self.held_until:
+                try:
+                    mutex.session.renew_if_due()
+                    rows, index = mutex.read(index, CONFIRM_EVERY_S, consistent="")
+                    failures = 0
+                    if not mutex.is_held(rows):
+                        why = "this session no longer holds it"
+                        return
+                    if time.monotonic() < self.held_until:
+                        self.held_until = time.monotonic() + UNCONFIRMED_S
+                except Failed as e:
+                    failures = failures + 1
+                    index = 0
+                    if failures > retries:
+                        why = str(e)
+                        return
+                    time.sleep(1.0)
+        finally:
+            if time.monotonic() < self.held_until:  # otherwise, a second reason would end the grace period
+                os.write(stop_writer, f"{_LOST} ({why})".encode())
 
 
-def _wait(child: subprocess.Popen[bytes], stop_reader: int, woken: int) -> str:
+def _wait(child: subprocess.Popen[bytes], monitor: _Monitor, stop_reader: int, woken: int) -> str:
     """Wait until the program exits or must be stopped.
 
     Return "" if the program has exited. Otherwise return the reason to stop it, which is read from the pipe
@@ -184,12 +198,14 @@ def _wait(child: subprocess.Popen[bytes], stop_reader: int, woken: int) -> str:
     """
     ended = syscalls.pidfd_open(child.pid)
     ready: list[int] = []
-    while not ready:
-        ready, _, _ = select.select([ended, stop_reader, woken], [], [])
+    while not ready and (left_s := monitor.held_until - time.monotonic()) > 0:
+        ready, _, _ = select.select([ended, stop_reader, woken], [], [], left_s)
         if ready == [woken]:
             os.read(woken, 64)
             ready = []
     os.close(ended)
+    if not ready:
+        return f"{_LOST} (the agent has not confirmed it for {UNCONFIRMED_S:g} s)"
     return "" if ended in ready else os.read(stop_reader, 4096).decode()
 
 
@@ -264,7 +280,7 @@ COMMANDS = {
             Flag(
                 "monitor-retry",
                 "Number of consecutive failed queries, one a second, to tolerate before the lock counts as lost."
-                " It is also lost when its session cannot be renewed for 15 seconds.",
+                " It is also lost when it cannot be confirmed for 13 seconds.",
                 "whole",
                 3,
             ),

@@ -43,9 +43,9 @@ class Systemd:
             for (fd,) in struct.iter_unpack("i", found.get(socket.SCM_RIGHTS, b"")):
                 self.kept[data.decode().partition("FDNAME=")[2]] = fd
 
-    def stop(self, process: Process) -> int:
+    def stop(self, process: Process, number: int = signal.SIGTERM) -> int:
         """It listens meanwhile: ten datagrams that nobody reads would hold the process up for ever."""
-        process.send(signal.SIGTERM)
+        process.send(number)
         eventually("it has ended", lambda: self.hear() and process.popen.poll() is not None)
         return process.stop()
 
@@ -120,8 +120,10 @@ def test_requests_during_an_agent_restart_wait_and_are_served(processes: Process
     http = agent.ports.http
     dns = agent.ports.dns
     names = {f"{what} {agent.host} {port}" for what, port in (("http", http), ("dns/udp", dns), ("dns/tcp", dns))}
-    assert systemd.kept.keys() == names
-    assert agent.process.stop() == 0
+    assert not systemd.kept  # a crash must close the ports
+    assert systemd.stop(agent.process, signal.SIGUSR2) == 0
+    systemd.hear()
+    assert {name for name in systemd.kept if not name.startswith("deadline ")} == names
 
     with (
         socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking,
@@ -146,6 +148,34 @@ def test_requests_during_an_agent_restart_wait_and_are_served(processes: Process
         finally:
             again.terminate()
             assert again.wait(10) == 0
+
+
+def test_waiting_client_gets_an_error_if_the_start_outlasts_the_deadline() -> None:
+    hangs = "import signal; from rostra.agent import run; run.load = lambda _: signal.pause(); run.main([])"
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as deadline,
+        socket.create_connection(listener.getsockname(), timeout=15) as client,
+    ):
+        fds = [listener.fileno(), deadline.fileno()]
+        passed = ["http 127.0.0.1 8500:deadline 1", ",".join(map(str, fds))]
+        with subprocess.Popen(
+            [sys.executable, "-c", START, *passed, sys.executable, "-c", hangs], pass_fds=fds
+        ) as agent:
+            try:
+                with pytest.raises(ConnectionResetError):
+                    client.recv(1)
+            finally:
+                agent.kill()
+
+
+def test_session_renewal_shortens_the_watchdog(processes: Processes, systemd: Systemd) -> None:
+    agent = processes.agent("a1", "-dev", env={"NOTIFY_SOCKET": str(systemd.path), "WATCHDOG_USEC": "30000000"})
+    eventually("it is ready", lambda: "WATCHDOG=1" in systemd.hear() and agent.answers(), 20)
+    assert "WATCHDOG_USEC=14000000" not in systemd.hear()
+    agent.api.put("/v1/session/renew/adf4238a-882b-9ddc-4a9d-5b6758e4159e")
+    eventually("the timeout is shorter", lambda: "WATCHDOG_USEC=14000000" in systemd.hear())
+    assert systemd.stop(agent.process) == 0
 
 
 @pytest.mark.parametrize(("leaves", "status"), [("true", "left"), ("false", "failed")])

@@ -1,0 +1,76 @@
+"""Fails the requests of lock holders while the agent has no contact with a leader.
+
+A holder keeps working for as long as its blocking query waits. But the servers fail an unreachable node after 4 s, and
+its locks are free after the default lock delay of 15 s. Within those 19 s, `consul lock` must get four errors, one a
+second, and then give its program 5 s to exit. So its retries must not wait for a leader either.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from rostra.agent.http.routing import Request, Response, Route
+from rostra.runtime import systemd
+from rostra.wire.errors import NoLeader
+
+#: Requests fail once the agent has had no contact with a leader for this long.
+NO_LEADER_S = 9.0
+#: The interval at which waiting requests are checked. It also paces a client that retries without a pause.
+CHECK_EVERY_S = 0.1
+#: The servers fail a frozen agent after 9 s, so it has 5 s more than one that is cut off.
+FROZEN_S = 14.0
+#: A holder sends its next request within this time, which exceeds the longest blocking query.
+HOLDER_S = 660.0
+
+_RENEW = "/v1/session/renew/{session}"
+_READS = frozenset(("/v1/kv/{key}", "/v1/session/info/{session}", "/v1/session/node/{node}", "/v1/session/list"))
+
+
+def may_monitor_lock(request: Request, route: Route) -> bool:
+    """Return whether a client may rely on this request to learn that it has lost a lock."""
+    if route.method != "GET" or route.path not in _READS:
+        return route.path == _RENEW
+    query = request.query
+    return query.has("consistent") or (query.has("index") and not query.has("stale") and not query.has("cached"))
+
+
+class LockClients:
+    """The waiting requests that may monitor a lock. They share one timer, which calls `on_failure` if they fail."""
+
+    def __init__(self, without_leader_s: Callable[[], float], on_failure: Callable[[], None]) -> None:
+        self._without_leader_s = without_leader_s
+        self._on_failure = on_failure
+        self._waiting: set[asyncio.Timeout] = set()
+        self._is_checking = False
+
+    async def serve(self, request: Request, serving: Awaitable[Response]) -> Response:
+        """Return the result of `serving`. Raises NoLeader if the agent is without a leader for too long."""
+        if request.method == "PUT" or (request.query.has("consistent") and request.query.has("index")):
+            systemd.shorten_watchdog(FROZEN_S, for_s=HOLDER_S)
+        if not self._is_checking:
+            self._check_later()
+        interrupt = asyncio.timeout(None)
+        try:
+            async with interrupt:
+                self._waiting.add(interrupt)
+                return await serving
+        except TimeoutError:
+            if interrupt.expired():
+                raise NoLeader from None
+            raise
+        finally:
+            self._waiting.discard(interrupt)
+
+    def _check_later(self) -> None:
+        self._is_checking = True
+        asyncio.get_running_loop().call_later(CHECK_EVERY_S, self._check)
+
+    def _check(self) -> None:
+        self._is_checking = False
+        if self._without_leader_s() >= NO_LEADER_S:
+            while self._waiting:
+                self._waiting.pop().reschedule(0)
+            self._on_failure()
+        elif self._waiting:
+            self._check_later()
