@@ -28,7 +28,7 @@ from rostra.agent.api import (
     ui,
     ui_summary,
 )
-from rostra.agent.api.agent import dns, info, members, metrics, monitor, reload, services
+from rostra.agent.api.agent import conditions, dns, info, members, metrics, monitor, reload, services
 from rostra.agent.api.agent import migration as host_migration
 from rostra.agent.api.connect import ca, connections, envoy, flows, intention_check, intentions, leaf, source_sites
 from rostra.agent.api.history import retention, versions
@@ -83,6 +83,7 @@ _MODULES = (
     metrics,
     host_migration,
     monitor,
+    conditions,
     node_keys,
     overrides,
     peering,

@@ -16,17 +16,18 @@ from types import TracebackType
 from typing import NamedTuple
 
 from rostra.runtime import log as logging
-from rostra.runtime.limited_map import LimitedMap
 from rostra.runtime.tracebacks import describe
 
 log = logging.get("conditions")
 
-#: The number of parts whose problems are kept. The oldest report makes room for a new one.
+#: The number of parts whose problems are kept. The report that would expire first makes room for a new one.
 PARTS_MAX = 256
 #: The length limit of a part's name, a problem and a remedy.
 TEXT_CHARS_MAX = 1000
 #: How long a past event, such as a defect or a replaced file, stays visible.
 EVENT_S = 600.0
+#: A defect that has not recurred for this long is only a warning.
+DEFECT_CRITICAL_S = 30.0
 #: The minimum interval between two log lines about one part, or about one defect.
 LOG_INTERVAL_S = 60.0
 DEFECT_REMEDY = "This is a bug in Rostra. Report it, with the traceback from the process log."
@@ -42,17 +43,17 @@ class Condition(NamedTuple):
     age_s: float
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _Report:
     problem: str
     remedy: str
-    is_critical: bool
     since: float  # monotonic times
+    critical_until: float
     until: float
 
 
 _lock = threading.RLock()
-_reports: LimitedMap[str, _Report] = LimitedMap(PARTS_MAX)
+_reports: dict[str, _Report] = {}
 _limited_log = logging.RateLimited(log, LOG_INTERVAL_S)
 _defects = 0
 
@@ -78,7 +79,10 @@ def record(part: str, problem: str, remedy: str, *, is_critical: bool = False, f
         if previous is not None and previous.until <= now:
             previous = None
         since = now if previous is None else previous.since
-        _reports[part] = _Report(problem, remedy[:TEXT_CHARS_MAX], is_critical, since, now + for_s)
+        if part not in _reports and len(_reports) >= PARTS_MAX:
+            del _reports[min(_reports, key=lambda name: _reports[name].until)]
+        critical_until = math.inf if is_critical else -math.inf
+        _reports[part] = _Report(problem, remedy[:TEXT_CHARS_MAX], since, critical_until, now + for_s)
     return previous is None or previous.problem != problem
 
 
@@ -96,7 +100,8 @@ def report_defect(part: str, error: BaseException, **fields: object) -> None:
     summary = describe(error)
     with _lock:
         _defects += 1
-        record(part, f"internal error: {summary}", DEFECT_REMEDY, is_critical=True, for_s=EVENT_S)
+        record(part, f"internal error: {summary}", DEFECT_REMEDY, for_s=EVENT_S)
+        _reports[part].critical_until = time.monotonic() + DEFECT_CRITICAL_S
         _limited_log.write("err", "internal error", f"{part} {summary}", {"part": part, **fields, "exc_info": error})
 
 
@@ -123,7 +128,7 @@ def current() -> list[Condition]:
     now = time.monotonic()
     with _lock:
         return sorted(
-            Condition(part[:TEXT_CHARS_MAX], each.problem, each.remedy, each.is_critical, now - each.since)
+            Condition(part[:TEXT_CHARS_MAX], each.problem, each.remedy, now < each.critical_until, now - each.since)
             for part, each in _reports.items()
             if now < each.until
         )

@@ -312,7 +312,10 @@ class Metrics:
             if callable(value):
                 try:
                     value = value()
-                except Exception:  # noqa: S112 - one broken gauge must not hide all the others
+                except Exception as error:  # one broken gauge must not hide all the others
+                    from rostra.runtime import conditions  # here, because the proxy loads no `logging`
+
+                    conditions.report_defect("metrics", error)
                     continue
             values[series] = value
         return values

@@ -1,9 +1,8 @@
 """Supervised background tasks, and waits with a time limit.
 
 Every component with background work keeps its tasks in its own `Tasks` group. `Tasks.start` runs a task that is
-expected to finish. If that task raises, the exception is logged and reported to the component. `Tasks.supervise` runs a
-task that must not finish. If that task exits, it is restarted with backoff, unless the component has set an `on_crash`
-callback to end the process instead.
+expected to finish. `Tasks.supervise` runs a task that must not finish, and restarts it with backoff whenever it exits.
+A task fails alone: its failure is logged, and becomes a condition under the task's name (`conditions.py`).
 
 No task fails silently or outlives `Tasks.stop`, and tests/unit/test_owners.py checks that no other module creates
 tasks. Threads are not supervised: an uncaught exception in a thread ends the process (`exit_on_thread_crash`).
@@ -15,8 +14,9 @@ import asyncio
 import os
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Self, TypeVar
+from typing import Any, Self, TypeVar
 
+from rostra.runtime import conditions
 from rostra.runtime import log as _log
 from rostra.runtime.backoff import Backoff
 from rostra.wire.errors import RostraError
@@ -31,23 +31,25 @@ STEADY_S = 30.0
 SAY_AGAIN_S = 600.0
 #: Exit status after a thread crash or a failure that threatens durability. The supervisor restarts the process.
 EXIT_FAIL_STOP = 70
+RESTART_REMEDY = "It restarts by itself. If this lasts, remove the cause; the process log has the details."
+
+Work = Callable[[], Awaitable[object]]
 
 
 class TaskExited(Exception):
     """A supervised task exited for an expected reason, which is logged without a traceback."""
 
 
+#: The errors that a correct task can meet. Any other exception is a defect.
+_EXPECTED = (TaskExited, OSError, RostraError)
+
+
 class Tasks:
     """The background tasks of one owner. Use as `async with Tasks("sync") as tasks`, or call `stop` yourself."""
 
-    def __init__(self, owner: str, on_crash: Callable[[str, BaseException], None] | None = None) -> None:
-        """Create a task group that logs under the name `owner`.
-
-        `on_crash(name, error)` is called on the event loop after a task's crash was logged. If it is given, supervised
-        tasks are not restarted.
-        """
+    def __init__(self, owner: str) -> None:
+        """Create a task group that logs under the name `owner`."""
         self._log = _log.get(owner)
-        self._on_crash = on_crash
         self._running: dict[asyncio.Task[object], str] = {}
         self.stopped = False
 
@@ -67,14 +69,15 @@ class Tasks:
     def supervise(
         self,
         name: str,
-        work: Callable[[], Coroutine[object, object, object]],
+        work: Work,
         *,
         first_s: float = AGAIN_MIN_S,
         most_s: float = AGAIN_MAX_S,
         steady_s: float = STEADY_S,
     ) -> asyncio.Task[None]:
         """Run `work()` until this owner stops. Whenever it returns or raises, log that and restart it with backoff."""
-        return self.start(name, self._again(name, work, Backoff(first_s, most_s), steady_s))
+        backoff = Backoff(first_s, most_s)
+        return self.start(name, _restart(name, work, backoff, steady_s, self._log, may_finish=False))
 
     def __len__(self) -> int:
         return len(self._running)
@@ -98,17 +101,31 @@ class Tasks:
     async def __aexit__(self, *_: object) -> None:
         await self.stop()
 
-    async def _again(
-        self, name: str, work: Callable[[], Coroutine[object, object, object]], backoff: Backoff, steady_s: float
-    ) -> None:
-        loop = asyncio.get_running_loop()
-        said = ""
-        said_at = 0.0
+    def _ended(self, task: asyncio.Task[object]) -> None:
+        name = self._running.pop(task, task.get_name())
+        if not task.cancelled() and (error := task.exception()) is not None:
+            conditions.report_defect(name, error)
+
+
+async def retry(name: str, work: Work) -> None:
+    """Run `work()` until it returns. Whenever it raises, report that as `Tasks.supervise` does, and restart it."""
+    await _restart(name, work, Backoff(AGAIN_MIN_S, AGAIN_MAX_S), STEADY_S, _log.get("tasks"), may_finish=True)
+
+
+async def _restart(
+    name: str, work: Work, backoff: Backoff, steady_s: float, log: _log.Log, *, may_finish: bool
+) -> None:
+    loop = asyncio.get_running_loop()
+    last_reason = ""
+    logged_at = 0.0
+    try:
         while True:
             began = loop.time()
             try:
                 await work()
-                error: BaseException = TaskExited("it returned")
+                if may_finish:
+                    return
+                error: Exception = TaskExited("it returned")
             except Exception as e:
                 error = e
             except asyncio.CancelledError:
@@ -117,32 +134,53 @@ class Tasks:
                 error = TaskExited("an operation that it awaited was cancelled")
             if _is_wanted_end():
                 return
-            if self._on_crash is not None:
-                raise RuntimeError(f"{name} exited unexpectedly") from error
             now = loop.time()
             if now - began >= steady_s:
-                said = ""
+                last_reason = ""
                 backoff.reset()
-            in_s = backoff.next_s()
-            reason = str(error) or repr(error)
-            if reason != said or now - said_at >= SAY_AGAIN_S:
-                said = reason
-                said_at = now
-                is_ours = not isinstance(error, (TaskExited, OSError, RostraError))
-                fields = {"exc_info": error} if is_ours else {}
-                self._log.err("task exited; restarting", what=name, reason=reason, in_s=round(in_s, 2), **fields)
-            await asyncio.sleep(in_s)
+            pause_s = backoff.next_s()
+            if isinstance(error, _EXPECTED):
+                reason = str(error) or repr(error)
+                is_repeated = bool(last_reason)
+                problem = f"it has exited {'repeatedly' if is_repeated else 'once'}: {reason}"
+                conditions.record(name, problem, RESTART_REMEDY, is_critical=is_repeated, for_s=pause_s + steady_s)
+                if reason != last_reason or now - logged_at >= SAY_AGAIN_S:
+                    logged_at = now
+                    log.err("task exited; restarting", what=name, reason=reason, in_s=round(pause_s, 2))
+                last_reason = reason
+            else:
+                conditions.report_defect(name, error, restart_in_s=round(pause_s, 2))
+            del error  # its traceback holds the task's variables
+            await asyncio.sleep(pause_s)
+    finally:
+        if last_reason:  # the work is done, or no longer wanted
+            conditions.clear(name)
 
-    def _ended(self, task: asyncio.Task[object]) -> None:
-        name = self._running.pop(task, task.get_name())
-        if task.cancelled():
-            return
-        error = task.exception()
+
+def on_failure(task: asyncio.Task[T], react: Callable[[], object]) -> asyncio.Task[T]:
+    """Call `react` if the task raises, to end whatever depends on the task. Return the task."""
+
+    def ended(task: asyncio.Task[T]) -> None:
+        if not task.cancelled() and task.exception() is not None:
+            react()
+
+    task.add_done_callback(ended)
+    return task
+
+
+def report_callback_errors() -> None:
+    """Report the exceptions of the running event loop's callbacks. Its default handler would log their arguments."""
+
+    def handle(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        error = context.get("exception")
         if error is None:
-            return
-        self._log.err("task crashed", task=name, exc_info=error)
-        if self._on_crash is not None:
-            self._on_crash(name, error)
+            _log.get("asyncio").err(context["message"])
+        elif isinstance(error, _EXPECTED):
+            _log.get("asyncio").err("unhandled error", reason=str(error), exc_info=error)
+        else:
+            conditions.report_defect("event loop callbacks", error)
+
+    asyncio.get_running_loop().set_exception_handler(handle)
 
 
 def exit_on_thread_crash() -> None:

@@ -28,12 +28,20 @@ from pathlib import Path
 from typing import NoReturn, TypeVar
 
 from rostra.acl.authorizer import EVERYTHING
-from rostra.runtime import core_dumps, systemd, tuning
+from rostra.runtime import conditions, core_dumps, systemd, tuning
 from rostra.runtime import log as logging
 from rostra.runtime.data_directory import DataDirectory, UnusableData
 from rostra.runtime.log_outputs import LogOutputs, open_outputs
 from rostra.runtime.loop_lag import LoopSteps
-from rostra.runtime.tasks import EXIT_FAIL_STOP, Tasks, describe_os_error, exit_on_thread_crash
+from rostra.runtime.tasks import (
+    EXIT_FAIL_STOP,
+    Tasks,
+    describe_os_error,
+    exit_on_thread_crash,
+    on_failure,
+    report_callback_errors,
+    retry,
+)
 from rostra.runtime.tls.identity import NodeIdentity, read_node_id
 from rostra.runtime.tls.secret import parse_secrets
 from rostra.server.ca.cluster_ca_rotation import ClusterCa
@@ -95,6 +103,7 @@ from rostra.server.rpc.method import MethodHandler
 from rostra.server.rpc.shared_barrier import RECORD_S, SharedBarrier
 from rostra.server.settings import ServerSettings
 from rostra.server.state.effects import (
+    Effect,
     Effects,
     JoinTokensChanged,
     KeyRevoked,
@@ -132,6 +141,7 @@ FOUND_MAX = 32
 GREETING_S = 30.0
 #: How long after its expiry a join token still passes TLS, so that its holder can be told that it has expired.
 EXPIRED_JOIN_TOKEN_MS = 3_600_000
+_KEY_EFFECTS: set[type[Effect]] = {NameBound, KeyRevoked, SnapshotAdopted}
 
 
 class Server:
@@ -151,7 +161,7 @@ class Server:
         self.settings = settings
         self._owns_process = owns_process
         self._exit = exit
-        self._tasks = Tasks("server", on_crash=self._crashed)
+        self._tasks = Tasks("server")
         self._temporary: Path | None = None
         self._found: list[str] = []  # discovered through the join addresses, newest first
         self._rediscovery: Rediscovery | None = None
@@ -161,7 +171,6 @@ class Server:
         self._raft: RaftLog | None = None
         self._place: Position | None = None  # the journal position that is waiting to be recorded
         self._pending_cas: str | None = None  # join token CAs that are waiting to be loaded into TLS
-        self._unnoted = logging.RateLimited(log, 60.0)
         self._steps = LoopSteps()
         self._started = time.monotonic()
 
@@ -210,13 +219,14 @@ class Server:
         self._socket_path = path
         (directory / "server" / "socket").write_text(str(path))
         self._steps.start()
-        self._tasks.start("join the cluster", self._join())
+        joining = self._tasks.start("join the cluster", self._join())
+        on_failure(joining, lambda: self._fail("the Raft log could not be started"))
         self._tasks.supervise("own certificate", self._own_certificate.keep)
         self._tasks.supervise("mesh CA", self._mesh_ca.keep)
         self._tasks.supervise("tokens for Vault", lambda: keep_tokens(self.node, self._seal_keys, s.token_dirs))
         if s.acl_enabled:
             self._tasks.supervise("token secrets", self._token_secrets.keep)
-        self._tasks.supervise("tell systemd", systemd.run_watchdog)
+        self._tasks.supervise("systemd watchdog", systemd.run_watchdog)
         if self._temporary is not None:
             self._tasks.start("remove stale directories", asyncio.to_thread(remove_stale, self._temporary.parent))
         return {"socket": str(path), "node_id": self._identity.node_id, "rpc_port": self.rpc_port, "pid": os.getpid()}
@@ -225,7 +235,6 @@ class Server:
         s = self.settings
         store = Store()
         self._agents = Agents(asyncio.get_running_loop().time)
-        self._wake_duties = asyncio.Event()
         authorizers = TokenAuthorizers(lambda: store, AclSettings(s.acl_default_allow, s.acl_lists_keys), s.datacenter)
         self._resolving = authorizers.resolving
         node = self.node = ServerNode(
@@ -276,13 +285,16 @@ class Server:
         self._probing = Probing(node, self._identity.client_context, self._agents.is_heard)
         self._leader = LeaderDuties(
             node,
-            self._wake_duties,
             self._make_node_health(),
-            SessionExpiry(node, self._wake_duties.set),
-            ensure_roots=lambda: found(
+            SessionExpiry(node, self._wake_duties),
+            initialize=lambda: found(
                 node, self._roster, self._members, self._mesh_ca, s.first_entries, s.first_autopilot
             ),
-            duties=(cluster_ca.care, *((acls.care,) if s.acl_enabled else ()), HistoryPruning(node).run_once),
+            initial_duties={
+                "feature level": node.level.raise_it,
+                **({"ACL upkeep": acls.care} if s.acl_enabled else {}),
+            },
+            duties={"cluster CA rotation": cluster_ca.care, "history pruning": HistoryPruning(node).run_once},
         )
         self._startup = Startup(
             node,
@@ -296,7 +308,7 @@ class Server:
             holds=self._agents.holds,
             others=self._peers.clients,
             probe=self._probing.answers,
-            on_enrolled=self._wake_duties.set,
+            on_enrolled=self._wake_duties,
         )
         self._member_methods = MemberMethods(node, self._leader, learn_candidates=self.learn, holds=self._agents.holds)
         self._certificates = NodeCertificates(node)
@@ -305,12 +317,16 @@ class Server:
         self._federation = self._make_federation(authorizers)
         self._endpoint = self._make_endpoint({**cluster_ca.table, **self._probing.table, **of_acls})
         self._federation.attach(self._endpoint.dispatcher)
-        node.subscribe(self._on_effects)
+        node.observers.add("node keys", self._follow_node_keys, fail_closed=self._recheck_node_keys)
+        node.observers.add("trusted CAs", self._follow_trust)
+
+    def _wake_duties(self) -> None:
+        self._leader.wake()
 
     def _make_node_health(self) -> NodeHealth:
         return NodeHealth(
             self.node,
-            self._wake_duties.set,
+            self._wake_duties,
             sessions=self._agents.ages,
             has_agent=(self._directory / "agent.lock").exists,
             start_round=lambda *round_: self._spawn(self._probing.carry_out(*round_)),
@@ -491,9 +507,6 @@ class Server:
             raise NoLeader("No cluster leader: this server is stopping")
         return self._tasks.start(getattr(coro, "__qualname__", "task"), coro)
 
-    def _crashed(self, name: str, error: BaseException) -> None:
-        self._fail(f"{name} crashed: {error!r}")
-
     def _fail(self, reason: str) -> NoReturn:
         """Fail-stop: exit at once, before anything incorrect is acknowledged."""
         log.err("fatal error; stopping", reason=reason)
@@ -535,16 +548,19 @@ class Server:
         is_noting = self._place is not None
         self._place = place
         if not is_noting and not self._tasks.stopped:
-            self._tasks.start("note how far the log goes", self._keep_place())
+            self._spawn(retry("Raft log position", self._keep_place))
 
     async def _keep_place(self) -> None:
         while (place := self._place) is not None:
-            try:
-                await asyncio.to_thread(self._incarnation.reached, place)
-            except OSError as e:  # only errors of the Raft log's own disk are fatal
-                self._unnoted.warn("cannot record the Raft log's position", reason=str(e))
+            await asyncio.to_thread(self._incarnation.reached, place)
             if self._place is place:
                 self._place = None
+
+    def _retire(self, path: Path) -> None:
+        """Offer the audit log a file that the Raft log no longer needs, and delete the file if it is still there."""
+        with conditions.contain("audit log"):
+            self._audit.retire(path)
+        path.unlink(missing_ok=True)
 
     def _note_end(self) -> None:
         if self._place is not None:
@@ -581,7 +597,7 @@ class Server:
             on_position=(lambda _place: None) if s.dev else self._note_place,
             fail_stop=self._fail,
             on_log_lost=self._refused,
-            retire=self._audit.retire,
+            retire=self._retire,
         )
         if any(m.id == self._identity.node_id and not m.votes for m in members):
             # This server joined later. Replaying the log activates older configurations, whose servers may be gone. So
@@ -601,11 +617,11 @@ class Server:
             return
         self._raft = self.node.raft = raft
         self._follow_servers()
-        self._tasks.supervise("guard", lambda: keep_guard(self.node))
-        self._tasks.supervise("audit trail", self._audit.keep)
+        self._tasks.supervise("health guard", lambda: keep_guard(self.node))
+        self._tasks.supervise("audit log upkeep", self._audit.keep)
         self._tasks.supervise("write the health history", self._recorder.keep_writing)
         self._tasks.supervise("copy the health history", self._recorder.keep_copying)
-        self._tasks.supervise("leader duties", self._leader.run)
+        self._leader.start(self._tasks)
         self._tasks.start("wait for the first leader", self._startup.run())
         self._tasks.supervise("migration", self._migrations.keep)
         self._tasks.supervise("autopilot", self._autopilot.run)
@@ -627,7 +643,7 @@ class Server:
             introduce=self._introduce,
             accept_introduction=self._roster.accept_introduction,
         )
-        self._tasks.supervise("standing", rediscovery.run)
+        self._tasks.supervise("server rediscovery", rediscovery.run)
 
     # -- who the servers are ------------------------------------------------------------------------------------
 
@@ -676,11 +692,9 @@ class Server:
         self._roster.note_version(server_id, said)
         self._roster.note_serf_port(server_id, said)
 
-    def _on_effects(self, effects: Effects) -> None:
-        """React to applied commands that assign a node name to a key, revoke a key, or change the trusted CAs or the
-        join tokens.
-        """
-        if not has_any(effects, {NameBound, KeyRevoked, TrustChanged, JoinTokensChanged, SnapshotAdopted}):
+    def _follow_node_keys(self, effects: Effects) -> None:
+        """Disconnect the nodes whose key was revoked, or whose name was assigned to another key."""
+        if not has_any(effects, _KEY_EFFECTS):
             return  # most batches have only the effects of sessions
         for effect in effects:
             if isinstance(effect, NameBound):
@@ -688,14 +702,18 @@ class Server:
                 self._agents.close_displaced(effect.name, effect.key_hash)
             elif isinstance(effect, KeyRevoked):
                 self._endpoint.cut_off(effect.key_hash)
-            elif isinstance(effect, TrustChanged):
-                self._own_certificate.trust_changed()
-            elif isinstance(effect, JoinTokensChanged):
-                self._follow_join_tokens()
             elif isinstance(effect, SnapshotAdopted):
-                self._own_certificate.trust_changed()
-                self._follow_join_tokens()
                 self._agents.close_all_displaced(self.node.store.tables.members.rows)
+
+    def _recheck_node_keys(self, effects: Effects) -> None:
+        if has_any(effects, _KEY_EFFECTS):
+            self._endpoint.disconnect_clients()
+
+    def _follow_trust(self, effects: Effects) -> None:
+        if has_any(effects, {TrustChanged, SnapshotAdopted}):
+            self._own_certificate.trust_changed()
+        if has_any(effects, {JoinTokensChanged, SnapshotAdopted}):
+            self._follow_join_tokens()
 
     def _follow_join_tokens(self) -> None:
         """Make the TLS listener accept the current join tokens and link tokens.
@@ -710,16 +728,11 @@ class Server:
         is_following = self._pending_cas is not None
         self._pending_cas = cas
         if not is_following and not self._tasks.stopped:
-            self._tasks.start("let nodes knock", self._load_join_token_cas())
+            self._spawn(retry("join tokens", self._load_join_token_cas))
 
     async def _load_join_token_cas(self) -> None:
         while (cas := self._pending_cas) is not None:
-            try:
-                await asyncio.to_thread(self._identity.set_join_token_cas, cas)
-            except OSError as e:  # out of file descriptors; this delays only new nodes
-                log.warn("cannot load the join tokens yet; retrying", reason=str(e))
-                await asyncio.sleep(1.0)
-                continue
+            await asyncio.to_thread(self._identity.set_join_token_cas, cas)
             if self._pending_cas is cas:
                 self._pending_cas = None
 
@@ -734,7 +747,7 @@ class Server:
         name = next((m.name for m in heard if m.id == leader_id), "")
         log.info("leadership", leader=name or "none", term=term, mine=is_leader)
         self.node.role_changed(is_leader, leader_id, term)
-        self._wake_duties.set()
+        self._leader.role_changed()
 
     def _accept_raft(self, server_id: str, connection: FrameConnection) -> None:
         if self._raft is None:
@@ -866,6 +879,7 @@ def run(
     async def main() -> None:
         stop = asyncio.Event()
         loop = asyncio.get_running_loop()
+        report_callback_errors()
         loop.add_signal_handler(signal.SIGTERM, stop.set)
         signal.signal(signal.SIGHUP, signal.SIG_IGN)  # the host's agent reloads the configuration and passes it on
         if watch is None:

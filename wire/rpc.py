@@ -563,6 +563,7 @@ class Served:
         peer: Any = None,
         *,
         unforeseen: Callable[[str, Exception], RostraError] | None = None,
+        malformed: Callable[[Exception], None] = lambda error: None,
         unknown: Callable[[Any, Unknown], None] = lambda peer, error: None,
     ) -> None:
         """Serve requests on a connection.
@@ -574,6 +575,7 @@ class Served:
         self.peer = peer
         self._handle = handle
         self._unforeseen = unforeseen
+        self._malformed = malformed  # told of each exception that counts as the peer's error
         self._unknown = unknown
         self._open = 0
         self.request_bytes = 0  # the size of the current request
@@ -630,6 +632,7 @@ class Served:
             self.fail(request_id, e)
         except (TypeError, ValueError, IndexError, KeyError) as e:
             # The arguments have the wrong number or type: report that to the peer as its error.
+            self._malformed(e)
             self.fail(request_id, BadRequest(f"malformed arguments of {verb}: {e}"))
         except Exception as e:
             if self._unforeseen is None:

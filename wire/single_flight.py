@@ -60,6 +60,8 @@ class SingleFlight(Generic[T]):
                 error = e
             except BaseException:
                 error = NoLeader()
+                waiters += self._next  # this task ends, so their round would never start
+                self._next = []
                 raise
             finally:
                 for waiter in waiters:

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable
 from rostra.agent.checks import kinds
 from rostra.agent.checks.check import CRITICAL, Result
 from rostra.agent.checks.spec import GATEWAY_LISTENING, SIDECAR_LISTENING, CheckSpec
+from rostra.runtime.tracebacks import describe
 
 FIRST_RUN_WITHIN_S = 0.5
 FIRST_PAUSE_S = 0.25
@@ -45,7 +46,7 @@ async def run_periodically(
         try:
             result = await probe(spec)
         except Exception as error:
-            observe(Result(CRITICAL, f"the check could not be run: {error!r}"))
+            observe(Result(CRITICAL, f"the check could not be run: {describe(error)}"))
             raise
         observe(result)
         is_down = result.status == CRITICAL and is_critical()

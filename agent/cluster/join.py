@@ -21,6 +21,7 @@ from dataclasses import asdict, dataclass, fields
 from functools import partial
 from typing import Any
 
+from rostra.runtime import conditions
 from rostra.runtime import log as _log
 from rostra.runtime.accept import accept
 from rostra.runtime.networks import OUTSIDE, Networks
@@ -151,7 +152,7 @@ class JoinListener:
         except (OSError, ssl.SSLError, ValueError) as e:
             self._reject(host, explain(e))
         except Exception as e:
-            log.err("unexpected error on a connection", peer=host, exc_info=e)
+            conditions.report_defect("join port", e, peer=host)
         finally:
             self.connections -= 1
             session.abort("closed")

@@ -13,14 +13,12 @@ from rostra.agent.cluster.entries import Entry, query_bytes
 from rostra.agent.cluster.interface import Delta, Key, R, Servers
 from rostra.agent.cluster.row_set import RowSet
 from rostra.agent.cluster.watch_views import WatchViews
+from rostra.runtime import conditions
 from rostra.runtime.backoff import NO_JITTER, Backoff
-from rostra.runtime.log import get
 from rostra.runtime.tasks import Tasks
 from rostra.server.state.protocols import Query
 from rostra.server.state.rows import WireRow
 from rostra.wire.errors import Denied, RostraError
-
-log = get("agent.results")
 
 #: Waiters are resumed in batches of at most this many, and of at most so many bytes of bodies, per turn of the loop.
 WAKE_BATCH = 25
@@ -280,8 +278,8 @@ class Live(RowSet[R]):
         for callback in list(self._callbacks.values()):
             try:
                 callback()
-            except Exception:
-                log.err("a watch's callback failed", query=type(self._query).__name__, exc_info=True)
+            except Exception as error:
+                conditions.report_defect(f"observer of {type(self._query).__name__}", error)
 
     def _schedule_wake(self) -> None:
         if self._waiters and not self._waking:

@@ -166,6 +166,9 @@ class AgentStatus(NamedTuple):
     migration: str = ""
     migration_problems: tuple[str, ...] = ()
     migration_skipped: str = ""
+    #: The conditions of the agent and the servers, as (description, remedy, is critical); None for an older agent.
+    conditions: tuple[tuple[str, str, bool], ...] | None = None
+    conditions_skipped: str = ""
     #: No configuration was found or given, and the defaults of -dev do not describe this agent.
     is_config_unknown: bool = False
 

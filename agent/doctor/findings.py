@@ -85,7 +85,7 @@ _NO_DATA = _not_applicable("there is no data directory")
 
 #: Tests that need only the agent's responses, and neither its configuration nor its host.
 _API_ONLY = (
-    *("http-fast-path", "consul-api", "proxy-tokens", "envoy", "config-entries", "leader"),
+    *("http-fast-path", "consul-api", "proxy-tokens", "envoy", "config-entries", "leader", "parts"),
     *("links", "imports", "mesh-gateways", "link-levels", "replication", "local-overrides", "migration"),
 )
 
@@ -699,6 +699,21 @@ def _of_site(problems: Callable[[SiteStatus, Config], links.Found]) -> Callable[
     return judge
 
 
+def _parts(facts: Facts) -> Verdict:
+    if facts.api is None or facts.api.error:
+        return _no_api(facts)
+    if facts.api.conditions_skipped:
+        return NotRun(facts.api.conditions_skipped)
+    if facts.api.conditions is None:
+        return _not_applicable("this version of the agent reports no conditions")
+    return [Problem(found, remedy) for found, remedy, is_critical in facts.api.conditions if is_critical]
+
+
+def _part_warnings(facts: Facts) -> list[str]:
+    conditions = facts.api.conditions if facts.api else None
+    return [f"{found}. Fix: {remedy}" for found, remedy, is_critical in conditions or () if not is_critical]
+
+
 def _migration(facts: Facts) -> Verdict:
     if facts.api is None or facts.api.error:
         return _no_api(facts)
@@ -1050,5 +1065,12 @@ TESTS = (
         "correct `recursors`, or open 53/udp to them",
         _recursors,
         needs=("recursors",),
+    ),
+    Test(
+        "parts",
+        "no part of the agent or of a server, such as the mesh CA, reports a failure",
+        "follow the message; the process log of that node has the details",
+        _parts,
+        notes=_part_warnings,
     ),
 )

@@ -26,12 +26,10 @@ from rostra.agent.http.open_connections import OpenConnections
 from rostra.agent.http.parser import MalformedRequest, RequestHead, RequestParser
 from rostra.agent.http.reply import REASONS, WriteScheduler, encode_response, write_response
 from rostra.agent.http.routing import Response, remote_address, text_response
-from rostra.runtime.log import get
+from rostra.runtime import conditions
 from rostra.runtime.metrics import Metrics
 from rostra.runtime.tasks import wait_at_most
 from rostra.wire.scheduler import SLICE_S, get_scheduler
-
-log = get("http")
 
 #: A connection stops reading when it has buffered more input than this.
 BUFFER_BYTES_MAX = 64 << 10
@@ -258,7 +256,7 @@ class Connection(asyncio.Protocol):
         except ConnectionError:
             pass
         except Exception as error:
-            log.err("a request failed", exc_info=error)
+            conditions.report_defect("HTTP API", error)
         finally:
             self._is_idle = False
             self.transport.close()

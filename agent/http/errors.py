@@ -12,14 +12,12 @@ from contextlib import contextmanager
 
 from rostra.agent.cluster.interface import Result, Servers
 from rostra.agent.http.routing import Response, text_response
-from rostra.runtime.log import get
+from rostra.runtime import conditions
 from rostra.server.state.protocols import Command
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError, Timeout
 from rostra.wire.reasons import Reason
 from rostra.wire.rpc import Lost
-
-log = get("http")
 
 STATUS = {
     "bad_request": 400,
@@ -69,7 +67,7 @@ def error_response(error: BaseException) -> Response:
         return text_response(error.message, status=STATUS.get(error.code, 500))
     if isinstance(error, (TimeoutError, asyncio.TimeoutError)):
         return text_response("The request took too long", status=500)
-    log.err("a request failed", exc_info=error)
+    conditions.report_defect("HTTP API", error)
     return text_response("Internal error, see the agent's log", status=500)
 
 

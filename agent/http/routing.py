@@ -60,6 +60,8 @@ class Route:
     - `if_refused`: a handler that may replace a 403. Anyone can get its response, so it must contain no cluster data.
     - `shares_responses`: the token affects a response only through the servers' check of its one query. The fast path
       may then send it to other tokens that pass the same check.
+    - `trusts_owner`: `may` is skipped on the socket in the data directory, which only root and the agent's user can
+      open. The route then works while no server can resolve a token.
     """
 
     method: str
@@ -74,6 +76,7 @@ class Route:
     forwards: bool = True
     all_datacenters: bool = False
     shares_responses: bool = False
+    trusts_owner: bool = False
 
     def accepts(self, parameter: str) -> bool:
         return self.query is None or parameter in self.query

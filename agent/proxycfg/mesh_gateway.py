@@ -37,7 +37,9 @@ from rostra.connect_proxy.gateway.snapshot import (
 from rostra.connect_proxy.snapshot import CONNECT_TIMEOUT_MS_MAX, Endpoint, write
 from rostra.mesh import proxy_config
 from rostra.mesh.fields import Json
+from rostra.runtime import conditions
 from rostra.runtime import log as _log
+from rostra.runtime.tracebacks import describe
 from rostra.server.state.ca import Roots
 from rostra.wire.errors import BadRequest, Denied, Internal, RostraError, Timeout
 from rostra.wire.targets import Targets
@@ -189,7 +191,10 @@ def _as_rostra_error(error: Exception, proxy_id: str) -> RostraError:
         return BadRequest(f"{error.message}; a mesh gateway needs servers that support feature level 5")
     if isinstance(error, ValueError):  # includes SnapshotError
         return BadRequest(f"no snapshot can be made for {proxy_id}: {error}")
-    return error if isinstance(error, RostraError) else Internal(repr(error))
+    if isinstance(error, RostraError):
+        return error
+    conditions.report_defect(f"snapshot of {proxy_id}", error)
+    return Internal(describe(error))
 
 
 class ServedGateway(NamedTuple):

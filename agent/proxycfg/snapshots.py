@@ -77,7 +77,9 @@ from rostra.mesh.support import (
 from rostra.mesh.unapplied import (
     OF_OWN_PROXY,
 )
+from rostra.runtime import conditions
 from rostra.runtime import log as _log
+from rostra.runtime.tracebacks import describe
 from rostra.server.state.authority import Holder
 from rostra.server.state.ca import Roots
 from rostra.server.state.config_entry import ConfigEntries
@@ -260,7 +262,8 @@ class FollowedProxy:
         except ValueError as error:  # includes SnapshotError
             self._fail(BadRequest(f"no snapshot can be made for {self.row.id}: {error}"))
         except Exception as error:
-            self._fail(Internal(repr(error)))
+            conditions.report_defect(f"snapshot of {self.row.id}", error)
+            self._fail(Internal(describe(error)))
         else:
             if served is not None and (self.served is None or served.hash != self.served.hash):
                 self.served = served

@@ -30,6 +30,7 @@ from rostra.agent.cluster.tokens import Tokens
 from rostra.agent.definitions.fields import frozen
 from rostra.agent.registration.bounds import SERVERS_SERVICE, check_fields, in_commands, service_fields
 from rostra.agent.registration.inventory import Index
+from rostra.runtime import conditions
 from rostra.runtime import log as _log
 from rostra.runtime.metrics import Histogram, Metrics
 from rostra.runtime.tasks import Tasks, wait_at_most
@@ -715,7 +716,7 @@ class AntiEntropy:
                 write("the servers refuse a registration", what=step.what, error=why)
             return why or error.code
         except Exception as error:  # a row that cannot even be sent must not keep the others from the catalog
-            log.err("a registration cannot be written", what=step.what, exc_info=error)
+            conditions.report_defect("anti-entropy", error, what=step.what)
             return "it cannot be written, see the agent's log"
         log.debug("wrote to the catalog", what=step.what)
         if self._refused.pop(step.what, None) is not None:

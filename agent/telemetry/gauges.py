@@ -16,6 +16,7 @@ from rostra.agent.context import Agent
 from rostra.agent.definitions.proxy_kinds import PROXIES
 from rostra.agent.envoy.health import certificate_ends, gateway_snapshot, leaf_of, problems_of
 from rostra.mesh.fields import Json
+from rostra.runtime import conditions
 from rostra.runtime.metrics import BUCKETS_S, Histogram, Metrics
 from rostra.wire.errors import RostraError
 from rostra.wire.methods import Method, NoArguments, Reply
@@ -66,8 +67,20 @@ async def seen_now(agent: Agent) -> Metrics:
     found.take("server", {name: stats[name] for name in stats if name not in APART}, counters=COUNTERS)
     measure_server_process(stats, agent.server_stats.timers, found)
     await measure_host(agent, found)
+    _measure_conditions(stats, found)
     found.include(agent.metrics)
     return found
+
+
+def _measure_conditions(stats: Json, found: Metrics) -> None:
+    of_agent = {each.part: each.is_critical for each in conditions.current()}
+    of_server = stats.get("consul", {}).get("conditions", {})
+    for process, parts in (("agent", of_agent), ("server", of_server)):
+        for part, is_critical in parts.items():
+            status = "critical" if is_critical else "warning"
+            found.gauge("part.status", STATUSES[status], {"process": process, "part": part})
+    found.gauge("parts.failing", sum(of_agent.values()) + sum(of_server.values()))
+    found.count("agent.internal_errors", conditions.defects())
 
 
 async def server_stats(agent: Agent) -> Json:

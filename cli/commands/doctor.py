@@ -139,7 +139,7 @@ def _ask_agent(
         peers = tuple(map(str, client.get(path("status", "peers"))))
     except Failed:
         pass  # no server answers the agent
-    api = api._replace(leader=leader)
+    api = _with_conditions(api._replace(leader=leader), client)
     # While the agent is down, any program may listen on its port, so send tokens only to its Unix socket.
     if not _is_socket_of(config, client.address):
         why = f"tokens are sent only to the agent's Unix socket, and the agent was reached at {client.address}"
@@ -256,6 +256,17 @@ def _with_permissions(api: AgentStatus, config: Config, client: Client, tokens: 
             answers = asked  # the servers do not know this service's token, so it is allowed nothing
         lacks += [f"{one['Resource']}:write on {one['Segment']}" for one in answers if not one.get("Allow")]
     return api._replace(token_is_known=True, lacks=tuple(lacks))
+
+
+def _with_conditions(api: AgentStatus, client: Client) -> AgentStatus:
+    try:
+        found = client.get(path("agent", "conditions"))["Conditions"]
+    except Failed as e:
+        if isinstance(e, ApiError) and e.code == 404:
+            return api  # an older agent
+        return api._replace(conditions_skipped=f"the conditions could not be read: {e}")
+    describe = "{Process} {Node}, {Part}: {Problem}".format_map
+    return api._replace(conditions=tuple((describe(one), one["Remedy"], one["Status"] == "critical") for one in found))
 
 
 def _with_site(api: AgentStatus, *clients: Client) -> AgentStatus:

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 import msgpack
 
+from rostra.runtime.tasks import on_failure
 from rostra.server.node.forwarding import Spawn
 from rostra.wire.errors import NoLeader, RostraError
 from rostra.wire.frames import pack
@@ -46,7 +47,7 @@ async def send_batch(stream: ServedBytes, chunks: Iterable[object], end: bytes) 
 
 async def relay(near: ServedBytes, far: ByteStream, spawn: Spawn) -> None:
     """Copy bytes in both directions between the leader's stream and one to another site, until the latter ends."""
-    upload = spawn(_relay_upload(near, far))
+    upload = on_failure(spawn(_relay_upload(near, far)), far.close)
     try:
         while (data := await far.next()) is not None:
             await near.send_bytes(data)

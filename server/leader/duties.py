@@ -1,9 +1,10 @@
-"""The loop that runs the leader's periodic tasks (its *duties*), such as failure detection and session expiry.
+"""Runs the leader's periodic work (its *duties*), such as failure detection and session expiry.
 
-Each duty examines the state and proposes commands to Raft. The larger duties are in `node_health.py` and
-`session_expiry.py`. This module itself writes network coordinates, reaps tombstones and drops the chunks of abandoned
-snapshot restores. A follower runs the same loop, but only reports to the leader which agents are connected to the
-follower.
+Each duty examines the state and proposes commands to Raft. It has its own supervised task, so a duty that raises or
+hangs delays no other. Only the initialization of a new cluster comes before all of them.
+
+The larger duties are in `node_health.py` and `session_expiry.py`. This module itself writes network coordinates, reaps
+tombstones and drops the chunks of abandoned snapshot restores. A follower only reports its connected agents.
 """
 
 from __future__ import annotations
@@ -11,9 +12,10 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Mapping
+from functools import partial
 
-from rostra.runtime.log import RateLimited, get
+from rostra.runtime.tasks import TaskExited, Tasks, Work, wait_at_most
 from rostra.server.leader.node_health import NodeHealth
 from rostra.server.leader.session_expiry import SessionExpiry
 from rostra.server.leader.slices import in_slices
@@ -21,12 +23,15 @@ from rostra.server.node.server_node import ServerNode
 from rostra.server.state.cluster import ReapTombstones, StateHash
 from rostra.server.state.coordinate import CoordinateRow, UpdateCoordinates
 from rostra.server.state.restore import DropStagedState
-from rostra.wire.errors import NoLeader, RostraError, Timeout
+from rostra.wire.errors import NoLeader, Timeout
 from rostra.wire.feature_level import FIRST_LEVEL
 
-log = get("leader")
-
 TICK_S = 0.25
+FOLLOWER_TICK_S = 5.0
+#: The longest pause before a failed duty is restarted.
+RESTART_MAX_S = 2.0
+#: A duty that has completed no round in this time, although this server leads, is reported and restarted.
+STALLED_S = 60.0
 #: The minimum pause between two rounds, per member, however often the loop is woken.
 REST_S = 1e-5
 #: How long the index of a deletion is remembered, as with Consul's `tombstone_ttl`.
@@ -64,38 +69,55 @@ class IndexHistory:
 
 
 class LeaderDuties:
-    """The duty loop of one server."""
+    """The duties of one server."""
 
     def __init__(
         self,
         node: ServerNode,
-        wake: asyncio.Event,
         health: NodeHealth,
         sessions: SessionExpiry,
         *,
-        ensure_roots: Callable[[], Awaitable[None]],
-        duties: Iterable[Callable[[], Awaitable[None]]] = (),
+        initialize: Work,
+        initial_duties: Mapping[str, Work],
+        duties: Mapping[str, Work],
     ) -> None:
-        """Set up the loop. The leader calls `ensure_roots` once per term, and each of `duties` in every round.
+        """The leader calls `initialize` once per term, and each duty every `TICK_S` seconds.
 
-        Setting `wake` starts a round early.
+        In a new cluster, the writes of clients wait for `initialize` and for one round of `initial_duties`, in order.
         """
         self._node = node
-        self._wake = wake
         self.health = health
         self.sessions = sessions
-        self._ensure_roots = ensure_roots
-        self._duties = tuple(duties)
+        self._initialize = initialize
+        self._initial_duties = initial_duties
+        self._duties: dict[str, Work] = {
+            "initialization": self._prepare,
+            **initial_duties,
+            "failure detection": health.check,
+            "session expiry": lambda: sessions.expire(node.clock()),
+            "session renewals": sessions.log_renewals,
+            "restored nodes": lambda: health.remove_restored_nodes(node.clock()),
+            "state checksums": self._log_checkpoint,
+            "network coordinates": self._log_coordinates,
+            "tombstones": self._forget_deletions,
+            "abandoned restores": self._drop_staged,
+            **duties,
+        }
+        self._wakes = {name: asyncio.Event() for name in self._duties}
+        # Failure detection also registers the servers, whose first sessions need that.
+        self._awaited_duties = {"initialization", *initial_duties, "failure detection"}
         self._leading = False
         self._prepared = False
-        #: True once this server, as the leader, has written whatever was missing of the initial state.
-        self.has_prepared = False
         self._past = IndexHistory()
         self._staged: tuple[tuple[str, int] | None, float] = (None, 0.0)  # its newest chunk, and when first seen
         self._logged_checkpoint: StateHash | None = None
         self._coordinates: dict[str, CoordinateRow] = {}  # node -> its newest unwritten coordinate
         self._coordinates_at = -math.inf
-        self._refused = RateLimited(log, 60.0)
+
+    @property
+    def has_prepared(self) -> bool:
+        """True once this server, as the leader, has written whatever was missing of the initial state."""
+        return not self._awaited_duties
 
     @property
     def suspects(self) -> int:
@@ -115,71 +137,92 @@ class LeaderDuties:
         self._coordinates[name] = coordinate._replace(node=name)
         return True
 
-    async def run(self) -> None:
-        while True:
-            began = self._node.clock()
-            try:
-                await self._tick()
-            except (NoLeader, Timeout):
-                pass  # leadership was lost meanwhile
-            except RostraError as e:
-                log.err("a leader task was refused", error=e.message)
-            except Exception as e:
-                # A bug in a duty does not endanger the Raft log, so log it and keep leading.
-                self._refused.err("a leader task failed", key=repr(e), exc_info=e)
-                await asyncio.sleep(1.0)
-            try:
-                async with asyncio.timeout(max(TICK_S / 2, began + TICK_S - self._node.clock())):
-                    await asyncio.sleep(len(self._node.store.tables.members.rows) * REST_S)
-                    await self._wake.wait()
-            except TimeoutError:
-                pass
-            self._wake.clear()
+    def start(self, tasks: Tasks) -> None:
+        for name in self._duties:
+            tasks.supervise(name, partial(self._repeat, name), most_s=RESTART_MAX_S)
+        tasks.supervise("reports to the leader", self._report_agents, most_s=RESTART_MAX_S)
+        tasks.supervise("index history", self._sample_index)
 
-    async def _tick(self) -> None:
+    def wake(self) -> None:
+        """Start the next round of each duty early."""
+        for event in self._wakes.values():
+            event.set()
+
+    def role_changed(self) -> None:
+        self._leading = False
+        self._prepared = False
+        self._coordinates.clear()
+        self.wake()
+
+    async def _repeat(self, name: str) -> None:
         node = self._node
-        now = self._node.clock()
-        # Followers keep the history too. Otherwise, frequent leader changes would keep tombstones from being reaped.
-        self._past.note(now, node.store.index)
-        expired_index = self._past.before(now - TOMBSTONE_S)
+        wake = self._wakes[name]
+        failing_since = math.inf
+        while True:
+            wake.clear()
+            began = node.clock()
+            try:
+                if await self._may_run(name):
+                    if not await wait_at_most(STALLED_S, self._duties[name]()):
+                        raise TaskExited("a round has timed out")
+                    self._awaited_duties.discard(name)
+                failing_since = math.inf
+            except (NoLeader, Timeout):  # usually, leadership was lost meanwhile
+                failing_since = min(failing_since, began)
+                if began - failing_since > STALLED_S:
+                    raise
+            pause_s = max(TICK_S / 2, began + TICK_S - node.clock()) if node.is_leader else FOLLOWER_TICK_S
+            if await wait_at_most(pause_s, wake.wait()):
+                await asyncio.sleep(len(node.tables.members.rows) * REST_S)
+
+    async def _may_run(self, name: str) -> bool:
+        node = self._node
         if not node.is_leader:
-            self._leading = self._prepared = False
-            self._coordinates.clear()
-            await self.health.report(now)
-            return
-        if not self._leading:
+            return False
+        if name == "failure detection" and not self._leading:
+            self.health.became_leader(node.clock())
             self._leading = True
-            self.health.became_leader(now)
         await node.leader_index("default")  # raises NoLeader unless leadership is established
-        await self._prepare()
-        await self.health.check()  # also registers the servers, whose first sessions need that
-        self.has_prepared = True
-        await self.health.remove_restored_nodes(now)
-        await self.sessions.expire(now)
-        checkpoint = node.store.checkpoint()
-        if checkpoint is not None and checkpoint != self._logged_checkpoint:
-            self._logged_checkpoint = checkpoint
-            await node.own_write(checkpoint, hold_s=2)
-        await self.sessions.log_renewals()
-        await self._log_coordinates(now)
-        await self._forget_deletions(expired_index + 1)
-        await self._drop_staged(now)
+        return name == "initialization" or (bool(node.store.cluster_id) and not node.is_initializing)
+
+    async def _report_agents(self) -> None:
+        while True:
+            if not self._node.is_leader:
+                await self.health.report(self._node.clock())
+            await asyncio.sleep(TICK_S)
+
+    async def _sample_index(self) -> None:
+        """Followers do this too. Otherwise, frequent leader changes would keep tombstones from being reaped."""
+        while True:
+            now = self._node.clock()
+            self._past.note(now, self._node.store.index)
+            self._past.before(now - TOMBSTONE_S)  # drops the older samples
+            await asyncio.sleep(NOTED_EVERY_S / 4)
 
     async def _prepare(self) -> None:
-        """Do the duties on which the writes of clients depend."""
         node = self._node
+        if self._prepared:
+            return
         node.is_initializing = not node.store.cluster_id
         try:
-            if not self._prepared:
-                await self._ensure_roots()
-                self._prepared = True
-            await node.level.raise_it()
-            for duty in self._duties:
-                await duty()
+            await self._initialize()
+            self._prepared = True
+            if node.is_initializing:
+                for duty in self._initial_duties.values():
+                    await duty()
         finally:
+            if node.is_initializing and node.store.cluster_id:
+                self.wake()
             node.is_initializing = False
 
-    async def _log_coordinates(self, now: float) -> None:
+    async def _log_checkpoint(self) -> None:
+        checkpoint = self._node.store.checkpoint()
+        if checkpoint is not None and checkpoint != self._logged_checkpoint:
+            self._logged_checkpoint = checkpoint
+            await self._node.own_write(checkpoint, hold_s=2)
+
+    async def _log_coordinates(self) -> None:
+        now = self._node.clock()
         if not self._coordinates or now - self._coordinates_at < COORDINATES_EVERY_S:
             return
         told = self._coordinates
@@ -192,10 +235,9 @@ class LeaderDuties:
             part = tuple((c.node, c.vec, c.error, c.adjustment, c.height) for c in news[at : at + COORDINATES_AT_ONCE])
             await self._node.own_write(UpdateCoordinates(coordinates=part), hold_s=2)
 
-    async def _forget_deletions(self, below: int) -> None:
-        """Reap the tombstones whose index is less than `below`. The work is split into small Raft entries, so that each
-        applies quickly.
-        """
+    async def _forget_deletions(self) -> None:
+        """Reap the expired tombstones. The work is split into small Raft entries, so that each applies quickly."""
+        below = self._past.before(self._node.clock() - TOMBSTONE_S) + 1
         store = self._node.store
         # The first release reaps tables other than KV in a different order, so its state would diverge permanently.
         floors = ("kv",) if self._node.level.in_force == FIRST_LEVEL else tuple(store.tables.deletions)
@@ -206,10 +248,11 @@ class LeaderDuties:
                     break
                 await self._node.own_write(ReapTombstones(table=floor, below=reaped), hold_s=2)
 
-    async def _drop_staged(self, now: float) -> None:
+    async def _drop_staged(self) -> None:
         """Drop the uploaded chunks of an abandoned snapshot restore, which would otherwise stay in every server's
         memory.
         """
+        now = self._node.clock()
         newest = next(reversed(self._node.store.tables.staged.rows), None)
         if newest != self._staged[0]:
             self._staged = newest, now

@@ -32,13 +32,18 @@ class Startup:
         self._done = asyncio.Event()
 
     async def run(self) -> None:
+        try:
+            await self._await_preparation()
+        finally:
+            self._done.set()
+
+    async def _await_preparation(self) -> None:
         while self._node.leader_id is None:
             await asyncio.sleep(CHECK_S)
         with suppress(TimeoutError):
             async with asyncio.timeout(PREPARATION_MAX_S):
                 while not (self._is_enrolled() and await self._is_leader_prepared()):
                     await asyncio.sleep(CHECK_S)
-        self._done.set()
 
     async def is_done(self) -> bool:
         """Return whether the leader may be reported. Once there is a leader, this waits briefly for it."""

@@ -220,11 +220,6 @@ class Autopilot:
                 await self.tick()
             except (NoLeader, Timeout):
                 pass  # leadership was lost, or a change is not committed yet
-            except RostraError as e:
-                log.err("an autopilot action was refused", error=e.message)
-            except Exception as e:
-                # A bug in a duty does not endanger the Raft log, so log it and continue.
-                self._refused.err("an autopilot action failed", key=repr(e), exc_info=e)
             await asyncio.sleep(TICK_S)
 
     async def tick(self) -> None:

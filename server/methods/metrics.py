@@ -10,6 +10,7 @@ import resource
 import sys
 import time
 
+from rostra.runtime import conditions
 from rostra.runtime.metrics import Histogram, plain
 from rostra.server.ca.rotation import lives
 from rostra.server.members.autopilot import Autopilot
@@ -35,7 +36,7 @@ def measured(
             **node.counts,
             "watch_deltas": node.watches.deltas,
             **node.watches.counts,
-            "internal_errors": sum(node.store.internal_errors.values()),
+            "internal_errors": conditions.defects(),
             "connections_rejected": endpoint.rejected,
             "connections_dropped": endpoint.dropped,
         },
@@ -59,6 +60,7 @@ def measured(
             | {"rpc.query": node.counts["reads"], "rpc.request": node.counts["reads"] + node.counts["writes"]}
             | {"raft.barrier": node.counts["barrier_rounds"], "guard.trips": node.tables.guard_trips.get("", 0)},
             "timers": {name: plain(one) for name, one in (node.timers | {"acl.ResolveToken": resolving}).items()},
+            "conditions": {each.part: each.is_critical for each in conditions.current()},
             "by_kind": {
                 "state.config_entries": {kind: len(keys) for kind, keys in node.tables.entries_of_kind.items()}
             },

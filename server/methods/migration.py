@@ -62,7 +62,7 @@ class Migrations:
         self._parts = (node, settings, keys, mesh_ca)
         self._service: MigrationService | None = None
         self._may_have_begun = asyncio.Event()
-        node.subscribe(self._on_effects)
+        node.observers.add("migration", self._on_effects)
         self.table = method_table(
             handle(MIGRATION_STATUS, self.status, checked_by_handler),
             handle(MIGRATION_STEP, self.step, operator_and_acl_write),

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 
+from rostra.runtime import conditions
 from rostra.runtime.log import RateLimited, get
 from rostra.server.migration.consul import MARKER, Consul
 from rostra.server.migration.copier import delete_token
@@ -102,9 +103,9 @@ class Coordinator:
             except RostraError as error:
                 self.errors[name] = error.message
                 self._warnings.warn("the migration cannot continue; retrying", key=name, error=error.message)
-            except Exception as error:  # an odd response of Consul must not stop the server
+            except Exception as error:  # the migration's status must show it
                 self.errors[name] = f"unexpected error: see the process log of server {self.node.name}"
-                self._warnings.err("unexpected error in the migration; retrying", key=name, exc_info=error)
+                conditions.report_defect(f"migration of {name}", error)
             await asyncio.sleep(pause_s)
 
     # -- the phase ------------------------------------------------------------------------------------------------

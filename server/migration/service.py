@@ -63,11 +63,9 @@ class MigrationService:
         while (row := self._node.tables.migration.get("")) is not None:
             try:
                 await self._resume(row)
-            except Exception as error:  # all servers have the same row, so an error would stop them all
-                # Not repr(): that of an encoding error contains the whole text, which may be a token or a private key.
-                reason = error.message if isinstance(error, RostraError) else f"{type(error).__name__}: {error}"
+            except RostraError as error:
                 hint = "if this lasts, repeat `rostra migrate follow`"
-                self._warnings.warn("cannot resume the migration; retrying", reason=reason, hint=hint)
+                self._warnings.warn("cannot resume the migration; retrying", reason=error.message, hint=hint)
                 await asyncio.sleep(RETRY_S)
 
     async def _resume(self, row: MigrationRow) -> None:

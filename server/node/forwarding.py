@@ -19,6 +19,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from typing import Protocol, TypeVar
 
+from rostra.runtime import conditions
 from rostra.runtime.tasks import wait_at_most
 from rostra.server.node.feature_gate import ClusterLevel
 from rostra.server.raft.log import RaftLog
@@ -243,7 +244,8 @@ class Forwarder:
         self._is_retry_scheduled = False
         for write in list(self._waiting):
             if write in self._waiting:
-                write.retry()
+                with conditions.contain("write forwarding"):
+                    write.retry()
 
     async def _retry_periodically(self) -> None:
         while self._waiting:

@@ -20,6 +20,7 @@ from typing import Any
 from rostra import __version__
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.acl.refusal import refusal
+from rostra.runtime import conditions
 from rostra.runtime.log import get
 from rostra.runtime.tasks import wait_at_most
 from rostra.server.node.authorizers import stored_hash
@@ -27,6 +28,7 @@ from rostra.server.node.feature_gate import ClusterLevel
 from rostra.server.node.forwarding import HOLD_S, AwaitedWrite, Forwarder, Origin, Spawn
 from rostra.server.node.home import check_home
 from rostra.server.node.lockout import CAN_LOCK_OUT, check_lockout
+from rostra.server.node.observers import Observers
 from rostra.server.node.spans import Spans
 from rostra.server.node.timers import TIMED, TimedOutcome, timers
 from rostra.server.node.watches import Watches
@@ -37,6 +39,7 @@ from rostra.server.state.commands import COMMAND_VOCABULARY
 from rostra.server.state.dedup import Result
 from rostra.server.state.effects import (
     BecameHome,
+    Defect,
     Effects,
     LockReleased,
     PermissionsChanged,
@@ -140,7 +143,7 @@ class ServerNode:
         self.is_initializing = False
         #: The token with which this leader copies from Consul during a live migration.
         self.copier_secret: str | None = None
-        self._subscribers: list[Callable[[Effects], None]] = []
+        self.observers = Observers(spawn, self.watches.until_fully_applied)
         #: Must end the process. Called, after logging why, if this version cannot apply an entry of the Raft log.
         self.on_outdated = on_outdated
         self.forwarder = Forwarder(self, spawn)
@@ -180,16 +183,6 @@ class ServerNode:
     def seal_secrets_with(self, seal: Callable[[str, str], str]) -> None:
         self.seal_secret = seal
 
-    def subscribe(self, subscriber: Callable[[Effects], None]) -> None:
-        """Call `subscriber` after each applied batch of commands with the effects that they caused, such as a revoked
-        key.
-        """
-        self._subscribers.append(subscriber)
-
-    def _publish(self, effects: Effects) -> None:
-        for subscriber in self._subscribers:
-            subscriber(effects)
-
     # -- the log calls ----------------------------------------------------------------------------------------
 
     def apply(self, entries: Sequence[bytes]) -> list[Result]:
@@ -210,7 +203,8 @@ class ServerNode:
             self.on_outdated()
             raise
         if began_ns:
-            self.spans.applied(entries[: len(results)], began_ns)
+            with conditions.contain("traces"):
+                self.spans.applied(entries[: len(results)], began_ns)
         self.watches.applied(touches)
         if effects:
             self._note(effects)
@@ -242,7 +236,7 @@ class ServerNode:
         self.store.adopt(loaded)
         self._reset_after_replacement(before)
         self._reached()
-        self._publish([SnapshotAdopted()])
+        self.observers.publish([SnapshotAdopted()])
 
     def _reset_after_replacement(self, before: Tables) -> None:
         """Reset timers and watches after the state was replaced.
@@ -288,7 +282,12 @@ class ServerNode:
                 self.lock_delays = {key: now + left_ms / 1000 for key, left_ms in effect.lock_delays}
             elif isinstance(effect, PermissionsChanged):
                 self.watches.permissions_changed()
+            elif isinstance(effect, Defect):
+                conditions.report_defect(effect.part, effect.error, index=effect.index)
             elif isinstance(effect, StateDiffers):
+                remedy = "Stop this server, keep its data directory for investigation, and replace the server."
+                problem = f"it differs from the leader's at index {effect.index}"
+                conditions.record("replicated state", problem, remedy, is_critical=True)
                 log.err(
                     "this server's state differs from the leader's: stop it and keep its data directory for"
                     " investigation; a majority of the other servers continues without it",
@@ -296,7 +295,7 @@ class ServerNode:
                     leader=f"{effect.leader_checksum:016x}",
                     here=f"{effect.own_checksum:016x}",
                 )
-        self._publish(effects)
+        self.observers.publish(effects)
 
     def role_changed(self, is_leader: bool, leader_id: str | None, term: int) -> None:
         self.forwarder.leader_changed()
@@ -465,7 +464,8 @@ class ServerNode:
         at_ms = int(self._wall() * 1000)
         entry = pack_entry((ENTRY_FORMAT, cluster_id, origin, at_ms, actor, source, kind, args))
         if caller is not None and caller.trace:
-            self.spans.proposed(entry, kind, caller.trace)
+            with conditions.contain("traces"):
+                self.spans.proposed(entry, kind, caller.trace)
         raft.propose_for(outcome, entry)
         store.expect(entry, cluster_id, origin, at_ms, actor, kind, command)
 

@@ -13,9 +13,11 @@ import asyncio
 import ssl
 import time
 from collections.abc import Callable, Iterable
+from functools import partial
 
 from rostra.runtime.backoff import NO_JITTER, Backoff
 from rostra.runtime.log import get
+from rostra.runtime.tasks import retry
 from rostra.runtime.tls.contexts import explain, peer_key_hash
 from rostra.server.raft.configuration import Member
 from rostra.server.state.rows import MemberRow
@@ -146,7 +148,8 @@ class Peers:
                 if known.get(server_id) == (member.host, member.port):
                     del known[server_id]
             if server_id not in self._tasks:
-                self._tasks[server_id] = self._spawn(self._keep(server_id))
+                keep = partial(self._keep, server_id)
+                self._tasks[server_id] = self._spawn(retry(f"connection to server {member.name}", keep))
 
     def client(self, server_id: str) -> RpcClient | None:
         return self._clients.get(server_id)

@@ -13,13 +13,14 @@ a watch that ends after its initial result. Call this module on the event loop o
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
-from rostra.runtime.log import RateLimited, get
+from rostra.runtime import conditions
+from rostra.runtime.tasks import on_failure
 from rostra.server.node.forwarding import Spawn
 from rostra.server.node.watch_queue import SLICE_ROWS, Answer, Answers, Offer
 from rostra.server.state.acl import PERMISSIONS_KEY
@@ -46,6 +47,7 @@ Removals = list[tuple[object, object]]
 #: Returns the authorizer that filters a query's rows for a caller. Raises Denied.
 MaySee = Callable[[Query[object], Caller], Authorizer]
 
+_UNEXPECTED = "unexpected error in a watch: retry the request"
 _PERMISSIONS_HASH = watch_key_hash(PERMISSIONS_KEY)
 
 
@@ -64,6 +66,9 @@ class Listener(Protocol):
     broad_keys: tuple[str, ...]
 
     def invalidate(self, key: object, index: int) -> None: ...
+
+    def fail(self, error: RostraError) -> None:
+        """End the streams that depend on this listener, because it may have missed a change."""
 
 
 class _Subscriber:
@@ -226,14 +231,13 @@ class SharedWatch:
             keys, self._dirty = self._dirty, set()
             try:
                 changed, removed = self._reevaluate(keys)
+                self._busy = False
+                self._publish(changed, removed)
+                self._answer_waiting()
             except Exception as e:
-                self._fail(e)
-                return
-            self._busy = False
-            self._publish(changed, removed)
-            self._answer_waiting()
+                self.fail(e)
         else:
-            self._hub.spawn(self._refresh_sliced())
+            self._spawn(self._refresh_sliced())
 
     async def _refresh_sliced(self) -> None:
         """Evaluate the query in slices that yield to the event loop, and then publish the result.
@@ -267,7 +271,7 @@ class SharedWatch:
                     for key, old in gone:
                         before.setdefault(key, old)
         except Exception as e:
-            self._fail(e)
+            self.fail(e)
             return
         if not self.subscribers:
             return  # the watch was dropped meanwhile
@@ -280,10 +284,13 @@ class SharedWatch:
             self._publish(changed, removed)
         self._answer_waiting()
 
-    def _fail(self, error: Exception) -> None:
-        """Send an error to all subscribers. A bug in one query must not stop the server."""
+    def _spawn(self, work: Coroutine[object, object, None]) -> asyncio.Task[object]:
+        return on_failure(self._hub.spawn(work), lambda: self.fail(Internal(_UNEXPECTED)))
+
+    def fail(self, error: Exception) -> None:
+        """End the streams of all subscribers with an error."""
         if not isinstance(error, RostraError):
-            self._hub.defects.err("a query failed", key=self.query.kind, query=self.query.kind, exc_info=error)
+            conditions.report_defect(f"query {self.query.kind}", error)
             error = Internal(f"{self.query.kind}: unforeseen error")
         for subscriber in list(self.subscribers):
             subscriber.stream.fail(error)
@@ -378,7 +385,7 @@ class SharedWatch:
                 self._send(subscriber.stream, chunks)
                 return
             subscriber.missed = set()
-            self._hub.spawn(self._catch_up(subscriber))
+            self._spawn(self._catch_up(subscriber))
         subscriber.missed.update(keys)
         if len(subscriber.missed) > MISSED_MAX:
             subscriber.stream.fail(Timeout("the watch fell too far behind its changes"))
@@ -422,7 +429,10 @@ class SharedWatch:
         assert change is not None
         for _ in range(min(SLICE_SUBSCRIBERS, len(change.to))):
             if (subscriber := change.to.pop()) in self.subscribers:
-                self._deliver(subscriber, change)
+                try:
+                    self._deliver(subscriber, change)
+                except Exception as e:
+                    self.fail(e)
         if change.to:
             self._hub.turns.queue(self._send_some, of_many=True)
             return
@@ -445,7 +455,7 @@ class SharedWatch:
         is_shared = len(self.subscribers) > 1
         edition = self._revision, subscriber.sees
         answer = Answer(self._copy, self.index, hashes, visible, offer, subscriber.once, is_shared, edition)
-        subscriber.answering = self._hub.spawn(self._first_answer(subscriber, answer))
+        subscriber.answering = self._spawn(self._first_answer(subscriber, answer))
 
     async def _first_answer(self, subscriber: _Subscriber, answer: Answer) -> None:
         await self._hub.answers.send(subscriber.stream, answer)
@@ -527,7 +537,6 @@ class Watches:
         self.spawn = spawn
         self.may_see = may_see
         self.turns = get_scheduler()
-        self.defects = RateLimited(get("watches"), 60.0)
         self._by_query: dict[object, SharedWatch] = {}
         self._by_watch_key: dict[str, set[Listener]] = {}
         self._recheck_task: asyncio.Task[object] | None = None  # rechecks the subscribers' permissions
@@ -597,9 +606,21 @@ class Watches:
                 if not waiter.done():
                     waiter.set_result(None)
             self._apply_waiters.clear()
+        if self._by_watch_key:
+            try:
+                self._invalidate(touches)
+            except Exception as error:
+                self._fail_closed(error)
+
+    def _fail_closed(self, error: Exception) -> None:
+        """End all watches, because some may have missed a change or a revocation. Their clients subscribe again."""
+        conditions.report_defect("watches", error)
+        listeners: set[Listener] = set(self._by_query.values())
+        for listener in listeners.union(*self._by_watch_key.values()):
+            listener.fail(Internal(_UNEXPECTED))
+
+    def _invalidate(self, touches: Iterable[Invalidations]) -> None:
         by_watch_key = self._by_watch_key
-        if not by_watch_key:
-            return
         for index, touched, keys in touches:
             for watch_key, row_key in touched:
                 for watch in by_watch_key.get(watch_key, ()):
@@ -631,8 +652,11 @@ class Watches:
     async def _recheck_permissions(self) -> None:
         while self._needs_recheck:
             self._needs_recheck = False
-            for watch in list(self._by_query.values()):
-                await watch.permissions_changed()
+            try:
+                for watch in list(self._by_query.values()):
+                    await watch.permissions_changed()
+            except Exception as error:
+                self._fail_closed(error)
 
     def end_streams(self) -> None:
         """End all watch streams, so that agents subscribe again and get a new index even if no row has changed.

@@ -11,7 +11,9 @@ from functools import wraps
 from typing import Concatenate, ParamSpec, Protocol, TypeVar
 
 from rostra.runtime import log as logging
+from rostra.runtime.tracebacks import describe
 from rostra.server.raft.messages import BadMessage
+from rostra.wire.errors import RostraError
 
 log = logging.get("raft")
 
@@ -28,7 +30,8 @@ class RunState:
 
     def fail_with(self, error: Exception) -> None:
         log.err("raft failed and cannot continue", exc_info=error)
-        self.fail(f"{type(error).__name__}: {error}")
+        is_expected = isinstance(error, OSError | RostraError)
+        self.fail(f"{type(error).__name__}: {error}" if is_expected else describe(error))
 
     def fail(self, reason: str) -> None:
         """Stop the process. Memory and disk may differ now, so this server must send and apply nothing more."""

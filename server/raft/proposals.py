@@ -13,6 +13,7 @@ from functools import partial
 
 import msgpack
 
+from rostra.runtime import conditions
 from rostra.runtime import log as logging
 from rostra.runtime.metrics import Histogram, counters_to_map, durations
 from rostra.server.raft.persistence.journal import Journal
@@ -122,7 +123,7 @@ class Proposals:
                 try:
                     outcome.set_result(result)
                 except Exception as e:  # H15: a failing callback must not disturb apply
-                    log.err("cannot deliver the result of a write", exc_info=e)
+                    conditions.report_defect("results of writes", e)
 
     def abandon(self, why: str) -> None:
         """Fail appended proposals with Timeout and queued ones with NoLeader, because leadership has ended."""

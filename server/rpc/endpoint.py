@@ -23,12 +23,15 @@ import asyncio
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 
+from rostra.runtime import conditions
 from rostra.runtime.accept import accept
 from rostra.runtime.log import RateLimited, get
 from rostra.runtime.networks import OUTSIDE, OUTSIDE_WAN, Networks
+from rostra.runtime.tasks import retry
 from rostra.runtime.tls.contexts import (
     HANDSHAKE_S,
     OF_AGENTS,
@@ -51,7 +54,7 @@ from rostra.server.rpc.capacity import Capacity
 from rostra.server.rpc.dispatch import REMOVED, STREAMS_MAX, Dispatcher, not_a_server
 from rostra.server.rpc.listeners import has_hung_up, listen_locally, peer_process
 from rostra.server.rpc.method import MethodHandler
-from rostra.server.rpc.outcomes import unforeseen
+from rostra.server.rpc.outcomes import log_malformed, unforeseen
 from rostra.server.state.cluster_ca import has_key, is_trusted
 from rostra.server.state.dedup import clients_max
 from rostra.wire.barrier_record import HELLO_FIELD, RECORD_LEVEL
@@ -199,7 +202,7 @@ class Endpoint:
             else:
                 await self._tls(accepted, address, outsiders)
 
-        self._spawn(self._accept(listener, serve))
+        self._spawn(retry("RPC listener", partial(self._accept, listener, serve)))
 
     def _admits_outsider(self, address: str) -> bool:
         return address in self._wan_networks and (self._has_wan_networks or bool(self._links and self._links.is_in_use))
@@ -210,7 +213,7 @@ class Endpoint:
         listener = listen_locally(path)
         listener.setblocking(False)
         self._sockets.append(listener)
-        self._spawn(self._accept(listener, self._local))
+        self._spawn(retry("RPC listener", partial(self._accept, listener, self._local)))
 
     def hang_up(self) -> None:
         """Close all connections, so that the peers of a stopping server fail over at once instead of getting errors."""
@@ -242,6 +245,12 @@ class Endpoint:
         """Close all connections that were authenticated with this key, because it has been revoked."""
         for connection in list(self._of_node.get(key_hash, ())):
             connection.abort("its key was revoked")
+
+    def disconnect_clients(self) -> None:
+        """Close the connections of all client agents, whose keys are checked again when they reconnect."""
+        for connection, peer in list(self._connections.items()):
+            if peer.role != "server" and not peer.local:
+                connection.abort("its key must be checked again")
 
     def _drop_silent(self) -> None:
         self._timer = self._loop.call_later(1.0, self._drop_silent)
@@ -277,7 +286,7 @@ class Endpoint:
             self._reject(address, explain(e))
             accepted.close()
         except Exception as e:
-            log.err("unexpected error on a connection", peer=address, exc_info=e)
+            conditions.report_defect("RPC connections", e, peer=address)
             accepted.close()
 
     def _reject(self, address: str, reason: str) -> None:
@@ -528,7 +537,14 @@ class Endpoint:
     ) -> Served | None:
         if not connection.open:
             return None
-        served = Served(connection, handle, peer, unforeseen=unforeseen, unknown=self.dispatcher.log_unknown)
+        served = Served(
+            connection,
+            handle,
+            peer,
+            unforeseen=unforeseen,
+            malformed=log_malformed,
+            unknown=self.dispatcher.log_unknown,
+        )
         self._connections[connection] = peer
         of_node = self._of_node.setdefault(peer.key_hash, {})
         of_node[connection] = None

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+from rostra.runtime import conditions
 from rostra.runtime.log import RateLimited, get
+from rostra.runtime.tracebacks import describe
 from rostra.server.node.forwarding import Write
 from rostra.server.state.dedup import Result
 from rostra.wire.errors import BadRequest, Internal, NoLeader, RostraError, from_wire
 from rostra.wire.rpc import Served
 
-_defects = RateLimited(get("rpc"), 10.0)
+_malformed = RateLimited(get("rpc"), 60.0)
 
 
 async def settle(
@@ -27,14 +29,21 @@ async def settle(
         fail(e)
     except (TypeError, ValueError, LookupError) as e:
         # Missing or mistyped arguments are the peer's mistake, so tell the peer.
+        log_malformed(e)
         fail(BadRequest(f"malformed arguments: {type(e).__name__}: {e}"))
     except Exception as e:
         fail(unforeseen("request", e))
 
 
+def log_malformed(error: Exception) -> None:
+    """Log where a request was found to be malformed, because a bug in its handler looks the same."""
+    place = describe(error)
+    _malformed.warn("a request is malformed, or its handler has a bug", key=place, error=place)
+
+
 def unforeseen(what: str, error: Exception) -> Internal:
     """Log an unexpected exception in a request, and return the error that the peer gets instead."""
-    _defects.err("unexpected error in a request", verb=what, error=repr(error))
+    conditions.report_defect("RPC requests", error, verb=what)
     return Internal(f"{what}: unforeseen error")
 
 

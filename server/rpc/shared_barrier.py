@@ -18,7 +18,7 @@ import socket
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from rostra.runtime import syscalls
+from rostra.runtime import conditions, syscalls
 from rostra.runtime.accept import accept
 from rostra.runtime.log import get
 from rostra.server.node.server_node import ServerNode
@@ -44,7 +44,7 @@ class SharedBarrier:
         self.record_id = ""
         self._memory: mmap.mmap | None = None
         self._resources = ExitStack()
-        node.subscribe(self._on_effects)
+        node.observers.add("barrier record", self._on_effects)
 
     def open(self, path: Path) -> bool:
         """Create the memory and listen at `path`. Return False if that fails; the agent then sends every barrier."""
@@ -100,6 +100,14 @@ class SharedBarrier:
 
     def publish(self) -> None:
         """Make the record agree with the Raft log and the state. It is withdrawn while entries wait to be applied."""
+        try:
+            self._write_record()
+        except Exception as error:  # without a record, the agent asks for each barrier
+            conditions.report_defect("barrier record", error)
+            if self._memory is not None:
+                self._memory[:] = WITHDRAWN
+
+    def _write_record(self) -> None:
         node = self._node
         memory = self._memory
         raft = node.raft

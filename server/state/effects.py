@@ -162,6 +162,15 @@ class SnapshotAdopted:
     """A Raft snapshot has replaced the state. No command causes this effect, and it is published alone."""
 
 
+@dataclass(slots=True)
+class Defect:
+    """A part has raised an unexpected exception at the command with `index`. The store adds this after any rollback."""
+
+    part: str
+    index: int
+    error: Exception
+
+
 Effect = (
     SessionCreated
     | SessionRenewed
@@ -185,6 +194,7 @@ Effect = (
     | StateDiffers
     | StateReplaced
     | SnapshotAdopted
+    | Defect
 )
 Effects = Sequence[Effect]
 

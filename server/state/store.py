@@ -8,7 +8,7 @@ query on the current state. Nothing here uses a clock, randomness or I/O; `snaps
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from hashlib import blake2b
 from itertools import islice, takewhile
 from typing import Any, Generic, TypeVar
@@ -21,7 +21,7 @@ from rostra.server.state import recent, snapshot
 from rostra.server.state.cluster import StateHash
 from rostra.server.state.commands import COMMAND_VOCABULARY
 from rostra.server.state.dedup import Clients, Result
-from rostra.server.state.effects import Effect, LeaderChecksum, StateDiffers, StateReplaced, TreeDeleted
+from rostra.server.state.effects import Defect, Effect, LeaderChecksum, StateDiffers, StateReplaced, TreeDeleted
 from rostra.server.state.entry import UnknownEntry, read_entry
 from rostra.server.state.history.recording import record_keys, record_objects
 from rostra.server.state.independence import is_newly_independent, record_independence
@@ -48,7 +48,8 @@ _EXPECTED_MAX = 8192
 #: The limits of the ring buffer that `invalidated_since` reads, in log entries and in invalidations.
 _RING_ENTRIES = 4096
 _RING_INVALIDATIONS = 16384
-_INTERNAL_TEXTS = 100
+#: Errors that may hit one server alone. If it continued, its state would differ from that of the others.
+_LOCAL_ERRORS = (MemoryError, RecursionError, OSError)
 _LISTED_TABLES = recent.TABLES | HEALTH_TABLES
 
 R = TypeVar("R")
@@ -110,7 +111,6 @@ class Store:
         self.tables = Tables()
         self.clients = Clients()
         self.index = 1
-        self.internal_errors: dict[str, int] = {}  # text of an unexpected exception in a command -> how often
         self._decoders = commands.decoders
         self._tx = Tx(self.tables)
         self.cluster_id = ""  # set by the Bootstrap command
@@ -216,6 +216,8 @@ class Store:
         result: Result
         try:
             result = ("ok", (command if command is not None else decode(args)).apply(tx))
+            if kind in OWNED_KINDS and is_newly_independent(self.tables):
+                record_independence(tx)
         except Unknown as e:
             raise UnknownEntry(f"a log entry that this version cannot apply: {e.message}") from None
         except RostraError as e:
@@ -223,24 +225,19 @@ class Store:
             result = ("err", e.code, e.message)
             if e.reason and self.tables.level >= REASONS_LEVEL:  # results are part of the state
                 result += (e.reason.value,)
-        except (MemoryError, RecursionError, OSError):
+        except _LOCAL_ERRORS:
             tx.rollback()
             raise
         except Exception as e:
             tx.rollback()
-            result = ("err", "internal", self._note(kind, e))
+            self._effects.append(Defect(f"command {kind}", index, e))
+            result = ("err", "internal", f"internal error in {kind}")
         else:
-            if kind in OWNED_KINDS and is_newly_independent(self.tables):
-                record_independence(tx)
             if tx.keys or tx.invalidated:
-                prefixes = self.tables.history_prefixes
-                if prefixes and tx.keys and (len(tx.keys) > 1 or tx.keys[0].startswith(prefixes)):
-                    record_keys(tx)
-                if tx.invalidated:
-                    record_objects(tx, kind)
+                self._record_versions(tx, kind)
                 self._commit_invalidations(tx)
             if tx.effects:
-                self._effects += self._real_effects(tx.effects)
+                self._take_effects(tx.effects)
                 tx.effects.clear()
             if kind == "cluster.bootstrap":
                 self.cluster_id = self.tables.cluster.rows[""].cluster_id
@@ -250,7 +247,7 @@ class Store:
         if not goes_on:
             self._done.append(result)
         if tx.changes:
-            self._note_changes(tx.changes, at_ms)
+            self._note_changes(tx.changes)
         if tx.left is not None:
             return None
         if client_id:
@@ -259,11 +256,36 @@ class Store:
                 clients.forget_beyond(self.tables.level)
         return self._counted(result)
 
+    def _record_versions(self, tx: Tx, kind: str) -> None:
+        """Store the versions that a command has replaced. A bug loses the same versions on every server."""
+        try:
+            prefixes = self.tables.history_prefixes
+            if prefixes and tx.keys and (len(tx.keys) > 1 or tx.keys[0].startswith(prefixes)):
+                record_keys(tx)
+            if tx.invalidated:
+                record_objects(tx, kind)
+        except _LOCAL_ERRORS:
+            raise
+        except Exception as error:
+            self._effects.append(Defect("version history", tx.index, error))
+
+    def _observe(self, part: str, observer: Callable[..., None], *arguments: object) -> None:
+        """Let an observer derive data that is not part of the state from the current command. It fails alone."""
+        try:
+            observer(self._tx, *arguments)
+        except Exception as error:
+            self._effects.append(Defect(part, self._tx.index, error))
+
+    def _note_recent(self, tx: Tx) -> None:
+        for table, _, old, row in tx.changes:
+            if table.name in recent.TABLES and (change := recent.change_of(tx.at_ms, old, row)):
+                self.recent.append(change)
+
     def _become(self, tables: Tables, index: int) -> None:
         """Switch to the tables of a restored snapshot. The state's index will be `index` after this command."""
         self._effects.append(StateReplaced(self.tables))
         if tables is not self.tables:
-            self.timeline.note_restore(self._tx)
+            self._observe("timeline", self.timeline.note_restore)
         self.tables = self._tx.tables = tables
         self.index = index - 1
         self._forget_invalidations(index)
@@ -275,18 +297,20 @@ class Store:
         self._ring_size = 0
         self._ring_after = index
 
-    def _note_changes(self, changes: list[Any], at_ms: int) -> None:
+    def _note_changes(self, changes: list[Any]) -> None:
         done = self._done
+        is_listed = False
         affects_health = False
-        for table, key, old, row in changes:
+        for table, key, _, row in changes:
             if table.name in _LISTED_TABLES:
                 affects_health |= table.name in HEALTH_TABLES
-                if change := recent.change_of(at_ms, old, row):
-                    self.recent.append(change)
+                is_listed = True
             width = table.width  # equal for all versions, whatever fields each of them knows
             done += (table.name, key, row if width is None or row is None else row[:width])
+        if is_listed:
+            self._observe("recent changes", self._note_recent)
         if affects_health:
-            self.timeline.note_health(self._tx)
+            self._observe("timeline", self.timeline.note_health)
         if len(done) > _FOLD_ITEMS:
             self._fold()
         changes.clear()
@@ -318,28 +342,22 @@ class Store:
         self._invalidations.append((index, invalidated, tuple(keys)))
         tx.keys.clear()
 
-    def _real_effects(self, effects: list[Effect]) -> Iterator[Effect]:
-        """Yield a command's side effects for the server to carry out.
+    def _take_effects(self, effects: list[Effect]) -> None:
+        """Collect a command's side effects for the server to carry out.
 
         `TreeDeleted` and `LeaderChecksum` are handled here. If this server's checksum differs from the leader's,
-        `StateDiffers` is yielded.
+        `StateDiffers` is added.
         """
         for effect in effects:
             if isinstance(effect, TreeDeleted):
-                self.timeline.note_deleted_tree(self._tx, effect.prefix, effect.key_count)
+                self._observe("timeline", self.timeline.note_deleted_tree, effect.prefix, effect.key_count)
             elif isinstance(effect, LeaderChecksum):
                 ours = self._checkpoints.get(effect.index)
                 theirs = effect.checksum
                 if ours is not None and ours != theirs and ours >> 48 == theirs >> 48:
-                    yield StateDiffers(effect.index, theirs, ours)
+                    self._effects.append(StateDiffers(effect.index, theirs, ours))
             else:
-                yield effect
-
-    def _note(self, kind: str, error: Exception) -> str:
-        text = f"{kind}: {type(error).__name__}: {error}"[:500]
-        if text in self.internal_errors or len(self.internal_errors) < _INTERNAL_TEXTS:
-            self.internal_errors[text] = self.internal_errors.get(text, 0) + 1
-        return "internal error in " + kind
+                self._effects.append(effect)
 
     # -- reading --------------------------------------------------------------------------------------------------
 

@@ -237,7 +237,7 @@ async def test_leaving_node_is_not_marked_alive_while_it_stops(tmp_path: Path, m
         async def note_round() -> None:
             seen.append(status(server, "c1"))
 
-        leader._duties += (note_round,)
+        leader._duties["history pruning"] = note_round
         await eventually(lambda: len(seen) > 10)
         assert set(seen) == {("left", "")}
         # Its time is over, and it has not stopped after all.
@@ -321,7 +321,7 @@ async def test_a_quiet_cluster_writes_nothing(tmp_path: Path) -> None:
             rounds_at[node.store.index] += 1
 
         # A new cluster has some things to write, in no set order. A duty that writes what stands never lets it rest.
-        leader._duties += (count_round,)
+        leader._duties["history pruning"] = count_round
         await eventually(lambda: rounds_at[node.store.index] >= 1.5 / duties.TICK_S, what="the log's rest")
         assert status(server, "WEB1")[1] == "passing"
 

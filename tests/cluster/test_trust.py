@@ -22,6 +22,7 @@ import pytest
 from rostra.agent.cluster.enrolment import Certificate
 from rostra.agent.cluster.join import JoinListener, discover
 from rostra.agent.cluster.server_link import ServerAddress, ServerLink
+from rostra.runtime import conditions
 from rostra.runtime.tasks import Tasks
 from rostra.runtime.tls.contexts import peer_key_hash
 from rostra.runtime.tls.identity import NodeIdentity
@@ -569,7 +570,7 @@ async def test_malformed_requests_get_errors_and_server_survives(tmp_path: Path)
         harmless = {"ping", "status.leader", "status.peers", "servers", "server.metrics", "node.certificate"}
         harmless |= {"cluster-ca.status", "cluster-ca.rotate", "ca.status", "ca.request"}
         harmless |= {"glance.changes", "glance.disks", "glance.services"}  # they need no arguments
-        harmless |= {"recovery-key.status", "migration.status"}
+        harmless |= {"recovery-key.status", "migration.status", "server.conditions"}
         harmless |= {"status.defaults", "link.site-state", "override.offered", "primary.position"}
         harmless |= {"replication.status", "replication.behind", "peering.streams"}
         harmless |= {"member.leave", "member.restart"}  # whatever is said with them: of the node that asks
@@ -591,7 +592,7 @@ async def test_malformed_requests_get_errors_and_server_survives(tmp_path: Path)
             ]
             done = await asyncio.gather(*many, return_exceptions=True)
             assert len([d for d in done if isinstance(d, Denied)]) == 2
-        assert server.node.store.internal_errors == {}
+        assert conditions.defects() == 0
         assert not server._tasks.stopped
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from rostra.server.state.dedup import Result
-from rostra.server.state.effects import Effect
+from rostra.server.state.effects import Defect, Effect
 from rostra.server.state.entry import FORMAT, pack_entry
 from rostra.server.state.store import Invalidations, Store
 from rostra.server.state.transaction import Key
@@ -48,6 +48,9 @@ def apply(store: Store, data: bytes) -> Applied:
         results, invalidated, followed = store.apply_all((data,))
         touches += invalidated
         effects += followed
+    for effect in effects:
+        if isinstance(effect, Defect) and results[0][0] == "ok":
+            raise effect.error  # the result does not show an observer's bug
     return Applied(store.index, results[0], every_touch(touches), tuple(effects))
 
 

@@ -28,6 +28,9 @@ class ListedServer(TypedDict):
 LIST_SERVERS = Method[NoArguments, Sequence[ListedServer]]("servers")
 #: Return the nested maps of numbers that `server/methods/metrics.py` builds.
 SERVER_METRICS = Method[NoArguments, dict[str, object]]("server.metrics")
+ConditionsRequest = TypedDict("ConditionsRequest", {"own": NotRequired[bool]})
+#: Return the conditions (`runtime/conditions.py`) by server name: of all that respond or, if `own`, of the called one.
+SERVER_CONDITIONS = Method[ConditionsRequest, dict[str, Sequence[RowFields]]]("server.conditions")
 
 LogSettings = TypedDict("LogSettings", {"level": str, "as_json": bool})
 LogLevel = TypedDict("LogLevel", {"level": str})

@@ -228,8 +228,6 @@ class HandshakeListener:
             connection.send(pack([False, e.code, e.message]))
         except (OSError, TimeoutError):
             pass  # the asking server may have only wanted to know whose address this is
-        except Exception as e:  # another site's data must never stop this server
-            self._refusals.err("unexpected error in a request for a link", peer=peer.address, error=repr(e)[:256])
         finally:
             self._open -= 1
             connection.close()

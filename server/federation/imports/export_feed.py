@@ -40,6 +40,7 @@ from rostra.server.state.imported import (
 from rostra.server.state.outdated_nodes import is_outdated, mesh_instances_on
 from rostra.server.state.protocols import Query
 from rostra.server.state.resource import Pair
+from rostra.wire.errors import RostraError
 from rostra.wire.frames import pack
 
 #: New data by place. None deletes the row.
@@ -49,7 +50,8 @@ Changes = dict[Place, bytes | None]
 class _Listener:
     """Calls `changed(row key or None)` when a command invalidates one of its watch keys."""
 
-    def __init__(self, node: ServerNode, changed: Callable[[Any], None]) -> None:
+    def __init__(self, node: ServerNode, changed: Callable[[Any], None], failed: Callable[[RostraError], None]) -> None:
+        self._failed = failed
         self._node = node
         self._changed = changed
         self._watch_keys: tuple[str, ...] = ()
@@ -61,6 +63,9 @@ class _Listener:
 
     def invalidate(self, key: object, index: int) -> None:
         self._changed(key)
+
+    def fail(self, error: RostraError) -> None:
+        self._failed(error)
 
 
 @dataclass(slots=True)
@@ -99,8 +104,9 @@ class ExportFeed:
         self._dirty_rows: dict[Pair, set[Pair] | None] = {}
         self._dirty_states: set[str] = set()
         self._changes: Changes = {}
+        self._error: RostraError | None = None  # set once a change may have been missed
         self._listeners = [
-            _Listener(node, changed)
+            _Listener(node, changed, self._fail)
             for changed in (self._exports_changed, self._instance_changed, self._entry_changed, self._member_changed)
         ]
 
@@ -139,6 +145,8 @@ class ExportFeed:
 
     async def take(self) -> Changes:
         """Return the rows that have changed since the previous call. The first call returns all rows."""
+        if self._error is not None:
+            raise self._error
         if self._is_selection_dirty:
             await self._select()
         names = self._dirty_services | self._dirty_wants
@@ -163,6 +171,10 @@ class ExportFeed:
         await self._node.watches.until_fully_applied()
 
     # -- what commands have touched -----------------------------------------------------------------------------
+
+    def _fail(self, error: RostraError) -> None:
+        self._error = error
+        self.wake.set()
 
     def _exports_changed(self, key: object) -> None:
         self._is_selection_dirty = True
@@ -256,7 +268,9 @@ class ExportFeed:
 
     def _add_topic(self, key: Pair, user: str) -> None:
         if key not in self._topics:
-            self._topics[key] = _Topic(_Listener(self._node, lambda row_key: self._touch_rows(key, row_key)))
+            self._topics[key] = _Topic(
+                _Listener(self._node, lambda row_key: self._touch_rows(key, row_key), self._fail)
+            )
             self._dirty_rows[key] = None
         self._topics[key].users.add(user)
 

@@ -13,7 +13,7 @@ from contextlib import closing
 from typing import Any
 
 from rostra.runtime.log import RateLimited, get
-from rostra.runtime.tasks import wait_at_most
+from rostra.runtime.tasks import on_failure, wait_at_most
 from rostra.server.federation.imports.export_feed import Changes, ExportFeed
 from rostra.server.federation.imports.protocol import (
     CHUNK_DATA_BYTES,
@@ -34,7 +34,7 @@ from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.outcomes import settle
 from rostra.server.state.imported import WANTED_MAX
 from rostra.server.state.link import ACCEPTED, LinkRow
-from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError
+from rostra.wire.errors import BadRequest, Denied, Internal, NoLeader, RostraError
 from rostra.wire.frames import pack
 from rostra.wire.rpc import Served, ServedBytes
 
@@ -91,7 +91,10 @@ class Exporter:
             await feed.start()
             await _send_differences(stream, await self._take(stream, feed), stored, feed.withheld)
             del stored
-            reading = self._spawn(self._read_wants(stream, messages, feed, link))
+            reading = on_failure(
+                self._spawn(self._read_wants(stream, messages, feed, link)),
+                lambda: stream.fail(Internal("exports: unexpected error")),
+            )
             try:
                 await self._send_changes(stream, feed, link, quota)
             finally:

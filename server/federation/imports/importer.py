@@ -7,9 +7,11 @@ import uuid
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 
+from rostra.runtime import conditions
 from rostra.runtime.backoff import NO_JITTER, Backoff
 from rostra.runtime.log import RateLimited, get
-from rostra.runtime.tasks import wait_at_most
+from rostra.runtime.tasks import on_failure, wait_at_most
+from rostra.runtime.tracebacks import describe
 from rostra.server.federation.imports.confirmations import Confirmations
 from rostra.server.federation.imports.protocol import CHUNK_DATA_BYTES, CHUNK_ROWS, Quota
 from rostra.server.federation.imports.receiver import Batch, Receiver
@@ -96,9 +98,9 @@ class LinkImporter:
             except RostraError as e:
                 is_stopped = False
                 problem = printable(e.message)
-            except Exception as e:  # another site's data must never stop this server
-                self._logged.err("unexpected error in imports", key=repr(e), site=site, exc_info=e)
-                problem = f"unexpected error: {printable(repr(e))}"
+            except Exception as e:  # the imports must be marked as stale
+                conditions.report_defect(f"imports from {site}", e)
+                problem = f"unexpected error: {describe(e)}"
             if is_stopped or self._node.clock() - self._confirmed_at >= STALE_AFTER_S:
                 with suppress(RostraError):  # the next attempt repeats it
                     await self._record_stale(problem, is_stopped)
@@ -119,7 +121,7 @@ class LinkImporter:
                 await self._write(ClaimImports(site, stream_id))
                 self._stream_id = stream_id
             receiver = Receiver(site, stream, node.tables, self._quota)
-            sending = self._spawn(self._send(receiver))
+            sending = on_failure(self._spawn(self._send(receiver)), stream.close)
             try:
                 while True:
                     await self._store(await receiver.next_batch(), receiver)

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rostra.runtime.log import get
-from rostra.runtime.tasks import wait_at_most
+from rostra.runtime.tasks import retry, wait_at_most
 from rostra.server.federation.imports.confirmations import Confirmations
 from rostra.server.federation.imports.exporter import Exporter
 from rostra.server.federation.imports.importer import LinkImporter
@@ -64,7 +64,7 @@ class Imports:
         self.wants = Wants(node)
         self._running: dict[str, _Running] = {}
         self._changed = asyncio.Event()
-        node.subscribe(self._on_effects)
+        node.observers.add("imports", self._on_effects)
 
     async def run(self) -> None:
         node = self._node
@@ -143,7 +143,8 @@ class Imports:
                 routes_changed=self._connections.changed,
                 spawn=self._spawn,
             )
-            self._running[site] = _Running(importer, self._spawn(importer.run()), tables, accepted[site])
+            task = self._spawn(retry(f"imports from {site}", importer.run))
+            self._running[site] = _Running(importer, task, tables, accepted[site])
 
     def _open_stream(self, site: str) -> ByteStream:
         """Open a stream on this server's own connection, which also works while both sites claim to be the primary."""

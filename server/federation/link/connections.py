@@ -10,10 +10,12 @@ import asyncio
 import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from rostra.runtime.log import RateLimited, get
-from rostra.runtime.tasks import wait_at_most
+from rostra.runtime.tasks import retry, wait_at_most
+from rostra.runtime.tracebacks import describe
 from rostra.server.federation.link.channel import Verb
 from rostra.server.federation.link.dialer import Dialer
 from rostra.server.federation.link.ending import WITHDRAWN, ending_of, record_ending
@@ -99,7 +101,7 @@ class LinkConnections:
         self._logged = RateLimited(log, 60.0)
         self.table = method_table(handle(LINK_VIEW, self._view, by_node_key))
         self.tasks = {"link connections": self._keep_links, "link status": self._keep_records}
-        node.subscribe(self._on_effects)
+        node.observers.add("link connections", self._on_effects)
 
     # -- the interface ------------------------------------------------------------------------------------------
 
@@ -205,9 +207,11 @@ class LinkConnections:
                 self._follow_rows(self._node.tables.links.rows if is_member and self._site.has_ca else {})
                 self._follow_servers(members)
                 await _wait(self._state_changed, CHECK_S if has_rows else None)
-        finally:
+        finally:  # without this task, a removed link would stay open
             for link in self._links.values():
                 link.close()
+            self._follow_rows({})
+            self._follow_servers(set())
 
     def _follow_rows(self, rows: dict[str, LinkRow]) -> None:
         for name, link in list(self._links.items()):
@@ -233,9 +237,8 @@ class LinkConnections:
             self._tasks.pop(key).cancel()
         for link, server_id in [key for key in wanted if key not in self._tasks]:
             dialer = Dialer(self._node, link, self.handshakes, self._terminate, self._prefers_gateways)
-            self._tasks[link, server_id] = self._spawn(
-                self._follow_view(link, server_id) if server_id else dialer.run()
-            )
+            work = partial(self._follow_view, link, server_id) if server_id else dialer.run
+            self._tasks[link, server_id] = self._spawn(retry(f"link to {link.name}", work))
 
     def _start(self, work: Coroutine[object, object, None]) -> None:
         with suppress(RostraError):  # this server is stopping
@@ -320,7 +323,7 @@ class LinkConnections:
             if len(packed) > CARD_BYTES_MAX:
                 raise ValueError(f"it has {len(packed)} bytes, and the limit is {CARD_BYTES_MAX}")
         except Exception as e:  # heartbeats must go on
-            self._logged.err("sending the site card without its optional keys", datacenter=datacenter, error=repr(e))
+            self._logged.err("sending the site card without its optional keys", datacenter=datacenter, exc_info=e)
             return pack(card)
         return packed
 
@@ -329,8 +332,8 @@ class LinkConnections:
         for hook in self._card_hooks:
             try:
                 hook(datacenter, card)
-            except Exception as e:  # another site's data must never stop this server
-                error = repr(e)[:256]
+            except Exception as e:  # another site's card can have any shape
+                error = describe(e)
                 self._logged.warn("ignoring a part of a site card", key=datacenter, datacenter=datacenter, error=error)
 
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from rostra.runtime import conditions
 from rostra.runtime.log import RateLimited, get
 from rostra.runtime.tasks import wait_at_most
 from rostra.server.federation.link.channel import VIOLATIONS, Channel, Verb
@@ -245,7 +246,7 @@ class LiveLink:
         handler(served, request_id, arguments)
 
     def unforeseen(self, verb: str, error: Exception) -> Internal:
-        self._logged.err("unexpected error in a request", datacenter=self.name, verb=verb, error=repr(error)[:256])
+        conditions.report_defect(f"requests from {self.name}", error, verb=verb)
         return Internal(f"{verb}: unexpected error in {self._node.datacenter}")
 
     def channel_changed(self) -> None:

@@ -76,7 +76,7 @@ class Overrides:
         self.table = method_table(handle(OVERRIDES_OFFERED, self._list_offered, checked_by_handler))
         connections.card_keys[CARD_KEY] = self._own
         connections.on_card(self._card_arrived)
-        node.subscribe(self._on_effects)
+        node.observers.add("obsolete blocks", self._on_effects)
 
     def samples(self) -> Iterator[Sample]:
         tables = self._node.tables

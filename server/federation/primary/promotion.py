@@ -72,7 +72,7 @@ class Promotions:
         self._follower = replication.follower
         self._authorizers = authorizers
         self._handover_changed = asyncio.Event()
-        node.subscribe(self._on_effects)
+        node.observers.add("abandoned handovers", self._on_effects)
         self.table = method_table(
             handle(PRIMARY_PROMOTE, self._promote, operator_and_acl_write),
             handle(PRIMARY_HAND_OVER, self._hand_over, operator_and_acl_write),

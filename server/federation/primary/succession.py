@@ -115,7 +115,7 @@ class Succession:
         self._logged = RateLimited(log, 300.0)
         connections.card_keys[CARD_KEY] = self._own_proofs
         connections.on_card(lambda datacenter, card: self._is_due.set())
-        node.subscribe(self._on_effects)
+        node.observers.add("succession", self._on_effects)
 
     def next_after(self, own: PrimaryRow) -> PrimaryRow | None:
         """Return the primary that this site would switch to if it followed `own` and then lost it, or None."""

@@ -61,7 +61,7 @@ class LastKnown:
         self._has_work = asyncio.Event()
         self._has_new_links = True
         self._problems = RateLimited(log, 600.0)
-        node.subscribe(self._on_effects)
+        node.observers.add("last known results", self._on_effects)
 
     def in_memory(self, asked: RemoteQuery) -> RemoteResult | None:
         of_link = self._links.get(asked.link)

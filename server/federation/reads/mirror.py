@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
 from rostra.runtime.backoff import Backoff
+from rostra.runtime.tasks import on_failure
 from rostra.server.federation.reads.last_known import LastKnown
 from rostra.server.federation.reads.remote_query import RemoteQueries, RemoteQuery, RemoteResult, as_error
 from rostra.server.federation.reads.remote_rows import RESULT_BYTES_MAX, RowChecker
@@ -166,6 +167,7 @@ class Mirror:
         answer = Answer(self._copy, result.index, (), None, offer, False, is_shared, self._edition, result.hides)
         stream.send(self._status())
         subscriber.answering = self._context.spawn(self._answer(subscriber, answer))
+        on_failure(subscriber.answering, lambda: self._unsubscribe(subscriber, NoLeader(_RESUME)))
 
     async def _answer(self, subscriber: Subscriber, answer: Answer) -> None:
         await self._node.watches.answers.send(subscriber.stream, answer)

@@ -12,7 +12,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from rostra.runtime.tasks import wait_at_most
+from rostra.runtime.tasks import on_failure, wait_at_most
 from rostra.server.federation.metrics import Sample
 from rostra.server.federation.reads.mirror import Mirror, MirrorContext, Subscriber
 from rostra.server.federation.reads.remote_query import LinkId, decode_query, serve_stream
@@ -43,7 +43,7 @@ class OutboundWatches:
         self._has_mirrors = asyncio.Event()
         self._checking: asyncio.Task[object] | None = None  # checks the subscribers' tokens
         self._needs_check = False
-        self._node.subscribe(self._on_effects)
+        self._node.observers.add("remote watches", self._on_effects, fail_closed=lambda effects: self._close_all())
 
     def serve(self, served: Served, request_id: int, datacenter: str, arguments: Sequence[Any]) -> None:
         kind, args, packed, seen, marks, *_ = arguments
@@ -90,8 +90,11 @@ class OutboundWatches:
                 if not self._mirrors:
                     self._has_mirrors.clear()
         finally:
-            for mirror in self._all():
-                mirror.close(NoLeader("this server is stopping"))
+            self._close_all()
+
+    def _close_all(self) -> None:
+        for mirror in self._all():
+            mirror.close(NoLeader("this server has ended its watches of other datacenters: retry the request"))
 
     async def _review(self, link: LinkId) -> None:
         mirrors = self._mirrors[link]
@@ -118,7 +121,7 @@ class OutboundWatches:
             self._needs_check = True
             if self._checking is None or self._checking.done():
                 with suppress(NoLeader):  # this server is stopping
-                    self._checking = self._context.spawn(self._check_tokens())
+                    self._checking = on_failure(self._context.spawn(self._check_tokens()), self._close_all)
 
     async def _check_tokens(self) -> None:
         while self._needs_check:

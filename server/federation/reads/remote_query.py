@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from hashlib import sha256
 
-from rostra.runtime.log import RateLimited, get
+from rostra.runtime import conditions
 from rostra.server.federation.requests.inbound import QUERIES, check_allowed
 from rostra.server.federation.requests.router import Router
 from rostra.server.node.authorizers import TokenAuthorizers
@@ -21,8 +21,6 @@ from rostra.wire.errors import Denied, Internal, RostraError, TooLarge
 from rostra.wire.frames import pack
 from rostra.wire.remote_reads import PROBLEM_CHARS_MAX, Status
 from rostra.wire.rpc import RpcClient, Served, ServedStream, Stream
-
-_defects = RateLimited(get("link.reads"), 60.0)
 
 #: A linked cluster: (datacenter, cluster ID).
 LinkId = tuple[str, str]
@@ -121,8 +119,8 @@ async def serve_stream(stream: ServedStream, work: Callable[[], Awaitable[None]]
 
 
 def as_error(error: Exception) -> RostraError:
-    """Return the error to report for an exception. A bug in one query must not stop the server."""
+    """Return the error to report for an exception."""
     if isinstance(error, RostraError):
         return error
-    _defects.err("unexpected error in a read across a link", exc_info=error)
+    conditions.report_defect("reads across links", error)
     return Internal("read across a link: unforeseen error")

@@ -14,9 +14,11 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
 
+from rostra.runtime import conditions
 from rostra.runtime.backoff import NO_JITTER, Backoff
 from rostra.runtime.log import RateLimited, get
-from rostra.runtime.tasks import wait_at_most
+from rostra.runtime.tasks import on_failure, wait_at_most
+from rostra.runtime.tracebacks import describe
 from rostra.server.federation.replication.consent import check_consent, still_independent
 from rostra.server.federation.replication.other_copy import OtherCopy, OwnCopy
 from rostra.server.federation.replication.plan import Plan, plan
@@ -198,9 +200,9 @@ class Follower:
             self._is_ahead = isinstance(e, Ahead)
         except RostraError as e:
             self._note_error(printable(e.message), is_problem=False)
-        except Exception as e:  # another site's data must never stop this server
-            self._errors.err("unexpected error in replication", key=repr(e), exc_info=e)
-            self._note_error(f"unexpected error: {printable(repr(e))}", is_problem=True)
+        except Exception as e:  # the replication status must show it
+            conditions.report_defect("replication", e)
+            self._note_error(f"unexpected error: {describe(e)}", is_problem=True)
         finally:
             self._is_running = False
         await self._record_confirmation()
@@ -268,7 +270,7 @@ class Follower:
         def is_valid() -> bool:
             return node.is_leader and node.tables is tables and is_claimed(tables, stream_id)
 
-        reporting = self._spawn(self._report(stream))
+        reporting = on_failure(self._spawn(self._report(stream)), stream.close)
         self._open = _OpenStream(stream, is_valid)
         try:
             batch, is_continued = await self._first_batch(receiver, own)

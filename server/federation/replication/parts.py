@@ -75,7 +75,7 @@ class Replication:
             handle(REPLICATION_BEHIND, self._behind, anyone),
             handle(REPLICATION_CONFIRMED, self._confirmed, acl_write),
         )
-        node.subscribe(self._on_effects)
+        node.observers.add("replication", self._on_effects)
         self._divert_if_following()
 
     async def compare(self, datacenter: str, *, any_role: bool = False) -> OtherCopy:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from rostra.runtime.log import get
-from rostra.runtime.tasks import wait_at_most
+from rostra.runtime.tasks import on_failure, wait_at_most
 from rostra.server.federation.replication.feed import Feed, Feeds
 from rostra.server.federation.replication.other_copy import is_member
 from rostra.server.federation.replication.protocol import (
@@ -33,7 +33,7 @@ from rostra.server.rpc.outcomes import settle
 from rostra.server.state.lineage import LINEAGE_LEVEL, lineage_of
 from rostra.server.state.link import ACCEPTED, CONFLICT, REPLICATION
 from rostra.server.state.primary import PrimaryRow, SetPrimary, followed, has_reached_primary
-from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError
+from rostra.wire.errors import BadRequest, Conflict, Denied, Internal, NoLeader, RostraError
 from rostra.wire.frames import pack
 from rostra.wire.rpc import Served, ServedBytes
 
@@ -139,7 +139,10 @@ class Source:
             self._feeds = Feeds(node.tables)
         feeds = self._feeds
         feed = stream.feed = Feed(feeds.tables)
-        reading = self._spawn(self._read_reports(stream, feed))
+        reading = on_failure(
+            self._spawn(self._read_reports(stream, feed)),
+            lambda: stream.bytes.fail(Internal("replication: unexpected error")),
+        )
         try:
             feeds.open.add(feed)
             await self._send_differences(stream, feed, primary, digests)

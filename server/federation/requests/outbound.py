@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, cast
 
+from rostra.runtime.tasks import on_failure
 from rostra.server.federation.metrics import Sample
 from rostra.server.federation.requests.inbound import METHODS, Verb, check_allowed
 from rostra.server.federation.requests.router import RECONNECT_S, UNREACHABLE, Router
@@ -164,7 +165,7 @@ class Outbound:
             sent = (await self._router.caller_for(caller)).packed()
             client = await self._router.route(datacenter, may_hand_off=may_hand_off)
             far = client.byte_stream("dc", datacenter, "stream", method, args, sent)
-            upload = self._spawn(_upload(near, far))
+            upload = on_failure(self._spawn(_upload(near, far)), far.close)
             try:
                 while (data := await far.next()) is not None:
                     if type(data) is not bytes:

@@ -10,6 +10,7 @@ import math
 from dataclasses import dataclass, field
 from typing import Any
 
+from rostra.runtime import conditions
 from rostra.runtime.log import RateLimited, get
 from rostra.runtime.tasks import wait_at_most
 from rostra.server.ca.node_certificates import bound_member
@@ -96,7 +97,7 @@ class TrustExchange:
         connections.card_keys[KEY] = lambda site: own_trust_card(node.tables, site)
         connections.peer_card_keys.add(KEY)
         connections.on_card(lambda site, card: self._changed.set())
-        node.subscribe(self._on_effects)
+        node.observers.add("trust bundles", self._on_effects)
 
     async def run(self) -> None:
         node = self._node
@@ -109,8 +110,8 @@ class TrustExchange:
                     await self._record(link, self._sites[link.name])
                 except RostraError as e:
                     log.debug("cannot record a site's trust bundle yet; retrying", site=link.name, reason=e.message)
-                except Exception as e:  # another site's data must never stop this server
-                    self._logged.err("unexpected error in a trust bundle", key=link.name, site=link.name, exc_info=e)
+                except Exception as e:  # the other sites' bundles must still be recorded
+                    conditions.report_defect(f"trust bundle of {link.name}", e)
             await asyncio.sleep(CHECK_MIN_S if links else 0)
             await wait_at_most(CHECK_S if links else None, self._changed.wait())
 

@@ -6,25 +6,38 @@ import sys
 
 import pytest
 
+from rostra.runtime import conditions
 from rostra.runtime.backoff import Backoff
-from rostra.runtime.tasks import Tasks, wait_at_most
+from rostra.runtime.tasks import Tasks, on_failure, report_callback_errors, retry, wait_at_most
 from tests.support.waiting import eventually
 
 
-async def test_a_crash_is_logged_with_its_name_and_told_to_the_owner(capsys):
-    told = asyncio.get_running_loop().create_future()
+async def test_crash_is_logged_and_reported_without_its_message(capsys):
+    secret = "hunter2"
+    failed = asyncio.Event()
 
     async def crash():
-        raise LookupError("no such thing")
+        try:
+            raise ValueError(secret)
+        except ValueError as error:
+            raise LookupError(secret) from error
 
-    async with Tasks("owner", lambda name, error: told.set_result((name, error))) as tasks:
-        tasks.start("reaper", crash())
-        name, error = await asyncio.wait_for(told, 60)
-    assert name == "reaper"
-    assert str(error) == "no such thing"
-    line = capsys.readouterr().err
-    assert "owner: task crashed: task=reaper" in line
-    assert "\nLookupError" in line
+    async with Tasks("owner") as tasks:
+        on_failure(tasks.start("reaper", crash()), failed.set)
+        await failed.wait()
+    logged = capsys.readouterr().err
+    (condition,) = conditions.current()
+    assert condition.part == "reaper"
+    assert "part=reaper\nTraceback" in logged
+    assert "\nValueError" in logged
+    assert secret not in logged + condition.problem
+
+
+async def test_error_of_a_callback_is_reported_without_its_arguments(capsys):
+    report_callback_errors()
+    asyncio.get_running_loop().call_soon(int, "hunter2")
+    await eventually(conditions.current)
+    assert "hunter2" not in capsys.readouterr().err
 
 
 async def test_a_task_that_ends_is_forgotten():
@@ -129,8 +142,8 @@ async def test_supervised_task_restarts_and_repeated_exits_are_logged_once(capsy
         '"[Errno 24] Too many open files"',
         '"it returned"',
         '"an operation that it awaited was cancelled"',
-        '"a defect"',
     ]
+    assert conditions.defects() == 1
     assert all("what=journal" in line for line in said)
 
 
@@ -162,14 +175,17 @@ async def test_kept_work_ends_with_its_owner_even_where_it_takes_no_notice():
     assert task.done()
 
 
-async def test_owner_is_notified_when_a_supervised_task_returns():
-    async def return_at_once():
-        pass
+async def test_repeated_exit_is_critical_until_the_work_succeeds():
+    seen = []
 
-    told = asyncio.get_running_loop().create_future()
-    async with Tasks("owner", lambda name, error: told.set_result((name, str(error)))) as tasks:
-        tasks.supervise("duties", return_at_once)
-        assert await asyncio.wait_for(told, 60) == ("duties", "duties exited unexpectedly")
+    async def work():
+        seen.append([condition.is_critical for condition in conditions.current()])
+        if len(seen) < 3:
+            raise OSError("no space")
+
+    await retry("writer", work)
+    assert seen == [[], [False], [True]]
+    assert conditions.current() == []
 
 
 def test_a_thread_that_dies_ends_the_process_and_is_named():

@@ -18,6 +18,9 @@ const CHANGES = [
   ["Service"],
   ["Node", "Node", nodeLink],
 ];
+const CONDITIONS = [
+  ["Status", "Status", badge], ["Node", "Node", nodeLink], ["Process"], ["Part"], ["Problem"], ["Remedy"],
+];
 const CALLS = [
   ...ENDS, ["Errors", errorShare, errors], ["Failed"], ["Denied"], ["Denied by", "DeniedBy", tags],
   ["Last seen", "Last", time],
@@ -63,6 +66,7 @@ export default function Overview({ me }) {
   const changes = usePolled("internal/page/changes");
   const ca = usePolled(me.may("read", "operator") && "connect/ca/status", 30_000);
   const migration = usePolled(me.may("read", "operator") && !isRemote() && "operator/migration", 5000);
+  const conditions = usePolled(me.may("read", "operator") && !isRemote() && "agent/conditions", 5000).data?.Conditions;
   const flows = useFlows();
   const refused = useRefused().data;
   const calls = flows.rows?.filter((flow) => flow.Denied || isFailing(flow));
@@ -95,6 +99,8 @@ export default function Overview({ me }) {
         value=${flows.rows?.length ? rate(sum(flows.rows, "Rate")) : flows.rows || flows.error ? "–" : undefined}
         ...${ofTraffic(flows)} />
     </div>
+    ${conditions?.length > 0 && html`
+      <${Table} title="Problems of the servers and this agent" rows=${conditions} columns=${CONDITIONS} size=${10} />`}
     <${Refused} rows=${refused} />
     <${Table} title="Failing checks" of=${problems} rows=${worstFirst(failing)} columns=${CHECKS} size=${10}
       empty=${seesAll("service", "node") ? allPass : "No failing checks are visible to you."} />

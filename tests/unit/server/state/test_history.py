@@ -137,7 +137,6 @@ def test_reads_and_rollbacks_give_exactly_the_earlier_state(log: Log, seed: int)
     assert replayed.hash() == log.store.hash()
     assert replayed.history == log.store.history
     assert replayed.tables.versions == loaded(log.store.capture()).tables.versions
-    assert not replayed.internal_errors
 
 
 def test_lock_adds_no_version_and_refuses_the_whole_rollback(log: Log) -> None:

@@ -11,7 +11,7 @@ from rostra.server.state import store as module
 from rostra.server.state.catalog import Deregister, Nodes
 from rostra.server.state.cluster import RaiseLevel, ReapTombstones
 from rostra.server.state.commands import COMMANDS
-from rostra.server.state.effects import PermissionsChanged
+from rostra.server.state.effects import Defect, PermissionsChanged
 from rostra.server.state.entry import FORMAT, UnknownEntry, pack_entry
 from rostra.server.state.health import Checks, ServiceInstances
 from rostra.server.state.kv import DeleteKey, DeleteTree, GetKey, KeyNames, ListKeys, SetKey
@@ -90,16 +90,19 @@ def test_a_command_that_fails_leaves_nothing_behind(explosive, reloaded, how):
         explosive.do(Explode(how))
     assert explosive.store.index == index + 1
     assert explosive.last.invalidated == ()
-    assert explosive.last.effects == ()
+    assert [type(effect) for effect in explosive.last.effects] == ([Defect] if how == "bug" else [])
     assert [(q, explosive.ask(q), explosive.index_of(q)) for q in QUERIES] == answers
     assert derived(explosive.store) == before
     assert explosive.store.hash() == reloaded(explosive.store).hash()
 
 
-def test_an_unexpected_exception_becomes_a_result_and_is_counted(explosive):
-    for _ in range(2):
-        assert explosive.apply(Explode("bug")).result == ("err", "internal", "internal error in test.explode")
-    assert explosive.store.internal_errors == {"test.explode: ZeroDivisionError: oops": 2}
+def test_an_unexpected_exception_becomes_a_result_and_an_effect(explosive):
+    applied = explosive.apply(Explode("bug"))
+    assert applied.result == ("err", "internal", "internal error in test.explode")
+    (defect,) = applied.effects
+    assert defect.part == "command test.explode"
+    assert defect.index == explosive.store.index
+    assert isinstance(defect.error, ZeroDivisionError)
 
 
 @pytest.mark.parametrize(("how", "error"), [("memory", MemoryError), ("io", OSError)])

@@ -1,0 +1,60 @@
+"""`/v1/agent/conditions`: the parts of this agent and of the servers that have a problem."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from rostra.acl.authorizer import Authorizer
+from rostra.agent.context import Agent
+from rostra.agent.http.parameters import parameters
+from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.runtime import conditions
+from rostra.runtime.conditions import Condition
+from rostra.wire.errors import RostraError
+from rostra.wire.methods.status import SERVER_CONDITIONS
+
+#: The time limit for the servers. `rostra doctor` waits 2 s in all.
+ASK_S = 1.2
+
+
+async def list_conditions(request: Request, agent: Agent) -> Response:
+    """Lists the parts of this agent and of the servers that have a problem, each with its remedy. `Servers` names the
+    servers that have responded. It needs `operator:read`, or `agent:read` on the agent's node, except on the socket in
+    the agent's data directory.
+    """
+    found = [_as_json(agent.node_name, "agent", each) for each in conditions.current()]
+    servers = {}
+    with suppress(RostraError, TimeoutError):  # no server is reachable, or it runs an older version
+        servers = await agent.servers.call(SERVER_CONDITIONS, {}, timeout_s=ASK_S)
+    for name, rows in sorted(servers.items()):
+        found += [_as_json(name, "server", Condition._make(row[: len(Condition._fields)])) for row in rows]
+    return json_response({"Conditions": found, "Servers": sorted(servers)})
+
+
+def _as_json(node: str, process: str, condition: Condition) -> dict[str, object]:
+    return {
+        "Node": node,
+        "Process": process,
+        "Part": condition.part,
+        "Status": "critical" if condition.is_critical else "warning",
+        "Problem": condition.problem,
+        "Remedy": condition.remedy,
+        "AgeSeconds": round(condition.age_s),
+    }
+
+
+def _may_read(can: Authorizer, request: Request, agent: Agent) -> bool:
+    return can.operator_read() or can.agent_read(agent.node_name)
+
+
+ROUTES = (
+    Route(
+        "GET",
+        "/v1/agent/conditions",
+        list_conditions,
+        _may_read,
+        query=parameters(),
+        datacenter=False,
+        trusts_owner=True,
+    ),
+)
