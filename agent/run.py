@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 from rostra.agent.cluster.node_settings import data_dir, log_outputs, server_settings
 from rostra.agent.cluster.server_process import ServerProcess
 from rostra.agent.config import Config, ConfigErrors, load
-from rostra.runtime import core_dumps, stored_sockets, systemd, tuning
+from rostra.runtime import core_dumps, event_loop, log_queue, stored_sockets, systemd, tuning
 from rostra.runtime import log as logging
 from rostra.runtime.escape import escape
 from rostra.runtime.log_outputs import open_outputs
@@ -44,6 +44,7 @@ FDS_LEAST = 64  # with fewer, the event loop cannot be created and the process a
 
 def main(argv: Sequence[str]) -> int:
     """Run `rostra agent`. Return the exit status: 0 after a stop signal, non-zero if the agent could not start."""
+    log_queue.protect_streams()
     core_dumps.disable()
     stored_sockets.take_over()
     tuning.collect_rarely()
@@ -78,6 +79,7 @@ def _status(error: RostraError) -> int:
 
 def main_server(argv: Sequence[str]) -> int:
     """Run `rostra server`: only the server process, as its own systemd unit. This host's agent attaches to it."""
+    log_queue.protect_streams()
     core_dumps.disable()
     try:
         config = load(["-server", *argv])
@@ -139,12 +141,9 @@ def _run(config: Config, read: Callable[[Config], Config]) -> int:
     server_process: ServerProcess | None = None
     if config.server or config.dev:
         server_process = ServerProcess(server_settings(config))
-        server_process.begin()  # it starts while the imports below go on
-    import uvloop
-
+        server_process.begin()  # it starts while the agent imports its modules
     try:
-        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            return runner.run(_serve(config, server_process, read))
+        return event_loop.run(_serve(config, server_process, read), use_uvloop=True)
     except RostraError as e:
         print(escape(f"rostra agent: {e.message}"), file=sys.stderr)
         return (server_process.exit_status if server_process is not None else 0) or _status(e)
@@ -179,7 +178,7 @@ def _join(config: Config) -> None:
         if has_certificate(directory) and not is_of_newer_ca(directory, parsed.ca_pem):
             return
         wanted = {"node_id": config.node_id, "datacenter": config.datacenter, "address": config.advertise_addr}
-        answer = asyncio.run(join(parsed, Path(directory), config.node_name, **wanted))
+        answer = event_loop.run(join(parsed, Path(directory), config.node_name, **wanted))
     log.info("joined the cluster", role=answer["role"])
 
 

@@ -308,7 +308,7 @@ class Client:
         host, port = _host_port(rest, 443 if scheme == "https" else 80)
         if scheme == "https":
             return _tls_connection(host, port, self._tls, self.timeout_s)
-        return HTTPConnection(host, port, timeout=self.timeout_s)
+        return _TcpConnection(host, port, timeout=self.timeout_s)
 
     def _unreachable(self, error: Exception) -> str:
         where = f"the agent at {self.address}"
@@ -429,6 +429,19 @@ def _reason(error: Exception) -> str:
     return str(text)[:1].lower() + str(text)[1:]
 
 
+class _TcpConnection(HTTPConnection):
+    """A connection whose timeout also applies to the name lookup, on which a lock's renewal may depend."""
+
+    def connect(self) -> None:
+        if self.host == "127.0.0.1":  # the default; most commands start faster without the import
+            super().connect()
+            return
+        from rostra.runtime import names
+
+        self.sock = names.connect(self.host, self.port, self.timeout)
+        self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+
 class _UnixConnection(HTTPConnection):
     def __init__(self, path: str, timeout_s: float) -> None:
         super().__init__("localhost", timeout=timeout_s)
@@ -442,7 +455,6 @@ class _UnixConnection(HTTPConnection):
 
 def _tls_connection(host: str, port: int, tls: Mapping[str, str], timeout_s: float) -> HTTPConnection:
     import ssl
-    from http.client import HTTPSConnection
 
     try:
         context = tls_context(tls["ca_file"], tls["ca_path"], tls["cert"], tls["key"])
@@ -451,13 +463,12 @@ def _tls_connection(host: str, port: int, tls: Mapping[str, str], timeout_s: flo
     if tls["verify"].lower() in ("0", "f", "false"):
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
-    name = tls["server_name"]
-    if not name:
-        return HTTPSConnection(host, port, timeout=timeout_s, context=context)
 
-    class Named(HTTPSConnection):
+    class TlsConnection(_TcpConnection):
+        default_port = 443
+
         def connect(self) -> None:
-            HTTPConnection.connect(self)
-            self.sock = context.wrap_socket(self.sock, server_hostname=name)
+            super().connect()
+            self.sock = context.wrap_socket(self.sock, server_hostname=tls["server_name"] or host)
 
-    return Named(host, port, timeout=timeout_s, context=context)
+    return TlsConnection(host, port, timeout=timeout_s)

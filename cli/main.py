@@ -234,9 +234,12 @@ def _run_noun(noun: str, words: list[str]) -> int:
     except (KeyboardInterrupt, BrokenPipeError, OutputError):
         raise
     except Exception as e:
+        from rostra.runtime.tracebacks import describe, format_traceback
+
         if os.environ.get("ROSTRA_DEBUG"):
-            raise
-        return _fail(f"{title}: internal error: {type(e).__name__}: {e} (ROSTRA_DEBUG=1 shows where)")
+            note(*format_traceback(e).splitlines())
+            return 1
+        return _fail(f"{title}: internal error: {describe(e)} (ROSTRA_DEBUG=1 shows the traceback)")
 
 
 def choose(commands: Iterable[str], words: list[str]) -> tuple[str, list[str]]:

@@ -19,7 +19,8 @@ from urllib.parse import quote
 from rostra.connect_proxy.log import Log
 from rostra.connect_proxy.mesh_tls import tls_settings
 from rostra.connect_proxy.snapshot import Address, Endpoint, Leaf, ProxySnapshot, Rule, SnapshotError, Upstream
-from rostra.connect_proxy.source import AgentClient, AgentError, Forbidden, Source, with_addresses
+from rostra.connect_proxy.source import AgentClient, AgentError, Forbidden, Source
+from rostra.runtime.tracebacks import describe
 
 EVERY_S: Final = 2.0
 #: An impossible service name, checked to learn the default policy when no intention has the source '*'.
@@ -69,7 +70,7 @@ class AdHocSource(Source):
             try:
                 with self._asking:
                     try:
-                        snapshot = with_addresses(self._ask(), self._resolve, self._refused)
+                        snapshot = self._resolved(self._ask())
                     except Forbidden:
                         if last is not None and not last.is_closed:
                             last = _closed(last)
@@ -82,9 +83,10 @@ class AdHocSource(Source):
                         self._stay_registered()
                 complaint = ""
             except (AgentError, SnapshotError, LookupError, TypeError, ValueError) as error:
-                if str(error) != complaint:
-                    complaint = str(error)
-                    self._log.warn("no snapshot from the agent", error=complaint or repr(error))
+                reason = str(error) if isinstance(error, AgentError | SnapshotError) else describe(error)
+                if reason != complaint:
+                    complaint = reason
+                    self._log.warn("no snapshot from the agent", error=complaint)
             time.sleep(EVERY_S)
 
     def _ask(self) -> ProxySnapshot:

@@ -12,6 +12,8 @@ import sys
 import time
 from typing import TextIO
 
+from rostra.runtime import log_queue
+
 LEVELS = {"trace": 0, "debug": 1, "info": 2, "warn": 3, "warning": 3, "error": 4, "err": 4}
 _LABELS = ("[TRACE]", "[DEBUG]", "[INFO] ", "[WARN] ", "[ERROR]")
 _SUBJECTS_MAX = 1024
@@ -66,9 +68,21 @@ class Log:
             fields["suppressed"] = int(seen[1])
         self._write(rank, message, fields)
 
+    def dropped_notice(self, lines: int) -> str:
+        """Render the line that tells an output how many lines it has missed."""
+        return self._render(LEVELS["warn"], log_queue.DROPPED, {"lines": lines})
+
     def _write(self, rank: int, message: str, fields: dict[str, object]) -> None:
         if rank < self._level:
             return
+        try:
+            stream = self._stream or sys.stderr
+            stream.write(self._render(rank, message, fields) + "\n")
+            stream.flush()
+        except (OSError, ValueError):
+            pass  # the log's reader is gone; keep serving traffic
+
+    def _render(self, rank: int, message: str, fields: dict[str, object]) -> str:
         now = time.time()
         stamp = f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(now))}.{int(now * 1000) % 1000:03d}Z"
         line = f"{stamp} {_LABELS[rank]} proxy: {message}"
@@ -78,12 +92,7 @@ class Log:
             line = json.dumps(head | {"@timestamp": stamp} | fields, default=str)
         elif fields:
             line += ": " + " ".join(f"{k.replace('_', '-')}={_quoted(v)}" for k, v in fields.items())
-        try:
-            stream = self._stream or sys.stderr
-            stream.write(line + "\n")
-            stream.flush()
-        except (OSError, ValueError):
-            pass  # the log's reader is gone; keep serving traffic
+        return line
 
 
 def _quoted(value: object) -> str:

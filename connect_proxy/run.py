@@ -26,11 +26,12 @@ from rostra.connect_proxy.log import LEVELS, Log
 from rostra.connect_proxy.serve import Limits, Proxy
 from rostra.connect_proxy.shared import SharedProxies
 from rostra.connect_proxy.source import AgentClient, AgentError, AgentSource, FileSource, Source
-from rostra.runtime import core_dumps, systemd, tuning
+from rostra.runtime import core_dumps, log_queue, systemd, tuning
 from rostra.runtime.client_settings import Token, address_from, choose_token
 from rostra.runtime.escape import escape
 from rostra.runtime.flags import BOOLEANS, take_flags
 from rostra.runtime.inputs import InputError, read_secret
+from rostra.runtime.tracebacks import describe
 
 if TYPE_CHECKING:
     from rostra.connect_proxy.gateway.serve import Gateway
@@ -193,6 +194,7 @@ def _check(options: Options) -> None:
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the proxy until a signal arrives or the parent closes the `-lifeline-fd` pipe. Return the exit status."""
+    log_queue.protect_streams()
     try:
         options = parse_options(sys.argv[1:] if argv is None else argv, dict(os.environ))
         if options.help:
@@ -202,6 +204,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             _die_with(options.lifeline_fd)
         core_dumps.disable()
         log = Log(options.log_level, as_json=options.log_json)
+        log_queue.render_notice = log.dropped_notice
         _raise_fd_limit(log)
         proxy, source = _build(options, log)
     except (UsageError, AgentError, InputError, OSError) as error:
@@ -307,9 +310,9 @@ def _thread_died(log: Log, args: threading.ExceptHookArgs) -> None:
     """
     name = args.thread.name if args.thread is not None else "?"
     try:
-        log.error("a thread died; exiting", thread=name, error=repr(args.exc_value))
+        log.error("a thread died; exiting", thread=name, error=args.exc_value and describe(args.exc_value))
     finally:
-        os._exit(70)
+        log_queue.exit_now(70)
 
 
 def _die_with(fd: int) -> None:
@@ -326,7 +329,7 @@ def _die_with(fd: int) -> None:
         with suppress(OSError):
             while os.read(fd, 4096):
                 pass
-        os._exit(0)
+        log_queue.exit_now(0)
 
     threading.Thread(target=wait, name="lifeline", daemon=True).start()
 

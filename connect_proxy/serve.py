@@ -47,7 +47,9 @@ from rostra.connect_proxy.session import ConnectionStats, Policy
 from rostra.connect_proxy.snapshot import Address, Endpoint, Leaf, ProxySnapshot, Site
 from rostra.connect_proxy.stats import of_listeners, of_process
 from rostra.connect_proxy.tls import DECRYPT_SLACK_BYTES, PeerCertificate, TlsContexts, TlsError
+from rostra.runtime import log_queue, names
 from rostra.runtime.metrics import counters_to_map
+from rostra.runtime.tracebacks import describe
 
 ACCEPTS_PER_TURN: Final = 16
 #: Maximum unfinished handshakes on the public port. Beyond it, the oldest is evicted.
@@ -118,11 +120,8 @@ class Process:
     def _fault(self, error: Exception, culprit: Callable[..., None] | None) -> None:
         """Handle a bug in a callback: log it and close only the affected connection."""
         owner = getattr(culprit, "__self__", None)
-        where = error.__traceback__
-        while where is not None and where.tb_next is not None:
-            where = where.tb_next
-        line = f"{where.tb_frame.f_code.co_name}:{where.tb_lineno}" if where else "-"
-        self._log.limited("error", "internal error", line, error=repr(error), at=line)
+        summary = describe(error)
+        self._log.limited("error", "internal error", summary, error=summary)
         if isinstance(owner, Link):
             try:
                 owner.close("internal")
@@ -312,6 +311,7 @@ class Proxy(ListenerOwner):
             "listeners": {str(lst.key[0]): lst.bound for lst in list(self._listeners.values())},
             "inbound_open": len(links) - outbound,
             "outbound_open": outbound,
+            "log_lines_dropped": log_queue.dropped()["stderr"],
             **counters_to_map(counters),
             "bytes_to_mesh": counters.bytes_to_mesh + sum(link.bytes_up for link in links),
             "bytes_from_mesh": counters.bytes_from_mesh + sum(link.bytes_down for link in links),
@@ -696,6 +696,8 @@ class Listener:
         tune(sock)
         if joins or self.handover:
             self._share_with_envoy(sock)
+        if address.host and not names.is_literal(address.host):  # `bind` would look it up on the loop
+            raise OSError(errno.EADDRNOTAVAIL, "the host name is not resolved")
         sock.bind((address.host, address.port))
         sock.listen(_BACKLOG)
         if joins:

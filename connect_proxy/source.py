@@ -26,9 +26,11 @@ from urllib.parse import quote, urlencode, urlsplit
 
 from rostra.connect_proxy.log import Log
 from rostra.connect_proxy.snapshot import DOCUMENT_BYTES_MAX, Address, Endpoint, ProxySnapshot, SnapshotError
+from rostra.runtime import names
 from rostra.runtime.backoff import Backoff
 from rostra.runtime.client_settings import tls_context
 from rostra.runtime.inputs import InputError
+from rostra.runtime.tracebacks import describe
 from rostra.wire.address import is_address
 from rostra.wire.response import Malformed, Response
 from rostra.wire.targets import Targets
@@ -40,6 +42,9 @@ BACKOFF_FIRST_S: Final = 0.25
 BACKOFF_MAX_S: Final = 3.0
 #: How long to wait for the service's sidecar to be registered: the agent may still be loading its definitions.
 UNKNOWN_GRACE_S: Final = 10.0
+#: How long a snapshot, which may contain a deny, waits for its host names. A slower name keeps its previous address.
+LOOKUP_S: Final = 0.25
+ADDRESS_AGE_S_MAX: Final = 3.0
 _HASH: Final = "x-consul-contenthash"
 _ORDER: Final = "x-rostra-order"
 
@@ -176,7 +181,7 @@ class AgentClient:
                 sock.close()
                 raise
             return sock
-        sock = socket.create_connection((self._host, self._port), timeout_s)
+        sock = names.connect(self._host, self._port, timeout_s)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         if not self._is_tls:
             return sock
@@ -211,13 +216,23 @@ class Source:
     def _run(self, failed: Callable[[str], None]) -> None:
         raise NotImplementedError
 
+    def _resolved(self, snapshot: ProxySnapshot) -> ProxySnapshot:
+        """Return the snapshot with addresses in place of names. All names together delay it by at most `LOOKUP_S`."""
+        hosts = {address.host for address in (snapshot.public, snapshot.local) if address}
+        for upstream in snapshot.upstreams:
+            hosts.add(upstream.bind_address)
+            hosts.update(one.address for one in upstream.endpoints)
+            hosts.update(one.address for priority in upstream.priorities for one in priority.endpoints)
+        for host in hosts - {"", "localhost"}:
+            names.recent(host, ADDRESS_AGE_S_MAX)
+        return with_addresses(snapshot, self._resolve, self._refused)
+
     def _resolve(self, host: str) -> str:
-        try:
-            return str(socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)[0][4][0])
-        except (OSError, UnicodeError) as error:
+        answer = names.recent(host, ADDRESS_AGE_S_MAX, LOOKUP_S)
+        if answer.problem:
             self._is_unresolved = True
-            self._log.limited("warn", "host name cannot be resolved", host, host=host, error=_told(error))
-            return host
+            self._log.limited("warn", "host name cannot be resolved", host, host=host, error=answer.problem)
+        return answer.addresses[0] if answer.addresses else host
 
     def _refused(self, reason: str) -> None:
         self._log.limited("warn", "address refused by check_targets", reason, reason=reason)
@@ -296,7 +311,7 @@ class AgentSource(Source):
             except AgentError as error:
                 self._complain(error)
             except Exception as error:  # this thread must not end: nobody would see it
-                self._complain(AgentError(f"internal: {error!r}"))
+                self._complain(AgentError(f"internal: {describe(error)}"))
             time.sleep(backoff.next_s())
         self._client.close()
         self._teller.close()
@@ -344,7 +359,7 @@ class AgentSource(Source):
 
     def _apply(self, document: bytes | bytearray) -> bool:
         """Pass a snapshot to the proxy, and return whether the proxy uses it. Raises SnapshotError or queue.Empty."""
-        snapshot = with_addresses(ProxySnapshot.from_json(document), self._resolve, self._refused)
+        snapshot = self._resolved(ProxySnapshot.from_json(document))
         self._use(snapshot)
         self._is_closed = snapshot.is_closed
         return self._uses(snapshot)

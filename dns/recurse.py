@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import math
 import secrets
+import socket
 import time
 from collections.abc import Sequence
 
@@ -31,6 +32,7 @@ from rostra.dns.message import (
     parse_query,
     read_answers,
 )
+from rostra.runtime import event_loop, names
 from rostra.runtime import log as logging
 from rostra.wire.address import host_port, parse_recursor
 
@@ -199,9 +201,25 @@ class _Exchange(asyncio.DatagramProtocol):
             self.answer.set_exception(exc)
 
 
+def _resolved(address: Address) -> Address:
+    """Return the IP address of a recursor whose name did not resolve in time at startup. Raises LookupFailed.
+
+    This never waits for the lookup, because the host's resolver may forward it to this agent.
+    """
+    host, port = address
+    return names.recent(host, math.inf).result(host)[0], port
+
+
 async def _ask_udp(address: tuple[str, int], question: bytes) -> bytes:
     loop = asyncio.get_running_loop()
-    transport, exchange = await loop.create_datagram_endpoint(lambda: _Exchange(question), remote_addr=address)
+    family, kind, _, _, remote = (await event_loop.address_infos(*_resolved(address), type=socket.SOCK_DGRAM))[0]
+    connected = socket.socket(family, kind)
+    try:
+        connected.connect(remote)
+    except OSError:
+        connected.close()
+        raise
+    transport, exchange = await loop.create_datagram_endpoint(lambda: _Exchange(question), sock=connected)
     try:
         transport.sendto(question)
         return await exchange.answer
@@ -211,7 +229,7 @@ async def _ask_udp(address: tuple[str, int], question: bytes) -> bytes:
 
 
 async def _ask_tcp(address: tuple[str, int], question: bytes) -> bytes:
-    reader, writer = await asyncio.open_connection(*address)
+    reader, writer = await asyncio.open_connection(*_resolved(address))
     try:
         writer.write(len(question).to_bytes(2, "big") + question)
         answer = await reader.readexactly(int.from_bytes(await reader.readexactly(2), "big"))

@@ -15,11 +15,12 @@ import os
 import socket
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
-from ssl import SSLContext
+from ssl import SSLContext, SSLError
 from typing import Any, NamedTuple
 from urllib.parse import SplitResult, unquote, urlsplit
 
 from rostra import __version__
+from rostra.runtime import event_loop, names
 from rostra.runtime.client_tls import client_context
 
 RESPONSE_BYTES_MAX = 1 << 20
@@ -29,6 +30,10 @@ _HEADERS = {"User-Agent": f"Rostra/{__version__}", "Accept-Encoding": "identity"
 
 class Unreachable(Exception):
     """A service gave no usable response; the message says why."""
+
+
+class ConnectionFailed(Unreachable):
+    """The connection could not be opened, or was closed early. A retry may succeed."""
 
 
 class Tls(NamedTuple):
@@ -66,8 +71,12 @@ def fetch(
         connector = (
             aiohttp.UnixConnector(unix_socket)
             if unix_socket
-            # The loop may end before a TLS connection has closed its socket.
-            else aiohttp.TCPConnector(socket_factory=lambda info: sockets.enter_context(socket.socket(*info[:3])))
+            else aiohttp.TCPConnector(
+                resolver=aiohttp.ThreadedResolver(),  # calls the loop's `getaddrinfo`, even if aiodns is installed
+                use_dns_cache=False,  # the cache resolves in another task, which would hide the lookup from a timeout
+                # The loop may end before a TLS connection has closed its socket.
+                socket_factory=lambda info: sockets.enter_context(socket.socket(*info[:3])),
+            )
         )
         method = "GET" if posted is None else "POST"
         async with (
@@ -85,23 +94,28 @@ def fetch(
             return Fetched(response.status, b"".join(pieces), response.headers.get("Location", ""))
 
     where = url[:200]
+    kind = Unreachable
     try:
         parts = urlsplit(url)
         if parts.scheme not in ("http", "https") or not parts.hostname or " " in parts.path + parts.query:
             raise Unreachable(f"{where!r} is not an http:// or https:// address")
         if proxy := proxy_for(parts, os.environ):
             where += f" (through the proxy {proxy.hostname})"
-        with ExitStack() as sockets, asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
-            return runner.run(send(_request_options(parts, proxy, trust)))
-    except TimeoutError:
-        reason = f"timed out after {timeout_s:.1f} s"
+        with ExitStack() as sockets:
+            return event_loop.run(send(_request_options(parts, proxy, trust)))
+    except TimeoutError as error:
+        reason = f"{names.failed_lookup(error) or 'timed out'} after {timeout_s:.1f} s"
     except aiohttp.ClientHttpProxyError as error:
         reason = f"the proxy responds with status {error.status}"
     except (OSError, ValueError, TypeError) as error:
         reason = str(error.__cause__ or error).strip() or "the connection was closed"
-    except (aiohttp.ClientError, aiohttp.http.HttpProcessingError):  # whose messages could leak the response
+        if isinstance(error, OSError) and not isinstance(error.__cause__ or error, SSLError):
+            kind = ConnectionFailed
+    except (aiohttp.ClientError, aiohttp.http.HttpProcessingError) as error:  # whose messages could leak the response
         reason = "the response is incomplete, or is not HTTP"
-    raise Unreachable(f"{where}: {reason}")
+        if isinstance(error, aiohttp.ClientConnectionError | aiohttp.ClientPayloadError):
+            kind = ConnectionFailed
+    raise kind(f"{where}: {reason}")
 
 
 def proxy_for(url: SplitResult, environment: Mapping[str, str]) -> SplitResult | None:

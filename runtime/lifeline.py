@@ -21,7 +21,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any
 
-from rostra.runtime import syscalls
+from rostra.runtime import log_queue, syscalls
 from rostra.wire.frames import RPC_FRAME_BYTES_MAX, FrameDecoder, FrameTooLarge, frame, pack, unpack
 
 #: The flag that passes the child its end of the socketpair.
@@ -89,7 +89,7 @@ class Lifeline:
                     on_end()
                     threading.Event().wait(grace_s)
             finally:
-                os._exit(0)
+                log_queue.exit_now(0)
 
         threading.Thread(target=wait, name="lifeline", daemon=True).start()
 
@@ -177,8 +177,10 @@ def spawn(
     env: Mapping[str, str] | None = None,
     cwd: str | None = None,
     pass_fds: Sequence[int] = (),
+    stdout: int | None = None,
+    stderr: int | None = None,
 ) -> Child:
-    """Start `argv` with `-lifeline-fd N` added. The child inherits stdout, stderr and `pass_fds`; its stdin is empty.
+    """Start `argv` with `-lifeline-fd N` added. It inherits `pass_fds`, and by default our outputs. Its stdin is empty.
 
     If this raises OSError, no child is left running. The child's pidfd is opened here, so `Child.wait` works even if
     file descriptors run out later.
@@ -190,6 +192,8 @@ def spawn(
         process = subprocess.Popen(
             [*argv, FLAG, str(theirs.fileno())],
             stdin=subprocess.DEVNULL,
+            stdout=stdout,
+            stderr=stderr,
             pass_fds=(theirs.fileno(), *pass_fds),
             env=dict(env) if env is not None else None,
             cwd=cwd,
@@ -214,15 +218,57 @@ def spawn(
 async def child_process(
     argv: Sequence[str], stop_within_s: float, pass_fds: Sequence[int] = ()
 ) -> AsyncIterator[Child]:
-    """Run a child process during the `with` block. However the block ends, stop the child and wait for its exit."""
-    # Starting a process can take longer than a step of the loop may; the lifeline does not depend on the thread.
-    starting = asyncio.get_running_loop().run_in_executor(None, partial(spawn, argv, pass_fds=pass_fds))
-    try:
-        child = await asyncio.shield(starting)
-    except asyncio.CancelledError:
-        await (await starting).stop(stop_within_s)
-        raise
-    try:
-        yield child
-    finally:
-        await child.stop(stop_within_s)
+    """Run a child process during the `with` block. However the block ends, stop the child and wait for its exit.
+
+    The child's output goes through this process's log queues, so that a blocked log does not block the child.
+    """
+    with _Relay(log_queue.STDOUT) as stdout, _Relay(log_queue.STDERR) as stderr:
+        start = partial(spawn, argv, pass_fds=pass_fds, stdout=stdout, stderr=stderr)
+        # Starting a process can take longer than a step of the loop may; the lifeline does not depend on the thread.
+        starting = asyncio.get_running_loop().run_in_executor(None, start)
+        try:
+            child = await asyncio.shield(starting)
+        except asyncio.CancelledError:
+            await (await starting).stop(stop_within_s)
+            raise
+        try:
+            yield child
+        finally:
+            await child.stop(stop_within_s)
+
+
+class _Relay:
+    """A pipe whose lines go to a log queue. The `with` statement returns its writing end."""
+
+    READ_BYTES = 1 << 16
+
+    def __init__(self, queue: log_queue.LogQueue) -> None:
+        self._queue = queue
+        self._loop = asyncio.get_running_loop()
+        self._partial_line = b""
+
+    def __enter__(self) -> int:
+        self._reader, self._writer = os.pipe()
+        os.set_blocking(self._reader, False)
+        self._loop.add_reader(self._reader, self._read)
+        return self._writer
+
+    def __exit__(self, *_: object) -> None:
+        self._loop.remove_reader(self._reader)
+        self._read()
+        self._end_line()
+        os.close(self._reader)
+        os.close(self._writer)
+
+    def _read(self) -> None:
+        with suppress(BlockingIOError):
+            data = self._partial_line + os.read(self._reader, self.READ_BYTES)
+            lines, newline, self._partial_line = data.rpartition(b"\n")
+            self._queue.put(lines + newline)
+        if len(self._partial_line) >= self.READ_BYTES:
+            self._end_line()
+
+    def _end_line(self) -> None:
+        if self._partial_line:
+            self._queue.put(self._partial_line + b"\n")
+            self._partial_line = b""

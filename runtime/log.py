@@ -4,7 +4,7 @@ The levels are trace, debug, info, warn and err. A module creates its logger onc
 logs a constant message with the variable data in keyword fields. Each program calls `configure` at startup. Only this
 module imports structlog, and only when the first line is written, so programs that log nothing start faster. Fields
 that are named like secrets, and anything that looks like a private key, are printed as `***`. Modules without I/O do
-not log.
+not log. In a long-running program, writing a line never blocks: see `log_queue.py`.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Protocol, TextIO
 
+from rostra.runtime import log_queue
 from rostra.runtime.escape import escape_block, escape_json
 from rostra.runtime.limited_map import LimitedMap
 from rostra.runtime.tracebacks import format_traceback
@@ -63,6 +64,7 @@ def configure(level: str = "info", *, as_json: bool = False, stream: TextIO | No
     _json = as_json
     _stream = stream
     _bound = None
+    log_queue.render_notice = _dropped_notice
     root = logging.getLogger()
     root.handlers[:] = [_Foreign()]
     root.setLevel(logging.WARNING)
@@ -311,6 +313,14 @@ def _cut(value: object, chars_max: int) -> object:
     return f"{text[:half]} [… {len(text) - 2 * half} characters …] {text[-half:]}"
 
 
+def _dropped_notice(lines: int) -> str:
+    now = time.time()
+    at = f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(now))}.{int(now * 1000) % 1000:03d}"
+    return _render(
+        {"level": "warn", "logger": "log", "timestamp": at, "event": log_queue.DROPPED, "lines": lines}, _json
+    )
+
+
 def _render(fields: MutableMapping[str, object], as_json: bool) -> str:
     return _render_json(fields) if as_json else _render_text(fields)
 
@@ -371,4 +381,7 @@ class _Foreign(logging.Handler):
         else:
             level = "info"
         fields = {"exc_info": record.exc_info} if record.exc_info else {}
-        Log(record.name).write(level, record.getMessage(), fields)
+        message = record.getMessage()
+        if record.exc_info:  # asyncio adds the exception's message, and the arguments of the callback
+            message = message.partition("\n")[0].partition("(")[0]
+        Log(record.name).write(level, message, fields)

@@ -2,7 +2,8 @@
 
 An agent and its server process write to the same file. Each appends whole lines, and rotates the file under a lock. If
 the other process or logrotate has renamed the file, writing continues in a new file of the configured name. A failing
-output never stops the process: one warning goes to standard error, and the output is retried later.
+output never stops the process: one warning goes to standard error, and the output is retried later. The lines that
+any output misses are counted, and reported as a condition.
 """
 
 from __future__ import annotations
@@ -17,8 +18,10 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cached_property
 from typing import NamedTuple
 
+from rostra.runtime import conditions, log_queue
 from rostra.runtime import log as logging
 
 log = logging.get("log")
@@ -45,6 +48,10 @@ _SYSTEM_FACILITIES = [
 FACILITIES = {name: code for code, name in enumerate(_SYSTEM_FACILITIES)} | {f"LOCAL{n}": 16 + n for n in range(8)}
 #: Consul logs its info level as NOTICE, and debug as INFO.
 _SEVERITIES = {"trace": 7, "debug": 6, "info": 5, "warn": 4, "err": 3}
+_REMEDIES = {
+    "log_file": "Check that the file system of `log_file` responds, has free space and is writable for this user.",
+    "syslog": f"Check that the syslog daemon reads {SYSLOG_SOCKET}, or disable `enable_syslog`.",
+}
 
 
 class LogOutputs(NamedTuple):
@@ -62,12 +69,27 @@ class LogOutputs(NamedTuple):
 
 def open_outputs(outputs: LogOutputs) -> None:
     """Send all further lines of this process to these outputs, besides standard error."""
+    log_queue.on_drop = _report_dropped
     copies: list[Callable[[str, str], None]] = []
     if outputs.file:
-        copies.append(LogFile(outputs))
+        queue = log_queue.LogQueue("log_file", LogFile(outputs).write_lines)
+        copies.append(lambda _level, line: queue.put(_encoded(f"{line}\n")))
     if outputs.syslog_facility:
         copies.append(Syslog(outputs.syslog_facility))
     logging.copy_to(copies)
+
+
+def _report_dropped(output: str, total: int) -> None:
+    conditions.record(
+        f"log output {output}",
+        f"{total} lines were dropped since the process started, because the output was blocked or failed",
+        _REMEDIES.get(output, "Check the program that reads it, such as journald or a log shipper, and its disk."),
+        for_s=conditions.EVENT_S,
+    )
+
+
+def _encoded(text: str) -> bytes:
+    return text.encode("utf-8", "backslashreplace")
 
 
 class _Output:
@@ -79,21 +101,25 @@ class _Output:
         self._retry_at: float | None = None  # None while it works
 
     def __call__(self, level: str, line: str) -> None:
+        self._try_write(level, _encoded(line))
+
+    def _try_write(self, level: str, line: bytes) -> bool:
         with self._lock:
             if self._retry_at is not None and self._now() < self._retry_at:
-                return
+                return False
             try:
-                self._write(level, line.encode("utf-8", "backslashreplace"))
+                is_written = self._write(level, line)
                 self._retry_at = None
-                return
+                return is_written
             except OSError as e:
                 is_new = self._retry_at is None
                 self._retry_at = self._now() + RETRY_S
                 reason = e.strerror or str(e)
         if is_new:
             self._warn(reason)
+        return False
 
-    def _write(self, level: str, line: bytes) -> None:
+    def _write(self, level: str, line: bytes) -> bool:
         raise NotImplementedError
 
     def _warn(self, reason: str) -> None:
@@ -105,13 +131,21 @@ class LogFile(_Output):
 
     def __init__(self, outputs: LogOutputs, now: Callable[[], float] = time.monotonic) -> None:
         super().__init__(now)
-        is_directory = outputs.file.endswith("/") or os.path.isdir(outputs.file)
-        self._path = os.path.abspath(os.path.join(outputs.file, FILE_NAME) if is_directory else outputs.file)
         self._outputs = outputs
         self._file: tuple[int, int] | None = None  # device and inode of the file that was written last
         self._since = 0.0
 
-    def _write(self, level: str, line: bytes) -> None:
+    def write_lines(self, lines: bytes) -> bool:
+        """Append lines, each with its newline, and return whether that succeeded. Blocks if the file system hangs."""
+        return self._try_write("", lines.removesuffix(b"\n"))
+
+    @cached_property
+    def _path(self) -> str:
+        given = self._outputs.file
+        is_directory = given.endswith("/") or os.path.isdir(given)
+        return os.path.abspath(os.path.join(given, FILE_NAME) if is_directory else given)
+
+    def _write(self, level: str, line: bytes) -> bool:
         # Opening it for each line costs a few microseconds, and needs no signal after another process has renamed it.
         for may_rotate in (True, False):
             is_new = not os.path.exists(self._path)
@@ -125,10 +159,10 @@ class LogFile(_Output):
                     self._file = (about.st_dev, about.st_ino)
                     self._since = self._now()
                 if not (may_rotate and self._is_due(about) and self._rotate(fd, about)):
-                    os.write(fd, line + b"\n")
-                    return
+                    return os.write(fd, line + b"\n") > len(line)
             finally:
                 os.close(fd)
+        return False
 
     def _is_due(self, about: os.stat_result) -> bool:
         is_full = 0 < self._outputs.rotate_bytes <= about.st_size
@@ -181,18 +215,21 @@ class Syslog(_Output):
         self._report_at = 0.0
 
     def __call__(self, level: str, line: str) -> None:
-        super().__call__(level, line)
+        if not self._try_write(level, _encoded(line)):
+            log_queue.count_dropped("syslog", 1)
         if self._dropped > self._reported and self._now() >= self._report_at:
             self._reported = self._dropped
             self._report_at = self._now() + RETRY_S
             log.warn("syslog is too slow and has missed lines; standard error has them", total=self._dropped)
 
-    def _write(self, level: str, line: bytes) -> None:
+    def _write(self, level: str, line: bytes) -> bool:
         head = f"<{self._facility * 8 + _SEVERITIES[level]}>{time.ctime()[4:19]} {SYSLOG_TAG}[{os.getpid()}]: "
         try:
             self._send(head.encode() + line)
         except BlockingIOError:
             self._dropped += 1
+            return False
+        return True
 
     def _send(self, message: bytes) -> None:
         """Send a datagram, or a line if the daemon listens on a stream socket."""

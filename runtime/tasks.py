@@ -16,7 +16,7 @@ import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Self, TypeVar
 
-from rostra.runtime import conditions
+from rostra.runtime import conditions, log_queue
 from rostra.runtime import log as _log
 from rostra.runtime.backoff import Backoff
 from rostra.wire.errors import RostraError
@@ -193,7 +193,7 @@ def exit_on_thread_crash() -> None:
         try:
             _log.get("threads").err("a thread died; exiting", thread=name, exc_info=args.exc_value)
         finally:
-            os._exit(EXIT_FAIL_STOP)
+            log_queue.exit_now(EXIT_FAIL_STOP)
 
     threading.excepthook = died
 

@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import NoReturn, TypeVar
 
 from rostra.acl.authorizer import EVERYTHING
-from rostra.runtime import conditions, core_dumps, systemd, tuning
+from rostra.runtime import conditions, core_dumps, event_loop, log_queue, systemd, tuning
 from rostra.runtime import log as logging
 from rostra.runtime.data_directory import DataDirectory, UnusableData
 from rostra.runtime.log_outputs import LogOutputs, open_outputs
@@ -152,7 +152,7 @@ class Server:
         settings: ServerSettings,
         stop: Callable[[], None],
         *,
-        exit: Callable[[int], object] = os._exit,
+        exit: Callable[[int], object] = log_queue.exit_now,
         owns_process: bool = False,
     ) -> None:
         """Prepare a server. `stop` requests a graceful stop, and `exit` ends the process at once with an exit
@@ -864,8 +864,7 @@ def run(
     the server when the agent is gone. If `watch` is None, SIGINT also stops the server. `ready` is called with the
     readiness message or the startup error.
     """
-    import uvloop
-
+    log_queue.protect_streams()
     logging.configure(settings.log_level, as_json=settings.log_json)
     open_outputs(LogOutputs(**settings.log_outputs or {}))
     exit_on_thread_crash()
@@ -889,8 +888,7 @@ def run(
         await serve(settings, ready, stop, is_child=watch is not None)
 
     try:
-        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            runner.run(main())
+        event_loop.run(main(), use_uvloop=True)
     except RostraError as e:
         ready({"error": e.to_wire()})
         return EXIT_DAMAGED if isinstance(e, UnusableData) else EXIT_CANNOT

@@ -5,13 +5,11 @@ The `check_targets` setting is enforced after name resolution, so a host name ca
 
 from __future__ import annotations
 
-import asyncio
 import socket
-from typing import Any
 
 from aiohappyeyeballs import start_connection
 
-from rostra.wire.address import is_address
+from rostra.runtime import event_loop
 from rostra.wire.targets import Targets
 
 HAPPY_EYEBALLS_S = 0.25  # RFC 8305: the delay before the next address is tried in parallel
@@ -22,17 +20,8 @@ class Refused(Exception):
 
 
 async def dial(host: str, port: int, targets: Targets) -> socket.socket:
-    """Return a connected socket. Raises OSError (socket.gaierror for an unknown name) or Refused."""
-    infos: list[Any]
-    if is_address(host):
-        is_v6 = ":" in host
-        family = socket.AF_INET6 if is_v6 else socket.AF_INET
-        place: Any = (host, port, 0, 0) if is_v6 else (host, port)
-        infos = [(family, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", place)]
-    else:
-        infos = list(await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM))
-        if any(place[0].startswith("fe80:") and not place[3] for *_, place in infos):  # uvloop forgets the zone
-            infos = list(await asyncio.to_thread(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM))
+    """Return a connected socket. Raises OSError (LookupFailed for a name) or Refused."""
+    infos = await event_loop.address_infos(host, port)
     refusals = [targets.refusal(info[4][0]) for info in infos]
     allowed = [info for info, refusal in zip(infos, refusals, strict=True) if not refusal]
     if not allowed:

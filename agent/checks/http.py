@@ -18,6 +18,7 @@ from rostra.agent.checks.dial import Refused, dial
 from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.checks.tls import check_context
 from rostra.agent.checks.url import Url, joined, masked, parse
+from rostra.runtime import names
 from rostra.runtime.client_tls import describe
 from rostra.wire.response import Malformed, Response
 from rostra.wire.scheduler import get_scheduler
@@ -56,8 +57,10 @@ async def run(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
                     method = "GET"
             else:
                 return Result(CRITICAL, _failed(method, location, f"stopped after {_REDIRECTS_MAX} redirects"))
-    except TimeoutError:
+    except TimeoutError as error:
         reason = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)"
+        if names.failed_lookup(error):
+            reason = tcp.describe(error, parts.host, parts.port)
         return Result(CRITICAL, _failed(method, url, reason))
     except ssl.SSLError as error:
         return Result(CRITICAL, _failed(method, url, f"tls: {describe(error)}"))

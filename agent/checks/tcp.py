@@ -13,9 +13,13 @@ from rostra.agent.checks.check import CRITICAL, PASSING, Result
 from rostra.agent.checks.dial import Refused, dial
 from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.checks.tls import check_context
-from rostra.runtime import client_tls
+from rostra.runtime import client_tls, names
+from rostra.runtime.side_threads import SideThreads
 from rostra.wire.address import host_port
 from rostra.wire.targets import ANYWHERE, Targets
+
+#: nsswitch can send the lookup of a port name to a directory server.
+_SERVICE_LOOKUPS = SideThreads(4, "port names")
 
 
 async def run(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
@@ -24,8 +28,8 @@ async def run(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
     try:
         host, name = split_address(address)
         number = port_number(name)
-        port = await asyncio.to_thread(_service_port, name) if number is None else number
-    except ValueError as error:
+        port = await _SERVICE_LOOKUPS.run(_service_port, name) if number is None else number
+    except (OSError, ValueError) as error:
         return Result(CRITICAL, str(error))
     try:
         async with asyncio.timeout(spec.timeout_s):
@@ -104,8 +108,8 @@ _SERVICES |= {"pop3": 110, "pop3s": 995, "smtp": 25, "ssh": 22, "telnet": 23}
 def describe(error: BaseException, host: str, port: int) -> str:
     """Describe a connection error with the same text as Consul's checks."""
     target = host_port(host, port)
-    if isinstance(error, socket.gaierror):
-        return f"dial tcp: lookup {host}: no such host"
+    if lookup := names.failed_lookup(error):
+        return f"dial tcp: {lookup}"
     if isinstance(error, TimeoutError) and error.errno is None:
         return f"dial tcp {target}: i/o timeout"
     if isinstance(error, OSError):

@@ -9,6 +9,7 @@ from contextlib import suppress
 from rostra.agent.checks import tcp
 from rostra.agent.checks.check import CRITICAL, PASSING, Result
 from rostra.agent.checks.spec import CheckSpec
+from rostra.runtime import event_loop
 from rostra.wire.targets import ANYWHERE, Targets
 
 _MESSAGE = b"rostra"
@@ -18,15 +19,12 @@ async def run(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
     """Send one datagram, and wait up to the timeout for a refusal. Errors become a critical result."""
     host = ""
     port = 0
-    loop = asyncio.get_running_loop()
     refused: OSError | ValueError
     try:
         host, name = tcp.split_address(spec.udp)
         port = tcp.port_number(name) or 0
         async with asyncio.timeout(spec.timeout_s):
-            found = await loop.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
-    except TimeoutError:
-        return Result(CRITICAL, f"dial udp {spec.udp}: no address for {host} within {spec.timeout_s:g} s")
+            found = await event_loop.address_infos(host, port, type=socket.SOCK_DGRAM)
     except (OSError, ValueError) as error:
         refused = error
     else:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import re
 import socket
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
@@ -21,12 +22,15 @@ from rostra.agent.config.upgrade import refuse_if_new
 from rostra.agent.definitions.values import ANY_ADDRESS, Secret
 from rostra.agent.settings.joins import CREDENTIALS, SOURCES_MAX, JoinSource, has_sdk, unknown_keys
 from rostra.agent.settings.table import DEFAULTS
+from rostra.runtime import names
 from rostra.wire.address import host_port, is_address, pack_address, parse_recursor
 
 _UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
 #: The last label has a letter, so that a mistyped address is not taken for a name.
 _HOST_NAME = re.compile(r"(?:[\w-]{1,63}\.){0,32}(?=[\w-]*[A-Za-z])[\w-]{1,63}\.?", re.ASCII)
 RECURSORS_PER_NAME_MAX = 4
+#: How long a start or reload waits for the names of all recursors.
+RECURSOR_LOOKUPS_S = 0.5
 TAGGED_ADDRESSES_MAX = 64
 TAGGED_CHARS_MAX = 255
 #: A valid response header. It must not allow header injection or response splitting.
@@ -233,11 +237,12 @@ def _settle_cloud(found: LoadState, source: JoinSource, setting: str) -> JoinSou
     return source
 
 
-def _settle_recursor(found: LoadState, recursor: str) -> list[str]:
+def _settle_recursor(found: LoadState, recursor: str, wait_until: float) -> list[str]:
     """Validate a DNS recursor and return its addresses.
 
     A host name is resolved while the configuration loads. Resolving it for each query could loop, because the host's
-    resolver may forward queries to this agent.
+    resolver may forward queries to this agent. If that resolver has not answered by the monotonic time `wait_until`,
+    the name is returned, and the DNS server resolves it in the background.
     """
     try:
         host, port = parse_recursor(recursor)
@@ -249,13 +254,14 @@ def _settle_recursor(found: LoadState, recursor: str) -> list[str]:
         return []
     hosts = [host]
     if is_name:
-        try:
-            answers = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
-        except OSError as e:
-            why = f'cannot resolve "{host}" ({e.strerror}); it is not used until a reload resolves it'
+        answer = names.recent(host, 0.0, wait_until - time.monotonic())
+        if not answer.addresses:
+            is_temporary = answer.code == socket.EAI_AGAIN
+            until = "it resolves" if is_temporary else "a reload resolves it"
+            why = f'cannot resolve "{host}" ({answer.problem}); it is not used until {until}'
             found.concern(*found.origin("recursors"), why)
-            return []
-        hosts = list(dict.fromkeys(str(answer[4][0]) for answer in answers))[:RECURSORS_PER_NAME_MAX]
+            return [recursor] if is_temporary else []
+        hosts = list(answer.addresses[:RECURSORS_PER_NAME_MAX])
     addresses = [host_port(one, port) for one in hosts] if is_name else [recursor]
     if set(hosts) & set(ANY_ADDRESS):
         found.reject_setting(
@@ -338,7 +344,8 @@ def _settle_rest(found: LoadState) -> None:
     for name in ("dns_soa_refresh_s", "dns_soa_retry_s", "dns_soa_expire_s", "dns_soa_min_ttl_s"):
         if not 0 <= v[name] < 2**32:
             found.reject_setting(name, f"cannot be {v[name]}; 0 to 4294967295 seconds")
-    v["recursors"] = tuple(one for given in v["recursors"] for one in _settle_recursor(found, given))
+    wait_until = time.monotonic() + RECURSOR_LOOKUPS_S
+    v["recursors"] = tuple(one for given in v["recursors"] for one in _settle_recursor(found, given, wait_until))
     for name, value in v["http_response_headers"].items():
         if not _HEADER.fullmatch(f"{name}: {value}"):
             found.reject_setting("http_response_headers", f"{name!a} and its value are not a valid HTTP header")

@@ -25,6 +25,7 @@ from rostra.agent.cluster.node_settings import secrets
 from rostra.agent.config import Config
 from rostra.agent.doctor.facts import ServerStatus
 from rostra.agent.doctor.host import config_files, owner, read_small
+from rostra.runtime import event_loop
 from rostra.runtime.tls.contexts import explain, peer_node
 from rostra.runtime.tls.identity import NodeIdentity, has_certificate, is_of_newer_ca
 from rostra.runtime.tls.join_token import JoinToken, parse_join_token
@@ -73,7 +74,7 @@ def ask(config: Config, peers: tuple[str, ...], config_paths: Iterable[str]) -> 
             return Found(problem=e.message)
         if identity is None:
             return None
-        return asyncio.run(_ask_all(config, identity, token, peers, _lookup_uid(config, config_paths)))
+        return event_loop.run(_ask_all(config, identity, token, peers, _lookup_uid(config, config_paths)))
 
 
 def _lookup_uid(config: Config, config_paths: Iterable[str]) -> int | None:

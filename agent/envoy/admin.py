@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from urllib.parse import urlencode
 
 from rostra.runtime.http_client import Fetched, Unreachable, fetch
+from rostra.runtime.side_threads import SideThreads
 from rostra.wire.errors import Timeout
 
 ADS_SOCKET = "ads.sock"
@@ -18,7 +18,7 @@ ADMIN_SOCKET = "admin.sock"
 ANSWER_S = 5.0
 ANSWER_BYTES_MAX = 32 << 20
 #: Envoys that hang must not occupy the few threads that the rest of the agent uses.
-_THREADS = ThreadPoolExecutor(64, "envoy-admin")
+_THREADS = SideThreads(64, "envoy-admin")
 
 
 @contextmanager
@@ -45,7 +45,7 @@ async def ask_admin(directory: Path, page: str, method: str = "GET", **query: st
 
     try:
         async with asyncio.timeout(ANSWER_S):
-            response = await asyncio.wrap_future(_THREADS.submit(send))
+            response = await _THREADS.run(send)
     except (OSError, Unreachable) as error:
         raise Timeout(f"Envoy does not answer at its admin socket: {str(error) or 'timed out'}") from None
     if response.status != 200:

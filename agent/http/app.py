@@ -66,6 +66,7 @@ from rostra.runtime import stored_sockets
 from rostra.runtime.log import RateLimited, get
 from rostra.runtime.metrics import Histogram
 from rostra.runtime.tasks import Tasks
+from rostra.runtime.tls import listener as tls_port
 from rostra.wire.errors import BadRequest, Denied
 from rostra.wire.reasons import Reason
 from rostra.wire.scheduler import get_scheduler
@@ -168,22 +169,15 @@ class HttpServer:
         """Listen on `host:port` (0: any free port), or on the bound socket `sock`. Return the bound address."""
         loop = asyncio.get_running_loop()
         sock = sock or stored_sockets.claim("http", host, port)
+        sock = sock or tls_port.listen("http", host, port, BACKLOG)
         if tls is not None:
-            from rostra.runtime.tls import listener as tls_port
-
-            sock = sock or tls_port.listen("http", host, port, BACKLOG)
             serving = self._tls_ports.supervise(
                 f"HTTPS on {host}:{port}", lambda: tls_port.serve(sock, tls, self._new_connection, handshake_s)
             )
             serving.add_done_callback(lambda _: sock.close())
             bound: tuple[str, int] = sock.getsockname()[:2]
             return bound
-        if sock:
-            listener = await loop.create_server(self._new_connection, sock=sock, backlog=BACKLOG)
-        else:
-            listener = await loop.create_server(self._new_connection, host, port, reuse_address=True, backlog=BACKLOG)
-            if len(listener.sockets) == 1:
-                stored_sockets.register("http", host, port, listener.sockets[0].fileno())
+        listener = await loop.create_server(self._new_connection, sock=sock, backlog=BACKLOG)
         self._listeners.append(listener)
         bound = listener.sockets[0].getsockname()
         return bound[0], bound[1]

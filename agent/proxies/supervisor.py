@@ -22,7 +22,7 @@ from typing import Any
 
 from rostra.agent.config import Config, ConfigErrors, load
 from rostra.agent.envoy.process import EnvoyProcess
-from rostra.runtime import core_dumps, syscalls, systemd
+from rostra.runtime import core_dumps, event_loop, log_queue, syscalls, systemd
 from rostra.runtime import log as _log
 from rostra.runtime.data_directory import DataDirectory, is_locked
 from rostra.runtime.escape import escape
@@ -244,6 +244,7 @@ def find_processes(data_dir: str) -> ProxyProcesses | ProxiesUnit:
 
 def main(argv: Sequence[str]) -> int:
     """Run `rostra connect proxies` with the agent's flags. Return 0 after SIGINT or SIGTERM, 1 if it cannot start."""
+    log_queue.protect_streams()
     core_dumps.disable()
     try:
         config = load(argv)
@@ -251,7 +252,7 @@ def main(argv: Sequence[str]) -> int:
         if not config.data_dir:
             raise BadRequest("it needs the agent's -data-dir: there the agent says which proxies there are")
         with DataDirectory.lock(config.data_dir, LOCK):
-            asyncio.run(_serve(config))
+            event_loop.run(_serve(config))
         return 0
     except (ConfigErrors, RostraError, OSError) as e:
         if isinstance(e, ConfigErrors):

@@ -16,7 +16,7 @@ from rostra.agent.context import Agent
 from rostra.agent.definitions.proxy_kinds import PROXIES
 from rostra.agent.envoy.health import certificate_ends, gateway_snapshot, leaf_of, problems_of
 from rostra.mesh.fields import Json
-from rostra.runtime import conditions
+from rostra.runtime import conditions, log_queue
 from rostra.runtime.metrics import BUCKETS_S, Histogram, Metrics
 from rostra.wire.errors import RostraError
 from rostra.wire.methods import Method, NoArguments, Reply
@@ -130,6 +130,8 @@ async def measure_host(agent: Agent, found: Metrics) -> None:
                 life_ms = leaf.valid_before_ms - leaf.valid_after_ms
                 found.gauge("mesh.proxy.leaf.expiry", left_ms / 1000, labels)
                 found.gauge("mesh.proxy.leaf.life_left", left_ms / max(1, life_ms), labels)
+    for output, lines in log_queue.dropped().items():
+        found.count("log.lines_dropped", lines, {"output": output})
     if place := agent.config.data_dir:
         with suppress(OSError):
             disk = os.statvfs(place)

@@ -23,6 +23,7 @@ from aiohttp.client import ClientSession, ClientTimeout
 from aiohttp.client_exceptions import ClientError
 from aiohttp.connector import TCPConnector
 from aiohttp.cookiejar import DummyCookieJar
+from aiohttp.resolver import ThreadedResolver
 
 from rostra import __version__
 from rostra.agent.telemetry.formats import Batch
@@ -189,7 +190,7 @@ class Collector:
         self._roots_pem = roots_pem
         self._tls: ssl.SSLContext | None = None
         self._session = ClientSession(
-            connector=TCPConnector(socket_factory=self._socket),
+            connector=TCPConnector(resolver=ThreadedResolver(), socket_factory=self._socket),
             timeout=ClientTimeout(ANSWER_S),
             cookie_jar=DummyCookieJar(),
             headers={"User-Agent": f"Rostra/{__version__}", "Accept-Encoding": "identity"},

@@ -5,7 +5,6 @@ Each service's telemetry policy decides which of the two are produced, and where
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
 
 import orjson
@@ -19,6 +18,7 @@ from rostra.agent.telemetry.outbox import Outbox
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.telemetry import Policy
 from rostra.runtime import log as _log
+from rostra.runtime.side_threads import SideThreads
 
 
 class Proxies:
@@ -29,6 +29,7 @@ class Proxies:
 
     def __init__(self, agent: Agent, exporter: Exporter) -> None:
         self._agent = agent
+        self._writer = SideThreads(1, "access log")
         self._exporter = exporter
         self._sink: Json = {}  # the same for all services
         self.lines = Outbox("access", self._write, agent.metrics, _log.RateLimited(_log.get("agent.telemetry"), 60.0))
@@ -83,4 +84,4 @@ class Proxies:
         config = self._agent.config
         directory = config.access_log_dir or (config.data_dir and f"{config.data_dir}/access-logs")
         lines = [line for _, line in batch]
-        await asyncio.to_thread(write_lines, self._sink, Path(directory) if directory else None, lines)
+        await self._writer.run(write_lines, self._sink, Path(directory) if directory else None, lines)

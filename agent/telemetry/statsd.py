@@ -21,7 +21,9 @@ from rostra.agent.context import Agent
 from rostra.agent.settings.table import Config
 from rostra.agent.telemetry.gauges import seen_now
 from rostra.runtime import log as _log
+from rostra.runtime import names
 from rostra.runtime.metrics import Histogram, Labels, Metrics, Series
+from rostra.runtime.side_threads import SideThreads
 
 EVERY_S = 10.0
 SEND_S = 2.0
@@ -122,16 +124,20 @@ async def push_to_statsd(agent: Agent, every_s: float = EVERY_S) -> None:
         await asyncio.Event().wait()
     for sink in sinks:
         agent.metrics.count("telemetry.failures", 0, {"sink": sink})
+    threads = SideThreads(len(sinks), "statsd")
+
+    async def push(sink: str, news: Iterable[Change]) -> None:
+        lines = _tagged(news, config) if sink == "dogstatsd" else _flat(news, config)
+        try:
+            await threads.run(_send, sinks[sink], sink == "statsite", lines)
+        except (OSError, ValueError) as error:
+            agent.metrics.count("telemetry.failures", 1, {"sink": sink})
+            limited.warn("metrics cannot be sent", key=sink, to=sinks[sink], error=str(error), change="telemetry")
+
     while True:
         next_push = time.monotonic() + every_s
         news = await asyncio.to_thread(tuple, changes.of(await seen_now(agent)))
-        for sink, address in sinks.items():
-            lines = _tagged(news, config) if sink == "dogstatsd" else _flat(news, config)
-            try:
-                await asyncio.to_thread(_send, address, sink == "statsite", lines)
-            except (OSError, ValueError) as error:
-                agent.metrics.count("telemetry.failures", 1, {"sink": sink})
-                limited.warn("metrics cannot be sent", key=sink, to=address, error=str(error), change="telemetry")
+        await asyncio.gather(*(push(sink, news) for sink in sinks))
         await asyncio.sleep(max(every_s / 2, next_push - time.monotonic()))
 
 
@@ -167,9 +173,11 @@ def _connected(address: str, kind: int) -> socket.socket:
     if address.startswith("unix://"):
         return _dialled(socket.socket(socket.AF_UNIX, kind), address.removeprefix("unix://"))
     url = urlsplit(f"//{address}")
+    host = url.hostname or "127.0.0.1"
+    answer = names.recent(host, 0.0, SEND_S)
     # Prefer IPv4: UDP cannot try both families, and most statsd servers listen only on IPv4.
-    family, _, _, _, at = min(socket.getaddrinfo(url.hostname, url.port, type=kind), key=lambda found: found[0])
-    return _dialled(socket.socket(family, kind), at)
+    at = min(answer.addresses or answer.result(host), key=lambda found: ":" in found)
+    return _dialled(socket.socket(socket.AF_INET6 if ":" in at else socket.AF_INET, kind), (at, url.port or 0))
 
 
 def _dialled(sink: socket.socket, at: str | tuple[object, ...]) -> socket.socket:

@@ -28,7 +28,7 @@ from rostra.cli.jobs.mutex import Lock, Semaphore, below, holders_in
 from rostra.cli.jobs.process_tree import ProcessTree
 from rostra.cli.jobs.program import by_shell
 from rostra.cli.output import flush, joined, note, say, wide_columns
-from rostra.runtime import syscalls
+from rostra.runtime import log_queue, syscalls
 
 #: Time between SIGTERM and SIGKILL.
 GRACE_S = 5.0
@@ -47,6 +47,7 @@ def _lock(call: Call) -> int:
         raise Failed("Lock holder limit must be positive")
     prefix = call.args[0].removeprefix("/")
     words = call.args[1:]
+    log_queue.protect_streams(stdout=True)  # a blocked output must not keep the program running without its lock
     _on_stop(signal.default_int_handler)
     client = client_for({**call.flags, "stale": False})  # a stale read does not prove that we hold the lock
     client.timeout_s = TTL_S
@@ -121,6 +122,7 @@ def _hold(call: Call, mutex: Lock | Semaphore, words: list[str], index: int) -> 
     # A separate process group can be killed as a whole, but cannot read a terminal. On a terminal, share ours.
     has_group = not os.isatty(0)
     _say_verbose(call, "Starting handler")
+    log_queue.drain()  # our lines come before the program's
     running, theirs = os.pipe()  # closes when the program and all its children have exited
     stop_reader, stop_writer = os.pipe()  # carries the reason to stop the program
     _on_stop(lambda *_: os.write(stop_writer, b"Shutdown triggered"))  # raising could lose the child

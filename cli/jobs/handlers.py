@@ -7,7 +7,6 @@ like any command, with one thread per watch. It sends its log lines to the agent
 from __future__ import annotations
 
 import math
-import os
 import signal
 import ssl
 import sys
@@ -27,6 +26,8 @@ from rostra.cli.jobs.follow import WatchUpdate, watch_updates
 from rostra.cli.jobs.program import by_shell, end_all, started
 from rostra.cli.jobs.remote_job import EVENT, run_job
 from rostra.cli.output import note
+from rostra.runtime import log_queue
+from rostra.runtime.tracebacks import describe
 from rostra.wire.durations import SECOND, parse_duration
 
 #: How much of a handler's output is logged.
@@ -124,7 +125,7 @@ class HandlersProgram:
         try:
             run_job(client, self._settings["node"], event, self.log)
         except Exception as e:
-            reason = str(e) if isinstance(e, Failed) else repr(e)
+            reason = str(e) if isinstance(e, Failed) else describe(e)
             self.log("err", "remote command did not finish", id=event["ID"], reason=reason)
         finally:
             self._jobs.release()
@@ -164,17 +165,18 @@ def main(argv: list[str]) -> int:
     if len(argv) != 2 or argv[0] != FLAG:
         note("this program is started by the agent for its `watches`; use `rostra watch` instead")
         return 1
+    log_queue.protect_streams()
     lifeline = Lifeline(int(argv[1]))
     signal.signal(signal.SIGINT, lambda *_: None)  # handlers would inherit SIG_IGN
     program = HandlersProgram(lifeline.receive(), lifeline.send)
 
     def died(args: threading.ExceptHookArgs) -> None:
-        program.log("err", "handler thread crashed", error=repr(args.exc_value))
-        os._exit(EXIT_FAIL_STOP)
+        program.log("err", "handler thread crashed", error=args.exc_value and describe(args.exc_value))
+        log_queue.exit_now(EXIT_FAIL_STOP)
 
     def end(*_: object) -> None:
         end_all(_STOP_S)
-        os._exit(0)
+        log_queue.exit_now(0)
 
     threading.excepthook = died
     signal.signal(signal.SIGTERM, end)

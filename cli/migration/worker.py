@@ -9,12 +9,14 @@ import sys
 
 from rostra.cli.migration.client import KeptClient
 from rostra.cli.migration.mirror import Mirror
+from rostra.runtime import log_queue
 from rostra.runtime.client_tls import context_from_pems
 
 _PR_SET_PDEATHSIG = 1
 
 
 def main() -> None:
+    log_queue.protect_streams()
     if sys.platform == "linux":  # the copier of a killed leader must not finish its pass
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     signal.signal(signal.SIGINT, signal.SIG_IGN)

@@ -29,6 +29,8 @@ from rostra.connect_proxy.session import ConnectionStats
 from rostra.connect_proxy.snapshot import Address, Endpoint
 from rostra.connect_proxy.stats import of_process
 from rostra.connect_proxy.tunnel.ends import Tunnels
+from rostra.runtime import log_queue
+from rostra.runtime.tracebacks import describe
 from rostra.wire.targets import Targets
 
 _HINTS: Final = {
@@ -51,7 +53,7 @@ class Gateway(ListenerOwner):
         self._connections_max = limits.connections_max or connections_allowed()
         self._succeeded = succeeded
         self._table = RouteTable(random.random)
-        self._host_names = HostNames(log)
+        self._host_names = HostNames(log, self.loop.call_later)
         self.tunnels = Tunnels(self.loop, log, self)
         self._listeners: dict[Address, Listener] = {}
         self._unrouted: dict[Connection, None] = {}  # oldest first
@@ -73,7 +75,6 @@ class Gateway(ListenerOwner):
             self._close_listeners()
             for connection in (*self._unrouted, *self._routed):
                 connection.close("stopping")
-            self._host_names.stop()
             self.buffers.close()
             self.loop.close()
 
@@ -102,11 +103,16 @@ class Gateway(ListenerOwner):
     def stats(self) -> dict[str, object]:
         """Return counters and current state. From another thread, the sums are approximate."""
         listeners = [listener.bound for listener in list(self._listeners.values())]
-        return {"proxy_id": self.snapshot.proxy_id if self.snapshot else "", "listeners": listeners, **self.numbers()}
+        return {
+            "proxy_id": self.snapshot.proxy_id if self.snapshot else "",
+            "listeners": listeners,
+            "log_lines_dropped": log_queue.dropped()["stderr"],
+            **self.numbers(),
+        }
 
     def _fault(self, error: Exception, culprit: Callable[..., None] | None) -> None:
         """Handle a bug in a callback: log it and close only the affected connection."""
-        self.log.limited("error", "internal error", type(error).__name__, error=repr(error))
+        self.log.limited("error", "internal error", type(error).__name__, error=describe(error))
         if isinstance(connection := getattr(culprit, "__self__", None), Connection):
             with suppress(Exception):
                 connection.close("internal")

@@ -29,6 +29,7 @@ from typing import Any, NamedTuple, Protocol
 
 from rostra.runtime import inputs
 from rostra.runtime.accept import until_readable
+from rostra.runtime.names import failed_lookup
 from rostra.runtime.tasks import wait_at_most
 from rostra.runtime.tls.enrolment_ca import JOIN_NAME, LAPSED_S, split_pem
 from rostra.runtime.tls.group import GROUP
@@ -621,6 +622,8 @@ def peer_ca_key(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> bytes:
 
 def explain(error: BaseException) -> str:
     """Explain a failed handshake or connection to an operator."""
+    if lookup := failed_lookup(error):
+        return str(lookup)
     text = str(error)
     reason = (getattr(error, "reason", None) or text).upper().replace(" ", "_")
     if "CERTIFICATE_HAS_EXPIRED" in text.upper().replace(" ", "_"):

@@ -31,6 +31,7 @@ def listen(what: str, host: str, port: int, backlog: int) -> socket.socket:
     """Open a listening socket that stays open across a planned restart. Raises OSError."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     listener = socket.create_server((host, port), family=family, backlog=backlog)
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # accepted sockets inherit it
     stored_sockets.register(what, host, port, listener.fileno())
     return listener
 

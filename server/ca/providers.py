@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol, TypeVar
 
+from rostra.runtime.side_threads import SideThreads
 from rostra.server.ca import issue
 from rostra.server.ca.settings import provider_config, settings_of, vault_credential
 from rostra.server.ca.vault import Vault
@@ -22,6 +23,7 @@ from rostra.wire.errors import BadRequest
 
 #: Timeout for one call to a provider.
 PROVIDER_S = 20.0
+_THREADS = SideThreads(8, "CA provider")
 _T = TypeVar("_T")
 
 
@@ -128,6 +130,6 @@ async def call_provider(work: Callable[..., _T], *args: object) -> _T:
     """
     try:
         async with asyncio.timeout(PROVIDER_S):
-            return await asyncio.to_thread(work, *args)
+            return await _THREADS.run(work, *args)
     except TimeoutError:
         raise BadRequest(f"the CA provider timed out after {PROVIDER_S:g} seconds") from None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 import ssl
 import time
@@ -16,7 +17,7 @@ from urllib.parse import urljoin, urlsplit
 
 from rostra.runtime.backoff import Backoff
 from rostra.runtime.client_tls import client_context
-from rostra.runtime.http_client import Fetched, Tls, Unreachable, fetch
+from rostra.runtime.http_client import ConnectionFailed, Fetched, Tls, Unreachable, fetch
 from rostra.runtime.inputs import InputError, pem_path, read_pem
 from rostra.server.ca.secret_files import client_certificate_files, is_own_listener, within_token_dirs
 from rostra.server.ca.settings import ProviderConfig
@@ -25,8 +26,9 @@ from rostra.wire.errors import BadRequest
 CA_PATH_ENTRIES_MAX = 1024
 #: The time limit of a request with its retries. Vault may need several seconds to generate an RSA key.
 REQUEST_S = 12.0
-#: A standby has not yet seen a write; a rate limit applies; Vault is sealed or has no active node.
-TRANSIENT_STATUSES = (412, 429, 503)
+#: As in Vault's client: a standby has not yet seen a write (412), a rate limit applies (429), or Vault or its load
+#: balancer has failed (5xx, except 501).
+TRANSIENT_STATUSES = frozenset({412, 429, 500, *range(502, 600)})
 RETRIES = 3
 FIRST_RETRY_S = 0.5
 _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
@@ -36,6 +38,10 @@ class Refused(BadRequest):
     """Vault has responded with an error."""
 
     status = 0
+
+
+class _ConnectionFailed(BadRequest):
+    """A request has failed in a way that is retried."""
 
 
 @dataclass(frozen=True, repr=False)
@@ -79,12 +85,18 @@ class VaultClient:
         deadline = time.monotonic() + timeout_s
         backoff = Backoff(FIRST_RETRY_S, timeout_s)
         for retry in range(RETRIES + 1):
-            response = self._send(f"{self.address}/v1/{path}", posted, deadline)
-            if response.status in (200, 204):
-                return response.body
             pause_s = backoff.next_s()
-            if response.status not in TRANSIENT_STATUSES or retry == RETRIES or time.monotonic() + pause_s > deadline:
-                break
+            retry_until = deadline - pause_s if retry < RETRIES else -math.inf
+            try:
+                response = self._send(f"{self.address}/v1/{path}", posted, deadline)
+            except _ConnectionFailed as error:
+                if time.monotonic() > retry_until:
+                    raise BadRequest(error.message) from None
+            else:
+                if response.status in (200, 204):
+                    return response.body
+                if response.status not in TRANSIENT_STATUSES or time.monotonic() > retry_until:
+                    break
             time.sleep(pause_s)
         refused = Refused(f"Vault answers {response.status} to {path}: {self._errors(response.body)}")
         refused.status = response.status
@@ -97,7 +109,7 @@ class VaultClient:
         try:
             response = fetch(url, self.tls or "", headers, posted, timeout_s=deadline - time.monotonic())
         except Unreachable as error:
-            raise BadRequest(f"the request to Vault failed: {error}") from None
+            raise _failure(error, f"the request to Vault failed: {error}") from None
         if response.status not in (301, 302, 307, 308) or not response.location:
             return response
         try:
@@ -105,9 +117,10 @@ class VaultClient:
             self._check_redirect(url)
             return fetch(url, self.tls or "", headers, posted, timeout_s=deadline - time.monotonic())
         except (Unreachable, ValueError) as error:
-            raise BadRequest(
+            raise _failure(
+                error,
                 f"Vault redirects the request, but it cannot be sent there: {error}. Set Address to the active node,"
-                " or use HTTPS with a TLSServerName that the certificates of all Vault nodes have"
+                " or use HTTPS with a TLSServerName that the certificates of all Vault nodes have",
             ) from None
 
     def _check_redirect(self, url: str) -> None:
@@ -135,6 +148,10 @@ class VaultClient:
             if len(secret) >= 4:  # a shorter one would match parts of words
                 text = text.replace(secret, "***")
         return re.sub(r"^1 error occurred: \* ", "", " ".join(text.split()))[:300]
+
+
+def _failure(cause: Exception, message: str) -> BadRequest:
+    return _ConnectionFailed(message) if isinstance(cause, ConnectionFailed) else BadRequest(message)
 
 
 def _tls(config: ProviderConfig, token_dirs: Sequence[str]) -> Tls:

@@ -17,7 +17,6 @@ import secrets
 import time
 import uuid
 from collections.abc import Awaitable, Callable, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import urlencode
 
@@ -35,6 +34,7 @@ from rostra.acl.auth_method import (
 from rostra.runtime.filter import ByName, Fields, Kind, Paths, compiled
 from rostra.runtime.http_client import Unreachable
 from rostra.runtime.log import RateLimited, get
+from rostra.runtime.side_threads import SideThreads
 from rostra.server.methods.identity_provider import PROVIDER_S, ErrorResponse, Providers, User
 from rostra.server.node.authorizers import TokenAuthorizers
 from rostra.server.node.server_node import ServerNode
@@ -102,7 +102,7 @@ class Logins:
         self._wall = wall
         self._log_out_at_primary = log_out_at_primary
         self._providers = Providers()
-        self._threads = ThreadPoolExecutor(THREADS, "login")
+        self._threads = SideThreads(THREADS, "login")
         #: By auth method: its pending logins, and a semaphore that keeps one provider from taking all threads.
         self._waiting: dict[str, int] = {}
         self._turns: dict[str, asyncio.Semaphore] = {}
@@ -120,7 +120,7 @@ class Logins:
     async def check_method(self, peer: Peer, args: AuthMethod, caller: Caller | None) -> Done:
         try:
             settings = read_settings(str(args["type"]), dict(args["config"]))
-            await self._in_thread(self._providers.check, settings, time.monotonic() + PROVIDER_S)
+            await self._threads.run(self._providers.check, settings, time.monotonic() + PROVIDER_S)
         except Unreachable as e:
             name = "OIDCDiscoveryURL" if args["config"].get("OIDCDiscoveryURL") else "JWKSURL"
             raise BadRequest(f"Invalid Auth Method: error checking {name}: {e}") from None
@@ -252,7 +252,7 @@ class Logins:
             async with asyncio.timeout(TURN_S):
                 await turns.acquire()
             try:
-                return await self._in_thread(ask, *args, deadline)
+                return await self._threads.run(ask, *args, deadline)
             finally:
                 turns.release()
         except TimeoutError:
@@ -272,9 +272,6 @@ class Logins:
             raise Denied(f"the identity provider of {method.name} cannot be reached: {e}") from None
         finally:
             self._waiting[method.name] -= 1
-
-    async def _in_thread(self, ask: Callable[..., T], *args: object) -> T:
-        return await asyncio.get_running_loop().run_in_executor(self._threads, ask, *args)
 
     async def _token(
         self, method: MethodRow, settings: Settings, claims: dict[str, Any], meta: object, userinfo_error: str = ""

@@ -10,7 +10,7 @@ import resource
 import sys
 import time
 
-from rostra.runtime import conditions
+from rostra.runtime import conditions, log_queue
 from rostra.runtime.metrics import Histogram, plain
 from rostra.server.ca.rotation import lives
 from rostra.server.members.autopilot import Autopilot
@@ -39,6 +39,7 @@ def measured(
             "internal_errors": conditions.defects(),
             "connections_rejected": endpoint.rejected,
             "connections_dropped": endpoint.dropped,
+            "log_lines_dropped": sum(log_queue.dropped().values()),
         },
         "watches": len(node.watches),
         "answers_under_way": node.watches.answers.under_way,

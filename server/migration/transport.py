@@ -21,7 +21,7 @@ class Transport:
     def __init__(self, access: ConsulAccess, context: ssl.SSLContext) -> None:
         self._addresses = list(access["addresses"])
         self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(ssl=context),
+            connector=aiohttp.TCPConnector(resolver=aiohttp.ThreadedResolver(), ssl=context),
             timeout=_TIMEOUT,
             headers={"X-Consul-Token": access["token"], RELAY_HEADER: "consul", "Accept-Encoding": "identity"},
         )

@@ -51,7 +51,9 @@ ALLOWED = {
         "runtime.flags",
         "runtime.inputs",
         "runtime.limited_map",
+        "runtime.log_queue",
         "runtime.syscalls",
+        "runtime.tracebacks",
         "wire.address",
         "wire.coordinate",
         "wire.durations",
@@ -86,7 +88,7 @@ LIBRARIES = {
     "re2": ("wire.pattern",),
     "sortedcontainers": ("server.state",),
     "structlog": ("runtime.log",),
-    "uvloop": ("runtime", "agent", "server", "connect_proxy"),
+    "uvloop": ("runtime.event_loop",),
 }
 #: Parts that must give the same result on every server and at every time, and what of the standard library they use.
 PURE = {

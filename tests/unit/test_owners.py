@@ -17,11 +17,13 @@ MAKERS = {"create_task", "ensure_future", "Thread"}
 #: (module, function): who sees the end.
 SEEN = {
     ("runtime.tasks", "start"): "the owner",
+    ("runtime.names", "_start_thread"): "gives each user of a lookup its outcome, whatever fails",
+    ("runtime.side_threads", "_start_thread"): "gives each caller its outcome, whatever fails",
+    ("runtime.log_queue", "start"): "counts the lines that it cannot write, and never ends",
     ("runtime.lifeline", "watch"): "its last act is to end the process",
     ("connect_proxy.run", "_die_with"): "its last act is to end the process",
     ("connect_proxy.source", "start"): "the thread's hook ends the process",
     ("connect_proxy.flows", "_report"): "the thread's hook ends the process",
-    ("connect_proxy.gateway.host_names", "follow"): "the thread's hook ends the process",
     ("connect_proxy.admin", "serve_admin"): "the thread's hook ends the process",
     ("connect.service", "__init__"): "the hook for threads of the application that imports it",
     ("cli.jobs.handlers", "start"): "the thread's hook ends the process",

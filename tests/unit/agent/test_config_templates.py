@@ -17,6 +17,7 @@ from rostra.agent.settings.interfaces import InterfaceAddress
 from rostra.agent.settings.sockaddr import expand
 from rostra.cli.commands import envoy
 from rostra.cli.errors import UsageError
+from tests.support.resolver import fake_resolver
 
 BASE = ["-data-dir=/nonexistent/rostra", "-node=n1", "-bind=127.0.0.1"]
 UP = 0x1003
@@ -161,6 +162,13 @@ def test_gateway_address_takes_a_template(host):
     assert envoy._host_port('{{ GetInterfaceIP "eth1" }}:8888') == {"Address": "11.1.1.1", "Port": 8888}
     with pytest.raises(UsageError, match="matches no address; interfaces: lo"):
         envoy._host_port('{{ GetInterfaceIP "eth9" }}:8888')
+
+
+def test_start_does_not_wait_for_the_silent_name_of_a_recursor():
+    with fake_resolver():
+        config = load([*BASE, "-recursor=dns.silent", "-recursor=10.0.0.1"])
+    assert config.recursors == ("dns.silent", "10.0.0.1")
+    assert "not used until it resolves" in config.concerns[0]
 
 
 def test_recursor_by_name(monkeypatch):

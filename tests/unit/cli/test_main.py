@@ -1,5 +1,6 @@
 """The entry point: top-level commands, help, flags and exit statuses."""
 
+import re
 import resource
 import signal
 import socket
@@ -177,7 +178,7 @@ def test_internal_error_is_one_line(rostra_cli: Any, agent: Any) -> None:
     agent.on("GET", "/v1/agent/members", [{"no": "name"}])
     done = rostra_cli("members")
     assert done.status == 1
-    assert done.err == "rostra members: internal error: KeyError: 'Name' (ROSTRA_DEBUG=1 shows where)\n"
+    assert re.fullmatch(r"rostra members: internal error: KeyError at \w+\.py:\d+ \(ROSTRA_DEBUG=1 .*\)\n", done.err)
 
 
 def test_ctrl_c_is_quiet_and_130(rostra_process: Any) -> None:

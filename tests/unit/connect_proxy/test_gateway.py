@@ -12,7 +12,6 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
-from queue import SimpleQueue
 from typing import Any
 
 import pytest
@@ -26,6 +25,7 @@ from rostra.connect_proxy.log import Log
 from rostra.connect_proxy.serve import Limits
 from rostra.wire.link_routing import LINK_REQUEST_NAME
 from tests.support.processes import EchoServer, eventually, free_port
+from tests.support.resolver import fake_resolver
 
 HOST = "127.0.0.1"
 LOCAL = "default.dc1.internal.here.consul"
@@ -302,21 +302,9 @@ def test_client_that_resets_its_connection_does_not_fail_a_server(running: Runni
     assert running.numbers()["link "]["dials_failed"] == 0
 
 
-def test_new_host_name_does_not_wait_for_all_slow_lookups(stack: ExitStack, monkeypatch: pytest.MonkeyPatch) -> None:
-    looked_up = SimpleQueue[str]()
-    may_finish = threading.Semaphore(0)
-
-    def look_up(name: str, *_: Any, **__: Any) -> Any:
-        looked_up.put(name)
-        may_finish.acquire(timeout=30)
-        raise TimeoutError
-
-    monkeypatch.setattr(socket, "getaddrinfo", look_up)
-    names = HostNames(Log(stream=io.StringIO()))
-    stack.callback(may_finish.release, 8)
-    stack.callback(names.stop)
-    names.follow(("slow1", "slow2", "slow3"))
-    assert looked_up.get(timeout=30) == "slow1"
-    names.follow(("slow1", "new", "slow2", "slow3"))
-    may_finish.release()
-    assert looked_up.get(timeout=30) == "new"
+def test_host_name_does_not_wait_for_slow_lookups() -> None:
+    with fake_resolver():
+        hosts = HostNames(Log(stream=io.StringIO()), lambda *_: None)
+        hosts.follow(("a.silent", "b.silent", "good.test"))
+        eventually("it is resolved", lambda: hosts.address_of("good.test") == "127.0.0.1")
+        assert hosts.address_of("a.silent") == "a.silent"

@@ -20,11 +20,14 @@ from rostra.connect_proxy.source import (
     AgentClient,
     AgentError,
     AgentSource,
+    Source,
     Unreachable,
     sidecars_of,
     with_addresses,
 )
 from tests.support.ports import kept_port
+from tests.support.processes import eventually
+from tests.support.resolver import fake_resolver
 
 
 class FakeAgent:
@@ -283,6 +286,17 @@ def test_invalid_agent_address_is_refused():
         AgentClient("ftp://x")
     with pytest.raises(AgentError, match="port"):
         AgentClient("http://x:port")
+
+
+def test_snapshot_does_not_wait_for_silent_names(mesh):
+    upstream = mesh.upstream("web", *((f"db{number}.silent", 1) for number in range(20)), ("good.test", 2))
+    snapshot = mesh.snapshot("caller", upstreams=(upstream,))
+    source = Source(Log(stream=io.StringIO()), pytest.fail)
+    with fake_resolver():
+        eventually(
+            "the good name resolves",
+            lambda: source._resolved(snapshot).upstreams[0].endpoints == (Endpoint("127.0.0.1", 2),),
+        )
 
 
 def test_host_names_become_addresses(mesh):

@@ -8,7 +8,7 @@ import socket
 
 import pytest
 
-from rostra.runtime import log
+from rostra.runtime import log, log_queue
 from rostra.runtime.log_outputs import RETRY_S, LogFile, LogOutputs, Syslog, open_outputs
 
 
@@ -28,6 +28,7 @@ def test_file_gets_the_lines_of_standard_error(stderr, tmp_path):
     open_outputs(LogOutputs(str(tmp_path)))
     log.get("a").debug("too low")
     log.get("a").info("written", token="s3cret")
+    log_queue.drain()
     assert (tmp_path / "consul.log").read_text() == stderr.getvalue()
     assert stderr.getvalue().endswith("a: written: token=***\n")
 

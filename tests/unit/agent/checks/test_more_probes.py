@@ -12,14 +12,27 @@ from typing import Any
 
 import pytest
 
-from rostra.agent.checks import http2, os_service, udp
+from rostra.agent.checks import http, http2, os_service, tcp, udp
 from rostra.agent.checks.spec import CheckSpec
 from rostra.wire.targets import Targets
 from tests.support.ports import kept_port
+from tests.support.resolver import fake_resolver
 
 
 def spec(**fields: Any) -> CheckSpec:
     return CheckSpec(id="c", name="c", **{"type": "grpc", "timeout_s": 20.0, **fields})
+
+
+@pytest.mark.parametrize(
+    ("probe", "field"),
+    [(tcp.run, "tcp"), (udp.run, "udp"), (http.run, "http"), (http2.ping, "h2ping"), (http2.grpc, "grpc")],
+)
+async def test_output_names_a_silent_lookup(probe: Any, field: str) -> None:
+    target = "http://db.silent/" if field == "http" else "db.silent:1"
+    with fake_resolver():
+        result = await probe(spec(type=field, timeout_s=0.05, h2ping_use_tls=False, **{field: target}))
+    assert result.status == "critical"
+    assert "lookup db.silent: i/o timeout" in result.output
 
 
 @pytest.fixture(scope="module")

@@ -13,6 +13,7 @@ from aiohttp.test_utils import RawTestServer
 from rostra.server.ca.vault_client import Refused, VaultClient
 from rostra.wire.errors import BadRequest
 
+CLOSE = 444  # stands for a connection that is closed without a response
 SENT = ("POST", "s.secret", b'{"csr": "c"}')
 
 
@@ -26,7 +27,10 @@ async def vault(tmp_path, monkeypatch):
 
         async def respond(request):
             server.seen.append((request.method, request.headers["X-Vault-Token"], await request.read()))
-            return web.json_response({"errors": ["no"]}, status=next(remaining, 200), headers={"Location": location})
+            status = next(remaining, 200)
+            if status == CLOSE:
+                request.transport.abort()
+            return web.json_response({"errors": ["no"]}, status=status, headers={"Location": location})
 
         server = RawTestServer(respond, host=host)
         await server.start_server(ssl=tls_context(tmp_path / f"{host}.pem", name, host) if name else None)
@@ -52,13 +56,14 @@ async def sign(server, **config):
     await asyncio.to_thread(client.request, "pki/sign", {"csr": "c"})
 
 
-async def test_transient_statuses_are_retried(vault):
-    server = await vault(412, 429, 503)
+@pytest.mark.parametrize("failures", [(412, 429, 503), (500, 502, 504), (CLOSE, CLOSE, CLOSE)])
+async def test_transient_failures_are_retried(vault, failures):
+    server = await vault(*failures)
     await sign(server)
     assert server.seen == [SENT] * 4
 
 
-@pytest.mark.parametrize(("status", "requests"), [(503, 4), (403, 1), (307, 2)])
+@pytest.mark.parametrize(("status", "requests"), [(503, 4), (501, 1), (403, 1), (307, 2)])
 async def test_retries_and_redirects_are_limited(vault, status, requests):
     server = await vault(*[status] * 20, location="/again")
     with pytest.raises(Refused, match=f"answers {status}"):
