@@ -29,8 +29,8 @@ from rostra.dns.rate_limit import AMPLIFICATION_MAX, UNTRUSTED_BYTES_MAX, Untrus
 from rostra.dns.recurse import Recursor
 from rostra.dns.resolver import AliasLookup, Count, Draw, Explain, Resolver, Wait
 from rostra.dns.source import LiveRows, Source
+from rostra.runtime import conditions, stored_sockets
 from rostra.runtime import log as logging
-from rostra.runtime import stored_sockets
 from rostra.runtime.metrics import Histogram, Metrics
 from rostra.runtime.tasks import Tasks
 from rostra.wire.address import host_port
@@ -196,8 +196,8 @@ class DnsServer:
                 self._start_explanation(found.name, packet, reply, tcp)
             else:
                 self._forward(packet, reply, tcp)
-        except Exception:
-            log.err("DNS query failed", query=packet[:300].hex(), exc_info=True)
+        except Exception as e:
+            conditions.report_defect("DNS", e, query=packet[:300].hex())
 
     def receive(self, packet: bytes, reply: Reply) -> None:
         """Answer a datagram at once if the scheduler's budget allows. Otherwise queue it, or drop it if the queue is
@@ -243,8 +243,8 @@ class DnsServer:
         began = perf_counter()
         try:
             is_ready = await view.ready(READY_TIMEOUT_S)
-        except Exception:
-            log.err("DNS view failed", exc_info=True)
+        except Exception as e:
+            conditions.report_defect("DNS", e)
             is_ready = False
         finally:
             waiting = self._parked.pop(id(view))
@@ -281,8 +281,8 @@ class DnsServer:
                     found = again
         except TimeoutError:
             pass
-        except Exception:
-            log.err("DNS query failed", query=packet[:300].hex(), exc_info=True)
+        except Exception as e:
+            conditions.report_defect("DNS", e, query=packet[:300].hex())
         self._reply_with(known, packet, reply, tcp)
         await recursor.find_dead()
 
@@ -293,8 +293,8 @@ class DnsServer:
         """
         try:
             answer = self.resolver.resolve(packet, tcp=tcp, known=known, may_ask=False)
-        except Exception:
-            log.err("DNS query failed", query=packet[:300].hex(), exc_info=True)
+        except Exception as e:
+            conditions.report_defect("DNS", e, query=packet[:300].hex())
             answer = None
         if isinstance(answer, bytes):
             reply(answer)
@@ -331,7 +331,7 @@ class DnsServer:
             reply(self.resolver.explain_reply(packet, await explain(name), tcp=tcp))
         except Exception as e:
             if not isinstance(e, RostraError):
-                log.err("DNS query failed", query=packet[:300].hex(), exc_info=True)
+                conditions.report_defect("DNS", e, query=packet[:300].hex())
             self._fail(packet, reply)
         finally:
             self._explaining -= 1
@@ -349,8 +349,8 @@ class DnsServer:
         self._ticker = loop.call_later(1.0, self._tick)
         try:
             self.resolver.tick()
-        except Exception:
-            log.err("DNS housekeeping failed", exc_info=True)
+        except Exception as e:
+            conditions.report_defect("DNS", e)
         now = loop.time()
         for connection in list(self.connections):
             connection.close_if_idle(now, self.tcp_idle_s)

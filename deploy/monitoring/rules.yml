@@ -85,12 +85,20 @@ groups:
           action: "`rostra operator guard status` lists the instances. If the checks are correct, run `rostra operator guard release`."
 
       - alert: RostraDefect
-        expr: increase(consul_server_counts_internal_errors[1h]) > 0
+        expr: increase(consul_server_counts_internal_errors[1h]) > 0 or increase(consul_agent_internal_errors[1h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "A command failed with an internal error on {{ $labels.node }}"
-          description: "This is a bug in Rostra. The command had no effect, and the state is intact."
-          action: "Report it, with that hour's output of `journalctl -u rostra-server`."
+          summary: "An internal error occurred on {{ $labels.node }}"
+          description: "This is a bug in Rostra. It affected only one part, and the state is intact."
+          action: "Report it, with that hour's output of `journalctl -u rostra -u rostra-server`."
+      - alert: RostraPartFailing
+        expr: consul_parts_failing > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "A part of Rostra is failing on {{ $labels.node }}"
+          description: "The process keeps running without it. The metric `consul_part_status` names the part."
+          action: "Run `rostra doctor` on that node. It shows the problem and the fix."
 
   # `dc` is the datacenter that reports the metric, and `datacenter` is the one that it is about.
   - name: rostra-links

@@ -67,6 +67,7 @@ tests:
       - {series: 'consul_server_raft_commit_bucket{node="s1",dc="dc1",le="0.5"}', values: 0+100x30}
       - {series: 'consul_server_raft_commit_bucket{node="s1",dc="dc1",le="+Inf"}', values: 0+100x30}
       - {series: 'consul_server_counts_internal_errors{node="s1",dc="dc1"}', values: 0x10 1x20}
+      - {series: 'consul_parts_failing{node="s1",dc="dc1"}', values: 0x10 1x20}
       - {series: 'consul_server_bounds_memory{node="s1",dc="dc1"}', values: 0.85x30}
       - {series: 'consul_server_bounds_processor{node="s1",dc="dc1"}', values: 0.9x30}
     promql_expr_test:
@@ -76,6 +77,7 @@ tests:
           - {labels: '{alertname="RostraElections"}', value: 1}
           - {labels: '{alertname="RostraWritesSlow",node="s1"}', value: 1}
           - {labels: '{alertname="RostraDefect",node="s1"}', value: 1}
+          - {labels: '{alertname="RostraPartFailing",node="s1"}', value: 1}
           - {labels: '{alertname="RostraServerNearBound",node="s1"}', value: 1}
 
   # an upgrade that nobody finished

@@ -59,7 +59,7 @@ def unhurt(agent: Agent) -> Iterator[None]:
     assert reads() - before <= 3 + (time.monotonic() - began) / 20
     assert agent.api.check_status("flooded") == "passing"
     eventually("UDP answers", lambda: agent.dig("flooded.node.consul") == [agent.host], 15)
-    assert "DNS query failed" not in agent.process.log
+    assert "internal error" not in agent.process.log
 
 
 @pytest.mark.parametrize("kind", ["tcp-same", "tcp-unknown", "udp-unknown", "udp-variants", "connects-same"])

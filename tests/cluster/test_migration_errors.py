@@ -6,6 +6,7 @@ import json
 
 import pytest
 
+from rostra.runtime import conditions
 from rostra.server.state.migration import BeginMigration
 from tests.support.servers import Cluster
 from tests.support.waiting import eventually
@@ -26,9 +27,11 @@ async def test_servers_log_unusable_credentials_and_keep_running(tmp_path, capsy
 
         def all_servers_retry():
             logged.extend(capsys.readouterr().err.splitlines())
-            return sum("cannot resume the migration" in line for line in logged) == len(cluster.names)
+            if credentials == BAD_CERTIFICATE:
+                return sum("cannot resume the migration" in line for line in logged) == len(cluster.names)
+            return any(condition.part == "migration" for condition in conditions.current())
 
         await eventually(all_servers_retry)
         await leader.node.own_write(BeginMigration(("replaced",), sealed))
         assert leader.node.tables.migration.get("").addresses == ("replaced",)
-        assert not [line for line in logged if "task crashed" in line]
+        assert not [line for line in logged if "fatal error" in line]

@@ -141,7 +141,7 @@ def fuzz(agent: Agent, seed: int, count: int) -> Seen:
                 seen.amplification = max(seen.amplification, len(reply) / len(packet))
                 assert seen.amplification <= 10, packet.hex()
         seen.packets += len(packets)
-    assert "DNS query failed" not in agent.process.log, agent.process.log[-3000:]
+    assert "internal error" not in agent.process.log, agent.process.log[-3000:]
     assert "Traceback" not in agent.process.log, agent.process.log[-3000:]
     eventually("it still answers", lambda: agent.dig("web.service.consul", tcp=True) == ["10.0.0.1"])
     return seen

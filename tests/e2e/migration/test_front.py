@@ -309,6 +309,7 @@ def _retire(host: Host) -> None:
     socket.create_connection((HOST, 8502)).close()
     host.agent.process.stop()
     assert "task exited" not in host.agent.process.log
+    assert "internal error" not in host.agent.process.log
     host.agent.argv = [word for word in host.agent.argv if not word.startswith(("-http-port", "-dns-port"))]
     host.processes.restart(host.agent)
     eventually("DNS answers on Consul's port", lambda: dig_short(HOST, 8600, "web.service.consul") == [HOST], 10)

@@ -39,6 +39,17 @@ async def test_requests_that_come_together_share_a_round() -> None:
     await asyncio.gather(*requests)
 
 
+async def test_bug_in_a_round_does_not_strand_the_next_one() -> None:
+    flight = SingleFlight()
+    first = flight.join()
+    await flight.turns()
+    second = flight.join()
+    flight.begun[0].set_exception(KeyError())
+    await flight.turns()
+    assert isinstance(first.exception(), NoLeader)
+    assert isinstance(second.exception(), NoLeader)
+
+
 async def test_a_request_never_joins_a_round_that_has_begun() -> None:
     rounds = SingleFlight()
     first = rounds.join()

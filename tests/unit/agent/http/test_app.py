@@ -191,7 +191,7 @@ async def test_failing_handler_is_500_without_internal_details(capsys):
     assert reply.status == 500
     assert "secret" not in reply.text
     assert "Traceback" not in reply.text
-    assert "a request failed" in capsys.readouterr().err
+    assert 'internal error: part="HTTP API"' in capsys.readouterr().err
     await api.server.close(1.0)
 
 

@@ -427,6 +427,19 @@ async def test_permission_change_ends_only_the_affected_streams() -> None:
     assert list(server.wire.failed) == [streams["other"].id]
 
 
+@pytest.mark.parametrize("broken", ["_check", "_deliver", "invalidate", "_catch_up"])
+async def test_bug_in_a_watch_ends_its_streams(broken, monkeypatch) -> None:
+    monkeypatch.setattr(SharedWatch, broken, lambda *arguments: 1 / 0)
+    server = Server()
+    stream = server.wire.open()
+    server.watches.subscribe(ListKeys(""), stream, EVERYTHING, caller=Caller("token"))
+    await server.settled()
+    server.watches.permissions_changed()
+    server.do(SetKey(key="secret", value=b"1"))
+    await server.until(lambda: server.wire.failed)
+    assert server.wire.views[stream.id] == {}
+
+
 async def test_subscribers_get_only_visible_changes() -> None:
     server = Server()
     chance = random.Random(5)

@@ -1,0 +1,101 @@
+"""What a server does about a bug in a command, a duty or an observer."""
+
+import asyncio
+import uuid
+
+import pytest
+
+from rostra.runtime import conditions
+from rostra.server.leader import duties
+from rostra.server.state import store
+from rostra.server.state.catalog import Register
+from rostra.server.state.effects import SnapshotAdopted
+from rostra.server.state.kv import SetKey
+from rostra.server.state.session import CreateSession
+from rostra.server.state.transaction import Tx
+from rostra.wire.errors import Internal
+from tests.support.servers import Cluster
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.cluster
+
+
+def bug(*arguments):
+    raise KeyError
+
+
+def failing_parts():
+    return [condition.part for condition in conditions.current()]
+
+
+@pytest.fixture
+async def cluster(tmp_path):
+    async with Cluster(tmp_path, 1) as cluster:
+        await eventually(lambda: cluster.servers["s1"]._leader.has_prepared)
+        yield cluster
+
+
+async def test_failed_command_is_logged_with_its_kind_index_and_traceback(cluster, monkeypatch, capsys):
+    node = cluster.servers["s1"].node
+    monkeypatch.setattr(Tx, "put_key", bug)
+    with pytest.raises(Internal):
+        await node.own_write(SetKey(key="a", value=b"1"))
+    logged = capsys.readouterr().err
+    assert 'part="command kv.set" index=' in logged
+    assert "in bug" in logged
+
+
+async def test_write_succeeds_although_its_version_cannot_be_recorded(cluster, monkeypatch):
+    node = cluster.servers["s1"].node
+    monkeypatch.setattr(store, "record_objects", bug)
+    await node.own_write(Register(node="n1", address="127.0.0.1"))
+    assert "n1" in node.tables.nodes.rows
+    assert failing_parts() == ["version history"]
+
+
+async def test_hanging_duty_is_reported_and_delays_no_other(cluster, monkeypatch):
+    server = cluster.servers["s1"]
+    node = server.node
+    is_hanging = asyncio.Event()
+
+    async def hang():
+        is_hanging.set()
+        await asyncio.Event().wait()
+
+    server._leader._duties["history pruning"] = hang
+    await is_hanging.wait()
+    session_id = str(uuid.uuid4())
+    await node.own_write(CreateSession(id=session_id, node="s1", ttl_ms=10_000, node_checks=()))
+    node.session_seen[session_id] -= 100
+    await eventually(lambda: not node.tables.sessions.rows)
+
+    monkeypatch.setattr(duties, "STALLED_S", 0.05)
+    server._leader._duties["tombstones"] = hang
+    await eventually(lambda: "tombstones" in failing_parts())
+
+
+async def test_observer_that_missed_effects_reads_the_state_again(cluster):
+    node = cluster.servers["s1"].node
+    calls = []
+
+    def fails_twice(effects):
+        calls.append(effects)
+        if len(calls) < 3:
+            bug()
+
+    node.observers.add("test", fails_twice)
+    await node.own_write(CreateSession(id=str(uuid.uuid4()), node="s1", node_checks=()))
+    await eventually(lambda: len(calls) >= 3)
+    assert calls[-1] == [SnapshotAdopted()]
+
+
+async def test_revoked_node_is_disconnected_although_its_observer_fails(cluster, monkeypatch):
+    server = cluster.servers["s1"]
+    await cluster.session(server, "c1").call("ping", {})
+    key_hash = server.node.tables.members.rows["c1"].key_hash
+    assert key_hash in server._endpoint._of_node
+    monkeypatch.setattr(server._endpoint, "cut_off", bug)
+    monkeypatch.setattr(server._agents, "close_all_displaced", bug)
+    await server._leader.health.revoke("c1")
+    await eventually(lambda: key_hash not in server._endpoint._of_node)
+    assert "node keys" in failing_parts()
