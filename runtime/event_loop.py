@@ -83,7 +83,7 @@ def _uvloop_class() -> Callable[[], asyncio.AbstractEventLoop]:
     class Loop(uvloop.Loop):
         getaddrinfo: Any = staticmethod(address_infos)
 
-        async def create_connection(  # type: ignore[override]
+        async def create_connection(
             self, protocol_factory: Any, host: Any = None, port: Any = None, **options: Any
         ) -> Any:
             """Connect to a name here, because uvloop's method does not call `getaddrinfo`."""

@@ -198,7 +198,8 @@ class LogFile(_Output):
             "cannot write log_file; the log still goes to standard error",
             file=self._path,
             reason=reason,
-            fix="make its directory writable for this user; under systemd, add it to the unit's ReadWritePaths=",
+            fix="free disk space, or make its directory writable for this user;"
+            " under systemd, add it to the unit's ReadWritePaths=",
         )
 
 

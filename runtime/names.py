@@ -4,8 +4,9 @@ Names are resolved by libc, so /etc/hosts, nsswitch and search domains apply. Su
 name gets a daemon thread, which all its concurrent users share and no exit waits for. An IP address needs no thread.
 
 Lookups take only a part of the threads and file descriptors that the process may have. When that part is in use, a name
-that resolved last time gets its previous addresses, and other names wait. Names that were slow last time get only half
-of the threads, and names in /etc/hosts have a few extra ones.
+that resolved last time gets its previous addresses, and other names wait. To leave room for new names, those that
+resolved get only three quarters of the threads, and those that were slow only half. Names in /etc/hosts have a few
+extra threads.
 
 Coroutines use this module through `runtime/event_loop.py`. It does not import asyncio, because the built-in proxy must
 stay small.
@@ -148,6 +149,7 @@ class Resolver:
         # The lookups that wait for a thread.
         self._local: deque[_Lookup] = deque()
         self._ordinary: deque[_Lookup] = deque()
+        self._known: deque[_Lookup] = deque()
         self._slow: deque[_Lookup] = deque()
         self._assigned: SimpleQueue[_Lookup] = SimpleQueue()
         self._threads = 0
@@ -195,10 +197,13 @@ class Resolver:
         if self._busy >= THREADS_MIN // 2 and time.monotonic() >= self._measure_at:
             self._limit_threads(threads_allowed(self._threads))
             self._local_names = {"localhost", *_read("/etc/hosts").lower().split()}
-        if self.last_answer(query).was_slow:
+        last = self.last_answer(query)
+        if last.was_slow:
             queue = self._slow
         elif query.host.lower() in self._local_names:
             queue = self._local
+        elif not last.problem:
+            queue = self._known
         else:
             queue = self._ordinary
         lookup = _Lookup(query)
@@ -216,6 +221,7 @@ class Resolver:
         for queue, busy_max in (
             (self._local, self._threads_max + LOCAL_THREADS),
             (self._ordinary, self._threads_max),
+            (self._known, self._threads_max * 3 // 4),
             (self._slow, self._threads_max // 2),
         ):
             while queue and self._busy < busy_max:

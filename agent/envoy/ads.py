@@ -38,6 +38,7 @@ from rostra.agent.xds.session import Session, Update
 from rostra.agent.xds.shapes import LISTENERS, ROUTES
 from rostra.mesh.fields import Json
 from rostra.runtime import log as _log
+from rostra.runtime.tracebacks import describe
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, NotFound, RostraError, Timeout
 from rostra.wire.http2_frames import Frames
@@ -108,7 +109,7 @@ class Ads(Server):
             error = raised.exceptions[0] if isinstance(raised, ExceptionGroup) else raised
             if isinstance(error, StreamTerminatedError):  # Envoy has disconnected
                 raise asyncio.CancelledError from None
-            why = error.message if isinstance(error, RostraError) else repr(error)
+            why = error.message if isinstance(error, RostraError) else describe(error)
             _limited.warn("an Envoy is not served", key=type(error).__name__, reason=why)
             raise GRPCError(_STATUSES.get(type(error), Status.UNAVAILABLE), why) from None  # type: ignore[arg-type]
 

@@ -23,6 +23,7 @@ from typing import Any
 
 import msgpack
 
+from rostra.runtime import log_queue
 from rostra.runtime.wall_clock import show_time
 from rostra.server.audit.trail import CHAIN, DAMAGED, UNFINISHED, digest, next_link, read_chain, segments_in
 from rostra.server.raft.persistence.journal_format import COMMIT, ENTRY, RESET, TRUNC_FROM, DamagedJournal, logged
@@ -325,4 +326,5 @@ def main() -> int:
 
 
 if __name__ == "__main__":
+    log_queue.protect_streams()
     sys.exit(main())

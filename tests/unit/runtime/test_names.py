@@ -56,6 +56,16 @@ def test_names_that_were_slow_leave_threads_for_new_names(monkeypatch):
     assert names.resolve("new.test", 30) == LOOPBACK
 
 
+def test_names_that_have_just_become_silent_leave_threads_for_new_names(monkeypatch):
+    monkeypatch.setattr(names, "threads_allowed", lambda _: 8)
+    with monkeypatch.context() as patch:
+        patch.setattr(socket, "getaddrinfo", Mock(return_value=[(0, 0, 0, "", ("127.0.0.1", 0))]))
+        for number in range(20):
+            names.resolve(f"db{number}.silent", 30)
+    start_silent_lookups(20)
+    assert names.resolve("new.test", 30) == LOOPBACK
+
+
 def test_concurrent_lookups_of_a_name_are_shared(asked):
     for _ in range(20):
         names.recent("db.silent", 0)
