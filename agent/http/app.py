@@ -20,6 +20,7 @@ from functools import partial
 from typing import Any
 from urllib.parse import unquote
 
+from rostra.agent.cluster.node_settings import api_socket, data_dir
 from rostra.agent.context import Agent
 from rostra.agent.http.access import READS, AccessRules
 from rostra.agent.http.auth_throttle import DENIED_PER_SECOND, AuthThrottle
@@ -296,6 +297,8 @@ class HttpServer:
         route = match.routes.get(method)
         if route is None:
             return other_method(method, match), "unknown"
+        if route.trusts_owner and self._is_on_private_socket(connection):
+            route = replace(route, may=anybody)
         is_streamed = route.streams == "body"
         body = b"" if head.body_bytes == 0 or is_streamed else await self._come(_read_body(connection, head, route))
         request = Request(
@@ -317,6 +320,10 @@ class HttpServer:
     def _needs_servers(self, request: Request, route: Route) -> bool:
         """Return whether a request about keys or sessions depends on this cluster's servers."""
         return True
+
+    def _is_on_private_socket(self, connection: Connection) -> bool:
+        directory = data_dir(self._agent.config)
+        return bool(directory) and connection.transport.get_extra_info("sockname") == str(api_socket(directory))
 
     async def _serve(self, connection: Connection, request: Request, route: Route) -> Response:
         """Apply the limits on clients, choose the datacenter, and run the route."""
