@@ -1,5 +1,5 @@
 # Rostra with Envoy: `podman build -t rostra .`. See docs/operate/container.md.
-# The base image needs glibc, a shell, and Python 3.11 or later with the venv module.
+# The base image needs glibc, a shell, and Python 3.11 to 3.14 with the venv module.
 ARG BASE=python:3.11-slim-bookworm
 
 FROM ${BASE} AS build

@@ -37,7 +37,7 @@ class Kind:
 
 
 async def _refuse(spec: CheckSpec, _targets: Targets) -> Result:
-    raise ValueError(f"this version does not support checks of type {spec.type!r}")
+    raise BadRequest(f"this version does not support checks of type {spec.type!r}")
 
 
 TTL = Kind("ttl", ("ttl",))

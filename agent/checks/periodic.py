@@ -12,6 +12,7 @@ from rostra.agent.checks import kinds
 from rostra.agent.checks.check import CRITICAL, Result
 from rostra.agent.checks.spec import GATEWAY_LISTENING, SIDECAR_LISTENING, CheckSpec
 from rostra.runtime.tracebacks import describe
+from rostra.wire.errors import RostraError
 
 FIRST_RUN_WITHIN_S = 0.5
 FIRST_PAUSE_S = 0.25
@@ -46,7 +47,8 @@ async def run_periodically(
         try:
             result = await probe(spec)
         except Exception as error:
-            observe(Result(CRITICAL, f"the check could not be run: {describe(error)}"))
+            reason = str(error) if isinstance(error, OSError | RostraError) else describe(error)
+            observe(Result(CRITICAL, f"the check could not be run: {reason}"))
             raise
         observe(result)
         is_down = result.status == CRITICAL and is_critical()

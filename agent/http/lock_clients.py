@@ -61,6 +61,7 @@ class LockClients:
             raise
         finally:
             self._waiting.discard(interrupt)
+            del interrupt  # it refers to the task, whose exception refers to this frame
 
     def _check_later(self) -> None:
         self._is_checking = True

@@ -12,6 +12,7 @@ from typing import Concatenate, ParamSpec, Protocol, TypeVar
 
 from rostra.runtime import log as logging
 from rostra.runtime.tracebacks import describe
+from rostra.server.raft.message_filter import BrokenInvariant
 from rostra.server.raft.messages import BadMessage
 from rostra.wire.errors import RostraError
 
@@ -30,7 +31,7 @@ class RunState:
 
     def fail_with(self, error: Exception) -> None:
         log.err("raft failed and cannot continue", exc_info=error)
-        is_expected = isinstance(error, OSError | RostraError)
+        is_expected = isinstance(error, OSError | MemoryError | RostraError | BrokenInvariant)  # these quote no data
         self.fail(f"{type(error).__name__}: {error}" if is_expected else describe(error))
 
     def fail(self, reason: str) -> None:

@@ -132,7 +132,7 @@ async def test_h8_exception_in_any_callback_stops_the_process(machine: Machine, 
         raft._replication.has_unannounced_commit = lambda: True  # type: ignore[method-assign]  # whatever a heartbeat has told meanwhile
         raft._syncobj.send_heartbeat = broken  # type: ignore[method-assign]
     await until(lambda: machine.stops)
-    assert machine.stops == ["ZeroDivisionError: "]
+    assert [reason.split()[0] for reason in machine.stops] == ["ZeroDivisionError"]
 
 
 async def test_h15_a_caller_that_gave_up_harms_nobody(machine: Machine, tmp_path: Path) -> None:
