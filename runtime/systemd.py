@@ -19,6 +19,7 @@ _address = os.environ.pop("NOTIFY_SOCKET", "")
 _watchdog_us = os.environ.pop("WATCHDOG_USEC", "")
 _watchdog_pid = os.environ.pop("WATCHDOG_PID", "")
 _PING_EVERY_S = 1.0
+_restarts_in_place = False
 _FIRST_FD = 3  # sd_listen_fds(3)
 
 
@@ -50,7 +51,22 @@ def reloading() -> None:
 
 
 def stopping() -> None:
-    _tell("STOPPING=1")
+    if not _restarts_in_place:
+        _tell("STOPPING=1")
+
+
+def restarting_in_place() -> None:
+    """Report the coming shutdown as a reload, because systemd kills a process that stays after `stopping`."""
+    global _restarts_in_place
+    _restarts_in_place = True
+    reloading()
+
+
+def prepare_exec() -> dict[str, str]:
+    """Give the next program in this process the watchdog's full timeout, and return the variables that it needs."""
+    if _watchdog_us:
+        _tell(f"WATCHDOG_USEC={_watchdog_us}")
+    return {"NOTIFY_SOCKET": _address, "WATCHDOG_USEC": _watchdog_us, "WATCHDOG_PID": _watchdog_pid}
 
 
 def store_fd(name: str, fd: int) -> None:

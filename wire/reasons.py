@@ -20,6 +20,7 @@ class Reason(StrEnum):
     UNKNOWN_TOKEN = auto()  # the ACL token does not exist, or has expired
     PREVIOUS_CA = auto()  # the node's certificate is from a cluster CA that was replaced
     OTHER_CLUSTER = auto()
+    CLONE = auto()  # another process runs with this node's key
     NOT_A_HELLO = auto()  # the peer does not speak Rostra's RPC
     UNKNOWN_PROTOCOL = auto()
     UNKNOWN_REQUEST = auto()  # the server is too old for this verb, method or query

@@ -3,6 +3,7 @@
 A request is one frame with a map `{"kind": ...}`, and gets one frame in response. There are two kinds:
 
 - `ping` shows that the agent is alive. If the request has a `nonce`, the agent signs it (see `indirect_probe.py`).
+  With the addresses `original` and `clone`, it also tells the agent that a server has refused its clone.
 - `servers` lists the servers that the agent knows.
 
 A joining node calls `discover`, which sends `servers` to each `retry_join` address. The returned list is only a hint:
@@ -30,6 +31,7 @@ from rostra.runtime.tls.contexts import ClosedWithoutData, Handshakes, explain, 
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.liveness_proof import NONCE_BYTES, Prover
 from rostra.wire.address import host_port
+from rostra.wire.clones import PART, REMEDY, SHOWN_S, describe_clone
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import BadRequest, Denied, RostraError
 from rostra.wire.frames import pack, unpack_first
@@ -78,6 +80,7 @@ class AgentInfo:
     rpc_address: str = ""
     rpc_port: int = 0
     key_hash: str = ""
+    process: str = ""  # random at each start, to tell the agent from its clones
 
 
 # -- the listener ----------------------------------------------------------------------------------------------------
@@ -194,6 +197,9 @@ class _Asker(FrameConnection):
                 reply: dict[str, object] = {"kind": "pong", "self": asdict(self._info())}
                 if type(nonce := request.get("nonce")) is bytes and len(nonce) == NONCE_BYTES:
                     reply["proof"] = self._prover.prove(nonce)
+                if clone := _text(request, "clone"):
+                    problem = describe_clone(self._info().name, _text(request, "original"), clone)
+                    conditions.report(PART, problem, REMEDY, for_s=SHOWN_S)
             elif kind == "servers":
                 servers = list(self._servers())[:SERVERS_MAX]
                 reply = {"kind": "servers", "self": asdict(self._info()), "servers": [asdict(s) for s in servers]}

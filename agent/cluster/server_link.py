@@ -20,6 +20,7 @@ from rostra.agent.cluster.fetch_codec import decode_answer, encode_read
 from rostra.agent.cluster.interface import Barrier, Fetched, Key, Mode, R, Read, ReadAnswer
 from rostra.agent.cluster.server_requests import HOLD_S, NOT_IN_TIME, UNKNOWN, WRITE_S, ServerRequests, by_deadline
 from rostra.agent.cluster.shared_barrier import SharedBarrier, attach
+from rostra.runtime import conditions
 from rostra.runtime.backoff import NO_JITTER, Backoff
 from rostra.runtime.log import RateLimited, get
 from rostra.runtime.metrics import Metrics
@@ -31,6 +32,7 @@ from rostra.server.state.rows import WireRow
 from rostra.wire.address import host_port
 from rostra.wire.barrier_record import HELLO_FIELD
 from rostra.wire.caller import Caller
+from rostra.wire.clones import OWN_PART, REMEDY, SHOWN_S, problem_in
 from rostra.wire.codec import encode_value
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError, Timeout, overloaded
@@ -122,6 +124,7 @@ class ServerLink(ServerRequests):
         self.remote: dict[str, ServerRequests] = {}
         self.last_error = ""
         self.reconnects = 0
+        self._suspended_for = ""  # see `suspend`
         self._quiet = RateLimited(log, REFUSED_TELL_S)
         self._leaderless = False  # the server that was left last knew no leader, and none has since
         self._leader_known_at = -math.inf  # when the latest response to a ping reported a leader
@@ -235,6 +238,12 @@ class ServerLink(ServerRequests):
                 if self._next is None:
                     connection.abort("it stays")
 
+    def suspend(self, reason: str) -> None:
+        """Stay disconnected, so that the node fails, until this is called with an empty `reason`."""
+        self._suspended_for = reason
+        if reason and self._connection is not None:
+            self._connection.abort(reason)
+
     def _may_move(self) -> bool:
         return all(requests.can_retry_all for requests in (self, *self.remote.values()))
 
@@ -256,6 +265,10 @@ class ServerLink(ServerRequests):
         told = 0.0
         refusals = RateLimited(log, REFUSED_TELL_S)
         while True:
+            if self._suspended_for:
+                self.last_error = self._suspended_for
+                await asyncio.sleep(PING_EVERY_S)
+                continue
             tried: list[str] = []
             refused: dict[str, Reason] = {}
             held = False
@@ -264,11 +277,14 @@ class ServerLink(ServerRequests):
                     connection, server = await self._dial(address)
                 except (Conflict, Denied) as e:
                     refused[e.message] = e.reason
+                    if e.reason is Reason.CLONE:
+                        conditions.record(OWN_PART, problem_in(e.message), REMEDY, is_critical=True, for_s=SHOWN_S)
                     continue
                 except RostraError as e:
                     # What a server finds wrong with this node, such as its datacenter, is said first.
                     tried.insert(0 if isinstance(e, BadRequest) else len(tried), f"{address}: {e.message}")
                     continue
+                conditions.clear(OWN_PART)
                 backoff.reset()
                 tried = []
                 told = 0.0

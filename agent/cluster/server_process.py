@@ -53,12 +53,13 @@ class ServerProcess:
         """
         return (self.attached and _noted_path(self._settings["data_dir"])) or self._path
 
-    def begin(self) -> None:
+    def begin(self, attach_to: str = "") -> None:
         """Attach to a running server process, or spawn one.
 
-        Call this before importing the rest of the agent, so that both processes start up in parallel.
+        Call this before importing the rest of the agent, so that both processes start up in parallel. `attach_to` is
+        the socket of a server process that has its own unit, and may be restarting.
         """
-        path = _socket_of_running_server(self._settings["data_dir"])
+        path = attach_to or _socket_of_running_server(self._settings["data_dir"])
         if path:
             self.node_id = read_node_id(self._settings["data_dir"])
             if not self.node_id:

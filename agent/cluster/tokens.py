@@ -42,15 +42,21 @@ NAMES = {
 class Tokens:
     """The agent's tokens, persisted in `directory` if one is given. Raises BadRequest if the file is unreadable."""
 
-    def __init__(self, directory: Path | None = None) -> None:
+    def __init__(self, directory: Path | None = None, given: dict[str, str] | None = None) -> None:
         self._path = directory / FILE_NAME if directory is not None else None
         self._configured: dict[str, str] = {}
         self._given: dict[str, str] = _read(self._path) if self._path is not None else {}
+        self._given |= given or {}  # from before a restart in place
         self._giving = asyncio.Lock()
         #: Called whenever a token may have changed.
         self.on_change: list[Callable[[], None]] = []
         self.default = self.agent = self.files = self.dns = self.recovery = self.replication = ""
         self._changed()
+
+    @property
+    def given(self) -> dict[str, str]:
+        """The tokens that were set over HTTP, by name."""
+        return dict(self._given)
 
     def follow(self, config: Config) -> None:
         """Apply the tokens of `config`."""

@@ -24,7 +24,7 @@ from rostra.mesh.merge import has_listener
 from rostra.mesh.proxy_config import config_of
 from rostra.server.state.normalize import STATUSES
 from rostra.server.state.rows import ServiceRow
-from rostra.wire.address import host_port
+from rostra.wire.address import host_port, is_address, is_own_address
 from rostra.wire.durations import SECOND
 from rostra.wire.errors import BadRequest, Denied
 
@@ -120,6 +120,16 @@ def expand_sidecar_checks(sidecar: ServiceDefinition, *, listener: str, parent_i
         ),
     )
     return replace(sidecar, checks=checks)
+
+
+def follow_listener(spec: CheckSpec, proxy: ServiceRow, bind_address: str) -> CheckSpec:
+    """Point a sidecar's stored default check at its listener, if this host has lost the address that it checks."""
+    if (spec.id, spec.name) != (f"service:{proxy.id}:1", SIDECAR_LISTENING):
+        return spec
+    host = spec.tcp.rpartition(":")[0].strip("[]")
+    if not is_address(host) or is_own_address(host):
+        return spec
+    return replace(spec, tcp=check_address(listener_address(proxy, bind_address), proxy.port))
 
 
 def with_gateway_check(gateway: ServiceDefinition, bind_address: str) -> ServiceDefinition:

@@ -28,6 +28,7 @@ from rostra.server.raft.log import RaftLog
 from rostra.wire.address import host_port
 from rostra.wire.errors import Conflict, Denied, NoLeader, RostraError, Timeout
 from rostra.wire.methods.raft import RAFT_MOVED
+from rostra.wire.reasons import Reason
 
 log = get("servers")
 
@@ -184,6 +185,8 @@ class Rediscovery:
             elif reply.get("state") == WAITING:
                 self._log_removal(member, str(reply.get("reason", "")))
         except Denied as e:
+            if e.reason is Reason.CLONE:
+                return  # the pool of connections reports it
             self._limited.warn(
                 "that address belongs to another cluster", key=address, address=address, reason=e.message
             )

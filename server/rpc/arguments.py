@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 
 from rostra.server.state.coordinate import CoordinateRow
 from rostra.wire.caller import Caller, read_caller
+from rostra.wire.clones import Instance
 from rostra.wire.coordinate import DIMENSIONS
 from rostra.wire.errors import BadRequest
 from rostra.wire.methods.members import NodeCoordinate
@@ -47,6 +48,8 @@ class Peer:
     reported_expiry_ms: int = 0
     #: The peer's datacenter, if its role is "link": it is then a server of that site.
     link: str = ""
+    #: The process that its hello describes. Several processes have one key if a data directory was copied.
+    instance: Instance = field(default_factory=Instance)
 
 
 @dataclass(frozen=True, slots=True)
