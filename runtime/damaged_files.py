@@ -17,6 +17,7 @@ from typing import TypeVar
 
 from rostra.runtime import conditions
 from rostra.runtime.data_files import FILES, SET_ASIDE_SUFFIX
+from rostra.runtime.files import write_durably
 from rostra.wire.errors import Conflict
 
 T = TypeVar("T")
@@ -80,6 +81,18 @@ def read_expendable(path: Path, parse: Callable[[bytes], T], bytes_max: int = FI
     except Damaged as damage:
         set_aside(path, str(damage))
         return None
+
+
+def write_expendable(path: Path, data: bytes, validate: Callable[[bytes], object], *, mode: int = 0o600) -> None:
+    """Store `data` unless the file has it already. A damaged file is set aside first. Raises OSError."""
+
+    def is_current(stored: bytes) -> bool:
+        if stored != data:
+            validate(stored)
+        return stored == data
+
+    if not read_expendable(path, is_current):
+        write_durably(path, data, mode=mode)
 
 
 def set_aside(path: Path, why: str, remedy: str = REBUILT) -> None:

@@ -10,10 +10,14 @@ import json
 import os
 import stat
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 from typing import Self
 
+from rostra.runtime.damaged_files import UnusableData as UnusableData
+from rostra.runtime.damaged_files import read_essential, set_aside
+from rostra.runtime.data_files import FILES, classify
 from rostra.runtime.files import write_durably
 from rostra.wire.errors import BadRequest, Conflict
 
@@ -21,10 +25,9 @@ from rostra.wire.errors import BadRequest, Conflict
 FORMAT = 1
 #: Entries checked per directory at startup; a node may have thousands of registered services.
 ENTRIES_LOOKED_AT = 200
-
-
-class UnusableData(Conflict):
-    """The data directory cannot be used until an operator repairs it (exit status 78)."""
+#: If another user owns one of these, it is probably intact, and setting it aside would lose a registration.
+_REGISTRATIONS = ("services/*.json", "checks/*.json")
+_HAS_KIND = {"file": os.path.isfile, "directory": os.path.isdir, "socket": Path.is_socket}
 
 
 class NewerFormat(UnusableData):
@@ -46,7 +49,7 @@ class DataDirectory:
         holds the lock, and BadRequest if the directory cannot be used.
         """
         directory = Path(path)
-        _check_format(directory)  # before anything is touched
+        check_format(directory)  # before anything is touched
         try:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         except (FileExistsError, NotADirectoryError):
@@ -54,6 +57,7 @@ class DataDirectory:
         except OSError as e:
             raise BadRequest(f"data directory {directory}: cannot be created: {e.strerror}") from None
         try:
+            _repair_lock(directory / holder)
             fd = os.open(directory / holder, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
         except NotADirectoryError:
             raise BadRequest(f"data directory {directory}: is not a directory") from None
@@ -65,15 +69,15 @@ class DataDirectory:
             except BlockingIOError:
                 pid = os.pread(fd, 32, 0).decode("ascii", "replace").strip() or "unknown"
                 raise Conflict(f"data directory {directory} is in use by process {pid}") from None
-            os.ftruncate(fd, 0)
-            os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
-            _check_format(directory)  # again: another may have upgraded it before we had the lock
+            with suppress(OSError):  # the lock also works on a full disk
+                os.ftruncate(fd, os.pwrite(fd, f"{os.getpid()}\n".encode(), 0))
+            check_format(directory)  # again: another may have upgraded it before we had the lock
             try:
                 if not (directory / "format").exists():
                     write_durably(directory / "format", json.dumps({"format": FORMAT}).encode() + b"\n")
             except OSError as e:
                 raise BadRequest(f"data directory {directory}: {e.strerror}") from None
-            _check_access(directory)
+            check_access(directory.parent if holder == "lock" else directory, directory, os.geteuid())
         except BaseException:
             os.close(fd)
             raise
@@ -108,45 +112,101 @@ def is_locked(directory: Path, holder: str) -> bool:
     return False
 
 
-def _check_format(directory: Path) -> None:
+def check_format(directory: Path) -> None:
+    """Raise UnusableData unless this version can use the layout of `directory`."""
+    path = directory / "format"
     try:
-        found = json.loads((directory / "format").read_bytes())["format"]
-        newer = int(found) > FORMAT
-    except (FileNotFoundError, NotADirectoryError):
-        return
-    except OSError as e:
-        raise BadRequest(f"data directory {directory}: {e.strerror}") from None
-    except (ValueError, KeyError, TypeError):
-        raise UnusableData(
-            f'{directory / "format"}: damaged; restore it, or write {{"format": {FORMAT}}} into it if this version'
-            " wrote the directory"
+        os.close(os.open(path, os.O_RDONLY | os.O_NONBLOCK))
+    except PermissionError as e:
+        raise BadRequest(
+            f"data directory {directory}: {e.strerror}: let user {os.geteuid()} read {path}, or start as its owner"
         ) from None
-    if newer:
+    except OSError:
+        pass  # reading it says more
+    remedy = f'write {{"format": {FORMAT}}} into it if this version wrote the directory'
+    found = read_essential(path, lambda data: int(json.loads(data)["format"]), remedy)
+    if found is not None and found > FORMAT:
         raise NewerFormat(
             f"data directory {directory} has format {found} of a newer Rostra; this one knows up to {FORMAT}."
-            " Nothing was changed"
+            " Nothing was changed; install the newer version that wrote it"
         )
 
 
-def _check_access(directory: Path) -> None:
-    """Raise BadRequest if this user cannot read and write the files, so that startup fails instead of a later write."""
+def check_access(root: Path, directory: Path, uid: int) -> None:
+    """Raise if user `uid` cannot read and write the essential files, so that startup fails instead of a later write.
+
+    `directory` is the data directory `root`, or a part of it.
+    """
     for path in (directory, *_entries(directory, 2)):
-        wanted = os.R_OK | os.W_OK | (os.X_OK if path.is_dir() else 0)
-        if os.access(path, wanted, effective_ids=True) or not os.path.lexists(path):
+        declared = classify(str(path.relative_to(root))) if path != directory else None
+        try:
+            about = path.lstat()
+        except OSError:  # removed meanwhile, or in an expendable directory that cannot be searched
             continue
-        me = os.geteuid()
-        about = path.lstat()
+        if declared is not None and not declared.is_essential:
+            if declared.pattern not in _REGISTRATIONS or about.st_uid == uid:
+                continue
+        elif declared is not None and not declared.caveat and not _HAS_KIND[declared.kind](path):
+            raise UnusableData(f"{path}: damaged (it is not a {declared.kind}); restore it, or move it away")
+        if _is_accessible(path, uid):
+            continue
         if os.statvfs(path).f_flag & os.ST_RDONLY:
             raise BadRequest(f"data directory {directory}: {path} is on a read-only file system")
-        if about.st_uid != me:
+        if about.st_uid != uid:
             raise BadRequest(
-                f"data directory {directory}: {path} belongs to user {about.st_uid}, but this process runs as {me}: run"
-                f" `chown -R {me} {directory}`, or start it as that user"
+                f"data directory {directory}: {path} belongs to user {about.st_uid}, but this process runs as {uid}:"
+                f" run `chown -R {uid} {directory}`, or start it as that user"
             )
         raise BadRequest(
-            f"data directory {directory}: {path} has mode {stat.S_IMODE(about.st_mode):04o}, user {me} has to read and"
-            " write it"
+            f"data directory {directory}: {path} has mode {stat.S_IMODE(about.st_mode):04o}, user {uid} has to read and"
+            f" write it; run `chmod u+rwX {path}`"
         )
+
+
+def set_aside_unusable(root: Path, *, of_server: bool) -> None:
+    """Set aside the expendable files that have the wrong type or permissions. Their readers judge the content.
+
+    The server process does this for `server/`, and the agent for the rest, each while it holds its lock.
+    """
+    for declared in FILES:
+        if declared.is_essential or declared.caveat or declared.pattern.startswith("server/") != of_server:
+            continue
+        for path in list(root.glob(declared.pattern)) if declared.kind != "output" else ():
+            if classify(str(path.relative_to(root))) is not declared:
+                continue
+            if declared.kind == "lock":
+                _repair_lock(path)
+            elif not _HAS_KIND[declared.kind](path):
+                set_aside(path, f"it is not a {declared.kind}")
+            elif not _is_accessible(path, os.geteuid()):
+                set_aside(path, f"user {os.geteuid()} cannot read and write it")
+
+
+def parse_socket_path(data: bytes) -> str:
+    """Parse the file `server/socket`. Raises ValueError."""
+    path = os.fsdecode(data).strip()
+    if not path.endswith(".sock") or "\0" in path:
+        raise ValueError("not the path of a socket")
+    return path
+
+
+def _repair_lock(path: Path) -> None:
+    """Make a lock file usable. A regular file is never replaced, because another process may hold its lock."""
+    with suppress(OSError):
+        mode = path.lstat().st_mode
+        if stat.S_ISDIR(mode):
+            set_aside(path, "it is not a file")
+        elif stat.S_ISREG(mode) and mode & 0o600 != 0o600:
+            path.chmod(0o600)
+
+
+def _is_accessible(path: Path, uid: int) -> bool:
+    wanted = os.R_OK | os.W_OK | (os.X_OK if path.is_dir() else 0)
+    if uid == os.geteuid():
+        return os.access(path, wanted, effective_ids=True) or not os.path.lexists(path)
+    with suppress(FileNotFoundError):  # `rostra doctor` asks for another user, and tests ownership separately
+        return uid == 0 or path.stat().st_mode >> 6 & wanted == wanted
+    return True
 
 
 def _entries(directory: Path, depth: int) -> Iterator[Path]:

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from rostra.agent.cluster.interface import Servers
 from rostra.agent.cluster.server_link import ServerAddress
-from rostra.runtime.files import write_if_changed
+from rostra.runtime import damaged_files
 from rostra.wire.address import host_port
 from rostra.wire.errors import RostraError
 from rostra.wire.methods.status import LIST_SERVERS
@@ -34,8 +34,8 @@ FILE_NAME = "servers.json"
 def joined_servers(directory: Path) -> list[str]:
     """Return the "host:port" of each server saved in `directory`."""
     try:
-        return [host_port(one["host"], one["port"]) for one in json.loads((directory / FILE_NAME).read_text())]
-    except (OSError, ValueError, KeyError, TypeError):
+        return [host_port(one.host, one.port) for one in damaged_files.read(directory / FILE_NAME, _parse) or ()]
+    except (OSError, damaged_files.Damaged):
         return []
 
 
@@ -61,9 +61,8 @@ class KnownServers:
         if self.now or self._path is None:
             return list(self.now)
         try:
-            rows = json.loads(self._path.read_text())
-            return [ServerAddress(host=r["host"], port=r["port"], key_hash=r["key_hash"]) for r in rows]
-        except (OSError, ValueError, KeyError, TypeError):
+            return damaged_files.read_expendable(self._path, _parse) or []
+        except OSError:
             return []
 
     async def learn(self, servers: Servers) -> None:
@@ -77,7 +76,8 @@ class KnownServers:
                 callback()
             if self._path is not None and rows:
                 text = json.dumps([{k: r.get(k) for k in ("host", "port", "key_hash")} for r in rows])
-                await asyncio.to_thread(write_if_changed, self._path, text.encode())
+                with contextlib.suppress(OSError):  # the next refresh tries again
+                    await asyncio.to_thread(damaged_files.write_expendable, self._path, text.encode(), _parse)
 
     async def keep(self, servers: Servers) -> None:
         """Refresh the list periodically until cancelled."""
@@ -85,3 +85,10 @@ class KnownServers:
             may_grow = len(self.now) < REDUNDANT_SERVERS
             await asyncio.sleep(min(self._every_s, EVERY_WHILE_GROWING_S) if may_grow else self._every_s)
             await self.learn(servers)
+
+
+def _parse(data: bytes) -> list[ServerAddress]:
+    servers = [ServerAddress(host=row["host"], port=row["port"], key_hash=row["key_hash"]) for row in json.loads(data)]
+    if not all(isinstance(one.host, str) and one.port in range(65536) for one in servers):
+        raise ValueError("invalid address")
+    return servers

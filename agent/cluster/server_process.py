@@ -9,12 +9,16 @@ dir>/server/socket` holds the path of the server process's local socket.
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from rostra.runtime import damaged_files
 from rostra.runtime import log as logging
+from rostra.runtime.data_directory import parse_socket_path
 from rostra.runtime.lifeline import Child, LifelineClosed, spawn
 from rostra.runtime.tasks import TaskExited
 from rostra.runtime.tls.identity import read_node_id
@@ -170,7 +174,9 @@ def _noted_path(data_dir: str) -> str:
     """Return the socket path that the last server process on `data_dir` recorded, or ""."""
     if not data_dir:
         return ""
-    try:
-        return (Path(data_dir) / "server" / "socket").read_text().strip()
-    except OSError:
-        return ""
+    directory = Path(data_dir) / "server"
+    with suppress(OSError, damaged_files.Damaged):
+        if noted := damaged_files.read(directory / "socket", parse_socket_path):
+            return noted
+    usual = directory / "core.sock"  # only the server process can rebuild the file
+    return str(usual) if os.path.exists(usual) else ""

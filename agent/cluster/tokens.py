@@ -19,8 +19,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 from rostra.agent.settings.table import Config
+from rostra.runtime.damaged_files import read_essential
 from rostra.runtime.files import write_durably
-from rostra.wire.errors import BadRequest, Denied, Internal, RostraError
+from rostra.wire.errors import Denied, Internal, RostraError
 
 FILE_NAME = "acl-tokens.json"
 #: Maps each current and legacy token name to the current one.
@@ -40,7 +41,7 @@ NAMES = {
 
 
 class Tokens:
-    """The agent's tokens, persisted in `directory` if one is given. Raises BadRequest if the file is unreadable."""
+    """The agent's tokens, persisted in `directory` if one is given. Raises UnusableData if the file is damaged."""
 
     def __init__(self, directory: Path | None = None, given: dict[str, str] | None = None) -> None:
         self._path = directory / FILE_NAME if directory is not None else None
@@ -125,11 +126,11 @@ def keep_agent_token(directory: Path, token: str) -> None:
 
 
 def _read(path: Path) -> dict[str, str]:
-    try:
-        kept = json.loads(path.read_bytes())
-        return {NAMES[name]: str(token) for name, token in kept.items() if name in NAMES}
-    except FileNotFoundError:
-        return {}
-    except (OSError, ValueError, AttributeError) as e:
-        why = e.strerror if isinstance(e, OSError) else "it is not a map of tokens by name"
-        raise BadRequest(f"cannot read the tokens in {path}: {why}; fix or remove it") from None
+    return read_essential(path, _parse, "remove it and set the tokens again with `rostra acl set-agent-token`") or {}
+
+
+def _parse(data: bytes) -> dict[str, str]:
+    kept = json.loads(data)
+    if not all(isinstance(token, str) for token in kept.values()):
+        raise TypeError("expected a string")
+    return {NAMES[name]: token for name, token in kept.items() if name in NAMES}

@@ -71,7 +71,7 @@ def ask(config: Config, peers: tuple[str, ...], config_paths: Iterable[str]) -> 
         try:
             identity = _identity(config, directory, token)
         except RostraError as e:
-            return Found(problem=e.message)
+            return Found(problem=e.message.replace(str(directory), config.data_dir))
         if identity is None:
             return None
         return event_loop.run(_ask_all(config, identity, token, peers, _lookup_uid(config, config_paths)))

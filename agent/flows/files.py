@@ -9,12 +9,14 @@ block means that some flows of the period are lost.
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from rostra.mesh.flows import KEPT_S, Tallies, joined
+from rostra.runtime import damaged_files
 from rostra.runtime.files import write_durably
 from rostra.wire.blocks import blocks_of, rows_in
 from rostra.wire.frames import pack, unpack
@@ -22,8 +24,6 @@ from rostra.wire.frames import pack, unpack
 #: A time slot: its length in seconds, and its start as a Unix time.
 Slot = tuple[int, int]
 _NAME = re.compile(r"(60|3600|86400)-([0-9]+)")
-#: Number of damaged files that are kept for inspection.
-_DAMAGED_MAX = 4
 
 
 class FlowLogFiles:
@@ -45,7 +45,11 @@ class FlowLogFiles:
         """Index the existing files and remove temporary ones. Raises OSError."""
         for file in self._directory.glob("*") if self._directory else ():
             if named := _NAME.fullmatch(file.name):
-                self.sizes[int(named[1]), int(named[2])] = file.stat().st_size
+                slot = (int(named[1]), int(named[2]))
+                if file.is_file():
+                    self.sizes[slot] = file.stat().st_size
+                else:
+                    self._set_aside(slot, "it is not a regular file")
             elif file.name.startswith("."):  # left by a crash
                 file.unlink()
         self.lost = {slot for slot, size in self.sizes.items() if not size}
@@ -54,12 +58,15 @@ class FlowLogFiles:
         """Yield the fields and counters of each flow in the slot. Raises OSError."""
         try:
             if self.sizes.get(slot):
-                for block in unpack(self._path(slot).read_bytes() if self._directory else self._memory[slot]):
+                data = (
+                    damaged_files.read(self._path(slot), bytes, sys.maxsize) if self._directory else self._memory[slot]
+                )
+                for block in unpack(data or b""):
                     if block == b"":
                         self.lost.add(slot)
                     else:
                         yield from rows_in(block)
-        except (ValueError, TypeError, FileNotFoundError) as error:
+        except (ValueError, TypeError, damaged_files.Damaged) as error:
             self._set_aside(slot, str(error))
 
     def add(self, at_s: int, tallies: Tallies) -> None:
@@ -113,10 +120,8 @@ class FlowLogFiles:
         self.sizes[slot] = 0
         self.lost.add(slot)
         self._damaged(f"{path}.damaged", why)
+        damaged_files.set_aside(path, why, "The flows of that period are lost. Look for disk errors in `dmesg`.")
         with suppress(OSError):
-            for old in sorted(path.parent.glob("*.damaged"))[_DAMAGED_MAX - 1 :]:
-                old.unlink()
-            path.rename(f"{path}.damaged")
             self._write(slot, b"")
 
     def _path(self, slot: Slot) -> Path:

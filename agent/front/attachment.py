@@ -8,6 +8,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
+from rostra.runtime.damaged_files import read_essential
 from rostra.runtime.files import write_if_changed
 from rostra.wire.errors import BadRequest, Internal
 from rostra.wire.front import PROTOCOLS, Port
@@ -56,10 +57,11 @@ class Attachment:
 
     @classmethod
     def load(cls, file: Path) -> Attachment:
-        try:
-            return cls.of(json.loads(file.read_bytes()))
-        except (OSError, ValueError, BadRequest) as error:
-            raise BadRequest(f"cannot read {file}: {error}; remove it, and run `rostra migrate front` again") from None
+        remedy = "run `rostra migrate front` again"
+        found = read_essential(file, lambda data: cls.of(json.loads(data)), f"remove it and {remedy}")
+        if found is None:
+            raise BadRequest(f"{file} is missing; {remedy}")
+        return found
 
     def encoded(self) -> bytes:
         return json.dumps(asdict(self)).encode()

@@ -22,17 +22,18 @@ from typing import Any
 
 from rostra.agent.config import Config, ConfigErrors, load
 from rostra.agent.envoy.process import EnvoyProcess
-from rostra.runtime import core_dumps, event_loop, log_queue, syscalls, systemd
+from rostra.runtime import core_dumps, damaged_files, event_loop, log_queue, syscalls, systemd
 from rostra.runtime import log as _log
 from rostra.runtime.data_directory import DataDirectory, is_locked
 from rostra.runtime.escape import escape
-from rostra.runtime.files import write_durably
 from rostra.runtime.lifeline import Child, child_process
-from rostra.runtime.tasks import TaskExited, Tasks, describe_os_error
+from rostra.runtime.tasks import TaskExited, Tasks, describe_os_error, wait_at_most
 from rostra.wire.errors import BadRequest, RostraError
 
 STOP_WITHIN_S = 1.0
 LOOK_EVERY_S = 0.25
+#: How often the agent checks that `proxies.json` is still intact.
+REPAIR_EVERY_S = 10.0
 LOCK = "proxies.lock"
 FILE = "proxies.json"
 #: The proxy ID of the shared process, which serves all proxies. No service has an empty ID.
@@ -218,13 +219,15 @@ class ProxiesUnit:
         await self._tasks.stop()
 
     async def _write(self) -> None:
-        while await self._is_other.wait():
-            self._is_other.clear()
-            try:
-                await asyncio.to_thread(write_durably, self._file, json.dumps(asdict(self._wanted)).encode())
-            except OSError:
-                self._is_other.set()
-                raise
+        await self._is_other.wait()
+        try:
+            while True:
+                self._is_other.clear()
+                data = json.dumps(asdict(self._wanted)).encode()
+                await asyncio.to_thread(damaged_files.write_expendable, self._file, data, read_wanted)
+                await wait_at_most(REPAIR_EVERY_S, self._is_other.wait())
+        finally:
+            self._is_other.set()  # a restarted task writes at once
 
 
 def find_processes(data_dir: str) -> ProxyProcesses | ProxiesUnit:
@@ -310,7 +313,8 @@ async def _follow(file: Path, use: Callable[[Wanted], None]) -> None:
         with suppress(FileNotFoundError):
             status = file.stat()
             if (now := (status.st_mtime_ns, status.st_ino)) != seen:
-                use(read_wanted(file.read_bytes()))
+                if (wanted := damaged_files.read_expendable(file, read_wanted)) is not None:
+                    use(wanted)
                 seen = now
         await asyncio.sleep(LOOK_EVERY_S)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, failing
-from rostra.cli.output import say
+from rostra.cli.output import note, say
 
 _NODE_CHECK = "_node_maintenance"
 _SERVICE_CHECK = "_service_maintenance:"
@@ -29,7 +29,9 @@ def _maint(call: Call) -> None:
     what = "service" if service else "node"
     where = path("agent", "service", "maintenance", service) if service else path("agent", "maintenance")
     with failing(f"Error {doing} {what} maintenance"):
-        call.client.put(where, query=query)
+        reply = call.client.put(where, query=query)
+    if reply.warning:
+        note(f"Warning: {reply.warning}")
     if call.print_if_json({"Enabled": enable, "Service": service}):
         return
     say(f"{what.capitalize()} maintenance is now {done}" + (f' for "{service}"' if service else ""))

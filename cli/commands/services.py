@@ -112,6 +112,8 @@ def _deregister(call: Call) -> None:
             done = call.client.put(path("agent", "service", "deregister", service_id))
         if reason := done.headers.get("X-Rostra-Sync-Error"):
             note(f"Warning: {service_id} is still in the catalog, and the agent keeps trying to remove it: {reason}")
+        if "not stored" in done.warning:
+            note(f"Warning: {done.warning}")
         say(f"Deregistered service: {service_id}")
 
 

@@ -14,6 +14,7 @@ import itertools
 import os
 import stat
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from rostra.runtime import log as _log
@@ -118,7 +119,10 @@ def local_secret(path: Path) -> Secret:
                 about = os.fstat(file.fileno())
                 if not stat.S_ISREG(about.st_mode) or about.st_uid != os.geteuid() or about.st_mode & 0o077:
                     raise BadRequest(f"{path}: must be a file of this user with mode 0600; remove it to get a new one")
-                return parse_secret(file.read())
+                text = file.read()
+            with suppress(BadRequest):
+                return parse_secret(text)
+            raise ValueError("not a secret")
         except FileNotFoundError:
             try:
                 write_once(path, (generate_secret() + "\n").encode())
@@ -127,7 +131,7 @@ def local_secret(path: Path) -> Secret:
                     f"{path}: cannot create this user's key for loopback clusters: {e.strerror}; set `encrypt`,"
                     f" or XDG_STATE_HOME to a directory of user {os.geteuid()}"
                 ) from None
-        except UnicodeDecodeError:
+        except ValueError:
             raise BadRequest(f"{path}: damaged; remove it to get a new one") from None
         except OSError as e:
             raise BadRequest(f"{path}: {e.strerror}") from None

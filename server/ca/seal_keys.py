@@ -15,7 +15,8 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from rostra.runtime.files import sync, write_durably
+from rostra.runtime.damaged_files import write_expendable
+from rostra.runtime.files import sync
 from rostra.runtime.tls.secret import Secret
 from rostra.server.ca.sealing import seal, unseal
 from rostra.server.node.server_node import ServerNode
@@ -154,8 +155,11 @@ def _sealer(key: bytes) -> Sealer:
 
 
 def _write(directory: Path, key: bytes) -> None:
+    def refuse(other: bytes) -> None:
+        raise ValueError("a file is named after its key, so any other content is damage")
+
     directory.mkdir(mode=0o700, exist_ok=True)
-    write_durably(directory / _name_of(key), key)
+    write_expendable(directory / _name_of(key), key, refuse)
     sync(directory.parent)
 
 

@@ -16,19 +16,18 @@ import threading
 import uuid
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
+from rostra.runtime import damaged_files
 from rostra.runtime.data_directory import UnusableData
 from rostra.runtime.files import write_durably
-from rostra.runtime.log import get
 from rostra.runtime.tls.identity import read_key_hash, read_node_id
 from rostra.server.members.bootstrap_file import FILE_NAME as BOOTSTRAP
 from rostra.server.members.bootstrap_file import Membership, Stored
 from rostra.server.raft.messages import LINEAGE_MAX
 from rostra.server.raft.persistence.journal_format import START_POSITION, Position
-from rostra.wire.errors import BadRequest, RostraError
-
-log = get("server")
+from rostra.wire.errors import BadRequest
 
 FILE_NAME = "lived.json"
 FORMAT = 1
@@ -85,7 +84,7 @@ class Incarnation:
         data = _dump(self._record)
         # Write this copy first: `read_incarnation` reports a loss if it is older than the one beside the log.
         write_durably(self._beside_key, data)
-        write_durably(self._beside_log, data)
+        damaged_files.write_expendable(self._beside_log, data, partial(_parse, self._beside_log))
 
 
 def paths(directory: Path) -> tuple[Path, Path]:
@@ -121,8 +120,6 @@ def read_incarnation(directory: Path, stored: Stored, *, has_log: bool) -> Incar
             f" it is the only proof that the Raft log of {record.name} is not an older copy. If nothing else"
             f" was lost here or restored from a backup, copy {beside_log} there. {_advice(record, directory)}"
         )
-    if second is None and second_wrong != "missing":
-        log.warn("the record of this server's previous run was damaged; rewriting it", path=str(beside_log))
     if second is not None and (first.node_id, first.cluster_id) != (second.node_id, second.cluster_id):
         raise UnusableData(
             f"{beside_log} is of server {_describe(second)}, and {beside_key} of {_describe(first)}: server/ or tls/"
@@ -151,7 +148,10 @@ def _check_parts(directory: Path, record: IncarnationRecord, stored: Stored, has
         raise refuse(f"server/{BOOTSTRAP}", f"of cluster {cluster.cluster_id} instead of {record.cluster_id}")
     if not has_log:
         raise refuse("server/raft", "its log is gone")
-    node_id = read_node_id(directory)
+    try:
+        node_id = read_node_id(directory)
+    except UnusableData:
+        node_id = "damaged content"
     if node_id != record.node_id:
         raise refuse("node-id", f"{node_id[:64] or 'nothing'} instead of {record.node_id}")
     _check_key(directory, record.key_hash, record.name, refuse)
@@ -252,24 +252,23 @@ def _dump(record: IncarnationRecord) -> bytes:
 def _read(path: Path) -> tuple[IncarnationRecord | None, str]:
     """Read one copy of `lived.json`, and return (record, "").
 
-    If there is no usable record, return (None, "missing") or (None, "damaged"). Raises UnusableData if the file cannot
-    be read or was written by a newer version.
+    If there is no usable record, return (None, "missing") or (None, "damaged"). Raises UnusableData if a newer
+    version wrote the file.
     """
     try:
-        data = json.loads(path.read_bytes())
-        if data["format"] > FORMAT:
-            raise UnusableData(f"{path}: format {data['format']} of a newer Rostra; this one knows up to {FORMAT}")
-        texts = {name: data[name] for name in ("cluster_id", "node_id", "name", "key_hash")}
-        numbers = [data[name] for name in ("starts", "segment", "offset")]
-        if not all(type(t) is str and t for t in texts.values()) or not all(type(n) is int and n >= 0 for n in numbers):
-            raise ValueError
-        lineage = tuple(str(process) for process in data["lineage"])
-        return IncarnationRecord(**texts, starts=numbers[0], place=(numbers[1], numbers[2]), lineage=lineage), ""
-    except FileNotFoundError:
-        return None, "missing"
-    except RostraError:
-        raise
-    except OSError as e:
-        raise UnusableData(f"{path}: {e.strerror}") from None
-    except (ValueError, KeyError, TypeError):
+        record = damaged_files.read(path, partial(_parse, path))
+    except damaged_files.Damaged:
         return None, "damaged"
+    return record, "" if record else "missing"
+
+
+def _parse(path: Path, content: bytes) -> IncarnationRecord:
+    data = json.loads(content)
+    if data["format"] > FORMAT:
+        raise UnusableData(f"{path}: format {data['format']} of a newer Rostra; this one knows up to {FORMAT}")
+    texts = {name: data[name] for name in ("cluster_id", "node_id", "name", "key_hash")}
+    numbers = [data[name] for name in ("starts", "segment", "offset")]
+    if not all(type(t) is str and t for t in texts.values()) or not all(type(n) is int and n >= 0 for n in numbers):
+        raise ValueError
+    lineage = tuple(str(process) for process in data["lineage"])
+    return IncarnationRecord(**texts, starts=numbers[0], place=(numbers[1], numbers[2]), lineage=lineage)

@@ -14,8 +14,10 @@ from __future__ import annotations
 import json
 from collections.abc import Collection
 from contextlib import closing
+from pathlib import Path
 
 from rostra.runtime import log as logging
+from rostra.runtime.damaged_files import set_aside
 from rostra.server.raft.messages import Message
 from rostra.server.raft.persistence.disk import SNAPSHOT, Disk
 
@@ -82,8 +84,8 @@ class PeerHistory:
                 data = json.loads(file.read(0, file.size))
             if data["format"] <= FORMAT:
                 self._seen = {str(key): (int(starts), str(process)) for key, (starts, process) in data["seen"].items()}
-        except (OSError, ValueError, KeyError, TypeError, AttributeError) as e:
-            log.warn("cannot read the record of other servers' restarts; starting a new one", error=str(e))
+        except Exception:
+            set_aside(Path(disk.path, FILE_NAME), "it cannot be read or parsed")
 
     def _save(self) -> None:
         if self._disk is None:

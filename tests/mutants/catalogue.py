@@ -1357,7 +1357,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "LIVED.2",
         "a journal that ends before what is noted is believed",
         JOURNAL,
-        ("        if found.position < reached:\n", "        if False:\n"),
+        ("    if found.position < reached:\n", "    if False:\n"),
         by="test_peer_history.py test_journal_shorter_than_its_recorded_position_is_refused",
         seeds=SEEDS,
     ),

@@ -11,6 +11,7 @@ import json
 from contextlib import suppress
 from pathlib import Path
 
+from rostra.runtime.damaged_files import read_expendable
 from rostra.runtime.files import write_durably
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.imported import ImportStatusRow
@@ -63,9 +64,8 @@ def _write(path: Path, times: dict[str, tuple[int, int]]) -> None:
 
 
 def _read(path: Path) -> dict[str, tuple[int, int]]:
-    try:
-        with path.open("rb") as file:
-            stored = json.loads(file.read(FILE_BYTES_MAX))
-        return {site: (int(recorded_ms), int(at_ms)) for site, (recorded_ms, at_ms) in stored.items()}
-    except (OSError, ValueError, TypeError, AttributeError, OverflowError):
-        return {}
+    return read_expendable(path, _parse, FILE_BYTES_MAX) or {}
+
+
+def _parse(data: bytes) -> dict[str, tuple[int, int]]:
+    return {site: (int(recorded_ms), int(at_ms)) for site, (recorded_ms, at_ms) in json.loads(data).items()}

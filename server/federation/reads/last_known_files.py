@@ -14,12 +14,14 @@ import threading
 from collections import OrderedDict
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import partial
 from hashlib import sha256
 from itertools import islice
 from pathlib import Path
 
 import msgpack
 
+from rostra.runtime.damaged_files import read_expendable
 from rostra.server.federation.reads.remote_query import LinkId, RemoteResult
 from rostra.server.federation.reads.remote_rows import RESULT_BYTES_MAX
 
@@ -50,24 +52,9 @@ class ResultFiles:
 
     def read(self, link: LinkId, key: str) -> RemoteResult | None:
         try:
-            with (self._directory(link) / key).open("rb") as file:
-                magic = file.read(len(MAGIC))
-                checksum = file.read(32)
-                body = file.read(2 * RESULT_BYTES_MAX)
+            return read_expendable(self._directory(link) / key, partial(_decode, key), 2 * RESULT_BYTES_MAX)
         except OSError:
             return None
-        if magic != MAGIC or checksum != sha256(body).digest():
-            return None
-        parts = msgpack.Unpacker(use_list=False, max_buffer_size=2 * RESULT_BYTES_MAX)
-        parts.feed(body)
-        try:
-            stored_key, *fields = next(parts)
-            result = RemoteResult({}, *fields)
-            for part in parts:
-                result.rows.update(part)
-        except (ValueError, TypeError, StopIteration, msgpack.UnpackException):
-            return None
-        return result if stored_key == key else None
 
     def write(self, link: LinkId, key: str, result: RemoteResult | None) -> None:
         """Replace the file of a result, or delete it if `result` is None. Raises OSError."""
@@ -111,7 +98,8 @@ class ResultFiles:
 
     def _sizes_in(self, directory: Path) -> OrderedDict[str, int]:
         if directory not in self._sizes:
-            found = sorted((path.stat().st_mtime, path.name, path.stat().st_size) for path in directory.glob("[!.]*"))
+            results = (path for path in directory.iterdir() if "." not in path.name)
+            found = sorted((path.stat().st_mtime, path.name, path.stat().st_size) for path in results)
             self._sizes[directory] = OrderedDict((name, size) for _, name, size in found)
         return self._sizes[directory]
 
@@ -123,3 +111,18 @@ def _encode(key: str, result: RemoteResult) -> bytes:
     while part := list(islice(rows, _SLICE_ROWS)):
         parts.append(pack(part))
     return b"".join(parts)
+
+
+def _decode(key: str, data: bytes) -> RemoteResult:
+    body = data[len(MAGIC) + sha256().digest_size :]
+    if not data.startswith(MAGIC + sha256(body).digest()):
+        raise ValueError("wrong checksum")
+    parts = msgpack.Unpacker(use_list=False, max_buffer_size=2 * RESULT_BYTES_MAX)
+    parts.feed(body)
+    stored_key, *fields = next(parts)
+    if stored_key != key:
+        raise ValueError("the result of another query")
+    result = RemoteResult({}, *fields)
+    for part in parts:
+        result.rows.update(part)
+    return result

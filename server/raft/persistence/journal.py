@@ -116,14 +116,7 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
         `reached` is a position that was durable in an earlier run; a journal that ends before it counts as damaged.
         Raises DamagedJournal, NewerFormat or WrongJournal without changing any file. May also raise OSError.
         """
-        found = Replay()
-        found.read(disk, cluster_id=cluster_id, node_id=node_id)
-        if found.position < reached:
-            raise DamagedJournal(
-                f"{disk.path}: the journal ends at byte {found.position[1]} of {segment_name(found.position[0])},"
-                f" and this server's had reached byte {reached[1]} of {segment_name(reached[0])}: it is an older copy,"
-                f" or its end is lost, and it lacks entries that this server acknowledged. {ADVICE}"
-            )
+        found = read_journal(disk, cluster_id, node_id, reached)
         for name in disk.names():
             if name.endswith(".new") and SEGMENT_NAME.fullmatch(name.removesuffix(".new")):
                 disk.remove(name)
@@ -482,3 +475,16 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
 
     def _destroy(self) -> None:
         """Do nothing. pysyncobj calls this on shutdown, but `Storage` closes the journal with `close`."""
+
+
+def read_journal(disk: Disk, cluster_id: str, node_id: str, reached: Position) -> Replay:
+    """Read and verify the journal for `Journal.open`, without changing a file."""
+    found = Replay()
+    found.read(disk, cluster_id=cluster_id, node_id=node_id)
+    if found.position < reached:
+        raise DamagedJournal(
+            f"{disk.path}: the journal ends at byte {found.position[1]} of {segment_name(found.position[0])},"
+            f" and this server's had reached byte {reached[1]} of {segment_name(reached[0])}: it is an older copy,"
+            f" or its end is lost, and it lacks entries that this server acknowledged. {ADVICE}"
+        )
+    return found

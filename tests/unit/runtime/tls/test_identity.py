@@ -227,7 +227,7 @@ def test_a_directory_of_a_newer_version_is_refused_and_not_touched(tmp_path):
 
 def test_a_damaged_format_file_is_refused(tmp_path):
     (tmp_path / "format").write_text("{}")
-    with pytest.raises(UnusableData, match="damaged; restore it, or write"):
+    with pytest.raises(UnusableData, match=r"damaged .*; restore it, or write"):
         DataDirectory.lock(tmp_path)
 
 
@@ -443,14 +443,15 @@ def test_a_file_is_replaced_whole_or_not_at_all(tmp_path, monkeypatch):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to be another user")
-@pytest.mark.parametrize("part", ["tls/node.key", "server", "tls", "node-id"])
+@pytest.mark.parametrize("part", ["tls/node.key", "server", "tls", "services/web.json"])
 def test_files_of_another_user_are_reported_with_a_fix(part):
     me = 65534
     with tempfile.TemporaryDirectory() as name:  # pytest's are closed to others
         root = Path(name)
         (root / "server").mkdir()
         (root / "tls").mkdir()
-        for file in ("format", "node-id", "agent.lock", "tls/node.key"):
+        (root / "services").mkdir()
+        for file in ("format", "services/web.json", "agent.lock", "tls/node.key"):
             (root / file).write_bytes(b'{"format": 1}' if file == "format" else b"x")
         for path in (root, *root.rglob("*")):
             os.chown(path, me, me)
