@@ -12,17 +12,19 @@ import json
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from rostra.acl.identity import AgentIdentity
 from rostra.agent.config import Config
+from rostra.runtime import conditions
 from rostra.runtime import log as logging
 from rostra.runtime.backoff import Backoff
 from rostra.runtime.files import write_durably
 from rostra.runtime.tls.contexts import create_csr
+from rostra.runtime.tls.validity import CLOCK_REMEDY, Renewal, Validity, validity_of
 from rostra.runtime.wall_clock import WallClock
 from rostra.server.state.ca import Roots
-from rostra.wire.errors import NoLeader, RostraError
+from rostra.wire.errors import BadRequest, NoLeader, RostraError
 from rostra.wire.methods.ca import SIGN_AGENT_LEAF
 
 if TYPE_CHECKING:
@@ -31,10 +33,18 @@ if TYPE_CHECKING:
 
 log = logging.get("agent.auto_encrypt")
 
+PART = "auto_encrypt certificate"
 FILE_NAME = "auto-encrypt.json"
 ROOTS_S = 10.0
 #: Minimum pause between renewals, in case clock skew makes every certificate due at once.
 PAUSE_S = 5.0
+
+
+class _Issued(NamedTuple):
+    pem: str
+    validity: Validity
+    serial: str = ""
+    root_id: str = ""
 
 
 class AutoEncrypt:
@@ -47,12 +57,17 @@ class AutoEncrypt:
         self._config = config
         self._wall = wall
         self._path = Path(config.data_dir) / FILE_NAME
-        self.pem = ""
+        self._current: _Issued | None = None
+        self._renewal: Renewal[_Issued] = Renewal()
         self.on_change: list[Callable[[], None]] = []
         with suppress(OSError, ValueError, KeyError, TypeError):  # the servers will issue another
             kept = json.loads(self._path.read_bytes())
             if kept["expires_at"] > wall.now():
-                self.pem = str(kept["pem"])
+                self._current = _Issued(str(kept["pem"]), validity_of(str(kept["pem"])))
+
+    @property
+    def pem(self) -> str:
+        return self._current.pem if self._current else ""
 
     async def keep(self, servers: Servers, results: Results) -> None:
         """Request a certificate now, and renew it until cancelled."""
@@ -65,8 +80,7 @@ class AutoEncrypt:
             try:
                 if not await roots.ready(ROOTS_S) or "" not in roots.rows:
                     raise NoLeader("the mesh CA is not available yet")
-                trust_domain, root_id = roots.rows[""][:2]
-                begin_s, end_s = await self._renew(servers, trust_domain)
+                issued = await self._renew(servers, *roots.rows[""][:2])
             except RostraError as e:
                 if e.message != failure:
                     serving = "the previous one" if self.pem else "the node's own certificate"
@@ -77,26 +91,38 @@ class AutoEncrypt:
             delays.reset()
             failure = ""
             await asyncio.sleep(PAUSE_S)
-            while "" in roots.rows and roots.rows[""][1] == root_id:
+            begin_s, end_s = issued.validity
+            while "" in roots.rows and roots.rows[""][1] == issued.root_id:
                 changed.clear()
-                if await self._wall.until(begin_s + (end_s - begin_s) * 2 / 3, changed):
+                if await self._wall.until(begin_s + (end_s - begin_s) * 2 / 3, changed, begin=begin_s):
                     break
 
-    async def _renew(self, servers: Servers, trust_domain: str) -> tuple[float, float]:
-        """Obtain and save a new certificate. Return the start and end of its validity. Raises RostraError."""
+    async def _renew(self, servers: Servers, trust_domain: str, root_id: str) -> _Issued:
+        """Obtain, save and return a new certificate. Raises RostraError, also if the certificate is not valid now."""
         config = self._config
         uri = AgentIdentity(trust_domain, config.datacenter, config.node_name).uri
         key_pem, csr_pem = await asyncio.to_thread(create_csr, uri)
         names = [*config.auto_encrypt_dns_san, *config.auto_encrypt_ip_san]
         signed = await servers.call(SIGN_AGENT_LEAF, {"csr_pem": csr_pem, "names": names})
-        end_s = signed["valid_before_ms"] / 1000
-        self.pem = f"{signed['cert_pem']}\n{key_pem}"
+        issued = _Issued(f"{signed['cert_pem']}\n{key_pem}", validity_of(signed["cert_pem"]), signed["serial"], root_id)
+        now_s = self._wall.now()
+        chosen, problem = self._renewal.choose(self._current, issued, now_s)
+        if chosen is not self._current:
+            await self._serve(chosen)
+        if problem:
+            problem = f"the new certificate {problem}"
+            conditions.report(PART, problem, CLOCK_REMEDY, is_critical=bool(chosen.validity.problem(now_s)))
+            raise BadRequest(problem)
+        conditions.clear(PART)
+        return chosen
+
+    async def _serve(self, issued: _Issued) -> None:
+        self._current = issued
         for callback in self.on_change:
             callback()
-        log.info("serving a certificate from the mesh CA", serial=signed["serial"])
+        log.info("serving a certificate from the mesh CA", serial=issued.serial)
         try:
-            kept = json.dumps({"pem": self.pem, "expires_at": end_s})
+            kept = json.dumps({"pem": self.pem, "expires_at": issued.validity.end_s})
             await asyncio.to_thread(write_durably, self._path, kept.encode())
         except OSError as e:
             log.warn("cannot save the certificate for the next start", file=str(self._path), reason=e.strerror)
-        return signed["valid_after_ms"] / 1000, end_s

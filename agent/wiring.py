@@ -66,6 +66,7 @@ from rostra.agent.proxies.site_trust_report import report_site_roots
 from rostra.agent.proxies.supervisor import find_processes
 from rostra.agent.proxies.trust_report import report_trust_bundles
 from rostra.agent.proxycfg.leaf import Leaves
+from rostra.agent.proxycfg.leaf_health import report_invalid_leaves
 from rostra.agent.proxycfg.snapshots import ProxyConfigs
 from rostra.agent.registration.anti_entropy import AntiEntropy
 from rostra.agent.registration.anti_entropy import NodeIdentity as AboutNode
@@ -354,6 +355,7 @@ class RunningAgent:
             self._tasks.supervise("denied connections of Envoy", partial(close_denied_connections, envoys))
         self._tasks.start("try Envoy", envoys.try_program())
         self._tasks.supervise("problems of Envoy", partial(report_problems, envoys))
+        self._tasks.supervise("validity of leaves", partial(report_invalid_leaves, envoys.configs))
         self._tasks.supervise("key sets of Envoy", partial(watch_key_sets, envoys))
         self._tasks.supervise("canary stats of Envoy", partial(report_canary_stats, envoys, agent))
         self._tasks.supervise("pages of the proxies", partial(serve_proxy_metrics, envoys))

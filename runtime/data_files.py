@@ -85,6 +85,7 @@ FILES = (
     DataFile("server/audit/journal-*", caveat="left unchanged as evidence"),
     DataFile("server/audit/chain", caveat="the repair is recorded in it"),
     DataFile("server/imports-confirmed.json"),
+    DataFile("server/last-time"),
     DataFile("server/last-known", kind="directory"),
     DataFile("server/last-known/*", kind="directory"),
     DataFile("server/last-known/*/*"),

@@ -64,6 +64,7 @@ from rostra.server.members.autopilot import Autopilot
 from rostra.server.members.bootstrap import Bootstrap
 from rostra.server.members.bootstrap_file import FILE_NAME, Membership, ServerInfo, load
 from rostra.server.members.bootstrap_protocol import JOIN
+from rostra.server.members.clock_monitor import TELLS_TIME, ClockMonitor
 from rostra.server.members.enrolment import Enrolment
 from rostra.server.members.incarnation import read_incarnation, recovery_hint
 from rostra.server.members.rediscovery import Rediscovery
@@ -235,7 +236,8 @@ class Server:
         s = self.settings
         store = Store()
         self._agents = Agents(asyncio.get_running_loop().time)
-        authorizers = TokenAuthorizers(lambda: store, AclSettings(s.acl_default_allow, s.acl_lists_keys), s.datacenter)
+        acl_settings = AclSettings(s.acl_default_allow, s.acl_lists_keys)
+        authorizers = TokenAuthorizers(lambda: store, acl_settings, s.datacenter, self._now)
         self._resolving = authorizers.resolving
         node = self.node = ServerNode(
             node_id=self._identity.node_id,
@@ -258,7 +260,11 @@ class Server:
         node.seal_secrets_with(self._token_secrets.seal)
         acls = Acls(node, authorizers, self._token_secrets, s.acl_management)
         logins = Logins(
-            node, authorizers, self._spawn, lambda caller: self._federation.replication.writes.log_out(caller)
+            node,
+            authorizers,
+            self._spawn,
+            lambda caller: self._federation.replication.writes.log_out(caller),
+            wall=self._now,
         )
         self._peers = Peers(
             me=self._identity.node_id,
@@ -268,6 +274,7 @@ class Server:
             refusal=node.level.refusal,
         )
         node.reach_servers_with(self._peers.client)
+        self._clock_monitor = ClockMonitor(node, self._directory / "server", self._peers.knock)
         self._roster = Roster(
             node,
             serf_port=s.serf_port,
@@ -323,6 +330,9 @@ class Server:
     def _wake_duties(self) -> None:
         self._leader.wake()
 
+    def _now(self) -> float:
+        return self.node.trusted_clock.now()
+
     def _make_node_health(self) -> NodeHealth:
         return NodeHealth(
             self.node,
@@ -355,7 +365,7 @@ class Server:
             self._directory / "server" / "health-history.db",
             retention_ms=int(s.health_history_retention_s * 1000),
             bytes_max=s.health_history_mb << 20,
-            wall_ms=node.wall_ms,
+            wall_ms=lambda: node.trusted_clock.read().earliest_ms,
         )
         self._recorder = Recorder(node, archive, self._peers.clients)
         joining = Joining(
@@ -384,6 +394,7 @@ class Server:
                 **StatusMethods(node, self._servers, self.metrics, self.settings, self._startup).table,
                 **ReportMethods(node).table,
                 **self._certificates.table,
+                **self._clock_monitor.table,
                 **joining.table,
                 **self._audit.table,
                 **TimelineMethods(node, self._recorder).table,
@@ -617,6 +628,8 @@ class Server:
             return
         self._raft = self.node.raft = raft
         self._follow_servers()
+        self._tasks.supervise("compare clocks", lambda: self._clock_monitor.keep_comparing(raft))
+        self._tasks.supervise("save the time", self._clock_monitor.keep_saving)
         self._tasks.supervise("health guard", lambda: keep_guard(self.node))
         self._tasks.supervise("audit log upkeep", self._audit.keep)
         self._tasks.supervise("write the health history", self._recorder.keep_writing)
@@ -721,7 +734,7 @@ class Server:
         Recently expired tokens also pass the handshake, so that a node with such a token can be told that it has
         expired.
         """
-        since_ms = self.node.wall_ms() - EXPIRED_JOIN_TOKEN_MS
+        since_ms = self.node.trusted_clock.read().earliest_ms - EXPIRED_JOIN_TOKEN_MS
         tables = self.node.store.tables
         cas = "".join(row.ca_pem for row in tables.join_tokens.rows.values() if row.expires_ms > since_ms)
         cas += "".join(row.ca_pem for row in tables.link_tokens.rows.values() if row.expires_ms > since_ms)
@@ -768,6 +781,7 @@ class Server:
             "address": s.advertise,
             "rpc_port": self.rpc_port,
             "serf_port": s.serf_port,
+            TELLS_TIME: True,
         }
 
     def _servers(self) -> list[ListedServer]:

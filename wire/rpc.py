@@ -275,6 +275,7 @@ class RpcClient:
         feature level.
         """
         self._connection = connection
+        self.hello = hello or {}
         self.level, self.version = (LEVEL, "") if hello is None else (level_in(hello), version_in(hello))
         self._request_bytes_max = request_bytes_max
         self._loop = asyncio.get_running_loop()

@@ -14,10 +14,12 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 from rostra.agent.cluster.interface import Servers
+from rostra.runtime import conditions
 from rostra.runtime import log as _log
 from rostra.runtime.backoff import NO_JITTER, Backoff
 from rostra.runtime.tasks import wait_at_most
 from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.tls.validity import CLOCK_REMEDY
 from rostra.runtime.wall_clock import WallClock, show_time
 from rostra.server.state.cluster_ca import Trust, TrustRow
 from rostra.server.state.rows import read_row
@@ -27,6 +29,7 @@ from rostra.wire.reasons import Reason
 
 log = _log.get("enrolment")
 
+PART = "node certificate"
 #: How often to check for a due renewal and to repeat the report.
 EVERY_S = 600.0
 RETRY_MIN_S = 2.0
@@ -83,6 +86,11 @@ class Certificate:
                     await asyncio.to_thread(self._identity.discard_certificate)
                     log.warn("the servers have another cluster CA; enrolling again with the shared secret")
                 await self.renew()
+                if self._wall.now() < self._identity.valid_from:
+                    problem = f"the new certificate is not valid until {show_time(self._identity.valid_from)}"
+                    conditions.report(PART, problem, CLOCK_REMEDY)
+                    raise BadRequest(problem)
+                conditions.clear(PART)
                 if self._wall.now() >= self._identity.renew_at:
                     raise BadRequest(
                         "the new certificate is already due for renewal: this host's clock differs from the servers'"
@@ -109,7 +117,7 @@ class Certificate:
         """Renew the certificate if it is due, and report the trusted CAs. Raises RostraError."""
         identity = self._identity
         trust = self._trust
-        if self._wall.now() >= identity.renew_at or not (trust is None or identity.trusts(*trust)):
+        if identity.is_due(self._wall.now()) or not (trust is None or identity.trusts(*trust)):
             self._is_proven = not identity.is_enrolled
             answer = await self._servers.call(NODE_CERTIFICATE, {})
             try:
@@ -138,10 +146,10 @@ class Certificate:
 
     async def _until_due(self) -> None:
         """Wait until the certificate must be renewed, the trusted CAs must be reported again, or `kick` is called."""
-        await self._wait(EVERY_S, self._identity.renew_at or math.inf)
+        await self._wait(EVERY_S, self._identity.renew_at or math.inf, self._identity.valid_from)
 
-    async def _wait(self, seconds: float, until: float = math.inf) -> None:
-        await wait_at_most(seconds, self._wall.until(until, self._wake))
+    async def _wait(self, seconds: float, until: float = math.inf, begin: float = -math.inf) -> None:
+        await wait_at_most(seconds, self._wall.until(until, self._wake, begin=begin))
         self._wake.clear()
 
 
@@ -173,9 +181,9 @@ async def follow_server_certificate(identity: NodeIdentity, wall: WallClock) -> 
     limited = _log.RateLimited(log, 600.0)
     never = asyncio.Event()
     while True:
-        if wall.now() >= identity.renew_at:  # none yet, or the server process is about to renew it
+        if identity.is_due(wall.now()):  # none yet, or the server process is about to renew it
             await asyncio.sleep(1.0)
-        await wait_at_most(RELOAD_EVERY_S, wall.until(identity.renew_at, never))
+        await wait_at_most(RELOAD_EVERY_S, wall.until(identity.renew_at, never, begin=identity.valid_from))
         try:
             await asyncio.to_thread(identity.reload)
         except (RostraError, OSError) as e:

@@ -18,6 +18,7 @@ from rostra.agent.definitions.proxy_kinds import SIDECAR
 from rostra.agent.definitions.proxy_support import ProxySettings, Report
 from rostra.agent.envoy.admin import ADMIN_SOCKET
 from rostra.agent.envoy.instances import Envoys
+from rostra.agent.proxycfg.leaf_health import leaf_problem
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.agent.xds.traffic import Traffic
 from rostra.connect_proxy.gateway.snapshot import SITE, GatewaySnapshot
@@ -25,6 +26,7 @@ from rostra.connect_proxy.snapshot import Leaf
 from rostra.mesh.fields import Json
 from rostra.mesh.gateways import MESH
 from rostra.runtime import log as _log
+from rostra.runtime.tls.validity import CLOCK_REMEDY
 from rostra.runtime.wall_clock import show_time
 from rostra.server.state.rows import ServiceRow
 from rostra.wire.durations import SECOND
@@ -62,7 +64,7 @@ def status_of(envoys: Envoys, row: ServiceRow) -> Json:
         "envoy": name,
         "envoy (by hand)": row.id in envoys.feeds.values(),
     }
-    return {
+    status = {
         "ID": row.id,
         "Kind": row.kind,
         "Node": envoys.local.node,
@@ -76,7 +78,10 @@ def status_of(envoys: Envoys, row: ServiceRow) -> Json:
         "Authorizers": list(_authorizers(view.traffic)) if view else [],
         "Handovers": envoys.handover_notes(row.id),
         "Notes": list(dict.fromkeys([*(fed.compiled.notes if fed and fed.compiled else ()), *unapplied.notes])),
-    } | ({"MeshGateway": _routes_of(gateway)} if gateway else {})
+    }
+    if invalid := leaf_problem(envoys.configs, row.id):
+        status["LeafProblem"] = {"Reason": invalid, "Fix": CLOCK_REMEDY}
+    return status | ({"MeshGateway": _routes_of(gateway)} if gateway else {})
 
 
 def _authorizers(traffic: Traffic) -> Iterator[Json]:

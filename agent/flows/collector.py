@@ -29,6 +29,7 @@ from rostra.mesh.flows import DENIED, FLOWS_MAX, MINUTE, Counts, Flow, FlowQuery
 from rostra.runtime import log as logging
 from rostra.runtime.metrics import Metrics
 from rostra.runtime.tasks import Tasks, wait_at_most
+from rostra.runtime.trusted_clock import TrustedClock
 from rostra.wire.blocks import blocks_of
 from rostra.wire.errors import BadRequest, RostraError, Timeout
 from rostra.wire.frames import RPC_FRAME_BYTES_MAX, unpack
@@ -61,7 +62,7 @@ class FlowCollector:
         self._envoys = envoys
         self._directory = directory
         self._is_on = bytes_max > 0
-        self._flow_log = FlowLog(directory, bytes_max, self._warn)
+        self._flow_log = FlowLog(directory, bytes_max, self._warn, TrustedClock())
         self._lines = Lines({})
         self._thread = ThreadPoolExecutor(1, "ledger")
         self._tasks = Tasks("agent.flows")

@@ -19,6 +19,7 @@ from rostra.agent.flows.files import FlowLogFiles
 from rostra.mesh import flows, paths
 from rostra.mesh.flows import DAY, FLOWS_MAX, MINUTE, OTHERS, SOURCE, Counts, Flow, FlowQuery, Tallies, count, joined
 from rostra.runtime.metrics import Metrics
+from rostra.runtime.trusted_clock import TrustedClock
 
 #: How many path classes are kept as they are, per pair of services and day.
 ROUTES_MAX = 64
@@ -45,10 +46,13 @@ class Answer(NamedTuple):
 
 class FlowLog:
     """The counters of each flow, by minute, hour and day. File errors go to `warn(event, **fields)` and are not
-    fatal.
+    fatal. With a `clock`, files do not expire early because the time has jumped.
     """
 
-    def __init__(self, directory: Path | None, bytes_max: int, warn: Callable[..., object]) -> None:
+    def __init__(
+        self, directory: Path | None, bytes_max: int, warn: Callable[..., object], clock: TrustedClock | None = None
+    ) -> None:
+        self._clock = clock
         self._files = FlowLogFiles(directory, bytes_max, self._damaged)
         self._warn = warn
         self._minute = 0
@@ -64,6 +68,9 @@ class FlowLog:
             self._files.open()
         except OSError as error:
             self._warn("cannot read the flow log", error=str(error))
+        if self._clock is not None and self._files.sizes:
+            # The oldest minute is used, because the newest file may have been written with a wrong clock.
+            self._clock.resume(min(self._files.sizes)[1])
 
     def take(self, calls: Iterable[tuple[Flow, Counts]], now_s: float) -> None:
         """Count calls in the current minute. A finished minute is stored first, even if `calls` is empty."""
@@ -100,7 +107,7 @@ class FlowLog:
         self._totals = self._with_present(self._totals)
         self._present.clear()
         try:
-            self._files.tidy(now_s)
+            self._files.tidy(now_s if self._clock is None else self._clock.read().earliest_ms / 1000)
         except OSError as error:
             self._warn("old flows cannot be removed", error=str(error))
 

@@ -7,6 +7,8 @@ A leaf is renewed at a random point between 60 % and 90 % of its lifetime, when 
 clock is set back to before the leaf became valid. A leaf that nobody has requested since its last renewal is evicted
 instead. If the servers refuse a leaf's token, the leaf is evicted at once: no caller could fetch it any more, and a CA
 rotation would wait for it to be renewed.
+
+A new leaf that is not valid by this host's clock never replaces a valid one, and is requested again with backoff.
 """
 
 from __future__ import annotations
@@ -23,10 +25,12 @@ from rostra.acl.authorizer import DENIED
 from rostra.acl.identity import BadIdentity, ServiceIdentity
 from rostra.agent.cluster.interface import Servers
 from rostra.agent.cluster.token_watches import TokenState, TokenWatches
+from rostra.runtime import conditions
 from rostra.runtime import log as _log
 from rostra.runtime.backoff import Backoff
 from rostra.runtime.metrics import Metrics
 from rostra.runtime.tasks import Tasks
+from rostra.runtime.tls.validity import Renewal, Validity, validity_of
 from rostra.runtime.wall_clock import WallClock
 from rostra.server.state.ca import Roots
 from rostra.wire.caller import Caller
@@ -41,7 +45,10 @@ if TYPE_CHECKING:
 #: Jitter of a host's renewals after a root change. The old root stays trusted for longer than this.
 ROOT_CHANGE_SPREAD_S = 30.0
 ROOTS_TIMEOUT_S = 10.0
+#: The longest pause between requests while the cached leaf is not valid.
+INVALID_RETRY_S = 15.0
 _LEAVES_MAX = 4096
+_ALWAYS = Validity(-math.inf, math.inf)
 
 log = _log.get("agent.leaf")
 
@@ -61,6 +68,7 @@ class Leaf:
     valid_before_ms: int
     root_id: str
     index: int
+    validity: Validity = _ALWAYS  # of the leaf together with its intermediate
 
 
 def renewal_at_ms(leaf: Leaf, chance: float) -> int:
@@ -78,6 +86,9 @@ class _Held:
     def __init__(self) -> None:
         self.leaf: Leaf | None = None
         self.error: RostraError | None = None
+        self.validity: Validity | None = None  # of the last leaf, which proxies keep even after it has expired
+        self.renewal: Renewal[Leaf] = Renewal()
+        self.renewal_problem = ""  # why the newest leaf from the servers is not valid
         self.wanted = True  # requested since the last renewal
         self.is_outdated = False
         self.holders = 0
@@ -177,11 +188,27 @@ class Leaves:
         """Renew the leaf now. Call this when the host names that the servers put into the certificate have changed."""
         held = self._hold(service, token)
         held.is_outdated = True
+        held.renewal = Renewal()
         held.hurry.set()
 
     def held(self) -> list[tuple[Leaf, int, str]]:
         """Return each leaf with its number of consecutive renewal failures and the type of the last error."""
         return [(one.leaf, one.failures, one.failure) for one in self._held.values() if one.leaf is not None]
+
+    def problem(self, service: str, *, token: str = "") -> str:
+        """Return why the last leaf of `service` is not valid now. Return "" if it is valid, or if there was none."""
+        held = self._held.get((service, token))
+        problem = held.validity.problem(self.wall.now()) if held and held.validity else ""
+        return problem and f"the leaf certificate of {service} {problem}"
+
+    def problems(self) -> list[str]:
+        """Describe the leaves that are not valid now."""
+        return sorted({self.problem(service, token=token) for service, token in self._held} - {""})
+
+    def renewal_problems(self) -> list[str]:
+        """Describe the new leaves that were not valid when they arrived."""
+        found = {(key[0], held.renewal_problem) for key, held in self._held.items() if held.renewal_problem}
+        return [f"the new leaf certificate of {service} {problem}" for service, problem in sorted(found)]
 
     def measure(self, metrics: Metrics) -> None:
         metrics.gauge("leaf-certs.entries_count", lambda: len(self._held))
@@ -229,9 +256,11 @@ class Leaves:
             try:
                 roots = await self._watch_roots()
                 held.is_outdated = False
-                held.leaf = await self._sign(key, held.leaf, roots)
-            except Exception as e:  # one failure must not end the renewals: nothing would restart them
-                error = e if isinstance(e, RostraError) else Internal(repr(e))
+                leaf = self._choose(held, await self._sign(key, held.leaf, roots), roots)
+            except Exception as e:
+                if not isinstance(e, RostraError):  # waiters need an error, so this task cannot just be restarted
+                    conditions.report_defect("leaf renewal", e, service=key[0])
+                error = e if isinstance(e, RostraError) else Internal("cannot get a leaf: see the agent's process log")
                 if isinstance(error, Denied):
                     self.watches.enable(self.servers)
                 held.failures += 1
@@ -244,32 +273,51 @@ class Leaves:
                     if not held.callbacks:
                         return
                 log.warn("cannot renew a leaf certificate, trying again", service=key[0], error=error.message)
-                await asyncio.sleep(delays.next_s())
+                await self._pause(key, delays)
                 continue
             held.error = None
             held.failures = 0
             held.wanted = False
-            held.tell()
-            due_ms = renewal_at_ms(held.leaf, self.random())
-            if self._now_ms() < due_ms:
+            if leaf is not held.leaf:
+                held.leaf = leaf
+                held.validity = leaf.validity
+                held.tell()
+            due_ms = renewal_at_ms(leaf, self.random())
+            if not held.renewal_problem and self._now_ms() < due_ms:
                 delays.reset()
-                await self._until_due(held, held.leaf, due_ms)
+                await self._until_due(held, leaf, due_ms)
             else:
                 self._clocks.warn(
-                    "a new leaf is past its renewal already: the clocks of this host and of the servers differ",
+                    "requesting another leaf certificate: the clocks of this host and of the servers differ",
+                    key=key[0],
                     service=key[0],
+                    problem=f"the new leaf {held.renewal_problem or 'is already due for renewal'}",
                 )
-                await asyncio.sleep(delays.next_s())
+                await self._pause(key, delays)
+                if held.renewal_problem and not leaf.validity.problem(self.wall.now()):
+                    continue  # do not evict a valid leaf that cannot be replaced
             if not held.wanted and not held.holders:
                 self._held.pop(key, None)
                 return
+
+    def _choose(self, held: _Held, issued: Leaf, roots: Live[object]) -> Leaf:
+        """Return the leaf to serve, now that the servers have issued a new one."""
+        now_s = self.wall.now()
+        current = held.leaf
+        if current is not None and current.root_id not in roots.rows and now_s < issued.validity.end_s:
+            current = None  # peers no longer trust it
+        leaf, held.renewal_problem = held.renewal.choose(current, issued, now_s)
+        return leaf
+
+    async def _pause(self, key: tuple[str, str], delays: Backoff) -> None:
+        limit_s = INVALID_RETRY_S if self.problem(key[0], token=key[1]) else math.inf
+        await asyncio.sleep(min(delays.next_s(), limit_s))
 
     async def _until_due(self, held: _Held, leaf: Leaf, due_ms: int) -> None:
         """Sleep until `due_ms`.
 
         Return sooner if the active root changes, or if the clock is set back to before the leaf became valid.
         """
-        begin_s = leaf.valid_after_ms / 1000 if self._now_ms() >= leaf.valid_after_ms else -math.inf
         while not held.is_outdated:
             held.hurry.clear()
             if self._root_id and leaf.root_id and leaf.root_id != self._root_id:
@@ -278,7 +326,7 @@ class Leaves:
                     due_ms = min(due_ms, self._now_ms() + spread_ms)
                 else:
                     return
-            if await self.wall.until(due_ms / 1000, held.hurry, begin=begin_s):
+            if await self.wall.until(due_ms / 1000, held.hurry, begin=leaf.validity.begin_s):
                 return
 
     def _now_ms(self) -> int:
@@ -301,6 +349,7 @@ class Leaves:
             valid_before_ms=signed["valid_before_ms"],
             root_id=signed.get("root_id", ""),
             index=max(roots.index, before.index + 1 if before is not None else 1),
+            validity=validity_of(signed["cert_pem"]),
         )
 
     def _uri(self, service: str, roots: Live[object]) -> str:
@@ -333,4 +382,5 @@ class Leaves:
         if root_id != self._root_id:
             self._root_id = root_id
             for held in self._held.values():
+                held.renewal = Renewal()
                 held.hurry.set()

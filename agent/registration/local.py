@@ -47,7 +47,14 @@ from rostra.agent.registration.check_runner import CheckRunner
 from rostra.agent.registration.inventory import Inventory, upstream_listeners
 from rostra.agent.registration.local_files import read_kept
 from rostra.agent.registration.proxy_choice import wants_supervision
-from rostra.agent.registration.registered import Change, LocalCheck, LocalService, maintenance_row, proxy_problem_check
+from rostra.agent.registration.registered import (
+    Change,
+    LocalCheck,
+    LocalService,
+    invalid_leaf_check,
+    maintenance_row,
+    proxy_problem_check,
+)
 from rostra.agent.registration.rights import authorize_registration
 from rostra.agent.registration.sidecar_ports import SidecarPorts, port_is_busy_here
 from rostra.agent.registration.sockets import refuse_sockets
@@ -318,9 +325,19 @@ class LocalAgent:
         """Show a proxy's problem as a check of its service. An empty `output` removes the check."""
         check_id = PROXY_PROBLEM + proxy_id
         proxy = self.services.get(proxy_id)
+        service = self.services.get(proxy.sidecar_of, proxy) if proxy is not None and output else None
+        self._show(check_id, proxy_problem_check(self.node, check_id, service, output) if service else None)
+
+    def report_invalid_leaf(self, proxy_id: str, output: str) -> None:
+        """Give a registered sidecar a critical check. An empty `output` removes the check."""
+        check_id = f"_leaf:{proxy_id}"
+        proxy = self.services[proxy_id]
+        self._show(check_id, invalid_leaf_check(self.node, check_id, proxy, output) if output else None)
+
+    def _show(self, check_id: str, check: LocalCheck | None) -> None:
+        """Set or remove a check that the agent itself maintains."""
         before = self.checks.get(check_id)
-        if proxy is not None and output:
-            check = proxy_problem_check(self.node, check_id, self.services.get(proxy.sidecar_of, proxy), output)
+        if check is not None:
             self._runner.add(check)
             if before is None or before.row != check.row:
                 self._changes.announce()

@@ -132,6 +132,13 @@ def maintenance_row(node: str, what: str, check_id: str, reason: str) -> CheckRo
     return CheckRow(node, check_id, name, CRITICAL, notes, type="maintenance")
 
 
+def invalid_leaf_check(node: str, check_id: str, proxy: LocalService, output: str) -> LocalCheck:
+    """Return the critical check of a sidecar whose leaf certificate is not valid."""
+    check = proxy_problem_check(node, check_id, proxy, output)
+    check.row = check.row._replace(name="Leaf certificate", status=CRITICAL)
+    return check
+
+
 def proxy_problem_check(node: str, check_id: str, service: LocalService, output: str) -> LocalCheck:
     """Return the check that shows a proxy's problem among the checks of `service`."""
     row = CheckRow(node, check_id, "Envoy has a problem", PASSING, output=output[:1024], service_id=service.row.id)

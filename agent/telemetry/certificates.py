@@ -111,7 +111,7 @@ def _row(held: Held, config: Config, now: float) -> Json | None:
     if held.renews_itself:
         critical_s = warning_s = int(OVERDUE_SHARE * (ends - begins))
     left_s = ends - now
-    if left_s < critical_s:
+    if left_s < critical_s or now < begins:
         severity = "CRITICAL"
     elif left_s < warning_s or held.failures:
         severity = "WARNING"

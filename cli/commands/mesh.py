@@ -168,11 +168,13 @@ def _state(proxy: Json) -> Iterator[Result]:
         yield Result(FAIL, "token", f"the proxy is closed because {token['Reason']}", token["Fix"])
     if proxy["Kind"] == _MESH_GATEWAY:
         yield Result(NOT_APPLICABLE, "certificate", "a mesh gateway terminates no TLS")
+    elif invalid := proxy.get("LeafProblem"):
+        yield Result(FAIL, "certificate", invalid["Reason"], invalid["Fix"])
     elif not expires:
         why = next(iter(proxy["Problems"]), "no proxy has requested one")
         yield Result(FAIL, "certificate", why, f"start the proxy with a token that has service:write on {service}")
     elif datetime.fromisoformat(expires) < datetime.now(UTC):
-        fix = "see `rostra connect ca status`, and check this host's clock"
+        fix = "see `rostra connect ca status`, and compare the clocks of this host and of the servers"
         yield Result(FAIL, "certificate", f"the leaf certificate expired at {expires}", fix)
     else:
         yield Result(OK, "certificate", f"the leaf certificate is valid until {expires}")

@@ -119,7 +119,7 @@ def mesh_handshake(name: str, at: Listener, roots_pem: str, service: str, server
         with _connect(at) as plain, context.wrap_socket(plain, server_hostname=server_name) as secured:
             names: object = (secured.getpeercert() or {}).get("subjectAltName", ())
     except ssl.SSLCertVerificationError as error:
-        fix = "see `rostra connect ca status`, and check this host's clock"
+        fix = "see `rostra connect ca status`, and compare the clocks of this host and of the servers"
         return Result(FAIL, name, f"the certificate on {at} is not valid in the mesh: {describe(error)}", fix)
     except (OSError, ValueError) as error:
         if getattr(error, "reason", "") == "SSLV3_ALERT_HANDSHAKE_FAILURE":

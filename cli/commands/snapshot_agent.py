@@ -34,16 +34,17 @@ def snapshots(directory: Path) -> list[Path]:
 def due_in(directory: Path, interval_s: float, now_s: float) -> float:
     """Return the seconds until the next snapshot is due.
 
-    Return 0 if the newest snapshot is dated in the future, which means that the clock was set back.
+    Snapshots that are dated in the future are ignored, because the clock was set back since.
     """
-    newest_s = max((file.stat().st_mtime for file in snapshots(directory)), default=0.0)
-    return 0.0 if newest_s > now_s else max(0.0, newest_s + interval_s - now_s)
+    times = (file.stat().st_mtime for file in snapshots(directory))
+    return max([0.0, *(at_s + interval_s - now_s for at_s in times if at_s <= now_s)])
 
 
 def save(client: Client, directory: Path, retain: int) -> None:
     """Save a snapshot, and delete old snapshots. Raises Failed.
 
-    `retain` is the number of snapshots to keep, or 0 to keep all.
+    `retain` is the number of snapshots to keep, or 0 to keep all. Snapshots that are dated in the future are kept
+    in addition, so that they never displace the new one.
     """
     from rostra.server.backup import verify
 
@@ -51,7 +52,8 @@ def save(client: Client, directory: Path, retain: int) -> None:
     try:
         found = verify.save(file, client.follow(path("snapshot")))
         say(f"Saved and verified snapshot to index {found.origin.at_index}: {file}, {found.bytes} bytes")
-        for old in snapshots(directory)[:-retain] if retain else ():
+        dated = [one for one in snapshots(directory) if one <= file]
+        for old in dated[:-retain] if retain else ():
             old.unlink(missing_ok=True)
             say(f"Removed {old}")
     except (RostraError, OSError) as e:

@@ -86,6 +86,8 @@ class NodeIdentity:
         self._trusts_secret = True
         #: When the certificate of the cluster CA should be replaced, in seconds since 1970; 0 while there is none.
         self.renew_at = 0.0
+        #: When the presented certificate becomes valid.
+        self.valid_from = 0.0
         self._server_context: Reloading | None = None
         self._client_context: ssl.SSLContext | None = None
 
@@ -182,6 +184,10 @@ class NodeIdentity:
         """True when the presented certificate was issued by the cluster CA."""
         return self.renew_at > 0
 
+    def is_due(self, now: float) -> bool:
+        """Return whether the certificate should be replaced, because it is old or is not valid yet."""
+        return not self.valid_from <= now < self.renew_at
+
     @property
     def expires_at(self) -> float:
         """The expiry of the presented certificate, in seconds since 1970."""
@@ -260,6 +266,7 @@ class NodeIdentity:
             self.version += 1
         # Set this last, because other threads may read meanwhile.
         self._cluster_pem, self._trusts_secret, self.issuer = tuple(cluster_pem), trust["enrolment"], issuer
+        self.valid_from = _valid_from(chain)
         self.renew_at = renew_at
 
     def discard_certificate(self) -> None:
@@ -335,6 +342,12 @@ def _issuer_of(certificate: x509.Certificate, anchors: Sequence[x509.Certificate
     return None
 
 
+def _valid_from(chain_pem: str) -> float:
+    from cryptography import x509
+
+    return x509.load_pem_x509_certificate(chain_pem.encode()).not_valid_before_utc.timestamp()
+
+
 def _renew_at(certificate: x509.Certificate) -> float:
     """Return the renewal time: after 60 to 90% of the lifetime, spread so that nodes do not all renew at once.
 
@@ -393,16 +406,20 @@ def _has_lapsed(certificate: x509.Certificate) -> bool:
 def is_of_newer_ca(data_dir: str | os.PathLike[str], ca_pem: str) -> bool:
     """Return whether `ca_pem` is newer than every CA that this node trusts.
 
-    If so, the node has missed a rotation of the cluster CA, and its own certificate is no longer accepted.
+    If so, the node has missed a rotation of the cluster CA, and its own certificate is no longer accepted. A
+    backdated copy of a CA has the same key, and counts as the same CA.
     """
     from cryptography import x509
 
     try:
         trusted = split_pem("".join(_read_trust(Path(data_dir) / "tls" / "trust.json")["anchors_pem"]))
-        begins = [x509.load_pem_x509_certificate(one.encode()).not_valid_before_utc for one in (ca_pem, *trusted)]
+        offered, *known = (x509.load_pem_x509_certificate(one.encode()) for one in (ca_pem, *trusted))
     except ValueError:
         return False
-    return begins[0] > max(begins[1:], default=begins[0])
+    if not known or any(one.public_key() == offered.public_key() for one in known):
+        return False
+    newest = max(one.not_valid_before_utc for one in known)
+    return newest < offered.not_valid_before_utc
 
 
 def _node_id(path: Path, configured: str, key: ec.EllipticCurvePrivateKey) -> str:

@@ -63,6 +63,17 @@ def verified_cross(cross_pem: str, root: RootRow, key_pem: str, present: RootRow
     return cross_pem
 
 
+def chain_problem(root: RootRow, key_pem: str, now_ms: int) -> str:
+    """Return why proxies would refuse the leaves that a stored root signs with this key, or ""."""
+    if not issue.is_key_of(key_pem, issue.signer_of(root)):
+        return "the stored signing key does not match its certificate"
+    try:
+        _shake_hands(root, key_pem, "", root.cert_pem, now_ms)
+    except BadRequest as error:
+        return error.message
+    return ""
+
+
 def _read(chain_pem: str) -> list[x509.Certificate]:
     with suppress(ValueError, x509.InvalidVersion):
         chain = x509.load_pem_x509_certificates(chain_pem.encode())

@@ -9,12 +9,16 @@ from __future__ import annotations
 
 import asyncio
 
+from rostra.runtime import conditions
 from rostra.runtime.log import get
-from rostra.server.ca.issue import create_cluster_ca
+from rostra.runtime.trusted_clock import is_in_future
+from rostra.runtime.wall_clock import show_time
+from rostra.server.ca.issue import backdate_root, create_cluster_ca, life_of, should_backdate
 from rostra.server.leader.slices import in_slices
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import handle, method_table, operator_read, operator_write
+from rostra.server.state.cluster import CLUSTER_CA_KEY
 from rostra.server.state.cluster_ca import (
     BeginClusterCa,
     ClusterCaRow,
@@ -37,6 +41,9 @@ from rostra.wire.methods.ca import (
 
 log = get("cluster-ca")
 
+PART = "cluster CA"
+#: The leader renews its report in every round, so the report ends with its leadership.
+REPORTED_S = 10.0
 #: Limit on the nodes that one reply lists.
 SHOWN_MAX = 256
 
@@ -55,6 +62,7 @@ class ClusterCa:
         tables = self._node.store.tables
         row = tables.cluster_ca.get("")
         if row is None or not (row.next_pem or row.former_pem):
+            await self._replace_if_not_yet_valid()
             return
         async for some in in_slices(list(tables.members.rows.values())):
             if awaited(tables, some):
@@ -65,6 +73,26 @@ class ClusterCa:
             "the previous cluster CA is no longer trusted" if is_used else "the new cluster CA issues the certificates"
         )
         log.info(done, ca=hash_of(trust_of(tables).ca_pem))
+
+    async def _replace_if_not_yet_valid(self) -> None:
+        """Rotate to a backdated copy of the CA. This can wait for a certain time, because nodes ignore the date."""
+        node = self._node
+        ca_pem = trust_of(node.tables).ca_pem
+        key_pem = node.store.secret(CLUSTER_CA_KEY)
+        clock = node.trusted_clock.read()
+        if not ca_pem or not key_pem or not is_in_future(life_of(ca_pem)[0], clock.now_ms):
+            conditions.clear(PART)
+            return
+        conditions.report(
+            PART,
+            f"the cluster CA is not valid until {show_time(life_of(ca_pem)[0] / 1000)}; HTTPS clients reject it",
+            "Check the servers' clocks. If they are right, wait an hour, or run: rostra operator cluster-ca rotate",
+            for_s=REPORTED_S,
+        )
+        if clock.is_certain and should_backdate(ca_pem, clock.now_ms) and node.level.in_force >= BeginClusterCa.since:
+            cert_pem = await asyncio.to_thread(backdate_root, ca_pem, key_pem, clock.now_ms)
+            await node.own_write(BeginClusterCa(cert_pem, key_pem), hold_s=2)
+            log.warn("replacing the cluster CA, which is not valid yet", to=hash_of(cert_pem))
 
     async def status(self, peer: Peer, args: NoArguments, caller: Caller | None) -> ClusterCaStatus:
         await self._node.barrier("default")

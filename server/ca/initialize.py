@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import time
 from typing import Any
 
 from rostra.mesh.entries import key_of, title
@@ -102,7 +101,7 @@ async def _write_missing(node: ServerNode, entries: str) -> None:
 
 
 async def _initialize_cluster(node: ServerNode, members: Members) -> None:
-    certificate, key = await asyncio.to_thread(create_cluster_ca, int(time.time() * 1000))
+    certificate, key = await asyncio.to_thread(create_cluster_ca, node.wall_ms())
     await node.own_write(
         Bootstrap(
             cluster_id=node.cluster_id,
@@ -110,7 +109,7 @@ async def _initialize_cluster(node: ServerNode, members: Members) -> None:
             datacenter=node.datacenter,
             cluster_ca_cert_pem=certificate,
             cluster_ca_key_pem=key,
-            at_ms=int(time.time() * 1000),
+            at_ms=node.wall_ms(),
         ),
         hold_s=5,
     )

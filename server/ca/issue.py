@@ -24,6 +24,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from rostra.acl import identity as spiffe
 from rostra.runtime.tls.enrolment_ca import CA_USES, NODE_URI, key_usage, pem
+from rostra.runtime.trusted_clock import is_in_future
 from rostra.server.state.rows import RootRow
 from rostra.wire.errors import BadRequest, Internal
 
@@ -148,6 +149,28 @@ def cross_sign(root_pem: str, root_key_pem: str, other_pem: str) -> str:
         identifier=_identifier_of(other),
     )
     return pem(certificate)
+
+
+def backdate_root(root_pem: str, key_pem: str, now_ms: int) -> str:
+    """Return a copy of a root that is valid from now on.
+
+    The copy has the same name, key and expiry, so either one verifies all certificates of the other. It therefore does
+    no harm if the root was right and the clock is wrong.
+    """
+    root = x509.load_pem_x509_certificate(root_pem.encode())
+    begin, _ = _validity(now_ms, 0)
+    serial = x509.random_serial_number()
+    builder = x509.CertificateBuilder(root.subject, root.subject, root.public_key(), serial)
+    builder = builder.not_valid_before(begin).not_valid_after(root.not_valid_after_utc)
+    for extension in root.extensions:
+        builder = builder.add_extension(extension.value, extension.critical)
+    return pem(builder.sign(_load_key(key_pem), hashes.SHA256()))
+
+
+def should_backdate(root_pem: str, now_ms: int) -> bool:
+    """Return whether a root is not valid yet, unless it is so far ahead that the clock was more probably reset."""
+    begins_ms, ends_ms = life_of(root_pem)
+    return is_in_future(begins_ms, now_ms) and begins_ms - now_ms < (ends_ms - begins_ms) / 2
 
 
 @functools.lru_cache(maxsize=32)

@@ -15,6 +15,7 @@ from rostra.server.ca.node_certificates import SIGNING_MAX
 from rostra.server.ca.rotation import chain_of
 from rostra.server.ca.seal_keys import SealKeys
 from rostra.server.ca.settings import Settings, settings_of
+from rostra.server.ca.status import lost_key, not_yet_valid
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.timers import SIGN
 from rostra.server.rpc.arguments import Peer
@@ -29,10 +30,6 @@ from rostra.wire.methods.ca import SIGN_AGENT_LEAF, SIGN_LEAF, AgentCsr, Service
 
 #: A request that the rate limit would delay for longer is refused.
 QUEUED_S = 5.0
-KEY_IS_LOST = (
-    "no reachable server has the key that unseals the CA:"
-    " restore a server with its seal-keys/, or create a new root: rostra connect ca rotate"
-)
 
 
 async def present_ca(node: ServerNode) -> Authority:
@@ -100,14 +97,17 @@ class LeafSigner:
         began = self._node.clock()
         async with self._turn(settings):
             if not (key := await self._keys.opened([(name, ca.secrets[name])])):
-                raise RostraError(KEY_IS_LOST)
+                raise RostraError(str(lost_key(ca)))
+            now_ms = self._node.wall_ms()
+            if alarm := not_yet_valid(ca, now_ms):
+                raise RostraError(f"the mesh CA cannot sign: {alarm}")
             leaf = await asyncio.to_thread(
                 sign_leaf,
                 root,
                 key[name],
                 csr_pem,
                 uri=uri,
-                now_ms=self._node.wall_ms(),
+                now_ms=now_ms,
                 ttl_s=settings.leaf_ttl_s,
                 serial=secrets.randbits(120) | 1,
                 hosts=hosts,

@@ -13,12 +13,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import NamedTuple, TypeVar
 
+from rostra.runtime import conditions
 from rostra.runtime.log import RateLimited, get
 from rostra.runtime.wall_clock import show_time
 from rostra.server.ca import issue, rotation
-from rostra.server.ca.chain_check import CHAIN_CHARS_MAX, verified_cross, verified_root
+from rostra.server.ca.chain_check import CHAIN_CHARS_MAX, chain_problem, verified_cross, verified_root
 from rostra.server.ca.leaves import present_ca
-from rostra.server.ca.providers import External, Provider, call_provider, new_provider, provider_of
+from rostra.server.ca.providers import BuiltIn, External, Provider, call_provider, new_provider, provider_of
 from rostra.server.ca.seal_keys import SealKeys
 from rostra.server.ca.secret_files import check_named_by_api, client_certificate_files
 from rostra.server.ca.settings import (
@@ -34,7 +35,7 @@ from rostra.server.ca.settings import (
     settings_of,
     with_cluster_id,
 )
-from rostra.server.ca.status import health_of, status_of, warnings_of
+from rostra.server.ca.status import Alarm, alarms_of, health_of, status_of, warnings_of
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import (
@@ -80,12 +81,16 @@ from rostra.wire.methods.ca import (
 
 log = get("mesh-ca")
 
+PART = "mesh CA"
 LOOK_S = 1.0
 #: The retry interval after a provider has failed to supply the first root.
 FIRST_ROOT_RETRY_S = 5.0
 #: The retry interval after a provider has failed to renew an intermediate.
 RENEWAL_AGAIN_S = 600.0
+#: The retry interval for replacing a chain that is not valid now.
+REPAIR_AGAIN_S = 20.0
 ALARM_AGAIN_S = 3600.0
+_ROOT_HAS_CHANGED = "the provider's root has changed: if that is intended, run `rostra connect ca rotate`"
 _T = TypeVar("_T")
 
 
@@ -134,8 +139,9 @@ class MeshCa:
         self._token_dirs = token_dirs
         self._alarms = RateLimited(log, ALARM_AGAIN_S)
         self._renewal_at = 0.0
+        self._repair_at = 0.0
+        self._verified: tuple[RootRow, str] | None = None  # the last root and key that passed a trial handshake
         self._have_reported: set[str] = set()  # nodes whose reports are being rate limited
-        self._opened: dict[str, str] = {}  # sealed secrets whose keys this server is known to have
         self._changing = asyncio.Lock()  # serializes changes, because generating keys is expensive
         self._walking = asyncio.Lock()  # only one status request at a time scans all nodes
         self.table = method_table(
@@ -194,23 +200,29 @@ class MeshCa:
     async def keep(self) -> None:
         """Maintain the mesh CA until cancelled.
 
-        Every server fetches the keys that decrypt the CA's secrets. The leader also creates a configured first root,
-        advances rotations and renews the intermediate.
+        Every server fetches the keys that decrypt the CA's secrets, verifies the chain and reports its problems. The
+        leader also creates a configured first root, advances rotations, renews the intermediate and replaces a chain
+        that is not valid.
         """
         while True:
             await asyncio.sleep(LOOK_S)
             try:
                 if self._node.tables.roots.rows:
-                    await self._maintain(authority_of(self._node.tables), self._node.wall_ms())
+                    await self._maintain(authority_of(self._node.tables))
                 elif self.first_config and self._node.is_leader and self._node.store.cluster_id:
                     await self._create_configured_root()
             except RostraError as error:
                 self._alarms.warn("cannot advance the CA's rotation or renewal; retrying", error=error.message)
 
-    async def _maintain(self, ca: Authority, now_ms: int) -> None:
-        if ca.secrets != self._opened and len(await self._keys.opened(ca.secrets.items())) == len(ca.secrets):
-            self._opened = ca.secrets
-        if not self._node.is_leader:
+    async def _maintain(self, ca: Authority) -> None:
+        alarms = await self._find_alarms(ca)
+        if not alarms:
+            conditions.clear(PART)
+        elif self._node.leader_id is not None:  # otherwise the state may be outdated
+            conditions.report(PART, alarms[0].problem, alarms[0].remedy, is_critical=alarms[0].status == "critical")
+        clock = self._node.trusted_clock.read()
+        now_ms = clock.now_ms
+        if not self._node.is_leader or not clock.is_steady:
             return
         for life in rotation.lives(ca.active):
             if (status := life.status(now_ms)) != "passing":
@@ -218,12 +230,49 @@ class MeshCa:
                 ends = show_time(life.ends_ms / 1000)
                 tell(f"the mesh CA's {life.what} expires soon", key=status, ends=ends, see="rostra connect ca status")
         has_key = await self._has_key(ca)
-        if len(ca.roots) > 1 and (step := await self._with_nodes(rotation.next_step, ca, now_ms, has_key)):
+        if len(ca.roots) > 1 and (step := await self._with_nodes(rotation.next_step, ca, now_ms, has_key, clock)):
             await self._write(*step)
+        elif not rotation.is_valid(ca.active, now_ms):
+            if self._node.clock() >= self._repair_at:
+                self._repair_at = self._node.clock() + REPAIR_AGAIN_S
+                await self._repair(ca, now_ms)
         elif rotation.needs_intermediate(ca, now_ms) and self._node.clock() >= self._renewal_at:
             self._renewal_at = self._node.clock() + RENEWAL_AGAIN_S
             if settings_of(ca.config).provider != "external":
                 await self._adopt(ca, ca.config, await self._provider(ca), may_rotate=False)
+
+    async def _find_alarms(self, ca: Authority) -> list[Alarm]:
+        opened = await self._keys.opened(ca.secrets.items())
+        clock = self._node.trusted_clock.read()
+        key_pem = opened.get(signing_key_name(ca.active))
+        # OpenSSL checks the dates by the host's clock, without tolerance. Dates have alarms of their own.
+        is_current = all(life.begins_ms <= clock.now_ms < life.ends_ms for life in rotation.lives(ca.active))
+        problem = ""
+        if key_pem and is_current and not clock.ahead_s and self._verified != (ca.active, key_pem):
+            problem = await asyncio.to_thread(chain_problem, ca.active, key_pem, clock.now_ms)
+            self._verified = None if problem else (ca.active, key_pem)
+        return alarms_of(ca, opened, problem, clock.now_ms)
+
+    async def _repair(self, ca: Authority, now_ms: int) -> None:
+        """Replace the parts of the active chain that are not valid now, unless that needs an operator.
+
+        The clock may be wrong instead of the chain. So the replacements expire no earlier than the originals.
+        """
+        root_life, *intermediates = rotation.lives(ca.active)
+        provider = await self._provider(ca)
+        root_pem = ca.active.cert_pem
+        if isinstance(provider, BuiltIn) and issue.is_made_here(ca.active) and issue.should_backdate(root_pem, now_ms):
+            root_pem = await call_provider(issue.backdate_root, root_pem, provider.key_pem, now_ms)
+            provider = replace(provider, root_pem=root_pem)
+        elif isinstance(provider, External) or not root_life.is_valid(now_ms):
+            return
+        until_ms = intermediates[0].ends_ms if intermediates and isinstance(provider, BuiltIn) else 0
+        trust_domain = ca.active.trust_domain
+        root, key_pem = await call_provider(self._intermediate, provider, ca.config, trust_domain, "", until_ms)
+        if root.cert_pem != root_pem:
+            raise Conflict(_ROOT_HAS_CHANGED)
+        repaired = rotation.repair(ca, root, await self._sealed(root, provider, key_pem), now_ms)
+        await self._write("replaced the mesh CA's certificates that were not valid", repaired)
 
     async def report_trust(self, peer: Peer, args: TrustReport, caller: Caller | None) -> Done:
         """Handle a node's report of which mesh CA roots it trusts.
@@ -252,12 +301,11 @@ class MeshCa:
 
     async def status(self, peer: Peer, args: CaStatusRequest, caller: Caller | None) -> CaHealth:
         ca = await present_ca(self._node)
-        opened = await self._keys.opened(ca.secrets.items())
-        now_ms = self._node.wall_ms()
+        alarms = await self._find_alarms(ca)
         if args.get("only_health"):
-            return health_of(ca, opened, now_ms)
+            return health_of(alarms)
         async with self._walking:
-            return await self._with_nodes(status_of, ca, opened, now_ms)
+            return await self._with_nodes(status_of, ca, alarms)
 
     async def configure(self, peer: Peer, args: CaChange, caller: Caller | None) -> CaChanged | bool:
         config, supplied = read_config(args["config"])
@@ -397,7 +445,7 @@ class MeshCa:
             await self._write("intermediate renewed", rotation.configure(renewed, config, now_ms))
             return _Outcome(False, _logged(warnings))
         if not may_rotate:
-            raise Conflict("the provider's root has changed: if that is intended, run `rostra connect ca rotate`")
+            raise Conflict(_ROOT_HAS_CHANGED)
         uncrossed: tuple[str, ...] = ()
         try:
             signed = await call_provider((await self._provider(ca)).cross_sign, root.cert_pem, ca.active)
@@ -415,15 +463,23 @@ class MeshCa:
         return _Outcome(True, _logged(warnings) + uncrossed)
 
     def _intermediate(
-        self, provider: Provider, config: dict[str, object], trust_domain: str, key_pem: str
+        self, provider: Provider, config: dict[str, object], trust_domain: str, key_pem: str, until_ms: int = 0
     ) -> tuple[RootRow, str]:
-        """Return the provider's root with a new, tested intermediate, and the intermediate's private key. Blocks."""
+        """Return the provider's root with a new, tested intermediate, and the intermediate's private key. Blocks.
+
+        The intermediate lasts at least until `until_ms`. Raises Conflict if this server's clock is wrong.
+        """
         settings = settings_of(config)
-        now_ms = self._node.wall_ms()
+        clock = self._node.trusted_clock.read()
+        if clock.ahead_s:
+            raise Conflict(
+                f"the clock of server {self._node.name} differs from the other servers, so it does not change the CA:"
+                " set its clock, or send the request to another server"
+            )
+        now_ms = clock.now_ms
         key_pem = key_pem or issue.create_key(*settings.key)
-        chain_pem = provider.sign(
-            issue.intermediate_request(key_pem, trust_domain), now_ms, settings.intermediate_ttl_s
-        )
+        ttl_s = max(settings.intermediate_ttl_s, until_ms // 1000 - now_ms // 1000)
+        chain_pem = provider.sign(issue.intermediate_request(key_pem, trust_domain), now_ms, ttl_s)
         return verified_root(chain_pem, key_pem, trust_domain, now_ms, settings.leaf_ttl_s), key_pem
 
     async def _new_provider(self, ca: Authority, config: dict[str, object], supplied: dict[str, str]) -> Provider:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-import time
 
 from rostra.runtime.limited_map import LimitedMap
 from rostra.server.node.server_node import ServerNode
@@ -66,7 +65,7 @@ class NodeCertificates:
         """Issue a certificate for a member whose key and address are verified. Raises NoLeader if there is no
         CA yet.
         """
-        from rostra.server.ca.issue import sign_node
+        from rostra.server.ca.issue import NODE_TTL_S, sign_node
 
         store = self._node.store
         cluster = store.tables.cluster.get("")
@@ -76,9 +75,11 @@ class NodeCertificates:
         address = address if is_address(address) else ""
         trust = trust_of(store.tables)
         wanted = (member.key_hash, member.name, member.node_id, member.role, address, trust)
+        clock = self._node.trusted_clock.read()
+        now_s = clock.now_ms / 1000
         made = self._certificates.get(wanted)
         # The cache uses the wall clock, like the certificate, so one issued before a clock jump is not reused.
-        if made is not None and 0 <= time.time() - made[0] < CERTIFICATE_AGAIN_S:
+        if made is not None and 0 <= now_s - made[0] < CERTIFICATE_AGAIN_S:
             return made[1]
         if self._signing >= SIGNING_MAX:
             raise RostraError("too many certificate requests at once; try again")
@@ -92,7 +93,9 @@ class NodeCertificates:
                 node_id=member.node_id,
                 name=member.name,
                 role=member.role,
-                now_ms=int(time.time() * 1000),
+                now_ms=clock.now_ms,
+                # If the clock was wrongly set back, the node must not be locked out once it is corrected.
+                ttl_s=NODE_TTL_S + (clock.latest_ms - clock.now_ms) // 1000,
                 serial=secrets.randbits(120) | 1,
                 address=address,
             )
@@ -103,9 +106,9 @@ class NodeCertificates:
             "anchors_pem": "".join(trust.anchors),
             "trusts_secret": trust.trusts_secret,
         }
-        self._certificates[wanted] = (time.time(), answer)
+        self._certificates[wanted] = (now_s, answer)
         kept = self._certificates
-        too_old = time.time() - CERTIFICATE_AGAIN_S
+        too_old = now_s - CERTIFICATE_AGAIN_S
         while kept and next(iter(kept.values()))[0] < too_old:
             kept.popitem(last=False)
         return answer

@@ -7,14 +7,16 @@ so renewal waits until this server is in the replicated member list.
 from __future__ import annotations
 
 import asyncio
-import time
 from functools import partial
 
+from rostra.runtime import conditions
 from rostra.runtime import log as logging
 from rostra.runtime.backoff import NO_JITTER, Backoff
 from rostra.runtime.tasks import wait_at_most
 from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.trusted_clock import is_in_future
 from rostra.runtime.wall_clock import WallClock, show_time
+from rostra.server.ca.issue import life_of
 from rostra.server.ca.node_certificates import NodeCertificates
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.cluster_ca import trust_of
@@ -22,6 +24,7 @@ from rostra.wire.errors import NoLeader, RostraError, Timeout
 
 log = logging.get("server")
 
+PART = "server certificate"
 #: How often the server checks whether its certificate needs renewal and its report is still current.
 EVERY_S = 60.0
 #: Retries start fast: a node that joins with a token needs a new server to have its certificate right after bootstrap.
@@ -45,8 +48,7 @@ class OwnCertificate:
 
     async def keep(self) -> None:
         """Renew this server's certificate and report which CAs it trusts whenever necessary, until cancelled."""
-        limited = logging.RateLimited(log, 600.0)
-        wall = WallClock()
+        wall = WallClock(self._node.trusted_clock.now)
         backoff = Backoff(RETRY_MIN_S, RETRY_S, factor=1.3, jitter=NO_JITTER)
         while True:
             self._trust_changed.clear()
@@ -54,15 +56,17 @@ class OwnCertificate:
                 is_done = await self._certify()
             except (NoLeader, Timeout):
                 is_done = False
-            except Exception as e:
-                reason = e.message if isinstance(e, RostraError) else repr(e)
-                limited.warn("this server has not yet renewed its certificate from the cluster CA", reason=reason)
+            except RostraError as e:
+                problem = f"this server cannot renew its certificate from the cluster CA: {e.message}"
+                conditions.report(PART, problem, "Check this server's clock, and tls/ in its data directory.")
                 is_done = False
-            if not is_done or wall.now() >= self._identity.renew_at:
+            if not is_done or self._identity.is_due(wall.now()):
                 await asyncio.sleep(backoff.next_s())
                 continue
             backoff.reset()
-            await wait_at_most(EVERY_S, wall.until(self._identity.renew_at, self._trust_changed))
+            conditions.clear(PART)
+            due = wall.until(self._identity.renew_at, self._trust_changed, begin=self._identity.valid_from)
+            await wait_at_most(EVERY_S, due)
 
     async def _certify(self) -> bool:
         """Renew the certificate if due, and report which CAs this server trusts. Return False if it is too early."""
@@ -74,7 +78,7 @@ class OwnCertificate:
         member = tables.members.get(self._name)
         if cluster is None or not cluster.ca_cert_pem or member is None or member.key_hash != identity.key_hash:
             return False
-        if time.time() >= identity.renew_at or not identity.trusts(*trust_of(tables)):
+        if self._is_due(cluster.ca_cert_pem) or not identity.trusts(*trust_of(tables)):
             answer = await self._certificates.certificate_for(member, identity.public_key, member.address)
             pems = answer["cert_pem"], answer["anchors_pem"]
             install = partial(identity.install_certificate, *pems, trust_enrolment=answer["trusts_secret"])
@@ -86,3 +90,11 @@ class OwnCertificate:
             log.info("renewed the certificate from the cluster CA", renew_at=show_time(identity.renew_at))
         await self._certificates.report(member, identity.anchor_hashes, identity.issuer)
         return True
+
+    def _is_due(self, ca_pem: str) -> bool:
+        if not self._identity.is_enrolled:
+            return True
+        clock = self._node.trusted_clock.read()
+        if not (clock.is_steady or clock.ahead_s) or is_in_future(life_of(ca_pem)[0], clock.now_ms):
+            return False  # the clock may be wrong instead of the certificate
+        return self._identity.is_due(clock.now_ms / 1000)

@@ -15,6 +15,7 @@ from dataclasses import replace
 from itertools import islice
 from typing import NamedTuple
 
+from rostra.runtime.trusted_clock import Reading, is_in_future
 from rostra.server.ca.issue import SKEW_S, life_of
 from rostra.server.ca.settings import settings_of
 from rostra.server.state.authority import REQUEST_KEY, Authority, BundlesRow, FormerRow, Holder, RotationRow, edition_of
@@ -72,6 +73,13 @@ class Life(NamedTuple):
     def share_left(self, now_ms: int) -> float:
         return (self.ends_ms - now_ms) / max(1, self.ends_ms - self.begins_ms)
 
+    def is_early(self, now_ms: int) -> bool:
+        """Return whether the certificate is not valid yet."""
+        return is_in_future(self.begins_ms, now_ms)
+
+    def is_valid(self, now_ms: int) -> bool:
+        return now_ms < self.ends_ms and not self.is_early(now_ms)
+
     def status(self, now_ms: int) -> str:
         return next((status for status, share in ALARMS if self.share_left(now_ms) < share), "passing")
 
@@ -79,12 +87,17 @@ class Life(NamedTuple):
 def lives(root: RootRow) -> list[Life]:
     """Return the validity period of the root, followed by that of its signing intermediate if there is one.
 
-    The intermediate's period ends at the earliest expiry of all the intermediates in the chain.
+    The intermediate's period is the one in which all the intermediates in the chain are valid.
     """
     found = [Life("root", root.not_before_ms, root.not_after_ms)]
     if chain := [life_of(cert_pem) for cert_pem in root.intermediates_pem]:
-        found.append(Life("intermediate", chain[0][0], min(ends_ms for _, ends_ms in chain)))
+        found.append(Life("intermediate", max(chain)[0], min(ends_ms for _, ends_ms in chain)))
     return found
+
+
+def is_valid(root: RootRow, now_ms: int) -> bool:
+    """Return whether a root and its intermediates are all within their validity periods."""
+    return all(life.is_valid(now_ms) for life in lives(root))
 
 
 def needs_intermediate(ca: Authority, now_ms: int) -> bool:
@@ -199,6 +212,16 @@ def with_root(ca: Authority, root: RootRow, secrets: dict[str, str]) -> Authorit
     return replace(others, roots=others.roots | {root.id: root}, secrets=others.secrets | secrets)
 
 
+def repair(ca: Authority, root: RootRow, secrets: dict[str, str], now_ms: int) -> Authority:
+    """Replace the active root, whose chain is not valid now, with one that has the same name and key."""
+    rest = _without(ca, {ca.active.id})
+    rotation = ca.rotation
+    if any(life.is_early(now_ms) for life in lives(ca.active)):
+        rotation = rotation._replace(leaves_end_ms=0)  # it is from the same clock, and would keep this root trusted
+    roots = rest.roots | {root.id: root._replace(active=True)}
+    return replace(rest, roots=roots, secrets=rest.secrets | secrets, rotation=rotation)
+
+
 def without_request(ca: Authority) -> Authority:
     return replace(ca, secrets={name: key for name, key in ca.secrets.items() if name != REQUEST_KEY})
 
@@ -238,8 +261,8 @@ def roll_back(ca: Authority, now_ms: int) -> Authority:
     if not older:
         raise Conflict("there is no previous root to roll back to")
     former = max(older, key=lambda one: one.since_ms)
-    if _has_ended(ca.roots[former.id], now_ms):
-        raise Conflict("the previous root or its intermediate has expired: rotate to a new one")
+    if not is_valid(ca.roots[former.id], now_ms):
+        raise Conflict("the previous root or its intermediate has expired or is not valid yet: rotate to a new one")
     back = _use(ca, RotationRow(former.id, former.config), now_ms)
     return replace(back, rotation=RotationRow(leaves_end_ms=former.leaves_end_ms))
 
@@ -255,27 +278,40 @@ def finish(ca: Authority, nodes: Nodes, forced: Collection[str]) -> Authority:
     return _without(ca, ca.formers)
 
 
-def next_step(ca: Authority, nodes: Nodes, now_ms: int, has_key: bool = True) -> tuple[str, Authority] | None:
+def next_step(
+    ca: Authority, nodes: Nodes, now_ms: int, has_key: bool = True, clock: Reading | None = None
+) -> tuple[str, Authority] | None:
     """Return the automatic step that is due, as (log message, new state), or None.
 
-    `has_key` says whether the active root's key can be unsealed.
+    `has_key` says whether the active root's key can be unsealed. `clock` says how uncertain `now_ms` is.
     """
-    if ended := [former.id for former in ca.formers.values() if former.leaves_end_ms < now_ms]:
+    clock = clock or Reading(now_ms, now_ms, now_ms)
+    if ended := [former.id for former in ca.formers.values() if former.leaves_end_ms < clock.earliest_ms]:
         return "a previous root is no longer trusted", _without(ca, ended)
+    if any(is_in_future(former.since_ms, clock.latest_ms) for former in ca.formers.values()):
+        formers = {key: _redated(former, clock.latest_ms) for key, former in ca.formers.items()}
+        return "corrected the date until which a previous root is trusted", replace(ca, formers=formers)
     rotation = ca.rotation
     if not rotation.next_id or rotation.is_paused:
         return None
     # A proxy gets no roots without a leaf. If only the new root can sign one, waiting for that proxy would deadlock.
-    can_sign = has_key and not _has_ended(ca.active, now_ms)
+    can_sign = has_key and is_valid(ca.active, now_ms)
     if any(can_sign or one.why != _HOLDS_NOTHING for one in stragglers(ca, nodes)):
         return None
-    if _has_ended(ca.roots[rotation.next_id], now_ms):
-        return "rotation abandoned: the new root's intermediate expired before it was activated", roll_back(ca, now_ms)
-    return "the new root is active", _use(ca, rotation, now_ms)
+    pending = ca.roots[rotation.next_id]
+    if is_valid(pending, now_ms):
+        return "the new root is active", _use(ca, rotation, clock.latest_ms)
+    if not clock.is_certain:
+        return None
+    if any(life.is_early(now_ms) for life in lives(pending)):
+        return "rotation abandoned: the new root or its intermediate is not valid yet", roll_back(ca, now_ms)
+    return "rotation abandoned: the new root's intermediate expired before it was activated", roll_back(ca, now_ms)
 
 
-def _has_ended(root: RootRow, now_ms: int) -> bool:
-    return any(life.ends_ms <= now_ms for life in lives(root))
+def _redated(former: FormerRow, now_ms: int) -> FormerRow:
+    """Move a retirement that is dated in the future to the present."""
+    ahead_ms = max(0, former.since_ms - now_ms)
+    return former._replace(since_ms=former.since_ms - ahead_ms, leaves_end_ms=former.leaves_end_ms - ahead_ms)
 
 
 def _use(ca: Authority, rotation: RotationRow, now_ms: int) -> Authority:

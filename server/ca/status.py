@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterator, Sequence
 from heapq import nsmallest
+from typing import NamedTuple
 
 from rostra.runtime.wall_clock import show_time
 from rostra.server.ca.issue import is_made_here
-from rostra.server.ca.leaves import KEY_IS_LOST
 from rostra.server.ca.rotation import CANNOT_SAY, Nodes, lives, stragglers
 from rostra.server.ca.seal_keys import is_sealed
 from rostra.server.ca.settings import provider_config, settings_of
@@ -26,6 +26,17 @@ _ADVICE = {
 }
 
 
+class Alarm(NamedTuple):
+    """A problem of the mesh CA. `status` is "critical" or "warning"."""
+
+    status: str
+    problem: str
+    remedy: str
+
+    def __str__(self) -> str:
+        return f"{self.problem}: {self.remedy}"
+
+
 class CaStatus(CaHealth):
     Provider: str
     MakesRoots: bool
@@ -40,8 +51,8 @@ class CaStatus(CaHealth):
     Sites: list[dict[str, str]]
 
 
-def status_of(ca: Authority, nodes: Nodes, opened: Container[str], now_ms: int) -> CaStatus:
-    """Return the mesh CA's full status. `opened` has the names of the CA secrets that this server can decrypt."""
+def status_of(ca: Authority, nodes: Nodes, alarms: Sequence[Alarm]) -> CaStatus:
+    """Return the mesh CA's full status."""
     behind = list(stragglers(ca, nodes))
     shown = nsmallest(SHOWN_MAX, behind, key=lambda one: (one.why == CANNOT_SAY, one))  # a sort would hold the GIL
     if ca.rotation.next_id:
@@ -56,7 +67,7 @@ def status_of(ca: Authority, nodes: Nodes, opened: Container[str], now_ms: int) 
         "Provider": settings_of(ca.config).provider,
         "MakesRoots": is_made_here(ca.active),
         "Step": step,
-        **health_of(ca, opened, now_ms),
+        **health_of(alarms),
         "Roots": [_root(ca, root) for root in sorted(ca.roots.values(), key=lambda root: root.create_index)],
         "CrossSigned": bool(ca.rotation.cross_pem),
         "Warnings": warnings_of(ca.config, ca.active),
@@ -68,10 +79,29 @@ def status_of(ca: Authority, nodes: Nodes, opened: Container[str], now_ms: int) 
     }
 
 
-def health_of(ca: Authority, opened: Container[str], now_ms: int) -> CaHealth:
+def health_of(alarms: Sequence[Alarm]) -> CaHealth:
     """Return only the CA's health and alarms. Unlike `status_of`, this does not scan the nodes."""
-    alarms = sorted(_alarms(ca, opened, now_ms))
-    return {"Health": alarms[0][0] if alarms else "passing", "Alarms": [text for _, text in alarms]}
+    return {"Health": alarms[0].status if alarms else "passing", "Alarms": list(map(str, alarms))}
+
+
+def alarms_of(ca: Authority, opened: Container[str], chain_problem: str, now_ms: int) -> list[Alarm]:
+    """Return the CA's alarms, the worst first. `opened` names the CA secrets that this server can decrypt."""
+    broken = [Alarm("critical", chain_problem, _new_root_advice(ca))] if chain_problem else []
+    return sorted([*broken, *_alarms(ca, opened, now_ms)])
+
+
+def lost_key(ca: Authority) -> Alarm:
+    remedy = f"restore a server with its seal-keys/, or {_new_root_advice(ca)}"
+    return Alarm("critical", "no reachable server has the key that unseals the CA", remedy)
+
+
+def not_yet_valid(ca: Authority, now_ms: int) -> Alarm | None:
+    """Return an alarm if the active root or its intermediate is not valid yet."""
+    for life in lives(ca.active):
+        if life.is_early(now_ms):
+            remedy = f"check the servers' clocks. If they are right and this lasts a minute, {_new_root_advice(ca)}"
+            return Alarm("critical", f"the {life.what} is not valid until {show_time(life.begins_ms / 1000)}", remedy)
+    return None
 
 
 def warnings_of(config: dict[str, object], root: RootRow) -> list[str]:
@@ -98,18 +128,33 @@ def warnings_of(config: dict[str, object], root: RootRow) -> list[str]:
     return found
 
 
-def _alarms(ca: Authority, opened: Container[str], now_ms: int) -> Iterator[tuple[str, str]]:
+def _alarms(ca: Authority, opened: Container[str], now_ms: int) -> Iterator[Alarm]:
     name = signing_key_name(ca.active)
     if name not in opened:
-        yield "critical", KEY_IS_LOST
+        yield lost_key(ca)
+    if alarm := not_yet_valid(ca, now_ms):
+        yield alarm
     if not is_sealed(ca.secrets[name]):
-        yield "warning", "the root's key is stored unencrypted, as version 0.1 wrote it: run `rostra connect ca rotate`"
+        problem = "the root's key is stored unencrypted, as version 0.1 wrote it"
+        yield Alarm("warning", problem, "run `rostra connect ca rotate`")
     for life in lives(ca.active):
         if (status := life.status(now_ms)) != "passing":
             advice = _ADVICE.get(
                 (life.what, settings_of(ca.config).provider), "the leader's log says why it is not renewed"
             )
-            yield status, f"the {life.what} expires at {show_time(life.ends_ms / 1000)}: {advice}"
+            yield Alarm(status, f"the {life.what} expires at {show_time(life.ends_ms / 1000)}", advice)
+
+
+def _new_root_advice(ca: Authority) -> str:
+    """Say how to replace the active chain without its keys."""
+    provider = settings_of(ca.config).provider
+    if provider == "external":
+        return _ADVICE["intermediate", "external"]
+    if provider == "vault":
+        return "supply Vault's credential again: rostra connect ca set-config"
+    if is_made_here(ca.active):
+        return "create a new root: rostra connect ca rotate"
+    return "supply PrivateKey and RootCert again: rostra connect ca set-config"
 
 
 def _root(ca: Authority, root: RootRow) -> dict[str, str]:

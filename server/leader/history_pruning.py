@@ -24,8 +24,10 @@ class HistoryPruning:
             return
         if not node.tables.has_history:
             await node.own_write(BeginHistory(), hold_s=2)
+        if node.trusted_clock.awaits_comparison:
+            return
         limits = node.tables.history_limits
-        before_ms = node.wall_ms() - limits.days * DAY_MS
+        before_ms = node.trusted_clock.read().earliest_ms - limits.days * DAY_MS
         for kind, log in node.tables.versions.items():
             size_bytes = limits.bytes_for(kind)
             oldest = next(iter(log.by_age.values()), None)

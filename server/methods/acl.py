@@ -16,12 +16,13 @@ from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.rules import RESOURCES
 from rostra.runtime.inputs import read_text
 from rostra.runtime.log import get
+from rostra.server.leader.token_expiry import TokenExpiry
 from rostra.server.methods.token_secrets import TokenSecrets
 from rostra.server.node.authorizers import TokenAuthorizers, granted
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import Arguments, acl_read, anyone, handle, method_table
-from rostra.server.state.acl import MANAGEMENT, BeginAcls, BootstrapAcls, DeleteTokens, RoleRow, SetToken, TokenRow
+from rostra.server.state.acl import MANAGEMENT, BeginAcls, BootstrapAcls, RoleRow, SetToken, TokenRow
 from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, NotFound
@@ -41,8 +42,6 @@ from rostra.wire.methods.acl import (
 log = get("acl")
 
 RESET_FILE = "acl-bootstrap-reset"
-#: Expired tokens that are deleted in one round of the leader's duties.
-ENDED_AT_ONCE = 64
 #: Rows that `who_can` evaluates before it yields to the event loop.
 ROWS_AT_ONCE = 16
 #: Rows of each kind in its reply.
@@ -76,6 +75,7 @@ class Acls:
         self._node = node
         self._authorizers = authorizers
         self._management = management
+        self._expiry = TokenExpiry(node)
         self._token_secrets = token_secrets
         self.table = method_table(
             handle(ACL_RESOLVE, self.resolve_token, anyone),
@@ -113,10 +113,7 @@ class Acls:
                 else SetToken(accessor, token, secret=self._management)
             )
             await node.own_write(command, hold_s=2)
-        now_ms = node.wall_ms()
-        ended = tuple(accessor for ends_ms, accessor in tables.ends.islice(0, ENDED_AT_ONCE) if ends_ms <= now_ms)
-        if ended:
-            await node.own_write(DeleteTokens(ended), hold_s=2)
+        await self._expiry.run_once()
 
     # -- what agents ask ------------------------------------------------------------------------------------------
 

@@ -23,6 +23,7 @@ from rostra.acl.refusal import refusal
 from rostra.runtime import conditions
 from rostra.runtime.log import get
 from rostra.runtime.tasks import wait_at_most
+from rostra.runtime.trusted_clock import TrustedClock
 from rostra.server.node.authorizers import stored_hash
 from rostra.server.node.feature_gate import ClusterLevel
 from rostra.server.node.forwarding import HOLD_S, AwaitedWrite, Forwarder, Origin, Spawn
@@ -130,6 +131,7 @@ class ServerNode:
         self._awaits_primary = awaits_primary
         self.clock = clock
         self._wall = wall
+        self.trusted_clock = TrustedClock(lambda: self._wall(), clock)
         self.store = Store() if store is None else store
         #: The cluster id for new entries. It comes from the bootstrap file, before the state knows it.
         self.cluster_id = ""
@@ -245,7 +247,7 @@ class ServerNode:
         leader's wall clock times in the state.
         """
         now = self.clock()
-        wall_ms = self._wall() * 1000
+        wall_ms = self.wall_ms()
         self.session_seen = dict.fromkeys(self.store.tables.sessions.rows, now)
         self.lock_delays = {
             hold.key: now + min(left_ms, hold.lock_delay_ms) / 1000
@@ -461,7 +463,7 @@ class ServerNode:
         if kind in TIMED:
             outcome = TimedOutcome(outcome, [self.timers[name] for name in TIMED[kind]])
         cluster_id = self.cluster_id
-        at_ms = int(self._wall() * 1000)
+        at_ms = int(self.trusted_clock.now() * 1000)
         entry = pack_entry((ENTRY_FORMAT, cluster_id, origin, at_ms, actor, source, kind, args))
         if caller is not None and caller.trace:
             with conditions.contain("traces"):
@@ -514,7 +516,8 @@ class ServerNode:
         return not (self._awaits_primary or tables.primary.rows or self.named_primary in tables.links.rows)
 
     def wall_ms(self) -> int:
-        return int(self._wall() * 1000)
+        """Return the best estimate of the time. To delete by age, use `trusted_clock.read().earliest_ms` instead."""
+        return int(self.trusted_clock.now() * 1000)
 
     @property
     def tables(self) -> Tables:

@@ -190,6 +190,12 @@ class Peers:
         connection, _ = await self._dial(member, "raft")
         return connection
 
+    async def knock(self, member: Member) -> dict[str, object]:
+        """Return a server's reply to an admission check, which has its time. Raises RostraError."""
+        connection, answer, _ = await self._dial_where_it_may_be(member, hello("knock", **self._about()))
+        connection.close()
+        return answer
+
     async def _dial(self, member: Member, protocol: str) -> tuple[FrameConnection, dict[str, object]]:
         connection, answer, _ = await self._dial_where_it_may_be(member, hello(protocol, **self._about()))
         if reason := self._refusal(member.name, version_in(answer), level_in(answer)):

@@ -331,9 +331,10 @@ class Dispatcher:
         if store.tables.ends:
             # A token stops working when it expires, a moment before the leader's command removes it.
             expiry_ms = last_expiry_ms(store.tables, self._node.wall_ms())
-            if touched is not None and expiry_ms > served.peer.reported_expiry_ms:
-                served.peer.reported_expiry_ms = expiry_ms
-                touched |= {watch_key_hash(PERMISSIONS_KEY)}
+            if touched is not None:
+                if expiry_ms > served.peer.reported_expiry_ms:
+                    touched |= {watch_key_hash(PERMISSIONS_KEY)}
+                served.peer.reported_expiry_ms = expiry_ms  # it decreases if the clock is set back
         known, contact_ms = self._node.contact()
         packed = None if touched is None else b"".join(h.to_bytes(8, "big") for h in touched)
         return store.index, packed, known, contact_ms

@@ -514,7 +514,7 @@ class Endpoint:
     async def _serve_knock(self, connection: FrameConnection, peer: Peer, message: dict[str, object]) -> None:
         """Answer an admission check. It writes nothing, and does not count as a sign of life."""
         peer.about = message
-        answer = {"refusal": await self._refusal(peer), "at_ms": self._node.wall_ms()}
+        answer = {"refusal": await self._refusal(peer), "at_ms": int(self._node.trusted_clock.host_time() * 1000)}
         near = () if peer.join_token else self.capacity.near()
         connection.send(hello("ok", **self._about(), **answer, near=near))
         connection.close()

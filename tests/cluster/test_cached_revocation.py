@@ -123,16 +123,8 @@ async def test_no_read_shows_the_old_rows_once_the_token_has_expired(world, monk
     def later():
         return time.time() + 7200
 
-    removing = asyncio.Event()
-
-    async def never_write(command, **_):
-        removing.set()
-
-    monkeypatch.setattr(node, "own_write", never_write)  # the leader has not removed the token yet
-    monkeypatch.setattr(node, "_wall", later)
-    monkeypatch.setattr(node._authorize, "_wall", later)
+    monkeypatch.setattr(node, "_wall", later)  # after such a jump, the leader does not remove the token yet
     monkeypatch.setattr(world.api.agent.servers, "barrier_now", lambda mode: None)  # that reads the real clock
-    await removing.wait()
     assert world.accessor in node.tables.tokens.rows
     assert await world.showing() == []
 

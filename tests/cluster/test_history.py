@@ -6,6 +6,7 @@ import asyncio
 import random
 import re
 import shlex
+import time
 from collections.abc import Awaitable, Callable
 from itertools import product
 from pathlib import Path
@@ -307,6 +308,6 @@ async def test_large_tree_comes_back_beside_other_writes_and_is_pruned(
         await manage(api, "PUT", "rostra/history/limits?size-mib=1")
         await eventually(lambda: 0 < log.size_bytes <= 1 << 20)
         assert (await call(api, "PUT", path)).status == 410
-        next_month = node.wall_ms() + 31 * DAY_MS
-        monkeypatch.setattr(node, "wall_ms", lambda: next_month)
+        monkeypatch.setattr("rostra.runtime.trusted_clock.SETTLE_S", 0.0)
+        monkeypatch.setattr(node.trusted_clock, "host_time", lambda: time.time() + 31 * DAY_MS / 1000)
         await eventually(lambda: not (log.size_bytes or log.of_name or log.names))

@@ -29,7 +29,7 @@ WIRE_NAMES = """
     raft.configuration raft.moved raft.remove-peer raft.transfer-leader raft.waiting recovery-key.set
     recovery-key.status refusals.list refusals.report seal-key.give seal-key.take server.log server.metrics
     server.conditions server.telemetry servers session.held session.renew snapshot.preview
-    snapshot.restore snapshot.save status.leader status.peers
+    snapshot.restore snapshot.save status.leader status.peers status.time
     traffic.figures traffic.report txn.denied txn.read status.defaults
     link.site-state migration.report migration.status migration.step
     timeline.copy timeline.read timeline.report audit.read-range

@@ -208,7 +208,7 @@ async def test_certificate_issued_before_clock_change_is_not_reused(
             assert await caller.call("act", "node.certificate", {}, "") == first  # asking again costs nothing
             real = time.time
             for set_by_s in (400 * 86400.0, -400 * 86400.0):
-                monkeypatch.setattr(time, "time", lambda set_by_s=set_by_s: real() + set_by_s)
+                monkeypatch.setattr(server.node, "_wall", lambda set_by_s=set_by_s: real() + set_by_s)
                 assert await caller.call("act", "node.certificate", {}, "") != first
 
 
@@ -572,7 +572,7 @@ async def test_malformed_requests_get_errors_and_server_survives(tmp_path: Path)
         harmless |= {"glance.changes", "glance.disks", "glance.services"}  # they need no arguments
         harmless |= {"recovery-key.status", "migration.status", "server.conditions"}
         harmless |= {"status.defaults", "link.site-state", "override.offered", "primary.position"}
-        harmless |= {"replication.status", "replication.behind", "peering.streams"}
+        harmless |= {"replication.status", "replication.behind", "peering.streams", "status.time"}
         harmless |= {"member.leave", "member.restart"}  # whatever is said with them: of the node that asks
         harmless |= {"raft.configuration", "raft.waiting", "raft.transfer-leader", "autopilot.health", "feature.list"}
         async with line(server, enrolled(cluster, "c1")) as caller:

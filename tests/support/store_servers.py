@@ -67,6 +67,7 @@ class StoreServers:
         self.refuse: dict[str, Exception] = {}
         self.reader: Authorizer = EVERYTHING  # the permissions of every read and watch
         self.signed = 0
+        self.clock_ahead_s = 0.0
         self.leaf_ttl_s = 72 * 3600
         self._serial = 100
         self._chunk_rows = chunk_rows
@@ -272,7 +273,7 @@ class StoreServers:
         root = next(r for r in self.store.tables.roots.rows.values() if r.active)
         key_pem = self.store.secret(f"root:{root.id}") or ""
         uri = f"spiffe://{TRUST_DOMAIN}/ns/default/dc/dc1/svc/{args['service']}"
-        now_ms = int(time.time() * 1000)
+        now_ms = int((time.time() + self.clock_ahead_s) * 1000)
         leaf = sign_leaf(
             root, key_pem, args["csr_pem"], uri=uri, now_ms=now_ms, serial=self._serial, ttl_s=self.leaf_ttl_s
         )

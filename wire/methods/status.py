@@ -7,6 +7,8 @@ from rostra.wire.methods import Done, Method, NoArguments, RowFields, StreamMeth
 from rostra.wire.methods.members import NodeName
 
 PING = Method[NoArguments, Done]("ping")
+#: Return the time on the server's host, in milliseconds since 1970, even if that clock is known to be wrong.
+SERVER_TIME = Method[NoArguments, int]("status.time")
 #: Return the leader's "host:port", or "" if no leader is known.
 STATUS_LEADER = Method[NoArguments, str]("status.leader")
 STATUS_PEERS = Method[NoArguments, Sequence[str]]("status.peers")

@@ -10,6 +10,7 @@ from rostra.agent.flows import flow_log as module
 from rostra.agent.flows.collector import packed
 from rostra.agent.flows.flow_log import FlowLog
 from rostra.mesh.flows import COUNT, DAY, HOUR, OTHERS, Flow, FlowQuery, read_row
+from rostra.runtime.trusted_clock import TrustedClock
 from rostra.wire.blocks import rows_in
 
 NOON = 20_000 * DAY + 12 * HOUR
@@ -114,3 +115,13 @@ def test_partial_day_stays_partial_after_restart(tmp_path: Path) -> None:
     flow_log.drop(3)
     flow_log.store(NOON + 600)
     assert total(opened(tmp_path)[0], 14 * DAY, NOON + 600) == (10, True)
+
+
+def test_start_with_a_wrong_clock_removes_no_flows(tmp_path: Path) -> None:
+    filled(tmp_path)
+    files = set(tmp_path.iterdir())
+    next_year = NOON + 365 * DAY
+    flow_log = FlowLog(tmp_path, 1 << 20, print, TrustedClock(lambda: next_year))
+    flow_log.open()
+    flow_log.store(next_year)
+    assert set(tmp_path.iterdir()) == files

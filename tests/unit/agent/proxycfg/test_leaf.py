@@ -4,6 +4,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -11,11 +12,14 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from rostra.agent.cluster.cache import Results
+from rostra.agent.proxycfg import leaf_health
 from rostra.agent.proxycfg.leaf import Leaf, Leaves, renewal_at_ms
+from rostra.runtime.tasks import Tasks
 from rostra.runtime.wall_clock import WallClock
 from rostra.wire.errors import BadRequest, Denied
 from tests.support.store_servers import TRUST_DOMAIN, StoreServers
 from tests.support.waiting import eventually
+from tests.unit.agent.registration.test_local import agent
 
 
 @asynccontextmanager
@@ -97,6 +101,34 @@ async def test_leaf_that_arrives_overdue_is_renewed_with_backoff(
         assert await held.wait("web", first.index, 0.2) is first
         assert servers.signed == 1
     assert "the clocks of this host and of the servers differ" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("ahead_s", [7200, -30 * 86400])
+async def test_invalid_leaf_does_not_replace_a_valid_one(ahead_s: int) -> None:
+    servers = StoreServers(has_mesh_ca=True)
+    async with leaves(servers) as held:
+        first = await held.get("web")
+        servers.clock_ahead_s = ahead_s
+        held.renew("web")
+        await eventually(held.renewal_problems)
+        assert await held.get("web") is first
+        assert held.problems() == []
+
+
+async def test_sidecar_is_critical_until_its_leaf_from_the_future_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(leaf_health, "POLL_S", 0.01)
+    servers = StoreServers(has_mesh_ca=True)
+    servers.clock_ahead_s = 7200
+    async with leaves(servers) as held, agent() as local, Tasks("test") as tasks:
+        await local.register_service({"Name": "web", "Port": 80, "Connect": {"SidecarService": {}}})
+        configs: Any = SimpleNamespace(local=local, leaves=held, token_of=lambda proxy: "")
+        tasks.start("report", leaf_health.report_invalid_leaves(configs))
+        held.follow("web", lambda: None)
+        check = await eventually(lambda: local.checks.get("_leaf:web-sidecar-proxy"))
+        assert check.row.status == "critical"
+        assert check.row.service_id == "web-sidecar-proxy"
+        servers.clock_ahead_s = 0
+        await eventually(lambda: check.row.id not in local.checks)
 
 
 async def test_unexpected_error_does_not_stop_renewals() -> None:

@@ -5,12 +5,13 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from rostra.cli.commands import snapshot_agent
-from rostra.cli.commands.snapshot_agent import due_in
+from rostra.cli.commands.snapshot_agent import due_in, save
 from rostra.server.state.kv import SetKey
 from tests.support.snapshots import snapshot_of
 from tests.unit.cli.conftest import Agent
@@ -136,6 +137,13 @@ def test_the_next_snapshot_is_due_an_interval_after_the_newest(tmp_path: Path) -
     assert due_in(tmp_path, 300, 1000) == 200
     assert due_in(tmp_path, 60, 1000) == 0
     assert due_in(tmp_path, 300, 800) == 0  # the clock was set back
+    assert due_in(tmp_path, 300, 600) == 200
+
+
+def test_snapshot_from_the_future_does_not_displace_the_new_one(data: bytes, tmp_path: Path) -> None:
+    (tmp_path / "rostra-29990101T000000Z.snap").touch()
+    save(SimpleNamespace(follow=lambda path: iter([data])), tmp_path, retain=1)
+    assert len(list(tmp_path.glob("rostra-*.snap"))) == 2
 
 
 def test_retention_removes_only_old_snapshots(rostra_cli: Any, data: bytes, tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from rostra.runtime.tls.contexts import create_csr
 from rostra.server.ca import issue, rotation
 from rostra.server.ca.providers import new_provider
 from rostra.server.ca.settings import read_config, settings_of
-from rostra.server.ca.status import status_of
+from rostra.server.ca.status import alarms_of, status_of
 from rostra.server.state.authority import (
     HOLDERS_MAX,
     INTERMEDIATE_KEY,
@@ -236,7 +236,7 @@ def test_node_forced_twice_keeps_a_chain_to_the_active_root() -> None:
     for _ in range(3):
         world.passes(HOUR)
     assert world.failed_handshakes() == []
-    assert status_of(world.ca, world.nodes, (), world.now_ms)["Step"] == "retiring"
+    assert status_of(world.ca, world.nodes, ())["Step"] == "retiring"
 
 
 def test_previous_root_stays_until_its_last_leaf_expires() -> None:
@@ -273,7 +273,7 @@ def test_intermediate_is_renewed_before_its_alarms(hours: int, is_due: bool, ala
     world.begin()
     world.passes(0)
     then_ms = world.now_ms + hours * HOUR
-    told = status_of(world.ca, world.nodes, world.ca.secrets, then_ms)
+    told = status_of(world.ca, world.nodes, alarms_of(world.ca, world.ca.secrets, "", then_ms))
     assert rotation.needs_intermediate(world.ca, then_ms) == is_due
     assert sum("the intermediate expires" in alarm for alarm in told["Alarms"]) == alarms
     assert (told["Health"] == "critical") == (hours > 900)

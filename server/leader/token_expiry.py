@@ -1,0 +1,61 @@
+"""The leader's duty of deleting expired ACL tokens.
+
+A token is refused as soon as the clock says that it has expired, but deleted only when that is certain. It therefore
+works again after a wrong clock is corrected.
+"""
+
+from __future__ import annotations
+
+import math
+from itertools import islice
+
+from rostra.runtime.trusted_clock import is_in_future
+from rostra.server.leader.slices import in_slices
+from rostra.server.node.server_node import ServerNode
+from rostra.server.state.acl import DeleteTokens, last_expiry_ms
+from rostra.server.state.primary_owned import is_own_token
+
+#: Expired tokens that are deleted in one round of the leader's duties.
+ENDED_AT_ONCE = 64
+#: The interval of the search for tokens that were created in the future.
+SEARCH_S = 30.0
+
+
+class TokenExpiry:
+    def __init__(self, node: ServerNode) -> None:
+        self._node = node
+        self._refused_ms = 0
+        self._search_at = -math.inf
+        self._deadlines: dict[tuple[int, str], float] = {}  # (expiry, accessor) -> monotonic time
+
+    async def run_once(self) -> None:
+        node = self._node
+        if node.trusted_clock.awaits_comparison or not node.tables.ends:
+            return
+        clock = node.trusted_clock.read()
+        refused_ms = last_expiry_ms(node.tables, clock.now_ms)
+        if refused_ms > max(clock.earliest_ms, self._refused_ms):
+            node.watches.permissions_changed()  # the token's open watches must not wait for its deletion
+        self._refused_ms = refused_ms
+        first = node.tables.ends.islice(0, ENDED_AT_ONCE)
+        ended = tuple(accessor for ends_ms, accessor in first if ends_ms <= clock.earliest_ms)
+        if not ended and node.clock() >= self._search_at:
+            ended = await self._find_outlived(clock.earliest_ms)
+            self._search_at = node.clock() + (0.0 if ended else SEARCH_S)
+        if ended:
+            await node.own_write(DeleteTokens(ended), hold_s=2)
+
+    async def _find_outlived(self, earliest_ms: int) -> tuple[str, ...]:
+        """Return tokens that were created in the future, and whose TTL has since passed on the monotonic clock."""
+        node = self._node
+        deadlines = {}
+        async for some in in_slices(list(node.tables.ends)):
+            for key in some:
+                row = node.tables.tokens.get(key[1])
+                if row is None or not is_in_future(row.created_ms, earliest_ms) or row.expires_ms <= row.created_ms:
+                    continue
+                if not node.followed or is_own_token(node.tables, row):
+                    deadlines[key] = self._deadlines.get(key, node.clock() + (row.expires_ms - row.created_ms) / 1000)
+        self._deadlines = deadlines
+        now = node.clock()
+        return tuple(islice((key[1] for key, deadline in deadlines.items() if deadline <= now), ENDED_AT_ONCE))
