@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -19,6 +18,7 @@ from rostra.agent.config import Config
 from rostra.runtime import conditions
 from rostra.runtime import log as logging
 from rostra.runtime.backoff import Backoff
+from rostra.runtime.damaged_files import read_expendable
 from rostra.runtime.files import write_durably
 from rostra.runtime.tls.contexts import create_csr
 from rostra.runtime.tls.validity import CLOCK_REMEDY, Renewal, Validity, validity_of
@@ -60,10 +60,9 @@ class AutoEncrypt:
         self._current: _Issued | None = None
         self._renewal: Renewal[_Issued] = Renewal()
         self.on_change: list[Callable[[], None]] = []
-        with suppress(OSError, ValueError, KeyError, TypeError):  # the servers will issue another
-            kept = json.loads(self._path.read_bytes())
-            if kept["expires_at"] > wall.now():
-                self._current = _Issued(str(kept["pem"]), validity_of(str(kept["pem"])))
+        stored = read_expendable(self._path, _parse)
+        if stored is not None and stored.validity.end_s > wall.now():
+            self._current = stored
 
     @property
     def pem(self) -> str:
@@ -126,3 +125,11 @@ class AutoEncrypt:
             await asyncio.to_thread(write_durably, self._path, kept.encode())
         except OSError as e:
             log.warn("cannot save the certificate for the next start", file=str(self._path), reason=e.strerror)
+
+
+def _parse(data: bytes) -> _Issued:
+    from cryptography.hazmat.primitives.serialization import load_pem_private_key
+
+    pem = json.loads(data)["pem"]
+    load_pem_private_key(pem.encode(), None)
+    return _Issued(pem, validity_of(pem))

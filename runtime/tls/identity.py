@@ -25,9 +25,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, TypedDict
 
+from rostra.runtime import damaged_files
 from rostra.runtime import log as _log
+from rostra.runtime.damaged_files import Damaged, read_essential, write_expendable
 from rostra.runtime.data_directory import UnusableData
-from rostra.runtime.files import exclusive, write_durably, write_if_changed
+from rostra.runtime.files import exclusive, write_durably
 from rostra.runtime.tls.enrolment_ca import (
     LAPSED_S,
     NODE_URI,
@@ -56,6 +58,9 @@ if TYPE_CHECKING:
     from rostra.runtime.tls.enrolment_ca import Authority
 
 log = _log.get("identity")
+
+_ENROLL = "start with `encrypt` or a new `join_token`, so that this node enrolls again"
+_NEW_IDENTITY = f"remove it, run `rostra force-leave -prune NODE` on another node, and {_ENROLL}"
 
 
 class NodeIdentity:
@@ -228,7 +233,7 @@ class NodeIdentity:
             if problem := self._problem_with(pem_chain, anchors_pem, key_hash_of(key)):
                 raise BadRequest(f"certificate from the cluster CA: {problem}")
             trust = {"format": 1, "anchors_pem": split_pem(anchors_pem), "enrolment": trust_enrolment}
-            write_durably(self._directory / "issued.pem", pem_chain.encode())
+            write_expendable(self._directory / "issued.pem", pem_chain.encode(), _parse_chain)
             # Not indented: that encoder leaves reference cycles, which the server process rarely collects.
             write_durably(self._directory / "trust.json", json.dumps(trust).encode() + b"\n")
             self._refresh(key)
@@ -257,8 +262,8 @@ class NodeIdentity:
                 )
             chain = pem(issue_enrolment(enrolment[0], key, self.node_id, self.node_name))
         anchors = "".join([*cluster_pem, *(pem(cert) for cert, _ in enrolment)])
-        write_if_changed(self.anchors_path, anchors.encode())
-        write_if_changed(self.cert_path, chain.encode())
+        write_expendable(self.anchors_path, anchors.encode(), _parse_chain)
+        write_expendable(self.cert_path, chain.encode(), _parse_chain)
         # Do not rely on a change of the files: the other process of this node may have written them first.
         if (anchors, chain) != (self.anchors_pem, self._chain_pem):
             self.anchors_pem = anchors
@@ -288,9 +293,10 @@ class NodeIdentity:
         """
         from cryptography import x509
 
-        try:
-            chain = (self._directory / "issued.pem").read_text("ascii")
-        except FileNotFoundError:
+        chain = None
+        with suppress(Damaged):  # it is set aside when a new certificate arrives
+            chain = damaged_files.read(self._directory / "issued.pem", _parse_chain)
+        if chain is None:
             return "", 0.0, ""
         problem = self._problem_with(chain, "".join(cluster_pem), self.key_hash)
         if problem:
@@ -358,26 +364,47 @@ def _renew_at(certificate: x509.Certificate) -> float:
     return begin + (end - begin) * (0.6 + 0.3 * (certificate.serial_number % 1000) / 1000)
 
 
+def check_identity(data_dir: Path, configured_id: str) -> None:
+    """Raise RostraError if the node's key or ID is unusable. Changes nothing."""
+    _read_key(data_dir / "tls" / "node.key")
+    if not configured_id:
+        read_node_id(data_dir)
+
+
+def check_certificate(data_dir: Path, *, has_secret: bool, has_token: bool) -> None:
+    """Raise UnusableData if the trusted CAs are damaged, or the certificate of a node that cannot enroll again."""
+    trust_path = data_dir / "tls" / "trust.json"
+    trusts_secret = _read_trust(trust_path)["enrolment"]
+    if not has_token and not (has_secret and trusts_secret):
+        remedy = f"start with a new `join_token`. If this is the only server, remove it and {trust_path} instead"
+        read_essential(data_dir / "tls" / "issued.pem", _parse_chain, remedy)
+
+
 def read_node_id(data_dir: str | os.PathLike[str]) -> str:
-    """Return the node ID in `data_dir`, or "" before the first start."""
+    """Return the node ID in `data_dir`, or "" before the first start.
+
+    If the file is damaged, the ID comes from the node's certificate. Raises UnusableData if there is none.
+    """
+    root = Path(data_dir)
+    remedy = "write the ID into it that `rostra catalog nodes -detailed` shows. If the node is not listed, remove it"
     try:
-        return (Path(data_dir) / "node-id").read_text("ascii").strip()
-    except (FileNotFoundError, NotADirectoryError):
-        return ""
-    except (OSError, UnicodeDecodeError) as e:
-        raise BadRequest(f"{Path(data_dir) / 'node-id'}: cannot be read: {e}") from None
+        return read_essential(root / "node-id", _parse_node_id, remedy) or ""
+    except UnusableData:
+        with suppress(Damaged):
+            key = damaged_files.read(root / "tls" / "node.key", _parse_key)
+            if key is not None and (node_id := _certified_id(root / "tls" / "issued.pem", key)):
+                return node_id
+        raise
 
 
 def read_key_hash(data_dir: str | os.PathLike[str]) -> str:
     """Return the hash of the node's key, or "" before the first start. Raises BadRequest for an unusable key."""
     path = Path(data_dir) / "tls" / "node.key"
     try:
-        data = path.read_bytes()
-    except (FileNotFoundError, NotADirectoryError):
-        return ""
-    except OSError as e:
-        raise BadRequest(f"{path}: {e.strerror}") from None
-    return key_hash_of(_load_key(path, data))
+        key = damaged_files.read(path, _parse_key)
+    except Damaged as damage:
+        raise BadRequest(f"{path}: damaged ({damage})") from None
+    return key_hash_of(key) if key is not None else ""
 
 
 def has_certificate(data_dir: str | os.PathLike[str]) -> bool:
@@ -424,17 +451,28 @@ def is_of_newer_ca(data_dir: str | os.PathLike[str], ca_pem: str) -> bool:
 
 def _node_id(path: Path, configured: str, key: ec.EllipticCurvePrivateKey) -> str:
     try:
-        node_id = str(uuid.UUID(configured)) if configured else str(uuid.UUID(path.read_text("ascii").strip()))
-    except FileNotFoundError:
+        node_id = str(uuid.UUID(configured)) if configured else read_node_id(path.parent)
+    except ValueError:
+        raise BadRequest("node_id: is not a UUID") from None
+    if not node_id:
         node_id = _certified_id(path.parent / "tls" / "issued.pem", key)
         if node_id:
             log.warn("the file node-id is missing; restored it from this node's certificate", node_id=node_id)
         else:
             node_id = str(uuid.uuid4())
-    except ValueError:
-        raise BadRequest(f"{'node_id' if configured else path}: is not a UUID") from None
-    write_if_changed(path, node_id.encode() + b"\n", mode=0o644)
+    write_expendable(path, node_id.encode() + b"\n", _parse_node_id, mode=0o644)
     return node_id
+
+
+def _parse_node_id(data: bytes) -> str:
+    return str(uuid.UUID(data.decode("ascii").strip()))
+
+
+def _parse_chain(data: bytes) -> str:
+    from cryptography import x509
+
+    x509.load_pem_x509_certificates(data)
+    return data.decode("ascii")
 
 
 def _certified_id(path: Path, key: ec.EllipticCurvePrivateKey) -> str:
@@ -454,29 +492,30 @@ def _node_key(path: Path) -> ec.EllipticCurvePrivateKey:
     from cryptography.hazmat.primitives import serialization
     from cryptography.hazmat.primitives.asymmetric import ec
 
-    try:
-        data = path.read_bytes()
-    except FileNotFoundError:
-        data = ec.generate_private_key(ec.SECP256R1()).private_bytes(
+    key = _read_key(path)
+    if key is None:
+        key = ec.generate_private_key(ec.SECP256R1())
+        data = key.private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
         )
         write_durably(path, data)
-    mode = path.stat().st_mode & 0o777
-    if mode & 0o077:
+    return key
+
+
+def _read_key(path: Path) -> ec.EllipticCurvePrivateKey | None:
+    key = read_essential(path, _parse_key, _NEW_IDENTITY)
+    if key is not None and (mode := path.stat().st_mode & 0o777) & 0o077:
         raise BadRequest(f"{path}: mode is {mode:04o}, others could have read the node's key; it must be 0600")
-    return _load_key(path, data)
+    return key
 
 
-def _load_key(path: Path, data: bytes) -> ec.EllipticCurvePrivateKey:
+def _parse_key(data: bytes) -> ec.EllipticCurvePrivateKey:
     from cryptography.hazmat.primitives import serialization
     from cryptography.hazmat.primitives.asymmetric import ec
 
-    try:
-        key = serialization.load_pem_private_key(data, None)
-    except ValueError:
-        raise BadRequest(f"{path}: damaged; restore it, or remove it to give this node a new key") from None
+    key = serialization.load_pem_private_key(data, None)
     if not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise BadRequest(f"{path}: is not a P-256 key")
+        raise TypeError("not an elliptic curve key")
     return key
 
 
@@ -486,14 +525,13 @@ class _Trust(TypedDict):
 
 
 def _read_trust(path: Path) -> _Trust:
-    try:
-        trust = json.loads(path.read_bytes())
-        if trust["format"] != 1:
-            raise BadRequest(f"{path}: format {trust['format']} was written by a newer Rostra")
-        return {"anchors_pem": [str(p) for p in trust["anchors_pem"]], "enrolment": bool(trust["enrolment"])}
-    except FileNotFoundError:
-        return {"anchors_pem": [], "enrolment": True}
-    except (ValueError, KeyError, TypeError):
-        raise UnusableData(
-            f"{path}: damaged; restore it, or remove it and start with `encrypt`, so that this node enrols again"
-        ) from None
+    def parse(data: bytes) -> _Trust:
+        trust = json.loads(data)
+        if trust["format"] > 1:
+            raise UnusableData(f"{path}: format {trust['format']} was written by a newer Rostra")
+        if not isinstance(trust["enrolment"], bool):
+            raise TypeError("expected a boolean")
+        anchors = [_parse_chain(one.encode()) for one in trust["anchors_pem"]]
+        return {"anchors_pem": anchors, "enrolment": trust["enrolment"]}
+
+    return read_essential(path, parse, f"remove it and {_ENROLL}") or {"anchors_pem": [], "enrolment": True}

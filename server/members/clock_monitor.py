@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rostra.runtime import conditions
+from rostra.runtime.damaged_files import read_expendable
 from rostra.runtime.files import write_durably
-from rostra.runtime.inputs import read_text
 from rostra.runtime.log import get
 from rostra.runtime.trusted_clock import JUMP_S, Reading, agree
 from rostra.server.node.server_node import ServerNode
@@ -72,11 +72,10 @@ class ClockMonitor:
         self._downtime_s = 0.0
         self.table = method_table(handle(SERVER_TIME, self._host_time, by_node_key))
         self._clock.awaits_comparison = True
-        with suppress(ValueError):  # missing or damaged; `keep_saving` replaces it
-            last_ms = int(read_text(str(self._path), 32))
-            if 0 < last_ms < _TIME_MS_MAX:
-                self._clock.resume(last_ms / 1000)
-                self._downtime_s = self._clock.host_time() - last_ms / 1000
+        last_ms = read_expendable(self._path, int, 32) or 0
+        if 0 < last_ms < _TIME_MS_MAX:
+            self._clock.resume(last_ms / 1000)
+            self._downtime_s = self._clock.host_time() - last_ms / 1000
 
     async def keep_comparing(self, raft: RaftLog) -> None:
         node = self._node

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import uuid
 from pathlib import Path
 
 from rostra.agent.cluster.server_process import ServerProcess
@@ -10,7 +11,7 @@ from rostra.agent.cluster.server_process import ServerProcess
 
 def test_server_process_is_found_after_restarting_elsewhere(tmp_path: Path) -> None:
     (tmp_path / "server").mkdir()
-    (tmp_path / "node-id").write_text("id\n")
+    (tmp_path / "node-id").write_text(f"{uuid.uuid4()}\n")
     noted = tmp_path / "server" / "socket"
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(tmp_path / "first.sock"))
