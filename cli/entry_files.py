@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from rostra.cli.api import Client, path
@@ -75,9 +75,12 @@ class Files(NamedTuple):
         return {key: one.entry for key, one in self.written.items()}
 
 
-def read_files(names: Sequence[str]) -> Files:
-    """Read one HCL or JSON entry from each file. Directories are searched recursively, and `-` is stdin."""
-    from rostra.agent.config.check_entries import read_entry
+def read_files(names: Sequence[str], stored: Callable[[Json], Json | None] = lambda _: None) -> Files:
+    """Read one HCL or JSON entry from each file. Directories are searched recursively, and `-` is stdin.
+
+    `stored` returns the entry that one would replace. It is asked only about entries that are refused if they are new.
+    """
+    from rostra.agent.config.check_entries import errors_of_new_write, read_entry
 
     if not names:
         raise UsageError("give the files that hold the entries, or their directory")
@@ -93,6 +96,8 @@ def read_files(names: Sequence[str]) -> Files:
             continue
         ignored: list[Path] = []
         entry, faults = read_entry(document.value, ignored)
+        if not faults and errors_of_new_write(entry):
+            faults = errors_of_new_write(entry, stored(entry))
         one = Written(entry, document)
         for field in ignored[:ERRORS_MAX]:
             note(f'Warning: {one.where(field)}: unknown field "{dotted(field)}" is empty and was ignored')
@@ -102,6 +107,16 @@ def read_files(names: Sequence[str]) -> Files:
             problems = [(name, f"{title(entry)} is also defined in {first.document.file}")]
         found.faults.extend(problems)
     return found
+
+
+def in_cluster(call: Call) -> Callable[[Json], Json | None]:
+    """Return a function that reads the cluster's version of an entry, for `read_files`."""
+
+    def stored(entry: Json) -> Json | None:
+        shown = call.client.find(path("config", entry["Kind"], entry["Name"]))
+        return decoded(shown) if shown else None
+
+    return stored
 
 
 def read_cluster(client: Client, kinds: Iterable[str]) -> tuple[dict[EntryKey, Json], dict[EntryKey, int]]:

@@ -5,6 +5,7 @@ The response to a write includes the warnings for that entry. `rostra intention 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
@@ -246,7 +247,18 @@ def _mesh(entry: Json, find: Find) -> Iterator[LintWarning]:
     return (LintWarning("never-matches", text) for text in tls_conflicts(entry.get("TLS", {})))
 
 
+def _of_exports(entry: Json, find: Find) -> Iterator[LintWarning]:
+    for i, service in enumerate(entry.get("Services", ())):
+        for j, consumer in enumerate(service.get("Consumers", ())):
+            if "Peer" in consumer and not re.fullmatch(r"[a-z0-9_-]{1,64}", consumer["Peer"]):
+                text = (
+                    f'"{consumer["Peer"]}" matches nobody: the name of a peer has lower case letters, digits, - and _'
+                )
+                yield LintWarning("ignored", text, ("Services", i, "Consumers", j, "Peer"))
+
+
 _OF_KIND: dict[str, Callable[[Json, Find], Iterator[LintWarning]]] = {
+    "exported-services": _of_exports,
     INTENTIONS: _intentions,
     "mesh": _mesh,
     "proxy-defaults": _proxy_defaults,

@@ -26,6 +26,7 @@ from rostra.mesh.support import (
     Case,
     Proxy,
     Support,
+    never_required,
     protective,
 )
 
@@ -116,15 +117,24 @@ PROXY = Table(
     *_fields(
         SWITCH,
         "require_sni",
-        Support(RECEIVERS | Proxy.MESH_GATEWAY, protects=CALLERS, instead="restrict the host names of its listeners"),
+        Support(
+            RECEIVERS | Proxy.MESH_GATEWAY,
+            protects=CALLERS,
+            is_required=never_required,
+            instead="restrict the host names of its listeners",
+        ),
     ),
     *_fields(SWITCH, "envoy_gateway_no_default_bind envoy_gateway_bind_tagged_addresses", Support(~SIDECARS)),
     *_fields(Number(0, 16), "envoy_gateway_trusted_hops", Support(Proxy.INGRESS_HTTP | Proxy.API_HTTP)),
     *_fields(COUNT, "connect_timeout_ms", Support(~CALLERS, instead="set ConnectTimeout in a service-resolver")),
     *_fields(COUNT, "local_connect_timeout_ms", Support(SIDECARS)),
     *_fields(COUNT, "local_request_timeout_ms local_idle_timeout_ms", Support(Proxy.ENVOY_HTTP)),
-    *_fields(COUNT, "max_inbound_connections", Support(SIDECARS, protects=ALL_PROXIES, instead=LIMIT_THE_SERVICES)),
-    *_fields(Number(1, 8192), "max_request_headers_kb", Support(HTTP, protects=HTTP, listeners="all")),
+    *_fields(COUNT, "max_inbound_connections", Support(SIDECARS, protects=SIDECARS, instead=LIMIT_THE_SERVICES)),
+    *_fields(
+        Number(1, 8192),
+        "max_request_headers_kb",
+        Support(HTTP, protects=HTTP, is_required=never_required, listeners="all"),
+    ),
     *_fields(_BALANCE, "balance_inbound_connections", Support(ENVOY_SIDECARS)),
     *_fields(Opaque(), "envoy_gateway_bind_addresses", Support(~SIDECARS)),
     Field("local_networks", Many(NAME), "", rule=_networks, support=protective(Proxy.MESH_GATEWAY)),

@@ -64,6 +64,8 @@ class Support:
     #: The proxies in which the field is *protective*: it restricts who may call, what they may send, or how the
     #: connection is secured. Ignoring it there would admit traffic that its author meant to stop.
     protects: Proxy = NO_PROXY
+    #: Given a protective field's value, returns whether a write is refused if the field cannot be applied.
+    is_required: Callable[[Any], bool] = bool
     #: The kind of proxy does not matter: see `CONTROL_PLANE`.
     is_central: bool = False
     #: What to use if the field is not applied.
@@ -91,6 +93,11 @@ class Case(NamedTuple):
 def protective(applied: Proxy) -> Support:
     """Declare a protective field that every proxy which it concerns applies."""
     return Support(applied, protects=applied)
+
+
+def never_required(value: object) -> bool:
+    """The `is_required` of a limit or a hardening option, whose absence gives no caller more access."""
+    return False
 
 
 def no_effect(instead: str) -> Support:

@@ -25,6 +25,7 @@ class Setting(NamedTuple):
     path: Path
     case: str
     support: Support
+    value: object = None
 
 
 def declarations(table: Table, prefix: str = "", block: Support | None = None) -> Iterator[Declaration]:
@@ -67,13 +68,13 @@ def settings(table: Table, document: Json, path: Path = (), block: Support | Non
         here = (*path, field.api or name)
         has_cases = bool(field.support.cases)
         if not has_cases and field.support is not AS_BLOCK:
-            yield Setting(here, "", _within(block, field.support))
+            yield Setting(here, "", _within(block, field.support), value)
         inner = _table_of(field)
         for at, item in _items(field, value, here):
             case = field.support.case_of(item)
             support = _within(block, case.support)
             if has_cases:
-                yield Setting(at, case.label, support)
+                yield Setting(at, case.label, support, item)
             if inner and isinstance(item, dict):
                 yield from settings(inner, respelled(inner, item), at, support)
 

@@ -1,16 +1,20 @@
 """Find the fields of a configuration entry or a registration that its proxies do not apply.
 
-A protective field is *refused* if the document alone shows that it cannot be applied. Only new writes are refused, by
-the agent or the CLI: servers must accept what older releases stored. Other fields cause warnings.
+A required protection is *refused* if the document alone shows that it cannot be applied, and if it is new or changed.
+The agent or the CLI refuses it: servers must accept what older releases stored. Other fields cause warnings.
 """
 
 from __future__ import annotations
 
+import json
+from collections import Counter
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from rostra.mesh.chain import protocol_of
 from rostra.mesh.entries import KINDS, Find
 from rostra.mesh.fields import Json, Path, Table, dotted
+from rostra.mesh.kinds.defaults import config_errors
 from rostra.mesh.kinds.parts import HTTP_PROTOCOLS
 from rostra.mesh.proxy_config import PROXY, PUBLIC_LISTENER, respelled
 from rostra.mesh.support import ALL_PROXIES, ENVOY_SIDECARS, HTTP, NO_PROXY, OF_KIND, SIDECARS, Proxy, Support
@@ -93,9 +97,21 @@ def never_applied(entry: Json) -> list[Unapplied]:
     return found
 
 
-def refusals(entry: Json) -> list[Unapplied]:
-    """Return the fields for which a new write of this entry is refused."""
+def lost_protections(entry: Json) -> list[Unapplied]:
+    """Return the protective fields of an entry that are never applied, whether or not they are required."""
     return [one for one in never_applied(entry) if one.is_protective]
+
+
+def refusals(written: Iterable[Unapplied], stored: Iterable[Unapplied] = ()) -> list[Unapplied]:
+    """Return the fields for which a write is refused: required protections that the stored object does not have."""
+    unchanged = Counter(_content(one.setting) for one in stored)
+    refused = []
+    for one in written:
+        if one.is_protective and one.setting.support.is_required(one.setting.value):
+            unchanged[content := _content(one.setting)] -= 1
+            if unchanged[content] < 0:
+                refused.append(one)
+    return refused
 
 
 def unapplied_for_tcp(entry: Json) -> list[Unapplied]:
@@ -126,14 +142,20 @@ def with_protocol_key(entry: Json) -> Json:
     """Return a decoded entry with the key `protocol` of its `Config` in lower case, as a new write must store it.
 
     Servers read that key while they apply the Raft log. If they accepted other spellings, replaying a log or running
-    beside an older release would give another state.
+    beside an older release would give another state. An invalid protocol keeps its spelling.
     """
-    return entry | {"Config": respelled(Table(PROXY.only("protocol")), entry["Config"])} if "Config" in entry else entry
+    config = respelled(Table(PROXY.only("protocol")), entry.get("Config"))
+    return entry | {"Config": config} if "Config" in entry and not any(config_errors(config)) else entry
 
 
 def for_protocol(proxies: Proxy, protocol: object) -> Proxy:
     """Return those of `proxies` that serve this protocol."""
     return proxies & (HTTP if str(protocol).lower() in HTTP_PROTOCOLS else ~HTTP)
+
+
+def _content(setting: Setting) -> str:
+    """Return a field's name and value, without its position in lists."""
+    return json.dumps([[step for step in setting.path if isinstance(step, str)], setting.value], sort_keys=True)
 
 
 def _proxies_of(setting: Setting, document: Json, listeners: Listeners) -> Proxy:

@@ -53,6 +53,7 @@ from rostra.server.ca.own_certificate import OwnCertificate
 from rostra.server.ca.seal_keys import SealKeys
 from rostra.server.ca.vault_tokens import keep_tokens
 from rostra.server.federation.parts import Federation
+from rostra.server.leader.bootstrap_entries import BootstrapEntries
 from rostra.server.leader.duties import LeaderDuties
 from rostra.server.leader.health_guard import keep_guard
 from rostra.server.leader.history_pruning import HistoryPruning
@@ -290,18 +291,21 @@ class Server:
         )
         self._migrations = Migrations(node, s, self._seal_keys, self._mesh_ca)
         self._probing = Probing(node, self._identity.client_context, self._agents.is_heard)
+        entries = BootstrapEntries(node, s.first_entries)
         self._leader = LeaderDuties(
             node,
             self._make_node_health(),
             SessionExpiry(node, self._wake_duties),
-            initialize=lambda: found(
-                node, self._roster, self._members, self._mesh_ca, s.first_entries, s.first_autopilot
-            ),
+            initialize=lambda: found(node, self._roster, self._members, self._mesh_ca, entries, s.first_autopilot),
             initial_duties={
                 "feature level": node.level.raise_it,
                 **({"ACL upkeep": acls.care} if s.acl_enabled else {}),
             },
-            duties={"cluster CA rotation": cluster_ca.care, "history pruning": HistoryPruning(node).run_once},
+            duties={
+                "cluster CA rotation": cluster_ca.care,
+                "bootstrap entries": entries.report,
+                "history pruning": HistoryPruning(node).run_once,
+            },
         )
         self._startup = Startup(
             node,

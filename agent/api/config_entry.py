@@ -11,7 +11,6 @@ import json
 import re
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from datetime import UTC, datetime
 from functools import cache
 from typing import Any
@@ -21,7 +20,7 @@ import orjson
 from rostra.acl.authorizer import Authorizer
 from rostra.agent.api.site_warnings import site_warnings, unknown_peers
 from rostra.agent.cluster.interface import Key, Row
-from rostra.agent.config.check_entries import read_entry_in_turns
+from rostra.agent.config.check_entries import errors_of_new_write, read_entry_in_turns
 from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.parameters import note_unknown, parameters, read_parameters
@@ -63,7 +62,7 @@ from rostra.runtime import filter as filters
 from rostra.runtime.filter import Fields, Kind
 from rostra.server.state.ca import Roots
 from rostra.server.state.cluster import Members
-from rostra.server.state.config_entry import ALSO, ChainEntries, ChangeEntries, ConfigEntries, has_peer_sources
+from rostra.server.state.config_entry import ChainEntries, ChangeEntries, ConfigEntries, has_peer_sources
 from rostra.server.state.health import ConnectInstances
 from rostra.server.state.peer_intention import PeerIntentions
 from rostra.server.state.primary import is_site_entry
@@ -184,12 +183,12 @@ async def apply(request: Request, agent: Agent) -> Response:
 async def _change(request: Request, agent: Agent, command: ChangeEntries) -> bool:
     """Send the command. If its entries have, or had, sources with a `Peer`, it replaces those too."""
     titles = {named.lower() for named in (*map(title, command.writes), *command.deletes, *(command.cas or ()))}
-    has_peers = any(map(has_peer_sources, command.writes))
-    if not has_peers and any(named.startswith(f"{INTENTIONS}/") for named in titles):
+    stored: list[Json] = []
+    if not any(map(has_peer_sources, command.writes)) and any(named.startswith(f"{INTENTIONS}/") for named in titles):
         with suppress(BadRequest):  # the servers are too old to have any
-            stored = (await agent.results.fetch(PeerIntentions(), token=request.token)).rows
-            has_peers = any("/".join(key) in titles for key in stored)
-    done = await write(agent.servers, replace(command, peer_sources=ALSO * has_peers), request.caller)
+            rows = (await agent.results.fetch(PeerIntentions(), token=request.token)).rows
+            stored = [read_row(ConfigEntryRow, row).entry for key, row in rows.items() if "/".join(key) in titles]
+    done = await write(agent.servers, command.replacing(stored), request.caller)
     if done and not all(is_site_entry(named.partition("/")[0]) for named in titles):
         request.revoked = SOME_ACCESS
     return done
@@ -235,7 +234,18 @@ async def entry_in(request: Request, given: object) -> Decoded:
     ignored: list[Path] = []
     decoded = await read_entry_in_turns(given, ignored)
     note_unknown(request, map(dotted, ignored))
-    return decoded
+    return decoded if decoded.errors else Decoded(decoded.entry, await errors_of_write(request, decoded.entry))
+
+
+async def errors_of_write(request: Request, entry: Json) -> list[FieldError]:
+    """Return the errors of writing a valid entry over the stored one, which is read only if that matters."""
+    errors = errors_of_new_write(entry)
+    if errors:
+        with suppress(Denied):
+            query = ConfigEntries(entry["Kind"], entry["Name"])
+            rows = (await request.reads.agent.results.fetch(query, token=request.token)).rows
+            return errors_of_new_write(entry, entries_in(rows).get(key_of(entry)))
+    return errors
 
 
 def _read(request: Request, table: Table, body: Json) -> Json:

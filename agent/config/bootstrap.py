@@ -10,15 +10,13 @@ import json
 import re
 
 from rostra.agent.config.check_entries import errors_of_new_write, read_entry
-from rostra.agent.config.problems import LoadState
+from rostra.agent.config.problems import LoadState, Problem
 from rostra.agent.config.upgrade import refuse_if_new
 from rostra.agent.definitions.values import Secret
-from rostra.mesh.entries import EntryKey, key_of, title
+from rostra.mesh.bootstrap import problems_in_new_cluster, with_denies_of
+from rostra.mesh.entries import INTENTIONS, EntryKey, key_of, title
 from rostra.mesh.fields import Json, did_you_mean, folded
 from rostra.mesh.lint import entry_warnings
-from rostra.mesh.unapplied import (
-    with_protocol_key,
-)
 from rostra.wire.errors import BadRequest
 
 
@@ -27,22 +25,25 @@ def validate_bootstrap(found: LoadState) -> None:
     if v["ca_config"] or v["ca_provider"] != "consul":
         _settle_ca(found)
     entries: dict[EntryKey, Json] = {}
-    kept = []
-    blocks = _blocks(v["first_entries"])
-    for n, block in enumerate(blocks):
-        entry, errors = read_entry(block, is_stored=True)
+    for n, block in enumerate(_blocks(v["first_entries"])):
+        entry, errors = read_entry(block)
         for error in errors:
             found.reject_setting("first_entries", f"{title(entry) if entry else f'entry {n + 1}'}: {error}")
         if errors:
             continue
-        if key_of(entry) in entries:
-            found.concern(*found.origin("first_entries"), f"{title(entry)} is given twice; only the first is written")
-            continue
-        entries[key_of(entry)] = written = with_protocol_key(entry)
-        kept.append(block if written == entry else written)
-    if kept != blocks:
-        v["first_entries"] = Secret(json.dumps(kept))
+        first = entries.setdefault(key_of(entry), entry)
+        if first is not entry:
+            text = f"{title(entry)} is given twice; only the first is written"
+            if entry["Kind"] == INTENTIONS:
+                entries[key_of(entry)] = with_denies_of(first, entry)
+                text += ", with a deny for each source that the second restricts"
+            found.concern(*found.origin("first_entries"), text)
+    if entries:
+        v["first_entries"] = Secret(json.dumps(list(entries.values())))
     _report_unapplied(found, entries)
+    for problem in problems_in_new_cluster(list(entries.values()), v["datacenter"]):
+        # Not a concern: the cluster may have the entries that this one needs, and the leader reports it if not.
+        found.warnings.append(str(Problem(*found.origin("first_entries"), f"in a new cluster, {problem}")))
 
 
 def _report_unapplied(found: LoadState, entries: dict[EntryKey, Json]) -> None:

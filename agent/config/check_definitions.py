@@ -18,6 +18,7 @@ from rostra.agent.registration.bounds import refuse_reserved, refuse_too_large, 
 from rostra.agent.registration.local_files import is_kept
 from rostra.mesh import proxy_config
 from rostra.mesh.gateways import MESH
+from rostra.mesh.unapplied import refusals
 from rostra.wire.errors import NotFound, RostraError
 
 if TYPE_CHECKING:
@@ -39,7 +40,7 @@ def problems(
     """Yield (position, "service" or "check", message) for each invalid definition.
 
     A check may belong to a service that was registered over HTTP and is stored in `data_dir`. `warn` receives a line
-    for each definition that is accepted with changes. `refuse` receives each protective field that cannot be applied.
+    for each definition that is accepted with changes. `refuse` receives each unapplied required protection.
     """
     known: set[str] = set()
 
@@ -55,7 +56,7 @@ def problems(
                 refuse_beyond_limits(part.row, bind_address=bind_address)
                 refuse_too_large(node, part.row, part.checks)
                 for one in unapplied_in_registration(part.row):
-                    if one.is_protective:
+                    if refusals([one]):
                         refuse(definition.where, "service", one.refusal)
                     else:
                         warn(f"{definition.where}: {one}")

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import base64
 import json
-import re
 from collections.abc import Iterator
 from itertools import islice
 from urllib.parse import urlsplit
@@ -23,10 +22,7 @@ from rostra.mesh.fields import ERRORS_MAX, Decoder, FieldError, Json, Path
 from rostra.mesh.hosts import Host
 from rostra.mesh.kinds.defaults import config_errors
 from rostra.mesh.proxy_config import PROXY, respelled
-from rostra.mesh.unapplied import (
-    refusals,
-    with_protocol_key,
-)
+from rostra.mesh.unapplied import never_applied, refusals, with_protocol_key
 from rostra.runtime.filter import compiled
 from rostra.wire.errors import BadRequest
 from rostra.wire.scheduler import get_scheduler
@@ -36,17 +32,17 @@ _RSA_BITS_MIN = 2048
 _OF_KEY = {"RSA": "ne", "EC": "xy", "OKP": "x", "oct": "k"}
 
 
-def read_entry(given: object, ignored: list[Path] | None = None, *, is_stored: bool = False) -> Decoded:
+def read_entry(given: object, ignored: list[Path] | None = None) -> Decoded:
     """Decode an entry like `mesh.entries.decode`, and also validate its regular expressions, filters and certificates.
 
     If `ignored` is given, unknown fields with an empty value are not errors, and their paths are appended to it.
-    `is_stored` omits `errors_of_new_write`.
+    A writer must also check `errors_of_new_write`.
     """
     decoder = Decoder(ignored)
     decoded = decode(given, decoder)
     for _ in _judge(decoded.entry, decoder):
         pass
-    return decoded if is_stored else _as_new_write(decoded)
+    return _normalized(decoded)
 
 
 async def read_entry_in_turns(given: object, ignored: list[Path] | None = None) -> Decoded:
@@ -55,22 +51,19 @@ async def read_entry_in_turns(given: object, ignored: list[Path] | None = None) 
     decoded = decode(given, decoder)
     for _ in _judge(decoded.entry, decoder):
         await get_scheduler().wait_turn()
-    return _as_new_write(decoded)
+    return _normalized(decoded)
 
 
-def _as_new_write(decoded: Decoded) -> Decoded:
-    return decoded if decoded.errors else Decoded(with_protocol_key(decoded.entry), errors_of_new_write(decoded.entry))
+def _normalized(decoded: Decoded) -> Decoded:
+    return decoded if decoded.errors else Decoded(with_protocol_key(decoded.entry), [])
 
 
-def errors_of_new_write(entry: Json) -> list[FieldError]:
-    """Return the errors of a valid entry that earlier releases accepted, but did not apply."""
-    found = [FieldError(one.refusal, one.setting.path) for one in refusals(entry)]
-    found += [FieldError(text, ("Config",)) for text in config_errors(respelled(PROXY, entry.get("Config")))]
-    for i, service in enumerate(entry.get("Services", ())):
-        for j, consumer in enumerate(service.get("Consumers", ())):
-            if "Peer" in consumer and not re.fullmatch(r"[a-z0-9_-]{1,64}", consumer["Peer"]):
-                text = f'Peer must be a name of lower case letters, digits, - and _, not "{consumer["Peer"]}"'
-                found.append(FieldError(text, ("Services", i, "Consumers", j, "Peer")))
+def errors_of_new_write(entry: Json, stored: Json | None = None) -> list[FieldError]:
+    """Return the errors of a valid entry that earlier releases accepted, except those that `stored` has already."""
+    refused = refusals(never_applied(entry), never_applied(stored) if stored else ())
+    found = [FieldError(one.refusal, one.setting.path) for one in refused]
+    if entry.get("Config") != with_protocol_key(stored or {}).get("Config"):
+        found += [FieldError(text, ("Config",)) for text in config_errors(respelled(PROXY, entry.get("Config")))]
     return found[:ERRORS_MAX]
 
 

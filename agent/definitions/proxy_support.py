@@ -24,7 +24,7 @@ Entries = Mapping[EntryKey, Json]
 
 
 def unapplied_in_registration(row: ServiceRow) -> list[Unapplied]:
-    """Return the fields that are not applied, whatever configuration entries say. Protective ones refuse a write."""
+    """Return the fields that are not applied, whatever configuration entries say."""
     if row.kind not in OF_KIND or not row.proxy:
         return []
     is_builtin = row.kind == SIDECAR and config_of(row.proxy).get("engine") == "builtin"

@@ -61,6 +61,7 @@ from rostra.agent.registration.sockets import refuse_sockets
 from rostra.agent.registration.store import RegistrationStore
 from rostra.mesh.fields import Json
 from rostra.mesh.gateways import MESH
+from rostra.mesh.unapplied import refusals
 from rostra.runtime import log as _log
 from rostra.runtime.tasks import Tasks
 from rostra.server.state.catalog import is_reserved
@@ -265,9 +266,6 @@ class LocalAgent:
         for part, _ in parts:
             refuse_reserved(part.row.id, part.checks, is_server=self.is_server, from_file=from_file)
             refuse_beyond_limits(part.row, bind_address=self.bind_address)
-            for one in unapplied_in_registration(part.row):
-                if one.is_protective and not from_file:  # files were judged when they were read
-                    raise BadRequest(one.refusal)
         parts = [(replace(part, checks=tuple(map(_renamed, part.checks))), of) for part, of in parts]
         specs = [spec for part, _ in parts for spec in part.checks]
         authorize_registration(can, self.node, self.inventory, [part.row for part, _ in parts], specs)
@@ -275,6 +273,10 @@ class LocalAgent:
             self.scripts.allow(spec, from_file)
         replaced = {part.row.id for part, _ in parts}
         for part, _ in () if from_file else parts:
+            before = self.services.get(part.row.id)
+            stored = unapplied_in_registration(before.row) if before else ()
+            if refused := refusals(unapplied_in_registration(part.row), stored):
+                raise BadRequest(refused[0].refusal)
             others = (one.row for one in self.services.values() if one.row.id not in replaced)
             refuse_sockets(part.row, self.socket_dirs, others)
         for sidecar, parent_id in () if from_file else parts[1:]:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import difflib
 import hashlib
 import json
+from collections.abc import Callable
 
 from rostra.cli.api import HttpReply, Query, path
 from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, Flag
 from rostra.cli.commands import versions
-from rostra.cli.entry_files import OWNERSHIP, applied, read_cluster, read_files
+from rostra.cli.entry_files import OWNERSHIP, applied, in_cluster, read_cluster, read_files
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import as_json, columns, diff_line, joined, note, say
 from rostra.mesh.entries import KINDS, EntryKey, kind_named, schema, show, title
@@ -22,7 +23,7 @@ DIFFERS = 2  # exit status
 
 
 def _write(call: Call) -> None:
-    entry = _single(call.args)
+    entry = _single(call.args, in_cluster(call))
     with failing(f"Error writing config entry {title(entry)}"):
         answer = _send(call, "PUT", path("config"), show(entry), _cas(call))
     if answer.text != "true":
@@ -51,7 +52,7 @@ def _list(call: Call) -> None:
 
 def _delete(call: Call) -> None:
     if call["filename"]:
-        entry = _single([call["filename"]])
+        entry = _single([call["filename"]], lambda same: same)
     else:
         entry = {"Kind": _needed(call, "kind"), "Name": _needed(call, "name")}
     with failing(f"Error deleting config entry {title(entry)}"):
@@ -104,7 +105,7 @@ def _send(call: Call, method: str, where: str, body: Json | None, query: Query |
 
 def _changes(call: Call) -> Json:
     """Print the diff between the files and the cluster, and return the request body that applies it."""
-    wanted = read_files(call.args).entries
+    wanted = read_files(call.args, in_cluster(call)).entries
     with failing("Error reading the entries of the cluster"):
         present, indexes = read_cluster(call.client, KINDS if call["prune"] else {kind for kind, _ in wanted})
     after = applied(call, wanted, present)
@@ -151,8 +152,8 @@ def _schema(call: Call) -> None:
         raise Failed(e.message) from None
 
 
-def _single(names: list[str]) -> Json:
-    entries = list(read_files(names).entries.values())
+def _single(names: list[str], stored: Callable[[Json], Json | None]) -> Json:
+    entries = list(read_files(names, stored).entries.values())
     if len(entries) != 1:
         raise UsageError("this command takes one file; use `rostra config apply` for several")
     return entries[0]

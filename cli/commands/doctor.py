@@ -342,7 +342,7 @@ def _replication(shown: Mapping[str, Any]) -> Replication:
 def _with_entries(api: AgentStatus, client: Client) -> AgentStatus:
     """Add the stored fields that a write would refuse, in the entries that the client's token may read."""
     from rostra.mesh.entries import INTENTIONS, KINDS, decode, title
-    from rostra.mesh.unapplied import refusals
+    from rostra.mesh.unapplied import lost_protections
 
     if not api.leader:
         return api._replace(entries_skipped="the cluster has no leader")
@@ -352,7 +352,9 @@ def _with_entries(api: AgentStatus, client: Client) -> AgentStatus:
             decoded = map(decode, client.get(path("config", kind)) or ())
         except Failed as e:
             return api._replace(entries_skipped=f"the entries could not be read: {e}")
-        found += [f"{title(entry)}: {one}" for entry, errors in decoded if not errors for one in refusals(entry)]
+        found += [
+            f"{title(entry)}: {one}" for entry, errors in decoded if not errors for one in lost_protections(entry)
+        ]
     return api._replace(unapplied_fields=tuple(found))
 
 

@@ -11,7 +11,7 @@ from rostra.acl.permission import HttpRequest
 from rostra.cli import findings
 from rostra.cli.api import Client, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
-from rostra.cli.entry_files import OWNERSHIP, applied, decoded, read_cluster, read_files, read_snapshot
+from rostra.cli.entry_files import OWNERSHIP, applied, decoded, in_cluster, read_cluster, read_files, read_snapshot
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.findings import Finding, report
 from rostra.cli.output import note, paint, say
@@ -131,14 +131,14 @@ def _lint(call: Call) -> int:
 def _plan(call: Call) -> int:
     if call["against"] and call["snapshot"]:
         raise UsageError("give -against or -snapshot, not both")
-    files = read_files(call.args)
+    files = read_files(call.args) if call["against"] or call["snapshot"] else read_files(call.args, in_cluster(call))
     call = Call({**call.flags, "force": True}, call.args)  # a plan writes nothing, so skip the ownership checks
     wanted = files.entries
     default_allow = call["default"] == "allow"
     denies: dict[tuple[str, str], str] = {}
     origins: dict[str, Origin] = {}
     if call["against"]:
-        before = read_files(call["against"]).entries
+        before = read_files(call["against"], lambda same: same).entries
         after = wanted
     elif call["snapshot"]:
         before = read_snapshot(call["snapshot"])

@@ -16,7 +16,7 @@ from rostra.acl.intention import split_source
 from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.intention_check import default_allows, federated_origins
-from rostra.cli.entry_files import read_cluster, read_files
+from rostra.cli.entry_files import in_cluster, read_cluster, read_files
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import as_json, clear_screen, columns, flush, joined, note, say
 from rostra.mesh import replay
@@ -203,7 +203,7 @@ def _explained(row: Json, by: str, answer: Json) -> Iterator[str]:
 
 def _simulate(call: Call) -> int:
     names = [*call["f"], *call.args]
-    entries = read_files(names).entries if names or not call["delete"] else {}
+    entries = read_files(names, in_cluster(call)).entries if names or not call["delete"] else {}
     body = {"Write": [*map(show, entries.values())], "Delete": [f"{INTENTIONS}/{name}" for name in call["delete"]]}
     reply = call.client.put(f"{_FLOWS}/simulate", body, {"since": call["since"]}, method="POST")
     answer = call.client.decoded(reply)

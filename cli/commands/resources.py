@@ -21,7 +21,7 @@ from rostra.cli.errors import Failed
 from rostra.mesh.entries import GLOBAL, INTENTIONS, KINDS, EntryKey, decode, key_of, title
 from rostra.mesh.lint import entry_warnings
 from rostra.mesh.unapplied import (
-    refusals,
+    lost_protections,
     with_protocol_key,
 )
 
@@ -394,7 +394,7 @@ class _AllowsCalls(Resource[Json, Json]):
         found = []
         for shown in (one for kind in (GLOBAL[0], "service-defaults") for one in _entries(self.source, kind) or ()):
             entry, faults = decode(shown)
-            if shown.get("EnvoyExtensions") if faults else refusals(entry):
+            if shown.get("EnvoyExtensions") if faults else lost_protections(entry):
                 found.append(key_of(shown))
         return found
 
@@ -509,7 +509,7 @@ class ConfigEntries(Resource[Json, Json]):
 
     def refusal(self, wanted: Json) -> str:
         entry, faults = decode(wanted)
-        return "" if faults else "; ".join(one.refusal for one in refusals(entry))
+        return "" if faults else "; ".join(one.refusal for one in lost_protections(entry))
 
     def write_all(self, wanted: Mapping[str, Json], there: Mapping[str, Json]) -> dict[str, str]:
         try:

@@ -223,6 +223,10 @@ def _why_invalid(entry: Json, path: Path) -> str:
     return ""
 
 
+def _is_required(stored: Json) -> bool:
+    return "Required" in stored
+
+
 def _why_no_sidecar(entry: Json, path: Path) -> str:
     if "Destination" not in entry:
         return ""
@@ -253,6 +257,7 @@ def _case(name: str, variant: str, listeners: str) -> Case:
         proxies if variant == "grpc" else proxies & HTTP,
         moves=variant == "grpc" and not is_at_gateway,
         protects=protects,
+        is_required=_is_required,
         instead=f"with this ProxyType, it needs {where}{protocol}{at_gateway}",
         obstacle=_why_no_sidecar,
         listeners="upstreams" if listeners == OUTBOUND else "",
@@ -269,7 +274,7 @@ _INSTEAD = f"use {EXT_AUTHZ} or {LUA}, with valid arguments"
 _UNUSABLE = Case(
     "other, required",
     lambda stored: "Required" in stored or stored.get("Name") == EXT_AUTHZ,
-    Support(NO_PROXY, protects=ALL_PROXIES, instead=_INSTEAD, obstacle=_why_invalid),
+    Support(NO_PROXY, protects=ALL_PROXIES, is_required=_is_required, instead=_INSTEAD, obstacle=_why_invalid),
 )
 _ANY_VERSION = no_effect("remove it: the extension applies with every version")
 _EXTENSION = Table(
@@ -278,7 +283,7 @@ _EXTENSION = Table(
         "Required",
         SWITCH,
         "Refuse the entry if the extension is invalid, and fail closed if its script cannot run. "
-        "`builtin/ext-authz` is always required. TCP listeners skip extensions that need HTTP.",
+        "A valid `builtin/ext-authz` always fails closed. TCP listeners skip extensions that need HTTP.",
     ),
     Subfield("Arguments", Opaque(), "[Settings of the extension](envoy-extensions.md)."),
     Field("ConsulVersion", TEXT, "Only with these versions.", support=_ANY_VERSION),

@@ -18,6 +18,7 @@ from rostra.mesh.support import (
     TERMINATING_GATEWAYS,
     Proxy,
     Support,
+    never_required,
     no_effect,
     protective,
 )
@@ -313,7 +314,7 @@ _API_LISTENER = Table(
         "Maximum size of a request's headers, in KiB.",
         "2.0",
         60,
-        support=Support(HTTP, protects=HTTP, obstacle=_overruled_on_port),
+        support=Support(HTTP, protects=HTTP, is_required=never_required, obstacle=_overruled_on_port),
     ),
     Subfield(
         "TLS",

@@ -10,20 +10,18 @@ import asyncio
 import json
 from typing import Any
 
-from rostra.mesh.entries import key_of, title
 from rostra.runtime import log as logging
 from rostra.server.ca.issue import create_cluster_ca, create_root
 from rostra.server.ca.mesh_ca import MeshCa
 from rostra.server.ca.settings import read_config, settings_of
+from rostra.server.leader.bootstrap_entries import BootstrapEntries
 from rostra.server.members.roster import Roster
 from rostra.server.node.server_node import ServerNode
 from rostra.server.raft.configuration import Members
 from rostra.server.state.authority import SetAuthority
 from rostra.server.state.ca import SetRoot
 from rostra.server.state.cluster import Bootstrap
-from rostra.server.state.config_entry import ChangeEntries, checked, entry_row
 from rostra.server.state.operator import SetAutopilot
-from rostra.wire.errors import NoLeader, RostraError, Timeout
 
 log = logging.get("server")
 
@@ -35,13 +33,12 @@ async def found(
     roster: Roster,
     members: Members,
     mesh_ca: MeshCa,
-    entries: str,
+    entries: BootstrapEntries,
     autopilot: dict[str, Any] | None = None,
 ) -> None:
     """Write whichever parts of a new cluster's initial state are missing. Idempotent. Raises RostraError.
 
-    `entries` has the bootstrap config entries as a JSON list, or is "" if there are none. `autopilot` has the initial
-    autopilot configuration, as fields of the `SetAutopilot` command.
+    `autopilot` has the initial autopilot configuration, as fields of the `SetAutopilot` command.
     """
     if not node.store.cluster_id:
         await _initialize_cluster(node, members)
@@ -50,8 +47,7 @@ async def found(
     await roster.sync_rows()
     if not node.tables.roots.rows:
         await _initialize_mesh_ca(node, mesh_ca)
-    if entries and not node.followed:  # a follower gets the entries of its primary
-        await _write_missing(node, entries)
+    await entries.write_missing()
 
 
 async def _initialize_mesh_ca(node: ServerNode, mesh_ca: MeshCa) -> None:
@@ -79,25 +75,6 @@ def _is_built_in(config: str) -> bool:
     """Return whether the first root needs neither an external provider nor a key from the operator."""
     stored, supplied = read_config(json.loads(config))
     return settings_of(stored).provider == "consul" and not supplied
-
-
-async def _write_missing(node: ServerNode, entries: str) -> None:
-    """Write the bootstrap config entries that do not exist yet, in one transaction so that their order does not matter.
-
-    If the entries are refused, the error is logged and not raised. Raises NoLeader or Timeout.
-    """
-    try:
-        await node.level.raise_it()
-        wanted = await asyncio.to_thread(lambda: [*map(checked, json.loads(entries))])
-        if missing := tuple(entry for entry in wanted if entry_row(node.tables, key_of(entry)) is None):
-            cas = dict.fromkeys(map(title, missing), 0)
-            if not await node.own_write(ChangeEntries(missing, cas=cas), hold_s=5):
-                raise Timeout("an entry was written concurrently")
-            log.info("wrote the missing entries of config_entries.bootstrap", entries=len(missing))
-    except (NoLeader, Timeout):
-        raise
-    except RostraError as error:
-        log.err("config_entries.bootstrap was refused", error=error.message, instead="rostra config apply")
 
 
 async def _initialize_cluster(node: ServerNode, members: Members) -> None:

@@ -70,6 +70,14 @@ class ChangeEntries:
     cas: dict[str, int] | None = None
     peer_sources: Annotated[str, Since(5)] = ""
 
+    def replacing(self, stored: Iterable[Json]) -> ChangeEntries:
+        """Return the command that replaces whole entries, including their sources with a `Peer`. Every writer needs it.
+
+        `stored` are the entries that it overwrites or deletes. Without any such source, older servers accept it too.
+        """
+        has_peers = any(map(has_peer_sources, (*self.writes, *stored)))
+        return replace(self, peer_sources=ALSO if has_peers else "")
+
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         """Return True if the caller may write all the entries.
 

@@ -24,12 +24,13 @@ CLIENTS = ("consul", "rostra")
 #: It ignores SIGTERM, so it runs for as long as its client allows.
 PROGRAM = 'trap "" TERM; while :; do date +%s.%N >> "/opt/$1.log"; sleep 0.2; done'
 LAUNCHER = """#!/usr/bin/python3
-import os, runpy, signal, sys, time
+import os, signal, sys, time
 sys.path.insert(0, "/opt/packages")
 if sys.argv[1] == "agent" and os.path.exists("/opt/fault.py"):
     from rostra.agent import run
     exec(open("/opt/fault.py").read())
-runpy.run_module("rostra", run_name="__main__")
+from rostra.cli.main import main
+sys.exit(main())
 """
 RESTART = "systemctl restart --no-block rostra"
 OF_CLIENTS = {
@@ -87,7 +88,7 @@ def start_cluster(lab: Lab, tree: Path, servers: list[str], clients: Iterable[st
             config |= {"server": True, "bootstrap_expect": len(servers)}
         host.said("sh", "-c", f"mkdir /etc/rostra.d; echo '{json.dumps(config)}' > /etc/rostra.d/agent.json")
         host.said("useradd", "--system", "rostra")
-        host.said("systemctl", "start", "--no-block", "rostra", *["rostra-server"] * is_server)
+        host.said("systemctl", "start", "--no-block", *["rostra-server"] * is_server, "rostra")
     for host in started:
         create = ("/opt/rostra/bin/rostra", "session", "create")
         eventually("it has joined", lambda h=host, words=create: not h.call(*words).returncode, 60, every_s=1)

@@ -9,14 +9,15 @@ from __future__ import annotations
 from dataclasses import replace
 
 from rostra.acl.intention import split_source
+from rostra.agent.api.config_entry import errors_of_write
 from rostra.agent.api.history.objects import ObjectHistory, intentions_entry, read_history
 from rostra.agent.context import Agent
 from rostra.agent.http.revocations import SOME_ACCESS
 from rostra.agent.http.routing import Request
-from rostra.mesh.entries import INTENTIONS
+from rostra.mesh.entries import INTENTIONS, lines
 from rostra.mesh.kinds.intentions import drain_ms
 from rostra.server.state.acl import DeletePolicy, Policies, PolicyRow, SetPolicy
-from rostra.server.state.config_entry import ALSO, ChangeEntries, ConfigEntries, has_peer_sources
+from rostra.server.state.config_entry import ChangeEntries, ConfigEntries
 from rostra.server.state.history.objects import fields_of
 from rostra.server.state.history.points import Point, changed_since, version_at
 from rostra.server.state.history.selection import Selection
@@ -48,7 +49,7 @@ async def roll_back(
             await _check_jwt(request, selection, point)
         command = await _intention_command(request, rows[0], history.current[0], modify_index)
     else:
-        command = _entry_command(history, rows, modify_index)
+        command = await _entry_command(request, history, rows, modify_index)
     try:
         result = await agent.servers.write(command, caller=request.caller)
     except BadRequest as e:
@@ -84,15 +85,17 @@ def _policy_command(version: VersionRow, cas: int) -> SetPolicy | DeletePolicy:
     return SetPolicy(version.name, policy, exists=cas > 0, cas=cas, is_restored=not cas)
 
 
-def _entry_command(history: ObjectHistory, rows: list[VersionRow], cas: int) -> ChangeEntries:
+async def _entry_command(request: Request, history: ObjectHistory, rows: list[VersionRow], cas: int) -> ChangeEntries:
     if history.is_assembled:
         entry = intentions_entry(rows)
-        has_peers = any(one and has_peer_sources(one) for one in (entry, intentions_entry(history.current)))
+        current = intentions_entry(history.current)
     else:
         entry = None if rows[0].value is None else fields_of(rows[0].value)
-        has_peers = False
-    command = ChangeEntries(cas={history.name: cas}, peer_sources=ALSO if has_peers else "")
-    return replace(command, writes=(entry,)) if entry else replace(command, deletes=(history.name,))
+        current = None
+    if entry and (errors := await errors_of_write(request, entry)):
+        raise Conflict(f"{history.name!r} was not rolled back: {lines(errors)}")
+    command = ChangeEntries(writes=(entry,)) if entry else ChangeEntries(deletes=(history.name,))
+    return replace(command, cas={history.name: cas}).replacing([current] if current else [])
 
 
 async def _intention_command(request: Request, version: VersionRow, current: VersionRow, cas: int) -> Command[object]:

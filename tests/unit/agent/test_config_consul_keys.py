@@ -225,7 +225,7 @@ def test_watches_need_no_http_port_except_with_dev():
 def test_of_two_bootstrap_entries_with_one_name_the_first_is_written():
     entries = ", ".join(f'{{ kind = "service-defaults" name = "a" protocol = "{one}" }}' for one in ("http", "tcp"))
     config = of(f"server = true config_entries {{ bootstrap = [{entries}] }}")
-    assert [entry["protocol"] for entry in json.loads(config.first_entries.reveal())] == ["http"]
+    assert [entry["Protocol"] for entry in json.loads(config.first_entries.reveal())] == ["http"]
     assert "service-defaults/a is given twice" in config.concerns[0]
 
 

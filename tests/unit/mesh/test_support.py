@@ -8,7 +8,7 @@ import pytest
 
 from docs.generate import support_page
 from rostra.agent import config
-from rostra.agent.config.check_entries import read_entry
+from rostra.agent.config.check_entries import errors_of_new_write, read_entry
 from rostra.agent.definitions.definition import parse_service
 from rostra.agent.definitions.proxy_kinds import TAKES_HATCHES, uses_envoy
 from rostra.agent.definitions.proxy_support import ProxySettings, unapplied_in_registration
@@ -20,6 +20,7 @@ from rostra.mesh.lint import entry_warnings, tls_conflicts
 from rostra.mesh.merge import merged
 from rostra.mesh.support import SIDECARS, Proxy, Support
 from rostra.mesh.support_table import declarations
+from rostra.mesh.unapplied import refusals
 from rostra.server.state.config_entry import checked
 from tests.support.mesh_entries import all_http, by_key, entry
 
@@ -76,19 +77,30 @@ def test_reference_is_current():
             ("CaCertificateProviderInstance", "use TrustedCA"),
         ),
         (entry("proxy-defaults", "global", Config={"Protocol": "ftp"}), ('"ftp" is not supported',)),
-        *(
-            (
-                entry("exported-services", "default", Services=[{"Name": "a", "Consumers": [{"Peer": peer}]}]),
-                ("Peer must",),
-            )
-            for peer in ("WEST", " west ", "west.")
-        ),
     ],
 )
 def test_new_write_is_refused_but_servers_accept_the_stored_entry(given, words):
-    (error,) = read_entry(given).errors
+    (error,) = errors_of_new_write(given)
     assert [word for word in words if word not in str(error)] == []
-    assert checked(given) == given
+    assert checked(read_entry(given).entry) == given
+    assert errors_of_new_write(given | {"Meta": {"other": "change"}}, given) == []
+
+
+def test_changed_required_protection_is_refused():
+    changed = WASM | {"EnvoyExtensions": [WASM["EnvoyExtensions"][0] | {"Arguments": {"a": 1}}]}
+    assert errors_of_new_write(changed, WASM)
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        entry("service-defaults", "db", EnvoyExtensions=[{"Name": "builtin/ext-authz"}]),
+        entry("exported-services", "default", Services=[{"Name": "a", "Consumers": [{"Peer": "Partner_EU"}]}]),
+    ],
+)
+def test_optional_extension_and_impossible_peer_only_cause_a_warning(given):
+    assert errors_of_new_write(given) == []
+    assert entry_warnings(given, {}.get)
 
 
 @pytest.mark.parametrize(
@@ -123,16 +135,17 @@ def test_only_fields_without_effect_cause_a_warning(entries, warned):
 
 
 @pytest.mark.parametrize(
-    ("row", "words"),
+    ("row", "is_refused"),
     [
-        (proxy(Engine="builtin", envoy_public_listener_json="{}"), "the built-in proxy of db: it needs Envoy"),
-        (proxy("ingress-gateway", max_inbound_connections=1), "the ingress-gateway of db: set MaxInboundConnections"),
+        (proxy(Engine="builtin", envoy_public_listener_json="{}"), True),
+        (proxy("ingress-gateway", max_inbound_connections=1), False),
+        (proxy("api-gateway", require_sni=True), False),
     ],
 )
-def test_registration_with_a_protective_key_that_its_proxy_lacks_is_refused(row, words):
+def test_registration_is_refused_only_for_a_new_required_protection(row, is_refused):
     (found,) = unapplied_in_registration(row)
-    assert found.is_protective
-    assert words in found.refusal
+    assert bool(refusals([found])) == is_refused
+    assert refusals([found], [found]) == []
 
 
 def test_status_follows_the_proxy_that_serves_the_listener():
@@ -173,7 +186,7 @@ def test_stored_protocol_key_keeps_its_meaning_until_it_is_written_again():
     "settings",
     [
         {"config_entries": {"bootstrap": [WASM]}},
-        {"service": {"name": "in", "kind": "api-gateway", "proxy": {"config": {"max_inbound_connections": 1}}}},
+        {"service": {"name": "in", "kind": "api-gateway", "proxy": {"config": {"envoy_public_listener_json": "{}"}}}},
     ],
 )
 def test_refused_field_in_a_file_stops_only_a_new_node(tmp_path, settings):
@@ -197,10 +210,11 @@ def test_outbound_protection_must_apply_to_every_upstream():
         assert len(ProxySettings(proxy(), {"upstreams": upstreams}, by_key(outbound)).report.problems) == count
 
 
-def test_authorization_of_a_destination_is_refused():
+def test_required_authorization_of_a_destination_is_refused():
     destination = {"Addresses": ["192.0.2.1"], "Port": 1}
     given = entry("service-defaults", "db", Protocol="http", Destination=destination, EnvoyExtensions=authorization())
-    assert "terminating gateway" in str(read_entry(given).errors)
+    given["EnvoyExtensions"][0]["Required"] = True
+    assert "terminating gateway" in str(errors_of_new_write(given))
 
 
 @pytest.mark.parametrize(

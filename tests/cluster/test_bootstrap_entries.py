@@ -1,0 +1,94 @@
+"""`config_entries.bootstrap` keeps its denies if an entry is refused, and `rostra validate` predicts the result."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from rostra.agent import config
+from rostra.runtime import conditions
+from rostra.server.leader.bootstrap_entries import PART
+from rostra.server.run import Server
+from rostra.server.state.config_entry import ChangeEntries, all_entries
+from rostra.server.state.intention import SetIntention
+from tests.support.mesh_entries import entry
+from tests.support.servers import Cluster
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+
+DENY_ALL = entry("service-intentions", "*", Sources=[{"Name": "*", "Action": "deny"}])
+OF_PEER = {"Name": "web", "Peer": "east", "Action": "allow"}
+DB = entry("service-intentions", "db", Sources=[OF_PEER, {"Name": "a", "Action": "deny"}])
+LACKS_PROVIDER = DB | {"JWT": {"Providers": [{"Name": "missing"}]}}
+SPLITTER = entry("service-splitter", "db", Splits=[{"Weight": 100}])
+
+
+async def restart(cluster: Cluster, *entries: dict) -> tuple[Server, str]:
+    """Return the server after it has handled these entries, and the warnings about its configuration."""
+    file = cluster.directory / "entries.json"
+    file.write_text(json.dumps({"config_entries": {"bootstrap": entries}}))
+    loaded = config.load(["-dev", f"-config-file={file}"])
+    await cluster.stop("s1")
+    server = await cluster.start("s1", first_entries=loaded.first_entries.reveal())
+    await eventually(lambda: server._leader.has_prepared)
+    return server, "\n".join(loaded.warnings)
+
+
+def actions(server: Server, name: str) -> dict[str, str]:
+    sources = all_entries(server.node.tables)["service-intentions", name]["Sources"]
+    return {source["Name"]: source["Action"] for source in sources}
+
+
+def problem() -> str:
+    return "".join(one.problem for one in conditions.current() if one.part == PART)
+
+
+async def test_peer_source_is_written_and_does_not_block_the_next_leader(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, 1) as cluster:
+        for _ in range(2):
+            server, _ = await restart(cluster, DENY_ALL, DB | {"Sources": [OF_PEER]})
+            assert actions(server, "*") == {"*": "deny"}
+            assert actions(server, "db") == {"web": "allow"}
+
+
+async def test_refused_entry_is_reported_until_an_operator_writes_it(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, 1) as cluster:
+        http = entry("service-defaults", "api", Protocol="http")
+        server, warnings = await restart(cluster, SPLITTER, SPLITTER | {"Name": "api"}, http, DENY_ALL)
+        assert actions(server, "*") == {"*": "deny"}
+        assert ("service-splitter", "api") in all_entries(server.node.tables)
+        await eventually(lambda: "service-splitter/db is not written" in problem())
+        assert problem() in warnings
+        await server.node.own_write(ChangeEntries((SPLITTER, http | {"Name": "db"})))
+        await eventually(lambda: not problem())
+
+
+@pytest.mark.parametrize(("is_edited", "action"), [(False, "allow"), (True, "deny")])
+async def test_substitute_denies_and_is_replaced_unless_edited(tmp_path: Path, is_edited: bool, action: str) -> None:
+    async with Cluster(tmp_path, 1) as cluster:
+        server, warnings = await restart(cluster, LACKS_PROVIDER)
+        assert actions(server, "db") == {"a": "deny", "web": "deny"}
+        await eventually(problem)
+        assert problem() in warnings
+        if is_edited:
+            await server.node.own_write(SetIntention("b", "db", "deny"))
+        server, _ = await restart(cluster, DB)
+        assert actions(server, "db")["web"] == action
+
+
+async def test_allow_is_not_written_without_the_extensions_of_its_destination(tmp_path: Path) -> None:
+    arguments = {"Config": {"GrpcService": {"Target": {"URI": "localhost:1"}}}}
+    extensions = [{"Name": "builtin/ext-authz", "Arguments": arguments}]
+    refused = entry("service-defaults", "db", MutualTLSMode="permissive", EnvoyExtensions=extensions)
+    async with Cluster(tmp_path, 1) as cluster:
+        server, _ = await restart(cluster, refused, DB)
+        assert actions(server, "db") == {"a": "deny", "web": "deny"}
+
+
+async def test_deny_in_a_duplicate_entry_is_written(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, 1) as cluster:
+        server, _ = await restart(cluster, DB, DENY_ALL | {"Name": "db"})
+        assert actions(server, "db") == {"a": "deny", "web": "allow", "*": "deny"}
