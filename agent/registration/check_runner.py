@@ -103,6 +103,9 @@ class CheckRunner:
             type=spec.type,
         )
         kept = self._store.states.pop(spec.id, None)
+        is_state_lost = self._store.is_damaged(STATES, spec.id)
+        if is_state_lost:
+            row = row._replace(status=CRITICAL)
         if before is not None and before.spec is not None:
             self.stop(before)
             row = row._replace(status=before.row.status, output=before.row.output)
@@ -122,8 +125,9 @@ class CheckRunner:
                 self._set(check, check.flaps.status, row.output)
         check.critical_since = time.monotonic() if check.flaps.status == CRITICAL else None
         self._start_check(check, spec, kept)
-        if before is not None and (before.row.type, before.row.service_id) != (spec.type, spec.service_id):
-            self._keep_state(check)  # a restart would discard the stored status
+        has_moved = before is not None and (before.row.type, before.row.service_id) != (spec.type, spec.service_id)
+        if has_moved or is_state_lost:
+            self.keep_state(check)  # a restart would discard the stored status
 
     def add(self, check: LocalCheck) -> None:
         self._inventory.put_check(check)
@@ -152,7 +156,7 @@ class CheckRunner:
             raise NotFound(f'CheckID "{check_id}" does not have associated TTL')
         check.ttl.renew()
         self._observe(check, Result(status, cap_reported(output, check.spec.output_bytes_max)))
-        self._keep_state(check)
+        self.keep_state(check)
 
     def refresh_aliases(self, *service_ids: str) -> None:
         """Recompute the alias checks that mirror these services.
@@ -215,7 +219,7 @@ class CheckRunner:
 
     def _expire(self, check: LocalCheck) -> None:
         self._set(check, CRITICAL, expired_output(check.row.output))
-        self._keep_state(check)
+        self.keep_state(check)
 
     def _set(self, check: LocalCheck, status: str, output: str) -> None:
         """Apply a result; only this method changes a check's status. A change of output alone may be announced
@@ -245,7 +249,7 @@ class CheckRunner:
         if has_changed:
             self._log_status(check, was=row.status)
             check.quiet_until = loop.time() + self._settings.check_update_interval_s
-            self._keep_state(check)
+            self.keep_state(check)
             self._changes.pending.checks.add(row.id)
             self.refresh_aliases(row.service_id)
             self._changes.announce()
@@ -280,9 +284,10 @@ class CheckRunner:
         self._changes.pending.checks.add(check.row.id)
         self._changes.announce()
 
-    def _keep_state(self, check: LocalCheck) -> None:
+    def keep_state(self, check: LocalCheck) -> None:
         if check.spec is not None and self._inventory.checks.get(check.row.id) is check:
-            self._store.save_soon(check.row.id, check.to_keep(self._settings.wall()))
+            state = check.to_keep(self._settings.wall())
+            self._store.save_soon(check.row.id, state, fails_closed=state["status"] != PASSING)
 
 
 def _capped(result: Result, spec: CheckSpec) -> Result:

@@ -2,8 +2,9 @@
 
 The agent is the authority for its node, and `anti_entropy.py` makes the catalog match. Changes come from HTTP
 (`agent/api/agent/services.py`), configuration files and check results. A caller's change runs to completion even if the
-caller is cancelled, and changes to one service or check are serialized. A change is on disk (`store.py`) before it is
-visible, and `on_change` announces it. `check_runner.py` runs the checks.
+caller is cancelled, and changes to one service or check are serialized. A registration is on disk (`store.py`) before
+it is visible. A change that takes an instance out of service is visible first, and succeeds even if the disk is full.
+`on_change` announces each change, and `check_runner.py` runs the checks.
 
 The cost of a change must not depend on the number of services and checks: use the indexes of `inventory.py`, never
 scan.
@@ -24,6 +25,7 @@ from weakref import WeakValueDictionary
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.agent.checks import kinds
+from rostra.agent.checks.check import CRITICAL
 from rostra.agent.checks.exposed import ExposedChecks
 from rostra.agent.checks.spec import GATEWAY_LISTENING, OUTPUT_BYTES_MAX, CheckSpec
 from rostra.agent.definitions.definition import (
@@ -62,6 +64,7 @@ from rostra.agent.registration.store import RegistrationStore
 from rostra.mesh.fields import Json
 from rostra.mesh.gateways import MESH
 from rostra.mesh.unapplied import refusals
+from rostra.runtime import conditions
 from rostra.runtime import log as _log
 from rostra.runtime.tasks import Tasks
 from rostra.server.state.catalog import is_reserved
@@ -73,7 +76,7 @@ from rostra.server.state.rows import (
     ServiceRow,
     is_maintenance,
 )
-from rostra.wire.errors import BadRequest, NotFound
+from rostra.wire.errors import BadRequest, Internal, NotFound
 from rostra.wire.targets import ANYWHERE, Targets
 
 if TYPE_CHECKING:
@@ -84,6 +87,8 @@ log = _log.get("agent.local")
 CHECK_UPDATE_INTERVAL_S = 300.0
 REAP_EVERY_S = 30.0
 STOP_S = 1.0
+_LOST_REASON = "The reason is unknown: the disk was full, or the file was damaged."
+_LOST_CHECK = "The stored definition of this check was damaged. Register the check again, or deregister it."
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -149,21 +154,29 @@ class LocalAgent:
         """Restore the stored registrations. Register the services of configuration files afterwards."""
         await self._store.load_states()
         await self._ports.load()
-        for kept in await self._store.load("services"):
+        for kept in await self._store.load_services():
             self._restore("service", kept, self._restore_service)
-        for kept in await self._store.load("checks"):
+        for kept in await self._store.load_checks():
             self._restore("check", kept, self._restore_check)
         await self._store.rename_files()
         self._tasks.supervise("reap critical services", self._reap)
+        self._tasks.supervise("store local changes", self._store.keep_retrying)
         self._runner.refresh_aliases("")
         self._started.set()
 
     async def forget_orphans(self) -> None:
-        """Delete the stored checks whose service no longer exists.
+        """Delete the stored checks whose service no longer exists, and replace the damaged ones.
 
         Call it after the services of the configuration files have been registered.
         """
         await self._store.remove_orphans(self.checks)
+        await self._replace_damaged_checks()
+        await self._store.set_aside_rest()
+
+    @property
+    def storage_error(self) -> str:
+        """Why some changes are in effect but not stored yet, or ""."""
+        return self._store.error
 
     async def forget_replaced_checks(self) -> None:
         """Delete the stored checks that a configuration file or a stored service now defines."""
@@ -304,10 +317,8 @@ class LocalAgent:
                 if not service.from_file:
                     files.append(("services", each))
             self._runner.refresh_aliases(*gone)
-            try:
-                await self._store.remove(*files)
-            finally:
-                self._changes.announce()
+            self._changes.announce()
+            await self._store.remove(*files)
 
     @_uncancellable
     async def service_maintenance(self, service_id: str, enable: bool, reason: str = "", *, token: str = "") -> None:
@@ -400,9 +411,14 @@ class LocalAgent:
             spec = replace(spec, token=spec.token or token)
             owner = self.services.get(spec.service_id)
             self._refuse_too_large(owner.row if owner is not None else None, [spec])
+            is_new = spec.id not in self.checks
             if not from_file:
-                await self._store.save_check(spec.id, spec=asdict(spec))
+                is_draining = is_new and spec.status == CRITICAL
+                save = self._store.save_critical_check if is_draining else self._store.save_check
+                await save(spec.id, spec=asdict(spec))
             self._runner.put(spec, self.readings if from_file else 0)
+            if is_new and not from_file:
+                self._runner.keep_state(self.checks[spec.id])  # see `_replace_damaged_checks`
             self._runner.refresh_alias(self.checks[spec.id])
             self._runner.refresh_aliases(spec.service_id)
             self._changes.announce()
@@ -422,14 +438,10 @@ class LocalAgent:
             files = self._runner.drop(check)
             owner = self.services.get(check.row.service_id)
             self._runner.refresh_aliases(check.row.service_id)
-            try:
-                await self._store.remove(*files)
-                if owner is not None and check_id in owner.saved_checks:
-                    others = (c for c in self.checks_of(owner.row.id) if c.row.id in owner.saved_checks)
-                    specs = [c.spec for c in others if c.spec is not None and not c.from_file]
-                    await self._store.save_service(owner, specs)
-            finally:
-                self._changes.announce()
+            self._changes.announce()
+            await self._store.remove(*files)
+            if owner is not None and check_id in owner.saved_checks:
+                await self._store_current(owner.row.id)
 
     async def set_ttl_status(self, check_id: str, status: str, output: str = "") -> None:
         """Set the status of a TTL check and restart its timer. Raises NotFound if there is no such TTL check."""
@@ -513,7 +525,11 @@ class LocalAgent:
             self._store.remove(("services", service.row.id)) if from_file else self._store.save_service(service, specs)
             for service, specs in services
         ]
-        await asyncio.gather(*saving)
+        try:
+            await asyncio.gather(*saving)
+        except Internal:  # no part of a refused registration may appear after a restart
+            await asyncio.gather(*(self._store_current(service.row.id) for service, _ in services))
+            raise
         files = [file for check in dropped for file in self._runner.drop(check)]
         for (service, _), (wanted, _) in zip(services, parts, strict=True):
             self._put_service(service, wanted.checks)
@@ -524,6 +540,16 @@ class LocalAgent:
         self._changes.announce()
         if files:
             await self._store.remove(*files)
+
+    async def _store_current(self, service_id: str) -> None:
+        """Make the file of a service match the registry, now or when the disk allows it."""
+        service = self.services.get(service_id)
+        if service is None or service.from_file:
+            await self._store.remove(("services", service_id))
+        else:
+            checks = (c for c in self.checks_of(service_id) if c.row.id in service.saved_checks)
+            specs = [c.spec for c in checks if c.spec is not None and not c.from_file]
+            await self._store.save_service(service, specs, retry=True)
 
     def _refuse_too_large(self, service: ServiceRow | None, specs: Sequence[CheckSpec]) -> None:
         """Raise BadRequest if adding the checks `specs` to its existing checks would make a service too large.
@@ -564,12 +590,13 @@ class LocalAgent:
             if before is not None:
                 files = self._runner.drop(before)
             else:
-                await self._store.save_check(row.id, maintenance=row._asdict(), token=token)
                 self._runner.add(LocalCheck(row, token=token))
-                files = []
             self._runner.refresh_aliases(row.service_id)
             self._changes.announce()
-            await self._store.remove(*files)
+            if before is not None:
+                await self._store.remove(*files)
+            else:
+                await self._store.save_critical_check(row.id, maintenance=row._asdict(), token=token)
 
     # -- sidecars -------------------------------------------------------------------------------------------------
 
@@ -629,8 +656,31 @@ class LocalAgent:
     def _restore(self, what: str, kept: Json, restore: Callable[[Json], None]) -> None:
         try:
             restore(kept)
-        except (KeyError, TypeError, ValueError, BadRequest, ScriptsDisabled) as error:
+        except (KeyError, TypeError, ValueError, AttributeError, BadRequest, ScriptsDisabled) as error:
             log.err(f"cannot restore a {what}, its file is left as it is", error=f"{type(error).__name__}: {error}")
+            problem = f"a {what} in {self.data_dir}/{what}s was not restored"
+            remedy = f"Find the reason in the process log, and register the {what} again."
+            conditions.record(f"stored {what}s", problem, remedy, for_s=conditions.EVENT_S)
+
+    async def _replace_damaged_checks(self) -> None:
+        """Put a critical check in the place of each damaged one, so that no instance returns to service.
+
+        A file's name is a hash of the check's ID. The IDs of maintenance checks are known, and a check's stored state
+        has its ID and its service.
+        """
+        if self._store.is_damaged("checks", NODE_MAINTENANCE):
+            await self.node_maintenance(True, _LOST_REASON)
+        for service_id in list(self.services):
+            if service_id in self.services and self._store.is_damaged("checks", SERVICE_MAINTENANCE + service_id):
+                await self.service_maintenance(service_id, True, _LOST_REASON)
+        for check_id, state in list(self._store.states.items()):
+            if self._store.is_damaged("checks", check_id):
+                row = CheckRow(
+                    self.node, check_id, check_id, CRITICAL, output=_LOST_CHECK, service_id=state["service_id"]
+                )
+                if service := self.services.get(row.service_id):
+                    row = row._replace(service_name=service.row.name, service_tags=service.row.tags)
+                await self._maintenance(row, True, "")
 
     def _restore_service(self, kept: Json) -> None:
         row = read_kept(ServiceRow, kept["service"])._replace(node=self.node)
@@ -647,7 +697,8 @@ class LocalAgent:
             self._store.add_orphan(service_id, stored, kept)
         elif "maintenance" in kept:
             row = read_kept(CheckRow, stored)._replace(node=self.node)
-            self._runner.add(LocalCheck(row, token=kept.get("token", "")))
+            if row.id not in self.checks:  # its service may have registered a damaged check again
+                self._runner.add(LocalCheck(row, token=kept.get("token", "")))
         elif self._may_restore(spec := _renamed(read_kept(CheckSpec, stored))):
             self._runner.put(spec, from_file=0)
             if is_reserved(stored["id"]):

@@ -3,41 +3,59 @@
 Each file has mode 0600 and is replaced atomically. `save` and `remove` are durable when they return (see `wal.py`), and
 concurrent calls share one fsync. `save_soon` is for state that changes often: the last value wins, and is written in
 the background without fsync. One worker thread does all disk work, in order. Without a directory nothing is stored.
+
+Only `save` fails if the disk is full or read-only. Every other change is retried until it is stored. If such a change
+takes an instance out of service, its file is left empty meanwhile. An empty file needs no space, and the next start
+treats it like any damaged file: it fails closed.
 """
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
+import os
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import cache
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar, get_type_hints
 
 import orjson
 
 from rostra.agent.definitions.fields import frozen
-from rostra.agent.registration.wal import WriteAheadLog, write_whole
+from rostra.agent.registration.wal import WriteAheadLog, remove_file, write_whole
 from rostra.mesh.fields import Json
-from rostra.runtime import log as _log
+from rostra.runtime import conditions, damaged_files
 from rostra.wire.errors import Internal
-
-log = _log.get("agent.files")
 
 T = TypeVar("T")
 
 CLOSE_S = 0.5
+RETRY_S = 2.0
+_PART = "local registrations"
+#: A directory of empty files. One is renamed if a full disk refuses to create a file.
+_SPARE = "spare"
+SPARE_FILES = 16
 #: The kind that `save_soon` writes. It stays out of the write-ahead log, whose replay would restore an older state.
 STATES = "checks/state"
 
 
+class _Change(NamedTuple):
+    """The new content of a file. If `data` is None, the file is deleted."""
+
+    data: bytes | None
+    is_retried: bool = True
+    fails_closed: bool = False
+
+
 class _Wanted(NamedTuple):
-    """A pending write. If `data` is None, the file is deleted."""
+    """A change that a caller waits for."""
 
     path: Path
-    data: bytes | None
+    change: _Change
     done: asyncio.Future[None]
 
 
@@ -48,7 +66,12 @@ class Files:
         self._directory = directory
         self._thread = ThreadPoolExecutor(1, "files") if directory is not None else None
         self._recent = WriteAheadLog(directory) if directory is not None else None
-        self._soon: dict[Path, bytes] = {}
+        #: Why some changes are not stored yet, or "".
+        self.error = ""
+        #: The damaged files that `load` has found and left in place, each with the reason.
+        self.damaged: dict[Path, str] = {}
+        self._unstored: dict[Path, _Change] = {}  # at most one for each file; only the worker thread changes it
+        self._soon: dict[Path, _Change] = {}
         self._soon_lock = threading.Lock()
         self._wanted: list[_Wanted] = []
         self._is_closed = False
@@ -56,24 +79,35 @@ class Files:
 
     async def save(self, kind: str, name: str, value: object) -> None:
         """Write a file durably. Raises Internal if that fails."""
-        await self._commit({(kind, name): orjson.dumps(value)})
+        await self._commit({(kind, name): _Change(orjson.dumps(value), is_retried=False)})
+
+    async def save_or_retry(self, kind: str, name: str, value: object, *, fails_closed: bool = False) -> None:
+        """Write a file durably, now or when the disk allows it. With `fails_closed`, it is empty until then."""
+        await self._commit({(kind, name): _Change(orjson.dumps(value), fails_closed=fails_closed)})
 
     async def remove(self, *files: tuple[str, str]) -> None:
-        """Delete files, each given as (kind, name). Missing files are ignored."""
-        await self._commit(dict.fromkeys(files))
+        """Delete files, each given as (kind, name), now or when the disk allows it. Missing files are ignored."""
+        await self._commit(dict.fromkeys(files, _Change(None)))
 
-    async def _commit(self, files: dict[tuple[str, str], bytes | None]) -> None:
+    async def keep_retrying(self) -> None:
+        """Retry the changes that are not stored yet, until cancelled."""
+        while True:
+            await asyncio.sleep(RETRY_S)
+            if self._unstored:
+                await self._run(self._retry)
+
+    async def _commit(self, files: dict[tuple[str, str], _Change]) -> None:
         if self._directory is None:
             return
         if self._is_closed:
             raise Internal("The agent is stopping, and the change was not saved: repeat it when the agent runs again")
         loop = asyncio.get_running_loop()
         waited: list[asyncio.Future[None]] = []
-        for (kind, name), data in files.items():
+        for (kind, name), change in files.items():
             path = self._path(kind, name)
             self._soon.pop(path, None)
             done: asyncio.Future[None] = loop.create_future()
-            self._wanted.append(_Wanted(path, data, done))
+            self._wanted.append(_Wanted(path, change, done))
             waited.append(done)
         if self._committing is None:
             self._committing = loop.create_task(self._commit_all(), name="files")
@@ -86,7 +120,7 @@ class Files:
         try:
             while self._wanted:
                 batch, self._wanted = self._wanted, []
-                newest = {wanted.path: wanted.data for wanted in batch}
+                newest = {wanted.path: wanted.change for wanted in batch}
                 try:
                     failed: dict[Path, OSError] = await self._run(self._commit_batch, newest)
                 except Exception as error:  # every waiter must get an outcome
@@ -95,31 +129,39 @@ class Files:
                     if wanted.done.done():
                         continue
                     why = failed.get(wanted.path)
-                    if why is None:
+                    if why is None or wanted.change.is_retried:
                         wanted.done.set_result(None)
                     else:
                         wanted.done.set_exception(Internal(f"cannot write {wanted.path}: {why.strerror or why}"))
         finally:
             self._committing = None
 
-    def save_soon(self, name: str, value: object) -> None:
-        """Write a check's state in the background. Errors are only logged, since they should not fail a request."""
+    def save_soon(self, name: str, value: object, *, fails_closed: bool = False) -> None:
+        """Write a check's state in the background. `fails_closed` is as for `save_or_retry`."""
         if self._thread is None or self._is_closed:
             return
         path = self._path(STATES, name)
         # otherwise the thread could take the previous value in between, and this one would never be written
         with self._soon_lock:
             known = path in self._soon
-            self._soon[path] = orjson.dumps(value)
+            self._soon[path] = _Change(orjson.dumps(value), fails_closed=fails_closed)
         if not known:
             self._thread.submit(self._write_soon, path)
 
-    async def load(self, kind: str) -> list[Json]:
-        """Return the contents of all files of a kind. Unreadable files are logged and left in place."""
+    async def load(self, kind: str, validate: Callable[[Json], object] = dict) -> list[Json]:
+        """Return the contents of all files of a kind. A file for which `validate` raises is added to `damaged`."""
         if self._directory is None:
             return []
-        loaded: list[Json] = await self._run(self._load, kind)
+        loaded: list[Json] = await self._run(self._load, kind, validate)
         return loaded
+
+    def is_damaged(self, kind: str, name: str) -> bool:
+        return bool(self.damaged) and self._path(kind, name) in self.damaged
+
+    async def set_aside(self, kind: str, remedy: str = damaged_files.REBUILT) -> None:
+        """Set aside the damaged files of a kind that have not been replaced since `load`."""
+        if self.damaged:
+            await self._run(self._set_aside, kind, remedy)
 
     async def close(self) -> None:
         """Flush the pending writes and stop the worker thread. Wait at most `CLOSE_S` seconds for the final flush, so
@@ -129,6 +171,7 @@ class Files:
             await asyncio.gather(self._committing, return_exceptions=True)
         self._is_closed = True
         if self._thread is not None and self._recent is not None:
+            self._thread.submit(self._retry)
             ended = self._thread.submit(self._recent.end)
             until = time.monotonic() + CLOSE_S
             while not ended.done() and time.monotonic() < until:
@@ -144,45 +187,101 @@ class Files:
 
     # -- in the thread --------------------------------------------------------------------------------------------
 
-    def _load(self, kind: str) -> list[Json]:
-        assert self._recent is not None
-        self._recent.replay()
-        return list(_read_all(self._directory, kind))
+    def _load(self, kind: str, validate: Callable[[Json], object]) -> list[Json]:
+        def parse(data: bytes) -> Json:
+            value: Json = {**orjson.loads(data)}
+            validate(value)
+            return value
 
-    def _commit_batch(self, files: dict[Path, bytes | None]) -> dict[Path, OSError]:
-        """Write or delete the files durably. Return the error for each one that failed."""
+        assert self._recent is not None
+        assert self._directory is not None
+        self._recent.replay()
+        with suppress(OSError):  # a full disk could not create these later
+            for directory in ("checks", STATES, _SPARE):
+                (self._directory / directory).mkdir(mode=0o700, exist_ok=True)
+            for number in range(SPARE_FILES):
+                (self._directory / _SPARE / str(number)).touch(mode=0o600)
+        found = []
+        for path in sorted((self._directory / kind).glob("*.json")):
+            try:
+                if (value := damaged_files.read(path, parse)) is not None:
+                    found.append(value)
+            except damaged_files.Damaged as damage:
+                self.damaged[path] = str(damage)
+        return found
+
+    def _set_aside(self, kind: str, remedy: str) -> None:
+        for path in [path for path in self.damaged if path.parent.match(kind)]:
+            damaged_files.set_aside(path, self.damaged.pop(path), remedy)
+
+    def _commit_batch(self, changes: dict[Path, _Change]) -> dict[Path, OSError]:
+        """Write or delete the files; all but check states durably. Return the error for each one that failed."""
         assert self._recent is not None
         self._recent.replay()
         failed: dict[Path, OSError] = {}
         done: dict[Path, bytes | None] = {}
-        for path, data in files.items():
+        for path, change in changes.items():
+            if why := self.damaged.pop(path, ""):
+                _make_way(path, why)
             try:
-                if data is None:
-                    path.unlink()
-                else:
-                    write_whole(path, data)
-                done[path] = data
-            except FileNotFoundError as error:
-                if data is not None:
-                    failed[path] = error
+                if change.data is not None:
+                    write_whole(path, change.data)
+                    done[path] = change.data
+                elif remove_file(path) or path in self._unstored:
+                    done[path] = None
             except OSError as error:
                 failed[path] = error
+                if change.fails_closed and self._leave_empty(path):
+                    done[path] = b""
+        lasting = {path: data for path, data in done.items() if not _is_state(path)}
         try:
-            if lasting := {path: data for path, data in done.items() if path.parent.name != Path(STATES).name}:
+            if lasting:
                 self._recent.note(lasting)
         except OSError as error:
-            failed.update(dict.fromkeys(done, error))
+            failed.update(dict.fromkeys(lasting, error))
+        self._track_unstored(changes, failed)
         return failed
+
+    def _leave_empty(self, path: Path) -> bool:
+        """Try to make `path` an empty file, and return whether that changed it."""
+        assert self._directory is not None
+        try:
+            if _is_empty(path):
+                return False
+            try:
+                os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600))
+            except OSError:
+                spare = next((self._directory / _SPARE).iterdir(), None)
+                if spare is None or _is_state(path):  # a check without a state is critical by default
+                    raise
+                spare.rename(path)
+        except OSError:
+            return False
+        return True
+
+    def _track_unstored(self, changes: dict[Path, _Change], failed: dict[Path, OSError]) -> None:
+        for path, change in changes.items():
+            if path not in failed:
+                self._unstored.pop(path, None)
+            elif change.is_retried:
+                self._unstored[path] = change
+                self.error = failed[path].strerror or "write error"
+        if self._unstored:
+            problem = f"changes are in effect, but cannot be stored in {self._directory}: {self.error}"
+            conditions.report(_PART, problem, "Free space there, or make it writable, before you restart the agent.")
+        elif self.error:
+            self.error = ""
+            conditions.clear(_PART)
+
+    def _retry(self) -> None:
+        if self._unstored:
+            self._commit_batch(dict(self._unstored))
 
     def _write_soon(self, path: Path) -> None:
         with self._soon_lock:
-            data = self._soon.pop(path, None)
-        if data is None:
-            return
-        try:
-            write_whole(path, data)
-        except OSError as error:
-            log.warn("cannot save the state of a check", path=str(path), error=str(error))
+            change = self._soon.pop(path, None)
+        if change is not None:
+            self._commit_batch({path: change})
 
 
 def is_kept(directory: Path, kind: str, name: str) -> bool:
@@ -198,17 +297,36 @@ def read_kept(kind: type[T], kept: Mapping[str, object]) -> T:
     return kind(**{name: frozen(value) for name, value in kept.items() if name in kind.__annotations__})
 
 
+def validate_kept(kind: type, kept: Mapping[str, object]) -> None:
+    """Raise TypeError if stored JSON lacks a field of a row or spec, or has a text or number of the wrong type."""
+    read_kept(kind, kept)
+    for name, accepted in _scalar_fields(kind).items():
+        if name in kept and not isinstance(kept[name], accepted):
+            raise TypeError(name)
+
+
+@cache
+def _scalar_fields(kind: type) -> dict[str, tuple[type, ...]]:
+    accepted: dict[type, tuple[type, ...]] = {str: (str,), int: (int, float), float: (int, float)}
+    return {name: accepted[hint] for name, hint in get_type_hints(kind).items() if hint in accepted}
+
+
 def _path(directory: Path, kind: str, name: str) -> Path:
     return directory / kind / (hashlib.sha256(name.encode()).hexdigest() + ".json")
 
 
-def _read_all(directory: Path | None, kind: str) -> Iterator[Json]:
-    assert directory is not None
-    for path in sorted((directory / kind).glob("*.json")):
-        try:
-            value = orjson.loads(path.read_bytes())
-        except (OSError, orjson.JSONDecodeError) as error:
-            log.err("cannot read a file, it is left as it is", path=str(path), error=str(error))
-            continue
-        if isinstance(value, dict):
-            yield value
+def _is_state(path: Path) -> bool:
+    return path.parts[-2] == "state"
+
+
+def _is_empty(path: Path) -> bool:
+    return os.path.isfile(path) and not os.path.getsize(path)
+
+
+def _make_way(path: Path, why: str) -> None:
+    """Set aside a damaged file that is about to be replaced. An empty file stays, in case the disk is still full."""
+    remedy = "Its check started as critical, or its maintenance mode as enabled: see `rostra maint` and the web UI."
+    if _is_empty(path):
+        damaged_files.report(path, "was empty, because of a full disk or damage", remedy)
+    else:
+        damaged_files.set_aside(path, why, remedy)

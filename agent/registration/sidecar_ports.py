@@ -12,6 +12,7 @@ import socket
 from collections.abc import Callable, Container
 
 from rostra.agent.registration.local_files import Files
+from rostra.mesh.fields import Json
 from rostra.wire.errors import Conflict
 
 
@@ -27,8 +28,9 @@ class SidecarPorts:
         self._remembered: dict[str, int] = {}  # sidecar id -> port
 
     async def load(self) -> None:
-        for kept in await self._files.load("sidecar-ports"):
-            self._remembered.update(kept.get("ports", {}))
+        for kept in await self._files.load("sidecar-ports", _ports_in):
+            self._remembered.update(_ports_in(kept))
+        await self._files.set_aside("sidecar-ports")
 
     def choose(self, sidecar_id: str, address: str, is_taken: Callable[[int], bool]) -> int:
         """Return a port for the sidecar. `is_taken` tests whether a registration uses a port. Raises Conflict if none
@@ -48,7 +50,7 @@ class SidecarPorts:
         )
 
     async def keep(self, sidecar_id: str, port: int, *, still: Container[str]) -> None:
-        """Durably record that `port` is assigned to this sidecar.
+        """Record that `port` is assigned to this sidecar.
 
         If there would be more assignments than ports in the range, first forget the assignments of the sidecars whose
         IDs are not in `still`.
@@ -60,7 +62,7 @@ class SidecarPorts:
         if len(ports) > self._high - self._low:
             ports = {i: p for i, p in ports.items() if i in still}
         self._remembered = {**ports, sidecar_id: port} if is_in_range else ports
-        await self._files.save("sidecar-ports", "all", {"ports": self._remembered})
+        await self._files.save_or_retry("sidecar-ports", "all", {"ports": self._remembered})
 
 
 def port_is_busy_here(address: str, port: int) -> bool:
@@ -77,3 +79,7 @@ def port_is_busy_here(address: str, port: int) -> bool:
         except OSError as error:
             return error.errno == errno.EADDRINUSE
     return False
+
+
+def _ports_in(kept: Json) -> dict[str, int]:
+    return {sidecar_id: int(port) for sidecar_id, port in kept["ports"].items()}

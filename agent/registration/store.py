@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Container, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 
 from rostra.agent.checks.spec import CheckSpec
-from rostra.agent.registration.local_files import STATES, Files
+from rostra.agent.registration.local_files import STATES, Files, validate_kept
 from rostra.agent.registration.registered import LocalService
 from rostra.mesh.fields import Json
 from rostra.runtime import log as _log
+from rostra.runtime.data_files import SET_ASIDE_SUFFIX
+from rostra.server.state.normalize import STATUSES
+from rostra.server.state.rows import CheckRow, ServiceRow
 from rostra.wire.errors import Internal
 
 log = _log.get("agent.local")
@@ -34,7 +38,21 @@ class RegistrationStore(Files):
         self.misnamed: list[tuple[str, CheckSpec]] = []  # (reserved ID that its file still has, the renamed check)
 
     async def load_states(self) -> None:
-        self.states = {kept.get("id", ""): kept for kept in await self.load(STATES)}
+        self.states = {kept["id"]: kept for kept in await self.load(STATES, _validate_state)}
+
+    async def load_services(self) -> list[Json]:
+        return await self.load("services", _validate_service)
+
+    async def load_checks(self) -> list[Json]:
+        return await self.load("checks", _validate_check)
+
+    async def set_aside_rest(self) -> None:
+        """Set aside the damaged files that nothing has replaced during startup."""
+        await self.set_aside(STATES)
+        for kind in ("services", "checks"):
+            await self.set_aside(
+                kind, f"Compare /v1/agent/{kind} with what should run here, and register what is missing."
+            )
 
     def add_orphan(self, service_id: str, stored: Json, kept: Json) -> None:
         """Keep a check that was loaded from disk until its service is registered.
@@ -47,15 +65,20 @@ class RegistrationStore(Files):
 
     async def remove_orphans(self, registered: Container[str]) -> None:
         """Delete the files of the stored checks whose service was never registered, except for the check IDs in
-        `registered`.
+        `registered`. If the service's file was damaged, its checks keep waiting, so that maintenance mode is not lost.
         """
-        orphans, self.orphans = self.orphans, {}
-        gone = [i for checks in orphans.values() for i in checks if i not in registered]
+        orphans = [self.orphans.pop(i) for i in list(self.orphans) if not self._was_damaged(i)]
+        gone = [i for checks in orphans for i in checks if i not in registered]
         with suppress(Internal):  # the next start tries again
             await self.remove(*((kind, i) for i in gone for kind in ("checks", STATES)))
 
-    async def save_service(self, service: LocalService, specs: Sequence[CheckSpec]) -> None:
-        await self.save(
+    def _was_damaged(self, service_id: str) -> bool:
+        was_set_aside = os.path.lexists(f"{self._path('services', service_id)}{SET_ASIDE_SUFFIX}")
+        return was_set_aside or self.is_damaged("services", service_id)
+
+    async def save_service(self, service: LocalService, specs: Sequence[CheckSpec], *, retry: bool = False) -> None:
+        save = self.save_or_retry if retry else self.save
+        await save(
             "services",
             service.row.id,
             {
@@ -70,6 +93,10 @@ class RegistrationStore(Files):
     async def save_check(self, check_id: str, **content: object) -> None:
         await self.save("checks", check_id, {**content, _WAITS: True})
 
+    async def save_critical_check(self, check_id: str, **content: object) -> None:
+        """Store a check that takes an instance out of service, now or when the disk allows it."""
+        await self.save_or_retry("checks", check_id, {**content, _WAITS: True}, fails_closed=True)
+
     async def rename_files(self) -> None:
         """Store the checks that were renamed because of a reserved ID under their new IDs, and delete their old files.
 
@@ -83,3 +110,23 @@ class RegistrationStore(Files):
                 await self.remove(("checks", stored_id), (STATES, stored_id))
             except Internal as error:
                 log.err("cannot store a renamed check", check=spec.id, error=error.message)
+
+
+def _validate_state(kept: Json) -> None:
+    if not all(isinstance(kept[name], str) for name in ("id", "service_id", "output")):
+        raise TypeError("expected a string")
+    if kept["status"] not in STATUSES or kept.get("expires_at", 0) < 0:
+        raise ValueError("invalid status or expiry")
+
+
+def _validate_service(kept: Json) -> None:
+    validate_kept(ServiceRow, kept["service"])
+    for spec in kept.get("checks", ()):
+        _validate_check({"spec": spec})
+
+
+def _validate_check(kept: Json) -> None:
+    if "maintenance" in kept:
+        validate_kept(CheckRow, kept["maintenance"])
+    else:
+        validate_kept(CheckSpec, kept["spec"])

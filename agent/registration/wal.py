@@ -3,7 +3,8 @@
 Each change is written to its own file without fsync, and appended durably to the log file `recent`. After a machine
 crash, `replay` rebuilds the files from the log. After a process crash the files are already correct. A clean shutdown
 flushes the files and removes the log. Otherwise a later replay could undo changes that bypassed the log, such as those
-made by an older version or by an operator who deletes a file.
+made by an older version or by an operator who deletes a file. The same happens when the log cannot be written,
+which makes a deletion durable even on a full disk.
 
     line := CRC-32 of the rest (8 hex digits) SPACE json
     json := {"boot": id} in the first line, then {"file": name, "data": text, or null for a deleted file}
@@ -13,6 +14,7 @@ The functions in this module block on the disk, so they run in the worker thread
 
 from __future__ import annotations
 
+import math
 import os
 import time
 import zlib
@@ -23,6 +25,7 @@ from typing import Any
 
 import orjson
 
+from rostra.runtime import damaged_files
 from rostra.runtime.files import sync, write_durably
 
 BYTES_MAX = 4 << 20
@@ -47,15 +50,19 @@ class WriteAheadLog:
         """Restore the files from the log after a reboot. Call it before reading; it is idempotent. Raises OSError."""
         if self._is_replayed:
             return
-        first, *lines = _read_lines(self._path) or [{}]
-        newest = {self._directory / str(line["file"]): line["data"] for line in lines}
-        if newest and (not self._boot_id or first.get("boot") != self._boot_id):
+        entries, is_damaged = damaged_files.read_expendable(self._path, _parse) or ([{}], False)
+        newest = {self._directory / str(line["file"]): line["data"] for line in entries if "file" in line}
+        if not self._boot_id or entries[0].get("boot") != self._boot_id:
             for path, data in newest.items():  # the log still covers these files, so they need no fsync
-                if data is None:
-                    path.unlink(missing_ok=True)
-                elif _read(path) != data.encode():
-                    write_whole(path, data.encode())
+                if data is not None:
+                    if damaged_files.read_expendable(path, bytes) != data.encode():
+                        write_whole(path, data.encode())
+                elif not (is_damaged and path.parent.name == "checks"):  # a lost line may have enabled maintenance
+                    remove_file(path)
         self._changed |= newest.keys()
+        if is_damaged:
+            self._flush()
+            damaged_files.set_aside(self._path, "a line has a wrong checksum")
         self._is_replayed = True
 
     def note(self, files: Mapping[Path, bytes | None]) -> None:
@@ -65,6 +72,16 @@ class WriteAheadLog:
         the files themselves, without fsync.
         """
         self._changed |= files.keys()
+        try:
+            self._append(files)
+        except (OSError, UnicodeDecodeError):
+            self.close()
+            self._flush()
+            remove_file(self._path)
+            sync(self._directory)
+            self._changed.clear()
+
+    def _append(self, files: Mapping[Path, bytes | None]) -> None:
         if self._fd < 0 or self._size > BYTES_MAX + 2 * self._begun_with:
             self._begin()
             return
@@ -81,16 +98,19 @@ class WriteAheadLog:
         log.
         """
         self.close()
-        until = time.monotonic() + END_S
         with suppress(OSError):
-            for path in self._changed:
-                if time.monotonic() > until:
-                    return
-                with suppress(FileNotFoundError):
-                    sync(path)
-            self._sync_folders()
+            self._flush(until=time.monotonic() + END_S)
             if self._is_replayed:
                 self._path.unlink(missing_ok=True)
+
+    def _flush(self, until: float = math.inf) -> None:
+        """Make the changed files durable without the log. Raises OSError, also at the monotonic time `until`."""
+        for path in self._changed:
+            if time.monotonic() > until:
+                raise TimeoutError
+            with suppress(FileNotFoundError, PermissionError):
+                sync(path)
+        self._sync_folders()
 
     def close(self) -> None:
         if self._fd >= 0:
@@ -132,23 +152,28 @@ def _checked(value: dict[str, object]) -> bytes:
     return b"%08x %b\n" % (zlib.crc32(text), text)
 
 
-def _read_lines(path: Path) -> list[dict[str, Any]]:
-    """Return the log's entries up to the first incomplete one, which was never acknowledged."""
+def _parse(data: bytes) -> tuple[list[dict[str, Any]], bool]:
+    """Return the valid entries, and whether the log is damaged. An unfinished last line was never acknowledged."""
     found: list[dict[str, Any]] = []
-    with suppress(FileNotFoundError):
-        for line in path.read_bytes().split(b"\n"):
-            crc, _, text = line.partition(b" ")
-            if not text or crc != b"%08x" % zlib.crc32(text):
-                break
+    for line in data.split(b"\n"):
+        crc, _, text = line.partition(b" ")
+        if text and crc == b"%08x" % zlib.crc32(text):
             found.append(orjson.loads(text))
-    return found
+    if not found:
+        raise ValueError("no valid line")
+    return found, len(found) < data.count(b"\n")
 
 
-def _read(path: Path) -> bytes | None:
+def remove_file(path: Path) -> bool:
+    """Delete a file, and return whether it existed. A missing file is no error, even on a read-only disk."""
     try:
-        return path.read_bytes()
-    except FileNotFoundError:
-        return None
+        path.lstat()
+        path.unlink()
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    except IsADirectoryError:
+        damaged_files.set_aside(path, "it is not a regular file")
+    return True
 
 
 def write_whole(path: Path, data: bytes) -> None:
@@ -159,9 +184,14 @@ def write_whole(path: Path, data: bytes) -> None:
     fd = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     try:
         _write_all(fd, data)
+        if path.is_dir():
+            remove_file(path)
+        os.replace(beside, path)
+    except OSError:
+        beside.unlink(missing_ok=True)
+        raise
     finally:
         os.close(fd)
-    os.replace(beside, path)
 
 
 def _write_all(fd: int, data: bytes) -> None:

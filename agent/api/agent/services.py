@@ -30,7 +30,7 @@ from rostra.agent.definitions.schema import CHECK, SERVICE, fields
 from rostra.agent.definitions.types import DecodeError
 from rostra.agent.http import permissions
 from rostra.agent.http.errors import SYNC_ERROR_HEADER, SYNCED_HEADER, HttpError
-from rostra.agent.http.parameters import definition_in, parameters, read_body
+from rostra.agent.http.parameters import add_warning, definition_in, parameters, read_body
 from rostra.agent.http.read_headers import acl_filtered_header, anonymous
 from rostra.agent.http.read_options import blocking_wait_s, compile_filter
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
@@ -252,13 +252,19 @@ async def settled(agent: Agent, service_id: str) -> Response:
     """Wait until the service's local change is synced to the catalog, and respond 200.
 
     If the sync fails or times out, the status is still 200 and headers give the reason. Anti-entropy keeps retrying.
+    `X-Rostra-Warning` says if the agent has changes that it could not store.
     """
     sync = agent.sync
     why = await sync.settled(service_id, service_id + SIDECAR_SUFFIX) if sync is not None else ""
-    if not why:
-        return Response()
-    line = "".join(c for c in " ".join(why.split()) if c.isprintable())
-    return Response(headers={SYNCED_HEADER: "false", SYNC_ERROR_HEADER: line[:SYNC_ERROR_CHARS_MAX]})
+    response = Response()
+    if why:
+        line = "".join(c for c in " ".join(why.split()) if c.isprintable())
+        response.headers = {SYNCED_HEADER: "false", SYNC_ERROR_HEADER: line[:SYNC_ERROR_CHARS_MAX]}
+    if error := agent.local.storage_error:
+        add_warning(
+            response, f"changes are in effect but not stored yet ({error}), so a restart of the agent may lose them"
+        )
+    return response
 
 
 def _service_of(agent: Agent, check_id: str) -> str:

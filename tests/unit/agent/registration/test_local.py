@@ -440,7 +440,7 @@ async def test_files_are_readable_by_the_owner_only(tmp_path: Path) -> None:
         await local.register_service({"Name": "web", "Check": {"TTL": "1h"}})
         await local.set_ttl_status("service:web", "passing")
     files = [p for p in tmp_path.rglob("*") if p.is_file()]
-    assert len(files) == 2
+    assert len([p for p in files if p.suffix]) == 2
     assert {stat.S_IMODE(p.stat().st_mode) for p in files} == {0o600}
 
 
