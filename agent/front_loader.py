@@ -12,14 +12,13 @@ from rostra.agent.cluster.node_settings import data_dir
 from rostra.agent.config import Config
 from rostra.agent.context import Agent
 from rostra.agent.routes import all_routes
+from rostra.agent.startup_checks import ATTACHMENT_FILE
 from rostra.dns.serve import DnsServer
 from rostra.mesh.fields import Json
 from rostra.wire.errors import Conflict
 
 if TYPE_CHECKING:
     from rostra.agent.front.host import AgentParts, Host
-
-FILE_NAME = "consul-agent.json"
 
 
 class FrontLoader:
@@ -35,7 +34,7 @@ class FrontLoader:
         self._https = https
         self._listen_grpc = listen_grpc
         directory = data_dir(agent.config)
-        self._file = Path(directory, FILE_NAME) if directory else None
+        self._file = Path(directory, ATTACHMENT_FILE) if directory else None
         self._host: Host | None = None
         self._stepping = asyncio.Lock()
 

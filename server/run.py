@@ -30,7 +30,8 @@ from typing import NoReturn, TypeVar
 from rostra.acl.authorizer import EVERYTHING
 from rostra.runtime import conditions, core_dumps, event_loop, log_queue, systemd, tuning
 from rostra.runtime import log as logging
-from rostra.runtime.data_directory import DataDirectory, UnusableData
+from rostra.runtime.damaged_files import write_expendable
+from rostra.runtime.data_directory import DataDirectory, UnusableData, parse_socket_path, set_aside_unusable
 from rostra.runtime.log_outputs import LogOutputs, open_outputs
 from rostra.runtime.loop_lag import LoopSteps
 from rostra.runtime.tasks import (
@@ -42,7 +43,7 @@ from rostra.runtime.tasks import (
     report_callback_errors,
     retry,
 )
-from rostra.runtime.tls.identity import NodeIdentity, read_node_id
+from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.secret import parse_secrets
 from rostra.server.ca.cluster_ca_rotation import ClusterCa
 from rostra.server.ca.initialize import found
@@ -63,11 +64,11 @@ from rostra.server.leader.session_expiry import SessionExpiry
 from rostra.server.leader.startup import Startup
 from rostra.server.members.autopilot import Autopilot
 from rostra.server.members.bootstrap import Bootstrap
-from rostra.server.members.bootstrap_file import FILE_NAME, Membership, ServerInfo, load
+from rostra.server.members.bootstrap_file import Membership, ServerInfo
 from rostra.server.members.bootstrap_protocol import JOIN
 from rostra.server.members.clock_monitor import TELLS_TIME, ClockMonitor
 from rostra.server.members.enrolment import Enrolment
-from rostra.server.members.incarnation import read_incarnation, recovery_hint
+from rostra.server.members.incarnation import recovery_hint
 from rostra.server.members.rediscovery import Rediscovery
 from rostra.server.members.roster import Roster
 from rostra.server.methods.acl import Acls, reset_index
@@ -96,7 +97,6 @@ from rostra.server.node.server_pool import Peers, dial
 from rostra.server.raft.configuration import LEARNER, REPLICA, Members, voters
 from rostra.server.raft.log import RaftLog, Timing
 from rostra.server.raft.persistence.journal_format import Position, has_journal
-from rostra.server.recovery.disk import peers_files
 from rostra.server.rpc.agent_sessions import Agents
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.endpoint import Endpoint
@@ -104,6 +104,7 @@ from rostra.server.rpc.listeners import listen, socket_path
 from rostra.server.rpc.method import MethodHandler
 from rostra.server.rpc.shared_barrier import RECORD_S, SharedBarrier
 from rostra.server.settings import ServerSettings
+from rostra.server.startup_checks import check_server_data
 from rostra.server.state.effects import (
     Effect,
     Effects,
@@ -192,7 +193,8 @@ class Server:
         self._lock = DataDirectory.lock(directory / "server")
         listener: socket.socket | None = None
         try:
-            self._check_identity(directory)
+            self._incarnation = check_server_data(directory, s.node_id, s.node_name)
+            set_aside_unusable(directory, of_server=True)
             self._identity = NodeIdentity.open(directory, s.node_name, parse_secrets(s.secrets), node_id=s.node_id)
             listener = listen(s.bind, s.rpc_port)
             self.rpc_port = listener.getsockname()[1]
@@ -219,7 +221,7 @@ class Server:
                 self._tasks.supervise("renew the barrier record", self._shared_barrier.renew)
         self._endpoint.listen_unix(path, self._shared_barrier.record_id)
         self._socket_path = path
-        (directory / "server" / "socket").write_text(str(path))
+        write_expendable(directory / "server" / "socket", os.fsencode(path), parse_socket_path, mode=0o644)
         self._steps.start()
         joining = self._tasks.start("join the cluster", self._join())
         on_failure(joining, lambda: self._fail("the Raft log could not be started"))
@@ -462,36 +464,6 @@ class Server:
         self._lock.release()
         if self._temporary is not None:
             shutil.rmtree(self._temporary, ignore_errors=True)
-
-    def _check_identity(self, directory: Path) -> None:
-        """Raise if the configured node ID or name differs from the one in the data directory, or if the Raft data is
-        unusable.
-        """
-        s = self.settings
-        for path in peers_files(directory):
-            raise UnusableData(
-                f"{path}: this file is not read at startup. `rostra recover apply -keep={directory}"
-                f" -peers={path}` applies and removes it (`rostra recover plan {directory}` shows what that"
-                " costs); or remove it yourself, and the server starts as before"
-            )
-        raft = directory / "server" / "raft"
-        with _refusing():
-            on_disk = read_node_id(directory)
-            stored = load(directory / "server" / FILE_NAME)
-            self._incarnation = read_incarnation(directory, stored, has_log=has_journal(raft))
-        has_past = stored.committed or stored.prepared or has_journal(raft)
-        if s.node_id and on_disk and s.node_id.lower() != on_disk and has_past:
-            raise Conflict(
-                f"-node-id {s.node_id}: this server is {on_disk} in its cluster, which cannot change; remove -node-id,"
-                " or start with an empty data directory"
-            )
-        if stored.committed is not None:
-            me = next((m for m in stored.committed.members if m.node_id == on_disk), None)
-            if me is not None and me.name != s.node_name:
-                raise Conflict(
-                    f"node name {s.node_name!r}: this server is {me.name!r} in its cluster, which cannot change;"
-                    f" start it with -node={me.name}"
-                )
 
     def _open_bootstrap(self, directory: Path) -> Bootstrap:
         s = self.settings

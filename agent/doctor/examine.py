@@ -14,9 +14,8 @@ from typing import Any
 
 from rostra import __version__
 from rostra.agent.config import Config, ConfigErrors, load
-from rostra.agent.doctor import host, servers
+from rostra.agent.doctor import host, servers, startup
 from rostra.agent.doctor.facts import AgentStatus, Facts
-from rostra.runtime.data_directory import FORMAT
 from rostra.wire.errors import RostraError
 
 #: Timeout of one batch of concurrent probes.
@@ -86,7 +85,8 @@ def gather(
             "data_files": lambda: host.data_files(data_dir),
             "disk": lambda: host.disk(data_dir),
             "sync_s": lambda: host.sync_s(data_dir),
-            "data_format": lambda: _format(Path(data_dir)),
+            "format_problem": lambda: startup.format_problem(config),
+            "files_problem": lambda: startup.files_problem(config),
             "agent": lambda: host.holder(Path(data_dir) / "agent.lock"),
             "server_process": lambda: host.holder(Path(data_dir) / "server" / "lock"),
             "node": lambda: host.certificate(str(Path(data_dir) / "tls" / "issued.pem")),
@@ -119,15 +119,6 @@ def gather(
         unfinished=unfinished,
         **known,
     )
-
-
-def _format(data_dir: Path) -> tuple[int, int] | None:
-    import json
-
-    try:
-        return int(json.loads(host.read_small(data_dir / "format"))["format"]), FORMAT
-    except (OSError, ValueError, KeyError, TypeError):
-        return None
 
 
 def _within(seconds: float, probes: Mapping[str, Callable[[], object]]) -> tuple[dict[str, Any], dict[str, str]]:

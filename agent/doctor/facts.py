@@ -185,8 +185,9 @@ class Facts:
     user: User | None = None
     config_files: tuple[File, ...] = ()
     data_files: tuple[File, ...] = ()
-    #: Version of the data directory, and the one that this program knows.
-    data_format: tuple[int, int] | None = None
+    #: The errors of the node's startup checks: "" if they pass, and None without a data directory.
+    format_problem: str | None = None
+    files_problem: str | None = None
     disk: Disk | None = None
     #: Addresses of the configuration that this host does not have.
     foreign_addresses: tuple[str, ...] = ()

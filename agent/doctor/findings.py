@@ -250,12 +250,11 @@ def _data_owner(facts: Facts) -> Verdict:
     return [Problem(f"{_some(foreign)}: not owned by the agent's user {user.name}", fix)] if foreign else []
 
 
-def _data_format(facts: Facts) -> Verdict:
-    if facts.data_format is None:
-        return _not_applicable("the data directory has no format file yet")
-    found, known = facts.data_format
-    problem = f"the data directory has format {found}, but Rostra {facts.version} reads only up to {known}"
-    return [Problem(problem)] if found > known else []
+def _startup_error(message: str | None) -> Verdict:
+    """Split the error of a startup check into the problem and the remedy."""
+    if message is None:
+        return _NO_DATA
+    return [Problem(*re.split(r"(?<=Nothing was changed)[.;] |; ", message, maxsplit=1))] if message else []
 
 
 def _is_writable(facts: Facts) -> Verdict:
@@ -677,7 +676,7 @@ def _some(paths: Sequence[str]) -> str:
 #: Tests whose failure keeps an agent from starting.
 _STOPPERS = (
     *("config-access", "secret-files", "data-owner", "data-format", "data-writable", "disk-space", "disk-files"),
-    *("address", "port-taken", "https-certificate", "join-token"),
+    *("data-files", "address", "port-taken", "https-certificate", "join-token"),
 )
 _NO_ANSWER = ("agent", "agent-answers", *_STOPPERS)
 
@@ -775,9 +774,17 @@ TESTS = (
     Test(
         "data-format",
         "this version can read the data directory",
-        "install the newer version that wrote it",
-        _data_format,
-        needs=("data_format",),
+        "repair the file `format`, or install the newer version that wrote it",
+        lambda facts: _startup_error(facts.format_problem),
+        needs=("format_problem",),
+    ),
+    Test(
+        "data-files",
+        "the essential files in the data directory pass the node's startup checks",
+        "follow the advice in the finding, and start the node again",
+        lambda facts: _startup_error(facts.files_problem),
+        ("secret-files", "data-owner", "data-format", "data-writable"),
+        needs=("files_problem",),
     ),
     Test(
         "data-writable",
@@ -940,7 +947,7 @@ TESTS = (
         "this node and the servers trust each other",
         "set `encrypt` to the cluster's key, or join with a join token",
         _trust,
-        ("secret-files",),
+        ("secret-files", "data-files"),
         needs=("servers",),
     ),
     Test(

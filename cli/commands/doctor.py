@@ -20,6 +20,7 @@ from rostra.cli.commands.proxy import proxies_of
 from rostra.cli.diagnosis import FAIL, NOT_APPLICABLE, NOTE, OK, SKIP, Result
 from rostra.cli.errors import Failed
 from rostra.runtime.client_settings import address_from
+from rostra.wire.errors import RostraError
 
 if TYPE_CHECKING:
     from rostra.agent.cluster.tokens import Tokens
@@ -224,7 +225,10 @@ def _tokens(config: Config) -> Tokens:
     from rostra.agent.cluster.node_settings import keeps_tokens
     from rostra.agent.cluster.tokens import Tokens
 
-    tokens = Tokens(Path(config.data_dir) if keeps_tokens(config) else None)
+    try:
+        tokens = Tokens(Path(config.data_dir) if keeps_tokens(config) else None)
+    except RostraError:  # the test data-files reports it
+        tokens = Tokens()
     tokens.follow(config)
     return tokens
 

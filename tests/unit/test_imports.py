@@ -68,6 +68,7 @@ ALLOWED = {
 #: What composes a program may reach for it when it is run: `rostra server` reads the agent's configuration.
 COMPOSITION = {
     "agent.run": ("server.run", "server.settings"),
+    "agent.doctor.startup": ("server.startup_checks",),
     "agent.config.bootstrap": ("server.ca.settings",),
     "connect_proxy.xds.program": ("agent.xds.program",),
     "cli": ("agent", "server", "connect_proxy", "runtime"),

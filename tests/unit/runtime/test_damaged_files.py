@@ -9,6 +9,7 @@ import pytest
 
 from rostra.runtime import conditions, damaged_files
 from rostra.runtime.damaged_files import UnusableData, read_essential, read_expendable, set_aside
+from rostra.runtime.data_files import FILES
 
 DAMAGE = {
     "empty": Path.touch,
@@ -59,3 +60,13 @@ def test_files_set_aside_are_limited_in_number_and_size(tmp_path, monkeypatch):
     assert len(os.listdir(tmp_path)) == damaged_files.SET_ASIDE_FILES_MAX
     assert (tmp_path / "9.damaged").exists()
     assert not (tmp_path / "101.damaged").exists()
+
+
+def test_manual_shows_the_class_of_every_file():
+    page = (Path(__file__).parents[3] / "docs/internals/data-directory.md").read_text()
+    rows = [line.split(" | ") for line in page.splitlines() if line.startswith("| `")]
+    shown = {pattern: row[1] for row in rows for pattern in row[0].split("`")[1::2]}
+    for declared in FILES:
+        if declared.kind != "directory":
+            name = "essential" if declared.is_essential else "expendable"
+            assert shown.get(declared.pattern) == f"{name}; {declared.caveat}".removesuffix("; "), declared.pattern

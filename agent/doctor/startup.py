@@ -1,0 +1,47 @@
+"""Runs the startup checks of the agent and of the server process, without changing a file."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from rostra.agent.config import Config
+from rostra.agent.doctor import host
+from rostra.agent.startup_checks import check_agent_data
+from rostra.runtime.data_directory import check_access, check_format
+from rostra.wire.errors import RostraError
+
+
+def format_problem(config: Config) -> str:
+    """Return why this version cannot use the layout of the data directory, or ""."""
+    try:
+        for directory in _locked_directories(config):
+            check_format(directory)
+    except RostraError as error:
+        return error.message
+    return ""
+
+
+def files_problem(config: Config) -> str:
+    """Return the error about a file that would stop the node's next start, or ""."""
+    root = Path(config.data_dir)
+    user = host.owner(config.data_dir)
+    if user is None:
+        return ""
+    try:
+        for directory in _locked_directories(config):
+            check_access(root, directory, user.uid)
+        check_agent_data(config)
+        if config.server:
+            from rostra.server.startup_checks import check_raft_log, check_server_data
+
+            incarnation = check_server_data(root, config.node_id, config.node_name)
+            if host.holder(root / "server" / "lock") is None:  # a running server changes these files
+                check_raft_log(root, config.node_name, incarnation)
+    except RostraError as error:
+        return error.message
+    return ""
+
+
+def _locked_directories(config: Config) -> list[Path]:
+    root = Path(config.data_dir)
+    return [root, root / "server"] if config.server else [root]

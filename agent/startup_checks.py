@@ -1,0 +1,42 @@
+"""The checks of its essential files that a node runs before it starts. `rostra doctor` runs them too."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from rostra.agent.cluster.node_settings import FOUNDING_KEY, data_dir, keeps_tokens
+from rostra.agent.cluster.tokens import Tokens
+from rostra.agent.config import Config
+from rostra.runtime.tls.identity import check_certificate, check_identity
+from rostra.runtime.tls.secret import is_loopback, local_secret_path
+
+ATTACHMENT_FILE = "consul-agent.json"
+
+
+def check_agent_data(config: Config) -> None:
+    """Raise RostraError, with a path and a remedy, if a file keeps the agent from starting. Changes nothing."""
+    if not data_dir(config):
+        return
+    directory = Path(config.data_dir)
+    if not config.server:  # a server cannot get a new identity, so the server process has other remedies
+        check_identity(directory, config.node_id)
+    check_trust(config)
+    if keeps_tokens(config):
+        Tokens(directory)
+    if (directory / ATTACHMENT_FILE).exists():
+        from rostra.agent.front.attachment import Attachment
+
+        Attachment.load(directory / ATTACHMENT_FILE)
+
+
+def check_trust(config: Config) -> None:
+    """Check the node's certificate and trusted CAs, which the agent and the server process share."""
+    if data_dir(config):
+        has_token = bool(config.join_token.reveal())
+        check_certificate(Path(config.data_dir), has_secret=_has_secret(config), has_token=has_token)
+
+
+def _has_secret(config: Config) -> bool:
+    if config.encrypt.reveal() or Path(config.data_dir, FOUNDING_KEY).exists():
+        return True
+    return is_loopback(config.bind_addr) and local_secret_path().exists()
