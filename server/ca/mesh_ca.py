@@ -273,6 +273,7 @@ class MeshCa:
             raise Conflict(_ROOT_HAS_CHANGED)
         repaired = rotation.repair(ca, root, await self._sealed(root, provider, key_pem), now_ms)
         await self._write("replaced the mesh CA's certificates that were not valid", repaired)
+        conditions.clear(PART)
 
     async def report_trust(self, peer: Peer, args: TrustReport, caller: Caller | None) -> Done:
         """Handle a node's report of which mesh CA roots it trusts.
