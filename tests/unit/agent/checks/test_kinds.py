@@ -60,7 +60,7 @@ async def test_unknown_check_type_is_never_run(name: str) -> None:
     spec = CheckSpec("c", "c", name, args=("true",))
     probe = kinds.of(spec).probe
     assert probe is not None
-    with pytest.raises(ValueError, match=f"does not support checks of type '{name}'"):
+    with pytest.raises(BadRequest, match=f"does not support checks of type '{name}'"):
         await probe(spec, ANYWHERE)
 
 
