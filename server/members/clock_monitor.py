@@ -72,7 +72,7 @@ class ClockMonitor:
         self._downtime_s = 0.0
         self.table = method_table(handle(SERVER_TIME, self._host_time, by_node_key))
         self._clock.awaits_comparison = True
-        last_ms = read_expendable(self._path, int, 32) or 0
+        last_ms = read_expendable(self._path, _parse_time_ms, 32) or 0
         if 0 < last_ms < _TIME_MS_MAX:
             self._clock.resume(last_ms / 1000)
             self._downtime_s = self._clock.host_time() - last_ms / 1000
@@ -173,3 +173,9 @@ def _span(seconds: float) -> str:
     """Format a difference of clocks coarsely, so that its text does not change with each measurement."""
     minutes = round(abs(seconds) / 60)
     return f"{minutes / 1440:.0f} days" if minutes >= 2880 else format_duration(minutes * 60 * SECOND)
+
+
+def _parse_time_ms(data: bytes) -> int:
+    if not data.endswith(b"\n"):
+        raise ValueError("truncated, so it would be a much earlier time")
+    return int(data)
