@@ -21,10 +21,12 @@ from typing import TYPE_CHECKING, Any
 from rostra.agent.cluster.node_settings import data_dir, log_outputs, server_settings
 from rostra.agent.cluster.server_process import ServerProcess
 from rostra.agent.config import Config, ConfigErrors, load
+from rostra.agent.own_address import AddressWatch
 from rostra.runtime import core_dumps, event_loop, log_queue, stored_sockets, systemd, tuning
 from rostra.runtime import log as logging
 from rostra.runtime.escape import escape
 from rostra.runtime.log_outputs import open_outputs
+from rostra.runtime.reexec import reexec, resume
 from rostra.runtime.tasks import describe_os_error, exit_on_thread_crash, wait_at_most
 from rostra.runtime.tls.identity import has_certificate, is_of_newer_ca
 from rostra.wire.address import is_own_address
@@ -100,7 +102,9 @@ def main_server(argv: Sequence[str]) -> int:
         from rostra.server.settings import ServerSettings
 
         _join(config)
-        return run(ServerSettings.from_map(server_settings(config)), ready, None)
+        resume()
+        watch = AddressWatch(config, partial(load, ["-server", *argv]))
+        return run(ServerSettings.from_map(server_settings(config)), ready, None, watch.run)
     except RostraError as e:
         print(escape(f"rostra server: {e.message}"), file=sys.stderr)
         return _status(e)
@@ -126,7 +130,8 @@ def _check_bind(host: str) -> None:
         raise BadRequest(f"-bind: {host} is not an address of this host: choose one that `ip address` shows")
 
 
-def _run(config: Config, read: Callable[[Config], Config]) -> int:
+def _run(config: Config, read: Callable[[Config | None], Config]) -> int:
+    previous = resume()
     lock = _lock(config)
     pid_file = Path(config.pid_file) if config.pid_file else None
     if pid_file is not None:
@@ -141,9 +146,9 @@ def _run(config: Config, read: Callable[[Config], Config]) -> int:
     server_process: ServerProcess | None = None
     if config.server or config.dev:
         server_process = ServerProcess(server_settings(config))
-        server_process.begin()  # it starts while the agent imports its modules
+        server_process.begin(previous.get("server_socket", ""))  # it starts while the agent imports its modules
     try:
-        return event_loop.run(_serve(config, server_process, read), use_uvloop=True)
+        return event_loop.run(_serve(config, server_process, read, previous.get("tokens")), use_uvloop=True)
     except RostraError as e:
         print(escape(f"rostra agent: {e.message}"), file=sys.stderr)
         return (server_process.exit_status if server_process is not None else 0) or _status(e)
@@ -201,7 +206,13 @@ def _raise_fd_limit() -> None:
         )
 
 
-async def _serve(config: Config, server_process: ServerProcess | None, read: Callable[[Config], Config]) -> int:
+async def _serve(
+    config: Config,
+    server_process: ServerProcess | None,
+    read: Callable[[Config | None], Config],
+    given_tokens: dict[str, str] | None,
+) -> int:
+    watch = AddressWatch(config, partial(read, None))
     stop = asyncio.Event()
     hang_up = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -216,7 +227,7 @@ async def _serve(config: Config, server_process: ServerProcess | None, read: Cal
     loop.add_signal_handler(signal.SIGHUP, hang_up.set)
     from rostra.agent.wiring import RunningAgent
 
-    running = RunningAgent(config, server_process, stop.set, read=read, hang_up=hang_up)
+    running = RunningAgent(config, server_process, stop.set, read=read, hang_up=hang_up, given_tokens=given_tokens)
     starting = asyncio.ensure_future(running.start())
     stopping = asyncio.ensure_future(stop.wait())
     try:
@@ -226,6 +237,7 @@ async def _serve(config: Config, server_process: ServerProcess | None, read: Cal
             starting.result()
             stored_sockets.finish()
             systemd.ready(f"{config.node_name}, {'server' if config.server or config.dev else 'client'}")
+            running.watch_address(watch)
             await stopping
         log.info("stopping")
         systemd.stopping()
@@ -233,8 +245,13 @@ async def _serve(config: Config, server_process: ServerProcess | None, read: Cal
             await running.announce_restart()
         elif running.leaves_at(stopped_by):
             await running.leave_at_the_end()
-        return running.status
+        elif watch.has_moved and not stopped_by:
+            await running.announce_move()
     finally:
         starting.cancel()
         stopping.cancel()
         await wait_at_most(STOP_S, running.stop())
+    if watch.has_moved and not stopped_by:
+        server_socket = server_process.socket_path if server_process and server_process.attached else ""
+        reexec({"tokens": running.tokens.given, "server_socket": server_socket})
+    return running.status

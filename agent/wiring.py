@@ -59,6 +59,7 @@ from rostra.agent.front_loader import FrontLoader
 from rostra.agent.handlers import Handlers
 from rostra.agent.http.app import HttpServer
 from rostra.agent.listener_tls import ListenerTls
+from rostra.agent.own_address import AddressWatch
 from rostra.agent.proxies.connections import serve_connection_commands
 from rostra.agent.proxies.denied_connections import close_denied_connections
 from rostra.agent.proxies.sidecars import Sidecars
@@ -122,17 +123,20 @@ class RunningAgent:
         *,
         read: Callable[[Config], Config],
         hang_up: asyncio.Event,
+        given_tokens: dict[str, str] | None = None,
     ) -> None:
         """Prepare the agent without starting it.
 
         Calling `request_stop` makes the agent exit. The event `hang_up` is set on SIGHUP. The agent then calls `read`
-        to reload its configuration.
+        to reload its configuration. `given_tokens` were set over HTTP before a restart in place.
         """
         self.config = config
         self._server_process = server_process
         self._request_stop = request_stop
         self._read = read
         self._hang_up = hang_up
+        self._given_tokens = given_tokens
+        self._process_id = os.urandom(8).hex()  # tells this agent from its clones
         self._sync: AntiEntropy | None = None
         self._joined: tuple[str, ...] = ()  # addresses from `rostra join` since startup
         self.status = 0  # the process's exit status, once it stops
@@ -221,6 +225,8 @@ class RunningAgent:
                 "serf_port": config.join_port,
                 "datacenter": config.datacenter,
                 "version": __version__,
+                "process": self._process_id,
+                "is_new": not self._link.reconnects,
             },
             key_of=peer_key_hash,
             spawn=self._spawn,
@@ -264,7 +270,7 @@ class RunningAgent:
             tagged_addresses=config.node_addresses,
             meta=node_meta(config.consul_api, config.node_meta),
         )
-        tokens = Tokens(Path(config.data_dir) if keeps_tokens(config) else None)
+        tokens = self.tokens = Tokens(Path(config.data_dir) if keeps_tokens(config) else None, self._given_tokens)
         tokens.follow(config)
         sync = AntiEntropy(local, link, results, about, is_server=self._server_process is not None, tokens=tokens)
         link.on_connected.append(sync.trigger)
@@ -612,6 +618,7 @@ class RunningAgent:
             rpc_address=(config.advertise_addr or config.bind_addr) if is_server else "",
             rpc_port=config.server_port if is_server else 0,
             key_hash=identity.key_hash,
+            process=self._process_id,
         )
         listener = JoinListener(
             identity,
@@ -692,6 +699,16 @@ class RunningAgent:
             stored_sockets.store(stored_sockets.UNANNOUNCED_S)
         else:
             stored_sockets.store(stored_sockets.ANNOUNCED_S)
+
+    def watch_address(self, watch: AddressWatch) -> None:
+        """Stop the agent when its host has a new address, and fail the node while it has none."""
+        self._tasks.supervise("watch this host's address", partial(watch.run, self._request_stop, self._link.suspend))
+
+    async def announce_move(self) -> None:
+        """Ask the leader not to declare this node failed while it restarts with its new address."""
+        if self._link.connected:
+            with contextlib.suppress(RostraError):
+                await self._link.call(MEMBER_RESTART, {}, timeout_s=ANNOUNCE_S)
 
     async def _shielded(self, name: str, work: Coroutine[object, object, T]) -> T:
         """Run `work` to completion even if the requesting client disconnects. Return its result or raise its error."""

@@ -34,6 +34,7 @@ from rostra.runtime.damaged_files import write_expendable
 from rostra.runtime.data_directory import DataDirectory, UnusableData, parse_socket_path, set_aside_unusable
 from rostra.runtime.log_outputs import LogOutputs, open_outputs
 from rostra.runtime.loop_lag import LoopSteps
+from rostra.runtime.reexec import reexec
 from rostra.runtime.tasks import (
     EXIT_FAIL_STOP,
     Tasks,
@@ -67,6 +68,7 @@ from rostra.server.members.bootstrap import Bootstrap
 from rostra.server.members.bootstrap_file import Membership, ServerInfo
 from rostra.server.members.bootstrap_protocol import JOIN
 from rostra.server.members.clock_monitor import TELLS_TIME, ClockMonitor
+from rostra.server.members.clones import Clones
 from rostra.server.members.enrolment import Enrolment
 from rostra.server.members.incarnation import recovery_hint
 from rostra.server.members.rediscovery import Rediscovery
@@ -163,6 +165,7 @@ class Server:
         """
         self.settings = settings
         self._owns_process = owns_process
+        self._process_id = os.urandom(8).hex()  # tells this server from its clones
         self._exit = exit
         self._tasks = Tasks("server")
         self._temporary: Path | None = None
@@ -382,6 +385,15 @@ class Server:
             others=self._peers.clients,
             has_acls=s.acl_enabled,
         )
+        clones = Clones(
+            node,
+            self._agents,
+            self._peers,
+            context=self._identity.client_context,
+            about=self._about,
+            server_id=self._server_ids.get,
+            spawn=self._spawn,
+        )
         return Endpoint(
             node,
             spawn=self._spawn,
@@ -390,6 +402,7 @@ class Server:
             introduced_key=self._introduced_ids.get,
             enrol=self._enrolment.enrol,
             refusal=joining.refusal,
+            screen=clones.screen,
             installed_cas=lambda: self._identity.cluster_cas,
             accept_raft=self._accept_raft,
             bootstrap=self._greeted,
@@ -402,6 +415,7 @@ class Server:
                 **self._certificates.table,
                 **self._clock_monitor.table,
                 **joining.table,
+                **clones.table,
                 **self._audit.table,
                 **TimelineMethods(node, self._recorder).table,
                 **RecoveryKeys(node).table,
@@ -755,6 +769,7 @@ class Server:
             "datacenter": s.datacenter,
             "version": s.version,
             "address": s.advertise,
+            "process": self._process_id,
             "rpc_port": self.rpc_port,
             "serf_port": s.serf_port,
             TELLS_TIME: True,
@@ -847,12 +862,14 @@ def run(
     settings: ServerSettings,
     ready: Callable[[dict[str, object]], None],
     watch: Callable[[Callable[[], object]], object] | None,
+    watch_address: Callable[[Callable[[], None]], Coroutine[object, object, None]] | None = None,
 ) -> int:
     """Run a server until it is told to stop, and return the exit status.
 
     SIGTERM always stops the server. If the server is the agent's child process, `watch` registers a callback that stops
     the server when the agent is gone. If `watch` is None, SIGINT also stops the server. `ready` is called with the
-    readiness message or the startup error.
+    readiness message or the startup error. `watch_address(restart)` runs beside the server, and may restart it
+    in place.
     """
     log_queue.protect_streams()
     logging.configure(settings.log_level, as_json=settings.log_json)
@@ -869,13 +886,25 @@ def run(
         stop = asyncio.Event()
         loop = asyncio.get_running_loop()
         report_callback_errors()
-        loop.add_signal_handler(signal.SIGTERM, stop.set)
+        is_signalled = False
+
+        def stop_by_signal() -> None:
+            nonlocal is_signalled
+            is_signalled = True
+            stop.set()
+
+        loop.add_signal_handler(signal.SIGTERM, stop_by_signal)
         signal.signal(signal.SIGHUP, signal.SIG_IGN)  # the host's agent reloads the configuration and passes it on
         if watch is None:
-            loop.add_signal_handler(signal.SIGINT, stop.set)
+            loop.add_signal_handler(signal.SIGINT, stop_by_signal)
         else:
             watch(lambda: loop.call_soon_threadsafe(stop.set))
-        await serve(settings, ready, stop, is_child=watch is not None)
+        async with Tasks("server") as tasks:
+            if watch_address is not None:
+                tasks.supervise("watch this host's address", partial(watch_address, stop.set))
+            await serve(settings, ready, stop, is_child=watch is not None)
+        if watch_address is not None and not is_signalled:
+            reexec({})
 
     try:
         event_loop.run(main(), use_uvloop=True)

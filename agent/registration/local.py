@@ -35,6 +35,7 @@ from rostra.agent.definitions.definition import (
     ServiceDefinition,
     check_address,
     expand_sidecar_checks,
+    follow_listener,
     listener_address,
     parse_check,
     parse_service,
@@ -686,6 +687,7 @@ class LocalAgent:
         row = read_kept(ServiceRow, kept["service"])._replace(node=self.node)
         service = LocalService(row, kept.get("token", ""), kept.get("sidecar_of", ""), is_new=False)
         specs = [_renamed(read_kept(CheckSpec, one)) for one in kept.get("checks", ())]
+        specs = [follow_listener(spec, row, self.bind_address) for spec in specs]
         service.saved_checks = frozenset(spec.id for spec in specs)
         refuse_reserved(row.id, specs, is_server=self.is_server)
         refuse_sockets(row, self.socket_dirs)

@@ -42,6 +42,7 @@ from rostra.runtime.tls.contexts import peer_key_hash
 from rostra.runtime.tls.secret import generate_secret
 from rostra.server import run
 from rostra.server.leader import probing
+from rostra.server.members import clones
 from rostra.server.raft.log import RaftLog
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.endpoint import Endpoint
@@ -82,7 +83,7 @@ def _leave_the_machine() -> None:
     wiring.JoinListener = lambda *_, **__: SimpleNamespace(start=lambda *_: asyncio.sleep(0), stop=None)
     Endpoint.listen_tcp = Endpoint.listen_unix = lambda *_: None
     SharedBarrier.open = lambda *_: False
-    probing._is_open = _is_open
+    probing.is_port_open = clones.is_port_open = _is_open
     for module in [m for name, m in sys.modules.items() if name.startswith("rostra.")]:
         if getattr(module, "peer_key_hash", None) is peer_key_hash:
             module.peer_key_hash = lambda wire: wire.there.identity.key_hash

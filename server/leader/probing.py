@@ -93,7 +93,7 @@ class Probing:
 
     async def check_port(self, member: MemberRow, port_is_open: Callable[[], None]) -> None:
         """Call `port_is_open` if a member's join port accepts a TCP connection."""
-        if await _is_open(member):
+        if await is_port_open(member):
             port_is_open()
 
     async def _through(self, server_id: str, member: MemberRow, nonce: bytes) -> object:
@@ -161,7 +161,7 @@ class Probing:
         return ()
 
 
-async def _is_open(member: MemberRow) -> bool:
+async def is_port_open(member: MemberRow) -> bool:
     """Return whether a member's port accepts TCP connections. A stalled agent's port still does; a dead agent's does
     not.
 

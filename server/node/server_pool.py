@@ -15,17 +15,20 @@ import time
 from collections.abc import Callable, Iterable
 from functools import partial
 
+from rostra.runtime import conditions
 from rostra.runtime.backoff import NO_JITTER, Backoff
 from rostra.runtime.log import get
 from rostra.runtime.tasks import retry
 from rostra.runtime.tls.contexts import explain, peer_key_hash
 from rostra.server.raft.configuration import Member
 from rostra.server.state.rows import MemberRow
+from rostra.wire.clones import OWN_PART, REMEDY, SHOWN_S, problem_in
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import Denied, NoLeader, RostraError
 from rostra.wire.feature_level import level_in, version_in
 from rostra.wire.frames import PEER_FRAME_BYTES_MAX, pack, unpack
 from rostra.wire.methods.status import PING
+from rostra.wire.reasons import Reason
 from rostra.wire.rpc import RpcClient, check_hello, hello
 
 log = get("peers")
@@ -87,23 +90,30 @@ async def ask(
 
 async def answers(member: MemberRow, context: ssl.SSLContext, timeout_s: float) -> bool:
     """Return whether a member's agent responds on its join port with the expected name, id and key."""
+    return await ping_agent(member, context, timeout_s) is not None
+
+
+async def ping_agent(
+    member: MemberRow, context: ssl.SSLContext, timeout_s: float, **fields: str
+) -> dict[str, object] | None:
+    """Send a ping with `fields` to a member's join port. Return its agent's description of itself, or None."""
     try:
         connection, answer, _ = await ask(
             member.address,
             member.serf_port,
             context,
-            pack({"kind": "ping"}),
+            pack({"kind": "ping", **fields}),
             key_hash=member.key_hash,
             timeout_s=timeout_s,
         )
     except RostraError:
-        return False
+        return None
     connection.close()
     try:
         said = unpack(answer)["self"]
-        return (said["name"], said["node_id"]) == (member.name, member.node_id)
+        return said if (said["name"], said["node_id"]) == (member.name, member.node_id) else None
     except (ValueError, TypeError, KeyError):
-        return False
+        return None
 
 
 class Peers:
@@ -129,6 +139,8 @@ class Peers:
         self._members: dict[str, Member] = {}
         self._tasks: dict[str, asyncio.Task[object]] = {}
         self._clients: dict[str, RpcClient] = {}
+        #: The hello of each server that has a client.
+        self.hellos: dict[str, dict[str, object]] = {}
         self._patience: dict[str, float] = {}  # dial timeouts in seconds, if longer than DIAL_S
         self._hints: dict[str, tuple[str, int]] = {}  # where a server itself was reached or heard from
         self._hearsay: dict[str, tuple[str, int]] = {}  # addresses that other servers reported
@@ -178,6 +190,11 @@ class Peers:
     def where(self, member: Member) -> tuple[str, int]:
         """Return the last known address of a server, to pass on to others."""
         return self._hints.get(member.id, (member.host, member.port))
+
+    def address_of(self, server_id: str) -> tuple[str, int] | None:
+        """Return the last known address of a server, or None if this pool does not follow it."""
+        member = self._members.get(server_id)
+        return None if member is None else self.where(member)
 
     def has_server(self, host: str) -> bool:
         """Return whether `host` is the address of another server. This does not authenticate connections from that
@@ -239,7 +256,9 @@ class Peers:
             except RostraError as e:
                 if not isinstance(e, Denied):
                     backoff.reset()
-                if told != e.message:
+                if e.reason is Reason.CLONE:
+                    conditions.report(OWN_PART, problem_in(e.message), REMEDY, is_critical=True, for_s=SHOWN_S)
+                elif told != e.message:
                     log.warn("server is unreachable; retrying", server=member.name, error=e.message)
                     told = e.message
             await asyncio.sleep(backoff.next_s())
@@ -250,6 +269,7 @@ class Peers:
         connection.on_frame = client.on_frame
         connection.on_lost = client.on_lost
         self._clients[member.id] = client
+        self.hellos[member.id] = answer
         try:
             while client.open:
                 async with asyncio.timeout(PING_TIMEOUT_S):
@@ -260,4 +280,5 @@ class Peers:
         finally:
             if self._clients.get(member.id) is client:
                 del self._clients[member.id]
+                del self.hellos[member.id]
             connection.abort("done")

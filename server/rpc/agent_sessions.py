@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING
 
 from rostra.runtime.log import RateLimited, get
 from rostra.server.state.rows import MemberRow
+from rostra.wire.clones import Instance
+from rostra.wire.methods.members import InstanceQuery
 from rostra.wire.rpc import Served
 
 if TYPE_CHECKING:
@@ -80,6 +82,16 @@ class Agents:
         since = self._now() - within_s
         of_name = self._of.get(name, {})
         return any(peer.key_hash == key_hash and one.connection.heard_at >= since for one, peer in of_name.items())
+
+    def other_instances(self, query: InstanceQuery) -> list[tuple[Instance, float]]:
+        """Answer `OTHER_INSTANCES` for this server."""
+        found = []
+        for served, peer in list(self._of.get(query["name"], {}).items()):
+            if peer.key_hash == query["key_hash"] and peer.instance.id != query["instance"]:
+                found.append((peer.instance, self._now() - served.connection.heard_at))
+                if query["close"]:
+                    served.connection.abort("another process runs this node")
+        return found
 
     def close_displaced(self, name: str, key_hash: str) -> None:
         """Close the connections that use node `name` with a key other than `key_hash`, the key that now owns the name.

@@ -118,6 +118,7 @@ class Endpoint:
         introduced_key: Callable[[str], str | None] = lambda key_hash: None,
         enrol: Callable[[Peer], Awaitable[None]],
         refusal: Callable[[Peer], Awaitable[str]] = lambda peer: asyncio.sleep(0, ""),
+        screen: Serve | None = None,
         accept_raft: Callable[[str, FrameConnection], None],
         bootstrap: Callable[[str, dict[str, object], Peer], dict[str, object]],
         handlers: dict[str, MethodHandler],
@@ -135,6 +136,7 @@ class Endpoint:
         self._server_key = server_key  # key hash -> server id in the replicated member list, or None
         self._introduced_key = introduced_key  # the same for introduced servers, which may only use Raft
         self._enrol = enrol
+        self._screen = screen  # raises Denied for a clone
         self._accept_raft = accept_raft
         self._refusal = refusal  # returns why a node would not be admitted, or ""
         self._about = about
@@ -402,6 +404,8 @@ class Endpoint:
                 self._rejects.info(
                     "a node must wait before it can join", key=peer.name, node=peer.name, peer=where, reason=e.message
                 )
+            elif e.reason is Reason.CLONE:
+                self.rejected += 1  # `screen` has logged it
             else:
                 self._reject(where, e.message)
             connection.send(hello_error(e))
@@ -478,6 +482,11 @@ class Endpoint:
                 f"unknown protocol {protocol!r} of a peer that announces version {peer.version or 'none'}",
                 Reason.UNKNOWN_PROTOCOL,
             )
+        if self._screen is not None:
+            await self._screen(connection, peer, message)
+            self._check_revoked(peer)  # the key may have been revoked meanwhile
+            if not connection.open:
+                return
         await self._protocols[protocol](connection, peer, message)
 
     def _admit_server(self, connection: FrameConnection, peer: Peer, message: dict[str, object]) -> None:

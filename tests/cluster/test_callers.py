@@ -70,6 +70,7 @@ NODE_METHODS = {
         "log.configure",
         "connect.sign-agent",
         "member.leave",
+        "member.other-instances",
         "member.restart",
         "refusals.report",
         "timeline.copy",

@@ -146,7 +146,7 @@ async def test_port_check_succeeds_although_the_leader_misses_its_timeout(monkey
     monkeypatch.setattr(probing, "PROBE_S", 0.0)
     with socket.create_server(("127.0.0.1", 0)) as port:
         member = MemberRow("slow", "i", "client", "127.0.0.1", "k", serf_port=port.getsockname()[1])
-        await eventually(lambda: probing._is_open(member))
+        await eventually(lambda: probing.is_port_open(member))
 
 
 async def test_leader_postpones_the_trials_of_many_silent_nodes_with_open_ports(

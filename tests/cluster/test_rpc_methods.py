@@ -24,7 +24,7 @@ WIRE_NAMES = """
     connections.answer connections.gather connections.orders coordinate.update feature.list flows.answer
     flows.gather flows.questions glance.certificate glance.changes glance.disks glance.services heard
     join-token.create join.attempts join.found kv.changes
-    lock.why log.configure member.force-leave member.leave member.restart
+    lock.why log.configure member.force-leave member.leave member.other-instances member.restart
     member.revoke node.certificate node.join node.report ping probe.ask probe.orders probe.proof raft.add-peer
     raft.configuration raft.moved raft.remove-peer raft.transfer-leader raft.waiting recovery-key.set
     recovery-key.status refusals.list refusals.report seal-key.give seal-key.take server.log server.metrics

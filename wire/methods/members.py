@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import NotRequired, Required, TypedDict
 
+from rostra.wire.clones import Instance
 from rostra.wire.methods import Done, Method, NoArguments, StreamMethod
 from rostra.wire.methods.ca import NodeCertificate
 
@@ -34,6 +35,11 @@ REPORT_AGENTS = Method[ConnectedAgents, Done]("heard")
 AgentKey = TypedDict("AgentKey", {"name": str, "key_hash": str, "within_s": NotRequired[float]})
 #: Return whether a node's agent is connected to the called server, and was heard from within `within_s`.
 IS_AGENT_CONNECTED = Method[AgentKey, bool]("session.held")
+
+InstanceQuery = TypedDict("InstanceQuery", {"name": str, "key_hash": str, "instance": str, "close": bool})
+#: List a node's processes, other than `instance`, that are connected to the called server, each with the seconds since
+#: it was last heard from. With `close`, also disconnect them.
+OTHER_INSTANCES = Method[InstanceQuery, Sequence[tuple[Instance, float]]]("member.other-instances")
 
 ProbeRequest = TypedDict("ProbeRequest", {"name": str, "nonce": bytes})
 ProbeProof = TypedDict("ProbeProof", {"nonce": bytes, "proof": bytes})

@@ -1,0 +1,94 @@
+"""Two agents with one key: the servers admit only one at a time, but never keep out a restart or a move."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+
+from rostra.agent.cluster.join import AgentInfo, JoinListener
+from rostra.runtime.tls.identity import NodeIdentity
+from rostra.server.members import clones
+from rostra.server.node.server_pool import dial
+from rostra.server.run import Server
+from rostra.wire.errors import Denied
+from rostra.wire.rpc import RpcClient, hello
+from tests.attack.test_enrolment import identity_of, pinging, row
+from tests.support.servers import Cluster
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+
+HERE = "127.0.0.2"
+THERE = "127.0.0.3"
+
+
+async def connect(server: Server, identity: NodeIdentity, address: str, process: str, port: int = 1) -> RpcClient:
+    """Connect as a newly started agent. Without `process`, it is one of an older release."""
+    newer = {"process": process, "is_new": True} if process else {}
+    said = hello("rpc", name=identity.node_name, address=address, serf_port=port, **newer)
+    connection, _, _ = await dial(
+        "127.0.0.1", server.rpc_port, identity.client_context(), said, key_hash=None, timeout_s=30.0
+    )
+    client = RpcClient(connection)
+    connection.on_frame = client.on_frame
+    connection.on_lost = client.on_lost
+    return client
+
+
+async def test_clone_is_refused_by_every_server_until_the_original_is_silent(tmp_path: Path) -> None:
+    async with Cluster(tmp_path) as cluster:
+        leader = await cluster.leading()
+        first, second = cluster.followers()
+        await eventually(lambda: len(second._peers.clients()) == len(leader._peers.clients()) == 2)
+        identity = identity_of(cluster, "c1", "c1")
+        original = await connect(first, identity, HERE, "original")
+        async with pinging(original):
+            for server, address, process in ((first, THERE, "a"), (second, HERE, "b"), (leader, THERE, "")):
+                with pytest.raises(Denied, match=f"runs at {HERE}.*clone at {address}"):
+                    await connect(server, identity, address, process)
+            assert (await connect(second, identity, HERE, "original")).open
+            assert row(leader, "c1").address == HERE
+
+        await connect(leader, identity, THERE, "moved")
+        assert row(leader, "c1").address == THERE
+        await eventually(lambda: not original.open)
+
+
+async def test_probe_finds_the_original_and_its_node_is_reserved_for_a_restart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(clones, "SILENT_S", 0.0)
+    async with Cluster(tmp_path, size=1) as cluster:
+        server = await cluster.leading()
+        identity = identity_of(cluster, "c1", "c1")
+        info = AgentInfo(identity.node_id, "c1", "client", "dc1", process="original")
+        listener = JoinListener(identity, lambda: info, list)
+        port = await listener.start(HERE, 0)
+        try:
+            await connect(server, identity, HERE, "original", port)
+            server._endpoint.hang_up()
+            with pytest.raises(Denied, match="clone"):
+                await connect(server, identity, HERE, "clone")
+        finally:
+            await listener.stop()
+
+        with pytest.raises(Denied, match="clone"):
+            await connect(server, identity, HERE, "clone")
+        monkeypatch.setattr(clones, "RESERVED_S", 0.0)
+        assert (await connect(server, identity, HERE, "clone")).open
+
+
+async def test_of_two_agents_that_connect_at_once_only_the_listed_one_stays(tmp_path: Path) -> None:
+    async with Cluster(tmp_path) as cluster, AsyncExitStack() as stack:
+        leader = await cluster.leading()
+        first, second = cluster.followers()
+        identity = identity_of(cluster, "c1", "c1")
+        both = await asyncio.gather(connect(first, identity, HERE, "a"), connect(second, identity, THERE, "b"))
+        for client in both:
+            await stack.enter_async_context(pinging(client))
+
+        await eventually(lambda: not all(client.open for client in both))
+        assert both[(HERE, THERE).index(row(leader, "c1").address)].open
