@@ -111,7 +111,7 @@ def test_writes_warn_or_are_refused(agent, db):
     sources = [{"Name": "web", "Peer": "wset", "Action": "deny"}]
     assert "matches nobody" in warnings(entry("service-intentions", "db", Sources=sources))
     gateway = {"Name": "in", "Kind": "api-gateway", "Proxy": {"Config": {"max_inbound_connections": 1}}}
-    assert agent.api.put("/v1/agent/service/register", gateway).status == 400
+    assert "has no effect" in agent.api.put("/v1/agent/service/register", gateway).headers["X-Rostra-Warnings"]
     write(agent, entry("proxy-defaults", "global", Config={"Protocol": "http"}))
     assert agent.api.get("/v1/discovery-chain/db").json()["Chain"]["Protocol"] == "http"
 
