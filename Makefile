@@ -87,8 +87,8 @@ sim-links: compiled  ## Simulate linked sites in the same way; SCENARIO=faults, 
 mutants: compiled  ## Disable each rule of Raft and of links in a copy, and expect a test to fail; ONLY="H2 LEASE"
 	@$(VENV)/bin/python -m tests.mutants.run $(ONLY)
 
-torture: compiled  ## Run real servers under kills, partitions and disk faults; MINUTES=10 SEED= SERVERS=3,5
-	@$(VENV)/bin/python -m tests.torture --minutes $(or $(MINUTES),10) $(if $(SEED),--seed $(SEED)) $(if $(SERVERS),--servers $(SERVERS))
+torture: compiled  ## Run real servers under kills, partitions, and disk and host faults; MINUTES=10 SEED= SERVERS=3,5 FAULTS=raft|host
+	@$(VENV)/bin/python -m tests.torture --minutes $(or $(MINUTES),10) $(if $(SEED),--seed $(SEED)) $(if $(SERVERS),--servers $(SERVERS)) $(if $(FAULTS),--faults $(FAULTS))
 
 torture-sites: compiled  ## Run three datacenters under link cuts, leader kills and restarts; MINUTES=30 SEED=
 	@$(VENV)/bin/python -m tests.torture.sites --minutes $(or $(MINUTES),30) $(if $(SEED),--seed $(SEED))

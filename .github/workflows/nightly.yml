@@ -18,7 +18,7 @@ jobs:
         include:
           - { target: fuzz-dns, packages: bind9-dnsutils }
           - { target: test-combinations, packages: bind9-dnsutils iproute2 nftables }
-          - { target: torture, packages: bind9-dnsutils iproute2 nftables }
+          - { target: torture, packages: bind9-dnsutils iproute2 libfaketime nftables }
           - { target: torture-sites, packages: bind9-dnsutils iproute2 nftables vde-switch vde-wirefilter }
     runs-on: ubuntu-24.04
     timeout-minutes: 180

@@ -1,12 +1,15 @@
 """`make torture MINUTES=n`: real servers, clients that never pause, a fault every few seconds, and what came of it.
 
-    python -m tests.torture [--minutes 10] [--seed N] [--servers 3,5] [--per-minute 12] [--loopback]
+    python -m tests.torture [--minutes 10] [--seed N] [--servers 3,5] [--faults raft|host] [--short] [--loopback]
+
+One cluster of each size gets the Raft faults of `faults.py`, and one more gets the host faults of `host_faults.py`.
 
 Where namespaces can be had (as root, or as a user where the kernel permits it) the whole run has its own: network,
 mounts and processes end with it, however it ends. Elsewhere it runs on loopback with the faults that need none of that.
 Prints one block of totals. Exit status 1 for any violation: an acknowledged write lost, a history of a key that is not
 linearizable, a stale read in a mode that promises none, a write applied twice, servers that differ at the end, a victim
-that does not come back. Histories and logs of a failed run are kept.
+that does not come back, a lock with two running holders, a failed lookup or mesh call between unaffected hosts.
+Histories and logs of a failed run are kept.
 """
 
 from __future__ import annotations
@@ -23,22 +26,28 @@ import sys
 import tempfile
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 from tests.support.isolation import INSIDE, enter_namespaces, prepare_namespace
 from tests.support.processes import NotYet, Processes, eventually
-from tests.torture import checker
+from tests.torture import checker, probes
 from tests.torture.clients import Load, final_reads
 from tests.torture.faults import Faults
+from tests.torture.fleet import Fleet, missing_tools
 from tests.torture.history import CONSISTENT, DEFAULT, DONE, NOT_DONE, History, Op
+from tests.torture.host_faults import HostFaults
 from tests.torture.hosts import Cluster, Host
+from tests.torture.locks import Locks
 
 SHOWN = 40
 #: Extra time for startup, the last faults, healing and checks.
 BEYOND_S = 400.0
 #: A run with fewer acknowledged writes a minute proves nothing.
 LEAST_WRITES = 60
+#: Enough that waiting for one host never delays the work for another.
+THREADS = 32
 COUNTERS = {
     "leaderships": "leaderships",
     "snapshots_taken": "snapshots taken",
@@ -51,14 +60,22 @@ COUNTERS = {
 
 
 class Run:
+    """A cluster under Raft faults."""
+
+    family = "raft"
+    #: The factor for the pauses of the KV clients.
+    slowdown = 1.0
+
     def __init__(self, processes: Processes, servers: int, options: argparse.Namespace, rng: random.Random) -> None:
         self.servers = servers
         self._options = options
         self._rng = rng
         self._began = time.monotonic()
-        self.cluster = Cluster(processes, servers=servers, clients=1, with_network=INSIDE in os.environ)
+        self.cluster = self._new_cluster(processes)
+        self.name = f"{self.family} faults, {servers} servers"
+        self.locks = Locks(self.cluster, random.Random(rng.random()))
         self.load: Load
-        self.faults: Faults
+        self.faults: Faults | HostFaults
         self.violations: list[str] = []
         self.bad: list[tuple[Op, list[Op]]] = []  # operations that cannot be linearized, each with its key's history
         self.stale: Counter[str] = Counter()
@@ -66,33 +83,46 @@ class Run:
         self.sums: Counter[str] = Counter()  # totals of the servers' counters, across restarts
         self.log_bytes = (0.0, 0.0)  # Raft log memory: (the peak, the limit)
 
+    def _new_cluster(self, processes: Processes) -> Cluster:
+        return Cluster(processes, servers=self.servers, clients=1, with_network=INSIDE in os.environ)
+
+    def _new_faults(self) -> Faults | HostFaults:
+        return Faults(self.cluster, self._rng, self.note, self._options.per_minute)
+
     def note(self, text: str) -> None:
-        print(f"  {self.servers} servers, {time.monotonic() - self._began:6.1f} s: {text}", flush=True)
+        print(f"  {self.name}, {time.monotonic() - self._began:6.1f} s: {text}", flush=True)
 
     async def go(self, minutes: float) -> None:
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(THREADS))
         await asyncio.to_thread(self.cluster.start)
         hosts = list(self.cluster.hosts.values())
-        self.load = Load(hosts, random.Random(self._rng.random()), f"of-{self.servers}", self.note)
-        self.faults = Faults(self.cluster, self._rng, self.note)
+        load_rng = random.Random(self._rng.random())
+        self.load = Load(hosts, load_rng, f"of-{self.servers}", self.note, slowdown=self.slowdown)
+        self.faults = self._new_faults()
         if self._options.only:
             self.faults.keep_only(self._options.only)
         for kind, reason in self.faults.missing.items():
             self.note(f"not tried: {kind} ({reason})")
         self.note("working; faults begin")
-        until = time.monotonic() + minutes * 60
+        began = time.monotonic()
         load = asyncio.create_task(self.load.run(self._options.clients))
         watch = asyncio.create_task(self._watch())
+        locks = asyncio.create_task(self.locks.run())
         try:
-            await self.faults.run(until, self._options.per_minute)
+            await self.faults.run(began + minutes * 60)
             self.note("all faults are over")
             healed = time.monotonic()
             with self._violation("after the last fault"):
-                await asyncio.to_thread(self.cluster.wait_settled, 60.0)
+                await asyncio.to_thread(self.cluster.wait_settled, self._settle_s)
                 self.facts["healed_s"] = time.monotonic() - healed
                 await asyncio.sleep(1.0)
+                await asyncio.to_thread(self.locks.wait_for_next_holder)
         finally:
             self.load.ending = True
             watch.cancel()
+            locks.cancel()
+            with contextlib.suppress(asyncio.CancelledError):
+                await locks
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(load, 20)
         with self._violation("at the end"):
@@ -100,12 +130,17 @@ class Run:
             await asyncio.to_thread(self._compare_servers)
             await asyncio.to_thread(self._check_ledgers)
         self._check_histories()
-        self.violations += self.faults.violations
+        self.violations += self.faults.violations + self.locks.violations
         done = sum(n for outcome, n in Counter(self.load.ledger.values()).items() if outcome == DONE)
-        if done < LEAST_WRITES * minutes:
+        if done < LEAST_WRITES * (healed - began) / 60:
             self.violations.append(f"only {done} once-written keys were acknowledged: that shows nothing")
         if not self.sums["leaderships"]:
             self.violations.append("no leadership was counted: the servers' counters are not read")
+
+    @property
+    def _settle_s(self) -> float:
+        """The time limit of each final wait. It is short if a victim has already failed to recover."""
+        return 3.0 if self.faults.violations else 30.0
 
     async def _watch(self) -> None:
         """Sum the counters, which reset whenever a server process restarts."""
@@ -153,7 +188,7 @@ class Run:
             self.facts["rows"] = len(json.loads(state(self.cluster.servers[0], "kv/")[1]))
             return True
 
-        eventually("all servers have the same state", equal, 30)
+        eventually("all servers have the same state", equal, self._settle_s)
 
     def _check_ledgers(self) -> None:
         there = set(self.cluster.servers[0].get(f"/v1/kv/of-{self.servers}-ledger?keys&consistent", timeout_s=30))
@@ -196,6 +231,19 @@ class Run:
         )  # fmt: skip
 
 
+class HostRun(Run):
+    """A fleet under host faults. Its KV clients leave most of the CPU time to DNS and the mesh."""
+
+    family = "host"
+    slowdown = 20.0
+
+    def _new_cluster(self, processes: Processes) -> Fleet:
+        return Fleet(processes, servers=self.servers)
+
+    def _new_faults(self) -> HostFaults:
+        return HostFaults(self.cluster, self.locks, self._rng, self.note, is_short=self._options.short)
+
+
 # -- all of them, and the block of totals ---------------------------------------------------------------------------
 
 
@@ -225,7 +273,15 @@ def summary(runs: list[Run], options: argparse.Namespace, took_s: float) -> str:
     for kind in sorted({kind for kind, _ in outcomes}):
         of = {outcome: n for (k, outcome), n in sorted(outcomes.items()) if k == kind}
         lines.append(f"  {kind:<14} {sum(of.values())}: " + ", ".join(f"{outcome} {n}" for outcome, n in of.items()))
+    for run in runs:
+        if isinstance(run.faults, HostFaults):
+            for kind in (probes.LOOKUP, probes.CALL):
+                of = run.faults.probes.outcomes(kind)
+                lines.append(f"  {kind:<14} {of.total()}: " + ", ".join(f"{o} {of[o]}" for o in probes.OUTCOMES))
     lines += [
+        f"  lock           acquisitions {sum(run.locks.acquisitions for run in runs)}, "
+        f"lost {sum(run.locks.losses for run in runs)}, "
+        f"two running holders {sum(len(run.locks.violations) for run in runs)}",
         f"  once-written   {ledger.total()}: " + ", ".join(f"{o} {n}" for o, n in sorted(ledger.items())),
         f"  acknowledged writes lost {total['lost']}; done although said to be not done {total['undone']}; "
         f"applied twice {total['twice']}",
@@ -253,7 +309,7 @@ def keep(run: Run, directory: Path) -> None:
     for op, ops in run.bad:
         (directory / (op.key.replace("/", "-") + ".history")).write_text("".join(f"{o}\n" for o in ops))
     for host in run.cluster.hosts.values():
-        (directory / f"of-{run.servers}-{host.name}.log").write_text(host.said())
+        (directory / f"{run.family}-{run.servers}-{host.name}.log").write_text(host.said())
     for text, n in run.load.texts.most_common(20):
         print(f"  {n:6} times: {text}")
 
@@ -263,11 +319,15 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, default=10.0)
     parser.add_argument("--seed", type=int, default=int.from_bytes(os.urandom(4), "big"))
     parser.add_argument("--servers", default="3,5", help="sizes of the clusters, which share the time")
-    parser.add_argument("--per-minute", type=float, default=13.0, help="faults")
+    parser.add_argument("--per-minute", type=float, default=13.0, help="Raft faults")
+    parser.add_argument("--faults", choices=("raft", "host"), help="only this family of faults")
+    parser.add_argument("--short", action="store_true", help="each host fault once, and no Raft faults")
     parser.add_argument("--clients", type=int, default=3, help="at each agent; one more writes ledgers")
     parser.add_argument("--loopback", action="store_true", help="without namespaces, even where there are some")
     parser.add_argument("--only", action="append", help="only this kind of fault (may be given several times)")
     options = parser.parse_args()
+    if options.short:
+        options.faults = "host"
     if INSIDE in os.environ:
         prepare_namespace()
     elif not options.loopback:
@@ -283,17 +343,32 @@ def main() -> int:
         return 130
 
 
+def plan(options: argparse.Namespace) -> list[tuple[type[Run], int]]:
+    """Return the type and the number of servers of each run. Exit if only impossible faults were requested."""
+    sizes = [int(size) for size in options.servers.split(",")]
+    planned = [] if options.faults == "host" else [(Run, size) for size in sizes]
+    if options.faults == "raft":
+        return planned
+    reason = missing_tools() if INSIDE in os.environ else "no network namespaces"
+    if not reason:
+        return [*planned, (HostRun, sizes[0])]
+    if not planned:
+        sys.exit(f"cannot inject host faults: {reason}")
+    print(f"  not tried: host faults ({reason})")
+    return planned
+
+
 def torture(options: argparse.Namespace) -> int:
     rng = random.Random(options.seed)
     print(f"torture: seed {options.seed}", flush=True)
-    sizes = [int(size) for size in options.servers.split(",")]
+    planned = plan(options)
     runs: list[Run] = []
     began = time.monotonic()
-    minutes = options.minutes / len(sizes)
-    for size in sizes:
+    minutes = options.minutes / len(planned)
+    for run_type, size in planned:
         processes = Processes()
         try:
-            run = Run(processes, size, options, random.Random(rng.random()))
+            run = run_type(processes, size, options, random.Random(rng.random()))
             try:
                 asyncio.run(asyncio.wait_for(run.go(minutes), minutes * 60 + BEYOND_S))
                 runs.append(run)
@@ -312,7 +387,7 @@ def torture(options: argparse.Namespace) -> int:
                 print("  had to be killed:", *stayed, sep="\n    ")
     for run in runs:
         for violation in run.violations:
-            print(f"VIOLATION ({run.servers} servers): {violation}")
+            print(f"VIOLATION ({run.name}): {violation}")
         for op, ops in run.bad[:3]:
             print(f"history of {op.key}, the operation in question marked:")
             at = ops.index(op)

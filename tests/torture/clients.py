@@ -300,7 +300,9 @@ class Load:
     async def _bulk_client(self, rng: random.Random) -> None:
         connections = [Connection(host, self.datacenter) for host in self._hosts]
         while not self.ending:
-            await asyncio.sleep(BULK_EVERY_S * self._slowdown**2)
+            due = time.monotonic() + BULK_EVERY_S * self._slowdown**2
+            while time.monotonic() < due and not self.ending:
+                await asyncio.sleep(BULK_EVERY_S)
             body = rng.randbytes(BULK_BYTES)
             path = f"/v1/kv/{self._name}-bulk/{rng.randrange(BULK_KEYS)}"
             with contextlib.suppress(Lost, NeverSent):

@@ -37,17 +37,51 @@ class Busy(Exception):
     """The servers that a fault needs are all victims of other faults."""
 
 
-class Faults:
-    def __init__(self, cluster: Cluster, rng: random.Random, note: Callable[[str], None]) -> None:
-        self.cluster = cluster
+class Injector:
+    """Kinds of fault, with the counts and violations of those that were injected. A subclass schedules them."""
+
+    def __init__(self, rng: random.Random, note: Callable[[str], None]) -> None:
         self._rng = rng
         self._note = note
         self.counts: Counter[str] = Counter()
-        self._list_changes = False  # two at once could leave a majority of dead servers, for ever
         self.violations: list[str] = []
         #: kind → why it is not tried.
         self.missing: dict[str, str] = {}
-        self.kinds: dict[str, Kind] = {
+        self.kinds: dict[str, Kind] = {}
+
+    def _add(self, kinds: Mapping[str, Kind], reason: str) -> None:
+        if reason:
+            self.missing.update(dict.fromkeys(kinds, reason))
+        else:
+            self.kinds.update(kinds)
+
+    def keep_only(self, kinds: Sequence[str]) -> None:
+        """Keep only the kinds whose names contain one of these words."""
+        self.kinds = {kind: run for kind, run in self.kinds.items() if any(word in kind for word in kinds)}
+
+    async def _one(self, kind: str) -> None:
+        began = time.monotonic()
+        try:
+            done = await self.kinds[kind]()
+        except Busy as e:
+            if str(e):
+                self._note(f"{kind}: not done: {str(e)[:200]}")
+            return
+        except (NotYet, AssertionError, OSError, http.client.HTTPException, RuntimeError) as e:
+            self.violations.append(f"{kind}: {e}")
+            self._note(f"{kind}: FAILED: {e}")
+            return
+        self.counts[kind] += 1
+        self._note(f"{kind}: {done}, over after {time.monotonic() - began:.1f} s")
+
+
+class Faults(Injector):
+    def __init__(self, cluster: Cluster, rng: random.Random, note: Callable[[str], None], per_minute: float) -> None:
+        super().__init__(rng, note)
+        self.cluster = cluster
+        self._per_minute = per_minute
+        self._list_changes = False  # two at once could leave a majority of dead servers, for ever
+        self.kinds = {
             "kill -9 of one": self._kill_one,
             "kill -9 of a server process": self._kill_server_process,
             "kill -9 of an agent": self._kill_agent,
@@ -73,49 +107,24 @@ class Faults:
         }
         self._add(members, "" if self._prepare_operator() else "no operator API")
 
-    def _add(self, kinds: Mapping[str, Kind], reason: str) -> None:
-        if reason:
-            self.missing.update(dict.fromkeys(kinds, reason))
-        else:
-            self.kinds.update(kinds)
-
-    def keep_only(self, kinds: Sequence[str]) -> None:
-        """Keep only the kinds whose names contain one of these words."""
-        self.kinds = {kind: run for kind, run in self.kinds.items() if any(word in kind for word in kinds)}
-
-    async def run(self, until: float, per_minute: float) -> None:
+    async def run(self, until: float) -> None:
         """Inject faults until the given monotonic time. All victims have recovered on return."""
         bag: list[str] = []
         running: set[asyncio.Task[None]] = set()
         due = time.monotonic()
-        while (now := time.monotonic()) < until:
+        while self.kinds and (now := time.monotonic()) < until:
             if now >= due and len(running) < AT_ONCE:
                 if not bag:
                     bag = list(self.kinds)
                     self._rng.shuffle(bag)
                 running.add(asyncio.create_task(self._one(bag.pop())))
-                due = max(due + 60.0 / per_minute * self._rng.uniform(0.5, 1.5), now - 5.0)
+                due = max(due + 60.0 / self._per_minute * self._rng.uniform(0.5, 1.5), now - 5.0)
             if running:
                 _, running = await asyncio.wait(running, timeout=0.05)
             else:
                 await asyncio.sleep(0.05)
         if running:
             await asyncio.wait(running)
-
-    async def _one(self, kind: str) -> None:
-        began = time.monotonic()
-        try:
-            done = await self.kinds[kind]()
-        except Busy as e:
-            if str(e):
-                self._note(f"{kind}: not done: {str(e)[:200]}")
-            return
-        except (NotYet, AssertionError, OSError, http.client.HTTPException, RuntimeError) as e:
-            self.violations.append(f"{kind}: {e}")
-            self._note(f"{kind}: FAILED: {e}")
-            return
-        self.counts[kind] += 1
-        self._note(f"{kind}: {done}, over after {time.monotonic() - began:.1f} s")
 
     # -- victims
 

@@ -58,6 +58,7 @@ class Host(AgentNode):
         self.address = address
         self.is_server = is_server
         self.disk = disk
+        self.env = disk.env if disk is not None else {}
         self.data_dir = cluster.directory / name
         self.namespace = name if cluster.network is not None else ""
         self.logs: list[Path] = []
@@ -67,17 +68,15 @@ class Host(AgentNode):
     # -- its processes
 
     def start(self) -> None:
-        network = self._cluster.network
-        env = self.disk.env if self.disk is not None else {}
-
-        def before_exec() -> None:
-            if network is not None:
-                enter(network.fd(self.name))
-            die_with_parent()
-
         argv = [*self._cluster.program, "agent", *self._cluster.flags(self)]
-        self.process = self._cluster.processes.start(argv, env=env, preexec_fn=before_exec)
+        self.process = self._cluster.processes.start(argv, env=self.env, preexec_fn=self.before_exec)
         self.logs.append(self.process.log_path)
+
+    def before_exec(self) -> None:
+        """Prepare the agent's process, after the fork."""
+        if self._cluster.network is not None:
+            enter(self._cluster.network.fd(self.name))
+        die_with_parent()
 
     def stop(self) -> None:
         for pid in self.tree():
@@ -128,6 +127,11 @@ class Host(AgentNode):
 
     # -- its disk
 
+    def mount_small_disk(self) -> None:
+        self.data_dir.mkdir()
+        _mount("-t", "tmpfs", "-o", f"size={SMALL_DISK_MB}m,mode=0700", "tmpfs", str(self.data_dir))
+        self.has_small_disk = True
+
     def fill_disk(self) -> None:
         """Leave no free page on the host's filesystem."""
         assert self.has_small_disk
@@ -155,6 +159,7 @@ class Cluster:
     """`servers` servers s1… and `clients` client agents c1…"""
 
     program: Sequence[str] = ROSTRA
+    host_type: type[Host] = Host
 
     def __init__(self, processes: Processes, *, servers: int, clients: int, with_network: bool) -> None:
         self.processes = processes
@@ -169,12 +174,9 @@ class Cluster:
         for name in names:
             address = self.network.addresses[name] if self.network is not None else new_host()
             disk = SlowSync(library, self.directory / f"{name}.disk") if library is not None else None
-            self.hosts[name] = Host(self, name, address, name.startswith("s"), disk)
+            self.hosts[name] = self.host_type(self, name, address, name.startswith("s"), disk)
         if with_network:
-            small = self.servers[-1]
-            small.data_dir.mkdir()
-            _mount("-t", "tmpfs", "-o", f"size={SMALL_DISK_MB}m,mode=0700", "tmpfs", str(small.data_dir))
-            small.has_small_disk = True
+            self.servers[-1].mount_small_disk()
 
     def flags(self, host: Host) -> list[str]:
         flags = agent_flags(host.name, host.address, host.data_dir, [server.address for server in self.servers])
@@ -233,7 +235,6 @@ class Cluster:
             host.go_on()
             if host.process is not None:
                 host.kill()
-        for host in self.servers:
             if host.has_small_disk:
                 subprocess.run(["umount", "-l", str(host.data_dir)], check=False, timeout=10)
         if self.network is not None:
