@@ -41,6 +41,7 @@ ARGUMENTS: dict[str, Any] = {
 }
 #: The node asks for itself by the key that it shows, and what it is decides.
 NODE_METHODS = {
+    "status.time",
     "migration.report",
     *(
         "flows.answer",
