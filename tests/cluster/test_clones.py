@@ -51,6 +51,9 @@ async def test_clone_is_refused_by_every_server_until_the_original_is_silent(tmp
                     await connect(server, identity, address, process)
             assert (await connect(second, identity, HERE, "original")).open
             assert row(leader, "c1").address == HERE
+            as_doctor = hello("knock", name="c1", address=THERE)
+            with pytest.raises(Denied, match="empty the data directory"):
+                await dial("127.0.0.1", first.rpc_port, identity.client_context(), as_doctor, key_hash=None)
 
         await connect(leader, identity, THERE, "moved")
         assert row(leader, "c1").address == THERE
