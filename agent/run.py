@@ -22,6 +22,7 @@ from rostra.agent.cluster.node_settings import data_dir, log_outputs, server_set
 from rostra.agent.cluster.server_process import ServerProcess
 from rostra.agent.config import Config, ConfigErrors, load
 from rostra.agent.own_address import AddressWatch
+from rostra.agent.startup_checks import check_agent_data, check_trust
 from rostra.runtime import core_dumps, event_loop, log_queue, stored_sockets, systemd, tuning
 from rostra.runtime import log as logging
 from rostra.runtime.escape import escape
@@ -101,6 +102,7 @@ def main_server(argv: Sequence[str]) -> int:
         from rostra.server.run import run
         from rostra.server.settings import ServerSettings
 
+        check_trust(config)
         _join(config)
         resume()
         watch = AddressWatch(config, partial(load, ["-server", *argv]))
@@ -162,9 +164,12 @@ def _run(config: Config, read: Callable[[Config | None], Config]) -> int:
 def _lock(config: Config) -> DataDirectory | None:
     if not data_dir(config):
         return None
-    from rostra.runtime.data_directory import DataDirectory
+    from rostra.runtime.data_directory import DataDirectory, set_aside_unusable
 
-    return DataDirectory.lock(config.data_dir, "agent.lock")
+    lock = DataDirectory.lock(config.data_dir, "agent.lock")
+    check_agent_data(config)
+    set_aside_unusable(lock.path, of_server=False)
+    return lock
 
 
 def _join(config: Config) -> None:

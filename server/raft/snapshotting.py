@@ -177,8 +177,8 @@ class Snapshots:
         for problem in problems:
             log.err("a snapshot cannot be used", problem=problem)
         first = journal.first_index if len(journal) else 1
-        require_snapshot(disk, first, found, problems)
-        if found is None or found.index < first:
+        found = require_snapshot(disk, first, found, problems)
+        if found is None:
             return
         try:
             loader = self._state.loader()
@@ -731,11 +731,17 @@ def _settle(future: asyncio.Future[T], result: Any, error: Exception | None) -> 
         future.set_result(result)
 
 
-def require_snapshot(disk: Disk, first: int, found: Snapshot | None, problems: list[str]) -> None:
-    """Raise DamagedJournal if a log that begins at entry `first` needs a snapshot that `newest` has not found."""
-    if first > 1 and (found is None or found.index < first):
+def require_snapshot(disk: Disk, first: int, found: Snapshot | None, problems: list[str]) -> Snapshot | None:
+    """Return the snapshot from `newest` if a log that begins at entry `first` continues it.
+
+    Otherwise return None, or raise DamagedJournal if the log needs a snapshot.
+    """
+    if found is not None and found.index >= first:
+        return found
+    if first > 1:
         raise DamagedJournal(
             f"{disk.path}: the log begins at entry {first} and the snapshot before it is missing or damaged"
             f"{': ' + '; '.join(problems) if problems else ''}. Nothing was changed. Restore the directory, or"
             " replace this server: remove it from the cluster and start it again with an empty data directory"
         )
+    return None

@@ -131,7 +131,7 @@ async def test_single_server_refuses_an_expired_token_but_delays_deletions(tmp_p
 async def test_single_server_that_starts_with_a_wrong_clock_delays_deletions(tmp_path):
     async with AclCluster(tmp_path, size=1) as cluster:
         await cluster.stop("s1")
-        (tmp_path / "s1/server/last-time").write_text(str(int(time.time() - JUMP_S) * 1000))
+        (tmp_path / "s1/server/last-time").write_text(f"{int(time.time() - JUMP_S) * 1000}\n")
         server = await cluster.start("s1")
         assert server.node.trusted_clock.read().earliest_ms / 1000 < time.time() - JUMP_S / 2
 

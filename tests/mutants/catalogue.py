@@ -339,8 +339,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "without its snapshot a log is started from an empty state",
         SNAPSHOTTING,
         (
-            "            if first > 1:\n                raise DamagedJournal(",
-            "            if first < 0:\n                raise DamagedJournal(",
+            "    if first > 1:\n        raise DamagedJournal(",
+            "    if first < 0:\n        raise DamagedJournal(",
         ),
         by="test_snapshotting.py test_h9_a_log_whose_snapshot_is_damaged_is_not_started_from_an_empty_state",
     ),
@@ -348,7 +348,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "H9.4",
         "a snapshot from before the log's beginning stands in for a lost one",
         SNAPSHOTTING,
-        ("if found is None or found.index < first:", "if found is None:"),
+        ("    if found is not None and found.index >= first:", "    if found is not None:"),
         by="test_snapshotting.py test_h9_a_snapshot_from_before_the_log_does_not_stand_in_for_a_lost_one",
     ),
     _mutant(
