@@ -28,7 +28,7 @@ from rostra.runtime import log as logging
 from rostra.runtime.escape import escape
 from rostra.runtime.log_outputs import open_outputs
 from rostra.runtime.reexec import reexec, resume
-from rostra.runtime.tasks import describe_os_error, exit_on_thread_crash, wait_at_most
+from rostra.runtime.tasks import describe_os_error, exit_on_thread_crash, report_callback_errors, wait_at_most
 from rostra.runtime.tls.identity import has_certificate, is_of_newer_ca
 from rostra.wire.address import is_own_address
 from rostra.wire.errors import BadRequest, RostraError
@@ -221,6 +221,7 @@ async def _serve(
     stop = asyncio.Event()
     hang_up = asyncio.Event()
     loop = asyncio.get_running_loop()
+    report_callback_errors()
     stopped_by: set[int] = set()
 
     def stop_by(number: int) -> None:

@@ -500,7 +500,7 @@ class RunningAgent:
             try:
                 await end()
             except Exception as e:  # one part's failure must not keep the others alive
-                log.err("part did not stop cleanly", part=name, error=repr(e))
+                log.err("part did not stop cleanly", part=name, exc_info=e)
         await self._tasks.stop(0.5)
 
     def _spawn(self, coro: Coroutine[object, object, T]) -> asyncio.Task[T]:
@@ -806,12 +806,10 @@ class RunningAgent:
         metrics.gauge("agent.tls.cert.expiry", self._certificate_ends_in_s)
         metrics.gauge("version", 1, {"version": __version__})
 
-    def _certificate_ends_in_s(self) -> float:
-        """Return the seconds until the node certificate expires.
-
-        Raise if there is no certificate, so that the gauge is left out of the metrics.
-        """
-        assert self._identity is not None
+    def _certificate_ends_in_s(self) -> float | None:
+        """Return the seconds until the node certificate expires, or None if there is none."""
+        if self._identity is None:
+            return None
         return self._identity.expires_at - self._wall.now()
 
 

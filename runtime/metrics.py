@@ -151,7 +151,7 @@ class Metrics:
         self._rules = sorted([*rules, "+" if shows_others else "-"], key=lambda rule: (len(rule), rule), reverse=True)
         self._totals: dict[Series, Callable[[], float]] = {}
         self._counters: dict[Series, float] = {}
-        self._gauges: dict[Series, float | Callable[[], float]] = {}
+        self._gauges: dict[Series, float | Callable[[], float | None]] = {}
         self._histograms: dict[Series, Histogram] = {}
         self._summaries: set[str] = set()
 
@@ -163,7 +163,9 @@ class Metrics:
         """Register a counter whose value is kept elsewhere, and returned by `read`."""
         self._totals[name, ()] = read
 
-    def gauge(self, name: str, value: float | Callable[[], float], labels: Mapping[str, str] | None = None) -> None:
+    def gauge(
+        self, name: str, value: float | Callable[[], float | None], labels: Mapping[str, str] | None = None
+    ) -> None:
         """Set a gauge to a value, or to a function that is called whenever the metrics are read."""
         self._gauges[name, _labels(labels)] = value
 
@@ -308,16 +310,16 @@ class Metrics:
 
     def _read_gauges(self) -> dict[Series, float]:
         values: dict[Series, float] = {}
-        for series, value in list(self._gauges.items()):
-            if callable(value):
-                try:
-                    value = value()
-                except Exception as error:  # one broken gauge must not hide all the others
-                    from rostra.runtime import conditions  # here, because the proxy loads no `logging`
+        for series, gauge in list(self._gauges.items()):
+            try:
+                if (value := gauge() if callable(gauge) else gauge) is not None:
+                    values[series] = value
+            except OSError:
+                pass  # no file descriptor is left
+            except Exception as error:  # one broken gauge must not hide all the others
+                from rostra.runtime import conditions  # here, because the proxy loads no `logging`
 
-                    conditions.report_defect("metrics", error)
-                    continue
-            values[series] = value
+                conditions.report_defect("metrics", error)
         return values
 
 

@@ -63,6 +63,7 @@ from rostra.server.leader.node_health import NodeHealth
 from rostra.server.leader.probing import Probing
 from rostra.server.leader.session_expiry import SessionExpiry
 from rostra.server.leader.startup import Startup
+from rostra.server.leader.token_expiry import end_expired_watches
 from rostra.server.members.autopilot import Autopilot
 from rostra.server.members.bootstrap import Bootstrap
 from rostra.server.members.bootstrap_file import Membership, ServerInfo
@@ -233,6 +234,7 @@ class Server:
         self._tasks.supervise("tokens for Vault", lambda: keep_tokens(self.node, self._seal_keys, s.token_dirs))
         if s.acl_enabled:
             self._tasks.supervise("token secrets", self._token_secrets.keep)
+            self._tasks.supervise("watches of expired tokens", partial(end_expired_watches, self.node))
         self._tasks.supervise("systemd watchdog", systemd.run_watchdog)
         if self._temporary is not None:
             self._tasks.start("remove stale directories", asyncio.to_thread(remove_stale, self._temporary.parent))

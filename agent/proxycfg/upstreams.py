@@ -57,6 +57,7 @@ from rostra.mesh.merge import has_listener, merged
 from rostra.mesh.proxy_config import UPSTREAM, usable
 from rostra.runtime import log as _log
 from rostra.runtime.filter import compiled
+from rostra.runtime.tracebacks import describe
 from rostra.server.state.config_entry import ChainEntries, ConfigEntries
 from rostra.server.state.gateway import GatewayInstances
 from rostra.server.state.health import ConnectInstances
@@ -143,7 +144,7 @@ class Subset:
             return not self.filter or compiled(self.filter, INSTANCE_FIELDS)(instance_json(row))
         except Exception as error:  # a hostile agent can register a row of any shape
             _limited.warn(
-                "subset filter failed; it selects no instances", key="filter", filter=self.filter, why=repr(error)
+                "subset filter failed; it selects no instances", key="filter", filter=self.filter, why=describe(error)
             )
             return False
 

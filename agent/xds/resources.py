@@ -15,6 +15,7 @@ from rostra.agent.xds.traffic import Traffic
 from rostra.connect_proxy.snapshot import Address, ProxySnapshot
 from rostra.mesh.fields import Json
 from rostra.mesh.gateways import API, INGRESS, TERMINATING
+from rostra.runtime.tracebacks import describe
 
 #: A part's name, the function that adds its resources, and that function's arguments.
 _Part = tuple[str, Callable[..., object], tuple[object, ...]]
@@ -55,7 +56,9 @@ class Compiler:
                     if is_observed:
                         telemetry.observe(compiled, traffic.kind in (INGRESS, API))
                 except Exception as error:  # an upstream's entries are untrusted, and must not block a deny
-                    compiled = Compiled(own, problems=[f"{name} cannot be configured, and is closed: {error!r}"])
+                    compiled = Compiled(
+                        own, problems=[f"{name} cannot be configured, and is closed: {describe(error)}"]
+                    )
             self._parts[name] = (given, extensions), compiled
             whole.resources |= compiled.resources
             whole.problems += compiled.problems

@@ -6,6 +6,7 @@ works again after a wrong clock is corrected.
 
 from __future__ import annotations
 
+import asyncio
 import math
 from itertools import islice
 
@@ -19,12 +20,24 @@ from rostra.server.state.primary_owned import is_own_token
 ENDED_AT_ONCE = 64
 #: The interval of the search for tokens that were created in the future.
 SEARCH_S = 30.0
+#: The interval at which each server looks for expired tokens that have not been deleted.
+WATCHES_S = 0.5
+
+
+async def end_expired_watches(node: ServerNode) -> None:
+    """End this server's watches of expired tokens, in case their deletion is delayed or fails."""
+    checked_ms = 0
+    while True:
+        expired_ms = last_expiry_ms(node.tables, node.wall_ms())
+        if expired_ms > checked_ms:
+            node.watches.permissions_changed()
+        checked_ms = expired_ms
+        await asyncio.sleep(WATCHES_S)
 
 
 class TokenExpiry:
     def __init__(self, node: ServerNode) -> None:
         self._node = node
-        self._refused_ms = 0
         self._search_at = -math.inf
         self._deadlines: dict[tuple[int, str], float] = {}  # (expiry, accessor) -> monotonic time
 
@@ -33,10 +46,6 @@ class TokenExpiry:
         if node.trusted_clock.awaits_comparison or not node.tables.ends:
             return
         clock = node.trusted_clock.read()
-        refused_ms = last_expiry_ms(node.tables, clock.now_ms)
-        if refused_ms > max(clock.earliest_ms, self._refused_ms):
-            node.watches.permissions_changed()  # the token's open watches must not wait for its deletion
-        self._refused_ms = refused_ms
         first = node.tables.ends.islice(0, ENDED_AT_ONCE)
         ended = tuple(accessor for ends_ms, accessor in first if ends_ms <= clock.earliest_ms)
         if not ended and node.clock() >= self._search_at:

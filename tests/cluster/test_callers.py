@@ -65,6 +65,7 @@ NODE_METHODS = {
         "connections.orders",
         "seal-key.give",
         "seal-key.take",
+        "server.conditions",
         "server.metrics",
         "servers",
         "join.found",

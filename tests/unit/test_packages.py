@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -75,7 +76,7 @@ def test_a_package_has_units_manual_completion_and_a_configuration_that_stays(pa
     for unit in ("rostra.service", "rostra-proxies.service", "rostra-server.service"):
         text = (tmp_path / "usr/lib/systemd/system" / unit).read_text()
         assert "ExecStart=/usr/bin/rostra " in text
-        assert "{" not in text
+        assert not re.search(r"\{[{%#]", text)  # template syntax
         # Only the agent runs the operator's programs, which may need a JIT compiler.
         assert ("\nMemoryDenyWriteExecute=yes\n" in text) == (unit != "rostra.service"), unit
     assert (tmp_path / "DEBIAN/conffiles").read_text() == "/etc/rostra.d/site.hcl\n"

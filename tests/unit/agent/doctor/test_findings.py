@@ -48,7 +48,9 @@ WELL = Facts(
     listeners=(Listener("tcp", "127.0.0.1", 8500, 10, "rostra"), Listener("tcp", "0.0.0.0", 8300, 11, "rostra")),
     agent=Process(10, 65536),
     server_process=Process(11, 65536),
-    api=AgentStatus("http://127.0.0.1:8500", "", "0.2.0", "10.0.0.1:8300", True, fast_path_disabled_by=()),
+    api=AgentStatus(
+        "http://127.0.0.1:8500", "", "0.2.0", "10.0.0.1:8300", True, fast_path_disabled_by=(), conditions=()
+    ),
     certificates=(Certificate("/var/lib/rostra/tls/issued.pem", NOW - DAY_S, NOW + DAY_S),),
     servers=(S1, S2, S3),
     joins={},
@@ -118,6 +120,7 @@ CASES: list[tuple[str, str, dict[str, Any]]] = [
     ("agent-version", "runs 0.1.0, but 0.2.0 is installed", {"api": api(version="0.1.0")}),
     ("config-entries", "EnvoyExtensions", {"api": api(unapplied_fields=("EnvoyExtensions[0]: it has no effect",))}),
     ("migration", "c1 is silent", {"api": api(migration="following", migration_problems=("c1 is silent",))}),
+    ("parts", "mesh CA", {"api": api(conditions=(("server s1, mesh CA: no key", "rotate it", True),))}),
     ("proxy-tokens", "db is closed", {"api": api(proxy_token_problems=(("db is closed", "register it again"),))}),
     ("envoy", "web-proxy: Envoy refuses", {"api": api(envoy_problems=("web-proxy: Envoy refuses",))}),
     ("proxies", "web-proxy: nothing listens on port 21000", {"api": api(proxies=(("web-proxy", 21000),))}),
