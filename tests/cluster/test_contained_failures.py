@@ -7,13 +7,16 @@ import pytest
 
 from rostra.runtime import conditions
 from rostra.server.leader import duties
+from rostra.server.leader.token_expiry import TokenExpiry
 from rostra.server.state import store
-from rostra.server.state.catalog import Register
+from rostra.server.state.acl import SetToken
+from rostra.server.state.catalog import Nodes, Register
 from rostra.server.state.effects import SnapshotAdopted
 from rostra.server.state.kv import SetKey
 from rostra.server.state.session import CreateSession
 from rostra.server.state.transaction import Tx
-from rostra.wire.errors import Internal
+from rostra.wire.errors import Denied, Internal
+from tests.support.acl_cluster import AclCluster
 from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 
@@ -99,3 +102,15 @@ async def test_revoked_node_is_disconnected_although_its_observer_fails(cluster,
     await server._leader.health.revoke("c1")
     await eventually(lambda: key_hash not in server._endpoint._of_node)
     assert "node keys" in failing_parts()
+
+
+async def test_watch_of_an_expired_token_ends_although_its_deletion_fails(tmp_path, monkeypatch):
+    async with AclCluster(tmp_path, size=1) as cluster:
+        server = await cluster.leading()
+        await eventually(lambda: server._leader.has_prepared)
+        monkeypatch.setattr(TokenExpiry, "run_once", bug)
+        await server.node.own_write(SetToken("brief", {}, secret="brief", ttl_ms=1000))
+        with pytest.raises(Denied):
+            async for _ in cluster.session(server).watch(Nodes(), token="brief"):
+                pass
+        assert "brief" in server.node.tables.tokens.rows
