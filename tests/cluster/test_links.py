@@ -231,3 +231,14 @@ async def test_slow_network_and_large_transfers_raise_no_false_alarm(tmp_path: P
         await asyncio.gather(upload(), beats_pass(here, "dc2", 12))
         assert client.open
         assert connections(here).rtt_s("dc2") >= 0.29
+
+
+async def test_links_close_when_their_task_fails_and_return_when_it_restarts(tmp_path, fast, monkeypatch):
+    async with Sites(tmp_path, TWO) as sites:
+        await sites.link("dc1", "dc2")
+        here = connections(only(sites, "dc1"))
+        link = here._links["dc2"]
+        monkeypatch.setattr(link, "follow", lambda row: 1 / 0)
+        await eventually(lambda: link.is_closed)
+        await sites.connected("dc1", "dc2")
+        assert await here.client("dc2").call("ping") == ()

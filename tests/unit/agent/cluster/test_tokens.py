@@ -8,7 +8,8 @@ import pytest
 from rostra.agent.cluster.tokens import FILE_NAME, Tokens
 from rostra.agent.config import Config
 from rostra.agent.definitions.values import Secret
-from rostra.wire.errors import BadRequest, Denied, Internal
+from rostra.runtime.damaged_files import UnusableData
+from rostra.wire.errors import Denied, Internal
 
 CONFIG = Config(token_default=Secret("configured"))
 
@@ -91,7 +92,7 @@ async def test_without_a_directory_nothing_is_stored_and_listeners_are_notified(
 
 async def test_a_file_that_cannot_be_read_or_written_is_named(tmp_path: Path) -> None:
     (tmp_path / FILE_NAME).write_text("[]")
-    with pytest.raises(BadRequest, match=f"{FILE_NAME}: it is not a map of tokens by name; fix or remove it"):
+    with pytest.raises(UnusableData, match=f"{FILE_NAME}: damaged .*`rostra acl set-agent-token"):
         Tokens(tmp_path)
     tokens = Tokens(tmp_path / "not-there")
     with pytest.raises(Internal, match="cannot keep the token in"):

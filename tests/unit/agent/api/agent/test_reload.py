@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -27,7 +28,7 @@ async def test_a_reload_names_what_needs_a_restart_and_what_was_wrong(serve):
             raise answer
         return answer
 
-    api = await serve(reload=reload)
+    api = await serve(reload=reload, local=SimpleNamespace(storage_error=""))
     done = await api.put("/v1/agent/reload")
     assert done.status == 200
     assert done.headers["X-Rostra-Warning"] == "ports.http (needs a restart) was ignored"
