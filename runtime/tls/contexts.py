@@ -142,8 +142,8 @@ class Reloading(_Handing):
         self._identity = identity
         self._make = make or _context
         self._making = threading.Lock()
+        self._version = identity.version  # read first, because another thread may install a certificate meanwhile
         self._current = self._make(protocol, identity)
-        self._version = identity.version
         return self
 
     def __init__(self, *_: object) -> None:

@@ -8,6 +8,7 @@ import os
 import socket
 import ssl
 import time
+from types import SimpleNamespace
 
 import pytest
 import uvloop
@@ -303,3 +304,17 @@ def issue_by_hand(directory, issuer):
     context.verify_mode = ssl.CERT_NONE
     context.load_cert_chain(directory / "c.pem", directory / "k.pem")
     return context
+
+
+def test_certificate_that_arrives_while_the_first_context_is_built_is_used():
+    identity = SimpleNamespace(version=1)
+    built = []
+
+    def make(protocol, identity):
+        built.append(identity.version)
+        identity.version = 2  # as another thread would
+        return ssl.SSLContext(protocol)
+
+    context = contexts.Reloading(ssl.PROTOCOL_TLS_SERVER, identity, make)
+    context.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), server_side=True)
+    assert built == [1, 2]
