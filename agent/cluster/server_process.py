@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from rostra.runtime import damaged_files
+from rostra.runtime import conditions, damaged_files
 from rostra.runtime import log as logging
 from rostra.runtime.data_directory import parse_socket_path
 from rostra.runtime.lifeline import Child, LifelineClosed, spawn
@@ -141,6 +141,8 @@ class ServerProcess:
                 "the server process cannot use its data and is not restarted; HTTP returns `No cluster leader`",
                 status=status,
             )
+            remedy = "Follow the last message of the server process in the log, and restart the agent."
+            conditions.record("server process", "it cannot use its data, and has stopped", remedy, is_critical=True)
             await asyncio.Event().wait()
 
     async def log_as(self, level: str, as_json: bool, servers: Servers) -> None:

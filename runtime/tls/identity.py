@@ -418,6 +418,10 @@ def has_certificate(data_dir: str | os.PathLike[str]) -> bool:
         certificate = x509.load_pem_x509_certificate((directory / "issued.pem").read_bytes())
     except (OSError, ValueError):
         return False
+    with suppress(Damaged):  # opening the identity reports a damaged key
+        key = damaged_files.read(directory / "node.key", _parse_key)
+        if key is None or key_hash_of(key) != key_hash_of(certificate):
+            return False
     return not _has_lapsed(certificate)
 
 

@@ -106,7 +106,17 @@ class Clones:
     ) -> list[tuple[Instance, float]]:
         if peer.role != "server":
             raise Denied("only servers may ask which nodes are connected")
-        return self._agents.other_instances(args)
+        return self._own_view(args)
+
+    def _own_view(self, query: InstanceQuery) -> list[tuple[Instance, float]]:
+        if not query.get("reserved"):
+            return self._agents.other_instances(query)
+        clone = self._clones.get((query["key_hash"], query["instance"]))
+        # A single sighting reserves nothing: it may have been the last heartbeat of an agent that was stopping.
+        if clone is None or clone.last_at - clone.first_at < SILENT_S:
+            return []
+        age_s = self._now() - clone.last_at
+        return [(clone.original, age_s)] if age_s < RESERVED_S else []
 
     def _screen_host(self, peer: Peer, message: Mapping[str, object]) -> None:
         """Tell `rostra doctor` if a clone on its host was refused recently."""
@@ -114,7 +124,7 @@ class Clones:
         for (key_hash, _), clone in self._clones.items():
             is_here = (clone.instance.address, clone.instance.source) == host
             if key_hash == peer.key_hash and is_here and self._now() - clone.last_at < RESERVED_S:
-                raise _refusal(peer.name, clone)
+                raise _refusal(peer.name, clone.original, clone.instance)
 
     # -- agents
 
@@ -130,16 +140,16 @@ class Clones:
         else:
             # Two older agents look alike to a probe, so the responder may be the peer itself, at a second address.
             may_guess = not process and not is_listed and (clone is None or self._now() - clone.first_at < SILENT_S)
-            found = await asyncio.gather(
+            connected, probed, reservations = await asyncio.gather(
                 self._connected_original(peer, ASK_S),
                 self._probed_original(peer, counts_older=bool(process) or may_guess),
+                self._ask_servers(peer, ASK_S, reserved=True),
             )
-            original = found[0] or found[1]
+            original = connected or probed
+            if original is None and reservations:
+                raise _refusal(peer.name, reservations[0][0], peer.instance)
         if original is not None:
             raise self._refuse(peer, original)
-        # A single sighting reserves nothing: it may have been the last heartbeat of an agent that was stopping.
-        if clone and clone.last_at - clone.first_at >= SILENT_S and self._now() - clone.last_at < RESERVED_S:
-            raise _refusal(peer.name, clone)
         self._clones.pop((peer.key_hash, peer.instance.id), None)
 
     async def _connected_original(self, peer: Peer, timeout_s: float) -> Instance | None:
@@ -169,9 +179,13 @@ class Clones:
         await self._ask_servers(peer, timeout_s, close=True)
         return None
 
-    async def _ask_servers(self, peer: Peer, timeout_s: float, *, close: bool = False) -> list[tuple[Instance, float]]:
-        query = InstanceQuery(name=peer.name, key_hash=peer.key_hash, instance=peer.instance.id, close=close)
-        found = self._agents.other_instances(query)
+    async def _ask_servers(
+        self, peer: Peer, timeout_s: float, *, close: bool = False, reserved: bool = False
+    ) -> list[tuple[Instance, float]]:
+        query = InstanceQuery(
+            name=peer.name, key_hash=peer.key_hash, instance=peer.instance.id, close=close, reserved=reserved
+        )
+        found = self._own_view(query)
 
         async def ask(client: RpcClient) -> None:
             with suppress(TimeoutError, RostraError):  # the server is down, or too old to know the method
@@ -250,7 +264,7 @@ class Clones:
         key = (peer.key_hash, peer.instance.id)
         clone = self._clones.get(key)
         if clone is not None and now - clone.last_at < SILENT_S:
-            return _refusal(peer.name, clone)
+            return _refusal(peer.name, clone.original, clone.instance)
         clone = self._clones[key] = _Clone(peer.instance, original, clone.first_at if clone else now, now)
         self._log.warn(
             "refused a clone", key=peer.name, node=peer.name, original=str(original), clone=str(peer.instance)
@@ -259,7 +273,7 @@ class Clones:
         if (member := self._member(peer)) is not None:
             notice = {"original": str(original), "clone": str(peer.instance)}
             self._spawn(ping_agent(member, self._context(), ASK_S, **notice))
-        return _refusal(peer.name, clone)
+        return _refusal(peer.name, clone.original, clone.instance)
 
 
 def _server_instance(message: Mapping[str, object]) -> Instance:
@@ -267,5 +281,5 @@ def _server_instance(message: Mapping[str, object]) -> Instance:
     return Instance(text_in(message, "process", 64) or address, address)
 
 
-def _refusal(name: str, clone: _Clone) -> Denied:
-    return Denied(f"{describe_clone(name, str(clone.original), str(clone.instance))}. {REMEDY}", Reason.CLONE)
+def _refusal(name: str, original: Instance, clone: Instance) -> Denied:
+    return Denied(f"{describe_clone(name, str(original), str(clone))}. {REMEDY}", Reason.CLONE)

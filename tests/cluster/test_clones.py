@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from rostra.agent.cluster.join import AgentInfo, JoinListener
-from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.tls.identity import NodeIdentity, has_certificate
 from rostra.server.members import clones
 from rostra.server.node.server_pool import dial
 from rostra.server.run import Server
@@ -95,3 +95,25 @@ async def test_of_two_agents_that_connect_at_once_only_the_listed_one_stays(tmp_
 
         await eventually(lambda: not all(client.open for client in both))
         assert both[(HERE, THERE).index(row(leader, "c1").address)].open
+
+
+async def test_reservation_holds_at_a_server_that_has_never_seen_the_clone(tmp_path, monkeypatch):
+    async with Cluster(tmp_path) as cluster:
+        first, second = cluster.followers()
+        identity = identity_of(cluster, "c1", "c1")
+        original = await connect(first, identity, HERE, "original")
+        async with pinging(original):
+            with pytest.raises(Denied, match="clone"):
+                await connect(first, identity, THERE, "clone")
+        monkeypatch.setattr(clones, "SILENT_S", 0.0)  # one sighting is enough, and the original is silent
+
+        with pytest.raises(Denied, match="clone"):
+            await connect(second, identity, THERE, "clone")
+        assert (await connect(second, identity, HERE, "restarted original")).open
+
+
+async def test_certificate_of_a_removed_key_does_not_replace_a_join_token(tmp_path):
+    async with Cluster(tmp_path, size=1):
+        await eventually(lambda: has_certificate(tmp_path / "s1"))
+    (tmp_path / "s1/tls/node.key").unlink()
+    assert not has_certificate(tmp_path / "s1")

@@ -36,9 +36,12 @@ AgentKey = TypedDict("AgentKey", {"name": str, "key_hash": str, "within_s": NotR
 #: Return whether a node's agent is connected to the called server, and was heard from within `within_s`.
 IS_AGENT_CONNECTED = Method[AgentKey, bool]("session.held")
 
-InstanceQuery = TypedDict("InstanceQuery", {"name": str, "key_hash": str, "instance": str, "close": bool})
+InstanceQuery = TypedDict(
+    "InstanceQuery", {"name": str, "key_hash": str, "instance": str, "close": bool, "reserved": NotRequired[bool]}
+)
 #: List a node's processes, other than `instance`, that are connected to the called server, each with the seconds since
-#: it was last heard from. With `close`, also disconnect them.
+#: it was last heard from. With `close`, also disconnect them. With `reserved`, list instead the original for which the
+#: server refuses `instance` as a clone.
 OTHER_INSTANCES = Method[InstanceQuery, Sequence[tuple[Instance, float]]]("member.other-instances")
 
 ProbeRequest = TypedDict("ProbeRequest", {"name": str, "nonce": bytes})

@@ -18,8 +18,10 @@ const CHANGES = [
   ["Service"],
   ["Node", "Node", nodeLink],
 ];
+const withCode = (text) => text.split("`").map((part, at) => (at % 2 ? html`<code>${part}</code>` : part));
 const CONDITIONS = [
-  ["Status", "Status", badge], ["Node", "Node", nodeLink], ["Process"], ["Part"], ["Problem"], ["Remedy"],
+  ["Status", "Status", badge], ["Node", "Node", nodeLink], ["Process"], ["Part"],
+  ["Problem", "Problem", withCode], ["Remedy", "Remedy", withCode],
 ];
 const CALLS = [
   ...ENDS, ["Errors", errorShare, errors], ["Failed"], ["Denied"], ["Denied by", "DeniedBy", tags],
@@ -100,7 +102,8 @@ export default function Overview({ me }) {
         ...${ofTraffic(flows)} />
     </div>
     ${conditions?.length > 0 && html`
-      <${Table} title="Problems of the servers and this agent" rows=${conditions} columns=${CONDITIONS} size=${10} />`}
+      <${Table} title="Problems of the servers and this agent" rows=${worstFirst(conditions)} columns=${CONDITIONS}
+        size=${10} />`}
     <${Refused} rows=${refused} />
     <${Table} title="Failing checks" of=${problems} rows=${worstFirst(failing)} columns=${CHECKS} size=${10}
       empty=${seesAll("service", "node") ? allPass : "No failing checks are visible to you."} />
