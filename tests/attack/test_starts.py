@@ -98,14 +98,13 @@ def stopped(processes: Processes) -> Agent:
     return agent
 
 
-def test_obstacle_to_the_servers_socket_is_named(processes: Processes, stopped: Agent) -> None:
+def test_obstacle_to_the_servers_socket_is_set_aside(processes: Processes, stopped: Agent) -> None:
     assert stopped.data_dir is not None
     (stopped.data_dir / "server" / "core.sock").mkdir()
-    status, lines = refused(processes, stopped)
-    assert status == 1
-    assert lines == [
-        f"rostra agent: the server process cannot start: {stopped.data_dir}/server/core.sock: Is a directory"
-    ]
+    started = processes.restart(stopped)
+    eventually("the server is ready", started.is_registered, 15)
+    (condition,) = started.api.get("/v1/agent/conditions").json()["Conditions"]
+    assert f"{stopped.data_dir}/server/core.sock" in condition["Problem"]
 
 
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("unshare") is None, reason="needs root and unshare")
