@@ -81,6 +81,7 @@ FILES = (
     DataFile("server/raft/witness.json"),
     DataFile("server/health-history.db"),
     DataFile("server/health-history.db-wal"),
+    DataFile("server/health-history.db-shm"),
     DataFile("server/audit", kind="directory", caveat="left unchanged as evidence"),
     DataFile("server/audit/journal-*", caveat="left unchanged as evidence"),
     DataFile("server/audit/chain", caveat="the repair is recorded in it"),
