@@ -180,6 +180,7 @@ class Archive:
         """Set the damaged file aside. The next use creates an empty one."""
         self.close()
         Path(f"{self.path}-wal").unlink(missing_ok=True)
+        Path(f"{self.path}-shm").unlink(missing_ok=True)
         remedy = "The server copies the health history from the other servers, if any. Look for disk errors in `dmesg`."
         damaged_files.set_aside(self.path, "its content is invalid", remedy)
 

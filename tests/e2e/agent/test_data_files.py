@@ -24,7 +24,7 @@ CONTENTS = {
 }
 KINDS = (*CONTENTS, "directory", "unreadable")
 #: Their content is replaced or ignored without being parsed by Rostra.
-UNPARSED = ("server/health-history.db-wal",)
+UNPARSED = ("server/health-history.db-wal", "server/health-history.db-shm")
 #: The node ID is rebuilt from the certificate, and only another server has the seal keys.
 SOURCES = ("tls/issued.pem", "seal-keys/*")
 
