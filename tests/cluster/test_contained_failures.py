@@ -1,4 +1,4 @@
-"""What a server does about a bug in a command, a duty or an observer."""
+"""Tests how a server contains a bug in a command, a duty or an observer."""
 
 import asyncio
 import uuid

@@ -1,4 +1,4 @@
-"""What a host provides to its agent, in forms that can fail: a wall clock, a log reader and a name server."""
+"""Host facilities that can be made to fail: a wall clock, a log reader and a name server."""
 
 from __future__ import annotations
 

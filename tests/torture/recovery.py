@@ -1,4 +1,4 @@
-"""What must be true of a fleet after every host fault, without any action by an operator."""
+"""Checks that a fleet recovers from every host fault, without any action by an operator."""
 
 from __future__ import annotations
 
