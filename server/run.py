@@ -247,20 +247,7 @@ class Server:
         acl_settings = AclSettings(s.acl_default_allow, s.acl_lists_keys)
         authorizers = TokenAuthorizers(lambda: store, acl_settings, s.datacenter, self._now)
         self._resolving = authorizers.resolving
-        node = self.node = ServerNode(
-            node_id=self._identity.node_id,
-            name=s.node_name,
-            datacenter=s.datacenter,
-            primary_datacenter=s.primary_datacenter,
-            awaits_primary=s.makes_links or s.acl_enabled,  # or anyone could bootstrap the ACLs of a new follower
-            spawn=self._spawn,
-            authorize=authorizers if s.acl_enabled else lambda caller: EVERYTHING,
-            who=authorizers.who,
-            accessor=authorizers.accessor,
-            acl_reset=lambda: reset_index(self._directory),
-            store=store,
-            on_outdated=lambda: self._exit(EXIT_DAMAGED),
-        )
+        node = self.node = self._make_node(store, authorizers)
         self._shared_barrier = SharedBarrier(node)
         cluster_ca = ClusterCa(node)
         self._seal_keys = SealKeys(node, self._directory)
@@ -298,22 +285,7 @@ class Server:
         )
         self._migrations = Migrations(node, s, self._seal_keys, self._mesh_ca)
         self._probing = Probing(node, self._identity.client_context, self._agents.is_heard)
-        entries = BootstrapEntries(node, s.first_entries)
-        self._leader = LeaderDuties(
-            node,
-            self._make_node_health(),
-            SessionExpiry(node, self._wake_duties),
-            initialize=lambda: found(node, self._roster, self._members, self._mesh_ca, entries, s.first_autopilot),
-            initial_duties={
-                "feature level": node.level.raise_it,
-                **({"ACL upkeep": acls.care} if s.acl_enabled else {}),
-            },
-            duties={
-                "cluster CA rotation": cluster_ca.care,
-                "bootstrap entries": entries.report,
-                "history pruning": HistoryPruning(node).run_once,
-            },
-        )
+        self._leader = self._make_leader_duties(acls, cluster_ca)
         self._startup = Startup(
             node,
             is_prepared=lambda: self._leader.has_prepared and self._mesh_ca.has_tried_first_root,
@@ -337,6 +309,43 @@ class Server:
         self._federation.attach(self._endpoint.dispatcher)
         node.observers.add("node keys", self._follow_node_keys, fail_closed=self._recheck_node_keys)
         node.observers.add("trusted CAs", self._follow_trust)
+
+    def _make_node(self, store: Store, authorizers: TokenAuthorizers) -> ServerNode:
+        s = self.settings
+        return ServerNode(
+            node_id=self._identity.node_id,
+            name=s.node_name,
+            datacenter=s.datacenter,
+            primary_datacenter=s.primary_datacenter,
+            awaits_primary=s.makes_links or s.acl_enabled,  # or anyone could bootstrap the ACLs of a new follower
+            spawn=self._spawn,
+            authorize=authorizers if s.acl_enabled else lambda caller: EVERYTHING,
+            who=authorizers.who,
+            accessor=authorizers.accessor,
+            acl_reset=lambda: reset_index(self._directory),
+            store=store,
+            on_outdated=lambda: self._exit(EXIT_DAMAGED),
+        )
+
+    def _make_leader_duties(self, acls: Acls, cluster_ca: ClusterCa) -> LeaderDuties:
+        node = self.node
+        s = self.settings
+        entries = BootstrapEntries(node, s.first_entries)
+        return LeaderDuties(
+            node,
+            self._make_node_health(),
+            SessionExpiry(node, self._wake_duties),
+            initialize=lambda: found(node, self._roster, self._members, self._mesh_ca, entries, s.first_autopilot),
+            initial_duties={
+                "feature level": node.level.raise_it,
+                **({"ACL upkeep": acls.care} if s.acl_enabled else {}),
+            },
+            duties={
+                "cluster CA rotation": cluster_ca.care,
+                "bootstrap entries": entries.report,
+                "history pruning": HistoryPruning(node).run_once,
+            },
+        )
 
     def _wake_duties(self) -> None:
         self._leader.wake()

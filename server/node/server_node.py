@@ -79,6 +79,18 @@ LOCK_DELAYS_MIN = 1024
 FREED_AFTER_S = 60.0
 #: How many of its rows are freed per event loop step.
 FREED_AT_ONCE = 1000
+#: The events that a server counts for its metrics.
+COUNTERS = (
+    "writes",
+    "writes_forwarded",
+    "reads",
+    "barriers",
+    "barrier_rounds",
+    "watches_opened",
+    "probe_rounds",
+    "probe_rounds_answered",
+    "nodes_failed",
+)
 
 
 #: The AccessorID of the caller that the current task works for. Log entries name it beside the writing server.
@@ -165,17 +177,7 @@ class ServerNode:
         #: session id -> monotonic time of its creation or last renewal as this server saw it applied
         self.session_seen: dict[str, float] = {}
         self.timers = timers()
-        self.counts = {
-            "writes": 0,
-            "writes_forwarded": 0,
-            "reads": 0,
-            "barriers": 0,
-            "barrier_rounds": 0,
-            "watches_opened": 0,
-            "probe_rounds": 0,
-            "probe_rounds_answered": 0,
-            "nodes_failed": 0,
-        }
+        self.counts = dict.fromkeys(COUNTERS, 0)
 
     # -- parts that need this node, and so are built after it -------------------------------------------------
 
