@@ -12,6 +12,8 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from rostra.runtime import listeners
+
 _REQUEST_BYTES_MAX: Final = 8192
 _REQUEST_TIMEOUT_S: Final = 2.0
 _ACCEPT_AGAIN_S: Final = 0.1
@@ -25,7 +27,7 @@ def serve_admin(address: str, stats: Callable[[], dict[str, object]]) -> str:
         host = "127.0.0.1"
     if host != "::1" and not host.startswith("127."):
         raise ValueError("only loopback addresses are allowed: the admin endpoint has no authentication")
-    listener = socket.create_server((host, int(port)), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+    listener = listeners.listen(host, int(port))
 
     def run() -> None:
         while True:

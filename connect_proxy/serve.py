@@ -42,14 +42,16 @@ from rostra.connect_proxy.inbound import Decision, Inbound, InboundConnections, 
 from rostra.connect_proxy.log import Log
 from rostra.connect_proxy.loop import LEVEL, Loop
 from rostra.connect_proxy.outbound import Outbound, OutboundPolicy
-from rostra.connect_proxy.relay import CHUNK_BYTES_MAX, Link, family_of, tune
+from rostra.connect_proxy.relay import CHUNK_BYTES_MAX, Link, tune
 from rostra.connect_proxy.session import ConnectionStats, Policy
 from rostra.connect_proxy.snapshot import Address, Endpoint, Leaf, ProxySnapshot, Site
 from rostra.connect_proxy.stats import of_listeners, of_process
 from rostra.connect_proxy.tls import DECRYPT_SLACK_BYTES, PeerCertificate, TlsContexts, TlsError
 from rostra.runtime import log_queue, names
+from rostra.runtime.listeners import new_socket
 from rostra.runtime.metrics import counters_to_map
 from rostra.runtime.tracebacks import describe
+from rostra.wire.address import unmapped
 
 ACCEPTS_PER_TURN: Final = 16
 #: Maximum unfinished handshakes on the public port. Beyond it, the oldest is evicted.
@@ -603,6 +605,8 @@ class Listener:
         fix: str,
         stats: ConnectionStats,
         handover: str,
+        *,
+        dual_stack: bool = True,
     ) -> None:
         """Start listening. The listener's connections are counted in `stats`.
 
@@ -615,6 +619,7 @@ class Listener:
         self._proxy = proxy
         self._accept = accept
         self._fix = fix
+        self._dual_stack = dual_stack
         self._socket: socket.socket | None = None
         self._is_closed = False
         self._attempts = 0
@@ -661,7 +666,10 @@ class Listener:
         loop = self._proxy.loop
         sock: socket.socket | None = None
         try:
-            sock = socket.socket(family_of(address.host, address.path), socket.SOCK_STREAM)
+            if address.path:
+                sock = socket.socket(socket.AF_UNIX)
+            else:
+                sock = new_socket(address.host, dual_stack=self._dual_stack)
             self._listen(sock, address)
         except OSError as error:
             if sock is not None:
@@ -692,7 +700,6 @@ class Listener:
         if address.path:
             self._inode = unix.listen(sock, address.path, address.mode, _BACKLOG, takes_over=joins)
             return
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         tune(sock)
         if joins or self.handover:
             self._share_with_envoy(sock)
@@ -721,7 +728,7 @@ class Listener:
                 sock.close()
                 continue
             sock.setblocking(False)
-            self._accept(sock, "127.0.0.1" if self._inode else peer[0])
+            self._accept(sock, "127.0.0.1" if self._inode else unmapped(peer[0]))
 
     def _pause(self) -> None:
         """Stop accepting briefly when out of descriptors or memory, instead of spinning."""

@@ -10,6 +10,7 @@
     resolver.py       turns a query packet into a reply, with caches and without sockets
     recurse.py        forwards other names to recursors
     serve.py          UDP and TCP sockets
+    wildcard.py       replies from the address that was asked, on 0.0.0.0 and ::
     text.py           record types and replies as text
 
 The agent implements `Source` (`agent/views/dns_source.py`) and starts `serve.DnsServer`. This package imports neither

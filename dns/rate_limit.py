@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 from rostra.dns.message import FLAG_TC, NOERROR, NOTHING, Query, encode_reply, parse_query
 from rostra.runtime.limited_map import LimitedMap
-from rostra.wire.address import pack_address
+from rostra.wire.address import pack_address, unmapped
 
 #: Networks that the Internet does not route. They are trusted by default.
 PRIVATE_NETWORKS = (
@@ -86,4 +86,4 @@ def over_tcp(packet: bytes) -> bytes | None:
 
 
 def _packed(client: str) -> bytes:
-    return pack_address(client.partition("%")[0])
+    return pack_address(unmapped(client).partition("%")[0])

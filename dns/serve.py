@@ -15,7 +15,7 @@ import socket
 import struct
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from time import perf_counter
@@ -29,7 +29,8 @@ from rostra.dns.rate_limit import AMPLIFICATION_MAX, UNTRUSTED_BYTES_MAX, Untrus
 from rostra.dns.recurse import Recursor
 from rostra.dns.resolver import AliasLookup, Count, Draw, Explain, Resolver, Wait
 from rostra.dns.source import LiveRows, Source
-from rostra.runtime import conditions, stored_sockets
+from rostra.dns.wildcard import WildcardTransport
+from rostra.runtime import conditions, listeners, stored_sockets
 from rostra.runtime import log as logging
 from rostra.runtime.metrics import Histogram, Metrics
 from rostra.runtime.tasks import Tasks
@@ -145,14 +146,20 @@ class DnsServer:
         try:
             while pairs:
                 udp, tcp = pairs[0]
-                protocol = _OpenUdpProtocol if self.untrusted.can_reach(udp.getsockname()[0]) else _UdpProtocol
-                transport, _ = await loop.create_datagram_endpoint(partial(protocol, self, udp), sock=udp)
-                self._udp.append(transport)
+                self._udp.append(await self._serve_udp(udp))
                 self._tcp.append(await loop.create_server(lambda: _TcpConnection(self), sock=tcp, backlog=256))
                 pairs.pop(0)
         finally:
             _close_all(pairs)
         return port
+
+    async def _serve_udp(self, udp: socket.socket) -> asyncio.BaseTransport:
+        host = udp.getsockname()[0]
+        protocol = _OpenUdpProtocol if self.untrusted.can_reach(host) else _UdpProtocol
+        if host in ("0.0.0.0", "::"):
+            return WildcardTransport(udp, protocol(self, udp))
+        transport, _ = await asyncio.get_running_loop().create_datagram_endpoint(partial(protocol, self, udp), sock=udp)
+        return transport
 
     async def stop(self) -> None:
         """Close all sockets and connections. Queries that still wait for catalog data get no reply."""
@@ -396,7 +403,7 @@ class _UdpProtocol(asyncio.DatagramProtocol):
             try:
                 self._sendto(data[:2] + draw(), addr)
             except OSError:
-                pass  # the sender's address is unusable
+                pass  # the sender's address is unusable, or the send buffer is full
         else:
             self._server.receive(data, lambda reply: self._reply(reply, addr))
 
@@ -598,32 +605,25 @@ def _bind_pair(host: str, port: int) -> tuple[socket.socket, socket.socket]:
     kept = stored_sockets.claim("dns/udp", host, port), stored_sockets.claim("dns/tcp", host, port)
     if kept[0] is not None and kept[1] is not None:
         return kept[0], kept[1]
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    udp = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
-    tcp = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     transport = "udp"
+    bound = port
     try:
-        # No SO_REUSEADDR on UDP: Linux would let two programs share the port and each see a part of the queries.
-        udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, UDP_BUFFER_BYTES)
-        udp.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, UDP_BUFFER_BYTES)
-        tcp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        if family == socket.AF_INET6:
-            for s in (udp, tcp):
-                s.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        udp.bind((host, port))
-        transport = "tcp"
-        tcp.bind((host, udp.getsockname()[1]))
-        tcp.listen(256)
-        stored_sockets.register("dns/udp", host, port, udp.fileno())
-        stored_sockets.register("dns/tcp", host, port, tcp.fileno())
+        with ExitStack() as on_error:
+            udp = on_error.enter_context(listeners.new_socket(host, socket.SOCK_DGRAM))
+            udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, UDP_BUFFER_BYTES)
+            udp.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, UDP_BUFFER_BYTES)
+            udp.bind((host, port))
+            transport = "tcp"
+            bound = udp.getsockname()[1]
+            tcp = listeners.listen(host, bound, 256)
+            on_error.pop_all()
     except OSError as e:
-        bound = port or (udp.getsockname()[1] if transport == "tcp" else 0)
-        udp.close()
-        tcp.close()
         where = f"{host_port(host, bound)}/{transport}"
         raise Conflict(
             f"DNS cannot listen on {where}: {e.strerror}; {bind_error_hint(e.errno, port, _udp_sockets())}"
         ) from e
+    stored_sockets.register("dns/udp", host, port, udp.fileno())
+    stored_sockets.register("dns/tcp", host, port, tcp.fileno())
     return udp, tcp
 
 
@@ -631,7 +631,7 @@ def bind_error_hint(error: int | None, port: int, udp_sockets: str) -> str:
     """Return what an operator can do about a failed bind. `udp_sockets` is the content of /proc/net/udp."""
     if error == errno.EACCES:
         return "a port below 1024 needs CAP_NET_BIND_SERVICE: give it by AmbientCapabilities= in the agent's unit"
-    if error == errno.EADDRNOTAVAIL:
+    if error in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
         return "choose another address with -client or addresses.dns"
     if error == errno.EADDRINUSE and port == 53 and _RESOLVED in udp_sockets:
         return (

@@ -7,6 +7,7 @@ import contextlib
 import socket
 
 from rostra.runtime import log as _log
+from rostra.wire.address import unmapped
 
 PAUSE_S = 0.1
 
@@ -31,7 +32,7 @@ async def accept(listener: socket.socket) -> tuple[socket.socket, str]:
             return accepted, ""
         with contextlib.suppress(OSError):  # the peer has disconnected; the first read reports it
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        return accepted, peer[0]
+        return accepted, unmapped(peer[0])
 
 
 async def until_readable(sock: socket.socket) -> None:

@@ -33,6 +33,11 @@ def pack_address(host: str) -> bytes:
         return b""
 
 
+def unmapped(host: str) -> str:
+    """Return a socket's IPv4-mapped address (`::ffff:10.0.0.1`) as IPv4, and any other address unchanged."""
+    return host.removeprefix("::ffff:") if "." in host else host
+
+
 def is_dns_name(name: str) -> bool:
     """Return True if a certificate can have this DNS name. The first label may be a wildcard."""
     return len(name) <= 253 and bool(re.fullmatch(r"(\*\.)?[\w-]{1,63}(\.[\w-]{1,63})*", name, re.ASCII))
@@ -43,9 +48,9 @@ def is_address(host: str) -> bool:
 
 
 def is_own_address(host: str) -> bool:
-    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
-        try:
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
             probe.bind((host, 0))
-        except OSError as e:
-            return e.errno != errno.EADDRNOTAVAIL
+    except OSError as e:
+        return e.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
     return True

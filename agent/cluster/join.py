@@ -22,7 +22,7 @@ from dataclasses import asdict, dataclass, fields
 from functools import partial
 from typing import Any
 
-from rostra.runtime import conditions
+from rostra.runtime import conditions, listeners
 from rostra.runtime import log as _log
 from rostra.runtime.accept import accept
 from rostra.runtime.networks import OUTSIDE, Networks
@@ -114,8 +114,7 @@ class JoinListener:
 
     async def start(self, host: str, port: int = PORT) -> int:
         """Listen on one address, and return the bound port. May be called for several addresses. Raises OSError."""
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        listener = socket.create_server((host, port), family=family, backlog=512, dualstack_ipv6=False)
+        listener = listeners.listen(host, port, 512, dual_stack=True)
         listener.setblocking(False)
         self._sockets.append(listener)
         bound: int = listener.getsockname()[1]

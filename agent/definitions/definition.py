@@ -146,6 +146,8 @@ def with_gateway_check(gateway: ServiceDefinition, bind_address: str) -> Service
 
 def check_address(host: str, port: int) -> str:
     """Return the address at which a TCP check reaches a listener that is bound to `host` and `port`."""
+    if host == "::" and not is_own_address("::1"):  # IPv6 is disabled, but the listener accepts IPv4
+        host = "0.0.0.0"
     return host_port({"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), port)
 
 

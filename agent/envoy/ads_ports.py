@@ -15,6 +15,7 @@ from types import ModuleType
 from rostra.agent.envoy.admin import ADS_SOCKET, short_path
 from rostra.agent.envoy.instances import Envoys
 from rostra.agent.xds.program import user_ids
+from rostra.runtime import listeners
 from rostra.runtime.accept import until_readable
 from rostra.runtime.tasks import Tasks
 
@@ -38,7 +39,7 @@ class AdsPorts:
         if host.startswith("unix://"):
             sock = _unix(host.removeprefix("unix://"), int(self._envoys.config().unix_mode, 8))
         else:
-            sock = socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+            sock = listeners.listen(host, port)
         self._sockets.append(sock)
         self._tasks.supervise(f"ADS on {host}:{port}", partial(self._serve, sock, tls, is_own=False))
 

@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 
 from rostra.runtime import syscalls
+from rostra.wire.address import unmapped
 
 #: A host and a port.
 Address = tuple[str, int]
@@ -108,4 +109,4 @@ def _ends_of(descriptor: int) -> Ends | None:
 
 def _plain(host: str) -> str:
     """Return an IP address without its zone, and an IPv4-mapped address as IPv4."""
-    return (host.removeprefix("::ffff:") if "." in host else host).partition("%")[0]
+    return unmapped(host).partition("%")[0]

@@ -10,6 +10,7 @@ import ipaddress
 from collections.abc import Mapping, Sequence
 
 from rostra.agent.http.errors import HttpError
+from rostra.wire.address import unmapped
 from rostra.wire.errors import MESH_DISABLED
 
 READS = frozenset({"GET", "HEAD", "OPTIONS"})
@@ -46,7 +47,6 @@ class AccessRules:
         if not self._mesh_enabled and path.startswith(_OF_MESH_CA):
             raise HttpError(500, MESH_DISABLED)
         if self._networks and method not in READS and remote:
-            address = ipaddress.ip_address(remote)
-            address = getattr(address, "ipv4_mapped", None) or address
+            address = ipaddress.ip_address(unmapped(remote))
             if not any(address in network for network in self._networks):
                 raise HttpError(403, f"Writes from {remote} are not allowed (http_config.allow_write_http_from)")

@@ -29,6 +29,7 @@ from rostra.agent.http.routing import Response, remote_address, text_response
 from rostra.runtime import conditions
 from rostra.runtime.metrics import Metrics
 from rostra.runtime.tasks import wait_at_most
+from rostra.wire.address import unmapped
 from rostra.wire.scheduler import SLICE_S, get_scheduler
 
 #: A connection stops reading when it has buffered more input than this.
@@ -100,7 +101,7 @@ class Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
         peer = transport.get_extra_info("peername")
-        self.remote = peer[0] if isinstance(peer, tuple) else ""
+        self.remote = unmapped(peer[0]) if isinstance(peer, tuple) else ""
         self.client = remote_address(self.remote)
         if peer is None:  # the client has already gone, and must not be taken for one on a Unix socket
             self.abort()

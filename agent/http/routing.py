@@ -19,6 +19,7 @@ import orjson
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.runtime.flags import BOOLEANS
+from rostra.wire.address import unmapped
 from rostra.wire.caller import TRACE_CHARS_MAX, Caller
 from rostra.wire.errors import BadRequest
 
@@ -232,7 +233,7 @@ _EMPTY_QUERY = Query("")
 
 def remote_address(remote: str) -> str:
     """Return a client's IP address, or "" if it is a loopback address."""
-    address = remote.removeprefix("::ffff:")
+    address = unmapped(remote)
     return "" if address.startswith("127.") or address == "::1" else address
 
 

@@ -7,12 +7,12 @@ only if no other is free.
 from __future__ import annotations
 
 import errno
-import ipaddress
-import socket
 from collections.abc import Callable, Container
 
 from rostra.agent.registration.local_files import Files
 from rostra.mesh.fields import Json
+from rostra.runtime import listeners
+from rostra.wire.address import is_address
 from rostra.wire.errors import Conflict
 
 
@@ -67,17 +67,12 @@ class SidecarPorts:
 
 def port_is_busy_here(address: str, port: int) -> bool:
     """Return whether something on this host listens at the address and port. A host name is tested as 0.0.0.0."""
+    host = address if is_address(address) else "0.0.0.0"
     try:
-        is_v6 = ipaddress.ip_address(address).version == 6
-    except ValueError:
-        is_v6 = False
-        address = "0.0.0.0"
-    with socket.socket(socket.AF_INET6 if is_v6 else socket.AF_INET, socket.SOCK_STREAM) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind((address, port))
-        except OSError as error:
-            return error.errno == errno.EADDRINUSE
+        with listeners.new_socket(host, dual_stack=True) as probe:
+            probe.bind((host, port))
+    except OSError as error:
+        return error.errno == errno.EADDRINUSE
     return False
 
 

@@ -18,6 +18,7 @@ from rostra.agent.envoy.instances import Envoys
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.agent.telemetry.envoy_names import Page
 from rostra.mesh.proxy_config import PAGE, TAGS
+from rostra.runtime import listeners
 from rostra.runtime.tasks import Tasks, wait_at_most
 from rostra.wire.address import is_address
 from rostra.wire.errors import RostraError
@@ -121,10 +122,9 @@ class _Port:
 
     async def open(self) -> _Port:
         host, _, port = self._address.replace("localhost", "127.0.0.1").rpartition(":")
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
         if host and not is_address(host.strip("[]")):  # `bind` would look it up on the loop
             raise OSError(errno.EINVAL, f"{host} is not an IP address")
-        listener = socket.create_server((host.strip("[]"), int(port)), family=family)
+        listener = listeners.listen(host.strip("[]"), int(port))
         # An Envoy that is started by hand binds this port before it connects to the agent.
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, True)
         self._server = await asyncio.start_server(self._accepted, sock=listener, limit=HEAD_BYTES_MAX)

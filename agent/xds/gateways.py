@@ -64,6 +64,7 @@ def add_terminating(
             "default",
             at,
             chains or [{}],  # Envoy requires one, but logs an unknown SNI only if no filter chain matches
+            binds,
             listener_filters=_INSPECTOR,
             traffic_direction="INBOUND",
             **flows.of_handshakes(compiled.own, has_sites=any(one.inbound.sites for one in services)),
@@ -457,8 +458,9 @@ def _listen(
             f"port {listener['Port']} needs its SDS.ClusterName in envoy_extra_static_clusters_json"
         )
     inspects = any("filter_chain_match" in chain for chain in chains) and _INSPECTOR
-    for host in dict.fromkeys(at.host for at in binds):
-        compiled.listener("ingress", Address(host, listener["Port"]), chains, listener_filters=inspects, **_EDGE)
+    addresses = dict.fromkeys(Address(at.host, listener["Port"]) for at in binds)
+    for at in addresses:
+        compiled.listener("ingress", at, chains, addresses, listener_filters=inspects, **_EDGE)
 
 
 def _speaks(upstreams: Upstreams, name: str, protocol: str) -> bool:

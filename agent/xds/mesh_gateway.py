@@ -94,6 +94,7 @@ def _add_listeners(
             "default",
             at,
             chains,
+            binds,
             filter_chain_matcher=matcher,
             listener_filters=[extension("filters.listener.tls_inspector.v3.TlsInspector")],
             listener_filters_timeout="10s",

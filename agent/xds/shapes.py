@@ -14,6 +14,7 @@ from typing import NamedTuple
 from rostra.connect_proxy.snapshot import Address
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.telemetry import Policy
+from rostra.runtime.listeners import implies_ipv4
 from rostra.wire.durations import MILLISECOND, SECOND
 
 KINDS = ("secrets", "clusters", "endpoints", "extensions", "listeners", "routes")
@@ -114,9 +115,14 @@ class Compiled:
         self.resources[kind, name] = body | {"cluster_name" if kind == ENDPOINTS else "name": name}
         return name
 
-    def listener(self, name: str, at: Address, chains: list[Json], **more: object) -> None:
+    def listener(
+        self, name: str, at: Address, chains: list[Json], public: Iterable[Address] = (), /, **more: object
+    ) -> None:
+        """Add a listener. If other hosts dial it, `public` has all of its addresses, and `::` may accept IPv4 too."""
+        where: Json = {"pipe": {"path": at.path, "mode": at.mode}} if at.path else address(at.host, at.port)
+        if at.host == "::" and implies_ipv4(one.host for one in public if one.port == at.port):
+            where["socket_address"]["ipv4_compat"] = True
         # With reuse_port, each worker has its own socket, and any two Envoys could share a port unnoticed.
-        where = {"pipe": {"path": at.path, "mode": at.mode}} if at.path else address(at.host, at.port)
         body = {"address": where, "enable_reuse_port": False, "filter_chains": chains}
         self.add(LISTENERS, f"{name}:{at.path or f'{at.host}:{at.port}'}", body | some(**more))
 

@@ -63,7 +63,7 @@ def add_public(
     inspectors = [*(_ORIGINAL if is_redirected else ()), *(_TLS_INSPECTOR if ports or needs_name else ())]
     if (ports or needs_name) and is_redirected and local.port not in (0, at.port):  # a plaintext server may speak first
         inspectors[-1] = inspectors[-1] | {"filter_disabled": _port_is(local.port)}
-    return compiled.listener("public_listener", at, chains, listener_filters=inspectors, **more)
+    return compiled.listener("public_listener", at, chains, [at], listener_filters=inspectors, **more)
 
 
 def add_drained_public(compiled: Compiled, *given: Any) -> None:
@@ -98,7 +98,7 @@ def add_exposed(compiled: Compiled, paths: tuple[Json, ...], at: Address, local:
     del only["typed_config"]["upgrade_configs"]  # after an upgrade Envoy would relay requests for any path
     sources = [{"address_prefix": one, "prefix_len": 128 if ":" in one else 32} for one in paths[0].get("sources", ())]
     match = shapes.some(source_prefix_ranges=sources)
-    compiled.listener(f"exposed_path_{name}", at, [{"filters": [only]} | shapes.some(filter_chain_match=match)])
+    compiled.listener(f"exposed_path_{name}", at, [{"filters": [only]} | shapes.some(filter_chain_match=match)], [at])
 
 
 def add_upstream(compiled: Compiled, outbound: Outbound, config: Json) -> None:

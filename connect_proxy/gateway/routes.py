@@ -9,11 +9,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from ipaddress import ip_address, ip_network
-from typing import Final
 
 from rostra.connect_proxy.balance import Balancer
 from rostra.connect_proxy.gateway.snapshot import SERVICES, SITE, Destination, GatewaySnapshot, Route, destination_key
 from rostra.connect_proxy.snapshot import SnapshotError, port_name_in
+from rostra.wire.address import unmapped
 from rostra.wire.link_routing import is_link_name
 
 #: Why a server name is refused.
@@ -26,7 +26,6 @@ INBOUND = "inbound"
 OUTBOUND = "outbound"
 #: The direction of a connection to a server of this site.
 LINK = "link"
-_MAPPED: Final = "::ffff:"
 
 
 @dataclass(slots=True, eq=False)
@@ -164,5 +163,5 @@ class LocalSources:
                     self._networks.append(ip_network(one, strict=False))
 
     def __contains__(self, client: str) -> bool:
-        host = client.removeprefix(_MAPPED) if "." in client else client.partition("%")[0]
+        host = unmapped(client).partition("%")[0]
         return host in self._addresses or any(ip_address(host) in network for network in self._networks)

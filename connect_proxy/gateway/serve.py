@@ -30,6 +30,7 @@ from rostra.connect_proxy.snapshot import Address, Endpoint
 from rostra.connect_proxy.stats import of_process
 from rostra.connect_proxy.tunnel.ends import Tunnels
 from rostra.runtime import log_queue
+from rostra.runtime.listeners import implies_ipv4
 from rostra.runtime.tracebacks import describe
 from rostra.wire.targets import Targets
 
@@ -137,7 +138,10 @@ class Gateway(ListenerOwner):
             if address not in self._listeners:
                 key = ("gateway", address)
                 fix = "the gateway's port"
-                self._listeners[address] = Listener(self, key, self._accept, fix, ConnectionStats(), "")
+                dual_stack = implies_ipv4(one.host for one in snapshot.listeners if one.port == address.port)
+                self._listeners[address] = Listener(
+                    self, key, self._accept, fix, ConnectionStats(), "", dual_stack=dual_stack
+                )
         self.listening()
         if old is None:
             self.log.info("ready", proxy=snapshot.proxy_id, destinations=len(snapshot.destinations))

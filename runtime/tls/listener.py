@@ -13,7 +13,7 @@ import ssl
 from collections.abc import Callable
 from weakref import WeakValueDictionary
 
-from rostra.runtime import stored_sockets
+from rostra.runtime import listeners, stored_sockets
 from rostra.runtime.accept import accept
 from rostra.runtime.tasks import Tasks
 from rostra.runtime.tls.contexts import Handshakes, Pace
@@ -29,8 +29,7 @@ CLOSING_S = 30.0
 
 def listen(what: str, host: str, port: int, backlog: int) -> socket.socket:
     """Open a listening socket that stays open across a planned restart. Raises OSError."""
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    listener = socket.create_server((host, port), family=family, backlog=backlog)
+    listener = listeners.listen(host, port, backlog)
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # accepted sockets inherit it
     stored_sockets.register(what, host, port, listener.fileno())
     return listener

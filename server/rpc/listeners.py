@@ -10,23 +10,19 @@ import tempfile
 from pathlib import Path
 from typing import NamedTuple
 
+from rostra.runtime import listeners
 from rostra.wire.errors import Conflict
 
 
 def listen(host: str, port: int) -> socket.socket:
     """Listen on the RPC port. Raises Conflict, whose message names the flag to change."""
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    listener = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
-    listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    # The kernel hands a connection over with its first bytes or its end, else after a second. See `has_hung_up`.
-    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 1)
     try:
-        listener.bind((host, port))
-        listener.listen(1024)
+        listener = listeners.listen(host, port, 1024, dual_stack=True)
     except OSError as e:
-        listener.close()
         flag = "-bind" if e.errno == errno.EADDRNOTAVAIL else "-server-port or ports.server"
         raise Conflict(f"cannot listen for RPC on {host}:{port}: {e.strerror}; change it with {flag}") from None
+    # The kernel hands a connection over with its first bytes or its end, else after a second. See `has_hung_up`.
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 1)
     return listener
 
 

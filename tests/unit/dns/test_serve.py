@@ -63,9 +63,9 @@ class UdpClient(asyncio.DatagramProtocol):
         self.received.put_nowait(data)
 
     @classmethod
-    async def connect(cls, server: DnsServer) -> UdpClient:
+    async def connect(cls, server: DnsServer, host: str = "127.0.0.1") -> UdpClient:
         loop = asyncio.get_running_loop()
-        _, client = await loop.create_datagram_endpoint(cls, remote_addr=("127.0.0.1", server.port))
+        _, client = await loop.create_datagram_endpoint(cls, remote_addr=(host, server.port))
         return client
 
     async def next(self) -> dnslib.DNSRecord:
@@ -644,3 +644,43 @@ async def test_queries_waiting_for_recursors_are_limited(web: Any, monkeypatch: 
             replies = [await client.next() for _ in range(12)]
             assert all(len(reply.rr) == 1 for reply in replies)
             client.close()
+
+
+@both_loops
+@pytest.mark.parametrize("trusted", ["127.0.0.0/8", "10.0.0.0/8"])
+def test_wildcard_listener_replies_from_the_address_that_was_asked(new_loop: Any, trusted: str, web: Any) -> None:
+    async def body() -> None:
+        view = web.services["web"]
+        view.is_ready = False
+        async with (
+            serving(web, domain="example") as recursor,
+            serving(
+                web, host="0.0.0.0", trusted_networks=(trusted,), recursors=(f"127.0.0.1:{recursor.port}",)
+            ) as server,
+        ):
+            clients = [await UdpClient.connect(server, host) for host in ("127.0.0.2", "127.0.0.3")]
+            for client in clients:
+                client.send(question("web.service.consul"))  # parked
+                for name in ("n1.node.example", *["n1.node.consul"] * 3):  # recursed, resolved and cached
+                    client.send(question(name))
+                    assert len((await client.next()).rr) == 1
+            view.is_ready = True
+            view.arrived.set()
+            for client in clients:
+                assert len((await client.next()).rr) == 2
+                client.close()
+
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        runner.run(body())
+
+
+async def test_query_that_waited_in_a_stored_wildcard_socket_is_answered(web: Any, monkeypatch: Any) -> None:
+    udp, tcp = serve.bind_pairs(["0.0.0.0"], 0)[0]
+    monkeypatch.setattr(serve.stored_sockets, "claim", lambda what, *_: udp if what == "dns/udp" else tcp)
+    server = DnsServer(DnsConfig(), web, hosts=["0.0.0.0"], port=udp.getsockname()[1])
+    client = await UdpClient.connect(server, "127.0.0.2")
+    client.send(question("n1.node.consul"))
+    await server.start()
+    assert (await client.next()).rr
+    client.close()
+    await server.stop()

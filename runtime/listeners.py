@@ -1,0 +1,46 @@
+"""Opens listening sockets, so that a wildcard address never depends on the host's `net.ipv6.bindv6only`.
+
+Ports that other nodes and proxies dial are *dual-stack*: one socket on `::` also accepts IPv4. It reports IPv4 peers as
+`::ffff:a.b.c.d`, so the code that accepts a connection passes the peer through `wire.address.unmapped`. All other
+sockets serve one IP version, so that `0.0.0.0` and `::` can share a port, and a stored socket keeps its meaning.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterable
+
+
+def listen(host: str, port: int, backlog: int = 128, *, dual_stack: bool = False) -> socket.socket:
+    """Return a blocking TCP socket that listens on this IP address. Raises OSError."""
+    listener = new_socket(host, dual_stack=dual_stack)
+    try:
+        listener.bind((host, port))
+        listener.listen(backlog)
+    except BaseException:
+        listener.close()
+        raise
+    return listener
+
+
+def new_socket(host: str, kind: int = socket.SOCK_STREAM, *, dual_stack: bool = False) -> socket.socket:
+    """Return a TCP or UDP socket that is ready to be bound to `host`. Raises OSError."""
+    sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, kind)
+    if kind == socket.SOCK_STREAM:  # with UDP, two programs could share the port and each get a part of the datagrams
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    if sock.family == socket.AF_INET6:
+        sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, not dual_stack)
+    return sock
+
+
+def implies_ipv4(hosts: Iterable[str]) -> bool:
+    """Return whether the addresses of one port have a `::` that may stand for IPv4 too, because none is IPv4."""
+    listed = set(hosts)
+    return "::" in listed and all(":" in host for host in listed)
+
+
+def covering(host: str, advertised: Iterable[str]) -> str:
+    """Return the address for a dual-stack listener: `::` in place of `0.0.0.0` if an advertised address is IPv6."""
+    if host == "0.0.0.0" and any(":" in one for one in advertised) and socket.has_dualstack_ipv6():
+        return "::"
+    return host
