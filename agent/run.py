@@ -22,7 +22,7 @@ from rostra.agent.cluster.node_settings import data_dir, log_outputs, server_set
 from rostra.agent.cluster.server_process import ServerProcess
 from rostra.agent.config import Config, ConfigErrors, load
 from rostra.agent.own_address import AddressWatch
-from rostra.agent.startup_checks import check_agent_data, check_trust
+from rostra.agent.startup_checks import check_agent_data, check_trust, lapse_message
 from rostra.runtime import core_dumps, event_loop, log_queue, stored_sockets, systemd, tuning
 from rostra.runtime import log as logging
 from rostra.runtime.escape import escape
@@ -173,7 +173,7 @@ def _lock(config: Config) -> DataDirectory | None:
 
 
 def _join(config: Config) -> None:
-    """Join with the join token, if the node has no certificate or the cluster has a newer CA. Raises RostraError."""
+    """Join with the join token, if the certificate is missing, lapsed or from a previous CA. Raises RostraError."""
     token = config.join_token.reveal()
     directory = data_dir(config)
     if not token or not directory:
@@ -185,7 +185,9 @@ def _join(config: Config) -> None:
     parsed = parse_join_token(token)
     Path(directory).mkdir(mode=0o700, parents=True, exist_ok=True)
     with exclusive(Path(directory)):  # a server has two units; the second finds the join done
-        if has_certificate(directory) and not is_of_newer_ca(directory, parsed.ca_pem):
+        if lapse := lapse_message(config):
+            log.warn("joining again with the configured join token", if_refused=lapse)
+        elif has_certificate(directory) and not is_of_newer_ca(directory, parsed.ca_pem):
             return
         wanted = {"node_id": config.node_id, "datacenter": config.datacenter, "address": config.advertise_addr}
         answer = event_loop.run(join(parsed, Path(directory), config.node_name, **wanted))

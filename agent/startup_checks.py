@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 from rostra.agent.cluster.node_settings import FOUNDING_KEY, data_dir, keeps_tokens
 from rostra.agent.cluster.tokens import Tokens
 from rostra.agent.config import Config
-from rostra.runtime.tls.identity import check_certificate, check_identity
+from rostra.runtime.tls.identity import check_certificate, check_identity, describe_lapse, has_lapsed, read_expiry
 from rostra.runtime.tls.secret import is_loopback, local_secret_path
 
 ATTACHMENT_FILE = "consul-agent.json"
@@ -33,7 +34,18 @@ def check_trust(config: Config) -> None:
     """Check the node's certificate and trusted CAs, which the agent and the server process share."""
     if data_dir(config):
         has_token = bool(config.join_token.reveal())
-        check_certificate(Path(config.data_dir), has_secret=_has_secret(config), has_token=has_token)
+        lapse = lapse_message(config)
+        check_certificate(Path(config.data_dir), has_secret=_has_secret(config), has_token=has_token, lapse=lapse)
+
+
+def lapse_message(config: Config) -> str:
+    """Return why and how a node with a lapsed certificate must join again, or "" if it need not."""
+    if config.server and os.path.isdir(Path(config.data_dir, "server", "raft")):
+        return ""  # the server process renews the certificate from the CA in its state
+    expires_at = read_expiry(config.data_dir)
+    if expires_at is None or not has_lapsed(expires_at):
+        return ""
+    return ". ".join(describe_lapse(config.node_name, expires_at, is_server=config.server))
 
 
 def _has_secret(config: Config) -> bool:

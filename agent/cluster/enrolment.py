@@ -18,7 +18,7 @@ from rostra.runtime import conditions
 from rostra.runtime import log as _log
 from rostra.runtime.backoff import NO_JITTER, Backoff
 from rostra.runtime.tasks import wait_at_most
-from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.tls.identity import NodeIdentity, describe_lapse, has_lapsed
 from rostra.runtime.tls.validity import CLOCK_REMEDY
 from rostra.runtime.wall_clock import WallClock, show_time
 from rostra.server.state.cluster_ca import Trust, TrustRow
@@ -136,13 +136,16 @@ class Certificate:
     async def _fall_back(self) -> None:
         """If the certificate has expired and no server is connected, go back to authenticating with the shared secret.
 
-        This can happen after the clock has jumped.
+        This can happen after the clock has jumped. Without a secret, report a certificate that has lapsed.
         """
         if self._identity.is_enrolled and self._wall.now() >= self._identity.renew_at and not self._servers.connected:
             try:
                 await asyncio.to_thread(self._identity.reload)
             except RostraError as e:
                 self._limited.warn("this node has no valid certificate", reason=e.message)
+            if has_lapsed(expires_at := self._identity.expires_at):
+                problem, remedy = describe_lapse(self._identity.node_name, expires_at, is_server=False)
+                conditions.report(PART, problem, remedy, is_critical=True)
 
     async def _until_due(self) -> None:
         """Wait until the certificate must be renewed, the trusted CAs must be reported again, or `kick` is called."""

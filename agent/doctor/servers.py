@@ -25,6 +25,7 @@ from rostra.agent.cluster.node_settings import secrets
 from rostra.agent.config import Config
 from rostra.agent.doctor.facts import ServerStatus
 from rostra.agent.doctor.host import config_files, owner, read_small
+from rostra.agent.startup_checks import lapse_message
 from rostra.runtime import event_loop
 from rostra.runtime.tls.contexts import explain, peer_node
 from rostra.runtime.tls.identity import NodeIdentity, has_certificate, is_of_newer_ca
@@ -95,7 +96,7 @@ def _lookup_uid(config: Config, config_paths: Iterable[str]) -> int | None:
 def _needs_token(config: Config) -> bool:
     """Return whether the agent would use its join token. This must match `agent/run.py`."""
     text = config.join_token.reveal()
-    if not text or not has_certificate(config.data_dir):
+    if not text or not has_certificate(config.data_dir) or lapse_message(config):
         return bool(text)
     try:
         return is_of_newer_ca(config.data_dir, parse_join_token(text).ca_pem)

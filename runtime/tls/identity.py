@@ -5,6 +5,9 @@ public key. The first leader creates the cluster CA. Until that CA has issued th
 (`install_certificate`), the node issues itself one from the enrolment CA, which is derived from the cluster secret
 (`enrolment_ca.py`). This module does no network I/O, and imports `cryptography` inside functions.
 
+A certificate has *lapsed* if it expired more than `LAPSED_S` seconds ago. Peers refuse it, but it still loads, so that
+a server can open its state and renew it.
+
     <data_dir>/node-id           UUID
     <data_dir>/tls/node.key      PKCS#8, 0600
     <data_dir>/tls/trust.json    the cluster's CA certificates, and whether the enrolment CA is still trusted
@@ -19,6 +22,7 @@ import datetime
 import hashlib
 import json
 import os
+import time
 import uuid
 from collections.abc import Sequence
 from contextlib import suppress
@@ -45,6 +49,7 @@ from rostra.runtime.tls.enrolment_ca import (
 )
 from rostra.runtime.tls.join_token import JoinToken
 from rostra.runtime.tls.secret import Secret, parse_secret
+from rostra.runtime.wall_clock import show_time
 from rostra.wire.bounds import NODE_NAME_RULE, is_node_name
 from rostra.wire.errors import BadRequest
 
@@ -196,9 +201,7 @@ class NodeIdentity:
     @property
     def expires_at(self) -> float:
         """The expiry of the presented certificate, in seconds since 1970."""
-        from cryptography import x509
-
-        return x509.load_pem_x509_certificate(self._chain_pem.encode()).not_valid_after_utc.timestamp()
+        return _expires_at(self._chain_pem)
 
     @property
     def public_key(self) -> bytes:
@@ -232,6 +235,8 @@ class NodeIdentity:
             key = _node_key(self.key_path)
             if problem := self._problem_with(pem_chain, anchors_pem, key_hash_of(key)):
                 raise BadRequest(f"certificate from the cluster CA: {problem}")
+            if has_lapsed(expires_at := _expires_at(pem_chain)):
+                raise BadRequest(f"certificate from the cluster CA: expired at {show_time(expires_at)}")
             trust = {"format": 1, "anchors_pem": split_pem(anchors_pem), "enrolment": trust_enrolment}
             write_expendable(self._directory / "issued.pem", pem_chain.encode(), _parse_chain)
             # Not indented: that encoder leaves reference cycles, which the server process rarely collects.
@@ -304,6 +309,9 @@ class NodeIdentity:
             return "", 0.0, ""
         certificate = x509.load_pem_x509_certificate(chain.encode())
         if enrolment and certificate.not_valid_after_utc < datetime.datetime.now(datetime.UTC):
+            if self.is_enrolled or not self.version:
+                expired_at = show_time(_expires_at(chain))
+                log.warn("the node certificate has expired; enrolling again with the secret", expired_at=expired_at)
             return "", 0.0, ""  # all servers accept the secret; only newer ones an expired certificate
         anchors = x509.load_pem_x509_certificates("".join(cluster_pem).encode())
         issuer = _issuer_of(certificate, anchors)
@@ -329,8 +337,6 @@ class NodeIdentity:
             return "is for another node id"
         if [n.value for n in names] != [self.node_name]:
             return f"is not for the node name {self.node_name}"
-        if _has_lapsed(certificate):
-            return f"expired at {certificate.not_valid_after_utc:%Y-%m-%dT%H:%M:%SZ}"
         return "" if _issuer_of(certificate, anchors) is not None else "was not issued by one of the given anchors"
 
 
@@ -354,6 +360,12 @@ def _valid_from(chain_pem: str) -> float:
     return x509.load_pem_x509_certificate(chain_pem.encode()).not_valid_before_utc.timestamp()
 
 
+def _expires_at(chain_pem: str) -> float:
+    from cryptography import x509
+
+    return x509.load_pem_x509_certificate(chain_pem.encode()).not_valid_after_utc.timestamp()
+
+
 def _renew_at(certificate: x509.Certificate) -> float:
     """Return the renewal time: after 60 to 90% of the lifetime, spread so that nodes do not all renew at once.
 
@@ -371,13 +383,18 @@ def check_identity(data_dir: Path, configured_id: str) -> None:
         read_node_id(data_dir)
 
 
-def check_certificate(data_dir: Path, *, has_secret: bool, has_token: bool) -> None:
-    """Raise UnusableData if the trusted CAs are damaged, or the certificate of a node that cannot enroll again."""
+def check_certificate(data_dir: Path, *, has_secret: bool, has_token: bool, lapse: str = "") -> None:
+    """Raise UnusableData if the trusted CAs are damaged, or the certificate of a node that cannot enroll again.
+
+    For such a node, also raise BadRequest with the message `lapse`, if there is one.
+    """
     trust_path = data_dir / "tls" / "trust.json"
     trusts_secret = _read_trust(trust_path)["enrolment"]
     if not has_token and not (has_secret and trusts_secret):
         remedy = f"start with a new `join_token`. If this is the only server, remove it and {trust_path} instead"
         read_essential(data_dir / "tls" / "issued.pem", _parse_chain, remedy)
+        if lapse:
+            raise BadRequest(lapse)  # not UnusableData: systemd must retry, because the clock may be wrong
 
 
 def read_node_id(data_dir: str | os.PathLike[str]) -> str:
@@ -408,7 +425,7 @@ def read_key_hash(data_dir: str | os.PathLike[str]) -> str:
 
 
 def has_certificate(data_dir: str | os.PathLike[str]) -> bool:
-    """Return whether this node has a usable certificate from the cluster CA, and so needs no secret."""
+    """Return whether this node has a certificate from the cluster CA, even a lapsed one."""
     directory = Path(data_dir) / "tls"
     if not (directory / "issued.pem").exists() or not (directory / "trust.json").exists():
         return False
@@ -422,16 +439,34 @@ def has_certificate(data_dir: str | os.PathLike[str]) -> bool:
         key = damaged_files.read(directory / "node.key", _parse_key)
         if key is None or key_hash_of(key) != key_hash_of(certificate):
             return False
-    return not _has_lapsed(certificate)
+    return True
 
 
-def _has_lapsed(certificate: x509.Certificate) -> bool:
-    """Return whether the certificate expired longer ago than the grace period of `LAPSED_S` seconds.
+def read_expiry(data_dir: str | os.PathLike[str]) -> float | None:
+    """Return the expiry of this node's certificate from the cluster CA, or None if it is missing or damaged."""
+    with suppress(Damaged):
+        if chain := damaged_files.read(Path(data_dir) / "tls" / "issued.pem", _parse_chain):
+            return _expires_at(chain)
+    return None
 
-    The start of its validity is not checked, because the host's clock may not be set yet.
-    """
-    now = datetime.datetime.now(datetime.UTC)
-    return now > certificate.not_valid_after_utc + datetime.timedelta(seconds=LAPSED_S)
+
+def has_lapsed(expires_at: float) -> bool:
+    """Return whether peers refuse a certificate with this expiry."""
+    return time.time() > expires_at + LAPSED_S
+
+
+def describe_lapse(node_name: str, expires_at: float, *, is_server: bool) -> tuple[str, str]:
+    """Return the problem of a node that cannot renew its lapsed certificate, and the remedy."""
+    role = " -role=server" if is_server else ""
+    problem = (
+        f"the certificate of node {node_name} expired at {show_time(expires_at)}, more than {LAPSED_S // 86_400} days"
+        " ago by this host's clock"
+    )
+    remedy = (
+        f"Run `rostra join-token create{role} -node={node_name}` on a running server, set the result as `join_token`"
+        " in this node's configuration, and start this node again."
+    )
+    return problem, remedy
 
 
 def is_of_newer_ca(data_dir: str | os.PathLike[str], ca_pem: str) -> bool:

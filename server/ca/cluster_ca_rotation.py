@@ -44,6 +44,8 @@ log = get("cluster-ca")
 PART = "cluster CA"
 #: The leader renews its report in every round, so the report ends with its leadership.
 REPORTED_S = 10.0
+#: How long before the CA expires the leader asks for a rotation.
+EXPIRY_WARNING_MS = 90 * 86_400_000
 #: Limit on the nodes that one reply lists.
 SHOWN_MAX = 256
 
@@ -62,7 +64,8 @@ class ClusterCa:
         tables = self._node.store.tables
         row = tables.cluster_ca.get("")
         if row is None or not (row.next_pem or row.former_pem):
-            await self._replace_if_not_yet_valid()
+            if not self._report_expiry():
+                await self._replace_if_not_yet_valid()
             return
         async for some in in_slices(list(tables.members.rows.values())):
             if awaited(tables, some):
@@ -73,6 +76,23 @@ class ClusterCa:
             "the previous cluster CA is no longer trusted" if is_used else "the new cluster CA issues the certificates"
         )
         log.info(done, ca=hash_of(trust_of(tables).ca_pem))
+
+    def _report_expiry(self) -> bool:
+        """Report a CA that has expired or expires soon. Return whether it was reported."""
+        ca_pem = trust_of(self._node.tables).ca_pem
+        now_ms = self._node.wall_ms()
+        if not ca_pem or (ends_ms := life_of(ca_pem)[1]) > now_ms + EXPIRY_WARNING_MS:
+            return False
+        has_expired = ends_ms <= now_ms
+        verb = "expired" if has_expired else "expires"
+        conditions.report(
+            PART,
+            f"the cluster CA {verb} at {show_time(ends_ms / 1000)}; HTTPS clients reject an expired CA",
+            "Check the servers' clocks. If they are right, run: rostra operator cluster-ca rotate",
+            is_critical=has_expired,
+            for_s=REPORTED_S,
+        )
+        return True
 
     async def _replace_if_not_yet_valid(self) -> None:
         """Rotate to a backdated copy of the CA. This can wait for a certain time, because nodes ignore the date."""

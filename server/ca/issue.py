@@ -216,7 +216,10 @@ def sign_leaf(
     begin, end = _validity(now_ms, ttl_s)
     end = min(end, *(_at(life_of(one)[1]) for one in (root.cert_pem, *root.intermediates_pem)))
     if _at(now_ms) >= end:
-        raise Internal(f"the active root {root.id} or its intermediate expired at {end:%Y-%m-%dT%H:%M:%SZ}")
+        raise Internal(
+            f"the active root {root.id} or its intermediate expired at {end:%Y-%m-%dT%H:%M:%SZ}: if this lasts a"
+            " minute, follow the advice of `rostra connect ca status`"
+        )
     certificate = _issue(
         x509.load_pem_x509_certificate(signer_of(root).encode()),
         _load_key(signer_key_pem),
@@ -326,6 +329,9 @@ def sign_node(
 
     The certificate is also valid for HTTPS, under the node's name and its verified `address`, if any. `role` (server or
     client) is only for display: the member list determines what a node may do.
+
+    The certificate expires no later than the CA, unless the CA has expired already. Nodes do not check the CA's dates,
+    and they need certificates to elect the leader that replaces it.
     """
     try:
         public = serialization.load_der_public_key(public_key_der)
@@ -335,6 +341,8 @@ def sign_node(
         raise BadRequest(f"node {name}: its key must be on P-256")
     issuer = x509.load_pem_x509_certificate(ca_cert_pem.encode())
     begin, end = _validity(now_ms, ttl_s)
+    if _at(now_ms) < issuer.not_valid_after_utc:
+        end = min(end, issuer.not_valid_after_utc)
     subject = x509.Name(
         [x509.NameAttribute(NameOID.COMMON_NAME, name), x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, role)]
     )
@@ -344,7 +352,7 @@ def sign_node(
         public,
         subject=subject,
         serial=serial,
-        valid=(begin, min(end, issuer.not_valid_after_utc)),
+        valid=(begin, end),
         usage=("digital_signature",),
         uri=NODE_URI + node_id,
         names=_https_names(name, address),

@@ -1,7 +1,8 @@
 """Renews this server's certificate from the cluster CA, and records in the Raft log which CAs this server trusts.
 
 `server/run.py` supervises the task. The certificate is issued in the same way as an agent's (`node_certificates.py`),
-so renewal waits until this server is in the replicated member list.
+so renewal waits until this server is in the replicated member list. It needs no leader, because the CA's key is in
+this server's own state. Servers therefore recover from any downtime.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from rostra.runtime import conditions
 from rostra.runtime import log as logging
 from rostra.runtime.backoff import NO_JITTER, Backoff
 from rostra.runtime.tasks import wait_at_most
-from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.tls.identity import NodeIdentity, describe_lapse, has_lapsed
 from rostra.runtime.trusted_clock import is_in_future
 from rostra.runtime.wall_clock import WallClock, show_time
 from rostra.server.ca.issue import life_of
@@ -77,6 +78,7 @@ class OwnCertificate:
         cluster = tables.cluster.get("")
         member = tables.members.get(self._name)
         if cluster is None or not cluster.ca_cert_pem or member is None or member.key_hash != identity.key_hash:
+            self._report_lapse()
             return False
         if self._is_due(cluster.ca_cert_pem) or not identity.trusts(*trust_of(tables)):
             answer = await self._certificates.certificate_for(member, identity.public_key, member.address)
@@ -91,10 +93,19 @@ class OwnCertificate:
         await self._certificates.report(member, identity.anchor_hashes, identity.issuer)
         return True
 
+    def _report_lapse(self) -> None:
+        """Report a lapsed certificate, which this server cannot renew because its state lacks it or the CA."""
+        if has_lapsed(expires_at := self._identity.expires_at):
+            problem, remedy = describe_lapse(self._name, expires_at, is_server=True)
+            remedy = f"Stop this server, and remove {self._identity.key_path.with_name('issued.pem')}. {remedy}"
+            conditions.report(PART, problem, remedy, is_critical=True)
+
     def _is_due(self, ca_pem: str) -> bool:
         if not self._identity.is_enrolled:
             return True
         clock = self._node.trusted_clock.read()
+        if clock.now_ms / 1000 > self._identity.expires_at:
+            return True  # comparing clocks needs a certificate that the other servers accept
         if not (clock.is_steady or clock.ahead_s) or is_in_future(life_of(ca_pem)[0], clock.now_ms):
             return False  # the clock may be wrong instead of the certificate
         return self._identity.is_due(clock.now_ms / 1000)

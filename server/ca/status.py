@@ -142,7 +142,8 @@ def _alarms(ca: Authority, opened: Container[str], now_ms: int) -> Iterator[Alar
             advice = _ADVICE.get(
                 (life.what, settings_of(ca.config).provider), "the leader's log says why it is not renewed"
             )
-            yield Alarm(status, f"the {life.what} expires at {show_time(life.ends_ms / 1000)}", advice)
+            verb = "expires" if now_ms < life.ends_ms else "expired"
+            yield Alarm(status, f"the {life.what} {verb} at {show_time(life.ends_ms / 1000)}", advice)
 
 
 def _new_root_advice(ca: Authority) -> str:

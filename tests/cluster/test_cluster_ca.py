@@ -10,6 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from rostra.runtime import conditions
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.secret import parse_secrets
 from rostra.server.ca.issue import sign_node
@@ -173,8 +174,12 @@ async def test_recently_expired_certificate_can_be_renewed(tmp_path: Path) -> No
         async with Client(cluster, "c1", secrets=[]) as late:
             await eventually(lambda: late.identity.renew_at > time.time())
         (tmp_path / "client-c1" / "tls" / "issued.pem").write_text(_issued(server, identity, ended_s_ago=31 * DAY_S))
-        with pytest.raises(RostraError, match="no valid certificate"):
-            Client(cluster, "c1", secrets=[])
+        lapsed = Client(cluster, "c1", secrets=[])
+        with pytest.raises(NoLeader):
+            async with line(server, lapsed.identity):
+                pass
+        await lapsed.certificate._fall_back()
+        assert any("join-token create -node=c1" in one.remedy for one in conditions.current())
 
 
 async def test_the_secret_can_be_dropped_once_nobody_needs_it(tmp_path: Path) -> None:
