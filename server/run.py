@@ -125,6 +125,7 @@ from rostra.server.timeline.recorder import Recorder
 from rostra.wire.barrier_record import SOCKET_NAME
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import Conflict, NoLeader, RostraError
+from rostra.wire.feature_level import Hold
 from rostra.wire.methods.status import ListedServer
 from rostra.wire.rpc import RpcClient, hello
 
@@ -235,6 +236,8 @@ class Server:
         if s.acl_enabled:
             self._tasks.supervise("token secrets", self._token_secrets.keep)
             self._tasks.supervise("watches of expired tokens", partial(end_expired_watches, self.node))
+        if s.max_feature_level:
+            self._tasks.supervise("report the held feature level", self.node.level.keep_reporting_hold)
         self._tasks.supervise("systemd watchdog", systemd.run_watchdog)
         if self._temporary is not None:
             self._tasks.start("remove stale directories", asyncio.to_thread(remove_stale, self._temporary.parent))
@@ -325,6 +328,7 @@ class Server:
             acl_reset=lambda: reset_index(self._directory),
             store=store,
             on_outdated=lambda: self._exit(EXIT_DAMAGED),
+            hold=Hold(s.max_feature_level, s.max_feature_level_where) if s.max_feature_level else None,
         )
 
     def _make_leader_duties(self, acls: Acls, cluster_ca: ClusterCa) -> LeaderDuties:
@@ -784,6 +788,7 @@ class Server:
             "rpc_port": self.rpc_port,
             "serf_port": s.serf_port,
             TELLS_TIME: True,
+            **self.node.level.hello_fields(),
         }
 
     def _servers(self) -> list[ListedServer]:

@@ -56,6 +56,8 @@ class ServerSettings:
     first_entries: str = ""  # configuration entries, as JSON
     health_history_retention_s: float = 7 * 86400.0
     health_history_mb: int = 64
+    max_feature_level: int = 0  # 0: not set
+    max_feature_level_where: str = ""
     log_level: str = "info"
     log_json: bool = False
     log_outputs: dict[str, Any] | None = None  # fields of `LogOutputs`

@@ -4,6 +4,8 @@ Every node announces its level in the hello, the first frame of a connection. A 
 and stops if it meets an unknown command. So each new command and field declares its minimum level. A cluster has a
 current level (`ClusterRow.level`) that all its servers support, and the leader refuses commands that need a higher one.
 Raise LEVEL once per release that adds a command or field.
+
+The setting `max_feature_level` *holds* a node at a level, so that a release of that level can still read its data.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ import functools
 import typing
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 #: 1: a hello that says nothing, from before 0.1.0.
 #: 2: `propose` and `act` between servers end with their caller. This is release 0.1.0.
@@ -42,8 +44,32 @@ from typing import Any
 LEVEL = 6
 #: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2
+#: The lowest value of `max_feature_level`. Tests roll back to every kept release from this level on.
+HELD_LEVEL_MIN = 5
 
 VERSION_CHARS_MAX = 64
+WHERE_CHARS_MAX = 256
+
+
+class Hold(NamedTuple):
+    """A node's `max_feature_level`. `where` is the position in a file, or the flag, that sets it."""
+
+    level: int
+    where: str = ""
+
+    def __str__(self) -> str:
+        return f"max_feature_level = {self.level}" + (f" ({self.where})" if self.where else "")
+
+    def hello_fields(self, in_force: int) -> dict[str, object]:
+        """Return a held server's part of its hello, in a cluster at the level `in_force`.
+
+        Releases without the setting read only `level`. They take the server for an older one, and so keep the level.
+        """
+        return {
+            "level": max(self.level, in_force),
+            "supported_level": LEVEL,
+            "hold": (self.level, self.where[-WHERE_CHARS_MAX:]),
+        }
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,9 +160,17 @@ def _is_used(what: str, args: Mapping[str, object]) -> bool:
 
 
 def level_in(hello: Mapping[str, object]) -> int:
-    """Return the feature level in a peer's hello."""
-    level = hello.get("level", 1)
+    """Return the feature level that a peer's version supports, whether or not the peer is held."""
+    level = hello.get("supported_level", hello.get("level", 1))
     return level if type(level) is int else 1
+
+
+def hold_in(hello: Mapping[str, object]) -> Hold | None:
+    """Return the `max_feature_level` in a server's hello, if it has one."""
+    match hello.get("hold"):
+        case (int(level), str(where), *_):
+            return Hold(level, where[-WHERE_CHARS_MAX:] if where.isprintable() else "")
+    return None
 
 
 def version_in(hello: Mapping[str, object]) -> str:

@@ -83,6 +83,8 @@ def server_settings(config: Config) -> dict[str, object]:
         "links_through_gateways": config.links_through_gateways,
         "first_autopilot": _first_autopilot(config),
         "first_entries": config.first_entries.reveal(),
+        "max_feature_level": config.max_feature_level,
+        "max_feature_level_where": config.max_feature_level_where,
         "log_level": config.log_level,
         "log_json": config.log_json,
         "log_outputs": log_outputs(config)._asdict(),

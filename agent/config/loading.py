@@ -327,6 +327,7 @@ class Loading(LoadState):
             concerns=tuple(self.concerns),
             exposures=tuple(self.exposures),
             upgrade_warnings=tuple(upgrade_warnings(self)),
+            max_feature_level_where=self.origin("max_feature_level")[0],
             needs_restart=needs_restart,
             writer=self.writer,
             sources=tuple(self.sources.items()),

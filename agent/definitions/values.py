@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from rostra.runtime.flags import BOOLEANS
 from rostra.wire.address import is_address
 from rostra.wire.durations import SECOND, parse_duration
+from rostra.wire.feature_level import HELD_LEVEL_MIN, LEVEL
 
 
 class Secret:
@@ -220,6 +221,21 @@ def between(low: int, high: int) -> Kind:
     return Kind("a whole number", read, lambda text: read(_whole(text)))
 
 
+def _held_level(value: object) -> int:
+    level = _integer(value)
+    if level > LEVEL:
+        raise ValueError(
+            f"cannot be {level}: this release has feature level {LEVEL}. Use the level in force, which"
+            " `rostra operator feature list` shows"
+        )
+    if level < HELD_LEVEL_MIN:
+        raise ValueError(
+            f"cannot be {level}: this release can hold only feature levels {HELD_LEVEL_MIN} to {LEVEL}. Remove the"
+            " setting, and save a snapshot before you upgrade"
+        )
+    return level
+
+
 def _durations(value: object) -> dict[str, float]:
     return {key: _seconds(text) if text else 0.0 for key, text in _text_map(value).items()}
 
@@ -248,6 +264,7 @@ WHOLE = Kind("a whole number", _integer, _whole)
 SWITCH = Kind("true or false", _only(bool), _switch, is_switch=True)
 DURATION = Kind('a duration in quotes, such as "30s"', _duration, _duration)
 PORT = Kind("a port number", _port, lambda text: _port(_whole(text)))
+HELD_LEVEL = Kind("a whole number", _held_level, lambda text: _held_level(_whole(text)))
 LOG_LEVEL = Kind("a string", _log_level, _log_level)
 ADDRESS = Kind("a string", _address, _address)
 ADDRESSES = Kind("a string of addresses with spaces between them", _addresses, _addresses)

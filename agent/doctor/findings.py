@@ -203,6 +203,11 @@ def _settings_notes(facts: Facts) -> Sequence[str]:
     notes = [concern for concern in config.concerns if concern not in config.exposures]
     if config.server and config.acl_enabled:
         notes.append(_TOKEN_SECRETS[config.acl_token_secrets])
+    if config.max_feature_level and not config.server:  # a server reports its own as a condition
+        notes.append(
+            f"{config.hold} holds only this client's files, not the"
+            " cluster's feature level. To finish the upgrade, remove the setting and restart the agent"
+        )
     return notes
 
 
@@ -1027,7 +1032,8 @@ TESTS = (
     Test(
         "link-levels",
         "this site supports the primary's feature level",
-        "upgrade the servers of this site; replication stops at the first change that they do not know",
+        "upgrade the servers of this site, and remove their `max_feature_level`; replication stops at the first change"
+        " that they do not know",
         _of_site(links.level_problems),
         notes=_site_notes(links.level_notes),
     ),

@@ -28,7 +28,7 @@ from rostra.agent.http.routing import Route
 from rostra.dns.serve import DnsServer
 from rostra.mesh.fields import Json
 from rostra.runtime.tasks import Tasks, wait_at_most
-from rostra.server.state.migration import FINAL, NOT_MIGRATING
+from rostra.server.state.migration import FINAL, NOT_MIGRATING, BeginMigration
 from rostra.wire.errors import BadRequest, Conflict, NotFound, RostraError
 from rostra.wire.front import Port
 
@@ -88,6 +88,12 @@ class Host:
     @classmethod
     async def attached(cls, parts: AgentParts, present: Host | None, given: Json, *, is_preview: bool) -> Host | None:
         """Attach the host, or update how it reaches Consul. Raises Conflict with all obstacles, before any change."""
+        config = parts.agent.config
+        if 0 < config.max_feature_level < BeginMigration.since:  # an older release would ignore the attachment's file
+            raise Conflict(
+                f"a live migration needs level {BeginMigration.since}, and {config.node_name} has {config.hold}:"
+                " remove the setting and restart it"
+            )
         wanted = Attachment.of(given)
         context = await asyncio.to_thread(tls_context, wanted)
         if not (await Phases(parts.agent).fetch()).phase:

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from rostra.agent.definitions.values import (
     DURATION,
     DURATIONS,
+    HELD_LEVEL,
     LOG_LEVEL,
     PORT,
     SECRET_BLOCKS,
@@ -51,6 +52,7 @@ from rostra.agent.settings.tolerant import (
 )
 from rostra.agent.settings.writers import Writer
 from rostra.runtime.consul_version import ANNOUNCED, default_consul_api
+from rostra.wire.feature_level import Hold
 
 #: The default port on which Envoy connects to its agent.
 GRPC_PORT = 8502
@@ -135,6 +137,8 @@ class Config:
         "Number of servers to wait for before bootstrapping a new cluster.")
     non_voting_server: bool = setting(False, SWITCH, "read_replica non_voting_server", "non-voting-server",
         "Run a read replica: a server that receives all data but never votes.")
+    max_feature_level: int = setting(0, HELD_LEVEL, "max_feature_level", "max-feature-level",
+        "Write nothing that a release of this feature level cannot read, so that an upgrade can be rolled back.")
     node_name: str = setting("", TEXT, "node_name", "node",
         "Name of this node, unique in the cluster. Default: the host name.")
     node_id: str = setting("", TEXT, "node_id", "node-id",
@@ -528,6 +532,8 @@ class Config:
     exposures: tuple[str, ...] = ()
     #: Further warnings, which only `rostra validate` prints: see `agent/config/upgrade.py`.
     upgrade_warnings: tuple[str, ...] = field(default=(), compare=False)
+    #: The position in a file, or the flag, that sets `max_feature_level`.
+    max_feature_level_where: str = field(default="", compare=False)
     #: Changed settings that take effect only after a restart.
     needs_restart: tuple[str, ...] = ()
     #: If root loaded it with `as_writer`: who else can change its files.
@@ -551,6 +557,10 @@ class Config:
     @property
     def has_web_ui(self) -> bool:
         return (self.server or self.dev) if self.ui is None else self.ui
+
+    @property
+    def hold(self) -> Hold | None:
+        return Hold(self.max_feature_level, self.max_feature_level_where) if self.max_feature_level else None
 
     @property
     def intentions_default_allow(self) -> bool:

@@ -229,6 +229,9 @@ def _list_features(call: Call) -> None:
         rows.append([row["Name"], str(row["Level"]), _shown(row["InForce"]), row["Reason"] or "-"])
     say(columns(rows))
     note(f"Feature level {found['Level']} is in force; the target is {found['Wanted']}.")
+    if held := [f"{row['Node']} ({row['MaxLevel']})" for row in found.get("Servers", ()) if row.get("MaxLevel")]:
+        note(f"It is held by max_feature_level on {', '.join(held)}.")
+        note("To finish the upgrade, remove the setting on every node, and restart them one at a time.")
 
 
 # -- usage -------------------------------------------------------------------------------------------------------------

@@ -31,6 +31,7 @@ from rostra.wire.site_changes import describe, to_json
 if TYPE_CHECKING:
     from rostra.agent.config import Config
     from rostra.server.backup.rebuild import Rebuild
+    from rostra.server.state.tables import Tables
 
 #: How long a lost server's address may take to respond. A busy server must not pass for a lost one.
 PROBE_S = 10.0
@@ -49,8 +50,8 @@ def _rebuild(call: Call) -> None:
     with failing("Nothing was changed"), _reported():
         saved = opened_with_key(call)
         origin = saved.origin
-        rebuild = Rebuild(saved)
-        config, new_text = _configuration(call, rebuild, origin.datacenter)
+        config, new_text = _configuration(call, saved.tables, origin.datacenter)
+        rebuild = Rebuild(saved, config.hold)
         _check_configuration(call, config, rebuild, origin.datacenter)
         directory = Path(config.data_dir)
         name = config.node_name
@@ -107,7 +108,7 @@ def _rebuild(call: Call) -> None:
         start_in_background(call, Path(call["config-dir"]) / FILE_NAME, directory, name, own or management)
 
 
-def _configuration(call: Call, rebuild: Rebuild, datacenter: str) -> tuple[Config, str]:
+def _configuration(call: Call, tables: Tables, datacenter: str) -> tuple[Config, str]:
     """Return the server's configuration, and the text of the file to write if the host has none yet."""
     from rostra.agent.config import ConfigErrors, load
 
@@ -119,7 +120,7 @@ def _configuration(call: Call, rebuild: Rebuild, datacenter: str) -> tuple[Confi
     except ConfigErrors as e:
         if any((directory / name).exists() for name in (FILE_NAME, "rostra.json")):
             raise Failed(joined(map(str, e.problems))) from None
-    if not rebuild.tables.acl.rows or (directory / FILE_NAME).exists():
+    if not tables.acl.rows or (directory / FILE_NAME).exists():
         raise Failed(f"put the server's configuration, with its data_dir, into {directory} first")
     settings = {
         "node_name": call["node"] or socket.gethostname().partition(".")[0],
@@ -131,7 +132,7 @@ def _configuration(call: Call, rebuild: Rebuild, datacenter: str) -> tuple[Confi
         "server": True,
     }
     acl = {"enabled": True, "default_policy": "deny", "enable_token_persistence": True}
-    acl["token_secrets"] = "sealed" if rebuild.tables.token_keys.rows else ""
+    acl["token_secrets"] = "sealed" if tables.token_keys.rows else ""
     text = f"# Made by rostra recover rebuild.\n{_hcl(settings)}acl {{\n{_hcl(acl, '  ')}}}\n"
     try:
         return load([*words, f"-hcl={text}"]), text

@@ -48,6 +48,7 @@ from rostra.server.state.tables import Tables
 from rostra.wire.address import host_port
 from rostra.wire.codec import encode_value
 from rostra.wire.errors import Conflict, Internal
+from rostra.wire.feature_level import Hold
 
 #: Names the snapshot that a data directory was rebuilt from, so that an interrupted play can resume.
 MARKER = "rebuilt-from"
@@ -108,7 +109,9 @@ class Rebuild:
     machine refuses a change.
     """
 
-    def __init__(self, saved: Saved) -> None:
+    def __init__(self, saved: Saved, hold: Hold | None = None) -> None:
+        if hold:
+            _check_hold(saved, hold)
         self._origin = saved.origin
         self._now_ms = int(time.time() * 1000)
         self.tables = tables = saved.tables
@@ -125,8 +128,9 @@ class Rebuild:
         tables.replaced.put("", loaded.index)
         self._store = Store()
         self._store.adopt(loaded)
-        self._apply(RaiseLevel(LINEAGE_LEVEL))  # the server would do so at its start; the new span needs it now
-        if not followed(tables):
+        # The server would raise the feature level at its start, but the new span needs it now.
+        self._apply(RaiseLevel(min(LINEAGE_LEVEL, hold.level) if hold else LINEAGE_LEVEL))
+        if tables.level >= LINEAGE_LEVEL and not followed(tables):
             tables.lineage.put("", new_span(at_snapshot.spans, loaded.index)._replace(position=at_snapshot.position))
         for server in self.lost:
             self._apply(SetVoter(server.name, voter=False))
@@ -279,3 +283,17 @@ class Rebuild:
             disk.close()
         if errors != [None]:
             raise Internal(f"cannot write to {disk.path}: {errors[0]}")
+
+
+def _check_hold(saved: Saved, hold: Hold) -> None:
+    """Raise Conflict if the rebuilt state would need a higher feature level than the server's configuration allows."""
+    if saved.origin.level > hold.level:
+        raise Conflict(
+            f"the snapshot needs level {saved.origin.level}, and this server has {hold}: remove the setting, or use an"
+            " older snapshot"
+        )
+    if hold.level < LINEAGE_LEVEL and any(link.is_datacenter for link in saved.tables.links.rows.values()):
+        raise Conflict(
+            f"rebuilding a linked datacenter needs level {LINEAGE_LEVEL}, and this server has {hold}: remove the"
+            " setting on all servers"
+        )

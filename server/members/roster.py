@@ -28,7 +28,7 @@ from rostra.server.rpc.arguments import Peer, about_node
 from rostra.server.state.cluster import CLUSTER_CA_KEY, FORMER_CA_KEY, NEXT_CA_KEY, BindNode, SetMemberStatus, SetVoter
 from rostra.wire.address import host_port
 from rostra.wire.errors import BadRequest, Conflict, NoLeader, NotFound, Timeout
-from rostra.wire.feature_level import LEVEL, version_in
+from rostra.wire.feature_level import LEVEL, Hold, version_in
 from rostra.wire.methods.raft import RaftConfiguration, RaftMember, WaitingServer
 
 log = get("servers")
@@ -60,6 +60,7 @@ class Waiting:
     since: float
     seen: float
     level: int = LEVEL  # the feature level that it announces
+    hold: Hold | None = None
 
     @property
     def address(self) -> str:
@@ -263,6 +264,7 @@ class Roster:
             old.since if old is not None else now,
             now,
             peer.level,
+            peer.hold,
         )
         return self._admission_problem(waiting)
 
@@ -285,7 +287,7 @@ class Roster:
                     f"{name} has the node id of server {member.name} ({address_of(member)}): remove the file node-id in"
                     " its data directory and start it again"
                 )
-        return self._node.level.refusal(name, new.version, new.level) or enrolment_problem(
+        return self._node.level.refusal(name, new.version, new.level, new.hold) or enrolment_problem(
             self._node.store.tables, name, new.node_id, new.key_hash
         )
 

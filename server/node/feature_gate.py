@@ -4,14 +4,18 @@ Each version supports features up to some level, and a server announces that lev
 leader calls `raise_it` periodically, and `check` before it appends a command. Every server calls `refusal` to turn away
 servers that are too old. These methods depend only on the Raft configuration, the announced levels and the cluster's
 current level, so any server can explain why a feature is not available yet.
+
+A server with `max_feature_level` holds the whole cluster at that level, as a server of an older version does.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, Protocol
 
 from rostra import __version__
+from rostra.runtime import conditions
 from rostra.runtime.log import get
 from rostra.server.raft.log import RaftLog
 from rostra.server.state.cluster import RaiseLevel
@@ -19,12 +23,15 @@ from rostra.server.state.protocols import Command, Result_co
 from rostra.server.state.required_level import NEEDS
 from rostra.server.state.store import Store
 from rostra.wire.errors import Conflict
-from rostra.wire.feature_level import FIRST_LEVEL, LEVEL
+from rostra.wire.feature_level import FIRST_LEVEL, LEVEL, Hold, hold_in
 from rostra.wire.methods.raft import Feature, Features, ServerLevel
 from rostra.wire.reasons import Reason
 from rostra.wire.rpc import RpcClient
 
 log = get("level")
+
+HOLD_PART = "max_feature_level"
+REPORT_EVERY_S = 1.0
 
 
 class Announced(NamedTuple):
@@ -36,6 +43,20 @@ class Announced(NamedTuple):
     name: str
     version: str
     level: int
+    hold: Hold | None = None
+
+    @property
+    def allowed(self) -> int:
+        """The highest feature level to which this server lets the cluster rise."""
+        return min(self.level, self.hold.level) if self.hold else self.level
+
+    def obstacle(self, needed: int) -> str:
+        """Explain why this server does not allow a feature level, and what to do about it."""
+        if not self.level:
+            return f"{self.name} cannot be reached: start it, or remove it from the cluster"
+        if self.level < needed:
+            return f"{self.name} runs {_shown(self.version)}, which supports feature level {self.level}: upgrade it"
+        return f"{self.name} has {self.hold}: remove the setting and restart it"
 
 
 class Node(Protocol):
@@ -54,12 +75,16 @@ class Node(Protocol):
 class ClusterLevel:
     """The cluster's feature level, as one server sees it."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, hold: Hold | None = None) -> None:
+        self.hold = hold
         self._node = node
 
     @property
     def in_force(self) -> int:
         return self._node.store.tables.level
+
+    def hello_fields(self) -> dict[str, object]:
+        return self.hold.hello_fields(self.in_force) if self.hold else {}
 
     def announced(self) -> list[Announced]:
         """Return the feature level that each server announces, sorted by name."""
@@ -68,15 +93,15 @@ class ClusterLevel:
         for member in node.raft.members if node.raft is not None else ():
             peer = node.peer(member.id)
             if member.id == node.node_id:
-                found.append(Announced(member.name, __version__, LEVEL))
+                found.append(Announced(member.name, __version__, LEVEL, self.hold))
             elif peer is not None and peer.open:
-                found.append(Announced(member.name, peer.version, peer.level))
+                found.append(Announced(member.name, peer.version, peer.level, hold_in(peer.hello)))
             else:
                 found.append(Announced(member.name, "", 0))
         return sorted(found)
 
     async def raise_it(self) -> None:
-        """Raise the cluster's feature level to the highest that all servers support.
+        """Raise the cluster's feature level to the highest that all servers allow.
 
         Runs on the leader. Raises RostraError if the write fails.
         """
@@ -87,8 +112,8 @@ class ClusterLevel:
             log.info("feature level raised", now=common, before=before)
 
     def _common(self) -> int:
-        """Return the highest feature level that every server supports, or 0 while one is unreachable."""
-        return min((server.level for server in self.announced()), default=0)
+        """Return the highest feature level that every server allows, or 0 while one is unreachable."""
+        return min((server.allowed for server in self.announced()), default=0)
 
     def check(self, kind: str, args: Mapping[str, Any]) -> None:
         """Raise Conflict if some server could not apply this command. The leader calls this before appending it."""
@@ -111,17 +136,16 @@ class ClusterLevel:
 
     def _obstacles(self, level: int) -> str:
         """Explain which servers hold back a feature level, and what to do about it."""
-        reasons = [
-            f"{s.name} runs {_shown(s.version)}, which supports feature level {s.level}: upgrade it"
-            if s.level
-            else f"{s.name} cannot be reached: start it, or remove it from the cluster"
-            for s in self.announced()
-            if s.level < level
-        ]
+        reasons = [server.obstacle(level) for server in self.announced() if server.allowed < level]
         return "; ".join(reasons) or "all servers support it, and the leader is about to raise the feature level"
 
-    def refusal(self, name: str, version: str, level: int) -> str:
-        """Return why a server with this version and feature level is too old for the cluster, or "" if it is not."""
+    def refusal(self, name: str, version: str, level: int, hold: Hold | None = None) -> str:
+        """Return why a server with this version and feature level is too old for the cluster, or "" if it is not.
+
+        Pass `hold` only for a server that asks to be admitted. The setting never costs the cluster a member.
+        """
+        if hold and hold.level < self.in_force <= level:
+            return f"{name} has {hold}, and this cluster is at {self.in_force}: remove the setting and restart it"
         if level >= self.in_force:
             return ""
         if level < FIRST_LEVEL and self.in_force == FIRST_LEVEL:
@@ -136,6 +160,32 @@ class ClusterLevel:
             f" and this cluster is at {self.in_force}: install"
             f" {__version__} or a newer version on it"
         )
+
+    async def keep_reporting_hold(self) -> None:
+        while True:
+            self.report_hold()
+            await asyncio.sleep(REPORT_EVERY_S)
+
+    def report_hold(self) -> None:
+        """Show this server's `max_feature_level` as a condition, which is critical if it was set too late."""
+        if self.hold is None:
+            return
+        if self.hold.level < self.in_force:
+            conditions.report(
+                HOLD_PART,
+                f"{self.hold} is below the cluster's feature level {self.in_force}, which never falls:"
+                f" a release of level {self.hold.level} cannot read this server's data",
+                f"Remove the setting or set it to {self.in_force}, and restart the server. To return to that release,"
+                " rebuild the cluster from an older snapshot (docs/operate/upgrade.md).",
+                is_critical=True,
+            )
+            return
+        problem = f"the feature level is held by {self.hold}"
+        if others := [server.name for server in self.announced() if server.allowed > self.hold.level]:
+            problem += f", but not on {', '.join(others)}: it rises if the held servers are removed from the cluster"
+        remedy = "To finish the upgrade, remove the setting on every node, and restart them one at a time."
+        if conditions.record(HOLD_PART, problem, remedy):
+            log.info("feature level is held", max_feature_level=self.hold.level, not_held=",".join(others))
 
     def describe(self) -> Features:
         """Return the cluster's feature level, each server's level, and the availability of each feature added after
@@ -155,7 +205,10 @@ class ClusterLevel:
             for kind, parts in NEEDS.newer.items()
             for part, needed in parts.items()
         ]
-        servers = [ServerLevel(name=one.name, version=one.version, level=one.level) for one in self.announced()]
+        servers = [
+            ServerLevel(name=name, version=version, level=level, max_level=hold.level if hold else 0)
+            for name, version, level, hold in self.announced()
+        ]
         return {"level": in_force, "wanted": LEVEL, "servers": servers, "features": features}
 
 

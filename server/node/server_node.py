@@ -65,7 +65,7 @@ from rostra.server.state.tables import Tables
 from rostra.wire.caller import ANONYMOUS, Caller
 from rostra.wire.codec import encode_value
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError, Timeout
-from rostra.wire.feature_level import LEVEL
+from rostra.wire.feature_level import LEVEL, Hold
 from rostra.wire.outcome import Outcome
 from rostra.wire.rpc import RpcClient
 from rostra.wire.scheduler import get_scheduler
@@ -121,6 +121,7 @@ class ServerNode:
         acl_reset: Callable[[], int] = lambda: 0,
         store: Store | None = None,
         on_outdated: Callable[[], object] = lambda: None,
+        hold: Hold | None = None,
     ) -> None:
         """Create the node. Its `raft` is None until the server has started its Raft log.
 
@@ -162,7 +163,7 @@ class ServerNode:
         self.on_outdated = on_outdated
         self.forwarder = Forwarder(self, spawn)
         self.spans = Spans()
-        self.level = ClusterLevel(self)
+        self.level = ClusterLevel(self, hold)
         self._client_id = client_id or str(uuid.uuid4())
         self._sequence = 0
         self._outstanding: dict[int, None] = {}

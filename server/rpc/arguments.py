@@ -16,6 +16,7 @@ from rostra.wire.caller import Caller, read_caller
 from rostra.wire.clones import Instance
 from rostra.wire.coordinate import DIMENSIONS
 from rostra.wire.errors import BadRequest
+from rostra.wire.feature_level import Hold
 from rostra.wire.methods.members import NodeCoordinate
 
 _HOST_NAME = re.compile(r"[A-Za-z0-9_.-]{1,253}")
@@ -43,6 +44,7 @@ class Peer:
     #: The feature level and the version that its hello announces.
     level: int = 1
     version: str = ""
+    hold: Hold | None = None
     clients: set[str] = field(default_factory=set)
     #: The newest expiry of a token that a barrier has reported to it, in milliseconds since 1970.
     reported_expiry_ms: int = 0

@@ -62,7 +62,7 @@ from rostra.wire.bounds import NODE_NAME_RULE, is_node_name
 from rostra.wire.codec import Unknown
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError
-from rostra.wire.feature_level import level_in, version_in
+from rostra.wire.feature_level import hold_in, level_in, version_in
 from rostra.wire.frames import PEER_FRAME_BYTES_MAX, RPC_FRAME_BYTES_MAX
 from rostra.wire.link_routing import may_have_link_name
 from rostra.wire.reasons import Reason
@@ -450,6 +450,7 @@ class Endpoint:
         if is_of_a_site and not peer.local and peer.address not in self._wan_networks:
             raise Denied(OUTSIDE_WAN)
         peer.level = level_in(message)
+        peer.hold = hold_in(message)
         peer.version = version_in(message)
         cluster = text_in(message, "cluster", 64)
         ours = self._node.cluster_id
@@ -495,6 +496,8 @@ class Endpoint:
         server_id = self._server_key(peer.key_hash) if peer.key_hash else None
         if server_id is None and protocol == "raft" and peer.key_hash:
             server_id = self._introduced_key(peer.key_hash)
+        if server_id is None and self._node.raft is None:  # it knows at most the cluster's first servers
+            raise NoLeader(f"{self._node.name} is starting, and has not loaded the list of servers yet")
         if server_id is None or server_id != peer.node_id:
             raise Denied(f"{not_a_server(self._node, peer)} ({protocol} connection refused)")
         if reason := self._node.level.refusal(peer.name, peer.version, peer.level):

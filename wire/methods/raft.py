@@ -71,7 +71,7 @@ ClusterHealth = TypedDict(
 AUTOPILOT_HEALTH = Method[NoArguments, ClusterHealth]("autopilot.health")
 
 Feature = TypedDict("Feature", {"name": str, "level": int, "in_force": bool, "reason": str})
-ServerLevel = TypedDict("ServerLevel", {"name": str, "version": str, "level": int})
+ServerLevel = TypedDict("ServerLevel", {"name": str, "version": str, "level": int, "max_level": NotRequired[int]})
 Features = TypedDict(
     "Features", {"level": int, "wanted": int, "servers": Sequence[ServerLevel], "features": Sequence[Feature]}
 )

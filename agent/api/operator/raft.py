@@ -420,7 +420,13 @@ async def features(request: Request, agent: Agent) -> Response:
                 for row in answer["features"]
             ],
             "Servers": [
-                {"Node": row["name"], "Version": row["version"], "Level": row["level"]} for row in answer["servers"]
+                {
+                    "Node": row["name"],
+                    "Version": row["version"],
+                    "Level": row["level"],
+                    "MaxLevel": row.get("max_level", 0),
+                }
+                for row in answer["servers"]
             ],
         }
     )

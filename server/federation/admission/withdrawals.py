@@ -106,7 +106,8 @@ class Withdrawals:
             effects["remaining"].append(f"{link} does not depend on this one, and remains; {remedy}.")
             return
         if tables.level < WITHDRAWAL_LEVEL:
-            effects["remaining"].append(f"{link} remains, because not all servers here are upgraded; {remedy}.")
+            cause = "not all servers here are upgraded, or they have max_feature_level"
+            effects["remaining"].append(f"{link} remains, because {cause}; {remedy}.")
         elif other.level < WITHDRAWAL_LEVEL:
             effects["remaining"].append(f"{link} may remain until {other.name} is upgraded; {remedy}.")
         elif not is_reachable:

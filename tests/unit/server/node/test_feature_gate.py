@@ -8,24 +8,27 @@ from typing import Any
 import pytest
 
 from rostra import __version__
+from rostra.runtime import conditions
 from rostra.server.node.feature_gate import ClusterLevel
 from rostra.server.state.cluster import Bootstrap, RaiseLevel
 from rostra.server.state.store import Store
 from rostra.wire.codec import encode_value
 from rostra.wire.errors import Conflict
-from rostra.wire.feature_level import FIRST_LEVEL, LEVEL
+from rostra.wire.feature_level import FIRST_LEVEL, LEVEL, Hold, hold_in, level_in
+from rostra.wire.rpc import check_hello, hello
 from tests.support.entries import apply, encode_entry
 
 
 class Server:
     """A leader called s1, and the others' announcements: name -> (version, feature level), or None if it is down."""
 
-    def __init__(self, **others: tuple[str, int] | None) -> None:
+    def __init__(self, hold: Hold | None = None, **others: tuple[str, int] | None) -> None:
         self.node_id = "s1"
         self.store = Store()
         self.others = others
         self.raft = SimpleNamespace(members=[SimpleNamespace(id=name, name=name) for name in ("s1", *others)])
-        self.level = ClusterLevel(self)
+        self.level = ClusterLevel(self, hold)
+        self.hello: dict[str, object] = {}
         self.apply(Bootstrap("c", (), "dc1", "", ""))
 
     def apply(self, command: Any) -> None:
@@ -33,7 +36,7 @@ class Server:
 
     def peer(self, server_id: str) -> Any:
         said = self.others.get(server_id)
-        return None if said is None else SimpleNamespace(open=True, version=said[0], level=said[1])
+        return None if said is None else SimpleNamespace(open=True, version=said[0], level=said[1], hello=self.hello)
 
     async def own_write(self, command: Any, *, hold_s: float) -> None:
         self.level.check(*encode_value(command))
@@ -78,3 +81,43 @@ async def test_server_below_the_feature_level_is_refused_with_advice() -> None:
         f" install {__version__} or a newer version"
         " on it"
     )
+
+
+HOLD = Hold(LEVEL - 1, "hold.hcl:1:1")
+SETTING = f"max_feature_level = {LEVEL - 1} (hold.hcl:1:1)"
+
+
+@pytest.mark.parametrize("held", ["s1", "s2"])
+async def test_one_held_server_holds_the_cluster_and_refusals_name_its_setting(held: str) -> None:
+    server = Server(HOLD if held == "s1" else None, s2=("0.9", LEVEL))
+    if held == "s2":
+        server.hello = HOLD.hello_fields(FIRST_LEVEL)
+    await server.level.raise_it()
+    assert server.level.in_force == HOLD.level
+    with pytest.raises(Conflict) as refused:
+        server.level.check(*encode_value(RaiseLevel(LEVEL)))
+    assert refused.value.message.endswith(f": {held} has {SETTING}: remove the setting and restart it")
+
+
+def test_held_server_looks_older_only_to_releases_without_the_setting() -> None:
+    message = check_hello(hello("peer", **Server(HOLD).level.hello_fields()))
+    assert message["level"] == HOLD.level
+    assert level_in(message) == LEVEL
+    assert hold_in(message) == HOLD
+
+
+def test_hold_is_a_warning_that_names_the_servers_without_it() -> None:
+    Server(HOLD, s2=("0.9", LEVEL), s3=("0.3", HOLD.level)).level.report_hold()
+    (condition,) = conditions.current()
+    assert f"{SETTING}, but not on s2:" in condition.problem
+    assert not condition.is_critical
+
+
+def test_hold_below_the_level_in_force_is_critical_and_refuses_only_new_servers() -> None:
+    server = Server(HOLD)
+    server.apply(RaiseLevel(LEVEL))
+    server.level.report_hold()
+    (condition,) = conditions.current()
+    assert condition.is_critical
+    assert server.level.hello_fields()["level"] == LEVEL
+    assert f"s2 has {SETTING}" in server.level.refusal("s2", "0.9", LEVEL, HOLD)
