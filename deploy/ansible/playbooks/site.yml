@@ -31,6 +31,12 @@
         tasks_from: links.yml
       when: rostra_is_prepared is defined and rostra_datacenters | default([]) | length > 1
 
+    - name: Set the lifetime of leaf certificates # before the clients request theirs
+      ansible.builtin.include_role:
+        name: rostra.rostra.rostra
+        tasks_from: leaf_ttl.yml
+      when: rostra_is_prepared is defined and rostra_leaf_cert_ttl | default('', true) | length > 0
+
 - name: Start the client agents
   hosts: rostra_agents:!rostra_servers
   become: true

@@ -56,6 +56,11 @@ rostra_owner: rostra.rostra.site
 rostra_consul_api: ""
 # Whether /usr/local/bin/consul is a link to Rostra. Nomad and many scripts run the command by that name.
 rostra_consul_command: false
+# Whether proxies start from disk while no server responds: see docs/operate/outage.md. It stores their keys in rostra_data_dir.
+# Unset: true on a new host, and unchanged on any other. A change applies when the agent restarts.
+rostra_offline_mesh: null
+# The mesh CA's LeafCertTTL. With 120h, the mesh outlasts three days without servers. Empty: unchanged.
+rostra_leaf_cert_ttl: ""
 # Any other settings of docs/reference/configuration.md, as in a JSON file.
 rostra_config: {}
 

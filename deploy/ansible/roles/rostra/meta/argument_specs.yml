@@ -99,6 +99,12 @@ argument_specs:
       rostra_consul_command:
         type: bool
         description: Whether to link /usr/local/bin/consul to Rostra.
+      rostra_offline_mesh:
+        type: bool
+        description: Whether proxies start from disk while no server responds. If unset, true on a new host and unchanged on any other.
+      rostra_leaf_cert_ttl:
+        type: str
+        description: Lifetime of the mesh's leaf certificates, such as 120h. Empty leaves it unchanged.
       rostra_config:
         type: dict
         description: Other settings of the agent.

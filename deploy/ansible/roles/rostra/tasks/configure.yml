@@ -21,6 +21,9 @@
   ansible.builtin.meta: end_host
   when: not rostra_found.stat.exists
 
+- name: Decide whether the mesh starts without servers
+  ansible.builtin.import_tasks: offline_start.yml
+
 - name: Write the configuration
   ansible.builtin.template:
     src: rostra.json.j2

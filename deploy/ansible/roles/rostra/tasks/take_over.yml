@@ -14,6 +14,10 @@
   register: rostra_taken
   changed_when: not rostra_taken.stdout.startswith('Unchanged')
 
+- name: Decide whether the mesh starts without servers
+  ansible.builtin.import_tasks: offline_start.yml
+  when: rostra_consul.rc == 0
+
 - name: Write the configuration with Consul's ports
   ansible.builtin.template:
     src: rostra.json.j2
