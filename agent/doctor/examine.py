@@ -21,6 +21,8 @@ from rostra.wire.errors import RostraError
 #: Timeout of one batch of concurrent probes.
 WITHIN_S = 10.0
 
+Probes = dict[str, Callable[[], object]]
+
 
 def read_configuration(argv: Sequence[str]) -> tuple[Config | None, tuple[str, ...], str]:
     """Load the agent's configuration. Return (configuration, errors, TLS error).
@@ -52,46 +54,15 @@ def gather(
     """
     if config is None:
         return Facts(time.time(), __version__, config_problems=problems)
-    data_dir = "" if config.dev else config.data_dir
-    ports = host.ports(config)
     response = _within(WITHIN_S, {"api": ask_agent})[0].get("api") or (None, ())
     if isinstance(response, Exception):
         raise response
     api, peers = response
     if api is not None and api.is_config_unknown:  # the default ports may belong to another program
         return Facts(time.time(), __version__, config=config, api=api)
-    proxies = [number for _, number in api.proxies] if api is not None else []
-    secrets = [
-        part
-        for setting in (config.encrypt, config.join_token, config.token_management, config.token_agent)
-        for part in setting.reveal().split(",")
-    ]
-    secrets += [config.token_default.reveal(), config.token_files.reveal()]
-    secrets += [config.token_dns.reveal(), config.token_recovery.reveal()]
-    secrets += [config.token_replication.reveal(), config.link_token.reveal()]
-    secrets += [str(one.value.get("token", "")) for one in (*config.services, *config.checks, *config.watches)]
-    probes: dict[str, Callable[[], object]] = {
-        "config_files": lambda: host.config_files(config_paths, secrets),
-        "foreign_addresses": lambda: host.foreign_addresses(config),
-        "dns": lambda: host.ask_agent_dns(config),
-        "resolver": lambda: host.ask_resolver(config),
-        "recursors": lambda: host.ask_recursors(config),
-        "listeners": lambda: host.listeners([*(port.number for port in ports), *proxies]),
-        "https": lambda: host.certificate(config.https_cert_file) if config.https_cert_file else None,
-    }
-    if data_dir:
-        probes |= {
-            "user": lambda: host.owner(data_dir),
-            "data_files": lambda: host.data_files(data_dir),
-            "disk": lambda: host.disk(data_dir),
-            "sync_s": lambda: host.sync_s(data_dir),
-            "format_problem": lambda: startup.format_problem(config),
-            "files_problem": lambda: startup.files_problem(config),
-            "agent": lambda: host.holder(Path(data_dir) / "agent.lock"),
-            "server_process": lambda: host.holder(Path(data_dir) / "server" / "lock"),
-            "node": lambda: host.certificate(str(Path(data_dir) / "tls" / "issued.pem")),
-            "servers": lambda: servers.ask(config, peers, config_paths),
-        }
+    probes = _host_probes(config, config_paths, api)
+    if config.data_dir and not config.dev:
+        probes |= _data_dir_probes(config, config_paths, peers)
     known, unfinished = _within(WITHIN_S, probes)
     if "resolver" in unfinished and not host.resolver_should_work(config):
         del unfinished["resolver"]  # a slow resolver that is not meant to know these names leaves nothing untested
@@ -108,7 +79,7 @@ def gather(
         __version__,
         https_problem=https_problem,
         config=config,
-        ports=ports,
+        ports=host.ports(config),
         api=api,
         certificates=certificates,
         servers=asked.servers,
@@ -119,6 +90,46 @@ def gather(
         unfinished=unfinished,
         **known,
     )
+
+
+def _host_probes(config: Config, config_paths: Iterable[str], api: AgentStatus | None) -> Probes:
+    """Return the probes that apply to every agent."""
+    proxies = [number for _, number in api.proxies] if api is not None else []
+    secrets = [
+        part
+        for setting in (config.encrypt, config.join_token, config.token_management, config.token_agent)
+        for part in setting.reveal().split(",")
+    ]
+    secrets += [config.token_default.reveal(), config.token_files.reveal()]
+    secrets += [config.token_dns.reveal(), config.token_recovery.reveal()]
+    secrets += [config.token_replication.reveal(), config.link_token.reveal()]
+    secrets += [str(one.value.get("token", "")) for one in (*config.services, *config.checks, *config.watches)]
+    return {
+        "config_files": lambda: host.config_files(config_paths, secrets),
+        "foreign_addresses": lambda: host.foreign_addresses(config),
+        "dns": lambda: host.ask_agent_dns(config),
+        "resolver": lambda: host.ask_resolver(config),
+        "recursors": lambda: host.ask_recursors(config),
+        "listeners": lambda: host.listeners([*(port.number for port in host.ports(config)), *proxies]),
+        "https": lambda: host.certificate(config.https_cert_file) if config.https_cert_file else None,
+    }
+
+
+def _data_dir_probes(config: Config, config_paths: Iterable[str], peers: tuple[str, ...]) -> Probes:
+    """Return the probes of the data directory, and the probe of the servers, which needs the node's identity."""
+    data_dir = config.data_dir
+    return {
+        "user": lambda: host.owner(data_dir),
+        "data_files": lambda: host.data_files(data_dir),
+        "disk": lambda: host.disk(data_dir),
+        "sync_s": lambda: host.sync_s(data_dir),
+        "format_problem": lambda: startup.format_problem(config),
+        "files_problem": lambda: startup.files_problem(config),
+        "agent": lambda: host.holder(Path(data_dir) / "agent.lock"),
+        "server_process": lambda: host.holder(Path(data_dir) / "server" / "lock"),
+        "node": lambda: host.certificate(str(Path(data_dir) / "tls" / "issued.pem")),
+        "servers": lambda: servers.ask(config, peers, config_paths),
+    }
 
 
 def _within(seconds: float, probes: Mapping[str, Callable[[], object]]) -> tuple[dict[str, Any], dict[str, str]]:
