@@ -1,11 +1,11 @@
 ---
-# Of a host that belongs to no cluster yet: it joins when it is started.
+# Gives a join token to a new host, or to a client whose certificate has expired. The host joins when it starts.
 - name: Stop here in check mode
   when: ansible_check_mode
   block:
     - name: Report the remaining steps
       ansible.builtin.debug:
-        msg: "{{ inventory_hostname }} belongs to no cluster: it would join and start"
+        msg: "{{ inventory_hostname }} has no valid node certificate: it would join and start"
       changed_when: true
     - name: End check mode on this host
       ansible.builtin.meta: end_host
@@ -17,6 +17,7 @@
     name: "{{ rostra_node_name }}"
     state: absent
   delegate_to: "{{ rostra_operator_host }}"
+  when: not rostra_keeps_node_key | default(false) | bool
 
 - name: Stop the units until they have a join token # Ansible treats a unit that is waiting to restart as started
   ansible.builtin.command:
@@ -27,6 +28,7 @@
   ansible.builtin.file:
     path: "{{ rostra_data_dir }}/tls"
     state: absent
+  when: not rostra_keeps_node_key | default(false) | bool
 
 - name: Create a join token for this host
   ansible.builtin.command:
