@@ -228,7 +228,8 @@ class MeshCa:
             if (status := life.status(now_ms)) != "passing":
                 tell = self._alarms.err if status == "critical" else self._alarms.warn
                 ends = show_time(life.ends_ms / 1000)
-                tell(f"the mesh CA's {life.what} expires soon", key=status, ends=ends, see="rostra connect ca status")
+                verb = "expires soon" if now_ms < life.ends_ms else "has expired"
+                tell(f"the mesh CA's {life.what} {verb}", key=status, ends=ends, see="rostra connect ca status")
         has_key = await self._has_key(ca)
         if len(ca.roots) > 1 and (step := await self._with_nodes(rotation.next_step, ca, now_ms, has_key, clock)):
             await self._write(*step)

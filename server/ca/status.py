@@ -140,10 +140,13 @@ def _alarms(ca: Authority, opened: Container[str], now_ms: int) -> Iterator[Alar
     for life in lives(ca.active):
         if (status := life.status(now_ms)) != "passing":
             advice = _ADVICE.get(
-                (life.what, settings_of(ca.config).provider), "the leader's log says why it is not renewed"
+                (life.what, settings_of(ca.config).provider),
+                "if this lasts a minute, the leader's log says why it is not renewed",
             )
             verb = "expires" if now_ms < life.ends_ms else "expired"
             yield Alarm(status, f"the {life.what} {verb} at {show_time(life.ends_ms / 1000)}", advice)
+            if now_ms >= life.ends_ms:
+                break  # an expired root cannot renew its intermediate, so only the root's remedy works
 
 
 def _new_root_advice(ca: Authority) -> str:

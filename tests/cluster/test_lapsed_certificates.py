@@ -7,12 +7,12 @@ import time
 import pytest
 
 from rostra.runtime import conditions
-from rostra.server.ca import cluster_ca_rotation, own_certificate
+from rostra.server.ca import cluster_ca_rotation, mesh_ca, own_certificate
 from rostra.server.ca.issue import ROOT_TTL_S, create_cluster_ca
 from rostra.server.state.cluster_ca import BeginClusterCa
 from rostra.server.state.join_token import SetJoinToken, UseJoinToken
 from tests.cluster.test_cluster_ca import DAY_S, _has_begun, _is_done, _issued
-from tests.cluster.test_wrong_clock import condition
+from tests.cluster.test_wrong_clock import condition, store_chain
 from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 
@@ -55,9 +55,6 @@ async def test_server_that_was_removed_while_down_waits_for_an_operator(tmp_path
         await stop_until_lapsed(cluster, name)
         await cluster.call("raft.remove-peer", {"name": name})
         await cluster.call("member.force-leave", {"name": name, "prune": True})
-        for server in cluster.servers.values():
-            server.node.trusted_clock.host_time = lambda: time.time() + 400 * DAY_S
-        await eventually(lambda: node.trusted_clock.now() > time.time() + DAY_S)
 
         await cluster.start(name, secrets=())
 
@@ -82,6 +79,18 @@ async def test_server_without_the_ca_says_how_to_rejoin(tmp_path):
 
         assert "expired at" in found.problem
         assert "rostra join-token create -role=server -node=s1" in found.remedy
+
+
+async def test_expired_mesh_root_is_reported_instead_of_its_intermediate(tmp_path):
+    async with Cluster(tmp_path, size=1) as cluster:
+        await _has_begun(cluster)
+        age_s = ROOT_TTL_S + DAY_S
+        await store_chain(await cluster.leading(), root_ahead_s=-age_s, ahead_s=-age_s)
+
+        found = await eventually(lambda: condition(mesh_ca.PART))
+
+        assert found.problem.startswith("the root expired at")
+        assert found.remedy == "rostra connect ca rotate"
 
 
 async def test_expired_cluster_ca_is_reported_and_can_be_rotated(tmp_path):
