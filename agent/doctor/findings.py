@@ -914,7 +914,7 @@ TESTS = (
     Test(
         "node-certificate",
         "the node certificate is renewed on time",
-        "see the agent's log for the cause; 30 days after expiry the node needs a new join token",
+        "see the agent's log for the cause; 30 days after expiry a client needs a new join token",
         _node_certificate,
         needs=("node",),
     ),
