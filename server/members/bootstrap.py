@@ -12,6 +12,9 @@ it. A member discards a stored proposal only when it can never be committed. So 
 An empty server that sees an existing cluster never bootstraps another. It repeats a join request ("bootstrap.join", see
 `roster.py`) until that cluster's Raft configuration includes it, and then stores that configuration as committed.
 
+In a *mixed* bootstrap, servers without `bootstrap_expect` make up the number. Such servers may be meant for an existing
+cluster, so every member first looks for one more thoroughly (`BootstrapProtocol.update_mixed`).
+
 `BootstrapProtocol` (bootstrap_protocol.py) makes the decisions and does no I/O; `Bootstrap` owns the file, the RPCs and
 the clock. `server/run.py` calls `run`, and the RPC dispatcher calls `handle`. TLS has already authenticated the peers.
 """
@@ -67,6 +70,7 @@ class _CallState:
     due: float = 0.0
     busy: bool = False
     tried: bool = False
+    answered: bool = False
     failures: int = 0
 
 
@@ -167,6 +171,7 @@ class Bootstrap:
         candidates: Callable[[], Sequence[str]],
         call: Ask,
         *,
+        is_enrolled: bool = False,
         period_s: float = 0.1,
         call_timeout_s: float = 3.0,
         log_interval_s: float = 10.0,
@@ -175,6 +180,7 @@ class Bootstrap:
 
         `candidates` returns the RPC addresses ("host:port") to contact, which may include this server's own address. If
         a cluster already exists, this server asks to join it until the server is admitted or the call is cancelled.
+        `is_enrolled` means that a cluster has issued this server a certificate.
         """
         self._limited = _log.RateLimited(log, log_interval_s, now=self._now)
         started = self._now()
@@ -184,7 +190,10 @@ class Bootstrap:
                 addresses = self._addresses(candidates())
                 if not addresses and self._protocol.expect < 1 and self._protocol.stored.prepared is None:
                     self._remark(Remark("warn", "no cluster yet: give -bootstrap-expect=N or -retry-join", {}))
-                late = self._now() - started > FIRST_ROUND_S
+                now = self._now()
+                silent = [a for a in addresses if not self._call_state(a, HELLO).answered]
+                self._protocol.update_mixed(now, listened_s=now - started, unanswered=silent, is_enrolled=is_enrolled)
+                late = now - started > FIRST_ROUND_S
                 plan = self._settle(late or all(self._call_state(a, HELLO).tried for a in addresses))
                 for remark in plan.remarks:
                     self._remark(remark)
@@ -252,6 +261,7 @@ class Bootstrap:
                 delay_s = JOIN_EVERY_S
                 self._store(self._protocol.handle_join_reply(reply, key_hash))
             state.failures = 0
+            state.answered = True
             if reason := reply.get("reason"):
                 self._limited.info(
                     "a server rejected the bootstrap proposal", key=c.address, address=c.address, reason=str(reason)

@@ -5,7 +5,7 @@ This module does no I/O. `bootstrap.py` explains the rules, and owns the file, t
 
 import math
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from rostra.runtime.limited_map import LimitedMap
@@ -24,7 +24,7 @@ from rostra.server.members.bootstrap_file import (
     text,
     texts,
 )
-from rostra.server.raft.configuration import LEARNER, VOTER
+from rostra.server.raft.configuration import LEARNER, REPLICA, VOTER
 from rostra.wire.errors import BadRequest, Denied
 
 HELLO = "bootstrap.hello"
@@ -46,6 +46,9 @@ PATIENCE_S = 3.0
 JOIN_EVERY_S = 0.5
 #: The number of a cluster's servers that are asked at once while its leader is unknown.
 JOIN_AT_ONCE = 8
+#: How long a server listens for an existing cluster before a mixed bootstrap. A cluster that misses a server calls
+#: its address within this time (`rediscovery.py`).
+LISTEN_S = 8.0
 
 
 @dataclass(slots=True)
@@ -61,6 +64,7 @@ class Peer:
     has_data: bool
     sees: frozenset[str]
     servers: tuple[str, ...]
+    allows_mixed: bool
     reached_at: float = -math.inf
     fresh_s: float = FRESH_S
     address: str = ""  # where we reached it
@@ -127,6 +131,7 @@ class BootstrapProtocol:
         self._new_id = new_id
         self._holding_since: tuple[str, float] = ("", 0.0)
         self._sees: frozenset[str] = frozenset()
+        self._why_not_mixed = "it is starting"
 
     # -- outgoing hellos ----------------------------------------------------------------------------------------
 
@@ -148,6 +153,7 @@ class BootstrapProtocol:
             "prepared": stored.prepared.cluster_id if stored.prepared else None,
             "refused": list(stored.refused),
             "sees": sorted(self._sees),
+            "allows_mixed": not self._why_not_mixed,
             "servers": [p.info.host_port for p in self.peers.values() if p.reached_at > -math.inf][:16],
         }
 
@@ -198,6 +204,21 @@ class BootstrapProtocol:
         self._sees = sees
         return changed
 
+    def update_mixed(self, now: float, *, listened_s: float, unanswered: Sequence[str], is_enrolled: bool) -> None:
+        """Decide whether this server allows a mixed bootstrap. `unanswered` lists addresses that never responded."""
+        present = {p.info.host_port for p in self.peers.values() if self._is_fresh(p, now)}
+        expecting = {p.info.host_port for p in self.peers.values() if p.expect}
+        if self._suffrage == REPLICA:
+            self._why_not_mixed = "it is a read replica"
+        elif is_enrolled or self.existing is not None:
+            self._why_not_mixed = "it knows an existing cluster"
+        elif silent := sorted({*unanswered, *(expecting - present)}):
+            self._why_not_mixed = f"no server responds at {', '.join(silent)}"
+        elif listened_s < LISTEN_S:
+            self._why_not_mixed = f"it listens for an existing cluster during its first {LISTEN_S:g} s"
+        else:
+            self._why_not_mixed = ""
+
     def _is_fresh(self, peer: Peer, now: float) -> bool:
         return now - peer.reached_at <= peer.fresh_s
 
@@ -240,6 +261,8 @@ class BootstrapProtocol:
             if held.members[0].node_id < proposal.members[0].node_id:
                 return self._refuse(cluster_id), f"{self.me.name} holds the proposal of {held.members[0].name}"
             return stored, f"{self.me.name} still holds the proposal of {held.members[0].name}"
+        if not self.expect and self._why_not_mixed:
+            return stored, f"{self.me.name} has no bootstrap_expect, and {self._why_not_mixed}"
         return replace(stored, prepared=proposal), ""
 
     def _objection(self, proposal: Membership) -> str:
@@ -250,7 +273,7 @@ class BootstrapProtocol:
             return f"{self.me.name} sees cluster {self.existing.cluster_id} at {self.existing.info.name}"
         if proposal.datacenter != self.me.datacenter:
             return f"{self.me.name} is in datacenter {self.me.datacenter}, not {proposal.datacenter}"
-        if len(proposal.members) != self.expect:
+        if self.expect not in (0, len(proposal.members)):
             return f"{self.me.name} has bootstrap_expect {self.expect}, not {len(proposal.members)}"
         if self.me not in proposal.members:
             return f"{self.me.name} has another name or address now"
@@ -381,41 +404,58 @@ class BootstrapProtocol:
 
     def _could_bootstrap_another(self, held: Membership, now: float) -> bool:
         here = {self.me, *(p.info for p in self._willing(now))}
-        return len(here) >= self.expect and not here.issuperset(held.members)
+        return 0 < self._expected(now) <= len(here) and not here.issuperset(held.members)
 
     def _call(self, member: ServerInfo, kind: str, args: dict[str, object]) -> Call:
         peer = self.peers.get(member.key_hash)
         return Call(peer.address if peer and peer.address else member.host_port, kind, args)
 
-    def _willing(self, now: float) -> list[Peer]:
-        """Return the peers with which this server could bootstrap a cluster.
-
-        Such a peer has responded recently, has no data, and has the same datacenter and `bootstrap_expect` as this
-        server.
-        """
+    def _empty_peers(self, now: float) -> list[Peer]:
+        """Return the peers of this datacenter that have responded recently and have no data."""
         return [
             p
             for p in self.peers.values()
-            if self._is_fresh(p, now)
-            and p.info.datacenter == self.me.datacenter
-            and p.expect == self.expect
-            and not p.has_data
-            and not p.cluster_id
+            if self._is_fresh(p, now) and p.info.datacenter == self.me.datacenter and not (p.has_data or p.cluster_id)
         ]
+
+    def _expected(self, now: float) -> int:
+        """Return this server's `bootstrap_expect`, or else the value on which its peers agree, or else 0."""
+        values = {self.expect} if self.expect else {p.expect for p in self._empty_peers(now) if p.expect}
+        return values.pop() if len(values) == 1 else 0
+
+    def _willing(self, now: float) -> list[Peer]:
+        """Return the peers with which this server could bootstrap a cluster."""
+        expect = self._expected(now)
+        empty = self._empty_peers(now)
+        expecting = [p for p in empty if p.expect and p.expect == expect]
+        if self._why_not_mixed or not all(p.allows_mixed for p in expecting):
+            return expecting if self.expect else []
+        return expecting + [p for p in empty if not p.expect and p.allows_mixed]
+
+    def _waiting_remark(self, now: float) -> Remark:
+        here = [p.info.name for p in self._willing(now)]
+        fields: dict[str, object] = {"expect": self._expected(now), "here": [self.me.name, *sorted(here)]}
+        if uncounted := sorted({p.info.name for p in self._empty_peers(now)} - set(here)):
+            fields["not_counted"] = uncounted
+            fields["reason"] = self._why_not_mixed or "another server is not ready, or runs an older release"
+            fields["hint"] = "if this lasts and the cluster is new, set the same bootstrap_expect on all servers"
+            return Remark("info", "waiting for servers without bootstrap_expect", fields)
+        return Remark("info", "waiting for servers", fields)
 
     def _plan_empty(self, now: float, all_tried: bool) -> BootstrapPlan:
         remarks, may_propose = self._obstacles(now)
         if self.existing is not None:
             return BootstrapPlan(self.stored, self._plan_joining(self.existing, now), tuple(remarks))
         wait = BootstrapPlan(self.stored, (), tuple(remarks))
-        if not may_propose or self.expect < 1 or not all_tried:
+        expect = self._expected(now)
+        if not may_propose or expect < 1 or not all_tried or (expect == 1 and not self.expect):
             return wait
         willing = sorted(self._willing(now), key=lambda p: p.info)
-        if len(willing) + 1 < self.expect:
-            here = [p.info.name for p in willing]
-            remark = Remark("info", "waiting for servers", {"expect": self.expect, "here": [self.me.name, *here]})
-            return replace(wait, remarks=(*wait.remarks, remark))
-        chosen = sorted([self.me, *(p.info for p in willing)])[: self.expect]
+        if len(willing) + 1 < expect:
+            return replace(wait, remarks=(*wait.remarks, self._waiting_remark(now)))
+        # Servers with `bootstrap_expect` come first, so that any two mixed proposals have a member in common.
+        ranked = sorted([(not self.expect, self.me), *((not p.expect, p.info) for p in willing)])
+        chosen = sorted(info for _, info in ranked[:expect])
         if chosen[0] != self.me:
             return wait  # the lowest node id proposes
         keys = {m.key_hash for m in chosen}
@@ -502,4 +542,5 @@ def _parse_hello(hello: Mapping[str, object]) -> Peer:
         has_data=bool(hello.get("has_data")),
         sees=frozenset(texts(hello, "sees", PEERS_MAX)),
         servers=tuple(texts(hello, "servers", 16)),
+        allows_mixed=hello.get("allows_mixed") is True,
     )

@@ -28,6 +28,7 @@ from rostra.server.members.bootstrap_protocol import (
     HELLO,
     JOIN,
     KINDS,
+    LISTEN_S,
     MEMBER,
     PREPARE,
     REFUSE,
@@ -60,6 +61,7 @@ class World:
         self.expect = expect
         self.infos = [server(n) for n in range(1, count + 1)]
         self.random.shuffle(self.infos)
+        self.expecting = count  # how many of the servers have `bootstrap_expect`
         self.disks = [Stored() for _ in self.infos]
         self.founders: list[BootstrapProtocol | None] = [None] * count
         self.queue: list[tuple] = []
@@ -70,7 +72,7 @@ class World:
     def start(self, i: int) -> None:
         self.founders[i] = BootstrapProtocol(
             self.infos[i],
-            self.expect,
+            self.expect if i < self.expecting else 0,
             self.disks[i],
             instance=str(self.random.random()),
             new_id=lambda: f"c{self.random.getrandbits(64):016x}",
@@ -103,6 +105,9 @@ class World:
         founder = self.founders[i]
         if founder is None:
             return
+        reached = {peer.address for peer in founder.peers.values()} | {founder.me.host_port}
+        unanswered = [info.host_port for info in self.infos[: self.expecting] if info.host_port not in reached]
+        founder.update_mixed(self.now, listened_s=LISTEN_S, unanswered=unanswered, is_enrolled=False)
         while True:
             plan = founder.plan(self.now)
             if plan.stored == founder.stored:
@@ -228,6 +233,25 @@ def test_partitions_never_bootstrap_overlapping_clusters(count, expect):
                     world.start(i)
         world.calm(2500)
         assert world.clusters, f"seed {seed}: no cluster at all"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("count", "expecting"), [(3, 1), (3, 2), (6, 1), (6, 2), (6, 3)])
+def test_servers_without_expect_complete_exactly_one_cluster(count, expecting):
+    for seed in range(SEEDS // 3):
+        world = World(seed, count, 3, loss=0.1)
+        world.expecting = expecting
+        world.dying = 0.2
+        for _ in range(900):
+            if world.random.random() < 0.01:
+                sides = [world.random.random() < 0.5 for _ in range(count)]
+                world.cut = {frozenset((i, j)) for i in range(count) for j in range(i) if sides[i] != sides[j]}
+            world.step()
+            for i in range(count):
+                if world.founders[i] is None and world.random.random() < 0.02:
+                    world.start(i)
+        world.calm()
+        assert len(world.clusters) == 1, f"seed {seed}"
 
 
 def test_lost_proposer_is_replaced_by_a_new_server():
@@ -435,6 +459,24 @@ def test_expect_zero_never_bootstraps():
     one = founder(A, 0)
     meet(one, founder(B, 0))
     assert one.plan(0).stored == Stored()
+
+
+@pytest.mark.parametrize("doubter", [0, 1])
+@pytest.mark.parametrize("doubt", [{}, {"listened_s": 1.0}, {"unanswered": [D.host_port]}, {"is_enrolled": True}])
+def test_mixed_bootstrap_waits_while_any_member_may_have_missed_a_cluster(doubter, doubt):
+    servers = [founder(A, 2), founder(B, 0)]
+    sure: dict[str, Any] = {"listened_s": LISTEN_S, "unanswered": [], "is_enrolled": False}
+    servers[doubter].update_mixed(0, **sure | doubt)
+    servers[1 - doubter].update_mixed(0, **sure)
+    meet(*servers)
+    assert (servers[0].plan(0).stored == Stored()) == bool(doubt)
+
+
+def test_replica_takes_no_part_in_a_mixed_bootstrap():
+    replica = founder(B, 0, suffrage="replica")
+    replica.update_mixed(0, listened_s=LISTEN_S, unanswered=[], is_enrolled=False)
+    assert not replica.hello()["allows_mixed"]
+    assert not replica.answer(PREPARE, proposal(A, B), A.key_hash, 0)[1]["ok"]
 
 
 def test_hello_with_another_key_is_denied():
