@@ -102,8 +102,10 @@ def main_server(argv: Sequence[str]) -> int:
         from rostra.server.run import run
         from rostra.server.settings import ServerSettings
 
+        _make_private(config)
         check_trust(config)
-        _join(config)
+        if not _join(config):
+            return 0
         resume()
         watch = AddressWatch(config, partial(load, ["-server", *argv]))
         return run(ServerSettings.from_map(server_settings(config)), ready, None, watch.run)
@@ -142,7 +144,10 @@ def _run(config: Config, read: Callable[[Config | None], Config]) -> int:
         except OSError as e:
             raise BadRequest(f"cannot write the pid file {pid_file}: {e.strerror}; change it with -pid-file") from None
     _raise_fd_limit()
-    _join(config)
+    if not _join(config):
+        if pid_file is not None:
+            pid_file.unlink(missing_ok=True)
+        return 0
     exit_on_thread_crash()
     tuning.shorten_thread_switch_interval()
     server_process: ServerProcess | None = None
@@ -167,18 +172,29 @@ def _lock(config: Config) -> DataDirectory | None:
     from rostra.runtime.data_directory import DataDirectory, set_aside_unusable
 
     lock = DataDirectory.lock(config.data_dir, "agent.lock")
+    _make_private(config)
     check_agent_data(config)
     set_aside_unusable(lock.path, of_server=False)
     return lock
 
 
-def _join(config: Config) -> None:
-    """Join with the join token, if the certificate is missing, lapsed or from a previous CA. Raises RostraError."""
+def _make_private(config: Config) -> None:
+    from rostra.runtime.data_directory import remove_group_access
+
+    if data_dir(config) and remove_group_access(Path(config.data_dir)):
+        log.warn("the node's key and data were open to its group; made them private", directory=config.data_dir)
+
+
+def _join(config: Config) -> bool:
+    """Join with the join token, if the certificate is missing, lapsed or from a previous CA. Raises RostraError.
+
+    Return False if a signal stopped the process meanwhile.
+    """
     token = config.join_token.reveal()
     directory = data_dir(config)
     if not token or not directory:
-        return
-    from rostra.agent.cluster.token_join import join
+        return True
+    from rostra.agent.cluster.first_join import join_unless_stopped
     from rostra.runtime.files import exclusive
     from rostra.runtime.tls.join_token import parse_join_token
 
@@ -188,10 +204,8 @@ def _join(config: Config) -> None:
         if lapse := lapse_message(config):
             log.warn("joining again with the configured join token", if_refused=lapse)
         elif has_certificate(directory) and not is_of_newer_ca(directory, parsed.ca_pem):
-            return
-        wanted = {"node_id": config.node_id, "datacenter": config.datacenter, "address": config.advertise_addr}
-        answer = event_loop.run(join(parsed, Path(directory), config.node_name, **wanted))
-    log.info("joined the cluster", role=answer["role"])
+            return True
+        return event_loop.run(join_unless_stopped(config, parsed, (signal.SIGINT, signal.SIGTERM, RESTART_SIGNAL)))
 
 
 def _raise_fd_limit() -> None:

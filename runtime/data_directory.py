@@ -163,6 +163,31 @@ def check_access(root: Path, directory: Path, uid: int) -> None:
         )
 
 
+def is_key_exposed(about: os.stat_result) -> bool:
+    """Return whether a key file is open to all users, or to a group that this process is not in."""
+    is_own_group = about.st_gid in (os.getegid(), *os.getgroups())
+    return bool(about.st_mode & (0o007 if is_own_group else 0o077))
+
+
+def remove_group_access(root: Path) -> bool:
+    """Undo a `chmod -R g+rw`, which Kubernetes applies at each mount for `fsGroup`. Return whether there was one."""
+    key = root / "tls" / "node.key"
+    try:
+        about = key.stat()
+    except OSError:
+        return False
+    if not about.st_mode & 0o070 or about.st_uid != os.geteuid() or is_key_exposed(about):
+        return False
+    paths = {path for one in FILES if one.kind in ("file", "directory", "lock") for path in root.glob(one.pattern)}
+    for path in (*(paths - {key}), key):  # the key is last, so that the next start completes an interrupted run
+        with suppress(OSError):
+            mode = path.lstat().st_mode
+            if not stat.S_ISLNK(mode):
+                allowed = (mode & 0o005) << 3  # the group keeps what all users have
+                path.chmod(stat.S_IMODE(mode) & ~0o070 | allowed)
+    return True
+
+
 def set_aside_unusable(root: Path, *, of_server: bool) -> None:
     """Set aside the expendable files that have the wrong type or permissions. Their readers judge the content.
 

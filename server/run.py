@@ -67,7 +67,7 @@ from rostra.server.leader.token_expiry import end_expired_watches
 from rostra.server.members.autopilot import Autopilot
 from rostra.server.members.bootstrap import Bootstrap
 from rostra.server.members.bootstrap_file import Membership, ServerInfo
-from rostra.server.members.bootstrap_protocol import JOIN
+from rostra.server.members.bootstrap_protocol import HELLO, JOIN
 from rostra.server.members.clock_monitor import TELLS_TIME, ClockMonitor
 from rostra.server.members.clones import Clones
 from rostra.server.members.enrolment import Enrolment
@@ -399,6 +399,7 @@ class Server:
             servers=self._servers,
             others=self._peers.clients,
             has_acls=s.acl_enabled,
+            key_hash=self._identity.key_hash,
         )
         clones = Clones(
             node,
@@ -586,7 +587,9 @@ class Server:
     async def _join(self) -> None:
         membership = self._bootstrap.committed
         if membership is None:
-            membership = await self._bootstrap.run(self._candidates, self._call_bootstrap)
+            membership = await self._bootstrap.run(
+                self._candidates, self._call_bootstrap, is_enrolled=self._identity.is_enrolled
+            )
         await self._start_raft(membership)
 
     async def _start_raft(self, membership: Membership) -> None:
@@ -756,6 +759,8 @@ class Server:
 
     def _greeted(self, kind: str, args: dict[str, object], peer: Peer) -> dict[str, object]:
         if kind == JOIN:
+            if self._bootstrap.committed is None:  # a cluster may be looking for the server that had this address
+                self._bootstrap.handle(HELLO, args, peer.key_hash)
             return self._roster.answer_join(args, peer)
         return self._bootstrap.handle(kind, args, peer.key_hash)
 

@@ -7,6 +7,7 @@ cache.py            the result cache: `entries.py` keeps what `read_batches.py` 
 row_set.py          the rows of a result, and the response bodies that are rendered from them
 known_servers.py    the servers that this agent knows; `server_order.py` chooses among them
 join.py             the join port, 8301; `discovery.py` and `clouds.py` find servers
+first_join.py       retries a starting node's join, also at the hosts of `retry_join`
 token_join.py       joins with a join token; `enrolment.py` obtains and renews the node's certificate
 indirect_probe.py   probes unreachable nodes for the leader
 tokens.py           the agent's own ACL tokens; `authorizers.py` resolves the token of a request

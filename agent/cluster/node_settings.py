@@ -47,9 +47,7 @@ def server_settings(config: Config) -> dict[str, object]:
         "advertise": advertise,
         "datacenter": config.datacenter,
         "primary_datacenter": config.primary_datacenter,
-        "makes_links": bool(
-            config.link_token.reveal() or config.retry_join_wan or config.start_join_wan or config.join_wan_sources
-        ),
+        "makes_links": bool(config.link_token.reveal()) or _joins_wan(config),
         "advertise_wan": config.advertise_wan,
         "rpc_port": config.server_port,
         "serf_port": config.join_port,
@@ -92,6 +90,10 @@ def server_settings(config: Config) -> dict[str, object]:
     }
 
 
+def _joins_wan(config: Config) -> bool:
+    return bool(config.retry_join_wan or config.start_join_wan or config.join_wan_sources)
+
+
 def _wan_port(config: Config) -> int:
     """Return the `ports.serf_wan` on which a development server also serves RPC, or 0.
 
@@ -131,6 +133,9 @@ def secrets(config: Config) -> tuple[Secret, ...]:
             return (local_secret(local_secret_path()),)  # so that this user's development servers can link
         except BadRequest:
             return (parse_secret(generate_secret()),)  # -dev must start without a home directory, too
+    joins_others = joins or config.join_sources or _joins_wan(config)
+    if config.dev and encrypt is None and not joins_others:
+        return (parse_secret(generate_secret()),)
     # Keep using this user's local key if it exists: new nodes on this machine identify the cluster only by it.
     founding_key = Path(data_dir(config)) / FOUNDING_KEY
     has_own_key = bool(data_dir(config)) and founding_key.exists()  # `rostra init` creates one on loopback, too

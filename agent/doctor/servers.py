@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 from rostra import __version__
 from rostra.agent.cluster.discovery import LookupFailed, look_up
+from rostra.agent.cluster.first_join import server_addresses
 from rostra.agent.cluster.join import discover, parse_address
 from rostra.agent.cluster.known_servers import FILE_NAME, joined_servers
 from rostra.agent.cluster.node_settings import secrets
@@ -136,23 +137,22 @@ def _identity(config: Config, directory: Path, token: JoinToken | None) -> NodeI
 async def _ask_all(
     config: Config, identity: NodeIdentity, token: JoinToken | None, peers: tuple[str, ...], uid: int | None
 ) -> Found:
-    joins: dict[str, str] | None = None
-    guesses: list[str] = []
+    own = {config.bind_addr, config.advertise_addr}
+    joins: dict[str, str] = {}
+    others = [one for one in (*config.retry_join, *config.start_join) if parse_address(one)[0] not in own]
+    lookups_end = asyncio.get_running_loop().time() + ANSWER_S
+    for source in config.join_sources:
+        try:
+            with suppress(TimeoutError):  # a cloud may take longer than the doctor waits, which is no failure
+                async with asyncio.timeout_at(lookups_end):
+                    found = await look_up(source, uid=uid)
+                    others += [one for one in found if parse_address(one)[0] not in own]
+        except (LookupFailed, BadRequest) as e:
+            joins[source.label] = str(e)
     if token is not None:
         known = [address for address, _ in token.servers]
+        guesses = server_addresses(others, token, config.server_port)
     else:
-        own = {config.bind_addr, config.advertise_addr}
-        joins = {}
-        others = [one for one in (*config.retry_join, *config.start_join) if parse_address(one)[0] not in own]
-        lookups_end = asyncio.get_running_loop().time() + ANSWER_S
-        for source in config.join_sources:
-            try:
-                with suppress(TimeoutError):  # a cloud may take longer than the doctor waits, which is no failure
-                    async with asyncio.timeout_at(lookups_end):
-                        found = await look_up(source, uid=uid)
-                        others += [one for one in found if parse_address(one)[0] not in own]
-            except (LookupFailed, BadRequest) as e:
-                joins[source.label] = str(e)
         hints = await discover(
             others, identity, port=config.join_port, timeout_s=ANSWER_S, on_failure=joins.__setitem__
         )
@@ -165,13 +165,23 @@ async def _ask_all(
     if config.advertise_addr:
         about["address"] = config.advertise_addr
     answers = await asyncio.gather(*(_check_admission(one, identity, about) for one in places[:SERVERS_MAX]))
+    if token is not None:
+        listed = [answer for answer in answers if answer.address in known]
+        if any(answer.name for answer in listed) or not any(answer.name for answer in answers):
+            answers = listed
+        else:  # the token's servers have moved or were replaced
+            answers = [answer for answer in answers if answer.name]
     here = host_port(config.advertise_addr, config.server_port) if config.server else ""
     told = tuple(
         answer._replace(is_here=answer.address == here)
         for answer in answers
         if answer.address in known or not answer.unreachable
     )
-    return Found(tuple(sorted(told, key=lambda one: (one.name, one.address))), joins, uses_join_token=token is not None)
+    return Found(
+        tuple(sorted(told, key=lambda one: (one.name, one.address))),
+        joins if token is None else None,
+        uses_join_token=token is not None,
+    )
 
 
 async def _check_admission(address: str, identity: NodeIdentity, about: Mapping[str, object]) -> ServerStatus:

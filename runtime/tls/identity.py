@@ -32,7 +32,7 @@ from typing import TYPE_CHECKING, TypedDict
 from rostra.runtime import damaged_files
 from rostra.runtime import log as _log
 from rostra.runtime.damaged_files import Damaged, read_essential, write_expendable
-from rostra.runtime.data_directory import UnusableData
+from rostra.runtime.data_directory import UnusableData, is_key_exposed
 from rostra.runtime.files import exclusive, write_durably
 from rostra.runtime.tls.enrolment_ca import (
     LAPSED_S,
@@ -424,6 +424,24 @@ def read_key_hash(data_dir: str | os.PathLike[str]) -> str:
     return key_hash_of(key) if key is not None else ""
 
 
+def read_certified_name(data_dir: Path) -> str:
+    """Return the name that the cluster CA has certified for the node's key, or "". Raises BadRequest."""
+    from cryptography import x509
+
+    with suppress(Damaged):
+        certificate = damaged_files.read(data_dir / "tls" / "issued.pem", x509.load_pem_x509_certificate)
+        if certificate is not None and key_hash_of(certificate) == read_key_hash(data_dir):
+            return "".join(
+                str(one.value) for one in certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
+            )
+    return ""
+
+
+def admits_by_secret(data_dir: Path) -> bool:
+    """Return whether the cluster admits nodes by its secret, as far as this node knows. Raises UnusableData."""
+    return _read_trust(data_dir / "tls" / "trust.json")["enrolment"]
+
+
 def has_certificate(data_dir: str | os.PathLike[str]) -> bool:
     """Return whether this node has a certificate from the cluster CA, even a lapsed one."""
     directory = Path(data_dir) / "tls"
@@ -543,7 +561,8 @@ def _node_key(path: Path) -> ec.EllipticCurvePrivateKey:
 
 def _read_key(path: Path) -> ec.EllipticCurvePrivateKey | None:
     key = read_essential(path, _parse_key, _NEW_IDENTITY)
-    if key is not None and (mode := path.stat().st_mode & 0o777) & 0o077:
+    if key is not None and is_key_exposed(about := path.stat()):
+        mode = about.st_mode & 0o777
         raise BadRequest(f"{path}: mode is {mode:04o}, others could have read the node's key; it must be 0600")
     return key
 

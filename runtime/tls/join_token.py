@@ -3,8 +3,8 @@
     rostra1.BASE64URL(msgpack [secret, certificate of the cluster CA as DER, [[host:port, key] of a server, …]])
 
 The issuing server and the new node each derive the same CA from the secret (`enrolment_ca.py`). Servers store only that
-CA's certificate, and the node never sends the secret. The node trusts only the cluster CA, and only the listed servers:
-`key` is a prefix of the hash of a server's public key.
+CA's certificate, and the node never sends the secret. The node trusts only the cluster CA. `key` is a prefix of the
+hash of a server's public key; a server that is not listed must prove itself (`server_proof.py`).
 """
 
 from __future__ import annotations

@@ -29,6 +29,7 @@ from rostra.server.rpc.method import (
     operator_read,
 )
 from rostra.server.state.acl import DeleteTokens, SetToken
+from rostra.server.state.cluster import CLUSTER_CA_KEY
 from rostra.server.state.join_token import SetJoinToken, UseJoinToken, in_use, of_agent, refusal
 from rostra.server.state.primary_owned import is_own_token
 from rostra.wire.address import host_port
@@ -69,6 +70,7 @@ class Joining:
         servers: Callable[[], list[ListedServer]],
         others: Callable[[], Iterable[tuple[str, RpcClient]]],
         has_acls: bool,
+        key_hash: str,
     ) -> None:
         self._node = node
         self._enrolment = enrolment
@@ -76,6 +78,7 @@ class Joining:
         self._servers = servers
         self._others = others
         self._has_acls = has_acls
+        self._key_hash = key_hash
         self._pace = EnrolmentLimiter()
         self._refusals = RateLimited(log, 10.0)
         self._attempts: deque[JoinAttempt] = deque(maxlen=ATTEMPTS_MAX)
@@ -109,6 +112,8 @@ class Joining:
 
         A retry with the same key gets the same reply, except for a new ACL token.
         """
+        from rostra.runtime.tls.server_proof import prove_server
+
         if not peer.join_token:
             raise Denied("Permission denied: only a node that shows a join token asks for this")
         tables = self._node.store.tables
@@ -135,7 +140,14 @@ class Joining:
         role = str(used[3])
         self._note(peer, f"admitted as {role}{f'; {why_none}' if why_none else ''}")
         log.info("a node has joined", node=peer.name, peer=peer.address, by=peer.join_token, role=role)
-        return Joined(**certificate, servers=self._servers(), token=token, role=role, datacenter=self._node.datacenter)
+        return Joined(
+            **certificate,
+            servers=self._servers(),
+            token=token,
+            role=role,
+            datacenter=self._node.datacenter,
+            server_proof=prove_server(self._node.store.secret(CLUSTER_CA_KEY), self._key_hash, peer.key_hash),
+        )
 
     async def refusal(self, peer: Peer) -> str:
         """Return the reason why the node would be refused if it joined now, or "" if it would be admitted.

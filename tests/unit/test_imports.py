@@ -69,6 +69,7 @@ ALLOWED = {
 COMPOSITION = {
     "agent.run": ("server.run", "server.settings"),
     "agent.doctor.startup": ("server.startup_checks",),
+    "agent.config.node_name": ("server.members.bootstrap_file",),
     "agent.config.bootstrap": ("server.ca.settings",),
     "connect_proxy.xds.program": ("agent.xds.program",),
     "cli": ("agent", "server", "connect_proxy", "runtime"),

@@ -73,6 +73,7 @@ class Joined(NodeCertificate):
     token: str  # the secret of the agent's ACL token
     role: str
     datacenter: str
+    server_proof: NotRequired[bytes]  # see runtime/tls/server_proof.py
 
 
 #: Join with a join token. It is the only method that such a peer may call.

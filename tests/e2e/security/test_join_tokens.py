@@ -259,10 +259,13 @@ def _write_leaf_of(issuer: str, identity: NodeIdentity, token: JoinToken) -> Non
     identity.cert_path.write_bytes(leaf.public_bytes(serialization.Encoding.PEM))
 
 
-def test_server_of_another_cluster_is_not_trusted(founded: Founded, tmp_path: Path) -> None:
+def test_server_of_another_cluster_is_not_trusted(
+    founded: Founded, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     token = parse_join_token(founded.new_token())
     client = JoinToken(token.secret, token.ca_pem, ((token.servers[0][0], "ab" * 16),))
-    with pytest.raises(NoLeader, match="is not the server that the join token names"):
+    monkeypatch.setattr("rostra.agent.cluster.token_join.peer_key_hash", lambda _: "cd" * 32)  # it relays the proof
+    with pytest.raises(NoLeader, match="did not prove to be a server"):
         asyncio.run(join(client, tmp_path / "node", "y1"))
     other = NodeIdentity.open(tmp_path / "other", "s1", [generate_secret()])
     false = JoinToken(token.secret, other.anchors_pem, token.servers)

@@ -18,3 +18,11 @@ def test_bootstrapping_server_needs_no_secret_although_it_knows_its_peers(tmp_pa
         secrets(config)
     (own,) = secrets(replace(config, bootstrap=True))
     assert own.value
+
+
+def test_development_agent_needs_a_secret_only_to_connect_to_others() -> None:
+    config = Config(dev=True, server=True, bind_addr="10.1.2.3")
+    assert secrets(config) != secrets(config)
+    for connecting in (replace(config, retry_join=JOINS), replace(config, retry_join_wan=JOINS)):
+        with pytest.raises(BadRequest, match="no cluster secret"):
+            secrets(connecting)
