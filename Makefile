@@ -70,6 +70,9 @@ test-migration: compiled  ## Migrate a real Consul cluster under load and faults
 test-combinations: compiled  ## Run the mesh's main scenario under every pair of features; needs root
 	@$(VENV)/bin/pytest -v -n 2 -m "long or not long" tests/e2e/mesh/test_combinations.py
 
+test-container: compiled  ## Build the container image and test it; needs root, podman, crun and mmdebstrap
+	@$(VENV)/bin/pytest -v -m long tests/e2e/releases/test_container.py
+
 lab: venv-full  ## Run Ansible on local systemd hosts; needs root, systemd-container and mmdebstrap; ONLY=markers
 	@$(FULL_VENV)/bin/pytest -s -p no:xdist -m "$(or $(ONLY),lab)" tests/lab
 
