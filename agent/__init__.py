@@ -8,6 +8,7 @@ cluster/        the connection to a server, the result cache, and tokens
 registration/   local services and checks, and their synchronisation with the catalog
 views/          turns rows into API and DNS results
 config/         reads configuration files and flags
+offline/        stores what DNS and the proxies need to start without servers
 proxycfg/       builds each proxy's snapshot
 envoy/          runs Envoy
 flows/          the flow log

@@ -18,6 +18,7 @@ from rostra.agent.cluster.token_watches import TokenWatches
 from rostra.agent.cluster.tokens import Tokens
 from rostra.agent.fast_path import FastPath
 from rostra.agent.flows.record_queue import RecordQueue
+from rostra.agent.offline.state import OfflineState
 from rostra.agent.settings.table import Config
 from rostra.runtime.metrics import Histogram, Metrics
 from rostra.wire.caller import Caller
@@ -82,6 +83,7 @@ class Agent:
     flows: FlowCollector
     telemetry: RecordQueue = field(default_factory=RecordQueue)
     sync: AntiEntropy | None = None
+    offline: OfflineState | None = None  # None without a data directory
     server_process: ServerProcess | None = None
     tokens: Tokens = field(default_factory=Tokens)
     token_watches: TokenWatches = field(default_factory=TokenWatches)

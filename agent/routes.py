@@ -28,7 +28,7 @@ from rostra.agent.api import (
     ui,
     ui_summary,
 )
-from rostra.agent.api.agent import conditions, dns, info, members, metrics, monitor, reload, services
+from rostra.agent.api.agent import conditions, dns, info, members, metrics, monitor, offline, reload, services
 from rostra.agent.api.agent import migration as host_migration
 from rostra.agent.api.connect import ca, connections, envoy, flows, intention_check, intentions, leaf, source_sites
 from rostra.agent.api.history import retention, versions
@@ -84,6 +84,7 @@ _MODULES = (
     host_migration,
     monitor,
     conditions,
+    offline,
     node_keys,
     overrides,
     peering,

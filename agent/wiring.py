@@ -59,6 +59,8 @@ from rostra.agent.front_loader import FrontLoader
 from rostra.agent.handlers import Handlers
 from rostra.agent.http.app import HttpServer
 from rostra.agent.listener_tls import ListenerTls
+from rostra.agent.offline.state import OfflineState
+from rostra.agent.offline.state_file import Owner
 from rostra.agent.own_address import AddressWatch
 from rostra.agent.proxies.connections import serve_connection_commands
 from rostra.agent.proxies.denied_connections import close_denied_connections
@@ -90,6 +92,7 @@ from rostra.runtime.tasks import Tasks
 from rostra.runtime.tls.contexts import peer_key_hash
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.wall_clock import WallClock
+from rostra.server.state.link import Links
 from rostra.wire.address import host_port
 from rostra.wire.errors import Conflict, NoLeader, RostraError
 from rostra.wire.jitter import search_pause_s
@@ -138,6 +141,7 @@ class RunningAgent:
         self._given_tokens = given_tokens
         self._process_id = os.urandom(8).hex()  # tells this agent from its clones
         self._sync: AntiEntropy | None = None
+        self._offline: OfflineState | None = None
         self._joined: tuple[str, ...] = ()  # addresses from `rostra join` since startup
         self.status = 0  # the process's exit status, once it stops
         self._joining_since: float | None = None
@@ -167,7 +171,10 @@ class RunningAgent:
             await self._join_now()
         link = self._link = self._build_link(node_id)
         is_server = self._server_process is not None
+        if data_dir(config):
+            await self._own_identity()
         agent, reload = self._agent(node_id, metrics)
+        await self._start_offline_state(agent)
         reload.parts.append(partial(self._follow, agent))
         http_url, own_url = await self._serve_http(agent, reload)
         self._connect_to_cluster(agent.tokens)
@@ -184,6 +191,8 @@ class RunningAgent:
         self._stop_steps.append(("sync", sync.stop))
         self._tasks.supervise("report refused registrations", partial(report_refusals, sync))
         self._tasks.supervise("report held check changes", partial(sync.local.held_changes.report, sync.servers))
+        if agent.offline is not None:
+            self._tasks.supervise("offline state", agent.offline.run)
         dns = await self._serve_dns(agent, reload)
         dns_port = config.dns_port if dns is None else dns.port
         ads_ports = await self._serve_mesh(agent, reload, own_url)
@@ -198,6 +207,8 @@ class RunningAgent:
             self._tasks.supervise("link with other datacenters", self._configured_links(agent).run)
         if self._auto_encrypt is not None and max(config.https_port, config.grpc_tls_port) >= 0:
             self._tasks.supervise("auto_encrypt", partial(self._auto_encrypt.keep, link, agent.results))
+        if agent.offline is not None:
+            self._stop_steps.append(("last write of the offline state", agent.offline.stop))
         self._tasks.supervise("reload at SIGHUP", partial(reload.at_each, self._hang_up))
         self._tasks.supervise("reload when files change", reload.when_files_change)
         self._tasks.supervise("push to statsd", partial(push_to_statsd, agent))
@@ -288,18 +299,20 @@ class RunningAgent:
             takes_hatches=config.proxy_escape_hatches,
             tokens=tokens,
         )
+        offline = OfflineState(config, link, self._owner, sync, proxies) if data_dir(config) else None
         current_config = CurrentConfig(config)
         reload = Reload(local, current_config, self._read)
         authorize = None
         if config.acl_enabled:
-            authorizers = AgentAuthorizers(link, config.acl_down_policy)
+            authorizers = AgentAuthorizers(link, config.acl_down_policy, token_watches.store)
             authorize = with_recovery_token(authorizers, config.node_name, lambda: tokens.recovery)
         envoys = Envoys(local, proxies, lambda: current_config.config, authorize)
         local.gateway_listeners = partial(gateway_listeners, envoys)
         agent = Agent(
             servers=link,
             results=results,
-            datacenters=Datacenters(link, results),
+            datacenters=Datacenters(link, results, offline.dns if offline else None),
+            offline=offline,
             metrics=metrics,
             node_name=config.node_name,
             node_id=node_id,
@@ -325,6 +338,23 @@ class RunningAgent:
         )
         self._gauges(metrics, link, results, sync, leaves, agent.envoys)
         return agent, reload
+
+    async def _start_offline_state(self, agent: Agent) -> None:
+        offline = self._offline = agent.offline
+        if offline is None:
+            return
+        self._stop_steps.append(("offline state", offline.close))
+        await offline.start()
+        offline.measure(agent.metrics)
+        self._link.on_refused.append(offline.refused)
+        if offline.dns is not None and offline.dns.has_record(Links()):
+            agent.datacenters.watch()
+
+    def _owner(self) -> Owner:
+        identity = self._identity
+        assert identity is not None
+        node = f"{self.config.datacenter} {identity.node_id} {identity.key_hash}"
+        return Owner(node, tuple(identity.cluster_cas))
 
     async def _serve_http(self, agent: Agent, reload: Reload) -> tuple[str, str]:
         """Start the HTTP listeners and the join port. Return two URLs of the HTTP API.
@@ -668,6 +698,8 @@ class RunningAgent:
         if self.config.leave_drain_s:
             log.info("left the cluster; draining requests", seconds=self.config.leave_drain_s)
             await asyncio.sleep(self.config.leave_drain_s)
+        if self._offline is not None:
+            self._offline.discard()
         log.info("left the cluster; exiting")
         self._request_stop()
 

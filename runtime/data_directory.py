@@ -23,6 +23,8 @@ from rostra.wire.errors import BadRequest, Conflict
 
 #: The version of the data directory that this program writes.
 FORMAT = 1
+#: A lock file starts with its holder's process ID. What follows is kept: see `agent/offline/stamp.py`.
+LOCK_PID_BYTES = 32
 #: Entries checked per directory at startup; a node may have thousands of registered services.
 ENTRIES_LOOKED_AT = 200
 #: If another user owns one of these, it is probably intact, and setting it aside would lose a registration.
@@ -67,10 +69,10 @@ class DataDirectory:
             try:
                 fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                pid = os.pread(fd, 32, 0).decode("ascii", "replace").strip() or "unknown"
+                pid = os.pread(fd, LOCK_PID_BYTES, 0).decode("ascii", "replace").strip() or "unknown"
                 raise Conflict(f"data directory {directory} is in use by process {pid}") from None
             with suppress(OSError):  # the lock also works on a full disk
-                os.ftruncate(fd, os.pwrite(fd, f"{os.getpid()}\n".encode(), 0))
+                os.pwrite(fd, f"{os.getpid()}\n".encode().ljust(LOCK_PID_BYTES), 0)
             check_format(directory)  # again: another may have upgraded it before we had the lock
             try:
                 if not (directory / "format").exists():

@@ -20,6 +20,7 @@ class Reason(StrEnum):
     UNKNOWN_TOKEN = auto()  # the ACL token does not exist, or has expired
     PREVIOUS_CA = auto()  # the node's certificate is from a cluster CA that was replaced
     OTHER_CLUSTER = auto()
+    REVOKED_KEY = auto()  # the node's key was revoked
     CLONE = auto()  # another process runs with this node's key
     NOT_A_HELLO = auto()  # the peer does not speak Rostra's RPC
     UNKNOWN_PROTOCOL = auto()

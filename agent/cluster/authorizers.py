@@ -18,12 +18,14 @@ from rostra.acl.authorizer import DENIED, EVERYTHING, Authorizer
 from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.rules import Grant
 from rostra.agent.cluster.interface import Servers
+from rostra.agent.cluster.token_watches import UNKNOWN_TOKEN, TokenState, TokenStore
 from rostra.runtime.limited_map import LimitedMap
 from rostra.server.state.acl import PERMISSIONS_KEY
 from rostra.server.state.watch_keys import watch_key_hash
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied, NoLeader, Timeout
 from rostra.wire.methods.acl import ACL_RESOLVE
+from rostra.wire.reasons import Reason
 
 KNOWN_MAX = 4096
 #: How long to wait for the servers if the token is cached.
@@ -39,13 +41,15 @@ class Known(NamedTuple):
 
 
 class AgentAuthorizers:
-    def __init__(self, servers: Servers, down_policy: str = "extend-cache") -> None:
+    def __init__(self, servers: Servers, down_policy: str = "extend-cache", store: TokenStore | None = None) -> None:
         """`down_policy` applies while no server responds.
 
-        "deny" denies every request and "allow" allows every request. Any other value uses the cached permissions.
+        "deny" denies every request and "allow" allows every request. Any other value uses the cached permissions, or
+        those in `store`.
         """
         self._servers = servers
         self._down_policy = down_policy
+        self._store = store
         self._known: LimitedMap[str, Known] = LimitedMap(KNOWN_MAX)  # by token
         self._is_old = False  # the cached permissions may be outdated
         servers.on_invalidated(self._on_invalidated)
@@ -55,8 +59,17 @@ class AgentAuthorizers:
 
     async def __call__(self, caller: Caller) -> Known:
         """Resolve the caller's token. Raises Denied if it does not exist, and NoLeader if no leader can confirm it."""
+        try:
+            return await self._resolve(caller)
+        finally:
+            if self._store is not None:
+                await self._store.commit()
+
+    async def _resolve(self, caller: Caller) -> Known:
+        store = self._store
         has_leader = True
-        is_cached = caller.token in self._known and self._down_policy not in ("deny", "allow")
+        is_cached = caller.token in self._known or bool(store and store.is_offline and store.recall(caller.token))
+        is_cached &= self._down_policy not in ("deny", "allow")
         try:
             if self._servers.barrier_now("default") is None:
                 async with asyncio.timeout(FRESH_S if is_cached else ASK_S):
@@ -70,6 +83,12 @@ class AgentAuthorizers:
         if self._is_old:
             self._is_old = False
             self._known.clear()
+        # A barrier that was only slow is no reason to replace a cached state, or to skip asking the server.
+        if store and not has_leader and store.is_offline and (stored := store.recall(caller.token)):
+            if not stored.exists:
+                raise Denied(stored.cannot_act_as(""), Reason.UNKNOWN_TOKEN)
+            store.note_use(caller.token)
+            self._known[caller.token] = Known(stored.can, stored.who)
         known = self._known.get(caller.token)
         if known is not None:
             return known
@@ -77,14 +96,18 @@ class AgentAuthorizers:
             told = await self._servers.call(ACL_RESOLVE, {}, caller=Caller(caller.token), timeout_s=ASK_S)
         except Denied:
             if has_leader:
+                if store:
+                    store.put(caller.token, UNKNOWN_TOKEN)
                 raise
             if is_cached:  # the barrier had only FRESH_S; now that the entry is gone, it gets ASK_S
                 return await self(caller)
             # That server may lag behind, and a proxy or native service that gets 403 closes its connections.
             raise NoLeader from None
-        grants = frozenset(Grant(*grant) for grant in told["grants"])
-        rights = PolicyAuthorizer(grants, told["default_allow"], told["lists_keys"])
-        known = self._known[caller.token] = Known(rights, told["who"])
+        state = TokenState.from_rules(told)
+        if store and has_leader:
+            store.note_use(caller.token)
+            store.put(caller.token, state)
+        known = self._known[caller.token] = Known(state.can, state.who)
         return known
 
 

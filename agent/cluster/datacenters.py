@@ -15,7 +15,7 @@ from functools import partial
 
 from rostra.agent.cluster.cache import Results
 from rostra.agent.cluster.interface import Barrier, Fetched, Mode, R, Read, ReadAnswer, Servers
-from rostra.agent.cluster.live import Live
+from rostra.agent.cluster.live import WatchedRows, Watches
 from rostra.agent.cluster.remote_results import RemoteResults
 from rostra.agent.cluster.server_link import ServerLink
 from rostra.agent.cluster.server_requests import ServerRequests
@@ -81,18 +81,24 @@ class Site:
 
 
 class Datacenters:
-    """The links of this site, from a watch. Without `link`, there are none."""
+    """The links of this site, from a watch. Without `link`, there are none.
 
-    def __init__(self, link: ServerLink | None = None, results: Results | None = None) -> None:
+    `stored` supplies the watch if DNS has to know the links after a restart without servers.
+    """
+
+    def __init__(
+        self, link: ServerLink | None = None, results: Results | None = None, stored: Watches | None = None
+    ) -> None:
+        self._stored = stored
         self._link = link
         self._results = results
-        self._live: Live[LinkRow] | None = None
+        self._live: WatchedRows[LinkRow] | None = None
         self._links: dict[str, LinkRow] = {}
         self._names: list[str] = []
         self._sites: dict[str, Site] = {}
         self._callbacks: dict[object, Callable[[], None]] = {}
         if link is not None and results is not None:
-            link.on_connected.append(partial(self._watch, link, results))
+            link.on_connected.append(partial(self._connected, link))
 
     def links(self) -> dict[str, LinkRow]:
         """Return all links by name, in any state. Do not modify the result."""
@@ -151,17 +157,24 @@ class Datacenters:
         with suppress(NoLeader, BadRequest, TimeoutError):  # BadRequest: the server is too old to have links
             async with asyncio.timeout(CONFIRM_S):
                 await self._link.connected_by(asyncio.get_running_loop().time() + CONFIRM_S)
-                if (live := self._live) is not None:
+                if self._live is not None:
+                    live = self._results.live(Links())
                     index = (await self._results.fetch(Links())).index
                     while await live.ready(CONFIRM_S) and live.index < index:
                         await live.wait_change(live.version, CONFIRM_S)
 
-    def _watch(self, link: ServerLink, results: Results) -> None:
-        if self._live is None and level_in(link.server_hello) >= LINKS_LEVEL:
-            self._live = results.live(Links())
-            self._live.on_change(partial(self._changed, link, results, self._live))
+    def watch(self) -> None:
+        """Start the watch of the links, unless it is running. Without this call, it starts at the first connection."""
+        if self._live is None and self._link is not None and self._results is not None:
+            self._live = (self._stored or self._results).live(Links())
+            self._live.on_change(partial(self._changed, self._link, self._results, self._live))
+            self._changed(self._link, self._results, self._live)
 
-    def _changed(self, link: ServerLink, results: Results, live: Live[LinkRow]) -> None:
+    def _connected(self, link: ServerLink) -> None:
+        if level_in(link.server_hello) >= LINKS_LEVEL:
+            self.watch()
+
+    def _changed(self, link: ServerLink, results: Results, live: WatchedRows[LinkRow]) -> None:
         self._links = {str(name): read_row(LinkRow, row) for name, row in live.rows.items()}
         self._names = [row.name for row in by_round_trip(self._links.values())]
         for name, site in list(self._sites.items()):

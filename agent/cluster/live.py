@@ -40,7 +40,80 @@ class WatchOwner(Protocol):
     def permissions_version(self) -> int: ...
 
 
-class Live(RowSet[R]):
+class WatchedRows(RowSet[R]):
+    """The side of a watch that DNS and the proxies' configuration read."""
+
+    def __init__(self, query: Query[R]) -> None:
+        super().__init__()
+        self._query = query
+        self._loop = asyncio.get_running_loop()
+        self.is_ready = False
+        self._ready_or_error = asyncio.Event()
+        self.error: RostraError | None = None
+        self.refusal: Denied | None = None  # set while the token is denied; the rows stay unchanged
+        self.last_used = self._loop.time()
+        self._callbacks: dict[object, Callable[[], None]] = {}
+
+    @property
+    def is_current(self) -> bool:
+        raise NotImplementedError
+
+    @property
+    def age_s(self) -> float:
+        raise NotImplementedError
+
+    @property
+    def held(self) -> bool:
+        return bool(self._callbacks)
+
+    async def ready(self, timeout_s: float) -> bool:
+        """Wait for the first result; return False on timeout. Raises the servers' error if they refuse the watch."""
+        self.touch()
+        if self.is_ready:
+            return True
+        try:
+            async with asyncio.timeout(timeout_s):
+                while not self.is_ready:
+                    if self.error is not None:
+                        raise self.error
+                    await self._ready_or_error.wait()
+        except TimeoutError:
+            return False
+        return True
+
+    def on_change(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Register a callback, and return a function that removes it. The watch stays open while it has a callback.
+
+        The callback is called after the first result or error, after each change, and when the servers begin or cease
+        to refuse the watch's token.
+        """
+        handle = object()
+        self._callbacks[handle] = callback
+
+        def remove() -> None:
+            self._callbacks.pop(handle, None)
+            self.touch()
+
+        return remove
+
+    def touch(self) -> None:
+        self.last_used = self._loop.time()
+
+    def _tell(self) -> None:
+        for callback in list(self._callbacks.values()):
+            try:
+                callback()
+            except Exception as error:
+                conditions.report_defect(f"observer of {type(self._query).__name__}", error)
+
+
+class Watches(Protocol):
+    """A source of shared watches: the result cache, or the stored watches of `agent/offline/`."""
+
+    def live(self, query: Query[R], *, token: str = "") -> WatchedRows[R]: ...
+
+
+class Live(WatchedRows[R]):
     """A watch shared by all readers of the same query and token. Rows are replaced, never modified in place.
 
     `version` is incremented whenever rows change. `epoch` is incremented when rows change without an increase of the
@@ -48,25 +121,17 @@ class Live(RowSet[R]):
     """
 
     def __init__(self, results: WatchOwner, query: Query[R], token: str) -> None:
-        super().__init__()
+        super().__init__(query)
         self._results = results
-        self._query = query
         self._token = token
         size = query_bytes(query) + len(token)
         self.long_query_bytes = size if size > LONG_QUERY_BYTES else 0
-        self._loop = asyncio.get_running_loop()
-        self.is_ready = False
-        self._ready_or_error = asyncio.Event()
-        self.error: RostraError | None = None
-        self.refusal: Denied | None = None  # set while the token is denied; the rows stay unchanged
         self.epoch = 0
         self._permissions_version = results.permissions_version  # the last one at which its token could see these rows
-        self.last_used = self._loop.time()
         #: Keys of the rows that the latest change added, replaced or removed. For callbacks of `on_change`.
         self.changed_keys: list[Key] = []
         self.watch_keys: tuple[int, ...] = ()
         self._fresh_at = self._loop.time()
-        self._callbacks: dict[object, Callable[[], None]] = {}
         self._waiters: dict[asyncio.Future[bool], int] = {}  # → the version that it has seen
         self._waking = False
         self._building: tuple[bool, list[tuple[Key, WireRow[R]]], list[Key]] | None = None
@@ -78,6 +143,10 @@ class Live(RowSet[R]):
     def is_current(self) -> bool:
         """True if the watch has a result, no error, and a connection to a server."""
         return self.is_ready and self.error is None and self._results.servers.connected
+
+    @property
+    def is_closed(self) -> bool:
+        return self._task.done()
 
     @property
     def is_confirmed(self) -> bool:
@@ -106,21 +175,6 @@ class Live(RowSet[R]):
             return 0.0
         return self._loop.time() - max(self._fresh_at, self._results.connected_at if self.is_ready else 0.0)
 
-    async def ready(self, timeout_s: float) -> bool:
-        """Wait for the first result; return False on timeout. Raises the servers' error if they refuse the watch."""
-        self.touch()
-        if self.is_ready:
-            return True
-        try:
-            async with asyncio.timeout(timeout_s):
-                while not self.is_ready:
-                    if self.error is not None:
-                        raise self.error
-                    await self._ready_or_error.wait()
-        except TimeoutError:
-            return False
-        return True
-
     async def wait_change(self, version: int, timeout_s: float) -> bool:
         """Wait until the version differs from `version`; return False on timeout. Raises the watch's error."""
         self.touch()
@@ -141,26 +195,8 @@ class Live(RowSet[R]):
             raise self.error
         return moved
 
-    def on_change(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Register a callback, and return a function that removes it. The watch stays open while it has a callback.
-
-        The callback is called after the first result or error, after each change, and when the servers begin or cease
-        to refuse the watch's token.
-        """
-        handle = object()
-        self._callbacks[handle] = callback
-
-        def remove() -> None:
-            self._callbacks.pop(handle, None)
-            self.touch()
-
-        return remove
-
     def _adding_view(self, key: Hashable) -> None:
         self._results.watch_views.add(self, key)
-
-    def touch(self) -> None:
-        self.last_used = self._loop.time()
 
     @property
     def held(self) -> bool:
@@ -274,13 +310,6 @@ class Live(RowSet[R]):
             self._tell()
         self._schedule_wake()
 
-    def _tell(self) -> None:
-        for callback in list(self._callbacks.values()):
-            try:
-                callback()
-            except Exception as error:
-                conditions.report_defect(f"observer of {type(self._query).__name__}", error)
-
     def _schedule_wake(self) -> None:
         if self._waiters and not self._waking:
             self._waking = True
@@ -325,7 +354,7 @@ class Moment:
     @property
     def valid(self) -> bool:
         live = self._live()
-        if live is None or live._task.done() or not live.is_current:
+        if live is None or live.is_closed or not live.is_current:
             return False
         if self._has_acls and not live.is_confirmed:
             return False

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.rules import Grant
@@ -24,7 +24,7 @@ from rostra.runtime.tasks import Tasks
 from rostra.server.state.ca import Roots
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied, RostraError
-from rostra.wire.methods.acl import ACL_RESOLVE
+from rostra.wire.methods.acl import ACL_RESOLVE, TokenRules
 
 #: Beyond this many tokens, only those of proxies are watched: a server allows 8,192 watches for each agent.
 TOKENS_MAX = 2048
@@ -45,6 +45,22 @@ class TokenState(NamedTuple):
     can: PolicyAuthorizer
     who: str
     exists: bool = True
+    expires_ms: int = 0  # 0 if it never expires, or if the server is too old to say
+
+    @classmethod
+    def from_rules(cls, rules: TokenRules) -> TokenState:
+        grants = frozenset(Grant(*grant) for grant in rules["grants"])
+        can = PolicyAuthorizer(grants, rules["default_allow"], rules["lists_keys"])
+        return cls(can, rules["who"], expires_ms=rules.get("expires_ms", 0))
+
+    def to_rules(self) -> TokenRules:
+        return {
+            "who": self.who,
+            "grants": tuple(sorted(self.can.grants)),
+            "default_allow": self.can.default_allow,
+            "lists_keys": self.can.lists_keys,
+            "expires_ms": self.expires_ms,
+        }
 
     def cannot_act_as(self, service: str) -> str:
         """Return why the token may not get a leaf certificate and private key for `service`, or "" if it may."""
@@ -59,13 +75,36 @@ class TokenState(NamedTuple):
         return f"the {self.who} may not read the intentions of {service}"
 
 
+UNKNOWN_TOKEN = TokenState(_NOTHING, "", exists=False)
 Listener = Callable[[TokenState], None]
+
+
+class TokenStore(Protocol):
+    """The permissions that are kept for a restart without servers (`agent/offline/tokens.py`)."""
+
+    @property
+    def is_offline(self) -> bool: ...
+
+    def note_use(self, token: str) -> None:
+        """Keep the permissions of a valid token that was presented to this agent."""
+
+    def put(self, token: str, state: TokenState) -> bool:
+        """Record a state that a leader has confirmed, and return whether the token is kept.
+
+        If it is, await `commit` before applying the state.
+        """
+
+    async def commit(self) -> None: ...
+
+    def recall(self, token: str) -> TokenState | None:
+        """Return the last recorded state, unless it is too old to grant anything."""
 
 
 @dataclass(eq=False)
 class _Watched:
     task: asyncio.Task[None] | None = None
     state: TokenState | None = None
+    is_confirmed: bool = False  # `state` is from the servers, and not from the store
     listeners: dict[object, Listener] = field(default_factory=dict)
     lingering: asyncio.TimerHandle | None = None
 
@@ -78,6 +117,7 @@ class TokenWatches:
 
     def __init__(self, servers: Servers | None = None) -> None:
         self._servers = servers
+        self.store: TokenStore | None = None
         self._watched: dict[str, _Watched] = {}
         self._tasks = Tasks("agent.tokens")
 
@@ -102,6 +142,11 @@ class TokenWatches:
         watched = self._watched.get(token)
         return watched.state if watched is not None else None
 
+    def confirmed_state(self, token: str) -> TokenState | None:
+        """Return `state(token)`, unless it is from before the agent started."""
+        watched = self._watched.get(token)
+        return watched.state if watched is not None and watched.is_confirmed else None
+
     def follow(self, token: str, listener: Listener, *, of_proxy: bool = False) -> Callable[[], None]:
         """Call `listener` with the token's state each time the token is resolved, even if the state is unchanged.
 
@@ -112,7 +157,7 @@ class TokenWatches:
         if watched is None:
             if len(self._watched) >= TOKENS_MAX and not of_proxy:
                 return lambda: None
-            watched = self._watched[token] = _Watched()
+            watched = self._watched[token] = _Watched(state=self.store.recall(token) if self.store else None)
             self._start(token, watched)
         if watched.lingering is not None:
             watched.lingering.cancel()
@@ -146,13 +191,17 @@ class TokenWatches:
             told = await servers.call(ACL_RESOLVE, {}, caller=Caller(token), timeout_s=ASK_S)
         except Denied:
             before = self.state(token)
-            return TokenState(_NOTHING, before.who if before else "", exists=False)
-        grants = frozenset(Grant(*grant) for grant in told["grants"])
-        return TokenState(PolicyAuthorizer(grants, told["default_allow"], told["lists_keys"]), told["who"])
+            state = UNKNOWN_TOKEN._replace(who=before.who if before else "")
+        else:
+            state = TokenState.from_rules(told)
+        if self.store is not None and self.store.put(token, state):
+            await self.store.commit()
+        return state
 
     async def _watch(self, servers: Servers, token: str, watched: _Watched) -> None:
         async def update() -> None:
             state = watched.state = await self._ask(servers, token)
+            watched.is_confirmed = True
             for handle, listener in list(watched.listeners.items()):
                 if handle in watched.listeners:
                     listener(state)

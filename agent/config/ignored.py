@@ -138,11 +138,6 @@ IGNORED: tuple[Ignored, ...] = (
         "it tunes Consul's Raft library and log store; Rostra has its own"),
 
     # Reads, DNS and the mesh
-    unsupported("dns_config.allow_stale",
-        "DNS always serves the agent's cached data while no server is reachable", _other_than(True)),
-    unsupported("dns_config.max_stale",
-        "DNS serves the agent's cached data without an age limit; alert on the metric `dns.age_seconds`",
-        _shorter_than(87600 * 3600)),
     harmless(
         "cache.* discovery_max_stale dns_config.use_cache dns_config.cache_max_age http_config.use_cache"
         " rpc.* use_streaming_backend",

@@ -45,6 +45,7 @@ def settle(found: LoadState) -> None:
     _settle_joins(found, "retry_join", "join_sources")
     _settle_federation(found)
     _settle_acls(found)
+    _settle_staleness(found)
     _settle_rest(found)
     if found.values["node_networks"] and not found.problems:
         _check_own_network(found)
@@ -270,6 +271,17 @@ def _settle_recursor(found: LoadState, recursor: str, wait_until: float) -> list
     elif any(_is_own_dns(one, found.values["dns_addrs"], found.values["dns_port"]) for one in addresses):
         found.reject_setting("recursors", f'"{recursor}" is this agent\'s own DNS: name an upstream DNS server')
     return addresses
+
+
+def _settle_staleness(found: LoadState) -> None:
+    message = (
+        "it limits only the stored state of offline_start: a running agent keeps answering for the names in use"
+        " while no server is reachable; alert on the metric `dns.age_seconds`"
+    )
+    if not found.values["dns_allow_stale"]:
+        found.concern(*found.origin("dns_allow_stale"), message)
+    if 0 < found.values["dns_max_stale_s"] < DEFAULTS["dns_max_stale_s"]:
+        found.concern(*found.origin("dns_max_stale_s"), message)
 
 
 def _settle_acls(found: LoadState) -> None:

@@ -158,7 +158,7 @@ def read_small(path: Path) -> bytes:
 def holder(lock: Path) -> Process | None:
     """Return the running Rostra process that a lock file names, or None."""
     try:
-        return process(int(read_small(lock)))
+        return process(int(read_small(lock).partition(b"\n")[0]))
     except (OSError, ValueError):
         return None
 

@@ -8,6 +8,8 @@ clock is set back to before the leaf became valid. A leaf that nobody has reques
 instead. If the servers refuse a leaf's token, the leaf is evicted at once: no caller could fetch it any more, and a CA
 rotation would wait for it to be renewed.
 
+With `offline_start.mesh`, the leaf of a proxy is stored, and renewed between 20 % and 30 % of its lifetime.
+
 A new leaf that is not valid by this host's clock never replaces a valid one, and is requested again with backoff.
 """
 
@@ -19,7 +21,7 @@ import random as _random
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from rostra.acl.authorizer import DENIED
 from rostra.acl.identity import BadIdentity, ServiceIdentity
@@ -47,6 +49,8 @@ ROOT_CHANGE_SPREAD_S = 30.0
 ROOTS_TIMEOUT_S = 10.0
 #: The longest pause between requests while the cached leaf is not valid.
 INVALID_RETRY_S = 15.0
+#: The shortest time between two early renewals.
+EARLY_RENEWAL_MIN_MS = 600_000
 _LEAVES_MAX = 4096
 _ALWAYS = Validity(-math.inf, math.inf)
 
@@ -71,13 +75,23 @@ class Leaf:
     validity: Validity = _ALWAYS  # of the leaf together with its intermediate
 
 
-def renewal_at_ms(leaf: Leaf, chance: float) -> int:
-    """Return the time at which to renew the leaf, between 60 % and 90 % of its lifetime.
+class LeafStore(Protocol):
+    """The leaves that are kept for a restart without servers (`agent/offline/leaves.py`)."""
+
+    def put(self, leaf: Leaf, token: str) -> None: ...
+
+    def recall(self, service: str, token: str) -> Leaf | None:
+        """Return the stored leaf, if the agent is offline and may use it. It may have expired."""
+
+
+def renewal_at_ms(leaf: Leaf, chance: float, *, is_early: bool = False) -> int:
+    """Return the time at which to renew the leaf: between 60 % and 90 % of its lifetime, or 20 % and 30 % if early.
 
     `chance` is a random number in [0, 1) that selects the point in that range.
     """
     life_ms = leaf.valid_before_ms - leaf.valid_after_ms
-    return leaf.valid_after_ms + int(life_ms * (0.6 + 0.3 * chance))
+    share = 0.2 + 0.1 * chance if is_early else 0.6 + 0.3 * chance
+    return leaf.valid_after_ms + int(life_ms * share)
 
 
 class _Held:
@@ -117,6 +131,7 @@ class Leaves:
     random: Callable[[], float] = _random.random
     root_change_spread_s: float = ROOT_CHANGE_SPREAD_S
     watches: TokenWatches = field(default_factory=TokenWatches)
+    store: LeafStore | None = None
 
     def __post_init__(self) -> None:
         self._held: dict[tuple[str, str], _Held] = {}
@@ -167,7 +182,9 @@ class Leaves:
         """
         held = self._hold(service, token)
         held.holders += 1
+        self._restore((service, token), held)
         held.callbacks.append(callback)
+        held.hurry.set()  # it may now be due earlier
 
         def stop() -> None:
             if callback in held.callbacks:
@@ -194,6 +211,31 @@ class Leaves:
     def held(self) -> list[tuple[Leaf, int, str]]:
         """Return each leaf with its number of consecutive renewal failures and the type of the last error."""
         return [(one.leaf, one.failures, one.failure) for one in self._held.values() if one.leaf is not None]
+
+    def of_proxies(self) -> list[tuple[Leaf, str]]:
+        """Return each leaf that a proxy uses, with its token."""
+        return [(held.leaf, token) for (_, token), held in self._held.items() if held.leaf and held.callbacks]
+
+    def ends_of_proxies(self) -> list[tuple[str, float]]:
+        """Return the service of each proxy's last leaf, and the time at which that leaf expires."""
+        return [(key[0], held.validity.end_s) for key, held in self._held.items() if held.validity and held.callbacks]
+
+    def restore_missing(self) -> None:
+        """Give the proxies that wait for a leaf their stored one."""
+        for key, held in list(self._held.items()):
+            if held.callbacks:
+                self._restore(key, held)
+
+    def _restore(self, key: tuple[str, str], held: _Held) -> None:
+        if held.leaf is not None or self.store is None or (leaf := self.store.recall(*key)) is None:
+            return
+        held.validity = leaf.validity
+        if problem := self.problem(key[0], token=key[1]):
+            held.error = NoLeader(f"no server responds, and {problem}")
+        else:
+            held.leaf = leaf
+            held.error = None
+        held.tell()
 
     def problem(self, service: str, *, token: str = "") -> str:
         """Return why the last leaf of `service` is not valid now. Return "" if it is valid, or if there was none."""
@@ -281,11 +323,14 @@ class Leaves:
             if leaf is not held.leaf:
                 held.leaf = leaf
                 held.validity = leaf.validity
+                if self.store is not None and held.callbacks:
+                    self.store.put(leaf, key[1])
                 held.tell()
-            due_ms = renewal_at_ms(leaf, self.random())
+            chance = self.random()
+            due_ms = renewal_at_ms(leaf, chance)
             if not held.renewal_problem and self._now_ms() < due_ms:
                 delays.reset()
-                await self._until_due(held, leaf, due_ms)
+                await self._until_due(held, leaf, chance)
             else:
                 self._clocks.warn(
                     "requesting another leaf certificate: the clocks of this host and of the servers differ",
@@ -313,13 +358,18 @@ class Leaves:
         limit_s = INVALID_RETRY_S if self.problem(key[0], token=key[1]) else math.inf
         await asyncio.sleep(min(delays.next_s(), limit_s))
 
-    async def _until_due(self, held: _Held, leaf: Leaf, due_ms: int) -> None:
-        """Sleep until `due_ms`.
+    async def _until_due(self, held: _Held, leaf: Leaf, chance: float) -> None:
+        """Sleep until the leaf is due for renewal; see `renewal_at_ms`.
 
         Return sooner if the active root changes, or if the clock is set back to before the leaf became valid.
         """
+        due_ms = renewal_at_ms(leaf, chance)
+        # If this host's clock is ahead, a new leaf may already be past its early time.
+        early_ms = max(renewal_at_ms(leaf, chance, is_early=True), self._now_ms() + EARLY_RENEWAL_MIN_MS)
         while not held.is_outdated:
             held.hurry.clear()
+            if self.store is not None and held.callbacks:
+                due_ms = min(due_ms, early_ms)
             if self._root_id and leaf.root_id and leaf.root_id != self._root_id:
                 if self._roots is not None and leaf.root_id in self._roots.rows:
                     spread_ms = int(self.root_change_spread_s * 1000 * self.random())

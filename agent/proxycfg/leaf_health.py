@@ -12,6 +12,7 @@ from rostra.runtime.tls.validity import CLOCK_REMEDY
 
 PART = "leaf certificates"
 POLL_S = 1.0
+OFFLINE_REMEDY = "Bring the servers back: only they can renew a leaf. If this host's clock is wrong, correct it."
 
 
 def leaf_problem(configs: ProxyConfigs, proxy_id: str) -> str:
@@ -29,7 +30,8 @@ async def report_invalid_leaves(configs: ProxyConfigs) -> None:
         await asyncio.sleep(POLL_S)
         invalid = configs.leaves.problems()
         if problems := invalid or configs.leaves.renewal_problems():
-            conditions.report(PART, "; ".join(problems), CLOCK_REMEDY, is_critical=bool(invalid))
+            remedy = CLOCK_REMEDY if configs.leaves.servers.connected else OFFLINE_REMEDY
+            conditions.report(PART, "; ".join(problems), remedy, is_critical=bool(invalid))
         else:
             conditions.clear(PART)
         if invalid or may_have_checks:

@@ -45,7 +45,7 @@ from rostra.wire.errors import BadRequest, Denied, Internal, RostraError, Timeou
 from rostra.wire.targets import Targets
 
 if TYPE_CHECKING:
-    from rostra.agent.cluster.cache import Results
+    from rostra.agent.cluster.live import Watches
 
 #: After a build, the next one waits this many times as long as that build took, but at most PAUSE_S_MAX.
 PAUSE_FACTOR = 4
@@ -57,7 +57,7 @@ log = _log.get("agent.proxycfg")
 class Owner(Protocol):
     """The parts of `snapshots.ProxyConfigs` that mesh gateways use."""
 
-    results: Results
+    results: Watches
     leaves: Leaves
     revocations: Revocations
     datacenter: str

@@ -58,6 +58,13 @@ class Revocations:
     _seen: dict[str, TokenState] = field(default_factory=dict)  # by proxy id
     _process_tokens: dict[str, str] = field(default_factory=dict)  # by proxy id: the last one that was accepted
     _process_problems: dict[str, TokenProblem] = field(default_factory=dict)
+    _problem_of_all: TokenProblem | None = None
+
+    def close_all(self, problem: TokenProblem | None) -> None:
+        """Close every proxy for this reason, whatever its token. None ends that."""
+        if problem != self._problem_of_all:
+            self._problem_of_all = problem
+            self.compare_all()
 
     def compare(self, service_id: str) -> None:
         """Re-evaluate a service's token. Call this after its registration or the agent's tokens have changed."""
@@ -75,7 +82,7 @@ class Revocations:
             self._unfollow.pop(service_id, lambda: None)()
             self._token_of[service_id] = token
             self._unfollow[service_id] = unfollow
-        self._set(service_id, self._problem(service, token))
+        self._set(service_id, self._problem(service, token) or self._problem_of_all)
 
     def compare_all(self) -> None:
         for service_id in {*self._token_of, *self.local.services}:

@@ -90,7 +90,7 @@ from rostra.wire.errors import BadRequest, Denied, Internal, NotFound, RostraErr
 from rostra.wire.targets import Targets
 
 if TYPE_CHECKING:
-    from rostra.agent.cluster.cache import Results
+    from rostra.agent.cluster.live import Watches
 
 log = _log.get("agent.proxycfg")
 
@@ -442,7 +442,7 @@ class ProxyConfigs:
 
     local: LocalAgent
     leaves: Leaves
-    results: Results
+    results: Watches
     datacenter: str
     bind_address: str
     default_allow: bool = True

@@ -17,8 +17,7 @@ from rostra.server.state.protocols import Query
 from rostra.wire.errors import BadRequest, Denied
 
 if TYPE_CHECKING:
-    from rostra.agent.cluster.cache import Results
-    from rostra.agent.cluster.live import Live
+    from rostra.agent.cluster.live import WatchedRows, Watches
 
 #: Per watch set. A proxy needs one for the chain of each of its 256 upstreams, two for each of 17 targets, and a few.
 WATCHES_MAX: Final = 10_000
@@ -33,7 +32,7 @@ T = TypeVar("T")
 class WatchSet:
     """The watches on the queries that one value is computed from. `changed` is called when a result changes."""
 
-    def __init__(self, results: Results, changed: Callable[[], None], *, token: str = "") -> None:
+    def __init__(self, results: Watches, changed: Callable[[], None], *, token: str = "") -> None:
         self._results = results
         self._tell = changed
         #: Whether a result has changed since the last `gather`.
@@ -129,7 +128,7 @@ class _Watch:
 
     __slots__ = ("_of", "_version", "end", "live", "made")
 
-    def __init__(self, live: Live[object], end: Callable[[], None]) -> None:
+    def __init__(self, live: WatchedRows[object], end: Callable[[], None]) -> None:
         self.live = live
         self.end = end
         self._version = -1

@@ -390,6 +390,10 @@ class Config:
     dns_node_ttl_s: float = reloadable(0.0, DURATION, "dns_config.node_ttl", "", "TTL of node answers.")
     dns_service_ttl_s: dict[str, float] = reloadable({}, DURATIONS, "dns_config.service_ttl", "",
         "TTL of service answers, by name or prefix*.")
+    dns_allow_stale: bool = setting(True, QUOTABLE_SWITCH, "dns_config.allow_stale", "",
+        "Allow DNS answers from the state that offline_start stores.")
+    dns_max_stale_s: float = setting(87600 * 3600.0, DURATION, "dns_config.max_stale", "",
+        "Maximum age of the stored state that DNS answers from.")
     dns_only_passing: bool = reloadable(False, SWITCH, "dns_config.only_passing", "",
         "Leave instances with warnings out of DNS.")
     dns_enable_truncate: bool = reloadable(False, SWITCH, "dns_config.enable_truncate", "",
@@ -440,6 +444,12 @@ class Config:
         "Memory limit of each Envoy. One that exceeds it is restarted.")
     ledger_mb: int = setting(256, between(0, 1 << 20), "proxy.ledger_mb", "",
         "Disk space for this host's flow log; 0 disables it.")
+    offline_dns: bool = setting(True, SWITCH, "offline_start.dns", "",
+        "Store DNS data, so that a restarted agent answers while no server responds.")
+    offline_mesh: bool = setting(False, SWITCH, "offline_start.mesh", "",
+        "Store the proxies' configuration and private keys, so that they start while no server responds.")
+    offline_max_age_s: float = setting(168 * 3600.0, duration_up_to(8760 * 3600.0, 168 * 3600.0),
+        "offline_start.max_age", "", "Maximum age of the stored state, and how long an unused DNS name is kept.")
     leave_on_terminate: bool = reloadable(False, SWITCH, "leave_on_terminate", "",
         "Leave the cluster on SIGTERM, instead of only stopping.")
     skip_leave_on_interrupt: bool = reloadable(True, QUOTABLE_SWITCH, "skip_leave_on_interrupt", "",

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from rostra.agent.cluster.live import Live
+from rostra.agent.cluster.live import WatchedRows
 from rostra.agent.views.peers import import_age_s
 
 
 class AgedLive:
     """Stands in for `rows`, and counts the time for which the peer's imports have not been current as its age."""
 
-    def __init__(self, rows: Live[object], statuses: Live[object], peer: str) -> None:
+    def __init__(self, rows: WatchedRows[object], statuses: WatchedRows[object], peer: str) -> None:
         self._rows = rows
         self._statuses = statuses
         self._peer = peer

@@ -45,8 +45,7 @@ from rostra.wire.durations import SECOND, parse_duration
 from rostra.wire.errors import BadRequest, Denied, RostraError
 
 if TYPE_CHECKING:
-    from rostra.agent.cluster.cache import Results
-    from rostra.agent.cluster.live import Live
+    from rostra.agent.cluster.live import WatchedRows, Watches
     from rostra.agent.settings.table import Config
 
 SLICE_ROWS = 100
@@ -86,19 +85,24 @@ class CatalogSource:
     """The DNS resolver's source of catalog data. Its watches run until `close()`.
 
     `token` is the agent's DNS token, and `node` is the agent's node name. With `translates`, the linked
-    `datacenters` are answered with their WAN addresses.
+    `datacenters` are answered with their WAN addresses. `of_site` returns the watches of such a datacenter. `is_own`
+    names the local services that can be answered without the list of services.
     """
 
     def __init__(
         self,
-        results: Results,
+        results: Watches,
         *,
         node: str = "",
         datacenter: str = "dc1",
         token: str = "",
         datacenters: Datacenters | None = None,
         translates: bool = False,
+        of_site: Callable[[Site], Watches] = lambda site: site.results,
+        is_own: Callable[[str], bool] = lambda service: False,
     ) -> None:
+        self._of_site = of_site
+        self._is_own = is_own
         self.is_closed = False
         self._results = results
         self._links = datacenters or Datacenters()
@@ -113,7 +117,7 @@ class CatalogSource:
         self._nodes: _Nodes | None = None
         self._removers = [self._names.on_change(_nothing)]  # a listener keeps the watch from expiring
 
-    def _watch(self, query: Query[object]) -> Live[object]:
+    def _watch(self, query: Query[object]) -> WatchedRows[object]:
         return self._results.live(query, token=self._token)
 
     @property
@@ -126,7 +130,7 @@ class CatalogSource:
         return self._datacenters
 
     def _open_site(self, site: Site) -> CatalogSource:
-        source = _RemoteSource(site, self._token, self._translates)
+        source = _RemoteSource(site, self._of_site(site), self._token, self._translates)
         source.prepare = self.prepare
         return source
 
@@ -224,7 +228,7 @@ class CatalogSource:
 
     def _may_exist(self, name: str) -> bool:
         """Return whether to watch a service that the list of services does not have."""
-        return False
+        return self._is_own(name)
 
     def _is_listed(self, name: str) -> bool:
         """Return whether the catalog has a service called `name`, or its sidecar `NAME-sidecar-proxy`."""
@@ -239,7 +243,7 @@ class CatalogSource:
 
 
 #: The services that were watched before a list of services arrived. Explanations share this limit with the DNS server.
-_unlisted: WeakKeyDictionary[Live[object], set[str]] = WeakKeyDictionary()
+_unlisted: WeakKeyDictionary[WatchedRows[object], set[str]] = WeakKeyDictionary()
 
 
 class _RemoteSource(CatalogSource):
@@ -249,8 +253,8 @@ class _RemoteSource(CatalogSource):
     saves a round trip across the link.
     """
 
-    def __init__(self, site: Site, token: str, translates: bool) -> None:
-        super().__init__(site.results, datacenter=site.name, token=token)
+    def __init__(self, site: Site, results: Watches, token: str, translates: bool) -> None:
+        super().__init__(results, datacenter=site.name, token=token)
         self._place = Place(site.name, is_remote=True, is_translated=translates)
         self._unlisted = _unlisted.setdefault(self._names, set())
 
@@ -273,16 +277,16 @@ class _RemoteSource(CatalogSource):
 class _PeerSource(CatalogSource):
     """The services that a peer exports, from this site's copy."""
 
-    def __init__(self, results: Results, peer: str, token: str) -> None:
+    def __init__(self, results: Watches, peer: str, token: str) -> None:
         self._peer = peer
         super().__init__(results, token=token)
         self._place = Place("", is_remote=True)
 
-    def _watch(self, query: Query[object]) -> Live[object]:
+    def _watch(self, query: Query[object]) -> WatchedRows[object]:
         imported = of_peer(query, self._peer)
         assert imported is not None  # `dns.name` parses no other names for peers
         statuses = self._results.live(ImportStatuses())
-        return cast("Live[object]", AgedLive(super()._watch(imported), statuses, self._peer))
+        return cast("WatchedRows[object]", AgedLive(super()._watch(imported), statuses, self._peer))
 
 
 class Place(NamedTuple):
@@ -306,7 +310,7 @@ def _wan_ips(address: str, tagged: Mapping[str, object]) -> dict[str, str]:
     return {tag: ip for tag, ip in found.items() if type(ip) is str and ip != address}
 
 
-def _is_usable(live: Live[object]) -> bool:
+def _is_usable(live: WatchedRows[object]) -> bool:
     """Return whether a watch has data that DNS may serve.
 
     A watch whose token the servers now refuse is unusable, because its rows would never be updated again.
@@ -324,7 +328,7 @@ class _Spelling:
     Nearly all keys are lower case and can be looked up directly, so the index stores only the keys that are not.
     """
 
-    def __init__(self, live: Live[object]) -> None:
+    def __init__(self, live: WatchedRows[object]) -> None:
         self._live = live
         self._version = -1
         self._known: set[Key] = set()
@@ -354,7 +358,7 @@ def _is_other(key: Key) -> bool:
 class _Watched:
     """Base class of the objects that present one watch's rows to the DNS resolver."""
 
-    def __init__(self, live: Live[object]) -> None:
+    def __init__(self, live: WatchedRows[object]) -> None:
         self._live = live
         self._version = -1  # the watch's version at the last refresh
 
@@ -378,7 +382,7 @@ class _Watched:
 
 
 class _Nodes(_Watched):
-    def __init__(self, live: Live[object], place: Place) -> None:
+    def __init__(self, live: WatchedRows[object], place: Place) -> None:
         super().__init__(live)
         self._place = place
         self._spelling = _Spelling(live)
@@ -435,7 +439,7 @@ class _Nodes(_Watched):
 class _Addresses(_Watched):
     """Maps instance addresses to services. If several share an address, the first by name wins."""
 
-    def __init__(self, live: Live[object]) -> None:
+    def __init__(self, live: WatchedRows[object]) -> None:
         super().__init__(live)
         self._by_address: dict[bytes | str, str] = {}  # keys: IPv6 packed, IPv4 as text
 
@@ -455,7 +459,7 @@ class _Queries(_Watched):
     """The prepared queries, as the DNS resolver looks them up."""
 
     def __init__(
-        self, results: Results, node: str, token: str, nodes: Callable[[], _Nodes], peers: Callable[[], Sequence[str]]
+        self, results: Watches, node: str, token: str, nodes: Callable[[], _Nodes], peers: Callable[[], Sequence[str]]
     ) -> None:
         super().__init__(results.live(QueriesToRun(), token=token))
         self._results = results
@@ -534,7 +538,7 @@ class _Service(_Watched):
     """One service's instances, converted for the DNS resolver. `ready` converts a large service in batches."""
 
     def __init__(
-        self, live: Live[object], place: Place, prepare: Callable[[Sequence[Instance]], None] = _nothing
+        self, live: WatchedRows[object], place: Place, prepare: Callable[[Sequence[Instance]], None] = _nothing
     ) -> None:
         super().__init__(live)
         self._place = place

@@ -126,6 +126,7 @@ class Acls:
             "grants": list(authorizer.grants),
             "default_allow": authorizer.default_allow,
             "lists_keys": authorizer.lists_keys,
+            "expires_ms": self._authorizers.token(caller).expires_ms,
         }
 
     async def own_token(self, peer: Peer, args: NoArguments, caller: Caller | None) -> OwnToken:

@@ -542,7 +542,7 @@ class Endpoint:
 
     def _check_revoked(self, peer: Peer) -> None:
         if (revoked := self._node.store.tables.revoked.get(peer.key_hash)) is not None:
-            raise Denied(f"this node's key was revoked under the name {revoked.name}")
+            raise Denied(f"this node's key was revoked under the name {revoked.name}", Reason.REVOKED_KEY)
 
     def _take(
         self, connection: FrameConnection, peer: Peer, handle: Callable[[Served, int, str, Sequence[object]], None]

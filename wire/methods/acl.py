@@ -7,7 +7,13 @@ from rostra.wire.methods import Done, Method, NoArguments, RowFields
 
 TokenRules = TypedDict(
     "TokenRules",
-    {"who": str, "grants": Sequence[tuple[str, str, bool, str]], "default_allow": bool, "lists_keys": bool},
+    {
+        "who": str,
+        "grants": Sequence[tuple[str, str, bool, str]],
+        "default_allow": bool,
+        "lists_keys": bool,
+        "expires_ms": NotRequired[int],
+    },
 )
 #: Resolve the caller's token to its rules.
 ACL_RESOLVE = Method[NoArguments, TokenRules]("acl.rights")

@@ -8,6 +8,7 @@ checks, and once with each check. A DNS TXT query for `_explain.NAME` returns th
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 from rostra.agent.api.health import named_instance
@@ -18,6 +19,7 @@ from rostra.agent.http.explain import about_site, about_sites, about_watch, cand
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.agent.offline.dns_watches import DnsWatches
 from rostra.agent.views.dns_source import CatalogSource, Place, dns_config, make_instance
 from rostra.agent.views.row_filters import Passing, Reason, about_check
 from rostra.dns.answer import AnswerPlan, DnsConfig, plan_query, plan_service, select_instances
@@ -54,16 +56,23 @@ _MEANINGS = {
 }
 
 
+def _stored_watches(agent: Agent, token: str) -> DnsWatches | None:
+    """Return the watches of `offline_start.dns` if `token` is the DNS token. Other tokens' results are not stored."""
+    return agent.offline.dns if agent.offline and token == agent.tokens.dns else None
+
+
 def source_for(agent: Agent, token: str) -> CatalogSource:
     """Return the catalog data that DNS answers from, as this token may see it. The caller must close it."""
-    return CatalogSource(
-        agent.results,
+    stored = _stored_watches(agent, token)
+    source = partial(
+        CatalogSource,
         node=agent.node_name,
         datacenter=agent.datacenter,
         token=token,
         datacenters=agent.datacenters,
         translates=agent.config.translate_wan_addrs,
     )
+    return source(stored, of_site=stored.of_site, is_own=stored.is_own) if stored else source(agent.results)
 
 
 async def explain(request: Request, agent: Agent) -> Response:
@@ -104,7 +113,7 @@ async def _explained(agent: Agent, text: str, kind: str, token: str) -> dict[str
     except ValueError as e:
         raise BadRequest(str(e)) from None
     config = dns_config(agent.config)
-    names = agent.results.live(BARE_SERVICE_NAMES, token=token)
+    names = (_stored_watches(agent, token) or agent.results).live(BARE_SERVICE_NAMES, token=token)
     if not await names.ready(READY_S):
         raise NoLeader
     if names.refusal:
@@ -215,7 +224,7 @@ def _local_rows(agent: Agent, asked: _Asked, source: CatalogSource, token: str) 
     if not (source.connect(name) if asked.is_connect else source.service(name)):
         return []
     query = ConnectInstances(name) if asked.is_connect else ServiceInstances(name)
-    return list(agent.results.live(query, token=token).rows.values())
+    return list((_stored_watches(agent, token) or agent.results).live(query, token=token).rows.values())
 
 
 async def _candidates_in(

@@ -290,7 +290,11 @@ async def service(request: Request, agent: Agent) -> Response:
     the request waits for a change.
     """
     changed = asyncio.Event()
-    watched = WatchSet(agent.results, changed.set, token=request.token)
+    registered = agent.local.services.get(request.params["id"])
+    is_own_token = (
+        registered is not None and registered.row.kind and agent.proxies.token_of(registered) == request.token
+    )
+    watched = WatchSet(agent.proxies.results if is_own_token else agent.results, changed.set, token=request.token)
 
     def now() -> tuple[Json, bool]:
         """Return the service's current JSON, and whether that JSON is complete.

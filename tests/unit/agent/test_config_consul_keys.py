@@ -128,7 +128,6 @@ def test_every_ignored_key_is_named_and_its_value_is_not(row):
     ("key", "fine", "stricter"),
     [
         ("telemetry.enable_host_metrics", False, True),
-        ("dns_config.allow_stale", True, False),
         ("limits.rpc_max_conns_per_client", 100, 4),
         ("limits.rpc_handshake_timeout", "5s", "1s"),
         ("http_config.max_header_bytes", 1 << 20, 4096),
@@ -139,6 +138,12 @@ def test_unsupported_key_gets_its_own_warning_only_if_its_value_asks_for_more(ke
     assert of(nested(key, fine)).concerns == ()
     (concern,) = of(nested(key, stricter)).concerns
     assert f"{key}: not supported: " in concern
+
+
+@pytest.mark.parametrize(("key", "value"), [("dns_config.allow_stale", False), ("dns_config.max_stale", "5s")])
+def test_a_staleness_limit_warns_that_it_applies_only_to_the_stored_state(key, value):
+    (concern,) = of(nested(key, value)).concerns
+    assert f"{key}: it limits only the stored state" in concern
 
 
 def test_doctor_repeats_each_warning_of_its_own():

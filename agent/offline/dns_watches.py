@@ -1,0 +1,136 @@
+"""The stored watches from which DNS answers are built.
+
+The watch of a name stays open for `offline_start.max_age` after its last use, also across restarts, so that its record
+is current when an outage begins. Watches of other datacenters end as usual, and leave their last result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from rostra.agent.cluster.cache import Results
+from rostra.agent.cluster.datacenters import Site
+from rostra.agent.cluster.live import WatchedRows, Watches
+from rostra.agent.offline.own_services import OwnServices
+from rostra.agent.offline.record import RecordKey
+from rostra.agent.offline.state_file import StateFile
+from rostra.agent.offline.watch import Result, StoredWatch, StoredWatches, key_of
+from rostra.server.state.config_entry import ConfigEntries
+from rostra.server.state.gateway import GatewayInstances
+from rostra.server.state.health import ConnectInstances, ServiceInstances
+from rostra.server.state.peer_catalog import PeerInstances, PeerServiceNames
+from rostra.server.state.prepared_query import QueriesToRun
+from rostra.server.state.protocols import Query
+from rostra.wire.frames import unpack
+
+#: Beyond this many records, the least recently used ones that are not in use are removed.
+RECORDS_MAX = 2048
+#: Watches opened by one call of `maintain`, so that restarted agents do not rush the servers.
+REOPENED_MAX = 200
+#: The queries whose unused watch stays open. Lists of all nodes or addresses would cost the servers too much.
+_KEPT_OPEN: dict[str, Callable[..., Query[Any]]] = {
+    ServiceInstances.kind: ServiceInstances,
+    ConnectInstances.kind: ConnectInstances,
+    GatewayInstances.kind: GatewayInstances,
+    PeerInstances.kind: PeerInstances,
+    PeerServiceNames.kind: PeerServiceNames,
+    QueriesToRun.kind: QueriesToRun,
+    ConfigEntries.kind: ConfigEntries,
+}
+
+
+@dataclass(eq=False, repr=False)
+class DnsWatches(StoredWatches):
+    """`token()` returns the agent's DNS token. A name is forgotten `kept_s` seconds after its last use."""
+
+    file: StateFile
+    own: OwnServices
+    token: Callable[[], str]
+    kept_s: float
+
+    def live(self, query: Query[Any], *, token: str = "") -> WatchedRows[Any]:
+        return self.use(self.results, query, token, "")
+
+    def of_site(self, site: Site) -> Watches:
+        return _SiteWatches(self, site)
+
+    def has_record(self, query: Query[Any]) -> bool:
+        return key_of(query, "") in self.file.records
+
+    def is_own(self, service: str) -> bool:
+        return self.own.has(service)
+
+    def use(self, results: Results, query: Query[Any], token: str, site: str) -> StoredWatch:
+        key = key_of(query, token, site)
+        if key in self.watches and self.watches[key].source.is_closed:  # its datacenter was unlinked
+            self.watches[key].close()
+        watch = self.watches.get(key)
+        if watch is None:
+            watch = self.watches[key] = StoredWatch(self, key, results, query, token, self.file)
+        watch.touch()
+        watch.is_idle &= self.outage.is_offline
+        return watch
+
+    def may_restore(self, token: str) -> bool:
+        return not self.tokens.is_refused(token)
+
+    def amend(self, watch: StoredWatch, result: Result) -> Result:
+        if not self.own.is_active or watch.key.site or watch.source.refusal:
+            return result
+        rows = self.own.laid_over(watch.query, result.rows)
+        if rows is result.rows:
+            return result
+        return Result(rows, None if result.rows is None else result.error)
+
+    def maintain(self) -> None:
+        """Update the records' times, forget unused names, and watch the others. Call this only with a leader."""
+        for watch in list(self.watches.values()):
+            watch.update_times()
+            watch.is_idle = watch.idle_s > self.results.idle_s
+            is_kept_open = _stays_open(watch.key) and watch.token == self.token() and not watch.refusal
+            if not is_kept_open and watch.idle_s > 0:
+                watch.close()
+        self._forget_unused()
+        self._reopen()
+
+    def _forget_unused(self) -> None:
+        records = self.file.records
+        used_since = self.outage.now() - self.kept_s
+        for key in sorted(records, key=lambda key: records[key].used_at):
+            if len(records) <= RECORDS_MAX and records[key].used_at >= used_since:
+                return
+            if watch := self.watches.get(key):
+                if watch.held:
+                    continue
+                watch.close()
+            self.file.remove(key)
+
+    def _reopen(self) -> None:
+        """Watch the stored names that have no watch, after a restart or a change of the DNS token."""
+        token = self.token()
+        records = self.file.records
+        room = REOPENED_MAX
+        for stored_key in [key for key in records if key not in self.watches and _stays_open(key)]:
+            query = _KEPT_OPEN[stored_key.kind](**unpack(stored_key.arguments))
+            key = key_of(query, token)
+            if key != stored_key and key in records:
+                if key not in self.watches or self.watches[key].is_idle:
+                    records[key].used_at = records[stored_key].used_at
+                self.file.remove(stored_key)
+            elif room and key not in self.watches and not (key in records and records[key].error):
+                room -= 1
+                self.use(self.results, query, token, "").set_idle()
+
+
+def _stays_open(key: RecordKey) -> bool:
+    return not key.site and key.kind in _KEPT_OPEN
+
+
+class _SiteWatches(NamedTuple):
+    watches: DnsWatches
+    site: Site
+
+    def live(self, query: Query[Any], *, token: str = "") -> WatchedRows[Any]:
+        return self.watches.use(self.site.results, query, token, f"{self.site.name} {self.site.cluster_id}")

@@ -1,0 +1,293 @@
+"""Puts the parts of `offline_start` together, notices outages, and reports how long the host can go on."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import NamedTuple, Protocol
+
+from rostra.acl.authorizer import EVERYTHING, Authorizer
+from rostra.agent.offline.dns_watches import DnsWatches
+from rostra.agent.offline.leaves import StoredLeaves
+from rostra.agent.offline.mesh_watches import MeshWatches
+from rostra.agent.offline.outage import RETURN_REMEDY, AgeLimit, Outage
+from rostra.agent.offline.own_services import OwnServices
+from rostra.agent.offline.stamp import StampSlot
+from rostra.agent.offline.state_file import DISK_REMEDY, Owner, StateFile
+from rostra.agent.offline.tokens import TOKEN_KIND, StoredTokens
+from rostra.agent.offline.watch import PROBLEM_S, key_of
+from rostra.agent.proxycfg.revocation import TokenProblem
+from rostra.agent.proxycfg.snapshots import ProxyConfigs
+from rostra.agent.registration.anti_entropy import AntiEntropy
+from rostra.agent.settings.table import Config
+from rostra.runtime import conditions
+from rostra.runtime import log as logging
+from rostra.runtime.metrics import Metrics
+from rostra.runtime.tasks import Tasks, wait_at_most
+from rostra.server.state.catalog import BARE_SERVICE_NAMES
+from rostra.server.state.rows import NodeRow
+from rostra.wire.reasons import Reason
+
+log = logging.get("agent.offline")
+
+#: In the order of their stamps.
+FILE_NAMES = ("dns", "permissions", "endpoints")
+POLL_S = 0.2
+#: The time without a leader after which the agent is offline. It is offline at once if no server accepts it.
+OFFLINE_AFTER_S = 2.0
+MAINTAIN_S = 2.0
+#: How often unchanged files are written, so that a restarted agent knows their age.
+REWRITE_S = 600.0
+#: The time limit of the last write when the agent stops.
+STOP_S = 0.4
+
+
+class Contact(Protocol):
+    """The state of the agent's connection to a server (`ServerLink`)."""
+
+    last_error: str
+
+    @property
+    def connected(self) -> bool: ...
+
+    def without_leader_s(self) -> float: ...
+
+
+class Endurance(NamedTuple):
+    """How long a part of the host can go on without servers, and what ends first."""
+
+    remaining_s: float
+    limit: str
+
+
+class OfflineState:
+    """The stored state of one agent. `dns` and `mesh` are None if they are disabled.
+
+    The constructor reads the files, and makes `proxies` use the stored state. Call `start` before the agent connects.
+    """
+
+    def __init__(
+        self, config: Config, contact: Contact, owner: Callable[[], Owner], sync: AntiEntropy, proxies: ProxyConfigs
+    ) -> None:
+        self.outage = Outage()
+        self._contact = contact
+        self._owner = owner
+        self._sync = sync
+        self._proxies = proxies
+        self._tasks = Tasks("agent.offline")
+        self._files = [self._open(Path(config.data_dir), name) for name in FILE_NAMES]
+        dns_file, permissions, endpoints = self._files
+        limit = AgeLimit(config.offline_max_age_s)
+        dns_limit = min(limit, AgeLimit(config.dns_max_stale_s or math.inf, "dns_config.max_stale"))
+        token_watches = proxies.leaves.watches
+        self.tokens = StoredTokens(permissions, token_watches, self.outage, limit, has_acls=config.acl_enabled)
+        self.is_enabled = config.offline_dns or config.offline_mesh
+        self.dns: DnsWatches | None = None
+        self.mesh: MeshWatches | None = None
+        self._leaves = StoredLeaves(permissions, self.tokens, self.outage, limit)
+        if self.is_enabled:
+            token_watches.store = self.tokens
+        if config.offline_dns and config.dns_allow_stale:
+            self.dns = DnsWatches(
+                "offline DNS",
+                sync.results,
+                self.outage,
+                dns_limit,
+                self.tokens,
+                self._tasks,
+                file=dns_file,
+                own=OwnServices(sync.local),
+                token=lambda: sync.tokens.dns,
+                kept_s=limit.seconds,
+            )
+        if config.offline_mesh:
+            self.mesh = MeshWatches(
+                "offline mesh", sync.results, self.outage, limit, self.tokens, self._tasks, permissions, endpoints
+            )
+            proxies.results = self.mesh
+            proxies.leaves.store = self._leaves
+        self._rewrite_s = min(REWRITE_S, dns_limit.seconds / 10)
+        self._maintain_at = 0.0  # monotonic
+        self._written_owner = owner()
+        self._has_had_leader = False
+        self._is_discarded = False
+        self._has_local_change = False
+
+    def _open(self, data_dir: Path, name: str) -> StateFile:
+        slot = StampSlot(data_dir / "agent.lock", FILE_NAMES.index(name))
+        file = StateFile(data_dir / "offline" / name, slot, self._owner, self._tasks)
+        try:
+            file.load()
+        except OSError as error:
+            problem = f"cannot use {file.path}: {error.strerror}"
+            conditions.report("offline state", problem, DISK_REMEDY, for_s=conditions.EVENT_S)
+        return file
+
+    async def start(self) -> None:
+        """Remove the records of disabled parts, which would become outdated, and start the background tasks."""
+        for file, user in zip(self._files, (self.dns, self.mesh, self.mesh), strict=True):
+            self._tasks.supervise(f"write {file.path.name}", file.run)
+            for key in list(file.records):
+                if not (self.is_enabled if key.kind == TOKEN_KIND else user):
+                    file.remove(key)
+            await file.commit()
+
+    async def stop(self) -> None:
+        """Write the latest state. Later restrictive changes are still committed, until `close`."""
+        if self.outage.has_leader and not self._is_discarded:
+            self._maintain()
+        await wait_at_most(STOP_S, asyncio.gather(*(file.write_now().wait() for file in self._files)))
+
+    async def close(self) -> None:
+        await self._tasks.stop(0.1)
+
+    def refused(self, reason: Reason) -> None:
+        """React to the servers' refusal of this node."""
+        if reason is Reason.REVOKED_KEY:
+            self.discard()
+
+    def discard(self) -> None:
+        """Remove all records, because this node no longer belongs to the cluster."""
+        self._is_discarded = True
+        for file in self._files:
+            if file.records:
+                for key in list(file.records):
+                    file.remove(key)
+                self._tasks.start("discard the offline state", file.commit())
+
+    # -- outages --------------------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Follow the contact with the servers until cancelled. Start this once the local services are loaded."""
+        unfollow = self._sync.local.on_change(self._local_changed)
+        try:
+            while True:
+                self.poll()
+                await asyncio.sleep(POLL_S)
+        finally:
+            unfollow()
+
+    def _local_changed(self) -> None:
+        self._has_local_change = True
+        if self.mesh and self._sync.local.last_change.proxies:
+            self._maintain_at = 0.0  # store the permissions of a new proxy's token
+
+    def poll(self) -> None:
+        contact = self._contact
+        outage = self.outage
+        had_leader = outage.has_leader
+        was_offline = outage.is_offline
+        is_cut_off = was_offline or bool(contact.last_error) or contact.without_leader_s() > OFFLINE_AFTER_S
+        outage.has_leader = contact.connected and contact.without_leader_s() <= OFFLINE_AFTER_S
+        outage.is_offline = is_cut_off and not outage.has_leader
+        self._has_had_leader |= outage.has_leader
+        if had_leader and not outage.has_leader:
+            for file in self._files:
+                file.write_now()
+        if outage.is_offline and not was_offline and any(file.records for file in self._files):
+            log.info("no server with a leader responds; using the last known state")
+        is_due = time.monotonic() >= self._maintain_at or outage.is_offline != was_offline
+        if is_due:
+            self._maintain_at = time.monotonic() + MAINTAIN_S
+        if is_due and outage.has_leader:
+            self._maintain()
+        if is_due and (outage.is_offline or was_offline):
+            self._refresh_mesh()
+        if is_due or self._has_local_change:
+            self._refresh_dns()
+        self._has_local_change = False
+
+    def _maintain(self) -> None:
+        if self.is_enabled:
+            self.tokens.set_registered(self._registered_tokens())
+            self.tokens.maintain()
+        if self.dns:
+            self.dns.maintain()
+        if self.mesh:
+            self.mesh.maintain()
+            self._leaves.maintain(self._proxies.leaves)
+        owner = self._owner()
+        for file in self._files:
+            file.write_within(self._rewrite_s if owner == self._written_owner else 0.0)
+        self._written_owner = owner
+
+    def _registered_tokens(self) -> Iterator[str]:
+        local = self._sync.local
+        yield self._sync.tokens.dns
+        proxies_first = sorted(local.services.values(), key=lambda service: not service.row.kind)
+        yield from map(self._proxies.token_of, proxies_first)
+        yield from (check.token for check in local.checks.values() if check.token)
+
+    def _refresh_dns(self) -> None:
+        """Answer from this host's own checks from the start of an outage until the catalog has them again."""
+        dns = self.dns
+        if dns is None or not (self.outage.is_offline or dns.own.is_active):
+            return
+        if self.outage.has_leader:
+            dns.own.clear()
+        else:
+            about = self._sync.identity
+            node = NodeRow(
+                about.name, about.id, about.address, about.datacenter, dict(about.tagged_addresses), dict(about.meta)
+            )
+            dns.own.update(node, self._dns_permissions(dns))
+        dns.refresh()
+
+    def _dns_permissions(self, dns: DnsWatches) -> Authorizer | None:
+        if self.tokens.has_acls:
+            state = self.tokens.recall(dns.token())
+            return state.can if state else None
+        servers_have_acls = any(record.hides or record.error for record in dns.file.records.values())
+        return None if servers_have_acls else EVERYTHING
+
+    def _refresh_mesh(self) -> None:
+        """Close the proxies that run from stored permissions when those become too old."""
+        mesh = self.mesh
+        if mesh is None:
+            return
+        problem = None
+        confirmed_at = mesh.confirmed_at
+        if confirmed_at and not self._has_had_leader and self._left(mesh.limit, confirmed_at).remaining_s <= 0:
+            problem = TokenProblem(mesh.limit.explain(confirmed_at), "bring the servers back")
+            conditions.report(mesh.part, problem.reason, RETURN_REMEDY, is_critical=True, for_s=PROBLEM_S)
+        self._proxies.revocations.close_all(problem)
+        mesh.refresh()
+        self._proxies.leaves.restore_missing()
+
+    # -- reports --------------------------------------------------------------------------------------------------
+
+    def measure(self, metrics: Metrics) -> None:
+        def seconds(endurance: Endurance | None) -> float | None:
+            return endurance.remaining_s if endurance else None
+
+        metrics.gauge("offline.active", lambda: int(self.outage.is_offline))
+        metrics.gauge("offline.remaining_seconds", lambda: seconds(self.dns_endurance()), {"part": "dns"})
+        metrics.gauge("offline.remaining_seconds", lambda: seconds(self.mesh_endurance()), {"part": "mesh"})
+
+    def dns_endurance(self) -> Endurance | None:
+        """Return how long a restarted agent could answer DNS queries, or None if it stores nothing for DNS."""
+        dns = self.dns
+        if dns is None or (key := key_of(BARE_SERVICE_NAMES, dns.token())) not in dns.watches:
+            return None
+        record = dns.file.records.get(key)
+        return self._left(dns.limit, record.confirmed_at if record and dns.file.is_writable else None)
+
+    def mesh_endurance(self) -> Endurance | None:
+        """Return how long all proxies of this host can go on, or None if it has none."""
+        found = [
+            Endurance(max(0.0, end_s - self.outage.now()), f"the leaf certificate of {service}")
+            for service, end_s in self._proxies.leaves.ends_of_proxies()
+        ]
+        mesh = self.mesh
+        if mesh and any(watch.held for watch in mesh.watches.values()):
+            is_writable = mesh.permissions.is_writable and mesh.endpoints.is_writable
+            found.append(self._left(mesh.limit, mesh.confirmed_at if is_writable else None))
+        return min(found, default=None)
+
+    def _left(self, limit: AgeLimit, confirmed_at: float | None) -> Endurance:
+        if confirmed_at is None:
+            return Endurance(0.0, "the lack of a stored state")
+        return Endurance(max(0.0, limit.seconds - abs(self.outage.now() - confirmed_at)), limit.setting)
