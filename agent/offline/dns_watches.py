@@ -6,6 +6,7 @@ is current when an outage begins. Watches of other datacenters end as usual, and
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -16,7 +17,7 @@ from rostra.agent.cluster.live import WatchedRows, Watches
 from rostra.agent.offline.own_services import OwnServices
 from rostra.agent.offline.record import RecordKey
 from rostra.agent.offline.state_file import StateFile
-from rostra.agent.offline.watch import Result, StoredWatch, StoredWatches, key_of
+from rostra.agent.offline.watch import LINGER_S, Result, StoredWatch, StoredWatches, key_of
 from rostra.server.state.config_entry import ConfigEntries
 from rostra.server.state.gateway import GatewayInstances
 from rostra.server.state.health import ConnectInstances, ServiceInstances
@@ -89,8 +90,8 @@ class DnsWatches(StoredWatches):
         for watch in list(self.watches.values()):
             watch.update_times()
             watch.is_idle = watch.idle_s > self.results.idle_s
-            is_kept_open = _stays_open(watch.key) and watch.token == self.token() and not watch.refusal
-            if not is_kept_open and watch.idle_s > 0:
+            linger_s = math.inf if _stays_open(watch.key) else LINGER_S
+            if watch.idle_s > (0.0 if watch.refusal or watch.token != self.token() else linger_s):
                 watch.close()
         self._forget_unused()
         self._reopen()
@@ -99,8 +100,8 @@ class DnsWatches(StoredWatches):
         records = self.file.records
         used_since = self.outage.now() - self.kept_s
         for key in sorted(records, key=lambda key: records[key].used_at):
-            if len(records) <= RECORDS_MAX and records[key].used_at >= used_since:
-                return
+            if len(records) <= RECORDS_MAX and records[key].used_at >= used_since and key not in self.file.left_out:
+                continue
             if watch := self.watches.get(key):
                 if watch.held:
                     continue

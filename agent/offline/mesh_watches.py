@@ -10,7 +10,7 @@ from rostra.agent.offline.leaves import LEAF_KIND, UNUSED_KEPT_S
 from rostra.agent.offline.record import RecordKey
 from rostra.agent.offline.state_file import StateFile
 from rostra.agent.offline.tokens import TOKEN_KIND
-from rostra.agent.offline.watch import StoredWatch, StoredWatches, key_of
+from rostra.agent.offline.watch import LINGER_S, StoredWatch, StoredWatches, key_of
 from rostra.server.state.catalog import Nodes, ServiceNames
 from rostra.server.state.cluster import Members
 from rostra.server.state.gateway import GatewayInstances
@@ -20,8 +20,6 @@ from rostra.server.state.protocols import Query
 
 #: The queries that only say where services are. Every other query, including a future one, holds permissions.
 ENDPOINT_QUERIES = (InstanceQuery, GatewayInstances, ImportedInstances, ServiceNames, Nodes, Members)
-#: How long an unused watch stays open, so that its record survives a restart of the proxy.
-LINGER_S = 60.0
 
 
 @dataclass(eq=False, repr=False)

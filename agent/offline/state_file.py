@@ -61,6 +61,8 @@ class StateFile:
         self.records: dict[RecordKey, Record] = {}
         #: False from a failed write until the next successful one.
         self.is_writable = True
+        #: The records that the size limit kept out of the last write.
+        self.left_out: set[RecordKey] = set()
         self._slot = slot
         self._owner = owner
         self._tasks = tasks
@@ -211,7 +213,7 @@ class StateFile:
 
     async def _write(self) -> None:
         if not self._stamp:
-            if not self.records:
+            if not self.records or not self._owner().cluster_cas:  # a new node enrolls soon
                 return
             if self._invalidating is not None:
                 await asyncio.wait([self._invalidating])
@@ -222,7 +224,7 @@ class StateFile:
         restrictions = self._restrictions
         records = dict(self.records)
         encoded = {key: await record.encode() for key, record in records.items()}
-        left_out = _too_large(records)
+        left_out = self.left_out = set(_too_large(records))
         for key in left_out:
             del encoded[key]
         size = await asyncio.to_thread(self._replace, (FORMAT, stamp, self._owner(), list(encoded.items())))

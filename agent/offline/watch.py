@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 from collections.abc import Coroutine
 from contextlib import suppress
@@ -26,6 +27,11 @@ from rostra.wire.frames import pack
 CONFIRM_RETRY_S = 0.5
 #: How long a problem stays visible after it was last seen.
 PROBLEM_S = 15.0
+#: How long an unused watch stays open, so that its record survives a restart of a proxy.
+LINGER_S = 60.0
+
+#: Readers cache by version, so a watch that is opened again must not repeat one.
+_versions = itertools.count(1)
 
 
 class Result(NamedTuple):
@@ -302,5 +308,5 @@ class StoredWatch(WatchedRows[Any]):
             self._ready_or_error.set()
         else:
             self._ready_or_error.clear()
-        self.version += 1
+        self.version = next(_versions)
         self._tell()
