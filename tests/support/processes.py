@@ -587,7 +587,7 @@ class Cluster:
         self._flags += [f"-retry-join={self.hosts[name]}:{self.ports.serf}" for name in servers]
         self.agents: dict[str, Agent] = {}
 
-    def start(self, *names: str, env: Mapping[str, str] | None = None) -> None:
+    def start(self, *names: str, env: Mapping[str, str] | None = None, flags: Sequence[str] = ()) -> None:
         """Start (again) all or these; they need not answer yet. `env`: of another version, see `releases.py`."""
         for name in names or self.hosts:
             role = ["-server", f"-bootstrap-expect={len(self.server_names)}"] if name in self.server_names else []
@@ -595,6 +595,7 @@ class Cluster:
                 name,
                 *role,
                 *self._flags,
+                *flags,
                 host=self.hosts[name],
                 ports=self.ports,
                 data_dir=self._processes.directory / name,

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from rostra.wire.feature_level import LEVEL
+from rostra.wire.feature_level import HELD_LEVEL_MIN, LEVEL
 
 RELEASES = Path(__file__).resolve().parents[1] / "releases"
 #: All tests share one copy of each release, because compiling its modules takes seconds.
@@ -26,6 +26,8 @@ LEVELS = {"0.1.0": 2, "0.2.0.dev0": 3, "0.2.0": 4, "0.3.0.dev0": 5, "0.3.0": 6}
 VERSIONS = list(LEVELS)
 #: The newest release with a lower feature level than this version. `VERSIONS[-1]` may have the same level.
 PREVIOUS_LEVEL_VERSION = [version for version, level in LEVELS.items() if level < LEVEL][-1]
+#: The releases to which a cluster with `max_feature_level` can return.
+HELD_VERSIONS = [version for version, level in LEVELS.items() if level >= HELD_LEVEL_MIN]
 #: The build with feature level 1. It also calls itself 0.1.0, so its wheel is in a directory of this name.
 LEVEL_1 = "level-1"
 

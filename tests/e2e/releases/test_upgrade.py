@@ -6,7 +6,7 @@ but what is upgraded.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 
 import pytest
@@ -56,11 +56,11 @@ class Fleet:
         agent = self.cluster.agents[name]
         return (agent.process.pid, agent.server_pid()) if name in SERVERS else (agent.process.pid,)
 
-    def change(self, version: Mapping[str, str], *names: str) -> None:
+    def change(self, version: Mapping[str, str], *names: str, flags: Sequence[str] = ()) -> None:
         """These, one after the other, stop and start again as that version."""
         for name in names:
             self.cluster.agents[name].process.stop()
-            self.cluster.start(name, env=version)
+            self.cluster.start(name, env=version, flags=flags)
             self.cluster.wait_until_healthy()
             self._pids[name] = self._pids_of(name)
 

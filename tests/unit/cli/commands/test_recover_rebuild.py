@@ -129,6 +129,13 @@ def test_a_key_with_a_typo_is_reported_as_damaged(site: Site, at: int) -> None:
         assert text[-19:].strip() not in message
 
 
+def test_rebuild_refuses_a_snapshot_above_the_held_feature_level(site: Site) -> None:
+    file = site.directory / "config" / "hold.hcl"
+    file.parent.mkdir()
+    file.write_text(f"max_feature_level = {LEVEL - 1}")
+    assert f"needs level {LEVEL}, and this server has max_feature_level = {LEVEL - 1} ({file}:1:1)" in site.refusal()
+
+
 def test_a_file_that_is_no_key_is_refused_without_showing_it(site: Site) -> None:
     (site.directory / "recovery.key").write_text("hunter2\n")
     assert "not a recovery key" in (refusal := site.refusal())

@@ -1,0 +1,77 @@
+"""The stored formats that the leader's feature gate does not check are those of each release that can be held.
+
+If a test here fails, write the old format, or refuse the feature, while `max_feature_level` is below the new level. Then
+cover that in `test_held_level.py`, and list the difference here.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+import rostra
+from rostra.runtime.data_files import FILES
+from tests.support.releases import HELD_VERSIONS, LEVELS, release, run_in
+
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.parametrize("version", HELD_VERSIONS)]
+
+#: The fields, format markers and essential files that a held node does not write, each with its feature level.
+GATED = {"consul-agent.json": 6}
+MARKER = re.compile(r"^(?:FORMAT|MAGIC) = .*", re.MULTILINE)
+FIELDS = """
+import dataclasses, json
+from rostra.agent.checks.spec import CheckSpec
+from rostra.agent.definitions.schema import SERVICE
+from rostra.agent.proxies.supervisor import Wanted
+from rostra.mesh.entries import KINDS
+from rostra.server.state.rows import CheckRow, ServiceRow
+
+def paths(prefix, schema):
+    yield prefix
+    while hasattr(schema, "item"):
+        schema = schema.item
+    for field in getattr(schema, "fields", ()):
+        yield from paths(f"{prefix}.{field.name}", field.type)
+
+found = [f"{kind.__name__}.{field.name}" for kind in (CheckSpec, Wanted) for field in dataclasses.fields(kind)]
+found += [f"{row.__name__}.{name}" for row in (CheckRow, ServiceRow) for name in row._fields]
+found += [path for name, schema in {**KINDS, "service": SERVICE}.items() for path in paths(name, schema)]
+print(json.dumps(found))
+"""
+
+
+def ungated(additions: set[str], version: str) -> set[str]:
+    return {name for name in additions if GATED.get(name, 0) <= LEVELS[version]}
+
+
+def sources(package: Path) -> dict[str, str]:
+    files = (file for tree in ("agent", "runtime", "server", "wire") for file in (package / tree).rglob("*.py"))
+    return {str(file.relative_to(package)): file.read_text() for file in files}
+
+
+@pytest.fixture
+def released(version: str, tmp_path: Path) -> dict[str, str]:
+    return sources(Path(release(version, tmp_path)["PYTHONPATH"], "rostra"))
+
+
+def test_release_knows_the_fields_of_registrations_and_configuration_entries(version: str, tmp_path: Path) -> None:
+    known = json.loads(run_in(release(version, tmp_path), FIELDS))
+    assert ungated(set(json.loads(run_in({}, FIELDS))) - set(known), version) == set()
+
+
+def test_format_markers_are_those_of_the_release(version: str, released: dict[str, str]) -> None:
+    ours = sources(Path(rostra.__file__).parent)
+    markers = {name: found for name, text in released.items() if (found := MARKER.findall(text))}
+    assert "runtime/data_directory.py" in markers
+    changed = {name for name, found in markers.items() if MARKER.findall(ours.get(name, "")) != found}
+    assert ungated(changed, version) == set()
+
+
+def test_release_knows_every_essential_file(version: str, released: dict[str, str]) -> None:
+    text = "".join(released.values())
+    essential = {file.pattern for file in FILES if file.is_essential}
+    unknown = {pattern for pattern in essential if f'"{Path(pattern).name.rstrip("*")}' not in text}
+    assert ungated(unknown, version) == set()
