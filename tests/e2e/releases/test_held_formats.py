@@ -1,7 +1,7 @@
 """The stored formats that the leader's feature gate does not check are those of each release that can be held.
 
-If a test here fails, write the old format, or refuse the feature, while `max_feature_level` is below the new level. Then
-cover that in `test_held_level.py`, and list the difference here.
+If a test here fails, write the old format, or refuse the feature, while `max_feature_level` is below the new level.
+Then cover that in `test_held_level.py`, and list the difference here.
 """
 
 from __future__ import annotations

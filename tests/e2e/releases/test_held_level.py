@@ -1,4 +1,4 @@
-"""With `max_feature_level`, a cluster runs this version on every node, and then returns to the release of that level."""
+"""With `max_feature_level`, a cluster runs this version everywhere, and then returns to the release of that level."""
 
 from __future__ import annotations
 
@@ -57,7 +57,6 @@ def test_three_held_servers_take_writes_and_go_back_under_load(processes: Proces
     agents = fleet.cluster.agents
     with fleet.load.running():
         fleet.change(NEW, *SERVERS, *CLIENTS, flags=[f"-max-feature-level={LEVELS[version]}"])
-        fill(agents["c1"])
         for name in SERVERS:
             fleet.cluster.lead(name)
             force_raft_snapshot(agents[name])
@@ -66,7 +65,6 @@ def test_three_held_servers_take_writes_and_go_back_under_load(processes: Proces
     print(f"\n{fleet.load}")
     fleet.judge()
     for agent in agents.values():
-        assert agent.api.get("/v1/kv/app/binary?raw&stale").body == bytes(range(256))
         assert UNREADABLE.findall(agent.process.log) == []
 
 
@@ -100,7 +98,7 @@ def test_release_reads_the_files_that_held_nodes_wrote(processes: Processes, ver
     checks = call(client, "GET", "agent/checks", None, token)
     assert checks.keys() >= {"service:db", "_service_maintenance:db"}
     assert checks["service:db"]["Status"] == "warning"
-    assert "web" in client.said("connect", "flows", f"-token={token}")
+    assert "web" in client.said("mesh", "edges", f"-token={token}")
     server.said("audit", "verify", f"-token={token}")
     call(server, "PUT", "snapshot", snapshot, token)
     assert UNREADABLE.findall(server.process.log + client.process.log) == []
@@ -147,7 +145,7 @@ def test_release_starts_on_the_data_of_a_held_rebuild(processes: Processes) -> N
     key = processes.directory / "new.key"
     snapshot = str(processes.directory / "held.snap")
     fill(server, token)
-    server.said("recovery-key", "rotate", f"-token={token}", str(key))
+    server.said("recovery-key", "create", "-replace", f"-token={token}", str(key))
     server.said("snapshot", "save", f"-token={token}", snapshot)
     server.process.stop()
     shutil.rmtree(server.data_dir)

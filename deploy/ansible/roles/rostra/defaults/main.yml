@@ -81,6 +81,8 @@ rostra_firewall: false # whether to restrict the cluster's ports to its nodes wi
 # a restart, so `hold` should be longer than their intervals.
 rostra_upgrade_hold: 12
 rostra_upgrade_timeout: 60
+# The feature level to hold, so that an upgrade can be rolled back: see docs/operate/ansible.md. 0: none.
+rostra_max_feature_level: 0
 
 # For migrate_from_consul.yml: this host's Consul agent, its unit, and a file on this host with a Consul ACL token.
 rostra_consul_address: http://127.0.0.1:8500

@@ -183,6 +183,9 @@ argument_specs:
       rostra_owner:
         type: str
         description: Owner label of the cluster-wide objects that the plays write.
+      rostra_max_feature_level:
+        type: int
+        description: Feature level to hold, so that an upgrade can be rolled back. 0 holds none.
       rostra_upgrade_hold:
         type: int
         description: Seconds for which an upgraded host's checks must pass before the next host is upgraded.

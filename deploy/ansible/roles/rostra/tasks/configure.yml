@@ -24,6 +24,10 @@
 - name: Decide whether the mesh starts without servers
   ansible.builtin.import_tasks: offline_start.yml
 
+- name: Hold the feature level
+  ansible.builtin.include_tasks: hold.yml
+  when: rostra_max_feature_level | int > 0
+
 - name: Write the configuration
   ansible.builtin.template:
     src: rostra.json.j2

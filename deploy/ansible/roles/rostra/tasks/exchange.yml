@@ -11,6 +11,11 @@
     path: "{{ rostra_install_dir }}/current"
   register: rostra_current
 
+- name: Find the held feature level
+  ansible.builtin.stat:
+    path: "{{ rostra_install_dir }}/held"
+  register: rostra_held
+
 - name: Report the planned upgrade
   ansible.builtin.debug:
     msg: "{{ inventory_hostname }} would be upgraded from {{ rostra_proven.stat.lnk_target }} to {{ rostra_version }}"
@@ -37,6 +42,14 @@
 
     - name: Read the feature level
       ansible.builtin.include_tasks: level.yml
+
+    - name: Refuse to hold a feature level that the cluster has passed
+      ansible.builtin.assert:
+        that: rostra_max_feature_level | int == 0 or rostra_max_feature_level | int >= rostra_level | int
+        quiet: true
+        fail_msg: >-
+          rostra_max_feature_level is {{ rostra_max_feature_level }}, but the cluster has feature level {{ rostra_level }}, which never falls.
+          Correct the variable. To return to a release of a lower level, see docs/operate/upgrade.md
 
     - name: Save the checks and feature level for an interrupted run
       ansible.builtin.copy:
@@ -80,6 +93,12 @@
         state: restarted
         daemon_reload: true
 
+    - name: Remove the offline state if this version cannot keep it current
+      ansible.builtin.file:
+        path: "{{ rostra_data_dir }}/offline"
+        state: absent
+      when: not (rostra_offline_start.stdout | from_json).is_supported
+
     - name: Wait until all servers are healthy again
       ansible.builtin.include_tasks: healthy.yml
 
@@ -96,6 +115,19 @@
         hold: "{{ rostra_upgrade_hold if rostra_before.passing | length > 1 else 0 }}" # one is the node's own
         timeout: "{{ rostra_upgrade_timeout }}"
       delegate_to: "{{ rostra_operator_host }}"
+
+    - name: Record the held feature level
+      ansible.builtin.copy:
+        dest: "{{ rostra_install_dir }}/held"
+        content: "level {{ rostra_max_feature_level | int }}"
+        mode: "0644"
+      when: rostra_held.stat.exists and rostra_held_level | int > 0
+
+    - name: Record that no feature level is held
+      ansible.builtin.file:
+        path: "{{ rostra_install_dir }}/held"
+        state: absent
+      when: rostra_held.stat.exists and rostra_held_level | int == 0
 
     - name: Mark the new version as healthy
       ansible.builtin.file:
@@ -126,6 +158,11 @@
         name: "{{ item }}"
         state: stopped
       loop: "{{ rostra_units | reverse }}"
+
+    - name: Remove the offline state # the previous version may not keep it current
+      ansible.builtin.file:
+        path: "{{ rostra_data_dir }}/offline"
+        state: absent
 
     - name: Activate the previous version
       ansible.builtin.include_tasks: use.yml

@@ -59,7 +59,13 @@ rostra_rotates: "rostra-rotates-{{ rostra_node_name | regex_replace('[^A-Za-z0-9
 # Later runs find these tokens by this text, so do not change it.
 rostra_management_purpose: may do everything, for the plays of Ansible, after
 # Whether upgrade.yml has something to do on this host.
-rostra_is_due: "{{ [rostra_proven.stat.lnk_target, rostra_current.stat.lnk_target] != [rostra_version, rostra_version] }}"
+rostra_is_due: >-
+  {{ [rostra_proven.stat.lnk_target, rostra_current.stat.lnk_target] != [rostra_version, rostra_version]
+  or (rostra_held.stat.exists and rostra_held.stat.checksum != ('level ' ~ rostra_max_feature_level | int) | hash('sha1')) }}
+# The `max_feature_level` to write, or 0 if none is wanted or the active version lacks the setting.
+rostra_held_level: >-
+  {{ rostra_max_feature_level | int
+  if rostra_agent_flags is undefined or '-max-feature-level' in rostra_agent_flags.stdout ~ rostra_agent_flags.stderr else 0 }}
 # Whether a play waits until the server of this host has a vote.
 rostra_votes: "{{ rostra_is_server }}"
 # The plays take these over as a whole. So each has to be theirs by its name: not /etc, or /var/backups.
