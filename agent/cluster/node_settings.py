@@ -43,7 +43,7 @@ def server_settings(config: Config) -> dict[str, object]:
         "node_name": config.node_name,
         "node_id": config.node_id,
         "data_dir": data_dir(config),
-        "bind": config.bind_addr,
+        "bind": config.listen_address(),
         "advertise": advertise,
         "datacenter": config.datacenter,
         "primary_datacenter": config.primary_datacenter,

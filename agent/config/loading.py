@@ -347,6 +347,9 @@ class Loading(LoadState):
         changed = tuple(
             self.origin(name)[1] or SETTINGS[name].name for name, value in kept.items() if self.values[name] != value
         )
+        kept["implied_ipv4"] = running.implied_ipv4
+        if not changed and self.values["implied_ipv4"] != running.implied_ipv4:
+            changed = ("client_addr",)  # consul_api has changed the meaning of its `::`
         for listener in (HTTPS, GRPC):
             if self.values[listener.port] < 0 <= kept[listener.port]:
                 # The port stays open until the restart, and must not lose its protection before.

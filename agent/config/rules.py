@@ -23,6 +23,8 @@ from rostra.agent.definitions.values import ANY_ADDRESS, Secret
 from rostra.agent.settings.joins import CREDENTIALS, SOURCES_MAX, JoinSource, has_sdk, unknown_keys
 from rostra.agent.settings.table import DEFAULTS
 from rostra.runtime import names
+from rostra.runtime.consul_version import CURRENT
+from rostra.runtime.listeners import implies_ipv4
 from rostra.wire.address import host_port, is_address, pack_address, parse_recursor
 
 _UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
@@ -41,6 +43,7 @@ def settle(found: LoadState) -> None:
     _settle_names(found)
     _settle_servers(found)
     _settle_addresses(found)
+    _settle_ipv6_wildcards(found)
     _settle_tagged_addresses(found)
     _settle_joins(found, "retry_join", "join_sources")
     _settle_federation(found)
@@ -172,6 +175,23 @@ def _settle_addresses(found: LoadState) -> None:
     if v["dev"] and exposed:
         found.warnings.append(
             f"-dev is open to everyone who can reach {', '.join(exposed)}: no access control, state in memory"
+        )
+
+
+def _settle_ipv6_wildcards(found: LoadState) -> None:
+    """Decide whether `::` serves IPv4 clients too. An upgrade alone must not expose the API on further addresses."""
+    v = found.values
+    enabled = [f"{name}_addrs" for name in ("http", "https", "grpc", "grpc_tls", "dns") if v[f"{name}_port"] >= 0]
+    wildcards = tuple(name for name in enabled if implies_ipv4(v[name]))
+    if v["consul_api"] == CURRENT:
+        v["implied_ipv4"] = wildcards
+        return
+    v["implied_ipv4"] = ()
+    for name in wildcards:
+        found.concern(
+            *found.origin(name if name in found.origins else "client_addrs"),
+            '"::" serves only IPv6. Write ":: 127.0.0.1" to serve local IPv4 clients too, such as the CLI.'
+            f' To serve all IPv4 addresses, write "0.0.0.0 ::" or set consul_api = "{CURRENT}"',
         )
 
 

@@ -52,6 +52,7 @@ from rostra.agent.settings.tolerant import (
 )
 from rostra.agent.settings.writers import Writer
 from rostra.runtime.consul_version import ANNOUNCED, default_consul_api
+from rostra.runtime.listeners import covering
 from rostra.wire.feature_level import Hold
 
 #: The default port on which Envoy connects to its agent.
@@ -535,6 +536,8 @@ class Config:
     check_certificate: Secret = Secret()
     #: The trust domain of a new cluster, from `connect.ca_config.cluster_id`; "" derives it from the cluster's ID.
     trust_domain: str = ""
+    #: The settings, such as `http_addrs`, whose `::` stands for `0.0.0.0` too.
+    implied_ipv4: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
     #: Those of the warnings that `rostra doctor` repeats.
     concerns: tuple[str, ...] = ()
@@ -563,6 +566,12 @@ class Config:
             tagged |= {name: address, f"{name}_ipv{6 if ':' in address else 4}": address}
             tagged |= {tag: one for tag, one in ((f"{name}_ipv4", ipv4), (f"{name}_ipv6", ipv6)) if one}
         return dict(sorted(tagged.items()))
+
+    def listen_address(self, given: str = "") -> str:
+        """Return where a port that other hosts dial listens: on `given` or `bind_addr`, whose wildcard covers the
+        advertised addresses.
+        """
+        return covering(given or self.bind_addr, (self.advertise_addr, self.advertise_wan))
 
     @property
     def has_web_ui(self) -> bool:
