@@ -1,5 +1,5 @@
-"""Writes a new cluster's initial state: the cluster CA, the server list, the mesh CA's root and the bootstrap config
-entries.
+"""Writes a new cluster's initial state: the cluster CA, the bootstrap config entries, the server list and the mesh
+CA's root.
 
 The first leader does this after its election.
 """
@@ -42,19 +42,25 @@ async def found(
     """
     if not node.store.cluster_id:
         await _initialize_cluster(node, members)
+    if not node.tables.roots.rows:
+        await _await_feature_levels(node)
+    # The entries can hold denies, and clients are served even if a later step fails.
+    await entries.write_missing()
     if autopilot and not node.tables.autopilot.rows:
         await node.own_write(SetAutopilot(**autopilot, cas=0), hold_s=5)
     await roster.sync_rows()
     if not node.tables.roots.rows:
         await _initialize_mesh_ca(node, mesh_ca)
-    await entries.write_missing()
 
 
-async def _initialize_mesh_ca(node: ServerNode, mesh_ca: MeshCa) -> None:
-    # Sealing needs a feature level, which every server must announce. Right after the election, some have not yet.
+async def _await_feature_levels(node: ServerNode) -> None:
+    """Wait briefly until every server has announced its feature level. Sealing and config entries depend on it."""
     deadline = node.clock() + MEETING_S
     while not all(server.level for server in node.level.announced()) and node.clock() < deadline:
         await asyncio.sleep(0.02)
+
+
+async def _initialize_mesh_ca(node: ServerNode, mesh_ca: MeshCa) -> None:
     await node.level.raise_it()
     trust_domain = mesh_ca.first_trust_domain()
     is_sealed = node.level.in_force >= SetAuthority.since

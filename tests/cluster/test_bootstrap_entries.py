@@ -13,6 +13,7 @@ from rostra.server.leader.bootstrap_entries import PART
 from rostra.server.run import Server
 from rostra.server.state.config_entry import ChangeEntries, all_entries
 from rostra.server.state.intention import SetIntention
+from rostra.wire.errors import Timeout
 from tests.support.mesh_entries import entry
 from tests.support.servers import Cluster
 from tests.support.waiting import eventually
@@ -92,3 +93,20 @@ async def test_deny_in_a_duplicate_entry_is_written(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         server, _ = await restart(cluster, DB, DENY_ALL | {"Name": "db"})
         assert actions(server, "db") == {"a": "deny", "web": "allow", "*": "deny"}
+
+
+@pytest.mark.parametrize("step", ["members.roster.Roster.sync_rows", "ca.mesh_ca.MeshCa.found"])
+async def test_deny_is_written_although_another_initial_step_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    async def fail(*_: object) -> None:
+        raise Timeout("the step fails")
+
+    monkeypatch.setattr(f"rostra.server.{step}", fail)
+    cluster = Cluster(tmp_path, 1)
+    server = await cluster.start("s1", first_entries=json.dumps([DENY_ALL]))
+    try:
+        await eventually(lambda: server.node.store.cluster_id and not server.node.is_initializing)
+        assert actions(server, "*") == {"*": "deny"}
+    finally:
+        await cluster.stop("s1")
