@@ -2,6 +2,7 @@
 
 interface.py        what the rest of the agent may ask of the servers
 server_link.py      the RPC connection to one server
+server_lag.py       whether that server has older data than this agent has seen
 shared_barrier.py   read barriers from the memory of the server process on this host
 cache.py            the result cache: `entries.py` keeps what `read_batches.py` reads; `live.py` has the watches
 row_set.py          the rows of a result, and the response bodies that are rendered from them

@@ -67,6 +67,10 @@ DISCOVER_MAX_S = 1.0
 REFUSED_RETRY_S = 5.0
 #: How often a lasting rejection is logged.
 REFUSED_TELL_S = 60.0
+#: The minimum interval between requests for the server's index.
+INDEX_EVERY_S = 0.25
+#: A longer time without a leader is an outage, and not an ordinary election.
+OUTAGE_S = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,6 +133,7 @@ class ServerLink(ServerRequests):
         self._leaderless = False  # the server that was left last knew no leader, and none has since
         self._leader_known_at = -math.inf  # when the latest response to a ping reported a leader
         self._leader_contact_at = self._loop.time()
+        self._outage_ended_at = -math.inf
 
     # -- the port ---------------------------------------------------------------------------------------------
 
@@ -139,6 +144,15 @@ class ServerLink(ServerRequests):
     def without_leader_s(self) -> float:
         """Return the seconds since this agent started, or last heard from a server that had a leader."""
         return self._loop.time() - self._leader_contact_at
+
+    def since_outage_s(self) -> float:
+        """Return the seconds since the last outage of the servers: 0 during one, and infinity if there was none."""
+        return 0.0 if self.without_leader_s() > OUTAGE_S else self._loop.time() - self._outage_ended_at
+
+    def _heard_of_leader(self, at: float) -> None:
+        if at - self._leader_contact_at > OUTAGE_S:
+            self._outage_ended_at = at
+        self._leader_contact_at = max(self._leader_contact_at, at)
 
     def measure(self, metrics: Metrics) -> None:
         metrics.gauge("session.connected", lambda: int(self.connected))
@@ -168,10 +182,15 @@ class ServerLink(ServerRequests):
         kind, args = encode_value(query)
         deadline = time.monotonic() + HOLD_S
         while True:
-            client = await self.connected_by(deadline)
+            client = await self._connected_for(kind, token, deadline)
+            was_behind = self.lag.is_behind
             try:
                 async with asyncio.timeout(max(0.0, deadline - time.monotonic())):
                     return await self._told(self._read(client, kind, args, min_index, Caller(token)))
+            except Denied:
+                self.lag.refused(kind, token)
+                if not was_behind:
+                    raise
             except (Timeout, TimeoutError):
                 raise self._late_read_error() from None
             except Lost:
@@ -195,13 +214,16 @@ class ServerLink(ServerRequests):
 
     async def fetch(self, mode: Mode, reads: Sequence[Read], first_came: float) -> tuple[Barrier, list[Fetched]]:
         barrier, answers = await self._ask(mode, first_came, [encode_read(read) for read in reads])
-        return barrier, [decode_answer(answer) for answer in answers]
+        fetched = [decode_answer(answer) for answer in answers]
+        if self.lag.is_behind:  # leave refusals to `read`, which waits for a server that knows the token
+            return barrier, [None if isinstance(one, Denied) else one for one in fetched]
+        return barrier, fetched
 
     def barrier(self, mode: Mode) -> asyncio.Future[Barrier]:
         return self._barriers[mode].join()
 
     def barrier_now(self, mode: Mode) -> Barrier | None:
-        if self._shared is None or self._client is None:
+        if self._shared is None or self._client is None or self.lag.is_behind:
             return None
         barrier = self._shared.now(mode, self._since)
         if barrier is not None:
@@ -344,7 +366,10 @@ class ServerLink(ServerRequests):
         self._address = address
         self._since = 0
         self.reconnects += 1
-        self._invalidate(0, None)
+        self.lag.connected()
+        if not self.lag.is_behind:  # otherwise `_ask` does this when the server has caught up
+            self._invalidate(0, None)
+        following = self._spawn(self._follow_index(client))
         self._changed.set()
         # A leaderless server is dropped after some seconds and may be found again. Do not log that each time.
         (self._quiet if self._leaderless else log).info(
@@ -367,7 +392,7 @@ class ServerLink(ServerRequests):
                     await asyncio.sleep(LAST_LOOK_S)
                     if connection.has_unhandled_input or connection.heard_at > self._loop.time() - timeout_s / 2:
                         if self._leader_known_at > -math.inf:
-                            self._leader_contact_at = connection.heard_at
+                            self._heard_of_leader(connection.heard_at)
                         continue  # its answer is on the way, behind others that are coming
                     if self._loop.time() - asked > 2 * timeout_s:
                         continue  # it was this process that stood still; the answer may lie unread
@@ -375,7 +400,7 @@ class ServerLink(ServerRequests):
                     return
                 now = self._loop.time()
                 self._leader_known_at = now if known_leader else -math.inf
-                self._leader_contact_at = max(self._leader_contact_at, self._leader_known_at)
+                self._heard_of_leader(self._leader_known_at)
                 if known_leader or address.path:
                     led = now
                     if self._leaderless:
@@ -393,9 +418,33 @@ class ServerLink(ServerRequests):
             self._address = None
             self._changed.clear()
             self._client = self._connection = self._shared = None
+            following.cancel()
             if attaching is not None:
                 attaching.cancel()
             connection.abort("session over")
+
+    async def _follow_index(self, client: RpcClient) -> None:
+        """Keep `lag` informed about the server of one connection."""
+        lag = self.lag
+        while True:
+            with conditions.contain("server index"), suppress(RostraError):
+                if lag.is_behind:
+                    barrier = await self.barrier("stale")
+                    if lag.is_behind:
+                        if not barrier.known_leader:
+                            self._quiet.warn(
+                                "the server has older data than this agent: keeping the last results",
+                                server=str(self._address),
+                                index=barrier.index,
+                                seen=lag.highest_index,
+                            )
+                        await self.barrier("default")
+                else:
+                    await lag.index_wanted.wait()
+                    lag.index_wanted.clear()
+                    index, *_ = await client.call("barrier", "stale", 0)
+                    lag.saw(index)
+            await asyncio.sleep(INDEX_EVERY_S)
 
     async def _attach(self, path: str, record_id: str) -> None:
         try:
@@ -466,6 +515,9 @@ class ServerLink(ServerRequests):
             if client is not self._client:
                 continue  # the connection was replaced, so its invalidations do not apply
             index, packed, known, contact_ms = reply
+            self.lag.reported(index, is_confirmed=mode != "stale")
+            if self.lag.is_behind:  # keep the cached results and tokens; `_since` stays 0, which later drops them all
+                return Barrier(index, known, contact_ms), answers
             if packed is None or index < since:
                 touched = None
             else:

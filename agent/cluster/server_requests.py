@@ -15,6 +15,7 @@ from contextlib import closing
 from typing import Any, TypeVar, cast
 
 from rostra.agent.cluster.interface import Barrier, Delta, Mode, R, Result
+from rostra.agent.cluster.server_lag import ServerLag
 from rostra.server.state.protocols import Command, Query
 from rostra.server.state.required_level import NEEDS
 from rostra.wire.caller import ANONYMOUS, Caller
@@ -57,10 +58,19 @@ class ServerRequests:
         self._once_until = 0.0  # until then, a call that cannot be retried may be in flight
         self._for_people: list[ByteStream] = []
         self.server_hello: dict[str, object] = {}
+        self.lag = ServerLag()
 
     async def connected_by(self, deadline: float) -> RpcClient:
         """Return the connection to a server, and wait for one until `deadline` (monotonic seconds). Raises NoLeader."""
         raise NotImplementedError
+
+    async def _connected_for(self, kind: str, token: str, deadline: float, *, is_resumed: bool = False) -> RpcClient:
+        """Do the same as `connected_by`, but also wait while the server is behind and could undo an earlier result."""
+        while True:
+            client = await self.connected_by(deadline)
+            if not self.lag.is_behind or not (is_resumed or self.lag.was_refused(kind, token)):
+                return client
+            await self.lag.caught_up_by(deadline)
 
     def barrier(self, mode: Mode) -> Awaitable[Barrier]:
         raise NotImplementedError
@@ -143,9 +153,11 @@ class ServerRequests:
         while True:
             offer = await held.offer()
             try:
-                client = await self.connected_by(time.monotonic() + 60.0)
+                client = await self._connected_for(kind, token, time.monotonic() + 60.0, is_resumed=offer is not None)
             except NoLeader:
                 continue
+            was_behind = self.lag.is_behind
+            seen = min(seen, self.lag.highest_index)  # it is lower if a leader has confirmed an older state
             stream = client.stream(*self._scope, "watch", kind, args, Caller(token).packed(), max(seen, present), offer)
             full = True
             try:
@@ -156,6 +168,9 @@ class ServerRequests:
                     full = False
                     seen = max(seen, chunk.index)
                     present = 0
+                    self.lag.saw(seen)
+                    if chunk.flags & FULL:
+                        self.lag.index_wanted.set()
                     yield Delta(
                         seen,
                         bool(chunk.flags & FULL),
@@ -173,6 +188,9 @@ class ServerRequests:
                 # for example because the token has other permissions now.
                 await asyncio.sleep(self._jitter(0.05, 0.2) if full else 0)
             except Denied:
+                self.lag.refused(kind, token)
+                if was_behind:
+                    continue
                 if present or not (seen and full):
                     raise
                 try:
@@ -199,12 +217,17 @@ class ServerRequests:
         if once:
             self._once_until = max(self._once_until, deadline)
         while True:
-            client = await self.connected_by(deadline)
+            client = await self._connected_for(method, caller.token, deadline)
+            was_behind = self.lag.is_behind
             try:
                 reply: Reply = await self._told(
                     by_deadline(client.call(*self._scope, "act", method, args, caller.packed()), deadline)
                 )
                 return reply
+            except Denied as e:
+                self.lag.refused(method, caller.token)
+                if not was_behind or (once and e.reason is not Reason.UNKNOWN_TOKEN):
+                    raise
             except Lost:
                 if once:
                     raise Timeout("the server was lost before it answered; it may or may not have been done") from None

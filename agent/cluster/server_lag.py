@@ -1,0 +1,57 @@
+"""Tells whether the agent's server has an older state than the agent has already seen.
+
+After an outage, the first server to return may have missed the latest changes. It must not undo a deny or a revocation,
+nor refuse a token that it does not know yet. So each new connection counts as *behind* until its server reports the
+highest index that this agent has seen, or a leader confirms its state. The second rule lets a rebuilt cluster win.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+from rostra.runtime.limited_map import LimitedMap
+from rostra.runtime.tasks import wait_at_most
+from rostra.wire.errors import NoLeader
+
+REFUSALS_MAX = 4096
+BEHIND = "No cluster leader: the connected server has older data than this agent has seen; start the other servers"
+
+
+class ServerLag:
+    def __init__(self) -> None:
+        self.highest_index = 0
+        self.is_behind = False
+        #: Set when the server must be asked for its index: that of a result does not cover the token's permissions.
+        self.index_wanted = asyncio.Event()
+        self._caught_up = asyncio.Event()
+        self._refusals: LimitedMap[int, None] = LimitedMap(REFUSALS_MAX)
+
+    def connected(self) -> None:
+        """Record a new connection."""
+        self.is_behind = self.highest_index > 0
+        self._caught_up.clear()
+
+    def saw(self, index: int) -> None:
+        self.highest_index = max(self.highest_index, index)
+
+    def reported(self, index: int, *, is_confirmed: bool) -> None:
+        """Record the index of the server's state. `is_confirmed` means that a leader vouches for it."""
+        if self.is_behind and (is_confirmed or index >= self.highest_index):
+            self.is_behind = False
+            self.highest_index = index
+            self._caught_up.set()
+        self.saw(index)
+
+    def refused(self, kind: str, token: str) -> None:
+        """Record that a server has denied a kind of request to a token. A server that is behind is not asked again."""
+        self._refusals[hash((kind, token))] = None
+        self.index_wanted.set()
+
+    def was_refused(self, kind: str, token: str) -> bool:
+        return hash((kind, token)) in self._refusals
+
+    async def caught_up_by(self, deadline: float) -> None:
+        """Wait until the server is not behind. Raises NoLeader at `deadline` (monotonic seconds)."""
+        if self.is_behind and not await wait_at_most(deadline - time.monotonic(), self._caught_up.wait()):
+            raise NoLeader(BEHIND)
