@@ -64,17 +64,23 @@ async def run_periodically(
 class Deadline:
     """A timer that calls `expired` once, `ttl_s` after its creation or the last `renew`."""
 
-    __slots__ = ("_expired", "_handle", "_loop", "ttl_s")
+    __slots__ = ("_expired", "_handle", "_loop", "has_expired", "ttl_s")
 
     def __init__(self, ttl_s: float, expired: Callable[[], None], *, first_s: float | None = None) -> None:
         self.ttl_s = ttl_s
+        self.has_expired = False
         self._expired = expired
         self._loop = asyncio.get_running_loop()
-        self._handle = self._loop.call_later(ttl_s if first_s is None else first_s, expired)
+        self._handle = self._loop.call_later(ttl_s if first_s is None else first_s, self._expire)
+
+    def _expire(self) -> None:
+        self.has_expired = True
+        self._expired()
 
     def renew(self) -> None:
         self._handle.cancel()
-        self._handle = self._loop.call_later(self.ttl_s, self._expired)
+        self._handle = self._loop.call_later(self.ttl_s, self._expire)
+        self.has_expired = False
 
     def stop(self) -> None:
         self._handle.cancel()

@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from rostra.agent.cluster.cache import Results
     from rostra.agent.cluster.live import Live
     from rostra.agent.registration.local import LocalAgent
-    from rostra.agent.registration.registered import LocalService
+    from rostra.agent.registration.registered import LocalCheck, LocalService
 
 FULL_EVERY_S = 60.0
 RETRY_S = 15.0
@@ -472,6 +472,7 @@ class AntiEntropy:
         #: Set when `refused_services` may have changed.
         self.refusals_changed = asyncio.Event()
         self._retry_at: float | None = None  # monotonic; set while there are refusals
+        self._in_grace: set[str] = set()  # IDs of the expired TTL checks that keep their status in the catalog
         self._waiting: dict[asyncio.Future[None], int] = {}  # -> the change number that the caller waits for
         self._failing_since: float | None = None
         self._failure = ""
@@ -664,7 +665,7 @@ class AntiEntropy:
             if is_full or not services[service_id].is_new:
                 local.adopt_tags(service_id, tags)
         change = self._changes
-        ours = NodeView(catalog.node, _rows(services), _rows(checks))
+        ours = NodeView(catalog.node, _rows(services), self._check_rows(checks, catalog))
         self._omits_locality &= not is_full
         if self._omits_locality:
             ours = replace(ours, services={i: row._replace(locality={}) for i, row in ours.services.items()})
@@ -696,6 +697,15 @@ class AntiEntropy:
             service.is_new = service.row.id.lower() in refusals
         self._settle(change)
         return not self._refusals
+
+    def _check_rows(self, checks: Mapping[str, LocalCheck], catalog: NodeView) -> dict[str, CheckRow]:
+        """Return the rows to sync. An expired TTL check keeps the catalog's status during its grace period."""
+        rows = _rows(checks)
+        for check_id, check in checks.items():
+            if self.local.is_in_expiry_grace(check) and (listed := catalog.checks.get(check_id)) is not None:
+                rows[check_id] = check.row._replace(status=listed.status, output=listed.output)
+                self._in_grace.add(check_id)
+        return rows
 
     async def _write(self, step: Step) -> str:
         """Send the command of `step` to the servers. Return the reason if they refuse it, or "".
@@ -747,7 +757,7 @@ class AntiEntropy:
         return self.retry_s * (1.0 + self.random())
 
     async def _full_timer(self) -> None:
-        """Request a full round periodically, and after each reconnection to the servers."""
+        """Request a full round periodically, and after each reconnection to the servers. End grace periods."""
         loop = asyncio.get_running_loop()
         due = loop.time() + self.full_every_s * (1.0 + self.random())
         was_connected = self.servers.connected
@@ -759,6 +769,9 @@ class AntiEntropy:
                 self._full_due = True
                 self._wake.set()
             was_connected = is_connected
+            if self._in_grace:
+                self._compare_soon((), self._in_grace)
+                self._in_grace.clear()
 
 
 def _rows(local: Mapping[str, Any]) -> dict[str, Any]:

@@ -13,6 +13,7 @@ scan.
 from __future__ import annotations
 
 import asyncio
+import math
 import random as _random
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
@@ -87,6 +88,8 @@ log = _log.get("agent.local")
 
 CHECK_UPDATE_INTERVAL_S = 300.0
 REAP_EVERY_S = 30.0
+#: The most time that a check is given to recover after an outage of the servers, which may have caused its failure.
+RECOVERY_MAX_S = 300.0
 STOP_S = 1.0
 _LOST_REASON = "The reason is unknown: the disk was full, or the file was damaged."
 _LOST_CHECK = "The stored definition of this check was damaged. Register the check again, or deregister it."
@@ -120,6 +123,8 @@ class LocalAgent:
     scripts: Scripts = field(default_factory=Scripts)
     targets: Targets = ANYWHERE  # networks that checks and proxies may connect to
     results: Results | None = None
+    since_outage_s: Callable[[], float] = field(default=lambda: math.inf)  # see `ServerLink.since_outage_s`
+    has_acls: bool = False
     sidecar_ports: tuple[int, int] = (21000, 21255)
     expose_ports: tuple[int, int] = (21500, 21755)
     socket_dirs: tuple[str, ...] = ()  # see sockets.py
@@ -637,6 +642,15 @@ class LocalAgent:
             await asyncio.sleep(REAP_EVERY_S)
             await self.reap_critical()
 
+    def is_in_expiry_grace(self, check: LocalCheck) -> bool:
+        """Return whether a TTL check has expired, but is given one more TTL before the catalog shows that.
+
+        With ACLs, the agent may have refused the check's updates during an outage of the servers.
+        """
+        if not self.has_acls or check.ttl is None or not check.ttl.has_expired:
+            return False
+        return self.since_outage_s() < min(check.ttl.ttl_s, RECOVERY_MAX_S)
+
     async def reap_critical(self) -> None:
         """Deregister the services that have been critical for longer than `deregister_critical_service_after`."""
         now = time.monotonic()
@@ -644,6 +658,8 @@ class LocalAgent:
             spec = check.spec
             since = check.critical_since
             if spec is None or not spec.deregister_after_s or since is None or not spec.service_id:
+                continue
+            if self.since_outage_s() < min(spec.deregister_after_s, RECOVERY_MAX_S):
                 continue
             if now - since >= spec.deregister_after_s and spec.service_id in self.services:
                 log.info(
