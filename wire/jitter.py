@@ -17,6 +17,9 @@ SEARCH_PAUSE_MAX_S = 60.0
 #: Above this many nodes, pings are further apart, by at most RESPITE_MAX_S: a dead node must still fail within 5 s.
 OFTEN_PINGING_MAX = 1000
 RESPITE_MAX_S = 0.5
+#: Covers an agent's longest back-off, its search for servers, and timeouts of connections to those that are still down.
+RETURN_S = 20.0
+RETURNS_EACH_SECOND = 100
 
 
 def respite_s(fleet: int) -> float:
@@ -38,6 +41,11 @@ def patience_s(fleet: int) -> float:
     Agents wait longer in a large cluster, because each agent that gives up costs another server a TLS handshake.
     """
     return min(fleet / NODES_EACH_SECOND, PATIENCE_MAX_S)
+
+
+def return_s(fleet: int) -> float:
+    """Return the time that all `fleet` nodes are given to reconnect after a long partition."""
+    return RETURN_S + fleet / RETURNS_EACH_SECOND
 
 
 def search_pause_s(fleet: int) -> float:

@@ -21,6 +21,7 @@ from rostra.server.rpc.arguments import Peer, caller_of_peer, index_in, origin_i
 from rostra.server.rpc.fetch import answer_reads, check_reads
 from rostra.server.rpc.method import MethodHandler, by_node_key
 from rostra.server.rpc.outcomes import AgentWrite, Proposed, settle, unforeseen
+from rostra.server.rpc.returning_agents import ReturningAgents
 from rostra.server.state.acl import PERMISSIONS_KEY, last_expiry_ms
 from rostra.server.state.commands import COMMAND_VOCABULARY, EDGE_VOCABULARY, QUERY_VOCABULARY
 from rostra.server.state.operator import SetAutopilot, check_remote_autopilot
@@ -88,6 +89,7 @@ class Dispatcher:
         self._bootstrap = bootstrap
         self._disabled = frozenset() if mesh_enabled else _OF_MESH_CA
         self._rejects = RateLimited(log, 10.0)
+        self.returning = ReturningAgents(node, spawn)
         #: Serves the verb "dc", a request for another datacenter: see `server/federation/requests/outbound.py`.
         self.forward: Callable[[Served, int, Sequence[Any]], None] | None = None
 
@@ -124,7 +126,11 @@ class Dispatcher:
             self._node.counts["watches_opened"] += 1
             offer = self._node.watches.answers.offered(seen[1] if len(seen) > 1 else None, served.peer.key_hash)
             subscribe = partial(self._node.watches.subscribe, caller=caller, offer=offer)
-            self._once_at(min_index, subscribe, query, served.open_stream(request_id), can, may_see)
+            stream = served.open_stream(request_id)
+            if self.returning.must_wait(served.peer.name, query, min_index):
+                self._spawn(self._later(min_index, subscribe, query, stream, may_see, served.peer.name))
+            else:
+                self._once_at(min_index, subscribe, query, stream, can, may_see)
         elif verb == "act":
             kind, args, caller = arguments
             self._call_method(served, request_id, kind, args, read_caller(caller))
@@ -245,12 +251,16 @@ class Dispatcher:
         query: Query[object],
         stream: ServedStream,
         may_see: Callable[[], Authorizer],
+        returning_node: str = "",
     ) -> None:
         if stream.cancelled:
             return
         stream.on_cancel = asyncio.current_task().cancel  # type: ignore[union-attr]
         try:
             await self._node.at_least(min_index)
+            if returning_node:
+                await self.returning.wait(returning_node, min_index)
+                await self._node.watches.until_fully_applied()
             if not stream.cancelled:
                 answer(query, stream, may_see())
         except RostraError as e:

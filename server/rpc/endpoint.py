@@ -533,6 +533,7 @@ class Endpoint:
 
     async def _serve_agent(self, connection: FrameConnection, peer: Peer, message: dict[str, object]) -> None:
         peer.about = message
+        self.dispatcher.returning.connecting(peer)
         await self._enrol(peer)
         peer.about = {}  # only enrolment reads it
         self._check_revoked(peer)  # the key may have been revoked during enrolment

@@ -100,6 +100,21 @@ def test_dead_node_is_probed_via_all_servers_and_fails_in_five_seconds(name: str
     assert [sorted(one.through) for _, one in fleet.rounds] == [list(SERVERS)] * failure_detector.ROUNDS
 
 
+@pytest.mark.parametrize(("size", "within_s"), [(30, 25), pytest.param(5000, 45, marks=pytest.mark.slow)])
+def test_only_the_dead_node_fails_while_agents_reconnect_after_an_outage(size: int, within_s: int) -> None:
+    fleet = Fleet(size)
+    *alive, dead = fleet.members
+    fleet.stall(*alive)
+    elected_at = fleet.cut(dead)
+    fleet.answers = lambda name, through: name != dead
+    fleet.liveness.begin(elected_at)
+    for second in range(100):
+        fleet.run(1)
+        fleet.sessions |= dict.fromkeys(alive[second::100], LEADER)
+    assert list(fleet.failed) == [dead]
+    assert fleet.failed[dead] - elected_at <= within_s
+
+
 def test_node_stays_alive_while_one_indirect_probe_reaches_it() -> None:
     fleet = Fleet(30)
     fleet.cut("n1")
