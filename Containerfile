@@ -11,10 +11,17 @@ RUN python3 -m venv /opt/rostra \
     && install -m 0755 /source/deploy/container/entrypoint.sh /opt/rostra/bin/
 
 FROM ${BASE}
+# Health checks in Compose files use these programs.
+ARG PACKAGES="curl wget"
+RUN if [ -n "${PACKAGES}" ] && command -v apt-get; then \
+        apt-get update && apt-get install -y --no-install-recommends ${PACKAGES} && rm -rf /var/lib/apt/lists/*; \
+    fi
 COPY --from=build /opt/rostra /opt/rostra
 # The IDs are those of Consul's image, so that mounted configuration files stay readable. A base may already name them.
 RUN (getent group 1000 || echo 'rostra:x:1000:' >> /etc/group) \
     && (getent passwd 100 || echo 'rostra:x:100:1000::/consul:/usr/sbin/nologin' >> /etc/passwd) \
+    && ln -sf /opt/rostra/bin/consul /bin/consul \
+    && ln -sf /opt/rostra/bin/entrypoint.sh /usr/local/bin/docker-entrypoint.sh \
     && install -d -o 100 -g 1000 /consul /consul/config \
     && install -d -o 100 -g 1000 -m 0700 /consul/data
 ENV PATH=/opt/rostra/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/consul

@@ -32,6 +32,10 @@ pytestmark = [
 HOLDER = """
 [ ! -d /sys/fs/cgroup/unified ] || mount --bind /sys/fs/cgroup/unified /sys/fs/cgroup
 ip link set lo up
+ip link add eth0 type veth peer name peer0
+ip address add 10.77.9.2/24 dev eth0
+ip link set eth0 up
+ip link set peer0 up
 echo ready
 cat
 """
@@ -107,7 +111,9 @@ def host_with_image(directory: Path) -> Iterator[Host]:
         host.podman("import", f"{directory}/base.tar", "localhost/base")
         offline = [f"--volume={directory}/wheels:/wheels:ro", "--build-arg=PIP_OPTIONS=--no-index --find-links=/wheels"]
         options = ["--isolation=chroot", "--layers=false", "--build-arg=BASE=localhost/base", *LIMITS, *offline]
-        host.podman("build", *options, "--tag=rostra", str(REPO))
+        build = host.podman_command("build", *options, "--tag=rostra", str(REPO))
+        build.remove("--net")  # apt needs this machine's mirror
+        run(*build, timeout_s=900)
         yield host
 
 
@@ -125,6 +131,31 @@ def test_default_command_runs_a_development_agent_without_root(host: Host) -> No
     pid = host.podman("inspect", "--format={{.State.Pid}}", "dev")
     assert "Uid:\t100\t100" in Path(f"/proc/{pid}/status").read_text()
     assert host.stop("dev") == 0
+
+
+@pytest.mark.parametrize("words", ["--env=CONSUL_BIND_INTERFACE=eth0 rostra", "rostra agent -dev -bind=0.0.0.0"])
+def test_development_agent_on_a_network_passes_the_usual_health_checks(host: Host, tmp_path: Path, words: str) -> None:
+    host.podman(*RUN, "--detach", "--name=dev", f"--volume={tmp_path}:/consul/data", *words.split())
+    url = "http://localhost:8500/v1/status/leader"
+    eventually("it has a leader", lambda: "10.77.9.2" in host.podman(*RUN, "--rm", "rostra", "curl", "-f", url), 30, 1)
+    assert "10.77.9.2" in host.podman(*RUN, "--rm", "rostra", "wget", "-qO-", url)
+    assert "10.77.9.2" in host.podman(*RUN, "--rm", "rostra", "watch", "-type=nodes")
+    assert "alive" in host.podman(*RUN, "--rm", "--entrypoint=docker-entrypoint.sh", "rostra", "/bin/consul", "members")
+
+
+def test_server_takes_over_a_bind_mount_and_survives_recreation_with_fs_group(host: Host, tmp_path: Path) -> None:
+    server = [f"--volume={tmp_path}:/consul/data", "rostra", "agent", "-server", "-bootstrap-expect=1"]
+    url = "127.0.0.1:8500/v1/kv/a?raw"
+    host.podman(*RUN, "--detach", "--name=one", "--hostname=one", "--user=0", "--env=CONSUL_UID=100", *server)
+    eventually("it takes a write", lambda: "true" in host.output("curl", "-s", "-XPUT", "-dkept", url), 30, 1)
+    assert (tmp_path / "tls/node.key").stat().st_uid == 100
+    assert host.stop("one") == 0
+
+    run("chgrp", "-R", "2000", str(tmp_path))
+    run("chmod", "-R", "g+rwX", str(tmp_path))
+    host.podman(*RUN, "--detach", "--name=two", "--hostname=two", "--group-add=2000", *server)
+    eventually("the data is kept", lambda: host.output("curl", "-s", url) == "kept", 30, 1)
+    assert (tmp_path / "founding.key").stat().st_mode & 0o777 == 0o600
 
 
 def test_cluster_resolves_names_enforces_intentions_and_keeps_its_data(host: Host) -> None:
