@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
+from rostra.agent.config.node_name import default_node_name
 from rostra.agent.config.problems import BAD, LoadState
 from rostra.agent.config.secret_sources import resolve
 from rostra.agent.config.tls import settle_tls
@@ -73,7 +74,7 @@ def _settle_names(found: LoadState) -> None:
     v = found.values
     from rostra.wire.bounds import DATACENTER_CHARS_MAX, NODE_NAME_RULE, is_node_name
 
-    v["node_name"] = str(v["node_name"]).strip() or socket.gethostname()
+    v["node_name"] = str(v["node_name"]).strip() or default_node_name(found)
     if not is_node_name(v["node_name"]):
         found.reject_setting("node_name", f'"{v["node_name"]}" is not a valid node name: {NODE_NAME_RULE}')
     elif not re.fullmatch(r"[A-Za-z0-9-]+", v["node_name"]):
