@@ -36,7 +36,7 @@ class HttpIntention(NamedTuple):
     jwt: Json = {}
     peer: str = ""  # the link whose sources it applies to
     is_local_deny: bool = False
-    drain_ms: int = 0  # set only together with `peer`
+    drain_ms: int = 0
 
     @property
     def has_http_rules(self) -> bool:

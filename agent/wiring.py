@@ -387,8 +387,7 @@ class RunningAgent:
         self._stop_steps += [("proxy snapshots", agent.proxies.stop), ("leaves", agent.leaves.stop)]
         self._stop_steps += [("envoys", envoys.stop), ("flows", agent.flows.stop), ("ads", ports.stop)]
         await self._listen_grpc(ports, reload)
-        if config.tcp_engine == "envoy":
-            self._tasks.supervise("denied connections of Envoy", partial(close_denied_connections, envoys))
+        self._tasks.supervise("denied connections of Envoy", partial(close_denied_connections, envoys))
         self._tasks.start("try Envoy", envoys.try_program())
         self._tasks.supervise("problems of Envoy", partial(report_problems, envoys))
         self._tasks.supervise("validity of leaves", partial(report_invalid_leaves, envoys.configs))

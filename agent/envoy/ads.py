@@ -26,13 +26,14 @@ from grpclib.server import Server, Stream
 from rostra.acl.authorizer import DENIED
 from rostra.agent.cluster.authorizers import Known
 from rostra.agent.cluster.token_watches import TokenState
-from rostra.agent.envoy import sockets
 from rostra.agent.envoy.instances import Envoys
+from rostra.agent.envoy.short_drain import short_drain_of
 from rostra.agent.envoy.stream import Feed, closed_routes
 from rostra.agent.proxycfg.envoy_snapshots import Setting
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.agent.xds import protos
 from rostra.agent.xds.bootstrap import SHARES_PORTS
+from rostra.agent.xds.program import RESET_OBSTACLE
 from rostra.agent.xds.resources import dump
 from rostra.agent.xds.session import Session, Update
 from rostra.agent.xds.shapes import LISTENERS, ROUTES
@@ -120,9 +121,9 @@ class Ads(Server):
         if self._is_own:
             shares_ports = SHARES_PORTS in request.node.metadata.fields
             feed = _feed_of(envoys, partial(envoys.served_by, name), is_delta, name=name, shares_ports=shares_ports)
-            if envoys.configs.tcp_engine == "envoy":
-                feed.pid = sockets.peer_pid(_connection.get().transport.get_extra_info("socket"))
-                feed.cannot_reset = sockets.why_not_permitted(feed.pid)
+            obstacle = request.node.metadata.fields.get(RESET_OBSTACLE)
+            feed.name = name
+            feed.short_drain = short_drain_of(None if obstacle is None else obstacle.string_value)
         else:
             token = str(stream.metadata.get("x-consul-token", "")) if stream.metadata else ""
             token_check = _TokenCheck(envoys, name, token)
@@ -297,7 +298,7 @@ def _feed_of(
         # Envoy refuses a listener whose log it cannot open.
         flow_log = f"../{name}.flows" if name in envoys.counted else ""
         records = f"../{name}.records" if name in envoys.recorded else ""
-        connections = f"../{name}.connections" if name in envoys.reporting and not feed.cannot_reset else ""
+        connections = f"../{name}.connections" if name in envoys.reporting and feed.resets else ""
         address = config.advertise_addr or config.bind_addr
         return Setting(
             by_hand,

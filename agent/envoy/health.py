@@ -37,10 +37,6 @@ LOOKS_MIN = 5
 ALARM_S = 14 * 86400
 _FILE_BYTES_MAX = 64 << 10
 _UNREADABLE = re.compile("unable to read file|Invalid path|unable to add filesystem watch")
-_CANNOT_RESET = (
-    "the agent cannot reset Envoy's connections ({}), so a deny closes all TCP connections to this service after a "
-    "minute. Let the agent call pidfd_getfd on Envoy (systemd: SystemCallFilter=pidfd_getfd), or unset proxy.tcp_engine"
-)
 
 log = _log.get("agent.envoy")
 
@@ -64,7 +60,7 @@ def status_of(envoys: Envoys, row: ServiceRow) -> Json:
         "envoy": name,
         "envoy (by hand)": row.id in envoys.feeds.values(),
     }
-    status = {
+    status: Json = {
         "ID": row.id,
         "Kind": row.kind,
         "Node": envoys.local.node,
@@ -79,6 +75,8 @@ def status_of(envoys: Envoys, row: ServiceRow) -> Json:
         "Handovers": envoys.handover_notes(row.id),
         "Notes": list(dict.fromkeys([*(fed.compiled.notes if fed and fed.compiled else ()), *unapplied.notes])),
     }
+    if feed and feed.short_drain and str(feed.short_drain) not in status["Problems"]:
+        status["Notes"].append(str(feed.short_drain))
     if invalid := leaf_problem(envoys.configs, row.id):
         status["LeafProblem"] = {"Reason": invalid, "Fix": CLOCK_REMEDY}
     return status | ({"MeshGateway": _routes_of(gateway)} if gateway else {})
@@ -169,8 +167,8 @@ def problems_of(envoys: Envoys, proxy_id: str) -> Iterator[str]:
         yield str(problem)
     elif feed := envoys.feed_of(proxy_id):
         yield from (_with_user(envoys, proxy_id, text) for text in feed.refusals(proxy_id))
-        if feed.cannot_reset and feed.proxies[proxy_id].followed.row.kind == SIDECAR:
-            yield _CANNOT_RESET.format(feed.cannot_reset)
+        if feed.short_drain and feed.short_drain.remedy and envoys.configs.tcp_engine == "envoy":
+            yield str(feed.short_drain)
     elif envoys.needs_envoy(proxy_id) and envoys.lack:
         relayed = "its requests are relayed as TCP, without routes, limits or permissions"
         relayed += ", and any listener with a required extension is closed"

@@ -39,7 +39,7 @@ from rostra.agent.registration.proxy_choice import (
     wants_supervision,
 )
 from rostra.agent.settings.table import Config
-from rostra.agent.xds.program import TRACEABLE, find_envoy, unusable
+from rostra.agent.xds.program import find_envoy, unusable
 from rostra.mesh.fields import Json
 from rostra.mesh.proxy_config import PAGE
 from rostra.runtime.metrics import Histogram, Metrics
@@ -145,6 +145,8 @@ class Envoys:
     recorded: set[str] = field(default_factory=set)
     #: The names of the Envoys whose reports of open connections the agent reads.
     reporting: set[str] = field(default_factory=set)
+    #: Callbacks that receive those reports.
+    on_reports: list[Callable[[list[Json]], None]] = field(default_factory=list)
     #: Set while pushes are traced: see agent/telemetry/control_spans.py.
     trace_push: Callable[[str, str, int, float, bool], None] | None = None
     #: For callbacks of `on_change`: the IDs of the proxies that the change concerns, or None for all.
@@ -337,14 +339,13 @@ class Envoys:
         service = "" if self.is_shared(name) else service_of(one.row)
         given = one.division.at_start if one.division else {}
         at_start = {key: value for key, value in given.items() if not key.endswith("_bind_addr")}  # sent by xDS
-        if config.tcp_engine == "envoy":
-            at_start[TRACEABLE] = True
         sockets = f"unix://../{ADS_SOCKET}", f"unix://{ADMIN_SOCKET}"
         return {
             "directory": str(self.directory / name),
             "start": [name, service, config.datacenter, *sockets, at_start],
             "threads": config.envoy_threads,
             "memory_mb": config.envoy_memory_mb,
+            "resets": name in self.reporting and not (one.division and one.division.replaces_listener),
         }
 
     def _wake_feeds(self) -> None:

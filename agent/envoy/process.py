@@ -2,6 +2,9 @@
 
 In a hot restart, the new process first receives all its xDS resources, and then takes over the sockets of the old
 process. The old process tells its clients to reconnect, and exits after `END_S` seconds.
+
+The drain time is long if this process can reset single connections (`resets.py`). Otherwise draining is the only way
+to close a denied connection, so it is short.
 """
 
 from __future__ import annotations
@@ -18,7 +21,9 @@ from pathlib import Path
 from typing import Any
 
 from rostra.agent.envoy.admin import ask_admin, short_path
-from rostra.agent.xds.program import user_ids
+from rostra.agent.envoy.resets import Resetter
+from rostra.agent.envoy.short_drain import UNREPORTED
+from rostra.agent.xds.program import RESET_OBSTACLE, user_ids
 from rostra.runtime import log as _log
 from rostra.runtime import syscalls
 from rostra.runtime.lifeline import Child, child_process
@@ -26,9 +31,11 @@ from rostra.runtime.tasks import TaskExited
 from rostra.wire.errors import Timeout
 
 #: How long connections drain after their listener changes.
-DRAIN_S = 60
+DRAIN_S = 86_400
+SHORT_DRAIN_S = 60
 #: How long a process outlives its successor's start.
-END_S = 90
+END_S = 86_400
+SHORT_END_S = 90
 STOP_WITHIN_S = 1.0
 LOOK_S = 0.25
 
@@ -43,6 +50,14 @@ class EnvoyProcess:
     python: Callable[[], str]
     task: asyncio.Task[None] | None = None
     is_stale: bool = field(default=False, init=False)
+    #: Whether denied connections of the newest process are reset. If not, that process must not drain for long.
+    _resets: bool = field(default=False, init=False)
+
+    def __post_init__(self) -> None:
+        self._resetter = Resetter(self._mark_stale)
+
+    def _mark_stale(self) -> None:
+        self.is_stale = True
 
     async def live(self) -> None:
         """Run Envoy, and hot restart it whenever `is_stale` is set.
@@ -53,6 +68,7 @@ class EnvoyProcess:
         base_id = 1 + secrets.randbelow(1 << 27)
         directory.mkdir(0o700, exist_ok=True)
         async with AsyncExitStack() as lives:
+            await lives.enter_async_context(self._resetter.serving(directory))
             lives.callback(Path(f"/dev/shm/envoy_shared_memory_{base_id}0").unlink, missing_ok=True)  # noqa: S108
             # By epoch, the predecessors that may still be told to exit. Envoy names their sockets by epoch modulo 3.
             predecessors: dict[int, Child] = {}
@@ -79,13 +95,18 @@ class EnvoyProcess:
     @asynccontextmanager
     async def _process(self, directory: Path, base_id: int, epoch: int) -> AsyncIterator[Child]:
         wanted = self.wanted
+        obstacle = self._resetter.obstacle if wanted.get("resets") else UNREPORTED
+        drain_s = SHORT_DRAIN_S if obstacle else DRAIN_S
+        end_s = END_S if self._resets and not obstacle else SHORT_END_S  # this applies to the predecessor
+        self._resets = not obstacle
+        *start, settings = wanted["start"]
         with open(syscalls.memfd_create("bootstrap"), "wb", buffering=0) as file:  # noqa: ASYNC230 - it is memory
-            file.write(json.dumps(wanted["start"]).encode())
+            file.write(json.dumps([*start, settings | {RESET_OBSTACLE: obstacle}]).encode())
             program = ["-P", "-m", "rostra.connect_proxy.xds.program", str(directory), str(wanted["memory_mb"] << 20)]
             flags = (
                 f"{file.fileno()} -l warning --skip-deprecated-logs --concurrency {wanted['threads']} "
                 f"--base-id {base_id} --restart-epoch {epoch} --socket-path ./restart --drain-strategy immediate "
-                f"--drain-time-s {DRAIN_S} --parent-shutdown-time-s {END_S} --skip-hot-restart-parent-stats "
+                f"--drain-time-s {drain_s} --parent-shutdown-time-s {end_s} --skip-hot-restart-parent-stats "
                 "--file-flush-interval-msec 500"
             )
             for left in directory.glob("restart_*") if not epoch else ():
@@ -93,6 +114,7 @@ class EnvoyProcess:
             async with child_process(
                 [self.python(), *program, *flags.split()], STOP_WITHIN_S, (file.fileno(),)
             ) as child:
+                self._resetter.add(child)
                 yield child
 
 

@@ -1,7 +1,8 @@
 """Reset single TCP connections of a running Envoy, which has no API for that.
 
-The agent duplicates Envoy's socket with pidfd_getfd(2) and disconnects it. The peer gets a TCP reset, and Envoy gets an
-error on which it closes the other half of the relayed connection. This needs Linux 5.6 and permission to trace Envoy.
+Envoy's parent duplicates the socket with pidfd_getfd(2) and disconnects it. The peer gets a TCP reset, and Envoy gets
+an error on which it closes the other half of the relayed connection. This needs Linux 5.6 and permission to trace
+Envoy.
 """
 
 from __future__ import annotations
@@ -10,32 +11,53 @@ import errno
 import os
 import socket
 import struct
+import subprocess
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
+from typing import Any, NamedTuple
 
 from rostra.runtime import syscalls
 from rostra.wire.address import unmapped
 
-#: A host and a port.
+#: A host and a port, or the path of a Unix socket and 0.
 Address = tuple[str, int]
-#: The local and the remote address of a TCP socket.
+#: The local and the remote address of a socket.
 Ends = tuple[Address, Address]
 
-_CREDENTIALS = struct.Struct("iII")
 _UNSPECIFIED = struct.pack("H14x", socket.AF_UNSPEC)
 
 
-def peer_pid(unix_socket: socket.socket) -> int:
-    """Return the process that connected the other end of a Unix socket, or 0 if it is in another PID namespace."""
-    return int(_CREDENTIALS.unpack(unix_socket.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))[0])
+class Selection(NamedTuple):
+    """The sockets to reset: `connections`, and all that were accepted at `listeners` except for `spared`."""
+
+    connections: Collection[Ends] = ()
+    listeners: Collection[Address] = ()
+    spared: Collection[Ends] = ()
+
+    def includes(self, ends: Ends) -> bool:
+        if ends in self.connections:
+            return True
+        return ends not in self.spared and any(covers(listener, ends[0]) for listener in self.listeners)
 
 
-def why_not_permitted(pid: int) -> str:
-    """Return why this process cannot reset the connections of the process `pid`, or "" if it can."""
+def covers(listener: Address, local: Address) -> bool:
+    """Return whether a listener accepts connections to the address `local`."""
+    return listener[1] == local[1] and listener[0] in (local[0], "0.0.0.0", "::")
+
+
+def why_not_permitted(user_id: int, group_id: int) -> str:
+    """Return why this process cannot reset the connections of a child with these IDs, or "" if it can.
+
+    This tries it on a shell, because the result decides Envoy's command line. Call it in a thread.
+    """
+    ids: dict[str, Any] = {"user": user_id, "group": group_id} if user_id != os.geteuid() else {}
+    pipe = subprocess.PIPE
     try:
-        with _opened(pid) as pidfd, os.scandir(f"/proc/{pid}/fd"):
-            if (duplicate := _duplicate(pidfd, 0)) is not None:
-                os.close(duplicate)
+        with subprocess.Popen(["/bin/sh", "-c", "echo; read _"], stdin=pipe, stdout=pipe, env={}, **ids) as child:
+            assert child.stdout
+            child.stdout.readline()
+            with _opened(child.pid) as pidfd, os.scandir(f"/proc/{child.pid}/fd"):
+                os.close(syscalls.pidfd_getfd(pidfd, 0))
     except OSError as error:
         return lasting_cause(error)
     return ""
@@ -47,8 +69,8 @@ def lasting_cause(error: OSError) -> str:
     return "" if is_transient else error.strerror or repr(error)
 
 
-def reset(pid: int, wanted: Collection[Ends]) -> set[Ends]:
-    """Reset those of the connections `wanted` that the process `pid` has, and return them. Raises OSError.
+def reset(pid: int, selection: Selection) -> set[Ends]:
+    """Reset the selected connections of the process `pid`, and return them. Raises OSError.
 
     This inspects every descriptor of the process, so call it in a thread. A process that has exited has no connections.
     """
@@ -58,9 +80,12 @@ def reset(pid: int, wanted: Collection[Ends]) -> set[Ends]:
             if (duplicate := _duplicate(pidfd, int(name))) is None:
                 continue
             try:
-                if (ends := _ends_of(duplicate)) is not None and ends in wanted:
-                    # Unlike shutdown(2), this discards buffered data, and cannot be taken for a half-close.
-                    syscalls.call_libc("connect", duplicate, _UNSPECIFIED, len(_UNSPECIFIED))
+                if (ends := _ends_of(duplicate)) is not None and selection.includes(ends):
+                    if ends[0][1]:
+                        # Unlike shutdown(2), this discards buffered data, and cannot be taken for a half-close.
+                        syscalls.call_libc("connect", duplicate, _UNSPECIFIED, len(_UNSPECIFIED))
+                    else:
+                        syscalls.call_libc("shutdown", duplicate, socket.SHUT_RDWR)
                     done.add(ends)
             finally:
                 os.close(duplicate)
@@ -93,7 +118,7 @@ def _duplicate(pidfd: int, descriptor: int) -> int | None:
 
 
 def _ends_of(descriptor: int) -> Ends | None:
-    """Return the addresses of a connected TCP socket, or None for any other descriptor."""
+    """Return the addresses of a connected TCP or Unix socket, or None for any other descriptor."""
     with suppress(OSError):
         # Without SOCK_NONBLOCK, a default timeout would make Python change the mode that it shares with Envoy.
         borrowed = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=descriptor)
@@ -102,6 +127,8 @@ def _ends_of(descriptor: int) -> Ends | None:
                 local = borrowed.getsockname()
                 remote = borrowed.getpeername()
                 return (_plain(local[0]), local[1]), (_plain(remote[0]), remote[1])
+            if borrowed.family == socket.AF_UNIX:
+                return (os.fsdecode(borrowed.getsockname()), 0), (os.fsdecode(borrowed.getpeername()), 0)
         finally:
             borrowed.detach()
     return None

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from hashlib import blake2b
 
 from rostra.agent.cluster.authorizers import Known
+from rostra.agent.envoy.short_drain import ShortDrain
 from rostra.agent.proxycfg.envoy_mesh_gateway import EnvoyMeshGateway
 from rostra.agent.proxycfg.envoy_snapshots import EnvoyProxy, Setting, View
 from rostra.agent.proxycfg.snapshots import ProxyConfigs
@@ -95,12 +96,17 @@ class Feed:
     is_shared: bool = False
     version: str = ""
     process_token: Known | None = None
-    #: Envoy's process if the agent is to reset its denied connections, else 0; and why the agent cannot reset them.
-    pid: int = 0
-    cannot_reset: str = ""
+    #: The Envoy's name if the agent runs it, and the reason if its connections cannot be reset.
+    name: str = ""
+    short_drain: ShortDrain | None = None
     proxies: dict[str, Fed] = field(default_factory=dict)
     _closed_routes: set[str] = field(default_factory=set)
     _woken: asyncio.Event = field(default_factory=asyncio.Event)
+
+    @property
+    def resets(self) -> bool:
+        """True if the agent can have single connections of this Envoy reset."""
+        return bool(self.name) and self.short_drain is None
 
     def wake(self) -> None:
         self._woken.set()

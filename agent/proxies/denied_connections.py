@@ -1,134 +1,56 @@
-"""Close the open TCP connections of this host's Envoys when the built-in proxy would close them.
+"""Close the connections and streams of this host's Envoys that are no longer allowed.
 
-This runs only with `proxy.tcp_engine = "envoy"`. Envoy reports each open connection once a second
-(`agent/xds/open_connections.py`), and every report is authorized again with the built-in proxy's own rules. No table of
-connections is kept, so a lost report or a restart of the agent only delays a reset until the next report.
-
-If the agent cannot reset an Envoy's connections, that Envoy gets its intentions inside its listeners again. Envoy then
-drains all connections of a service whenever the set of allowed callers changes.
+Envoy reports each of them once a second, `connection_rules.py` decides, and Envoy's parent process resets the sockets
+(`agent/envoy/resets.py`). An Envoy whose parent cannot do that reports nothing. It has its intentions inside its TCP
+listeners, and a short drain time.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Container
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass, field
-from typing import NamedTuple
+from functools import partial
 
-import orjson
-
-from rostra.acl.intention import qualified
-from rostra.agent.envoy import sockets
 from rostra.agent.envoy.instances import Envoys
+from rostra.agent.envoy.resets import request_reset
+from rostra.agent.envoy.sockets import Address, Ends, Selection, covers
 from rostra.agent.flows.pipes import Pipes
-from rostra.connect_proxy.inbound import Inbound
-from rostra.connect_proxy.session import Refusal
-from rostra.connect_proxy.snapshot import ProxySnapshot
+from rostra.agent.proxies.connection_rules import MALFORMED, Authorizer, Cause, Configuration, ends_of, parse_reports
+from rostra.agent.registration.proxy_choice import service_of
+from rostra.agent.xds.open_connections import Chain
+from rostra.connect_proxy.hot_restart import DRAIN_S
+from rostra.mesh.fields import Json
+from rostra.runtime import conditions
 from rostra.runtime import log as _log
-from rostra.runtime.tasks import wait_at_most
+from rostra.runtime.tasks import Tasks, wait_at_most
 
 #: Reports are collected for this long before a reset, because each reset inspects all of Envoy's descriptors.
 BATCH_S = 0.1
 #: The limit on the connections in one batch.
 BATCH_MAX = 65_536
-#: The limit on the callers that are draining. Further callers get no drain time.
-DRAINING_MAX = 65_536
-#: A caller without a report for this long has no connections left.
-FORGET_S = 10.0
+#: Within this time, Envoy reports every open connection and flushes its log.
+REPORTED_S = 2.0
+LOOK_S = 2.0
+_PART = "denied connections of Envoy"
+_DRAINING_PART = "drain time of Envoy"
 
 log = _log.get("agent.proxies")
-_limited = _log.RateLimited(log, 60.0)
-
-
-class Cause(NamedTuple):
-    """Why connections are closed, as fields for the process log."""
-
-    proxy: str
-    reason: str
-    source: str = ""
-
-
-@dataclass(eq=False)
-class Authorizer:
-    """Decides which of the reported connections must be closed. No I/O.
-
-    `snapshot_of` returns a proxy's snapshot, or None while it has none. `is_refused` tells whether the servers refuse a
-    proxy's token.
-    """
-
-    snapshot_of: Callable[[str], ProxySnapshot | None]
-    is_refused: Callable[[str], bool]
-    is_registered: Callable[[str], bool]
-    #: By proxy ID and caller's URI: when the caller was first and last reported while it was denied.
-    _draining: dict[tuple[str, str], tuple[float, float]] = field(default_factory=dict)
-    _rules: dict[str, tuple[ProxySnapshot, Inbound]] = field(default_factory=dict)
-
-    def denied(self, lines: bytes, now_s: float) -> dict[sockets.Ends, Cause]:
-        """Return the connections in `lines` that must be closed now. Malformed lines are skipped."""
-        found: dict[sockets.Ends, Cause] = {}
-        causes: dict[tuple[str, str | None], Cause | None] = {}
-        for line in lines.splitlines():
-            with suppress(ValueError, LookupError, TypeError, AttributeError):
-                report = orjson.loads(line)
-                caller = report.get("caller")  # an inbound connection has none until its handshake is complete
-                key = report["proxy"], None if caller in (None, "", "-") else str(caller)
-                if key not in causes:
-                    causes[key] = self._cause(bytes.fromhex(key[0]).decode(), key[1], now_s)
-                if cause := causes[key] or ("callee" in report and self._blocked(key[0], report["callee"])):
-                    found[sockets.parse_address(report["local"]), sockets.parse_address(report["remote"])] = cause
-        return found
-
-    def forget(self, proxy_ids: Container[str], now_s: float) -> None:
-        """Forget all proxies other than `proxy_ids`, and the callers that have no connections left."""
-        self._rules = {proxy_id: rules for proxy_id, rules in self._rules.items() if proxy_id in proxy_ids}
-        self._draining = {key: times for key, times in self._draining.items() if now_s - times[1] < FORGET_S}
-
-    def _blocked(self, encoded_id: str, callee: str | None) -> Cause | None:
-        proxy_id = bytes.fromhex(encoded_id).decode()
-        snapshot = self.snapshot_of(proxy_id)
-        is_blocked = snapshot is not None and callee and callee.lower() in snapshot.blocked
-        return Cause(proxy_id, "a local deny blocks calls to the upstream") if is_blocked else None
-
-    def _cause(self, proxy_id: str, uri: str | None, now_s: float) -> Cause | None:
-        if self.is_refused(proxy_id):
-            return Cause(proxy_id, "the proxy's token is refused")
-        if not self.is_registered(proxy_id):  # no later deny would reach the connections that Envoy still drains
-            return Cause(proxy_id, "the proxy was deregistered")
-        if uri is None or (snapshot := self.snapshot_of(proxy_id)) is None:
-            return None
-        if proxy_id not in self._rules or self._rules[proxy_id][0] is not snapshot:
-            self._rules[proxy_id] = snapshot, Inbound(snapshot)
-        rules = self._rules[proxy_id][1]
-        # Envoy joins a certificate's URIs with commas. An identity has exactly one URI.
-        source = Refusal("not_a_service") if "," in uri else rules.source(uri)
-        if isinstance(source, Refusal):
-            return Cause(proxy_id, source.reason)
-        decision = rules.decide(source)
-        since_s = self._draining.pop((proxy_id, uri), (now_s,))[0]
-        if decision.allowed:
-            return None
-        if len(self._draining) < DRAINING_MAX:
-            self._draining[proxy_id, uri] = since_s, now_s
-            if now_s < since_s + decision.drain_s:
-                return None
-        return Cause(proxy_id, f"denied by {decision.edge.rule}", qualified(decision.origin.site, source[0]))
 
 
 async def close_denied_connections(envoys: Envoys) -> None:
     """Read the reports of this host's Envoys and reset the denied connections, until cancelled."""
     clock = asyncio.get_running_loop().time
-    due = dict[sockets.Ends, Cause]()
+    due = dict[Ends, Cause]()
     is_due = asyncio.Event()
-    authorizer = Authorizer(
-        lambda proxy_id: view.snapshot if (view := envoys.view_of(proxy_id)) else None,
-        lambda proxy_id: proxy_id in envoys.configs.revocations.closed,
-        lambda proxy_id: proxy_id in envoys.local.services,
-    )
+    authorizer = Authorizer(partial(configuration_of, envoys), partial(_why_closed, envoys))
 
     def read(lines: bytes) -> None:
-        if len(due) < BATCH_MAX and (denied := authorizer.denied(lines, clock())):
+        reports = parse_reports(lines)
+        for observer in envoys.on_reports:
+            observer(reports)
+        if len(due) < BATCH_MAX and (denied := authorizer.denied(reports, clock())):
             due.update(denied)
             is_due.set()
 
@@ -137,34 +59,121 @@ async def close_denied_connections(envoys: Envoys) -> None:
             pipes.follow({envoys.directory / f"{name}.connections" for name in envoys.names})
             envoys.reporting = envoys.names
         except OSError as error:
-            _limited.warn("cannot read Envoy's open connections; a deny drains whole listeners", error=str(error))
+            problem = f"cannot read Envoy's open connections: {error}"
+            conditions.report(_PART, problem, "Fix the error, and reload the agent.", for_s=conditions.EVENT_S)
 
     pipes = Pipes(read)
-    envoys.on_change.append(follow)
+    envoys.on_change.insert(0, follow)  # before Envoy is started, because its drain time depends on `reporting`
     try:
         envoys.changed()
-        while True:
-            if await wait_at_most(FORGET_S, is_due.wait()):
-                await asyncio.sleep(BATCH_S)
-                is_due.clear()
-                batch = due.copy()
-                due.clear()
-                await _reset(envoys, batch)
-            authorizer.forget(envoys.local.services, clock())
+        await envoys.is_in_use.wait()
+        async with Tasks("agent.proxies") as tasks:
+            tasks.supervise("removed listeners of Envoy", partial(_close_idle_connections, envoys))
+            while True:
+                if await wait_at_most(LOOK_S, is_due.wait()):
+                    await asyncio.sleep(BATCH_S)
+                    is_due.clear()
+                    batch = due.copy()
+                    due.clear()
+                    closed = await reset(envoys, Selection(batch.keys()))
+                    for cause, count in Counter(batch[ends] for ends in closed or ()).items():
+                        log.warn("connections of Envoy closed", **cause._asdict(), connections=count)
+                authorizer.forget(envoys.local.services, clock())
+                _report_short_drain(envoys)
     finally:
         envoys.on_change.remove(follow)
         pipes.follow(set())
 
 
-async def _reset(envoys: Envoys, batch: dict[sockets.Ends, Cause]) -> None:
-    """Reset these connections in whichever Envoy has them, which may be the previous process of a hot restart."""
-    closed = Counter[Cause]()
-    for feed in [feed for feed in envoys.feeds if feed.pid and not feed.cannot_reset]:
+async def observe_reports(envoys: Envoys, observe: Callable[[Json], None]) -> None:
+    """Call `observe` at least once with a report of each connection and stream that stays open for `REPORTED_S`."""
+
+    def observer(reports: list[Json]) -> None:
+        for report in reports:
+            with suppress(*MALFORMED):
+                observe(report)
+
+    envoys.on_reports.append(observer)
+    try:
+        await asyncio.sleep(REPORTED_S)
+    finally:
+        envoys.on_reports.remove(observer)
+
+
+async def reset(envoys: Envoys, selection: Selection, only: str = "") -> set[Ends] | None:
+    """Reset connections in all Envoys, or in the one named `only`. Return them, or None after reporting a failure."""
+    running = {feed.name for feed in envoys.feeds if feed.resets} & envoys.names
+
+    async def in_envoy(name: str) -> set[Ends] | None:
         try:
-            closed.update(batch[ends] for ends in await asyncio.to_thread(sockets.reset, feed.pid, batch))
+            return await request_reset(envoys.directory / name, selection)
         except OSError as error:
-            feed.cannot_reset = sockets.lasting_cause(error)
-            feed.wake()
-            _limited.warn("cannot reset connections of Envoy", error=str(error), retries=not feed.cannot_reset)
-    for cause, count in closed.items():
-        log.warn("connections of Envoy closed", **cause._asdict(), connections=count)
+            problem = f"cannot reset connections of the Envoy {name}: {str(error) or 'timed out'}"
+            remedy = "The agent retries. If this lasts, restart rostra-proxies.service, or the agent if it runs Envoy."
+            conditions.report(_PART, problem, remedy, for_s=DRAIN_S)
+            return None
+
+    results = await asyncio.gather(*(in_envoy(name) for name in running if only in ("", name)))
+    return None if None in results else {ends for closed in results for ends in closed or ()}
+
+
+def configuration_of(envoys: Envoys, proxy_id: str) -> Configuration | None:
+    """Return the configuration that was last compiled for a proxy, or None if there is none."""
+    for feed in reversed(envoys.feeds):
+        if (fed := feed.proxies.get(proxy_id)) and fed.view and fed.compiled:
+            return Configuration(fed.view.snapshot, fed.view.traffic, fed.compiled.chains)
+    return None
+
+
+def _why_closed(envoys: Envoys, chain: Chain) -> str:
+    """Return why a chain's proxy must have no connections, or "". No later deny would reach those that it kept."""
+    if chain.proxy_id in envoys.configs.revocations.closed:
+        return "the proxy's token is refused"
+    row = envoys.proxy(chain.proxy_id)
+    if row is None or service_of(row).lower() != chain.service.lower():
+        return "the proxy was deregistered"
+    if envoys.is_decided and not envoys.name_of(chain.proxy_id):
+        return "another proxy has taken over"
+    return ""
+
+
+def _report_short_drain(envoys: Envoys) -> None:
+    newest = {feed.name: feed for feed in envoys.feeds}
+    found = (feed.short_drain for feed in newest.values())
+    if short := next((one for one in found if one and one.remedy), None):
+        conditions.report(_DRAINING_PART, short.problem, short.remedy)
+    else:
+        conditions.clear(_DRAINING_PART)
+
+
+async def _close_idle_connections(envoys: Envoys) -> None:
+    """Close the idle HTTP connections of each listener `DRAIN_S` after its removal, until cancelled.
+
+    Envoy does not report such connections, and their next request would find no cluster.
+    """
+    clock = asyncio.get_running_loop().time
+    last_seen = dict[tuple[str, Address], float]()
+    busy = set[Ends]()
+    while True:
+        await asyncio.sleep(LOOK_S)
+        is_due = any(clock() - seen_s > DRAIN_S for seen_s in last_seen.values())
+        if is_due:
+            await observe_reports(envoys, lambda report: busy.add(ends_of(report)))
+        current = set(_listeners(envoys))
+        last_seen |= dict.fromkeys(current, clock())
+        removed = [key for key, seen_s in last_seen.items() if is_due and clock() - seen_s > DRAIN_S]
+        for name, address in removed:
+            del last_seen[name, address]
+            used = (other for its, other in _listeners(envoys) if its == name)
+            is_known = not any(feed.session.unknown for feed in envoys.feeds if feed.name == name)
+            if is_known and not any(covers(address, other) or covers(other, address) for other in used):
+                await reset(envoys, Selection(listeners={address}, spared=busy), name)
+        busy.clear()
+
+
+def _listeners(envoys: Envoys) -> Iterator[tuple[str, Address]]:
+    """Yield the name of an Envoy and the address for each configured listener."""
+    for feed in envoys.feeds:
+        for fed in feed.proxies.values():
+            if feed.resets and fed.compiled:
+                yield from ((feed.name, address) for address in fed.compiled.addresses)

@@ -107,7 +107,9 @@ class View(NamedTuple):
 
 def _intention(row: Row) -> HttpIntention:
     one = read_row(IntentionRow, row)
-    return HttpIntention(one.source, one.destination, one.action, one.permissions, one.jwt, "", one.is_local_deny)
+    return HttpIntention(
+        one.source, one.destination, one.action, one.permissions, one.jwt, "", one.is_local_deny, one.drain_ms
+    )
 
 
 @dataclass(eq=False)
@@ -243,6 +245,7 @@ class EnvoyProxy(FollowedProxy):
             self._problems.append(f"it leads nowhere: write the entry {kind}/{self.row.name}")
         traffic = traffic._replace(
             problems=(*self._problems, *sites.problems),
+            connections_log=self.setting.connections_log,
             may_run_scripts=self.setting.takes_hatches and self._owner.takes_hatches,
         )
         linked = {one.inbound.service: one.inbound.entries for one in traffic.linked}
@@ -301,7 +304,6 @@ class EnvoyProxy(FollowedProxy):
             has_public=step(proxy).envoy_serves,
             drains_public=step(proxy).envoy_serves and not step(proxy).envoy_listens,
             shares_ports=self.setting.shares_ports,
-            connections_log=self.setting.connections_log,
         )
 
     def _exposed(self, proxy: Json) -> Iterator[Json]:

@@ -32,6 +32,8 @@ class ProxyChoice(NamedTuple):
     has_envoy: bool = False
     is_apart: bool = False
     at_start: Json = {}
+    #: An escape hatch replaces a listener, whose connections Envoy then does not report.
+    replaces_listener: bool = False
 
 
 def wants_supervision(service: LocalService) -> bool:
@@ -88,4 +90,5 @@ def divide(kind: str, proxy: Json, takes_hatches: bool, can_run_envoy: bool = Tr
     }
     if kind == MESH:
         return ProxyChoice(at_start=at_start)
-    return ProxyChoice(not all(envoys), any(envoys) or exposes, kind != SIDECAR or has_hatch, at_start)
+    replaces = takes_hatches and any(key.endswith("_listener_json") for one in listeners for key in config_of(one))
+    return ProxyChoice(not all(envoys), any(envoys) or exposes, kind != SIDECAR or has_hatch, at_start, replaces)

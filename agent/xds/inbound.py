@@ -38,11 +38,17 @@ def filters(compiled: Compiled, inbound: Inbound, name: str, action: Json) -> li
 
     `name` is the stat prefix and the name of the route configuration. `action` is a route action with a `cluster`.
     """
+    compiled.destinations[compiled.own.stat(name)] = inbound.service
     most = inbound.config.get("max_inbound_connections")
     limit = "filters.network.connection_limit.v3.ConnectionLimit"
     limited = [extension(limit, stat_prefix="inbound_connection_limit", max_connections=most)] if most else []
     if inbound.protocol != "tcp":
         return [*limited, _of_requests(compiled, inbound, name, action)]
+    if compiled.own.connections_log:
+        # Idle HTTP connections from before a change of protocol are not reported, so their routes must stay current.
+        as_http = Compiled(compiled.own)
+        _of_requests(as_http, inbound, name, action)
+        compiled.resources |= {key: body for key, body in as_http.resources.items() if key[0] == ROUTES}
     relay = shapes.tcp_proxy(
         compiled.own.stat(name),
         action["cluster"],
@@ -50,7 +56,7 @@ def filters(compiled: Compiled, inbound: Inbound, name: str, action: Json) -> li
         **flows.of_connections(compiled.own, inbound.service),
     )
     intentions = open_connections.discovered(compiled, name, rbac.of_connections(compiled.own, inbound))
-    return [intentions, *limited, open_connections.reported(compiled.own, relay, is_inbound=True)]
+    return [intentions, *limited, relay]
 
 
 def _of_requests(compiled: Compiled, inbound: Inbound, name: str, action: Json) -> Json:

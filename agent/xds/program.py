@@ -43,13 +43,11 @@ UNNAMED_USER_ID = 60900
 PACKAGED = "/usr/lib/rostra-envoy"
 #: Without this flag, an instance looks idle while requests wait to connect, so one that hangs attracts nearly all.
 _COUNTS_PENDING = "envoy.reloadable_features.least_request_lb_count_pending_requests"
-#: A key of `Start.config`: the agent needs access to this Envoy's sockets (`agent/envoy/sockets.py`).
-TRACEABLE = "rostra_traceable"
+#: A key of `Start.config` and of the node metadata: why Envoy's parent does not reset its connections, or "".
+RESET_OBSTACLE = "rostra_reset_obstacle"
 _PR_SET_NO_NEW_PRIVS = 38
 _PR_CAP_AMBIENT = 47
 _PR_CAP_AMBIENT_CLEAR_ALL = 4
-_PR_SET_PTRACER = 0x59616D61
-_PR_SET_PTRACER_ANY = -1
 
 
 def find_envoy() -> str:
@@ -128,9 +126,7 @@ def user_ids() -> tuple[int, int]:
     return user.pw_uid, user.pw_gid
 
 
-def become_envoy(
-    directory: Path, memory_bytes: int, arguments: Sequence[str], lifeline: int, *, is_traceable: bool = False
-) -> None:
+def become_envoy(directory: Path, memory_bytes: int, arguments: Sequence[str], lifeline: int) -> None:
     """Set limits, drop privileges and exec Envoy. Returns only if the parent has exited. Raises OSError."""
     import ctypes  # imported late: most agents do not need it
 
@@ -171,8 +167,6 @@ def become_envoy(
     libc = ctypes.CDLL(None)
     libc.prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
     libc.prctl(_PR_CAP_AMBIENT, _PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0)
-    if is_traceable:  # by processes of the same user; Yama would otherwise require the agent to be Envoy's ancestor
-        libc.prctl(_PR_SET_PTRACER, ctypes.c_long(_PR_SET_PTRACER_ANY), 0, 0, 0)
     os.execve(program, ["envoy", *arguments], {})  # noqa: S606 - without our environment, which may have tokens
 
 
@@ -182,9 +176,11 @@ def main(directory: str, memory_bytes: str, start_fd: str, *rest: str) -> None:
     file = Path(f"/dev/fd/{start_fd}")
     try:
         start = Start(*json.loads(file.read_text()))._replace(features=features_of(find_envoy()), shares_ports=True)
-        file.write_text(json.dumps(bootstrap(start)))
+        config = bootstrap(start)
+        if RESET_OBSTACLE in start.config:
+            config["node"]["metadata"][RESET_OBSTACLE] = start.config[RESET_OBSTACLE]
+        file.write_text(json.dumps(config))
         arguments = ["-c", str(file), *rest[:-2]]
-        is_traceable = TRACEABLE in start.config
-        become_envoy(Path(directory), int(memory_bytes), arguments, int(rest[-1]), is_traceable=is_traceable)
+        become_envoy(Path(directory), int(memory_bytes), arguments, int(rest[-1]))
     except (OSError, ValueError) as error:
         sys.exit(f"rostra: cannot start Envoy: {error}")

@@ -8,7 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from rostra.agent.xds import bootstrap, gateways, mesh_gateway, older_connections, sidecar, telemetry, tls
+from rostra.agent.xds import (
+    bootstrap,
+    gateways,
+    mesh_gateway,
+    older_connections,
+    open_connections,
+    sidecar,
+    telemetry,
+    tls,
+)
 from rostra.agent.xds.envoy_extensions import Extensions, extend
 from rostra.agent.xds.shapes import EXTENSIONS, KINDS, ROUTES, Compiled, Own
 from rostra.agent.xds.traffic import Traffic
@@ -51,6 +60,8 @@ class Compiler:
                 compiled = Compiled(own)
                 try:
                     add(compiled, *given)
+                    if own.connections_log:
+                        open_connections.add_reports(compiled, extensions.items)
                     if extensions.items:
                         extend(compiled, extensions)
                     if is_observed:
@@ -64,6 +75,8 @@ class Compiler:
             whole.problems += compiled.problems
             whole.notes += compiled.notes
             whole.required_marks |= compiled.required_marks
+            whole.chains |= compiled.chains
+            whole.addresses |= compiled.addresses
         self._require_marks(whole)
         if is_observed and not traffic.records:
             whole.notes.append("a manually started Envoy creates no spans, and logs as JSON to its own output")

@@ -81,7 +81,7 @@ class Own(NamedTuple):
     proxy_id: str = ""
     #: Whether the listeners that can move to the built-in proxy allow it to listen on their ports.
     shares_ports: bool = False
-    #: The FIFO to which Envoy reports a sidecar's open TCP connections, or "". See `open_connections.py`.
+    #: The FIFO to which Envoy reports open connections and streams, or "". See `open_connections.py`.
     connections_log: str = ""
 
     def stat(self, name: str) -> str:
@@ -107,6 +107,12 @@ class Compiled:
     notes: list[str] = field(default_factory=list)
     #: By route configuration: see older_connections.py.
     required_marks: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    #: By stat prefix: the service whose intentions an inbound filter chain enforces.
+    destinations: dict[str, str] = field(default_factory=dict)
+    #: By `open_connections.Chain.id`: whether the filter chain serves HTTP.
+    chains: dict[str, bool] = field(default_factory=dict)
+    #: The host and port of each listener, or its path and 0.
+    addresses: set[tuple[str, int]] = field(default_factory=set)
 
     def add(self, kind: str, name: str, body: Json) -> str:
         """Add a resource, and return the scoped name by which others refer to it."""
@@ -122,6 +128,7 @@ class Compiled:
         where: Json = {"pipe": {"path": at.path, "mode": at.mode}} if at.path else address(at.host, at.port)
         if at.host == "::" and implies_ipv4(one.host for one in public if one.port == at.port):
             where["socket_address"]["ipv4_compat"] = True
+        self.addresses.add((at.path, 0) if at.path else (where["socket_address"]["address"], at.port))
         # With reuse_port, each worker has its own socket, and any two Envoys could share a port unnoticed.
         body = {"address": where, "enable_reuse_port": False, "filter_chains": chains}
         self.add(LISTENERS, f"{name}:{at.path or f'{at.host}:{at.port}'}", body | some(**more))

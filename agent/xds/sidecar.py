@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from rostra.agent.xds import clusters, destinations, flows, inbound, open_connections, rbac, routes, shapes
+from rostra.agent.xds import clusters, destinations, flows, inbound, rbac, routes, shapes
 from rostra.agent.xds.chain_matchers import requiring_server_name
 from rostra.agent.xds.shapes import CLUSTERS, LISTENERS, ROUTES, UNSENT, Compiled, duration, extension
 from rostra.agent.xds.traffic import Inbound, Outbound
@@ -73,6 +73,7 @@ def add_drained_public(compiled: Compiled, *given: Any) -> None:
     """
     add_public(compiled, *given)
     compiled.resources = {key: body for key, body in compiled.resources.items() if key[0] != LISTENERS}
+    compiled.addresses.clear()
 
 
 def _port_is(port: int) -> Json:
@@ -150,7 +151,7 @@ def _id(compiled: Compiled, outbound: Outbound) -> str:
 
 def _to_upstream(compiled: Compiled, outbound: Outbound, config: Json) -> Json:
     if not outbound.is_http:
-        return open_connections.reported(compiled.own, routes.of_connections(compiled, outbound), is_inbound=False)
+        return routes.of_connections(compiled, outbound)
     counting = shapes.grpc_stats(outbound.chain["Protocol"])
     return shapes.http_proxy(
         routes.stat_of(compiled, outbound),

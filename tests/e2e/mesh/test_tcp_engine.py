@@ -50,7 +50,7 @@ class Site:
         write(self.agent, entry("service-intentions", "db", Sources=[*sources, {"Name": "*", "Action": "allow"}]))
 
     def draining(self) -> int:
-        """Return the number of filter chains that Envoy drains. It would close their connections a minute later."""
+        """Return the number of filter chains that Envoy drains."""
         assert self.agent.data_dir
         name = self.agent.data_dir / "envoy" / status(self.agent, "db")["Envoy"]["Name"]
         page = asyncio.run(ask_admin(name, "stats", filter="total_(filter_chains|listeners)_draining"))

@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
 import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from rostra.agent.envoy import sockets
+from rostra.agent.envoy import resets, sockets
+from rostra.agent.envoy.sockets import Selection
 
-pytestmark = pytest.mark.skipif(bool(sockets.why_not_permitted(os.getpid())), reason="pidfd_getfd is not permitted")
+pytestmark = pytest.mark.skipif(
+    bool(sockets.why_not_permitted(os.geteuid(), os.getegid())), reason="pidfd_getfd is not permitted"
+)
 
 
 @contextmanager
@@ -40,8 +46,8 @@ def test_only_the_named_connection_is_reset(host: str) -> None:
         ends = sockets.parse_address(f"{logged}:{port}"), sockets.parse_address(f"{logged}:{denied.getsockname()[1]}")
         with holding(listener, *accepted) as pid:
             before = os.listdir("/proc/self/fd")
-            assert sockets.reset(pid, {ends, (ends[0], ("192.0.2.1", 1))}) == {ends}
-            assert sockets.reset(pid, {ends}) == set()
+            assert sockets.reset(pid, Selection({ends, (ends[0], ("192.0.2.1", 1))})) == {ends}
+            assert sockets.reset(pid, Selection({ends})) == set()
             assert os.listdir("/proc/self/fd") == before
         with pytest.raises(ConnectionResetError):
             denied.recv(1)
@@ -52,12 +58,39 @@ def test_only_the_named_connection_is_reset(host: str) -> None:
 
 def test_process_that_has_exited_has_no_connections() -> None:
     with holding() as pid:
-        assert sockets.why_not_permitted(pid) == ""
-    assert sockets.reset(pid, ()) == set()
-    assert sockets.why_not_permitted(pid) == "No such process"
+        pass
+    assert sockets.reset(pid, Selection()) == set()
 
 
-def test_peer_of_a_unix_socket_is_identified() -> None:
-    first, second = socket.socketpair()
-    with first, second:
-        assert sockets.peer_pid(first) == os.getpid()
+async def test_parent_resets_the_connections_of_listeners_except_for_spared_ones(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        at = listener.getsockname()
+        idle, busy = (stack.enter_context(socket.create_connection(at, 20)) for _ in range(2))
+        accepted = [stack.enter_context(listener.accept()[0]) for _ in range(2)]
+        unix, unix_client = map(stack.enter_context, socket.socketpair())
+        unix.bind("")
+        path = os.fsdecode(unix.getsockname())
+        resetter = resets.Resetter(Mock())
+        resetter.add(Mock(pid=stack.enter_context(holding(listener, unix, *accepted)), has_ended=False))
+        selection = Selection(listeners={("0.0.0.0", at[1]), (path, 0)}, spared={(at, busy.getsockname())})
+        async with resetter.serving(tmp_path / "shared"):
+            assert (tmp_path / "shared.reset").stat().st_mode & 0o777 == 0o600
+            closed = await resets.request_reset(tmp_path / "shared", selection)
+        assert closed == {(at, idle.getsockname()), ((path, 0), ("", 0))}
+        assert unix_client.recv(1) == b""
+
+
+@pytest.mark.parametrize(("code", "is_lasting"), [(errno.EMFILE, False), (errno.EPERM, True)])
+async def test_only_a_repeated_lasting_error_is_an_obstacle(code, is_lasting, monkeypatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(sockets, "why_not_permitted", Mock(return_value=""))
+    monkeypatch.setattr(sockets, "reset", Mock(side_effect=OSError(code, "failed")))
+    on_obstacle = Mock()
+    resetter = resets.Resetter(on_obstacle)
+    resetter.add(Mock(has_ended=False))
+    async with resetter.serving(tmp_path / "shared"):
+        for _ in range(resets.FAILURES_MAX):
+            assert not resetter.obstacle
+            with pytest.raises(OSError, match="failed"):
+                await resets.request_reset(tmp_path / "shared", Selection())
+    assert on_obstacle.called == is_lasting
