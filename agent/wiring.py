@@ -83,8 +83,8 @@ from rostra.agent.telemetry.proxy_metrics import serve_proxy_metrics
 from rostra.agent.telemetry.statsd import push_to_statsd
 from rostra.agent.views.dns_source import CatalogSource, dns_config
 from rostra.dns.serve import DnsServer
+from rostra.runtime import conditions, stored_sockets, systemd, tuning
 from rostra.runtime import log as logging
-from rostra.runtime import stored_sockets, systemd, tuning
 from rostra.runtime.consul_version import node_meta
 from rostra.runtime.loop_lag import LoopSteps
 from rostra.runtime.metrics import Metrics
@@ -250,7 +250,7 @@ class RunningAgent:
             node=config.node_name,
             is_server=self._server_process is not None,
             data_dir=Path(data_dir(config)) if data_dir(config) else None,
-            bind_address=config.bind_addr,
+            bind_address=config.listen_address(),
             scripts=Scripts(
                 remote=config.enable_script_checks,
                 local=config.enable_local_script_checks,
@@ -292,7 +292,7 @@ class RunningAgent:
             leaves,
             results,
             datacenter=config.datacenter,
-            bind_address=config.bind_addr,
+            bind_address=config.listen_address(),
             default_allow=config.intentions_default_allow,
             counts_flows=config.ledger_mb > 0,
             tcp_engine=config.tcp_engine,
@@ -422,6 +422,20 @@ class RunningAgent:
                     if not (config.dev and port == GRPC_PORT):  # the default port is optional with -dev
                         raise Conflict(f"cannot listen for gRPC on {why}") from None
                     log.info("the xDS port for manually started Envoys is not available", reason=why)
+            await self._add_ipv4(name, partial(self._listen_ads, ports, reload, name, port=port))
+
+    async def _add_ipv4(self, name: str, listen: Callable[[str], Awaitable[object]]) -> None:
+        """Listen on 0.0.0.0 if the `::` in `addresses.NAME` implies it.
+
+        A failure is only reported, because earlier releases started while another program had the IPv4 port.
+        """
+        if f"{name}_addrs" not in self.config.implied_ipv4:
+            return
+        try:
+            await listen("0.0.0.0")
+        except (OSError, Conflict) as e:
+            remedy = f'Free the port, or list IPv4 addresses beside "::" in addresses.{name}. Then restart the agent.'
+            conditions.report(f"addresses.{name} on IPv4", f'"::" serves only IPv6: {e}', remedy)
 
     def _connect_to_cluster(self, tokens: Tokens) -> None:
         link = self._link
@@ -489,6 +503,7 @@ class RunningAgent:
             await source.ready(AWAITED_S)
         await dns.start()
         self._stop_steps.append(("dns", dns.stop))
+        await self._add_ipv4("dns", lambda host: dns.listen([host], dns.port))
         reload.parts.append(lambda config: dns.follow(dns_config(config)))
         reload.parts.append(lambda config: follow_source())
         return dns
@@ -655,7 +670,8 @@ class RunningAgent:
             lambda: [ServerHint(s.host, s.port, s.key_hash) for s in self._known.now],
             networks=config.node_networks,
         )
-        host, flag = (config.join_addr, "serf_lan") if config.join_addr else (config.bind_addr, "-bind")
+        host = config.listen_address(config.join_addr)
+        flag = "serf_lan" if config.join_addr else "-bind"
         try:
             await listener.start(host, config.join_port)
         except OSError as e:
@@ -788,6 +804,7 @@ class RunningAgent:
                     ("addresses.http", "addresses.http") if host == place else ("-http-port or ports.http", "-client")
                 )
                 raise Conflict(f"cannot listen for HTTP on {place}: {_listen_error(e, *flags)}") from None
+        await self._add_ipv4("http", partial(http.listen_tcp, port=config.http_port))
         return own
 
     async def _listen_local_socket(self, http: HttpServer) -> str:
@@ -818,12 +835,14 @@ class RunningAgent:
     async def _listen_https(self, http: HttpServer, reload: Reload) -> None:
         config = self.config
         context = await self._tls(reload, HTTPS)
+        listen = partial(http.listen_tcp, port=config.https_port, tls=context, handshake_s=config.https_handshake_s)
         for host in config.https_addrs:
             try:
-                await http.listen_tcp(host, config.https_port, tls=context, handshake_s=config.https_handshake_s)
+                await listen(host)
             except OSError as e:
                 why = _listen_error(e, "-https-port or ports.https", "addresses.https")
                 raise Conflict(f"cannot listen for HTTPS on {host}:{config.https_port}: {why}") from None
+        await self._add_ipv4("https", listen)
 
     def _gauges(self, metrics: Metrics, link: ServerLink, *parts: Results | AntiEntropy | Leaves | Envoys) -> None:
         for part in (link, *parts):
@@ -851,4 +870,5 @@ def _use_check_tls(config: Config) -> None:
 def _listen_error(error: OSError, port_flag: str, address_flag: str) -> str:
     """Return why an address cannot be listened on, and the setting that changes it."""
     reason = os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)
-    return f"{reason}; change it with {address_flag if error.errno == errno.EADDRNOTAVAIL else port_flag}"
+    is_of_address = error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+    return f"{reason}; change it with {address_flag if is_of_address else port_flag}"
