@@ -141,6 +141,11 @@ class ServerLink(ServerRequests):
     def connected(self) -> bool:
         return self._client is not None and self._client.open
 
+    @property
+    def has_leader(self) -> bool:
+        """True if the agent is connected, and the latest response to a ping reported a leader."""
+        return self.connected and self._leader_known_at > -math.inf
+
     def without_leader_s(self) -> float:
         """Return the seconds since this agent started, or last heard from a server that had a leader."""
         return self._loop.time() - self._leader_contact_at
@@ -414,6 +419,7 @@ class ServerLink(ServerRequests):
         except RostraError:
             pass
         finally:
+            self._leader_known_at = -math.inf
             self._left = address
             self._address = None
             self._changed.clear()

@@ -514,6 +514,11 @@ class AntiEntropy:
             self._scope.add(service_ids, check_ids)
         self._wake.set()
 
+    @property
+    def is_settled(self) -> bool:
+        """True if the catalog reflects the local state, except for what the servers refuse."""
+        return self._through >= self._changes
+
     async def settled(self, *service_ids: str, within_s: float = SETTLE_WITHIN_S) -> str:
         """Wait up to `within_s` seconds until the catalog reflects the local state.
 
