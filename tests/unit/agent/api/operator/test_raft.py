@@ -410,7 +410,7 @@ async def test_each_feature_reports_whether_it_is_active_and_which_server_blocks
         "Level": 2,
         "Wanted": 3,
         "Features": [{"Name": "event.fire", "Level": 3, "InForce": False, "Reason": why}],
-        "Servers": [{"Node": "s2", "Version": "0.1.0", "Level": 2}],
+        "Servers": [{"Node": "s2", "Version": "0.1.0", "Level": 2, "MaxLevel": 0}],
     }
 
 
