@@ -140,13 +140,15 @@ class Joining:
         role = str(used[3])
         self._note(peer, f"admitted as {role}{f'; {why_none}' if why_none else ''}")
         log.info("a node has joined", node=peer.name, peer=peer.address, by=peer.join_token, role=role)
+        ca_key_pem = self._node.store.secret(CLUSTER_CA_KEY)
+        assert ca_key_pem  # it has just signed the certificate
         return Joined(
             **certificate,
             servers=self._servers(),
             token=token,
             role=role,
             datacenter=self._node.datacenter,
-            server_proof=prove_server(self._node.store.secret(CLUSTER_CA_KEY), self._key_hash, peer.key_hash),
+            server_proof=prove_server(ca_key_pem, self._key_hash, peer.key_hash),
         )
 
     async def refusal(self, peer: Peer) -> str:
