@@ -33,6 +33,8 @@ T = TypeVar("T")
 Process = subprocess.Popen[bytes]
 
 FILE_NAME = "rostra.hcl"
+#: New hosts get this setting. It is no default, because an upgrade must not put keys on disk.
+OFFLINE_START = "offline_start {\n  mesh = true # proxies start without servers; their keys are stored in data_dir\n}"
 READY_S = 60.0
 _RPC_PORT = 8300
 #: What an interrupted join leaves behind. The next attempt resumes with it, because the node's key must stay.
@@ -342,6 +344,7 @@ def _write(file: Path, call: Call, data_dir: Path, node: str, datacenter: str, *
     common["client_addr"] = call["client"]
     common["consul_api"] = call["consul-api"] or (CURRENT if is_called_consul() else "")
     lines = [f"{name} = {json.dumps(value)}" for name, value in {**common, **settings}.items() if value]
+    lines.append(OFFLINE_START)
     acl = '\nacl {\n  enabled = true\n  default_policy = "deny"\n  enable_token_persistence = true\n}\n'
     try:
         file.parent.mkdir(mode=0o755, parents=True, exist_ok=True)

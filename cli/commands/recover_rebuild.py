@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from rostra.cli.command import Call, Command, Flag
-from rostra.cli.commands.init import FILE_NAME, start_in_background
+from rostra.cli.commands.init import FILE_NAME, OFFLINE_START, start_in_background
 from rostra.cli.commands.recovery_key import KEY_FLAG
 from rostra.cli.commands.snapshot import opened_with_key
 from rostra.cli.errors import Failed, UsageError, failing
@@ -133,7 +133,7 @@ def _configuration(call: Call, tables: Tables, datacenter: str) -> tuple[Config,
     }
     acl = {"enabled": True, "default_policy": "deny", "enable_token_persistence": True}
     acl["token_secrets"] = "sealed" if tables.token_keys.rows else ""
-    text = f"# Made by rostra recover rebuild.\n{_hcl(settings)}acl {{\n{_hcl(acl, '  ')}}}\n"
+    text = f"# Made by rostra recover rebuild.\n{_hcl(settings)}{OFFLINE_START}\nacl {{\n{_hcl(acl, '  ')}}}\n"
     try:
         return load([*words, f"-hcl={text}"]), text
     except ConfigErrors as e:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from rostra.agent.config import load
 from rostra.runtime.tls.secret import local_secret, local_secret_path
 from tests.support.processes import ROSTRA, Api, Done, Ports, Processes, eventually, is_alive, new_host, run, send
 
@@ -99,6 +100,11 @@ def test_joined_node_does_not_fall_back_to_the_loopback_key(machine: Machine) ->
 
 def test_server_that_joined_by_token_is_listed_with_its_own_port(machine: Machine) -> None:
     eventually("the leader has recorded it", lambda: machine.members()["s2"] == machine.nodes["s2"][1].serf)
+
+
+@pytest.mark.parametrize("name", ["s1", "s2"])
+def test_new_host_stores_its_mesh(machine: Machine, name: str) -> None:
+    assert load([f"-config-dir={machine.root / name}"]).offline_mesh
 
 
 def test_logs_of_a_new_cluster_give_no_wrong_advice(machine: Machine) -> None:
