@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
+from rostra.agent.offline.dead_applications import watch_applications
 from rostra.agent.offline.dns_watches import DnsWatches
 from rostra.agent.offline.leaves import StoredLeaves
 from rostra.agent.offline.mesh_watches import MeshWatches
@@ -134,6 +135,7 @@ class OfflineState:
                 if not (self.is_enabled if key.kind == TOKEN_KIND else user):
                     file.remove(key)
             await file.commit()
+        self._tasks.supervise("dead applications", lambda: watch_applications(self.outage, self._proxies))
 
     async def stop(self) -> None:
         """Write the latest state. Later restrictive changes are still committed, until `close`."""
@@ -217,6 +219,7 @@ class OfflineState:
     def _registered_tokens(self) -> Iterator[str]:
         local = self._sync.local
         yield self._sync.tokens.dns
+        yield self._sync.tokens.agent  # `rostra doctor` presents it
         proxies_first = sorted(local.services.values(), key=lambda service: not service.row.kind)
         yield from map(self._proxies.token_of, proxies_first)
         yield from (check.token for check in local.checks.values() if check.token)
