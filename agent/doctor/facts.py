@@ -132,6 +132,22 @@ class SiteStatus(NamedTuple):
     outdated_nodes: tuple[str, ...] = ()  # too old for calls from other sites; "" if the token may not read the name
 
 
+class OfflinePart(NamedTuple):
+    """How long DNS or the mesh can go on without servers. `limit` names what ends first."""
+
+    is_stored: bool
+    remaining_s: int | None = None  # None if the host does not have this part
+    limit: str = ""
+
+
+class OfflineStatus(NamedTuple):
+    """The agent's report about `offline_start`."""
+
+    is_offline: bool
+    dns: OfflinePart
+    mesh: OfflinePart
+
+
 class AgentStatus(NamedTuple):
     """The state that this host's agent reports over HTTP. `error` says why it does not respond, or is ""."""
 
@@ -169,6 +185,9 @@ class AgentStatus(NamedTuple):
     #: The conditions of the agent and the servers, as (description, remedy, is critical); None for an older agent.
     conditions: tuple[tuple[str, str, bool], ...] | None = None
     conditions_skipped: str = ""
+    #: None for an older agent, or for the reason in `offline_skipped`.
+    offline: OfflineStatus | None = None
+    offline_skipped: str = ""
     #: No configuration was found or given, and the defaults of -dev do not describe this agent.
     is_config_unknown: bool = False
 

@@ -24,6 +24,7 @@ from rostra.agent.doctor.facts import (
     Facts,
     File,
     Listener,
+    OfflineStatus,
     Port,
     ServerStatus,
     SiteStatus,
@@ -85,7 +86,7 @@ _NO_DATA = _not_applicable("there is no data directory")
 
 #: Tests that need only the agent's responses, and neither its configuration nor its host.
 _API_ONLY = (
-    *("http-fast-path", "consul-api", "proxy-tokens", "envoy", "config-entries", "leader", "parts"),
+    *("http-fast-path", "consul-api", "proxy-tokens", "envoy", "config-entries", "leader", "offline-start", "parts"),
     *("links", "imports", "mesh-gateways", "link-levels", "replication", "local-overrides", "migration"),
 )
 
@@ -611,6 +612,44 @@ def _leader(facts: Facts) -> Verdict:
     return [] if facts.api.leader else [Problem("the agent knows no leader, so all writes fail")]
 
 
+_STORE_THE_MESH = (
+    "after a restart, this host's proxies need a server. To start them from disk, set `offline_start { mesh = true }`"
+    " (Ansible: rostra_offline_mesh) and restart the agent; that stores their private keys in the data directory"
+)
+
+
+def _offline_start(facts: Facts) -> Verdict:
+    if facts.api is None or facts.api.error:
+        return _no_api(facts)
+    if facts.api.offline_skipped:
+        return NotRun(facts.api.offline_skipped)
+    if facts.api.offline is None:
+        return _not_applicable("this version of the agent stores no state for an outage")
+    return [Problem(text) for text, has_ended in _remaining_times(facts.api.offline) if has_ended]
+
+
+def _offline_notes(facts: Facts) -> list[str]:
+    status = facts.api.offline if facts.api else None
+    if status is None:
+        return []
+    notes = [text for text, has_ended in _remaining_times(status) if not has_ended]
+    if status.mesh.remaining_s is not None and not status.mesh.is_stored:
+        warning = "do not restart this host or its proxies until the servers are back: offline_start.mesh is off"
+        notes.append(warning if status.is_offline else _STORE_THE_MESH)
+    return notes
+
+
+def _remaining_times(status: OfflineStatus) -> Iterator[tuple[str, bool]]:
+    """Yield how long DNS and the mesh can go on without servers, and whether an outage has lasted longer."""
+    for name, part in (("DNS", status.dns), ("the mesh", status.mesh)):
+        if part.remaining_s:
+            hours = part.remaining_s / 3600  # not days: 61 hours would be rounded to three
+            span = f"{hours:.0f} hours" if hours >= 2 else _span(part.remaining_s)
+            yield f"{name} can go on without servers for {span} (limit: {part.limit})", False
+        elif part.remaining_s is not None:
+            yield f"{name} cannot go on without servers (limit reached: {part.limit})", status.is_offline
+
+
 def _clock(facts: Facts) -> Verdict:
     timed = {_called(one): one.clock_off_s for one in facts.servers or () if one.clock_off_s is not None}
     if not timed:
@@ -968,6 +1007,13 @@ TESTS = (
         "start the missing servers; if they are permanently lost, run `rostra recover plan`",
         _leader,
         ("server-ports", "trust", "admission", "server"),
+    ),
+    Test(
+        "offline-start",
+        "no server outage has outlasted this host's stored state or leaf certificates",
+        "bring the servers back; docs/operate/outage.md says how to outlast a longer outage",
+        _offline_start,
+        notes=_offline_notes,
     ),
     Test(
         "clock",

@@ -48,7 +48,7 @@ from rostra.agent.http.not_found import clean_path, moved, no_endpoint, origin_f
 from rostra.agent.http.open_connections import OpenConnections
 from rostra.agent.http.parameters import add_warning, check_parameters, warning
 from rostra.agent.http.parser import MalformedRequest, RequestHead
-from rostra.agent.http.permissions import May, anybody, at_servers, check_permissions
+from rostra.agent.http.permissions import May, anybody, at_servers, check_permissions, owner
 from rostra.agent.http.rate_limit import BlockingQueryLimit, RequestRateLimit, RpcRateLimit, TooManyRequests
 from rostra.agent.http.reply import WriteScheduler, encode_response
 from rostra.agent.http.revocations import warn_of_followers
@@ -298,7 +298,7 @@ class HttpServer:
         if route is None:
             return other_method(method, match), "unknown"
         if route.trusts_owner and self._is_on_private_socket(connection):
-            route = replace(route, may=anybody)
+            route = replace(route, may=owner)
         is_streamed = route.streams == "body"
         body = b"" if head.body_bytes == 0 or is_streamed else await self._come(_read_body(connection, head, route))
         request = Request(
@@ -377,7 +377,7 @@ class HttpServer:
         if not self._rpc_rate.is_open:
             self._rpc_rate.check(request, route.path)
         await check_permissions(request, agent, may)
-        if agent.authorize is None or may in (at_servers, anybody):
+        if agent.authorize is None or may in (at_servers, anybody, owner):
             return await run_handler(request, route, agent)
         response = await (blocking_answer if _blocks(request) else run_handler)(request, route, agent)
         while _may_block(request):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from rostra.acl.authorizer import Authorizer
+from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.acl.refusal import refusal
 from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError
@@ -25,6 +25,11 @@ def at_servers(can: Authorizer, request: Request, agent: Agent) -> bool:
 
 def anybody(can: Authorizer, request: Request, agent: Agent) -> bool:
     """Allow everybody: the response contains nothing that needs a permission."""
+    return True
+
+
+def owner(can: Authorizer, request: Request, agent: Agent) -> bool:
+    """Grant every permission without a token. This replaces the check of a route that `trusts_owner`."""
     return True
 
 
@@ -97,6 +102,9 @@ def holds_key_of_proxy(can: Authorizer, request: Request, agent: Agent) -> bool:
 async def check_permissions(request: Request, agent: Agent, may: May) -> None:
     """Store the permissions of the caller's token in `request.can`, and raise a 403 if the ACL check `may` fails."""
     if agent.authorize is None:
+        return
+    if may is owner:
+        request.can = EVERYTHING
         return
     if may in (at_servers, anybody):
         request.can = None  # type: ignore[assignment]  # a handler that needs it says so in its route

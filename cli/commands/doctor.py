@@ -141,6 +141,7 @@ def _ask_agent(
     except Failed:
         pass  # no server answers the agent
     api = _with_conditions(api._replace(leader=leader), client)
+    api = _with_offline_status(api, client)
     # While the agent is down, any program may listen on its port, so send tokens only to its Unix socket.
     if not _is_socket_of(config, client.address):
         why = f"tokens are sent only to the agent's Unix socket, and the agent was reached at {client.address}"
@@ -271,6 +272,22 @@ def _with_conditions(api: AgentStatus, client: Client) -> AgentStatus:
         return api._replace(conditions_skipped=f"the conditions could not be read: {e}")
     describe = "{Process} {Node}, {Part}: {Problem}".format_map
     return api._replace(conditions=tuple((describe(one), one["Remedy"], one["Status"] == "critical") for one in found))
+
+
+def _with_offline_status(api: AgentStatus, client: Client) -> AgentStatus:
+    from rostra.agent.doctor.facts import OfflinePart, OfflineStatus
+
+    try:
+        found = client.get(path("agent", "offline"))
+    except Failed as e:
+        if isinstance(e, ApiError) and e.code == 404:
+            return api  # an older agent
+        return api._replace(offline_skipped=f"the agent's report could not be read: {e}")
+
+    def part(name: str) -> OfflinePart:
+        return OfflinePart(found[name]["Enabled"], found[name]["RemainingSeconds"], found[name]["Limit"])
+
+    return api._replace(offline=OfflineStatus(found["Offline"], part("DNS"), part("Mesh")))
 
 
 def _with_site(api: AgentStatus, *clients: Client) -> AgentStatus:

@@ -5,10 +5,15 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from rostra.cli.api import Client, Json, path
+from rostra.cli.api import ApiError, Client, Json, path
 from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, did_you_mean
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import columns, is_terminal, say, tabbed_json
+
+_WITHOUT_SERVERS = (
+    "no server can check this token. As root or the agent's user, add -http-addr=unix://DATA_DIR/agent.sock,"
+    " which needs no token"
+)
 
 
 def proxies_of(client: Client, name: str = "") -> list[Json]:
@@ -26,7 +31,12 @@ def of_envoy(what: str, proxy_id: str) -> str:
 
 
 def _status(call: Call) -> int:
-    found = proxies_of(call.client, *call.args)
+    try:
+        found = proxies_of(call.client, *call.args)
+    except ApiError as e:
+        if "No cluster leader" not in e.text:
+            raise
+        raise Failed(f"{e}; {_WITHOUT_SERVERS}") from None
     if not call.print_if_json(found):
         empty = "No proxies that the token may read" if call.client.was_filtered else "No proxies"
         say(_status_table(found) if found else empty)

@@ -223,6 +223,15 @@ groups:
           description: "It is serving its last known state, and the host's services may be marked as failed."
           action: "Check the connection from the host to the servers' port 8300, and `journalctl -u rostra`."
 
+      - alert: RostraOfflineTimeLow
+        expr: consul_offline_remaining_seconds < 24 * 3600 and on (instance) consul_offline_active == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.node }} can go on without servers for only {{ $value | humanizeDuration }} ({{ $labels.part }})"
+          description: "It reaches no leader. After that time, a leaf certificate expires or its stored state is too old."
+          action: "Bring the servers back. `rostra doctor` on that host names the limit; see docs/operate/outage.md."
+
       - alert: RostraDiskFullSoon
         expr: >-
           consul_host_disk_available / consul_host_disk_size < 0.1

@@ -250,3 +250,17 @@ tests:
         eval_time: 5m
         exp_samples: [{labels: '{alertname="RostraNoTargets"}', value: 1}]
       - {expr: ALERTS, eval_time: 12m, exp_samples: []}
+
+  # without offline_start.mesh, a healthy host's leaf may have only seven hours left, which matters only in an outage
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="rostra"}', values: 1x10}
+      - {series: 'consul_offline_active{instance="healthy"}', values: 0x10}
+      - {series: 'consul_offline_remaining_seconds{instance="healthy",part="mesh"}', values: 26000-60x10}
+      - {series: 'consul_offline_active{instance="cut-off"}', values: 1x10}
+      - {series: 'consul_offline_remaining_seconds{instance="cut-off",part="mesh"}', values: 26000-60x10}
+      - {series: 'consul_offline_remaining_seconds{instance="cut-off",part="dns"}', values: 400000-60x10}
+    promql_expr_test:
+      - expr: count by (alertname, instance, part) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples: [{labels: '{alertname="RostraOfflineTimeLow",instance="cut-off",part="mesh"}', value: 1}]

@@ -26,6 +26,7 @@ _LEVELS = ("info", "warning", "error", "critical", "off", "debug", "trace")
 
 async def proxies(request: Request, agent: Agent) -> Response:
     """Lists this host's sidecars and gateways, the process that serves each, and any configuration that Envoy rejected.
+    It needs no token on the socket in the agent's data directory.
 
     Beyond Consul: Consul has no equivalent.
     """
@@ -114,7 +115,9 @@ def _clusters_in(page: bytes, names: dict[str, str]) -> list[Json]:
 
 _ENVOY = "/v1/agent/connect/envoy"
 ROUTES = (
-    Route("GET", "/v1/agent/connect/proxies", proxies, row_by_row, query=parameters(), datacenter=False),
+    Route(
+        "GET", "/v1/agent/connect/proxies", proxies, row_by_row, query=parameters(), datacenter=False, trusts_owner=True
+    ),
     Route("GET", _ENVOY + "/config/{id}", resources, holds_key_of_proxy, query=parameters(), datacenter=False),
     Route("GET", _ENVOY + "/clusters/{id}", clusters, holds_key_of_proxy, query=parameters(), datacenter=False),
     Route("PUT", _ENVOY + "/log-level/{id}", log_level, agent_write, query=parameters("loglevel"), datacenter=False),

@@ -17,6 +17,8 @@ from rostra.agent.doctor.facts import (
     Facts,
     File,
     Listener,
+    OfflinePart,
+    OfflineStatus,
     Port,
     Process,
     ServerStatus,
@@ -86,15 +88,40 @@ def test_healthy_host_has_no_problem_and_absent_features_are_not_reported() -> N
         "https-certificate",
         "join-token",
         "migration",
+        "offline-start",
         *OF_LINKS,
     }
     assert not any(one.not_run.is_skipped for one in findings if one.not_run)
+
+
+def with_mesh(*, is_stored: bool, remaining_s: int | None, is_offline: bool = False) -> AgentStatus:
+    dns = OfflinePart(True, 604_799, "offline_start.max_age")
+    return api(offline=OfflineStatus(is_offline, dns, OfflinePart(is_stored, remaining_s, "a leaf")))
+
+
+def offline_notes(status: AgentStatus) -> list[str]:
+    return [one.found for one in examine(replace(WELL, api=status)) if one.name == "offline-start"]
+
+
+def test_remaining_time_without_servers_is_shown_in_hours() -> None:
+    assert offline_notes(with_mesh(is_stored=True, remaining_s=61 * 3600)) == [
+        "DNS can go on without servers for 168 hours (limit: offline_start.max_age)",
+        "the mesh can go on without servers for 61 hours (limit: a leaf)",
+    ]
+
+
+def test_storing_the_mesh_is_only_suggested_and_only_on_a_host_with_proxies() -> None:
+    upgraded = with_mesh(is_stored=False, remaining_s=8 * 3600)
+    assert faults(replace(WELL, api=upgraded)) == {}
+    assert "offline_start { mesh = true }" in offline_notes(upgraded)[-1]
+    assert "mesh" not in str(offline_notes(with_mesh(is_stored=False, remaining_s=None)))
 
 
 HIDDEN = File("/etc/rostra.d/b.hcl", 0, 0, FILE | 0o640)
 CASES: list[tuple[str, str, dict[str, Any]]] = [
     ("settings", "nothing is denied", {"config": replace(CONFIG, exposures=("nothing is denied",))}),
     ("config-access", "user rostra cannot read /etc/rostra.d/b.hcl", {"config_files": (HIDDEN,)}),
+    ("offline-start", "the mesh cannot go on", {"api": with_mesh(is_stored=True, remaining_s=0, is_offline=True)}),
     ("config-access", "/d", {"config_files": (File("/d", 0, 997, DIRECTORY | 0o640),)}),
     ("secret-files", "/a contains a secret", {"config_files": (File("/a", 0, 997, FILE | 0o644, is_secret=True),)}),
     ("secret-files", "/k contains a secret", {"data_files": (File("/k", 998, 0, FILE | 0o640, is_key=True),)}),
