@@ -1,9 +1,11 @@
 """The whole product on one machine: `make demo`.
 
 Three servers, two client agents, two services over mutual TLS, an intention that cuts them off, a leader killed
-without loss, and a second datacenter. Each address 127.0.10.x plays a host. Every command is shown with what it truly
-answered, every step is checked, and the first that fails is named (exit 1). `KEEP=1` leaves everything running until
-Ctrl-C. No process stays, whatever happens: this one adopts all its descendants and ends them. It needs Linux and `dig`.
+without loss, a second datacenter, and clients that restart without servers.
+
+Each address 127.0.10.x plays a host. Every command is shown with what it truly answered, every step is checked, and the
+first that fails is named (exit 1). `KEEP=1` leaves everything running until Ctrl-C. No process stays, whatever happens:
+this one adopts all its descendants and ends them. It needs Linux and `dig`.
 
 Steps 12 to 15 need Envoy and are skipped without it. With `ROSTRA_REQUIRE_ENVOY=1` a missing Envoy is a failure.
 """
@@ -191,6 +193,7 @@ class Demo:
             Requests(self.directory).play()
         the_mesh_is_seen()
         self.a_second_datacenter_is_linked()
+        self.clients_restart_without_servers()
 
     def servers_elect_a_leader(self) -> None:
         step("1. Three servers elect a leader")
@@ -198,7 +201,7 @@ class Demo:
         show("rostra keygen > cluster.hcl   # the shared secret with which nodes enroll")
         config = self.directory / "cluster.hcl"
         config.touch(0o600)
-        config.write_text(f'encrypt = "{secret}"\nconnect {{ enabled = true }}\n')
+        config.write_text(f'encrypt = "{secret}"\nconnect {{ enabled = true }}\noffline_start {{ mesh = true }}\n')
         for name in SERVERS:
             self.start_agent(name, "-server", "-bootstrap-expect=3")
         leader, took = eventually("one leader, known to all three servers", self.leader)
@@ -374,6 +377,25 @@ class Demo:
         eventually("dc2 has the intentions of dc1", lambda: api(REMOTE, "/config/service-intentions/api"))
         ok(f"linked {took:.1f} s after startup; each site finds the other's services, and dc2 has dc1's intentions")
         self.processes.check_alive()
+
+    def clients_restart_without_servers(self) -> None:
+        step("18. All servers are killed, and both clients restart from their stored state")
+        show(f"kill -9 {' '.join(MEMBERS)}   # with all their proxies")
+        for name in MEMBERS:
+            self.processes.kill_tree(name)
+        for name in CLIENTS:
+            self.start_agent(name, f"-config-dir={self.directory / name}.d")
+        _, took = eventually("web reaches both api instances", self.both_seen)
+        show(f"GET http://{HOSTS['c1']}:9090/call")
+        answer(get(f"http://{HOSTS['c1']}:9090/call")[1])
+        found = dig("api.service.consul", at="c2")
+        check(len(found) == 2, f"A records of api: {found}")
+        hours = api("c1", "/agent/offline")["Mesh"]["RemainingSeconds"] // 3600
+        ok(f"DNS and the mesh work {took:.1f} s after the restart, and can go on without servers for {hours} hours")
+        for name in SERVERS:
+            self.start_agent(name, "-server", "-bootstrap-expect=3")
+        _, took = eventually("every key is readable", lambda: self.check_keys("c1", "", quiet=True))
+        ok(f"the servers are back after {took:.1f} s, with all {len(self.acknowledged)} keys")
 
     # -- parts of the story ---------------------------------------------------------------------------------------
 
