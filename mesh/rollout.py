@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
@@ -25,18 +26,29 @@ _OTHER_CAUSE = "other 5xx"
 _CALLERS_SHOWN_MAX = 10
 #: With fewer failures than this, a window is never aborted early, because they may be chance.
 _FAILURES_MIN = 5
+#: Two rates differ by more than chance if they are this many standard errors apart.
+_STANDARD_ERRORS_MIN = 4
 
 
 class Window(NamedTuple):
     """The traffic of a canary in one observation window.
 
     `within` is a cumulative latency histogram: `within[i]` counts the responses that took at most `BOUNDS_MS[i]`
-    milliseconds.
+    milliseconds. `forbidden` counts the responses with status 403, which are not among `requests`.
     """
 
     requests: int = 0
     failures: int = 0
     within: tuple[int, ...] = (0,) * len(BOUNDS_MS)
+    forbidden: int = 0
+
+    @property
+    def responses(self) -> int:
+        return self.requests + self.forbidden
+
+    @property
+    def forbidden_percent(self) -> float:
+        return 100 * self.forbidden / max(1, self.responses)
 
     @property
     def error_percent(self) -> float:
@@ -59,14 +71,17 @@ class Window(NamedTuple):
 
         def counts(rows: Iterable[Json]) -> dict[tuple[str, str], list[int]]:
             those = (row for row in rows if row["Subset"] == subset)
-            return {(row["Node"], row["Envoy"]): [row["Requests"], row["Failures"], *row["Within"]] for row in those}
+            return {
+                (row["Node"], row["Envoy"]): [row["Requests"], row["Failures"], row.get("Forbidden", 0), *row["Within"]]
+                for row in those
+            }
 
-        total = [self.requests, self.failures, *self.within]
+        total = [self.requests, self.failures, self.forbidden, *self.within]
         earlier = counts(before)
         for key, now in counts(after).items():
             rise = [new - old for old, new in zip(earlier.get(key, now), now)]
             total = [a + b for a, b in zip(total, rise if min(rise) >= 0 else now)]
-        return Window(total[0], total[1], tuple(total[2:]))
+        return Window(total[0], total[1], tuple(total[3:]), total[2])
 
     def __str__(self) -> str:
         latency = f", p99 {self.latency_ms(0.99):.0f} ms" if self.within[-1] else ""  # Envoy reports it every 5 s
@@ -142,6 +157,30 @@ class Bounds(NamedTuple):
         if is_over and is_enough and 0 < self.latency_ms < window.latency_ms(0.99):
             return f"p99 latency is {window.latency_ms(0.99):.0f} ms (limit {self.latency_ms:g} ms)"
         return ""
+
+    def excess_of_403s(self, window: Window, baseline: Window) -> str:
+        """Describe by how much the canary's rate of 403s exceeds that of the other subsets, or return "".
+
+        A 403 may be intended, so only the difference is subject to the error limit.
+        """
+        if window.forbidden_percent - baseline.forbidden_percent <= self.error_percent:
+            return ""
+        others = (
+            f"other subsets {baseline.forbidden_percent:.3g}%" if baseline.responses else "no traffic to compare with"
+        )
+        rates = f"{window.forbidden_percent:.3g}%; {others}; limit {self.error_percent:g}% more"
+        return f"{window.forbidden} of {window.responses} requests got 403 ({rates})"
+
+
+def is_significant(window: Window, baseline: Window) -> bool:
+    """Return whether chance is unlikely to explain the canary's higher rate of 403s (a two-proportion z-test)."""
+    if window.forbidden < _FAILURES_MIN or not baseline.responses:
+        return False
+    if not baseline.forbidden:  # the test is too weak for small counts
+        return baseline.responses * window.forbidden_percent / 100 >= _FAILURES_MIN
+    pooled = (window.forbidden + baseline.forbidden) / (window.responses + baseline.responses)
+    error = math.sqrt(pooled * (1 - pooled) * (1 / window.responses + 1 / baseline.responses))
+    return (window.forbidden_percent - baseline.forbidden_percent) / 100 > _STANDARD_ERRORS_MIN * error
 
 
 def is_leg(split: Json, service: str, subset: str) -> bool:

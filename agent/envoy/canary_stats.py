@@ -1,8 +1,8 @@
 """Report canary stats to the leader: counts of this host's requests to each subset of a service with a splitter.
 
 The counts come from the caller's Envoy, so the failures include requests that never reached an instance, and attempts
-that were retried. Denied requests say nothing about a subset's health and are counted separately. These are all
-requests of a caller that the intentions deny, and every response with status 403 or the gRPC status PERMISSION_DENIED.
+that were retried. Denied requests are counted separately. These are all requests of a caller that the intentions deny,
+and the *forbidden* requests of other callers: those that get the status 403 or the gRPC status PERMISSION_DENIED.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ class CanaryCounter:
         self.total.update(dict(zip(CAUSES, (*causes, rise["grpc"]), strict=True)))
         self.total.update({bound: rise[bound] for bound in BOUNDS_MS})
         self.total.update(requests=max(0, rise["completed"] - rise["403"]), denied=rise["403"])
-        self.total.update(failures=rise["5xx"] + rise["grpc"])
+        self.total.update(failures=rise["5xx"] + rise["grpc"], forbidden=rise["403"])
 
 
 async def report_canary_stats(envoys: Envoys, home: Datacenter) -> None:
@@ -155,9 +155,9 @@ def parse_stats(page: bytes) -> dict[tuple[str, ...], _Counts]:
 
 
 def _rows(tallies: dict[_Leg, CanaryCounter]) -> list[tuple[str, str, str, list[int]]]:
-    """Return the report's rows: totals for each subset and Envoy, then a row for each caller with failures or denials.
+    """Return the report's rows: totals and forbidden requests by subset and Envoy, then failures and denials by caller.
 
-    The two kinds of rows differ in their number of counters. Agents of earlier releases send no rows for callers.
+    The kinds of rows differ in their number of counters. Agents of earlier releases send and read only some kinds.
     """
     sums: dict[tuple[str, str, str], _Counts] = {}
     callers: dict[tuple[str, str, str], _Counts] = {}
@@ -167,8 +167,9 @@ def _rows(tallies: dict[_Leg, CanaryCounter]) -> list[tuple[str, str, str, list[
         if total["failures"] or total["denied"]:
             callers.setdefault((leg.service, leg.subset, f"{leg.envoy}/{leg.source}"[:255]), Counter()).update(total)
     of_callers = [(*key, [total[name] for name in ("denied", "failures", *CAUSES)]) for key, total in callers.items()]
+    forbidden = [(*key, [total["forbidden"]]) for key, total in sums.items() if total["forbidden"]]
     names: tuple[str | float, ...] = ("requests", "failures", *BOUNDS_MS)
-    return [*((*key, [total[name] for name in names]) for key, total in sums.items()), *of_callers]
+    return [*((*key, [total[name] for name in names]) for key, total in sums.items()), *forbidden, *of_callers]
 
 
 async def _is_denied_at(home: Datacenter, source: str, destination: str, datacenter: str, token: str) -> bool:

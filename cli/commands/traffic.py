@@ -17,13 +17,15 @@ from rostra.cli.command import FORMAT, Call, Command, Flag, did_you_mean
 from rostra.cli.commands.mesh import healthy
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import columns, note, progress, say
-from rostra.mesh.rollout import Bounds, Callers, Window, is_leg, shifted
+from rostra.mesh.rollout import Bounds, Callers, Window, is_leg, is_significant, shifted
 from rostra.wire.errors import BadRequest
 
 _BEFORE = "rostra-before"
 _LOOK_S = 0.5
 #: The shift stops undecided after this many consecutive windows with too few requests.
 _QUIET_MAX = 3
+#: The other subsets need this many responses in a step to replace the larger baseline of an earlier step.
+_BASELINE_MIN = 100
 _NO_COUNTS: Json = {"Counts": []}
 
 
@@ -86,6 +88,7 @@ def _shift(call: Call) -> int:
     base, before = _beginning(call, splitter, subset, goal)
     now = sum(one["Weight"] for one in before if is_leg(one, service, subset))
     number = 0
+    baseline = Window()
     steps = max(1, math.ceil(round((goal - now) / step, 6)))
     while True:
         number += 1
@@ -99,8 +102,10 @@ def _shift(call: Call) -> int:
         else:  # repeating a command must not overwrite the rollback weights
             say(f"{service}: {subset} has {now:g}% already")
         label = f"step {number} of {steps}"
-        if call["auto"] and now and (status := _watch(call, splitter, subset, bounds, label, is_first=number == 1)):
-            return status
+        if call["auto"] and now:
+            status, baseline = _watch(call, splitter, subset, bounds, label, baseline, is_first=number == 1)
+            if status:
+                return status
         if now == goal:
             return 0
 
@@ -133,9 +138,17 @@ def _beginning(call: Call, splitter: _Splitter, subset: str, goal: float) -> tup
     return first, first
 
 
-def _watch(call: Call, splitter: _Splitter, subset: str, bounds: Bounds, step: str, *, is_first: bool) -> int:
-    """Observe one step of a canary. Return 0 if it passed, 2 after a rollback, or 3 if it got too few requests."""
+def _watch(
+    call: Call, splitter: _Splitter, subset: str, bounds: Bounds, step: str, baseline: Window, *, is_first: bool
+) -> tuple[int, Window]:
+    """Observe one step of a canary. Return an exit status, and the baseline for the next step.
+
+    The status is 0 if it passed, 2 after a rollback, or 3 if there were too few requests. The baseline is the traffic
+    of the other subsets in the latest step in which they had enough.
+    """
     window = Window()
+    others = Window()
+    is_alone = all(is_leg(one, splitter.service, subset) for one in splitter.splits if one["Weight"])
     callers = Callers(subset)
     last = _counts(call.client, splitter.service) or _NO_COUNTS
     # Ignore the subset's traffic between those reports and this shift.
@@ -152,21 +165,31 @@ def _watch(call: Call, splitter: _Splitter, subset: str, bounds: Bounds, step: s
                 before = last | {"Counts": [row for row in last["Counts"] if row not in stale]}
                 callers.add(before, counts)
                 window = window.plus(before["Counts"], counts["Counts"], subset)
+                for other in {row["Subset"] for row in counts["Counts"]} - {subset}:
+                    others = others.plus(before["Counts"], counts["Counts"], other)
+                if not is_alone and others.responses >= min(baseline.responses, _BASELINE_MIN):
+                    baseline = others
                 last = counts
             is_over = time.monotonic() >= ends
-            if why := bounds.broken_by(window, is_over=is_over):
+            excess = bounds.excess_of_403s(window, baseline)
+            why = bounds.broken_by(window, is_over=is_over)
+            if not why and is_over and is_significant(window, baseline):
+                why = excess
+            if why:
                 say(f"{subset} is rolled back: {why}", *(f"  {line}" for line in callers.lines()))
                 splitter.roll_back()
-                return 2
-        if counts and window.requests >= bounds.requests_min:
+                return 2, baseline
+        is_chance = baseline.forbidden > 0 and extension == _QUIET_MAX - 1
+        if counts and window.requests >= bounds.requests_min and (not excess or is_chance):
             say(f"{subset} passed {step}: {window}", *(f"  {line}" for line in callers.lines()))
-            return 0
+            return 0, baseline
+    why = f"{subset} got {window.requests} requests, and -min-requests is {bounds.requests_min}"
     note(
-        f"Stopped at {step}: {subset} got {window.requests} requests, and -min-requests is {bounds.requests_min}.",
+        f"Stopped at {step}: {excess or why}.",
         *(f"  {line}" for line in callers.lines()),
         f"The weights stay as they are. To undo them, run: rostra traffic rollback {splitter.service}",
     )
-    return 3
+    return 3, baseline
 
 
 def _counts(client: Client, service: str) -> Json | None:

@@ -69,7 +69,8 @@ async def log_level(request: Request, agent: Agent) -> Response:
 async def traffic(request: Request, agent: Agent) -> Response:
     """Returns request counts for each subset of a service that has a splitter, as running totals per calling Envoy.
 
-    `Counts` excludes denied requests. `Callers` has the denials and the causes of failures, by calling service.
+    In `Counts`, `Requests` excludes denied requests, and `Forbidden` counts the 403s of callers that may connect.
+    `Callers` has the denials and the causes of failures, by calling service.
 
     Beyond Consul: Consul has no such metrics.
     """
@@ -77,10 +78,12 @@ async def traffic(request: Request, agent: Agent) -> Response:
     totals = list[Json]()
     callers = list[Json]()
     rows = await agent.servers.call(CANARY_STATS, {"service": service}, caller=request.caller)
+    forbidden = {(node, subset, envoy): counts[0] for node, subset, envoy, counts in rows if len(counts) == 1}
     for node, subset, process, counts in rows:
         envoy, _, source = process.partition("/")
-        row = {"Node": node, "Envoy": envoy, "Subset": subset}
+        row: Json = {"Node": node, "Envoy": envoy, "Subset": subset}
         if len(counts) == 2 + len(BOUNDS_MS):
+            row["Forbidden"] = forbidden.get((node, subset, process), 0)
             totals.append(row | {"Requests": counts[0], "Failures": counts[1], "Within": counts[2:]})
         elif len(counts) == 2 + len(CAUSES):
             row["Source"] = source if request.can.service_read(source) else "(hidden by ACLs)"

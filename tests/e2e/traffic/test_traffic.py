@@ -454,6 +454,19 @@ def test_automatic_shift_advances_rolls_back_or_stops(
     reaches(shop.web, *left)
 
 
+@pytest.mark.parametrize(
+    ("refusing", "ending"), [(("new",), 2), pytest.param(("a", "b", "new"), 0, marks=pytest.mark.long)]
+)
+def test_canary_with_more_403s_than_other_subsets_is_rolled_back(shop: Shop, refusing: Any, ending: int) -> None:
+    for name in refusing:
+        shop.apps[name].status = itertools.cycle((200, 403)).__next__
+    flags = "-auto", "-step=50", "-every=3s", "-min-requests=5"
+    with calling(shop.web):
+        done = shop.agent.rostra("traffic", "shift", "api", "v2", "100%", *flags)
+    assert done.status == ending, done
+    assert ("requests got 403" in done.out) == bool(ending)
+
+
 @pytest.mark.parametrize("is_healthy", [True, False])
 def test_a_denied_caller_neither_fails_a_canary_nor_hides_its_errors(shop: Shop, is_healthy: bool) -> None:
     write(shop.agent, intentions("api", reports="deny"))

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from rostra.mesh.rollout import BOUNDS_MS, Bounds, Window, shifted
+from rostra.mesh.rollout import BOUNDS_MS, Bounds, Window, is_significant, shifted
 from rostra.wire.errors import BadRequest
 
 
@@ -42,3 +42,14 @@ def test_window_tolerates_envoy_restarts() -> None:
 )
 def test_canary_rolls_back_on_errors_or_latency_but_not_by_chance(window: Window, early: bool, late: bool) -> None:
     assert [bool(Bounds(1, 300, 100).broken_by(window, is_over=is_over)) for is_over in (False, True)] == [early, late]
+
+
+@pytest.mark.parametrize(
+    ("canary", "others", "is_rolled_back"),
+    [(50, 0, True), (5, 0, True), (4, 0, False), (50, 450, False), (26, 180, False), (50, 180, True), (0, 90, False)],
+)
+def test_only_403s_beyond_those_of_other_subsets_roll_back(canary: int, others: int, is_rolled_back: bool) -> None:
+    window = Window(100 - canary, forbidden=canary)
+    baseline = Window(900 - others, forbidden=others)
+    excess = Bounds(1, 0, 100).excess_of_403s(window, baseline)
+    assert bool(excess and is_significant(window, baseline)) == is_rolled_back
