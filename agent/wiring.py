@@ -54,6 +54,7 @@ from rostra.agent.envoy.canary_stats import report_canary_stats
 from rostra.agent.envoy.health import gateway_listeners, report_problems
 from rostra.agent.envoy.instances import Envoys
 from rostra.agent.envoy.key_sets import watch_key_sets
+from rostra.agent.envoy.sidecar_health import report_refusing_sidecars
 from rostra.agent.flows.collector import FlowCollector
 from rostra.agent.front_loader import FrontLoader
 from rostra.agent.handlers import Handlers
@@ -390,6 +391,7 @@ class RunningAgent:
         self._tasks.supervise("denied connections of Envoy", partial(close_denied_connections, envoys))
         self._tasks.start("try Envoy", envoys.try_program())
         self._tasks.supervise("problems of Envoy", partial(report_problems, envoys))
+        self._tasks.supervise("refusing sidecars", partial(report_refusing_sidecars, envoys))
         self._tasks.supervise("validity of leaves", partial(report_invalid_leaves, envoys.configs))
         self._tasks.supervise("key sets of Envoy", partial(watch_key_sets, envoys))
         self._tasks.supervise("canary stats of Envoy", partial(report_canary_stats, envoys, agent))

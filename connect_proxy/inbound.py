@@ -35,7 +35,7 @@ class Decision(NamedTuple):
     overruled: tuple[Rule, ...] = ()  # other matching rules, of lower precedence
     edge: Edge = _UNIDENTIFIED
     origin: intention.Origin = intention.HERE
-    refusal: str = ""  # NOT_EXPORTED or NOT_LINKED, if no intention was consulted
+    refusal: str = ""  # the cause, such as NOT_EXPORTED or NOT_LINKED, if no intention was consulted
 
     @property
     def drain_s(self) -> float:
@@ -75,6 +75,8 @@ def decide(snapshot: ProxySnapshot, source: str, trust_domain: str = "") -> Deci
         if site is None:
             return Decision(False, refusal=intention.NOT_LINKED)
         origin = intention.Origin(site.name, site.is_peer, site.name in snapshot.exported_to)
+    if snapshot.denial_cause:
+        return Decision(False, origin=origin, refusal=snapshot.denial_cause)
     named = (rule for rule in (*snapshot.intentions, *snapshot.peer_intentions) if rule.source in those)
     rules = [_with_destination(rule, here) for rule in named if intention.applies(rule, origin)]
     decision = intention.decide(source, here, rules, snapshot.default_allow, origin)

@@ -5,6 +5,7 @@ kinds/           the schema of each kind of configuration entry; `entries.py` de
 chain.py         compiles discovery chains; `graph.py` validates entries against each other
 bootstrap.py     the order in which bootstrap entries are written, and substitutes for refused intentions
 merge.py         merges central defaults into a proxy's registration; `proxy_config.py` has its `config` keys
+authorizers.py   finds authorization services that would call themselves
 gateways.py      binds routes to listeners; `hosts.py` compares host names
 virtual.py       virtual IPs for transparent proxies
 rollout.py       canary weights and rollback conditions

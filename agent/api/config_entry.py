@@ -51,7 +51,7 @@ from rostra.mesh.fields import (
     Type,
     dotted,
 )
-from rostra.mesh.kinds.extensions import extensions_in
+from rostra.mesh.kinds.extensions import extensions_in, has_newer_arguments
 from rostra.mesh.kinds.parts import DURATION, MESH_GATEWAY, PROTOCOL, TEXT
 from rostra.mesh.kinds.routing import datacenters_of, peers_of, subsets_named
 from rostra.mesh.lint import ONLY_TCP, remarks
@@ -302,6 +302,8 @@ async def _warnings(request: Request, agent: Agent, written: Sequence[Json]) -> 
 
 #: The versions whose agents ignore Envoy extensions, and the TLS settings of the mesh in the built-in proxy.
 _BEFORE_EXTENSIONS = ("0.1.", "0.2.", "0.3.0.dev0")
+#: The versions whose agents may skip an extension that has newer arguments.
+_BEFORE_NEWER_ARGUMENTS = ("0.3.", "0.4.0.dev0")
 
 
 async def _about(request: Request, agent: Agent, entry: Json) -> AsyncIterator[str]:
@@ -325,10 +327,17 @@ async def _about(request: Request, agent: Agent, entry: Json) -> AsyncIterator[s
     for text in await unknown_peers(rows, entry):
         yield text
     if extensions_in([entry]) or (entry["Kind"] == "mesh" and "TLS" in entry):
-        members = (read_row(MemberRow, row) for row in (await rows(Members())).values())
+        members = [read_row(MemberRow, row) for row in (await rows(Members())).values()]
         if older := sorted(one.name for one in members if one.version.startswith(_BEFORE_EXTENSIONS)):
             ignored = "TLS in the built-in proxy" if entry["Kind"] == "mesh" else "EnvoyExtensions"
             yield f"agents before 0.3.0 ignore {ignored}: upgrade {len(older)} of them, such as {', '.join(older[:5])}"
+        others = (one for one in members if one.name != agent.local.node)
+        older = sorted(one.name for one in others if one.version.startswith(_BEFORE_NEWER_ARGUMENTS))
+        if older and any(map(has_newer_arguments, entry.get("EnvoyExtensions", ()))):
+            yield (
+                "agents before 0.4.0 may skip builtin/ext-authz with these arguments, and then check no request: "
+                f"upgrade {len(older)} of them, such as {', '.join(older[:5])}"
+            )
     for text in tls_problems(entry.get("TLS", {})) if entry["Kind"] == "mesh" else ():
         yield text.removeprefix("mesh: ")
     if "Destination" in entry:

@@ -16,6 +16,7 @@ from rostra.agent.definitions.values import Secret
 from rostra.mesh.bootstrap import problems_in_new_cluster, with_denies_of
 from rostra.mesh.entries import INTENTIONS, EntryKey, key_of, title
 from rostra.mesh.fields import Json, did_you_mean, folded
+from rostra.mesh.kinds.extensions import LUA, extensions_in
 from rostra.mesh.lint import entry_warnings
 from rostra.wire.errors import BadRequest
 
@@ -53,6 +54,14 @@ def _report_unapplied(found: LoadState, entries: dict[EntryKey, Json]) -> None:
             refuse_if_new(found, *found.origin("first_entries"), f"{title(entry)}: {error}")
         for one in () if errors else entry_warnings(entry, entries.get):
             found.concern(*found.origin("first_entries"), f"{title(entry)}: {one}")
+        for extension in extensions_in([entry]):
+            if extension.name == LUA and not found.values["proxy_escape_hatches"]:
+                effect = "closes its HTTP listeners" if extension.is_required else "is skipped"
+                text = (
+                    f"{LUA} cannot run on an agent without proxy.escape_hatches, such as this one, and {effect} there"
+                )
+                # Not a concern: the proxies may all be on other hosts.
+                found.warnings.append(str(Problem(*found.origin("first_entries"), f"{title(entry)}: {text}")))
 
 
 def _settle_ca(found: LoadState) -> None:

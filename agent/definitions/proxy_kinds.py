@@ -18,6 +18,8 @@ BUILTIN = (SIDECAR, MESH)
 TAKES_HATCHES = "takes_hatches"
 #: A key that the agent adds to a merged `proxy` block if its entries have Envoy extensions.
 EXTENSIONS = "extensions"
+#: The same for the extensions that the sidecar of an authorization service skips.
+EXEMPT = "exempt_extensions"
 
 
 def uses_envoy(proxy: Json, listener: Json) -> bool:

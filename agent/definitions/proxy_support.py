@@ -7,12 +7,13 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import NamedTuple
 
-from rostra.agent.definitions.proxy_kinds import SIDECAR, TAKES_HATCHES, moving_keys, uses_envoy
+from rostra.agent.definitions.proxy_kinds import EXEMPT, SIDECAR, TAKES_HATCHES, moving_keys, uses_envoy
 from rostra.agent.definitions.schema import PROXY
 from rostra.mesh import proxy_config
 from rostra.mesh.chain import protocol_of
 from rostra.mesh.entries import GLOBAL, KINDS, EntryKey, title
 from rostra.mesh.fields import Json
+from rostra.mesh.kinds.extensions import extensions_in
 from rostra.mesh.lint import tls_conflicts
 from rostra.mesh.proxy_config import config_of
 from rostra.mesh.support import ENVOY_SIDECARS, NO_PROXY, OF_KIND, SIDECARS, TERMINATING_GATEWAYS, Proxy
@@ -58,14 +59,22 @@ class ProxySettings:
     def report(self) -> Report:
         listeners = self._listeners()
         found = [("", one) for one in unapplied(PROXY, self.row.proxy or {}, listeners, ("Proxy",))]
-        found += _of_entries(self.entries, listeners)
+        found += [pair for pair in _of_entries(self.entries, listeners) if not self._is_exempt(pair[1])]
         for service, entries in self.linked.items():
             proxies = for_protocol(TERMINATING_GATEWAYS, protocol_of(service, entries.get)[0])
             found += _of_entries(entries, Listeners(service, proxies))
         problems = [f"{source}{one}" for source, one in found if one.is_protective]
         problems += [f"mesh: {text}" for text in tls_conflicts(self.entries.get(("mesh", "mesh"), {}).get("TLS", {}))]
         notes = [f"{source}{one}" for source, one in found if not one.is_protective]
+        for one in self.merged.get(EXEMPT, ()):
+            notes.append(f"as an authorization service, it skips the {one.name} that calls {one.authorizer.service}")
         return Report([*self._ignored_keys(listeners), *problems], notes)
+
+    def _is_exempt(self, one: Unapplied) -> bool:
+        if one.setting.path[:-1] != ("EnvoyExtensions",):
+            return False
+        decoded = extensions_in([{"EnvoyExtensions": [one.setting.value]}])
+        return any(extension in self.merged.get(EXEMPT, ()) for extension in decoded)
 
     def _listeners(self) -> Listeners:
         row = self.row

@@ -2,6 +2,7 @@
 
 While a proxy has a problem, it gets an extra health check whose output describes the problem. That check is passing: a
 warning would take the instance out of the mesh, although the proxy still serves with its last configuration.
+`sidecar_health.py` adds a critical check if a sidecar serves nobody.
 """
 
 from __future__ import annotations
@@ -166,7 +167,8 @@ def problems_of(envoys: Envoys, proxy_id: str) -> Iterator[str]:
     if problem := envoys.configs.revocations.problem_of(proxy_id):
         yield str(problem)
     elif feed := envoys.feed_of(proxy_id):
-        yield from (_with_user(envoys, proxy_id, text) for text in feed.refusals(proxy_id))
+        found = dict.fromkeys([*feed.refusals(proxy_id), *envoys.extension_problems.get(proxy_id, ())])
+        yield from (_with_user(envoys, proxy_id, text) for text in found)
         if feed.short_drain and feed.short_drain.remedy and envoys.configs.tcp_engine == "envoy":
             yield str(feed.short_drain)
     elif envoys.needs_envoy(proxy_id) and envoys.lack:

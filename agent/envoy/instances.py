@@ -137,6 +137,8 @@ class Envoys:
     page_problems: dict[str, str] = field(default_factory=dict)
     #: By proxy ID and jwt-provider: why Envoy cannot fetch the provider's keys, or "".
     key_set_problems: dict[str, dict[str, str]] = field(default_factory=dict)
+    #: By proxy ID: why its scripts or authorization servers fail.
+    extension_problems: dict[str, list[str]] = field(default_factory=dict)
     #: Milliseconds that an Envoy takes to acknowledge or reject an update.
     updates: Histogram = field(default_factory=Histogram)
     #: The names of the Envoys whose flows the agent reads.

@@ -21,7 +21,7 @@ from rostra.agent.envoy.short_drain import ShortDrain
 from rostra.agent.proxycfg.envoy_mesh_gateway import EnvoyMeshGateway
 from rostra.agent.proxycfg.envoy_snapshots import EnvoyProxy, Setting, View
 from rostra.agent.proxycfg.snapshots import ProxyConfigs
-from rostra.agent.xds import jwt, older_connections, protos, routes
+from rostra.agent.xds import jwt, older_connections, protos, routes, scripts
 from rostra.agent.xds.resources import Compiler
 from rostra.agent.xds.session import Encoded, Session, Update
 from rostra.agent.xds.shapes import KINDS, ROUTES, SECRETS, Compiled, Key
@@ -164,8 +164,13 @@ class Feed:
             yield str(problem)
         elif fed.view is None or fed.followed.failure:
             yield f"the proxy has no configuration: {fed.followed.why_not_yet()}"
+        applied = fed.compiled.extensions if fed.compiled else ()
+        tested = {one.cluster: one.extension for one in applied if not one.extension.authorizer}
         for (kind, name), why in sorted(self._refused(fed).items()):
-            yield f"Envoy rejected the {kind.removesuffix('s')} {name.removeprefix(fed.scope)}: {why}"
+            if name in tested and scripts.LOAD_ERROR in why:
+                yield scripts.load_problem(tested[name], why)
+            else:
+                yield f"Envoy rejected the {kind.removesuffix('s')} {name.removeprefix(fed.scope)}: {why}"
         yield from dict.fromkeys(fed.compiled.problems if fed.compiled else ())
 
     def _refused(self, fed: Fed) -> dict[Key, str]:

@@ -40,6 +40,7 @@ from rostra.agent.proxycfg.upstreams import (
     bind_of,
     endpoints_of,
     entries_in,
+    entry_finder,
     instances_of,
     options_of,
     source_of,
@@ -56,6 +57,7 @@ from rostra.agent.xds.clusters import targets_of
 from rostra.agent.xds.traffic import Inbound, Linked, Outbound, Priorities, Traffic
 from rostra.connect_proxy.snapshot import UPSTREAMS_MAX, Address, ProxySnapshot
 from rostra.mesh import gateways, proxy_config
+from rostra.mesh.authorizers import recursion_of
 from rostra.mesh.chain import Options, protocol_of
 from rostra.mesh.entries import GLOBAL
 from rostra.mesh.fields import Json, Table, snake
@@ -192,6 +194,7 @@ class EnvoyProxy(FollowedProxy):
         if own is None:
             return None
         self._of_entries.is_stale |= own.entries != self._own.entries or bool(self._linked)
+        self._of_entries.is_stale |= own.recursion != self._own.recursion
         self._own = own
         answers = self._ask()
         leaf = self.leaf()
@@ -220,7 +223,11 @@ class EnvoyProxy(FollowedProxy):
         config |= snake(
             {name: defaults[name] for name in ("MaxInboundConnections", "MaxRequestHeadersKB") if name in defaults}
         )
-        return Inbound(service, config, intentions, entries, access.sites, access.exported_to)
+        found = Inbound(service, config, intentions, entries, access.sites, access.exported_to)
+        if self.row.kind != SIDECAR or not found.extensions(SIDECAR):
+            return found
+        find = entry_finder(watched)
+        return found._replace(recursion=recursion_of(service, lambda key: entries.get(key) or find(key)))
 
     def _resolve(self, trust_domain: str) -> Resolved:
         self._problems = []

@@ -146,6 +146,8 @@ class Resolved(NamedTuple):
     blocked: tuple[str, ...] = ()  # see `Sites`
     #: The public listener has a protective extension that this proxy cannot run, even on draining connections.
     denies_all: bool = False
+    #: Why new inbound calls fail as a result, or "".
+    public_refusal: str = ""
 
 
 class _Answers(NamedTuple):
@@ -220,6 +222,10 @@ class FollowedProxy:
     @property
     def telemetry(self) -> Policy:
         return self._resolved.telemetry if self._resolved else Policy()
+
+    @property
+    def public_refusal(self) -> str:
+        return self._resolved.public_refusal if self._resolved else ""
 
     @property
     def problems(self) -> tuple[str, ...]:
@@ -344,6 +350,7 @@ class FollowedProxy:
             tls=tls,
             blocked=tuple(sites.blocked),
             denies_all=bool(protective_extension(proxy, proxy)),
+            public_refusal=public_refusal if public_refusal in reported else "",
         )
 
     def _builtin_step(self, placement: Placement, proxy: Json, listener: Json) -> tuple[Step, str]:
@@ -418,6 +425,7 @@ class FollowedProxy:
             ),
             ports=tuple(NamedPort(port_server_name(one["name"]), one["port"]) for one in named_ports),
             default_allow=owner.default_allow and not denies_all,
+            denial_cause="an extension needs Envoy" if denies_all else "",
             intentions=() if denies_all else in_order(answers.rules),
             upstreams=tuple(upstream for upstream, _ in answers.resolved.upstreams),
             targets=self.targets.networks,

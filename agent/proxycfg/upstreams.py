@@ -20,7 +20,7 @@ import orjson
 
 from rostra.acl.identity import BadIdentity, ServiceIdentity
 from rostra.agent.cluster.interface import Key, Row
-from rostra.agent.definitions.proxy_kinds import EXTENSIONS
+from rostra.agent.definitions.proxy_kinds import EXEMPT, EXTENSIONS
 from rostra.agent.proxycfg.gateway_endpoints import gateway_of
 from rostra.agent.proxycfg.sites import EXPORTED_AS, Sites
 from rostra.agent.proxycfg.watch_set import WatchSet
@@ -46,6 +46,7 @@ from rostra.connect_proxy.snapshot import (
     port_server_name,
     write,
 )
+from rostra.mesh.authorizers import exempt_extensions
 from rostra.mesh.chain import Options, compile_chain
 from rostra.mesh.entries import GLOBAL, EntryKey, Find, key_of
 from rostra.mesh.fields import Json
@@ -272,7 +273,16 @@ def with_defaults(proxy: Json, watched: WatchSet) -> Json:
             entries |= entries_in(watched.rows_if_any(query))
     own = "service-defaults", proxy["destination_service_name"].lower()
     extensions = extensions_in(entries.get(key, {}) for key in (GLOBAL, own))
-    return merged(proxy, entries.get, imported) | ({EXTENSIONS: extensions} if extensions else {})
+    found = merged(proxy, entries.get, imported)
+    if not extensions:
+        return found
+    exempt = exempt_extensions(own[1], entry_finder(watched))
+    return found | {EXTENSIONS: tuple(one for one in extensions if one not in exempt), EXEMPT: exempt}
+
+
+def entry_finder(watched: WatchSet) -> Find:
+    """Return a function that watches a config entry and returns it. Call that within `watched.gather`."""
+    return lambda key: entries_in(watched.rows_if_any(ConfigEntries(*key))).get(key)
 
 
 def resolve(

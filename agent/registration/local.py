@@ -55,7 +55,7 @@ from rostra.agent.registration.registered import (
     Change,
     LocalCheck,
     LocalService,
-    invalid_leaf_check,
+    critical_sidecar_check,
     maintenance_row,
     proxy_problem_check,
 )
@@ -349,9 +349,15 @@ class LocalAgent:
 
     def report_invalid_leaf(self, proxy_id: str, output: str) -> None:
         """Give a registered sidecar a critical check. An empty `output` removes the check."""
-        check_id = f"_leaf:{proxy_id}"
-        proxy = self.services[proxy_id]
-        self._show(check_id, invalid_leaf_check(self.node, check_id, proxy, output) if output else None)
+        self._fail_sidecar(proxy_id, f"_leaf:{proxy_id}", "Leaf certificate", output)
+
+    def report_refusal(self, proxy_id: str, output: str) -> None:
+        """Give a sidecar that refuses all calls a critical check. An empty `output` removes the check."""
+        self._fail_sidecar(proxy_id, f"_refusing:{proxy_id}", "Sidecar refuses all calls", output)
+
+    def _fail_sidecar(self, proxy_id: str, check_id: str, name: str, output: str) -> None:
+        proxy = self.services.get(proxy_id) if output else None
+        self._show(check_id, critical_sidecar_check(self.node, check_id, name, proxy, output) if proxy else None)
 
     def _show(self, check_id: str, check: LocalCheck | None) -> None:
         """Set or remove a check that the agent itself maintains."""

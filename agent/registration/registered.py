@@ -132,10 +132,10 @@ def maintenance_row(node: str, what: str, check_id: str, reason: str) -> CheckRo
     return CheckRow(node, check_id, name, CRITICAL, notes, type="maintenance")
 
 
-def invalid_leaf_check(node: str, check_id: str, proxy: LocalService, output: str) -> LocalCheck:
-    """Return the critical check of a sidecar whose leaf certificate is not valid."""
+def critical_sidecar_check(node: str, check_id: str, name: str, proxy: LocalService, output: str) -> LocalCheck:
+    """Return a check that takes a sidecar out of the mesh, and leaves its service in DNS."""
     check = proxy_problem_check(node, check_id, proxy, output)
-    check.row = check.row._replace(name="Leaf certificate", status=CRITICAL)
+    check.row = check.row._replace(name=name, status=CRITICAL)
     return check
 
 

@@ -12,6 +12,7 @@
     program     finds and starts Envoy                        pinned      the SHA-256 of its binary
     rules       building blocks of RBAC rules                 domains     which hosts of a gateway serve a domain
     chain_matchers  select a filter chain by server name
+    envoy_extensions  filters of `EnvoyExtensions`            scripts     wraps their Lua scripts
 
 Resources are plain dicts in the JSON form of Envoy's API v3. The built-in proxy imports none of this.
 """

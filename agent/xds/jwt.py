@@ -91,6 +91,25 @@ def add_filter(compiled: Compiled, stat: str, entries: Mapping[str, Json]) -> Ve
     return Verifier(compiled.add(EXTENSIONS, stat + JWT_SUFFIX, {"typed_config": config}), frozenset(entries))
 
 
+def add_cased_payloads(compiled: Compiled, names: Iterable[str]) -> None:
+    """Let extensions also find each payload under its provider's name as written, as in Consul.
+
+    An Envoy provider has only one metadata key, so a name with capitals costs another verification.
+    """
+    cased = [name for name in names if name != name.lower()]
+    for key, body in compiled.resources.items() if cased else ():
+        if key[0] != EXTENSIONS or not key[1].endswith(JWT_SUFFIX):
+            continue
+        providers = body["typed_config"]["providers"]
+        requirements = body["typed_config"]["requirement_map"]
+        for name in (name for name in cased if f"{_VERIFY} {name.lower()}" in providers):
+            copy = providers[f"{_VERIFY} {name.lower()}"] | {"payload_in_metadata": f"jwt_payload_{name}"}
+            copy.pop("forward_payload_header", None)
+            providers[f"copy {name.lower()}"] = copy
+            for selected, steps in requirements.items():
+                requirements[selected] = {"requires_all": {"requirements": [_trying([f"copy {name.lower()}"]), steps]}}
+
+
 def postponed(before: Mapping[Key, Json], after: Mapping[Key, Json]) -> Iterator[Key]:
     """Yield the resources that must reach Envoy after the others, so that no route needs a provider that it lacks.
 
@@ -127,15 +146,17 @@ def _requirement(entries: Mapping[str, Json], providers: Json, consumed: list[st
         by_header.setdefault(payload_header(entries[name]), []).append(f"{_VERIFY} {name}")
     sharing = [keys for header, keys in by_header.items() if header and len(keys) > 1]
     steps = [*verifying, *sharing, *consuming] if len(entries) > 1 else consuming or verifying
-    tries = [
-        {"requires_any": {"requirements": [*({"provider_name": key} for key in keys), {"allow_missing_or_failed": {}}]}}
-        for keys in steps
-    ]
+    tries = [_trying(keys) for keys in steps]
     if len(tries) > 1:
         return {"requires_all": {"requirements": tries}}
     if tries:
         return tries[0]
     return {}
+
+
+def _trying(providers: list[str]) -> Json:
+    named = [{"provider_name": key} for key in providers]
+    return {"requires_any": {"requirements": [*named, {"allow_missing_or_failed": {}}]}}
 
 
 def _provider(compiled: Compiled, name: str, entry: Json) -> Json:

@@ -33,6 +33,7 @@ from rostra.mesh.kinds.parts import can_be_service
 #: The dynamic metadata that names the denying policy.
 FILTER = "envoy.filters.http.rbac"
 RULE = "shadow_effective_policy_id"
+ENFORCING_FILTER = "rostra.enforce"
 #: The filter that denies requests from other sites unless the routes tell sites apart.
 _SITES_FILTER = "rostra.sites"
 #: The source that stands for all sites that are not admitted, or no longer linked.
@@ -132,7 +133,7 @@ def judging(*, allows: bool = False) -> list[Json]:
     """
     is_allowed = metadata(FILTER, ["shadow_engine_result"], {"string_match": {"exact": "allowed"}})
     rules = _denying([("intentions", ALL, negated(is_allowed))])
-    enforcing = extension("filters.http.rbac.v3.RBAC", rules=rules) | {"name": "rostra.enforce"}
+    enforcing = extension("filters.http.rbac.v3.RBAC", rules=rules) | {"name": ENFORCING_FILTER}
     return [extension("filters.http.rbac.v3.RBAC", shadow_rules=_denying([]) if allows else {}), enforcing]
 
 

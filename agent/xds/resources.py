@@ -70,10 +70,14 @@ class Compiler:
                     compiled = Compiled(
                         own, problems=[f"{name} cannot be configured, and is closed: {describe(error)}"]
                     )
+                    if add is sidecar.add_public:
+                        compiled.public_refusal = compiled.problems[0]
             self._parts[name] = (given, extensions), compiled
             whole.resources |= compiled.resources
             whole.problems += compiled.problems
             whole.notes += compiled.notes
+            whole.extensions += compiled.extensions
+            whole.public_refusal = whole.public_refusal or compiled.public_refusal
             whole.required_marks |= compiled.required_marks
             whole.chains |= compiled.chains
             whole.addresses |= compiled.addresses

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from rostra.connect_proxy.snapshot import Address
 from rostra.mesh.fields import Json
+from rostra.mesh.kinds.extensions import Extension
 from rostra.mesh.kinds.telemetry import Policy
 from rostra.runtime.listeners import implies_ipv4
 from rostra.wire.durations import MILLISECOND, SECOND
@@ -94,6 +95,15 @@ class Own(NamedTuple):
         return name.replace(":", "_") + (f".source~{source}" if self.scope else "")
 
 
+class AppliedExtension(NamedTuple):
+    """An extension in one filter chain. `cluster` leads to its authorization server, or tests its script."""
+
+    extension: Extension
+    stat_prefix: str
+    cluster: str
+    has_endpoints: bool = True
+
+
 @dataclass
 class Compiled:
     """A proxy's compiled xDS resources, with messages about configuration that could not be applied as written.
@@ -105,6 +115,9 @@ class Compiled:
     resources: dict[Key, Json] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
+    extensions: list[AppliedExtension] = field(default_factory=list)
+    #: The problem that makes a sidecar's public listener refuse every call, or "".
+    public_refusal: str = ""
     #: By route configuration: see older_connections.py.
     required_marks: dict[str, tuple[str, ...]] = field(default_factory=dict)
     #: By stat prefix: the service whose intentions an inbound filter chain enforces.

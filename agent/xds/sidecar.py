@@ -33,7 +33,10 @@ def add_public(
     secured = inbound.secured(compiled, own, roots)
     timeout = duration((config.get("local_connect_timeout_ms") or CONNECT_TIMEOUT_MS) * MILLISECOND)
     settings = {"connect_timeout": timeout} | clusters.speaking(own.protocol) | clusters.unlimited()
+    known = len(compiled.problems)
     cluster = _add_local(compiled, "local_app", local, settings)
+    if not config.keys() & {"envoy_local_cluster_json", "envoy_public_listener_json"}:
+        compiled.public_refusal = "; ".join(compiled.problems[known:])  # Envoy may not dial the application
     for hatch in config.get("envoy_local_cluster_json", ()):
         compiled.add(CLUSTERS, "local_app", hatch)
     for hatch in config.get("envoy_public_listener_json", ()):

@@ -14,6 +14,7 @@ from rostra.acl.intention import UNLINKED, Origin
 from rostra.acl.permission import HttpIntention
 from rostra.connect_proxy.gateway.snapshot import GatewaySnapshot
 from rostra.connect_proxy.snapshot import Address, Endpoint, Leaf, Site
+from rostra.mesh.authorizers import Recursion
 from rostra.mesh.entries import GLOBAL, EntryKey
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.extensions import API_GATEWAY, INBOUND, OUTBOUND, Extension, extensions_in
@@ -87,6 +88,7 @@ class Inbound(NamedTuple):
     entries: Entries
     sites: tuple[Site, ...] = ()  # the linked sites, from which callers may come
     exported_to: tuple[str, ...] = ()
+    recursion: Recursion = Recursion()
 
     @property
     def protocol(self) -> str:
@@ -105,7 +107,7 @@ class Inbound(NamedTuple):
         """Return the Envoy extensions that apply to the service's proxy, which is of this kind."""
         listeners = {"connect-proxy": (INBOUND, OUTBOUND), API_GATEWAY: (API_GATEWAY,)}.get(kind, ())
         found = extensions_in((self.entries.get(GLOBAL, {}), self.entry("service-defaults")))
-        return tuple(one for one in found if one.listeners in listeners)
+        return tuple(one for one in found if one.listeners in listeners and one not in self.recursion.exempt)
 
 
 class Linked(NamedTuple):

@@ -17,6 +17,7 @@ from rostra.cli import diagnosis
 from rostra.cli.api import ApiError, Client, client_for, parse_address, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.proxy import proxies_of
+from rostra.cli.commands.refusing_sidecars import refusals_in
 from rostra.cli.diagnosis import FAIL, NOT_APPLICABLE, NOTE, OK, SKIP, Result
 from rostra.cli.errors import Failed
 from rostra.runtime.client_settings import address_from
@@ -142,6 +143,8 @@ def _ask_agent(
         pass  # no server answers the agent
     api = _with_conditions(api._replace(leader=leader), client)
     api = _with_offline_status(api, client)
+    if config.server and leader:
+        api = _with_refusing_sidecars(api, client)
     # While the agent is down, any program may listen on its port, so send tokens only to its Unix socket.
     if not _is_socket_of(config, client.address):
         why = f"tokens are sent only to the agent's Unix socket, and the agent was reached at {client.address}"
@@ -290,6 +293,14 @@ def _with_offline_status(api: AgentStatus, client: Client) -> AgentStatus:
     return api._replace(offline=OfflineStatus(found["Offline"], part("DNS"), part("Mesh")))
 
 
+def _with_refusing_sidecars(api: AgentStatus, client: Client) -> AgentStatus:
+    """Add the sidecars of the whole datacenter that refuse all calls, as far as the client's token may read them."""
+    with suppress(Failed):
+        checks = client.get(path("health", "state", "critical"), {"filter": 'CheckID matches "^_refusing:"'})
+        return api._replace(envoy_problems=tuple(refusals_in(checks or ())))
+    return api
+
+
 def _with_site(api: AgentStatus, *clients: Client) -> AgentStatus:
     """Add this datacenter's links and migration to `api`, from the first of the clients whose token may read them."""
     api = _with_migration(api, clients)
@@ -393,9 +404,8 @@ def _with_proxies(api: AgentStatus, client: Client) -> AgentStatus:
     return api._replace(
         proxies=tuple((proxy_id, port) for proxy_id, port in sidecars if proxy_id not in closed),
         proxies_skipped=hidden if is_filtered or client.was_filtered else "",
-        envoy_problems=tuple(
-            f"{one['ID']}: {text}" for one in found if one["ID"] not in closed for text in one["Problems"]
-        ),
+        envoy_problems=api.envoy_problems
+        + tuple(f"{one['ID']}: {text}" for one in found if one["ID"] not in closed for text in one["Problems"]),
         proxy_token_problems=tuple((f"{i} is closed because {why['Reason']}", why["Fix"]) for i, why in closed.items()),
     )
 

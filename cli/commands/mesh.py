@@ -21,6 +21,7 @@ from rostra.cli.api import ApiError, Json, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands import mesh_flows, mesh_sites
 from rostra.cli.commands.proxy import of_envoy, proxies_of
+from rostra.cli.commands.refusing_sidecars import refusals_in
 from rostra.cli.diagnosis import FAIL, NOT_APPLICABLE, OK, SKIP, Result
 from rostra.cli.errors import Failed, UsageError
 
@@ -32,6 +33,8 @@ _MESH_GATEWAY = "mesh-gateway"
 _UPDATE_POLLS = 10
 #: A proxy's problem with a target at another site. The upstream's own steps report it, and consider its failover.
 _OF_OTHER_SITE = re.compile(r"the upstream \S+: ")
+#: A problem with an authorization server. It is reported after the tests of that server, which are more specific.
+_OF_AUTHORIZER = re.compile("builtin/ext-authz: ")
 _OTHER_TOKEN = "set CONSUL_HTTP_TOKEN to the service's token or to a management token"  # noqa: S105
 
 
@@ -129,13 +132,15 @@ def _of_proxy(call: Call, proxy: Json, only: str) -> Iterator[Result]:
         call, ("service", "write", proxy["Service"]), ("node", "read", proxy.get("Node", ""))
     )
     check = _Check(call, proxy, only, _why_no_probe(call, proxy["Service"], may_write))
+    for server in proxy.get("Authorizers", ()):
+        yield from _guarded("authorization service", _of_authorizer(check, server))
+    for problem in filter(_OF_AUTHORIZER.match, proxy["Problems"]):
+        yield Result(FAIL, "authorization service", problem, "correct this; the next successful check clears it")
     if may_read_node:
         yield from _guarded("catalog", _in_catalog(check, definition["Service"]))
         yield _health(check)
     else:
         yield Result(SKIP, "catalog and health", f"the token lacks node:read on {proxy.get('Node')}", _OTHER_TOKEN)
-    for server in proxy.get("Authorizers", ()):
-        yield from _guarded("authorization service", _of_authorizer(check, server))
     if proxy["Kind"] == "connect-proxy":
         yield from _of_sidecar(check, settings)
     elif proxy["Kind"] == _MESH_GATEWAY:
@@ -178,7 +183,7 @@ def _state(proxy: Json) -> Iterator[Result]:
         yield Result(FAIL, "certificate", f"the leaf certificate expired at {expires}", fix)
     else:
         yield Result(OK, "certificate", f"the leaf certificate is valid until {expires}")
-    for problem in filterfalse(_OF_OTHER_SITE.match, proxy["Problems"]):
+    for problem in filterfalse(_OF_OTHER_SITE.match, filterfalse(_OF_AUTHORIZER.match, proxy["Problems"])):
         fix = f"correct this; `rostra proxy status {service}` shows the result within seconds"
         yield Result(FAIL, "configuration", problem, fix)
     if _is_updating(proxy):
@@ -414,6 +419,7 @@ def _of_chain(check: _Check, name: str, chain: Json) -> Iterator[Result]:
             is_filtered |= check.call.client.was_filtered
     nodes = chain["Nodes"]
     title = f"endpoints of {name}"
+    refusals = "".join(f"; {text}" for text in _refusals(check.call, {target["Service"] for target in targets}))
     for route in nodes[chain["StartNode"]].get("Routes", [{"NextNode": chain["StartNode"]}]):
         splits = nodes[route["NextNode"]].get("Splits", [route | {"Weight": 100}])
         resolvers = [nodes[split["NextNode"]]["Resolver"] for split in splits if split.get("Weight")]
@@ -423,9 +429,14 @@ def _of_chain(check: _Check, name: str, chain: Json) -> Iterator[Result]:
             if is_filtered:
                 yield Result(SKIP, title, f"the token may not see the instances of {', '.join(ids)}", _OTHER_TOKEN)
             else:
-                yield Result(FAIL, title, f"no healthy instance of {', '.join(ids)}", fix)
+                yield Result(FAIL, title, f"no healthy instance of {', '.join(ids)}{refusals}", fix)
             return
-    yield Result(OK, title, ", ".join(f"{count} healthy of {target}" for target, count in counts.items()))
+    yield Result(OK, title, ", ".join(f"{count} healthy of {target}" for target, count in counts.items()) + refusals)
+
+
+def _refusals(call: Call, services: set[str]) -> list[str]:
+    rows = [row for service in sorted(services) for row in call.client.get(path("health", "connect", service))]
+    return refusals_in(one for row in rows for one in row["Checks"])
 
 
 def _intention(check: _Check, destination: str, protocol: str) -> Iterator[Result]:

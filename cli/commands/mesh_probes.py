@@ -90,9 +90,9 @@ def authorization_service(at: Listener, path: str, timeout_s: float) -> Result:
         if not path:
             import asyncio
 
-            from rostra.cli.commands import mesh_authorization
+            from rostra.agent.envoy import grpc_authorization
 
-            asyncio.run(mesh_authorization.check(at.host, at.port, min(timeout_s, RESPONSE_S)))
+            asyncio.run(grpc_authorization.check(at.host, at.port, min(timeout_s, RESPONSE_S)))
             return Result(OK, name, f"{at} responded to a gRPC check")
         with closing(_connect(at)) as connection:
             connection.settimeout(min(timeout_s, RESPONSE_S))

@@ -23,6 +23,7 @@ from rostra.mesh.fields import (
     Subfield,
     Table,
     Text,
+    folded,
 )
 from rostra.mesh.kinds import parts
 from rostra.mesh.kinds.parts import NAME, SWITCH, TEXT, exactly_one, needed
@@ -46,7 +47,7 @@ INBOUND = "inbound"
 OUTBOUND = "outbound"
 API_GATEWAY = "api-gateway"
 
-_LOOPBACK = re.compile(r"(localhost|127\.0\.0\.1|\[::1\]):([1-9][0-9]{0,4})")
+_LOOPBACK = re.compile(r"(?:[a-zA-Z]+://)?(localhost|127\.0\.0\.1|\[::1\]|::1|):([1-9][0-9]{0,4})")
 
 
 def _on_loopback(uri: str) -> Iterator[str]:
@@ -96,11 +97,17 @@ _RESPONSE = Table(
 )
 _HTTP_SERVICE = Table(
     needed("Target", _TARGET, ""),
+    Field("Timeout", Duration()),
     Field("PathPrefix", TEXT, rule=parts.new_path),
     Field("AuthorizationRequest", Table(Field("AllowedHeaders", _MATCHERS), Field("HeadersToAdd", _HEADERS))),
     Field("AuthorizationResponse", _RESPONSE),
 )
-_GRPC_SERVICE = Table(needed("Target", _TARGET, ""), Field("Authority", NAME), Field("InitialMetadata", _HEADERS))
+_GRPC_SERVICE = Table(
+    needed("Target", _TARGET, ""),
+    Field("Timeout", Duration()),
+    Field("Authority", NAME),
+    Field("InitialMetadata", _HEADERS),
+)
 _BODY = Table(
     needed("MaxRequestBytes", Number(0, 16 << 20), ""),
     Field("AllowPartialMessage", SWITCH),
@@ -119,6 +126,9 @@ _CONFIG = Table(
     Field("GrpcService", _GRPC_SERVICE),
     Field("HttpService", _HTTP_SERVICE),
     Field("BootstrapMetadataLabelsKey", NAME),
+    Field("AllowedHeaders", _MATCHERS),
+    Field("DisallowedHeaders", _MATCHERS),
+    Field("FailureModeAllow", SWITCH),
     Field("ClearRouteCache", SWITCH),
     Field("IncludePeerCertificate", SWITCH),
     Field("MetadataContextNamespaces", Many(NAME)),
@@ -171,11 +181,17 @@ class Extension(NamedTuple):
         given = config.get("GrpcService") or config["HttpService"]
         target = given["Target"]
         protocol = "grpc" if "GrpcService" in config else "http"
-        found = Authorizer(protocol, target.get("Timeout", SECOND), given.get("PathPrefix", ""))
+        timeout_ns = given.get("Timeout") or target.get("Timeout", SECOND)
+        found = Authorizer(protocol, timeout_ns, given.get("PathPrefix", ""))
         if "Service" in target:
             return found._replace(service=target["Service"]["Name"])
         host, _, port = target["URI"].rpartition(":")
-        return found._replace(host="::1" if host == "[::1]" else "127.0.0.1", port=int(port))
+        return found._replace(host="::1" if "::1" in host else "127.0.0.1", port=int(port))
+
+    @property
+    def fails_closed(self) -> bool:
+        """Whether a call is refused if the script or the authorization server fails."""
+        return "FailureModeAllow" not in self.arguments["Config"] if self.name == EXT_AUTHZ else self.is_required
 
     @property
     def label(self) -> str:
@@ -206,6 +222,26 @@ def extensions_in(entries: Iterable[Json]) -> tuple[Extension, ...]:
     """Return the extensions of these entries that can be applied. The table of support reports the others."""
     stored = (one for entry in entries for one in entry.get("EnvoyExtensions", ()))
     return tuple(filter(None, map(_if_valid, stored)))
+
+
+def has_newer_arguments(stored: Json) -> bool:
+    """Return whether a valid item of `EnvoyExtensions` is invalid for agents before 0.4.0, which then skip it."""
+    extension = _if_valid(stored)
+    if extension is None or extension.name != EXT_AUTHZ:
+        return False
+    config = extension.arguments["Config"]
+    service = config.get("GrpcService") or config["HttpService"]
+    uri = service["Target"].get("URI", "")
+    # Decoding drops a key whose value is false or empty.
+    keys = {
+        folded(key) for name, block in stored["Arguments"].items() if folded(name) == "config" for key in _keys(block)
+    }
+    has_newer_key = bool(keys & {"allowedheaders", "disallowedheaders", "failuremodeallow"})
+    return has_newer_key or "Timeout" in service or "/" in uri or uri.startswith(":")
+
+
+def _keys(block: Json | Iterable[Json]) -> list[str]:
+    return list(block) if isinstance(block, dict) else [key for part in block for key in part]
 
 
 def _if_valid(stored: Json) -> Extension | None:
@@ -283,7 +319,7 @@ _EXTENSION = Table(
         "Required",
         SWITCH,
         "Refuse the entry if the extension is invalid, and fail closed if its script cannot run. "
-        "A valid `builtin/ext-authz` always fails closed. TCP listeners skip extensions that need HTTP.",
+        "A valid `builtin/ext-authz` fails closed in either case. TCP listeners skip extensions that need HTTP.",
     ),
     Subfield("Arguments", Opaque(), "[Settings of the extension](envoy-extensions.md)."),
     Field("ConsulVersion", TEXT, "Only with these versions.", support=_ANY_VERSION),

@@ -26,6 +26,7 @@ class AuthorizationServer:
         self.port = free_port(self.host)
         self.verdict = "allow"
         self.requests = []
+        self.attributes = b""  # of the last gRPC check, encoded
         listener = socket.create_server((self.host, self.port))  # the loop's thread may be in another namespace
         asyncio.run_coroutine_threadsafe(self._start(listener), _loop()).result(60)
 
@@ -71,7 +72,7 @@ class AuthorizationServer:
         return {"/envoy.service.auth.v3.Authorization/Check": handler}
 
     async def _over_grpc(self, stream):
-        await stream.recv_message()
+        self.attributes = (await stream.recv_message()).value
         verdict = await self._decide("", stream.metadata)
         if verdict == "fail":
             raise GRPCError(Status.INTERNAL)

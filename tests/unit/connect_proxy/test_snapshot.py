@@ -33,6 +33,7 @@ VERSIONS = [
     (GOLDEN / "proxy-snapshot-9.json", ("web", "*"), ("10.0.0.0/8",)),
     (GOLDEN / "proxy-snapshot-10.json", ("web", "*"), ("10.0.0.0/8",)),
     (GOLDEN / "proxy-snapshot-11.json", ("web", "*"), ("10.0.0.0/8",)),
+    (GOLDEN / "proxy-snapshot-12.json", ("web", "*"), ("10.0.0.0/8",)),
 ]
 
 

@@ -1,4 +1,4 @@
-"""Send the test request of `rostra mesh check` to a gRPC authorization server."""
+"""Send a test request to a gRPC authorization server."""
 
 from __future__ import annotations
 

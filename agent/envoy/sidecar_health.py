@@ -1,0 +1,107 @@
+"""Give a sidecar that refuses every call a critical check, so that callers use other instances.
+
+The check belongs to the sidecar, so the service itself stays in DNS. Intentions, denials by an authorization server and
+the connection to the servers are not inputs here. `extension_health.py` finds the extensions that fail.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from contextlib import suppress
+from typing import NamedTuple
+
+from rostra.agent.definitions.proxy_kinds import SIDECAR
+from rostra.agent.envoy.admin import ask_admin
+from rostra.agent.envoy.extension_health import ExtensionHealth
+from rostra.agent.envoy.instances import Envoys
+from rostra.agent.proxycfg.placement import PUBLIC, Step
+from rostra.agent.xds.shapes import CLUSTERS, LISTENERS, ROUTES, Compiled, Key
+from rostra.runtime import log as _log
+from rostra.wire.errors import Timeout
+
+POLL_S = 1.0
+#: The number of consecutive polls after which a refusal makes the sidecar critical.
+POLLS_MIN = 4
+#: The same for a refusal that is normal while Envoy starts.
+STARTING_POLLS_MIN = 15
+#: The resources that every inbound call needs: their names, and their sections in Envoy's `config_dump`.
+_ESSENTIAL = {
+    LISTENERS: ("public_listener", "dynamic_listeners"),
+    ROUTES: ("public_listener", "dynamic_route_configs"),
+    CLUSTERS: ("local_app", "dynamic_active_clusters"),
+}
+
+log = _log.get("agent.envoy")
+
+
+class _Refusal(NamedTuple):
+    cause: str
+    polls_min: int = POLLS_MIN
+
+
+async def report_refusing_sidecars(envoys: Envoys) -> None:
+    """Keep the checks and `envoys.extension_problems` current until cancelled."""
+    extensions = ExtensionHealth(envoys)
+    polls: dict[str, int] = {}
+    while True:
+        await asyncio.sleep(POLL_S)
+        failures = await extensions.poll()
+        envoys.extension_problems = {key: [one.message for one in found] for key, found in failures.items()}
+        before = polls
+        polls = {}
+        for proxy_id in [key for key, one in envoys.local.services.items() if one.row.kind == SIDECAR]:
+            fatal = (_Refusal(one.message) for one in failures.get(proxy_id, ()) if one.refuses_all)
+            refusal = _of_builtin(envoys, proxy_id) or await _of_envoy(envoys, proxy_id) or next(fatal, None)
+            if refusal is None:
+                envoys.local.report_refusal(proxy_id, "")
+                continue
+            polls[proxy_id] = before.get(proxy_id, 0) + 1
+            if polls[proxy_id] == refusal.polls_min:
+                log.warn("sidecar refuses all calls", proxy=proxy_id, cause=refusal.cause)
+            if polls[proxy_id] >= refusal.polls_min:
+                envoys.local.report_refusal(proxy_id, refusal.cause)
+
+
+def _of_builtin(envoys: Envoys, proxy_id: str) -> _Refusal | None:
+    followed = envoys.configs.followed(proxy_id)
+    if followed is None or not followed.public_refusal or proxy_id in envoys.feeds.values():
+        return None
+    if envoys.lack:
+        return _Refusal(f"{followed.public_refusal}. {envoys.lack}")
+    return _Refusal(followed.public_refusal, STARTING_POLLS_MIN if envoys.needs_envoy(proxy_id) else POLLS_MIN)
+
+
+async def _of_envoy(envoys: Envoys, proxy_id: str) -> _Refusal | None:
+    feeds = [feed for feed in envoys.feeds if proxy_id in feed.proxies]
+    if not feeds or envoys.configs.placement_of(proxy_id).get(PUBLIC, Step.ENVOY).builtin_listens:
+        return None
+    fed = feeds[-1].proxies[proxy_id]
+    if (compiled := fed.compiled) is None:
+        return None
+    if compiled.public_refusal:
+        return _Refusal(compiled.public_refusal)
+    rejected = {key: one.reason for key, one in feeds[-1].session.refused.items()}
+    # During a hot restart, the predecessor may serve what its successor rejects.
+    by_all = {key: why for key, why in rejected.items() if all(key in feed.session.refused for feed in feeds)}
+    for (kind, name), why in (by_all | fed.unfit).items():
+        is_essential = kind in _ESSENTIAL and name.partition(":")[0] == fed.scope + _ESSENTIAL[kind][0]
+        if is_essential and not await _has_usable_version(envoys, proxy_id, compiled, (kind, name)):
+            cause = f"Envoy rejected the {kind.removesuffix('s')} {name.removeprefix(fed.scope)}: {why}"
+            return _Refusal(cause, STARTING_POLLS_MIN if "already in use" in why else POLLS_MIN)
+    return None
+
+
+async def _has_usable_version(envoys: Envoys, proxy_id: str, compiled: Compiled, key: Key) -> bool:
+    """Return whether Envoy serves with a previous version of a rejected resource. If that is unknown, return True."""
+    kind, name = key
+    query = {"resource": _ESSENTIAL[kind][1], "name_regex": re.escape(name)}
+    needed = [name]
+    if kind == LISTENERS:
+        query["mask"] = "active_state"
+        needed += compiled.required_marks.get(name.partition(":")[0], ())
+    if envoy := envoys.name_of(proxy_id):
+        with suppress(Timeout):
+            page = await ask_admin(envoys.directory / envoy, "config_dump", **query)
+            return all(text.encode() in page for text in needed)
+    return True
