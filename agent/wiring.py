@@ -258,6 +258,8 @@ class RunningAgent:
             ),
             targets=Targets(config.check_targets),
             results=results,
+            since_outage_s=self._link.since_outage_s,
+            has_acls=config.acl_enabled,
             sidecar_ports=(config.sidecar_min_port, config.sidecar_max_port),
             expose_ports=(config.expose_min_port, config.expose_max_port),
             socket_dirs=config.proxy_socket_dirs,
