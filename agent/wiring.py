@@ -350,6 +350,8 @@ class RunningAgent:
         await offline.start()
         offline.measure(agent.metrics)
         self._link.on_refused.append(offline.refused)
+        self._link.lag.saw(offline.highest_index)
+        self._link.restored_index = offline.restored_index
         if offline.dns is not None and offline.dns.has_record(Links()):
             agent.datacenters.watch()
 

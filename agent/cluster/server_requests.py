@@ -59,6 +59,8 @@ class ServerRequests:
         self._for_people: list[ByteStream] = []
         self.server_hello: dict[str, object] = {}
         self.lag = ServerLag()
+        #: Returns the index of the stored result that the agent is using for a query and token, or 0.
+        self.restored_index: Callable[[Query[object], str], int] = lambda query, token: 0
 
     async def connected_by(self, deadline: float) -> RpcClient:
         """Return the connection to a server, and wait for one until `deadline` (monotonic seconds). Raises NoLeader."""
@@ -150,6 +152,7 @@ class ServerRequests:
         seen = 0  # the next server may be behind the last one: it answers when it has caught up
         present = 0  # the leader's index after a refusal: a server that is behind may not know the token yet
         held = Held()
+        has_timed_out = False
         while True:
             offer = await held.offer()
             try:
@@ -157,6 +160,8 @@ class ServerRequests:
             except NoLeader:
                 continue
             was_behind = self.lag.is_behind
+            if not seen and not has_timed_out:
+                seen = self.restored_index(query, token)
             seen = min(seen, self.lag.highest_index)  # it is lower if a leader has confirmed an older state
             stream = client.stream(*self._scope, "watch", kind, args, Caller(token).packed(), max(seen, present), offer)
             full = True
@@ -201,6 +206,7 @@ class ServerRequests:
                 raise self._of_older(e) from None
             except Timeout:
                 seen = present = 0  # it does not catch up; its history may differ (a restore, or -dev)
+                has_timed_out = True
             finally:
                 stream.close()
 

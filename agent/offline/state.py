@@ -29,6 +29,7 @@ from rostra.runtime import log as logging
 from rostra.runtime.metrics import Metrics
 from rostra.runtime.tasks import Tasks, wait_at_most
 from rostra.server.state.catalog import BARE_SERVICE_NAMES
+from rostra.server.state.protocols import Query
 from rostra.server.state.rows import NodeRow
 from rostra.wire.reasons import Reason
 
@@ -52,7 +53,7 @@ class Contact(Protocol):
     last_error: str
 
     @property
-    def connected(self) -> bool: ...
+    def has_leader(self) -> bool: ...
 
     def without_leader_s(self) -> float: ...
 
@@ -139,12 +140,23 @@ class OfflineState:
 
     async def stop(self) -> None:
         """Write the latest state. Later restrictive changes are still committed, until `close`."""
-        if self.outage.has_leader and not self._is_discarded:
+        if self._contact.has_leader and not self._is_discarded:
             self._maintain()
         await wait_at_most(STOP_S, asyncio.gather(*(file.write_now().wait() for file in self._files)))
 
     async def close(self) -> None:
         await self._tasks.stop(0.1)
+
+    @property
+    def highest_index(self) -> int:
+        """The highest index of this datacenter in the stored state."""
+        return max((one.index for file in self._files for key, one in file.records.items() if not key.site), default=0)
+
+    def restored_index(self, query: Query[object], token: str) -> int:
+        """Return the index of the stored result that is in use, or 0. The watch resumes there, as after a reconnect."""
+        key = key_of(query, token)
+        parts = filter(None, (self.dns, self.mesh))
+        return max((part.watches[key].restored_index for part in parts if key in part.watches), default=0)
 
     def refused(self, reason: Reason) -> None:
         """React to the servers' refusal of this node."""
@@ -183,7 +195,7 @@ class OfflineState:
         had_leader = outage.has_leader
         was_offline = outage.is_offline
         is_cut_off = was_offline or bool(contact.last_error) or contact.without_leader_s() > OFFLINE_AFTER_S
-        outage.has_leader = contact.connected and contact.without_leader_s() <= OFFLINE_AFTER_S
+        outage.has_leader = contact.has_leader
         outage.is_offline = is_cut_off and not outage.has_leader
         self._has_had_leader |= outage.has_leader
         if had_leader and not outage.has_leader:
@@ -229,7 +241,7 @@ class OfflineState:
         dns = self.dns
         if dns is None or not (self.outage.is_offline or dns.own.is_active):
             return
-        if self.outage.has_leader:
+        if self.outage.has_leader and self._sync.is_settled:
             dns.own.clear()
         else:
             about = self._sync.identity

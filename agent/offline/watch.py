@@ -125,6 +125,10 @@ class StoredWatch(WatchedRows[Any]):
         return self._owner.outage.age_s(self._restored) if self._restored else self.source.age_s
 
     @property
+    def restored_index(self) -> int:
+        return self._restored.index if self._restored else 0
+
+    @property
     def idle_s(self) -> float:
         return 0.0 if self.held else self._loop.time() - self.last_used
 

@@ -54,6 +54,8 @@ async def test_names_and_snapshots_survive_restarts_until_live_data_arrives(tmp_
         assert await host.lookup("db") == ["10.0.0.1"]
         assert await host.lookup("unused") is None
         assert await host.snapshot() == snapshot
+        assert 0 < host.offline.restored_index(ServiceInstances("db"), "") <= host.offline.highest_index
+        assert host.offline.restored_index(ServiceInstances("unused"), "") == 0
         register(servers, "db", 2)
         servers.reconnect()
         await eventually(lambda: len(host.offline.dns.live(ServiceInstances("db")).rows) == 2)
