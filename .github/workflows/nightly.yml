@@ -14,17 +14,18 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [mutants, test-combinations, sim-links, torture, torture-sites, fuzz-http, fuzz-api, fuzz-dns]
+        target: [mutants, test-combinations, test-container, sim-links, torture, torture-sites, fuzz-http, fuzz-api, fuzz-dns]
         include:
           - { target: fuzz-dns, packages: bind9-dnsutils }
           - { target: test-combinations, packages: bind9-dnsutils iproute2 nftables }
+          - { target: test-container, packages: bind9-dnsutils crun iproute2 mmdebstrap podman }
           - { target: torture, packages: bind9-dnsutils iproute2 libfaketime nftables }
           - { target: torture-sites, packages: bind9-dnsutils iproute2 nftables vde-switch vde-wirefilter }
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     container:
       image: buildpack-deps:bookworm
-      # The combination tests, the torture tests and the API fuzzer create namespaces.
+      # The combination and container tests, the torture tests and the API fuzzer create namespaces.
       options: --privileged --init --volume /tmp
     steps:
       - uses: actions/checkout@v5
@@ -47,6 +48,7 @@ jobs:
       - run: docker run --detach --name rostra --publish 127.0.0.1:8500:8500 rostra
       - run: curl --fail --retry 30 --retry-delay 1 --retry-all-errors -X PUT -d yes http://127.0.0.1:8500/v1/kv/works
       - run: docker exec rostra rostra kv get works
+      - run: docker exec rostra curl --fail http://localhost:8500/v1/status/leader
       - run: docker logs rostra
         if: failure()
 
