@@ -133,7 +133,7 @@ class SiteStatus(NamedTuple):
 
 
 class OfflinePart(NamedTuple):
-    """How long DNS or the mesh can go on without servers. `limit` names what ends first."""
+    """The time for which DNS or the mesh can go on without servers. `limit` names what ends first."""
 
     is_stored: bool
     remaining_s: int | None = None  # None if the host does not have this part

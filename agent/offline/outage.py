@@ -1,4 +1,4 @@
-"""Whether the servers are reachable, and how old a stored result may be."""
+"""The agent's contact with the servers, and the age limit of stored results."""
 
 from __future__ import annotations
 

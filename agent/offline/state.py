@@ -59,7 +59,7 @@ class Contact(Protocol):
 
 
 class Endurance(NamedTuple):
-    """How long a part of the host can go on without servers, and what ends first."""
+    """The time for which a part of the host can go on without servers, and what ends first."""
 
     remaining_s: float
     limit: str

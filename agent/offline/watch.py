@@ -35,7 +35,7 @@ _versions = itertools.count(1)
 
 
 class Result(NamedTuple):
-    """What a watch shows. `rows` is None while it has no result."""
+    """The rows and the error that a watch shows. `rows` is None while it has no result."""
 
     rows: Rows | None = None
     error: RostraError | None = None

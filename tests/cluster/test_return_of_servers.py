@@ -1,4 +1,4 @@
-"""What an agent has applied survives a lagging server, and the end of a partition."""
+"""An agent's results survive a lagging server, and the end of a partition."""
 
 from __future__ import annotations
 

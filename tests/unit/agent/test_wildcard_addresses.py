@@ -1,4 +1,4 @@
-"""What `0.0.0.0` and `::` mean in the agent's settings."""
+"""The meaning of `0.0.0.0` and `::` in the agent's settings."""
 
 import errno
 import socket
