@@ -1,9 +1,11 @@
 """Hot restart: a new proxy process takes over the ports of an old process without refusing or losing a connection.
 
-- The new process sends SIGUSR1, which asks the old process to share its ports.
+- The new process sends SIGUSR1, which asks the old process to share its ports. It repeats that as a heartbeat.
 - The new process listens on the same ports, and has the kernel steer every new connection to its own sockets.
 - The new process sends SIGUSR2. If it fails before this step, the old process keeps serving.
 - The old process accepts the connections in its backlog, closes its listeners, and exits after its last connection.
+
+The supervisor relays these signals (`agent/proxies/builtin.py`).
 
 Sockets share a port when all have SO_REUSEPORT, which takes effect as soon as it is set (socket(7)). The kernel numbers
 the sockets in the order in which they started listening. A BPF filter steers connections by returning a socket's
@@ -20,9 +22,12 @@ import os
 import signal
 import socket
 import struct
-from contextlib import suppress
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
+if TYPE_CHECKING:
+    from rostra.connect_proxy.loop import Loop
+
+HEARTBEAT_S: Final = 1.0
 #: How long the old process keeps listening, because a TCP handshake that began there also ends there.
 HANDSHAKES_S: Final = 2.0
 #: A retired process exits after this long, even with open connections.
@@ -64,7 +69,25 @@ def take_all(sock: socket.socket) -> None:
     sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_REUSEPORT_CBPF, filter_)
 
 
-def tell(pid: int, number: signal.Signals) -> None:
-    """Send a signal to the old proxy process. Do nothing if that process has already exited."""
-    with suppress(ProcessLookupError):
-        os.kill(pid, number)
+class Predecessor:
+    """The process whose ports this one takes over. Call the methods on the event loop's thread."""
+
+    def __init__(self, pid: int) -> None:
+        self._pid = pid
+
+    def ask_for_ports(self, loop: Loop) -> None:
+        """Send SIGUSR1 now, and repeatedly until `retire` is called."""
+        self._send(signal.SIGUSR1)
+        if self._pid:
+            loop.call_later(HEARTBEAT_S, lambda: self.ask_for_ports(loop))
+
+    def retire(self) -> None:
+        self._send(signal.SIGUSR2)
+        self._pid = 0
+
+    def _send(self, number: signal.Signals) -> None:
+        try:
+            if self._pid:
+                os.kill(self._pid, number)
+        except ProcessLookupError:
+            self._pid = 0

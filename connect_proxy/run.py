@@ -21,7 +21,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from rostra.connect_proxy.admin import serve_admin
-from rostra.connect_proxy.hot_restart import tell
+from rostra.connect_proxy.hot_restart import Predecessor
 from rostra.connect_proxy.log import LEVELS, Log
 from rostra.connect_proxy.serve import Limits, Proxy
 from rostra.connect_proxy.shared import SharedProxies
@@ -206,7 +206,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         log = Log(options.log_level, as_json=options.log_json)
         log_queue.render_notice = log.dropped_notice
         _raise_fd_limit(log)
-        proxy, source = _build(options, log)
+        predecessor = Predecessor(options.succeeds)
+        proxy, source = _build(options, log, predecessor.retire if options.succeeds else None)
     except (UsageError, AgentError, InputError, OSError) as error:
         print(escape(f"rostra connect proxy: {error}"), file=sys.stderr)
         return 1
@@ -230,8 +231,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             return 1
     threading.excepthook = partial(_thread_died, log)
     tuning.freeze_startup_objects(collect_first=False)
-    if options.succeeds:
-        tell(options.succeeds, signal.SIGUSR1)
+    predecessor.ask_for_ports(proxy.loop)
     if source is not None:
         source.start(fail)
     systemd.ready()
@@ -245,10 +245,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     return 0
 
 
-def _build(options: Options, log: Log) -> tuple[Proxy | SharedProxies | Gateway, Source | None]:
+def _build(
+    options: Options, log: Log, succeeded: Callable[[], None] | None
+) -> tuple[Proxy | SharedProxies | Gateway, Source | None]:
     """Return what this process serves, and the source of its configuration unless it has its own."""
     limits = Limits(options.max_connections, options.handshake_timeout, options.idle_timeout)
-    succeeded = partial(tell, options.succeeds, signal.SIGUSR2) if options.succeeds else None
     if options.shared:
         return SharedProxies(options.shared, log, limits, partial(_client, options), succeeded), None
     if options.mesh_gateway:

@@ -638,6 +638,10 @@ class Listener:
     def share(self, is_shared: bool) -> None:
         if self._socket is not None and not self._inode:
             share(self._socket, is_shared or bool(self.handover))
+        elif self._socket is not None and not self.handover and unix.is_abandoned(self.key[1].path, self._inode):
+            self.close()  # a successor has replaced the socket file, and then failed
+            self._is_closed = False
+            self._open()
 
     def hand_over(self, handover: str) -> None:
         """Perform one step of moving this listener to or from Envoy.

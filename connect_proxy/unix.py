@@ -53,6 +53,16 @@ def listen(sock: socket.socket, path: str, mode: int, backlog: int, *, takes_ove
     return inode
 
 
+def is_abandoned(path: str, inode: int) -> bool:
+    """Return whether the socket that `listen` made is no longer at `path`, and no other process listens there."""
+    with suppress(OSError):
+        if os.lstat(path).st_ino == inode:
+            return False
+    with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
+        return connect(probe, path) == errno.ECONNREFUSED
+    return False
+
+
 def remove(path: str, inode: int) -> None:
     """Remove the socket that `listen` made, unless another process has replaced it."""
     with suppress(OSError):

@@ -57,6 +57,7 @@ FILES = (
     DataFile("sidecar-ports/*.json"),
     DataFile("proxies.json"),
     DataFile("proxies.lock", kind="lock"),
+    DataFile("proxies.sock", kind="socket"),
     DataFile("flows", kind="directory"),
     DataFile("flows/*", caveat="the period's flows are lost"),
     DataFile("envoy", kind="directory"),

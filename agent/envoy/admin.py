@@ -31,7 +31,9 @@ def short_path(path: Path) -> Iterator[str]:
         os.close(directory)
 
 
-async def ask_admin(directory: Path, page: str, method: str = "GET", **query: str) -> bytes:
+async def ask_admin(
+    directory: Path, page: str, method: str = "GET", *, socket_name: str = ADMIN_SOCKET, **query: str
+) -> bytes:
     """Send a request to the admin API of the Envoy that runs in `directory`, and return the response body.
 
     Raises Timeout for every failure, including a status other than 200. The error's message gives the cause.
@@ -40,7 +42,7 @@ async def ask_admin(directory: Path, page: str, method: str = "GET", **query: st
     posted = "" if method == "POST" else None
 
     def send() -> Fetched:
-        with short_path(directory / ADMIN_SOCKET) as path:
+        with short_path(directory / socket_name) as path:
             return fetch(url, "", {}, posted, timeout_s=ANSWER_S, bytes_max=ANSWER_BYTES_MAX, unix_socket=path)
 
     try:

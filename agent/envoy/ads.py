@@ -33,7 +33,7 @@ from rostra.agent.proxycfg.envoy_snapshots import Setting
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.agent.xds import protos
 from rostra.agent.xds.bootstrap import SHARES_PORTS
-from rostra.agent.xds.program import RESET_OBSTACLE
+from rostra.agent.xds.program import RESET_OBSTACLE, STARTED
 from rostra.agent.xds.resources import dump
 from rostra.agent.xds.session import Session, Update
 from rostra.agent.xds.shapes import LISTENERS, ROUTES
@@ -123,6 +123,7 @@ class Ads(Server):
             feed = _feed_of(envoys, partial(envoys.served_by, name), is_delta, name=name, shares_ports=shares_ports)
             obstacle = request.node.metadata.fields.get(RESET_OBSTACLE)
             feed.name = name
+            feed.started_s = request.node.metadata.fields[STARTED].number_value
             feed.short_drain = short_drain_of(None if obstacle is None else obstacle.string_value)
         else:
             token = str(stream.metadata.get("x-consul-token", "")) if stream.metadata else ""
@@ -331,6 +332,10 @@ def _connected(envoys: Envoys, feed: Feed, by_hand: str) -> Iterator[None]:
     connection = _connection.get()
     connection.feeds += 1
     envoys.feeds[feed] = by_hand
+    # The last stream of an Envoy speaks for it, so a draining process that reconnects must not be last.
+    for other in list(envoys.feeds):
+        if feed.name and other.name == feed.name and other.started_s > feed.started_s:
+            envoys.feeds[other] = envoys.feeds.pop(other)
     envoys.started_by_hand(by_hand)
     envoys.changed()
     try:

@@ -19,6 +19,7 @@ from rostra.agent.definitions.proxy_kinds import SIDECAR
 from rostra.agent.definitions.proxy_support import ProxySettings, Report
 from rostra.agent.envoy.admin import ADMIN_SOCKET
 from rostra.agent.envoy.instances import Envoys
+from rostra.agent.envoy.succession import builtin_name, envoy_name, reload_problems
 from rostra.agent.proxycfg.leaf_health import leaf_problem
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.agent.xds.traffic import Traffic
@@ -76,6 +77,8 @@ def status_of(envoys: Envoys, row: ServiceRow) -> Json:
         "Handovers": envoys.handover_notes(row.id),
         "Notes": list(dict.fromkeys([*(fed.compiled.notes if fed and fed.compiled else ()), *unapplied.notes])),
     }
+    builtin = [row.id] if row.kind == MESH else [row.id, ""]
+    status["Problems"] += reload_problems(envoy_name(name), *map(builtin_name, builtin if engines["builtin"] else ()))
     if feed and feed.short_drain and str(feed.short_drain) not in status["Problems"]:
         status["Notes"].append(str(feed.short_drain))
     if invalid := leaf_problem(envoys.configs, row.id):

@@ -1,7 +1,7 @@
-"""Run one Envoy of this host, including its hot restarts. If Envoy exits, `proxies/supervisor.py` restarts it.
+"""Run the processes of one Envoy of this host. `succession.py` decides when each starts, drains and ends.
 
-In a hot restart, the new process first receives all its xDS resources, and then takes over the sockets of the old
-process. The old process tells its clients to reconnect, and exits after `END_S` seconds.
+In a hot restart, the new process receives its xDS resources, and gets the listening sockets of the previous process
+through `restart_relay.py`. Each process has its own admin socket, and `admin.sock` links to that of the serving one.
 
 The drain time is long if this process can reset single connections (`resets.py`). Otherwise draining is the only way
 to close a denied connection, so it is short.
@@ -11,139 +11,172 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import secrets
-import socket
-from collections.abc import AsyncIterator, Callable
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from dataclasses import dataclass, field
+from collections.abc import Callable
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
-from rostra.agent.envoy.admin import ask_admin, short_path
+from rostra.agent.envoy.admin import ADMIN_SOCKET, ask_admin
 from rostra.agent.envoy.resets import Resetter
+from rostra.agent.envoy.restart_relay import Relay, give_to_envoy, shared_memory
 from rostra.agent.envoy.short_drain import UNREPORTED
-from rostra.agent.xds.program import RESET_OBSTACLE, user_ids
+from rostra.agent.envoy.succession import HUNG_S, STOP_WITHIN_S, TRIAL_S, Generation, Succession, envoy_name
+from rostra.agent.xds.program import RESET_OBSTACLE
 from rostra.runtime import log as _log
 from rostra.runtime import syscalls
-from rostra.runtime.lifeline import Child, child_process
+from rostra.runtime.lifeline import child_process
 from rostra.runtime.tasks import TaskExited
 from rostra.wire.errors import Timeout
 
 #: How long connections drain after their listener changes.
 DRAIN_S = 86_400
 SHORT_DRAIN_S = 60
-#: How long a process outlives its successor's start.
-END_S = 86_400
+#: How long a process drains if its denied connections are not reset.
 SHORT_END_S = 90
-STOP_WITHIN_S = 1.0
 LOOK_S = 0.25
+#: How often the connections of a draining process are counted.
+COUNT_S = 2.0
+_CONNECTIONS = r"^(server\.total_connections|listener\..*downstream_(pre_)?cx_active)$"
 
 log = _log.get("agent.proxies")
 
 
-@dataclass(eq=False)
-class EnvoyProcess:
+class Envoy(Succession["_Process"]):
     """One Envoy and its hot restarts. `python()` returns the interpreter of the Rostra version installed now."""
 
-    wanted: dict[str, Any]
-    python: Callable[[], str]
-    task: asyncio.Task[None] | None = None
-    is_stale: bool = field(default=False, init=False)
-    #: Whether denied connections of the newest process are reset. If not, that process must not drain for long.
-    _resets: bool = field(default=False, init=False)
+    def __init__(self, name: str, wanted: dict[str, Any], python: Callable[[], str]) -> None:
+        super().__init__(envoy_name(name), lambda: _Process(self))
+        self.wanted = wanted
+        self.python = python
+        self.directory = Path(wanted["directory"])
+        self.base_id = 1 + secrets.randbelow(1 << 27)
+        self.resetter = Resetter(self.reload)
+        self._resources = AsyncExitStack()
 
-    def __post_init__(self) -> None:
-        self._resetter = Resetter(self._mark_stale)
+    @property
+    def obstacle(self) -> str:
+        """Why denied connections are not reset, or ""."""
+        return self.resetter.obstacle if self.wanted.get("resets") else UNREPORTED
 
-    def _mark_stale(self) -> None:
-        self.is_stale = True
+    async def serve(self) -> None:
+        if not self._draining:  # otherwise their denied connections must still be reset
+            await self._resources.aclose()
+            self.directory.mkdir(0o700, exist_ok=True)
+            _remove(self.directory, "restart_")
+            self._resources.callback(shared_memory(self.base_id).unlink, missing_ok=True)
+            await self._resources.enter_async_context(self.resetter.serving(self.directory))
+        await super().serve()
 
-    async def live(self) -> None:
-        """Run Envoy, and hot restart it whenever `is_stale` is set.
+    async def close(self) -> None:
+        await super().close()
+        await self._resources.aclose()
 
-        If the newest Envoy process exits, stop the older ones that are still draining, and raise TaskExited.
-        """
-        directory = Path(self.wanted["directory"])
-        base_id = 1 + secrets.randbelow(1 << 27)
-        directory.mkdir(0o700, exist_ok=True)
-        async with AsyncExitStack() as lives:
-            await lives.enter_async_context(self._resetter.serving(directory))
-            lives.callback(Path(f"/dev/shm/envoy_shared_memory_{base_id}0").unlink, missing_ok=True)  # noqa: S108
-            # By epoch, the predecessors that may still be told to exit. Envoy names their sockets by epoch modulo 3.
-            predecessors: dict[int, Child] = {}
 
-            async def lives_on(child: Child) -> None:
-                for ended in [epoch for epoch, predecessor in predecessors.items() if predecessor.has_ended]:
-                    del predecessors[ended]
-                    lives.enter_context(_standing_in(directory / f"restart_parent_{base_id}{ended % 3}"))
-                await _lives_on(child)
+class _Process(Generation):
+    def __init__(self, envoy: Envoy) -> None:
+        super().__init__()
+        self._envoy = envoy
+        self._directory = envoy.directory
+        self._wanted = envoy.wanted
+        self._obstacle = envoy.obstacle
+        self._prefix = f"restart_{secrets.token_hex(4)}"
+        self._admin_socket = f"{self._prefix}_admin"
+        self._epoch = 0
 
-            for epoch in range(1 << 16):
-                self.is_stale = False
-                predecessors.pop(epoch - 3, None)
-                child = await lives.enter_async_context(self._process(directory, base_id, epoch))
-                log.info("Envoy started", envoy=directory.name, pid=child.pid, epoch=epoch)
-                if epoch:
-                    while not await _has_taken_over(directory, epoch):
-                        await lives_on(child)
-                    log.info("Envoy has taken over", envoy=directory.name, pid=child.pid)
-                while not (self.is_stale and await _has_taken_over(directory, epoch)):
-                    await lives_on(child)
-                predecessors[epoch] = child
-
-    @asynccontextmanager
-    async def _process(self, directory: Path, base_id: int, epoch: int) -> AsyncIterator[Child]:
-        wanted = self.wanted
-        obstacle = self._resetter.obstacle if wanted.get("resets") else UNREPORTED
-        drain_s = SHORT_DRAIN_S if obstacle else DRAIN_S
-        end_s = END_S if self._resets and not obstacle else SHORT_END_S  # this applies to the predecessor
-        self._resets = not obstacle
-        *start, settings = wanted["start"]
+    async def start(self, predecessor: Self | None) -> None:
+        if predecessor:
+            await predecessor._wait_until_live()
+            self._epoch = predecessor._epoch + 1
+        else:
+            self._link_admin_socket()
+        envoy = self._envoy
+        wanted = self._wanted
+        self.resources.callback(_remove, self._directory, self._prefix)
+        self._relay: Relay = Relay(self._directory / self._prefix, envoy.base_id, self._epoch)
+        self.resources.enter_context(self._relay.serving(predecessor._relay if predecessor else None))
+        *start, _admin, settings = wanted["start"]
+        start += [f"unix://{self._admin_socket}", settings | {RESET_OBSTACLE: self._obstacle}]
         with open(syscalls.memfd_create("bootstrap"), "wb", buffering=0) as file:  # noqa: ASYNC230 - it is memory
-            file.write(json.dumps([*start, settings | {RESET_OBSTACLE: obstacle}]).encode())
-            program = ["-P", "-m", "rostra.connect_proxy.xds.program", str(directory), str(wanted["memory_mb"] << 20)]
+            file.write(json.dumps(start).encode())
+            program = [envoy.python(), "-P", "-m", "rostra.connect_proxy.xds.program", str(self._directory)]
             flags = (
-                f"{file.fileno()} -l warning --skip-deprecated-logs --concurrency {wanted['threads']} "
-                f"--base-id {base_id} --restart-epoch {epoch} --socket-path ./restart --drain-strategy immediate "
-                f"--drain-time-s {drain_s} --parent-shutdown-time-s {end_s} --skip-hot-restart-parent-stats "
-                "--file-flush-interval-msec 500"
+                f"{wanted['memory_mb'] << 20} {file.fileno()} -l warning --skip-deprecated-logs "
+                f"--concurrency {wanted['threads']} --base-id {envoy.base_id} --restart-epoch {self._epoch} "
+                f"--socket-path ./{self._prefix} --drain-strategy immediate "
+                f"--drain-time-s {SHORT_DRAIN_S if self._obstacle else DRAIN_S} --parent-shutdown-time-s {TRIAL_S} "
+                "--skip-hot-restart-parent-stats --file-flush-interval-msec 500"
             )
-            for left in directory.glob("restart_*") if not epoch else ():
-                left.unlink()
-            async with child_process(
-                [self.python(), *program, *flags.split()], STOP_WITHIN_S, (file.fileno(),)
-            ) as child:
-                self._resetter.add(child)
-                yield child
+            process = child_process([*program, *flags.split()], STOP_WITHIN_S, (file.fileno(),))
+            self.child = await self.resources.enter_async_context(process)
+        envoy.resetter.add(self.child)
+        log.info("Envoy started", envoy=self._directory.name, pid=self.child.pid, epoch=self._epoch)
+
+    async def take_over(self, predecessor: Self) -> None:
+        while not (self._relay.is_accepting and self._relay.is_detached):
+            await self._ask("server_info")
+            self.awaited = "it waits for its configuration from the agent"
+            await asyncio.sleep(LOOK_S)
+        # Envoy also becomes ready if it has rejected a listener.
+        while missing := await predecessor._listeners() - await self._listeners():
+            self.awaited = f"it lacks {len(missing)} of the listeners"
+            await asyncio.sleep(COUNT_S)
+        self._link_admin_socket()
+        log.info("Envoy has taken over", envoy=self._directory.name, pid=self.child.pid)
+
+    async def drain(self) -> None:
+        clock = asyncio.get_running_loop().time
+        short_end_at = clock() + SHORT_END_S
+        is_told = False
+        while self._relay.is_accepting:
+            if clock() > short_end_at and (self._obstacle or self._envoy.obstacle):
+                return
+            with suppress(OSError):
+                if not is_told:
+                    self._relay.drain()
+                    is_told = True
+                elif await self._is_idle():
+                    return
+            await asyncio.sleep(COUNT_S)
+
+    def resume(self) -> None:
+        with suppress(OSError):
+            self._link_admin_socket()
+
+    async def _wait_until_live(self) -> None:
+        try:
+            while json.loads(await self._ask("server_info"))["state"].endswith("INITIALIZING"):
+                await asyncio.sleep(LOOK_S)
+        except TimeoutError:
+            raise TaskExited("the previous one does not respond at its admin socket") from None
+        self._relay.is_accepting = True
+
+    async def _listeners(self) -> set[str]:
+        """Return the names of the proxies' listeners. Those of the bootstrap configuration may differ by process."""
+        static = {one.get("name") for one in self._wanted["start"][-1].get("envoy_extra_static_listeners_json", ())}
+        found = json.loads(await self._ask("listeners", format="json")).get("listener_statuses", ())
+        return {one["name"] for one in found if ":" in one["name"]} - static
+
+    async def _is_idle(self) -> bool:
+        lines = (await self._ask("stats", filter=_CONNECTIONS, type="Gauges")).splitlines()
+        return {line.rpartition(b" ")[2] for line in lines if not line.startswith(b"listener.admin.")} == {b"0"}
+
+    async def _ask(self, page: str, **query: str) -> bytes:
+        """Return a page of this process's admin API. Raises TimeoutError after `HUNG_S` without a response."""
+        async with asyncio.timeout(HUNG_S):
+            while True:
+                with suppress(Timeout):
+                    return await ask_admin(self._directory, page, socket_name=self._admin_socket, **query)
+                await asyncio.sleep(LOOK_S)
+
+    def _link_admin_socket(self) -> None:
+        link = self._directory / f"{self._prefix}_link"
+        link.symlink_to(self._admin_socket)
+        give_to_envoy(link)
+        link.replace(self._directory / ADMIN_SOCKET)
 
 
-def _standing_in(path: Path) -> socket.socket:
-    """Bind the hot restart socket of an Envoy that has exited, so that its successor can still send messages there.
-
-    A successor that cannot send its parent the request to exit stalls, and then aborts (envoyproxy/envoy#7468).
-    """
-    deaf = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-    with suppress(OSError), short_path(path) as short:  # at worst the successor is restarted
-        path.unlink(missing_ok=True)
-        deaf.bind(short)
-        os.chown(path, *user_ids(), follow_symlinks=False)
-    return deaf
-
-
-async def _lives_on(child: Child) -> None:
-    """Wait `LOOK_S` seconds. Raises TaskExited if the child process exits during that time."""
-    with suppress(TimeoutError):
-        async with asyncio.timeout(LOOK_S):
-            raise TaskExited(f"exit status {await child.wait()}")
-
-
-async def _has_taken_over(directory: Path, epoch: int) -> bool:
-    """Return whether the Envoy of this restart epoch has reached the state LIVE.
-
-    The next hot restart must wait for that state, or the new process would exit at once.
-    """
-    with suppress(Timeout):
-        result = json.loads(await ask_admin(directory, "server_info"))
-        return bool(result["state"] == "LIVE" and result["command_line_options"]["restart_epoch"] == epoch)
-    return False
+def _remove(directory: Path, prefix: str) -> None:
+    with suppress(OSError):
+        for path in directory.glob(f"{prefix}*"):
+            path.unlink()

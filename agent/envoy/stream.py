@@ -99,6 +99,8 @@ class Feed:
     #: The Envoy's name if the agent runs it, and the reason if its connections cannot be reset.
     name: str = ""
     short_drain: ShortDrain | None = None
+    #: When the Envoy process started, in monotonic seconds; 0 if unknown.
+    started_s: float = 0.0
     proxies: dict[str, Fed] = field(default_factory=dict)
     _closed_routes: set[str] = field(default_factory=set)
     _woken: asyncio.Event = field(default_factory=asyncio.Event)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import signal
 import sys
 from collections.abc import Callable, Sequence
@@ -21,16 +20,16 @@ from pathlib import Path
 from typing import Any
 
 from rostra.agent.config import Config, ConfigErrors, load
-from rostra.agent.envoy.process import EnvoyProcess
-from rostra.runtime import core_dumps, damaged_files, event_loop, log_queue, syscalls, systemd
+from rostra.agent.envoy.process import Envoy
+from rostra.agent.proxies.builtin import Builtin
+from rostra.agent.proxies.unit_conditions import mirror_conditions, publish_conditions
+from rostra.runtime import core_dumps, damaged_files, event_loop, log_queue, systemd
 from rostra.runtime import log as _log
 from rostra.runtime.data_directory import DataDirectory, is_locked
 from rostra.runtime.escape import escape
-from rostra.runtime.lifeline import Child, child_process
-from rostra.runtime.tasks import TaskExited, Tasks, describe_os_error, wait_at_most
+from rostra.runtime.tasks import Tasks, describe_os_error, wait_at_most
 from rostra.wire.errors import BadRequest, RostraError
 
-STOP_WITHIN_S = 1.0
 LOOK_EVERY_S = 0.25
 #: How often the agent checks that `proxies.json` is still intact.
 REPAIR_EVERY_S = 10.0
@@ -59,14 +58,6 @@ class Wanted:
         return ({SHARED: json.dumps(self.tokens)} if self.is_shared and self.tokens else self.tokens) | self.gateways
 
 
-@dataclass(slots=True, eq=False)
-class _Running:
-    task: asyncio.Task[None] | None = None
-    child: Child | None = None
-    token_fd: int = -1
-    succeeds: _Running | None = None  # the process whose ports it takes over
-
-
 class ProxyProcesses:
     """The supervisor of proxy processes that are children of this process. The constructor does no I/O."""
 
@@ -81,10 +72,10 @@ class ProxyProcesses:
         self._first_delay_s = first_delay_s
         self._most_delay_s = most_delay_s
         self._wanted = Wanted()
-        self._secrets: dict[str, str] = {}
-        self._running: dict[str, _Running] = {}
-        self._retired: dict[_Running, str] = {}  # until their last connection has ended
-        self._envoys: dict[str, EnvoyProcess] = {}
+        self._builtin: dict[str, Builtin] = {}
+        self._envoys: dict[str, Envoy] = {}
+        self._supervised: dict[Builtin | Envoy, asyncio.Task[None]] = {}
+        self._ending: set[asyncio.Task[None]] = set()
         self._tasks = Tasks("agent.proxies")
 
     def follow(self, wanted: Wanted) -> None:
@@ -96,101 +87,60 @@ class ProxyProcesses:
         secrets = wanted.by_process()
         kept = secrets.keys() - (wanted.gateways.keys() ^ self._wanted.gateways.keys())  # and of the same kind
         self._wanted = wanted
-        self._secrets = secrets
-        for running, proxy_id in self._all():
-            if proxy_id in kept:
-                self._tell_token(proxy_id, running)
-            elif running.task is not None:
-                running.task.cancel()
-        for proxy_id in self._running.keys() - kept:
-            del self._running[proxy_id]
-        for proxy_id in self._secrets.keys() - self._running.keys():
-            self._begin(proxy_id)
+        for proxy_id in self._builtin.keys() - kept:
+            self._end(self._builtin.pop(proxy_id))
+        for proxy_id, secret in secrets.items():
+            if proxy_id not in self._builtin:
+                self._builtin[proxy_id] = Builtin(proxy_id, partial(self._command_of, proxy_id))
+                self._begin(self._builtin[proxy_id])
+            self._builtin[proxy_id].set_secret(secret)
         self._follow_envoys(wanted.envoys)
-
-    def _follow_envoys(self, wanted: dict[str, dict[str, Any]]) -> None:
-        for name in self._envoys.keys() - wanted.keys():
-            if task := self._envoys.pop(name).task:
-                task.cancel()
-        for name, how in wanted.items():
-            if name not in self._envoys:
-                envoy = self._envoys[name] = EnvoyProcess(how, lambda: self.command[0])
-                pauses = {"first_s": self._first_delay_s, "most_s": self._most_delay_s}
-                envoy.task = self._tasks.supervise(f"Envoy {name}", envoy.live, **pauses)
-            elif how != self._envoys[name].wanted:
-                self._envoys[name].wanted = how
-                self._envoys[name].is_stale = True
 
     def renew(self) -> None:
         """Hot restart every proxy: a new process takes over the ports, and the old process finishes its connections."""
-        for envoy in self._envoys.values():
-            envoy.is_stale = True
-        for proxy_id, running in list(self._running.items()):
-            if running.child is not None:  # otherwise it is about to be restarted anyway
-                self._retired[running] = proxy_id
-                self._begin(proxy_id, running)
-
-    def _begin(self, proxy_id: str, succeeds: _Running | None = None) -> None:
-        running = self._running[proxy_id] = _Running(succeeds=succeeds)
-        running.task = self._tasks.supervise(
-            f"proxy {proxy_id or 'of all services'}",
-            partial(self._run, proxy_id, running),
-            first_s=self._first_delay_s,
-            most_s=self._most_delay_s,
-        )
-
-    def _all(self) -> list[tuple[_Running, str]]:
-        return [*self._retired.items(), *((running, proxy_id) for proxy_id, running in self._running.items())]
+        for proxy in self._supervised:
+            proxy.reload()
 
     async def stop(self) -> None:
         """Stop all processes and wait until they have exited."""
-        ending = [running.task for running, _ in self._all() if running.task is not None]
-        ending += [envoy.task for envoy in self._envoys.values() if envoy.task is not None]
         self.follow(Wanted())
-        await asyncio.gather(*ending, return_exceptions=True)
+        await asyncio.gather(*self._ending, return_exceptions=True)
         await self._tasks.stop()
 
-    def _tell_token(self, proxy_id: str, running: _Running) -> None:
-        if running.token_fd >= 0:
-            os.ftruncate(running.token_fd, 0)
-            os.pwrite(running.token_fd, self._secrets[proxy_id].encode(), 0)
+    def _follow_envoys(self, wanted: dict[str, dict[str, Any]]) -> None:
+        for name in self._envoys.keys() - wanted.keys():
+            self._end(self._envoys.pop(name))
+        for name, how in wanted.items():
+            if name not in self._envoys:
+                self._envoys[name] = Envoy(name, how, lambda: self.command[0])
+                self._begin(self._envoys[name])
+            elif how != self._envoys[name].wanted:
+                self._envoys[name].wanted = how
+                self._envoys[name].reload()
 
-    async def _run(self, proxy_id: str, running: _Running) -> None:
-        """Run the proxy process once. Raises TaskExited when it exits, unless a hot restart has replaced it.
+    def _begin(self, proxy: Builtin | Envoy) -> None:
+        pauses = {"first_s": self._first_delay_s, "most_s": self._most_delay_s}
+        self._supervised[proxy] = self._tasks.supervise(proxy.name, proxy.serve, **pauses)
 
-        If cancelled, stop the process before returning.
-        """
-        # A memfd keeps the token out of directories, arguments and the environment: only parent and child can open it.
-        running.token_fd = syscalls.memfd_create("token")
-        try:
-            self._tell_token(proxy_id, running)
-            which = ["-shared"] if proxy_id == SHARED else ["-proxy-id", proxy_id, "-token-file"]
-            argv = [*self.command, *which, f"/dev/fd/{running.token_fd}", "-http-addr", self._wanted.http_addr]
-            if is_gateway := proxy_id in self._wanted.gateways:
-                argv.append("-mesh-gateway")
-            if self._wanted.log_level:
-                argv += ["-log-level", self._wanted.log_level]
-            if running.succeeds is not None and running.succeeds.child is not None:
-                argv += ["-succeeds", str(running.succeeds.child.pid)]
-            async with child_process(argv, STOP_WITHIN_S, (running.token_fd,)) as child:
-                running.child = child
-                if is_gateway:
-                    log.info("mesh gateway started", proxy=proxy_id, pid=child.pid)
-                else:
-                    log.info("sidecar proxy started", proxy=proxy_id or "all", pid=child.pid)
-                try:
-                    status = await child.wait()
-                finally:
-                    running.child = None
-                    is_retired = self._retired.pop(running, None) is not None
-            if not is_retired:
-                raise TaskExited(f"exit status {status}")
-            assert running.task is not None
-            running.task.cancel()  # a retired process is not restarted
-            await asyncio.sleep(0)
-        finally:
-            os.close(running.token_fd)
-            running.token_fd = -1
+    def _end(self, proxy: Builtin | Envoy) -> None:
+        async def close() -> None:
+            await asyncio.wait([serving])
+            await proxy.close()
+
+        serving = self._supervised.pop(proxy)
+        serving.cancel()
+        ending = self._tasks.start(f"stop {proxy.name}", close())
+        self._ending.add(ending)
+        ending.add_done_callback(self._ending.remove)
+
+    def _command_of(self, proxy_id: str, token_file: str) -> list[str]:
+        which = ["-shared"] if proxy_id == SHARED else ["-proxy-id", proxy_id, "-token-file"]
+        argv = [*self.command, *which, token_file, "-http-addr", self._wanted.http_addr]
+        if proxy_id in self._wanted.gateways:
+            argv.append("-mesh-gateway")
+        if self._wanted.log_level:
+            argv += ["-log-level", self._wanted.log_level]
+        return argv
 
 
 # -- a unit of their own ---------------------------------------------------------------------------------------------
@@ -208,6 +158,7 @@ class ProxiesUnit:
         self._is_other = asyncio.Event()
         self._tasks = Tasks("agent.proxies")
         self._tasks.supervise("tell the unit of the proxies", self._write)
+        self._tasks.supervise("conditions of the proxies unit", partial(mirror_conditions, directory))
 
     def follow(self, wanted: Wanted) -> None:
         if wanted != self._wanted:
@@ -285,6 +236,7 @@ async def _serve(config: Config) -> None:
     loop.add_signal_handler(signal.SIGHUP, renew)
     async with Tasks("agent.proxies") as tasks:
         tasks.supervise("follow the agent", partial(_follow, Path(config.data_dir) / FILE, processes.follow))
+        tasks.supervise("publish conditions", partial(publish_conditions, Path(config.data_dir)))
         tasks.supervise("tell systemd", systemd.run_watchdog)
         systemd.ready(f"proxies of {config.node_name}")
         await stop.wait()

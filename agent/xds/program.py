@@ -24,6 +24,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -45,6 +46,8 @@ PACKAGED = "/usr/lib/rostra-envoy"
 _COUNTS_PENDING = "envoy.reloadable_features.least_request_lb_count_pending_requests"
 #: A key of `Start.config` and of the node metadata: why Envoy's parent does not reset its connections, or "".
 RESET_OBSTACLE = "rostra_reset_obstacle"
+#: A key of the node metadata: when the process started, in monotonic seconds.
+STARTED = "rostra_started"
 _PR_SET_NO_NEW_PRIVS = 38
 _PR_CAP_AMBIENT = 47
 _PR_CAP_AMBIENT_CLEAR_ALL = 4
@@ -177,6 +180,7 @@ def main(directory: str, memory_bytes: str, start_fd: str, *rest: str) -> None:
     try:
         start = Start(*json.loads(file.read_text()))._replace(features=features_of(find_envoy()), shares_ports=True)
         config = bootstrap(start)
+        config["node"]["metadata"][STARTED] = time.monotonic()
         if RESET_OBSTACLE in start.config:
             config["node"]["metadata"][RESET_OBSTACLE] = start.config[RESET_OBSTACLE]
         file.write_text(json.dumps(config))

@@ -142,7 +142,7 @@ def test_a_canary_loses_no_request_to_restarts_of_envoys_and_agent(fleet: Fleet,
         here.process.stop(signal.SIGKILL)
         for unit in fleet.units.values():
             unit.send(signal.SIGHUP)
-        eventually("each has a successor", lambda: all(len(fleet.envoys(host)) == 2 for host in fleet.units))
+        eventually("each has a successor", lambda: all("epoch=1" in unit.log for unit in fleet.units.values()))
         server.said("traffic", "shift", "api", "v2", "100%")
         reaches(fleet.web, "near", "far")  # without its agent it goes on as it was
         module_processes.restart(here)
@@ -157,7 +157,7 @@ def test_a_canary_loses_no_request_to_restarts_of_envoys_and_agent(fleet: Fleet,
                 send(pid, signal.SIGKILL)
     reaches(fleet.web, "near")
     far = fleet.units["far"]
-    far.send(signal.SIGHUP)  # now its Envoy tells the killed one to end, as it would after END_S
+    far.send(signal.SIGHUP)
     eventually("it goes on or has ended", lambda: far.log.count("has taken over") == 2 or "assert" in far.log, 20)
     for unit in fleet.units.values():
         epochs = re.findall(r"Envoy started.*epoch=(\d+)", unit.log)

@@ -34,7 +34,8 @@ class World:
         self.sidecars = Sidecars(self.local, self.processes, "http://127.0.0.1:8500")
 
     def pids(self) -> dict[str, int]:
-        return {name: one.child.pid for name, one in self.processes._running.items() if one.child is not None}
+        children = {name: getattr(one.serving, "child", None) for name, one in self.processes._builtin.items()}
+        return {name: child.pid for name, child in children.items() if child and not child.has_ended}
 
     def starts(self) -> list[str]:
         path = self.directory / "starts"
