@@ -1,4 +1,4 @@
-"""List or close the open connections of this host's built-in proxies, for a local caller or for a server.
+"""List or close the open connections of this host's sidecars, for a local caller or for a server.
 
 A server sends such a command from `server/methods/connections.py`, after checking the caller's permissions. The agent
 that the caller asked parses each host's response with `read_host`, which treats the response as untrusted.
@@ -12,6 +12,7 @@ from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rostra.agent.definitions.proxy_kinds import SIDECAR
+from rostra.agent.proxies.envoy_connections import ask_envoys
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.runtime.tasks import Tasks
 from rostra.server.state.rows import ServiceRow
@@ -34,8 +35,8 @@ class Host(NamedTuple):
     """One host's list of open connections.
 
     `rows` describes the connections, and may be truncated. `open` is their total number, including any that `rows`
-    omits. `silent` lists the built-in proxies that did not respond. `of_envoy` lists the requested proxies that run on
-    Envoy, which cannot list its connections.
+    omits. `silent` lists the proxies that did not respond. `of_envoy` lists the requested proxies that run on
+    an Envoy that does not report its connections.
     """
 
     open: int
@@ -57,16 +58,22 @@ async def ask_proxies(agent: Agent, source: str, destination: str, ends: bool, m
     named = {source.lower(), destination.lower()} - {"", "*"}
     proxies = [row for row in sidecars(agent) if may(service_of(row))]
     ids = [row.id for row in proxies if envoys.runs_builtin(row.id) or not envoys.feed_of(row.id)]
-    of_envoy = [row.id for row in proxies if envoys.feed_of(row.id) and (not named or service_of(row).lower() in named)]
+    feeds = {row.id: feed for row in proxies if (feed := envoys.feed_of(row.id))}
+    reporting = {proxy_id for proxy_id, feed in feeds.items() if feed.resets}
+    concerned = [row.id for row in proxies if not named or service_of(row).lower() in named]
+    of_envoy = [proxy_id for proxy_id in concerned if proxy_id in feeds and proxy_id not in reporting]
 
     async def ask(proxy_id: str) -> list[dict[str, Any]] | None:
         commands = agent.proxies.commands(proxy_id)
         return await commands.give({"Source": source, "Destination": destination, "End": ends}) if commands else None
 
-    told = dict(zip(ids, await asyncio.gather(*map(ask, ids))))
+    of_builtin = asyncio.gather(*map(ask, ids))
+    replies, reported = await asyncio.gather(of_builtin, ask_envoys(envoys, reporting, source, destination, ends))
+    told = dict(zip(ids, replies))
+    silent = {i for i in ids if told[i] is None} | (reporting if reported is None else set())
     rows = [(i, *(row[key] for key in _OF_REPORT)) for i in ids for one in told[i] or () for row in one["connections"]]
-    rows = [row for row in rows if _is_row(row)]
-    return Host(sum(row[5] for row in rows), tuple(i for i in ids if told[i] is None), tuple(of_envoy), tuple(rows))
+    rows = [row for row in (*rows, *(reported or ())) if _is_row(row)]
+    return Host(sum(row[5] for row in rows), tuple(sorted(silent)), tuple(of_envoy), tuple(rows))
 
 
 async def serve_connection_commands(agent: Agent) -> None:

@@ -1,4 +1,4 @@
-"""`rostra connections list|kill`: lists and closes connections of the built-in proxies, by source and destination."""
+"""`rostra connections list|kill`: lists and closes connections of the sidecars, by source and destination."""
 
 from __future__ import annotations
 
@@ -48,13 +48,13 @@ def _ask(call: Call, method: str) -> Any:
 def _say_what_is_missing(response: Any) -> None:
     for one in response["Silent"]:
         why = (
-            "it is not running, or is not a built-in proxy of this version"
+            "it is not running, or is too old; see `rostra doctor` on that node"
             if one["Proxy"]
             else "run this command on that node with -local"
         )
         note(f"{one['Node']}: {one['Proxy'] or 'its agent'} did not answer: {why}")
     for one in response["OfEnvoy"]:
-        note(f"{one['Node']}: {one['Proxy']} has listeners in Envoy, whose connections cannot be listed or closed")
+        note(f"{one['Node']}: {one['Proxy']} has listeners in an Envoy whose connections cannot be listed or closed")
 
 
 _FLAGS = (
@@ -69,7 +69,7 @@ _TEXT = "Each proxy reports its own end of a connection. Exit status 2: a host o
 COMMANDS = {
     "list": Command(
         "connections list [options]",
-        "List the open connections of the built-in proxies",
+        "List the open connections of the sidecars",
         _list,
         _FLAGS,
         "agent",
@@ -83,8 +83,8 @@ COMMANDS = {
         _kill,
         _FLAGS,
         "agent",
-        f"{_TEXT} It is also 2 if a selected sidecar has listeners in Envoy.\n\n"
-        "Give -source, -destination or both. Only built-in proxies close connections, and only those of services"
+        f"{_TEXT} It is also 2 if a selected sidecar has an Envoy whose connections the agent cannot reset.\n\n"
+        "Give -source, -destination or both. Only sidecars close connections, and only those of services"
         " on which the token has service:write.",
         0,
         example="rostra connections kill -source=web -destination=db",

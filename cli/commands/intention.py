@@ -252,14 +252,12 @@ COMMANDS = {
             Flag("allow", "Allow connections. This is the default. Ignored with -file.", "switch"),
             Flag(
                 "deny",
-                "Deny connections, and close those that are open. Envoy may drain them first."
-                " With -file, each file must set the Action itself.",
+                "Deny connections, and close those that are open. With -file, each file must set the Action itself.",
                 "switch",
             ),
             Flag(
                 "open-connections",
                 "With -deny, what happens to open connections: close, keep, or a time to drain of up to 24h."
-                " Of Envoy's connections, it applies only to those that proxy.tcp_engine hands to Envoy."
                 " Ignored with -file.",
             ),
             Flag("replace", "Replace an existing intention between the two services.", "switch"),

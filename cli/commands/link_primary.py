@@ -158,7 +158,7 @@ COMMANDS = {
         http_flags="agent",
         text="It works without the primary. Blocking a token needs acl:write, and ends when the token is"
         " deleted. Blocking calls needs permission to write that intention, wins over every intention,"
-        " closes open connections (Envoy drains them), and stays until you remove it. SRC and DST may be"
+        " closes open connections, and stays until you remove it. SRC and DST may be"
         " '*'.",
         example="rostra link block -accessor-id=6a1253d2-1785-24fd-91c2-f8e78c745511\nrostra link block web db",
     ),

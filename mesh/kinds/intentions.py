@@ -205,7 +205,7 @@ SOURCE = Table(
         "Effect of a deny on open connections: `close`, `keep`, or a drain time such as `30s`.",
         "Rostra",
         "close",
-        support=Support(Proxy.BUILTIN | Proxy.ENVOY_TCP),
+        support=Support(RECEIVERS),
     ),
     *(Subfield(name, Unread(), "Set by the servers.") for name in ("Precedence", *_LEGACY)),
     rule=_source,

@@ -110,6 +110,7 @@ def test_sandboxed_agent_records_the_flows_of_envoy(lab: hosts.Lab, package: Pat
         return "/probe" in host.call("rostra", "mesh", "tap", "-since=1m").stdout
 
     eventually("the request is in the flow log", is_recorded, 90)
+    assert "cannot reset" not in host.said("rostra", "proxy", "status", "-format=json")
 
 
 def test_role_installs_the_package_and_rolls_back_if_a_newer_one_does_not_start(

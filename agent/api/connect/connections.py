@@ -23,7 +23,7 @@ _Hosts = Iterable[tuple[str, Host | None]]
 
 
 async def read(request: Request, agent: Agent) -> Response:
-    """Lists the open connections of the built-in proxies on all hosts, or on one `host`.
+    """Lists the open connections of the sidecars on all hosts, or on one `host`.
 
     Beyond Consul: Consul has no equivalent.
     """
@@ -31,7 +31,7 @@ async def read(request: Request, agent: Agent) -> Response:
 
 
 async def end(request: Request, agent: Agent) -> Response:
-    """Closes the open connections that match `source`, `destination` or both. Only built-in proxies of services on
+    """Closes the open connections that match `source`, `destination` or both. Only sidecars of services on
     which the caller has `service:write` close their connections.
     """
     if not request.query.get("source") and not request.query.get("destination"):

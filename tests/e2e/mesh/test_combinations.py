@@ -214,8 +214,8 @@ class Scenario:
         closed = [self._open(reports) for reports in self.denied]
         kept = [self._open(web) for web in self.allowed]
         self.mesh.intend("db", web=ALLOW)
-        # A gateway's Envoy drains all connections of the service, and closes them after a minute.
-        is_drained = self.mesh.has_terminating_gateway
+        # An earlier release's gateway drains all connections of the service, and closes them after a minute.
+        is_drained = self.mesh.has_terminating_gateway and self.selection.versions == "old_destination"
         for connection in closed:
             connection.settimeout(120 if is_drained else 30)
             with suppress(ConnectionError):

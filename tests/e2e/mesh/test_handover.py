@@ -176,7 +176,8 @@ def test_open_connections_outlive_a_handover_and_still_obey_intentions(site: Sit
         assert outcome(kept) == "a"
         site.speak("tcp")
         site.handed_over(2)
-        write(site.agent, intentions("api", web="deny"))
+        deny = {"Name": "web", "Action": "deny", "OpenConnections": "keep"}
+        write(site.agent, entry("service-intentions", "api", Sources=[deny]))
         config = "/v1/agent/connect/envoy/config/api-sidecar-proxy"
         eventually("the draining Envoy is told", lambda: "reports => api" not in site.agent.api.get(config).text)
         eventually("it has applied that", lambda: status(site.agent, "api")["Envoy"]["Current"])

@@ -13,6 +13,8 @@ import pytest
 from rostra.connect import Service
 from rostra.connect_proxy.snapshot import Leaf
 from rostra.connect_proxy.tls import tls_context
+from tests.e2e.mesh.test_denied_streams import UPGRADE, echoes
+from tests.e2e.mesh.test_tcp_engine import gets_closed
 from tests.support.processes import Agent, Processes, eventually
 from tests.support.traffic import ONE_THREAD, App, ask, needs_envoy, over_tls, serve, write
 
@@ -77,13 +79,19 @@ def assert_ends_only_the_peers_calls(peered: Peered, withdraw: Callable[[], obje
     peered.intend()
     peers = [peered.open(peered.importer, name) for name in SERVICES]
     local = peered.open(peered.exporter, "db")
+    peer_stream, local_stream = (peered.open(agent, "api").sock for agent in (peered.importer, peered.exporter))
     try:
+        for stream in (peer_stream, local_stream):
+            stream.sendall(UPGRADE + b"\r\n")
+            assert stream.recv(4096).startswith(b"HTTP/1.1 101")
         withdraw()
         eventually("the peer's calls end", lambda: not any(map(is_served, peers)), WITHIN_S)
         assert is_served(local)
+        assert gets_closed(peer_stream)
+        assert echoes(local_stream)
         peered.open(peered.exporter, "api").close()
     finally:
-        for connection in (*peers, local):
+        for connection in (*peers, local, peer_stream, local_stream):
             connection.close()
 
 
