@@ -142,7 +142,7 @@ def _may_rewrite(one: Extension) -> bool:
 
 def _sampled(flow_log: Json, is_http: bool) -> Json:
     periodic = {"and_filter": {"filters": [_IS_STREAM, _SAMPLED]}} if is_http else _SAMPLED
-    wanted = {"or_filter": {"filters": [{"log_type_filter": _PERIODIC | {"exclude": True}}, periodic]}}
+    wanted: Json = {"or_filter": {"filters": [{"log_type_filter": _PERIODIC | {"exclude": True}}, periodic]}}
     if "filter" in flow_log:
         wanted = {"and_filter": {"filters": [wanted, flow_log["filter"]]}}
     return flow_log | {"filter": wanted}
