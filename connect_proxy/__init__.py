@@ -6,6 +6,7 @@
     serve          runs the listeners, and applies each new snapshot
     session        the state machine of one connection
     inbound        authorizes callers
+    application_probe  finds out whether the application listens
     outbound       chooses and verifies an upstream's endpoints
     balance        load balancing
     relay          copies bytes between two sockets

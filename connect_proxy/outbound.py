@@ -26,6 +26,8 @@ from rostra.connect_proxy.tls import PeerCertificate
 #: Per connection: at one route, and at all routes together.
 ATTEMPTS_MAX: Final = 4
 ALL_ATTEMPTS_MAX: Final = 16
+#: Further attempts at another site after a closed handshake. Envoy as a mesh gateway passes on one instance's refusal.
+REPEATS_MAX: Final = 3
 #: The SNI for a service whose name is not a valid one, because a peer with `require_sni` needs some name.
 _UNNAMED: Final = "unnamed.consul"
 #: The underscore is not valid in a host name, but service names have it, and gateways route by them.
@@ -108,6 +110,7 @@ class OutboundPolicy:
     _source: str = ""
     _tried: list[Target] = field(default_factory=list)
     _in_use: Target | None = None
+    _repeated: tuple[Route, ...] = ()
     _route: Route = field(init=False)
     peer_service: str = ""
     edge: Edge = field(init=False)
@@ -138,14 +141,14 @@ class OutboundPolicy:
             return None
         self._tried.append(target)
         self._in_use = target
-        self.tries = len(self._tried)
+        self.tries = len(self._tried) + len(self._repeated)
         self._outbound.connections += 1
         self._route = route
         self.edge = route.edge
         at = target.endpoint
         priority = route.priority
         timeout_s = priority.connect_timeout_ms / 1000
-        return Dial(at.address, at.port, timeout_s, route.server_name, route.session_key, is_remote=bool(priority.site))
+        return Dial(at.address, at.port, timeout_s, route.server_name, route.session_key)
 
     def _next_route(self, now_s: float) -> Route | None:
         """Return the first route with an available endpoint. If all are in backoff, return the first with an untried
@@ -169,7 +172,12 @@ class OutboundPolicy:
         if target is None:
             return
         self.closed()
-        self._route.balancer.failed(target, self._now())
+        may_repeat = self._route.priority.site and self._repeated.count(self._route) < REPEATS_MAX
+        if may_repeat and reason in ("hung_up", "reset"):
+            self._repeated += (self._route,)
+            self._tried.remove(target)
+        else:
+            self._route.balancer.failed(target, self._now())
         self._failed_at(self._outbound, target.endpoint, reason)
 
     def succeeded(self) -> None:

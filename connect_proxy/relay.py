@@ -81,6 +81,8 @@ class Owner(Protocol):
 
     def larger_chunk(self, size: int) -> int: ...
 
+    def application_is_down(self, port_name: str) -> bool: ...
+
     def handshake_done(self, is_resumed: bool) -> None: ...
 
     def handshake_failed(self, link: Link, error: TlsError) -> None: ...
@@ -188,11 +190,6 @@ class Link:
     def dialled(self) -> str:
         """Return the address that was dialed last, or ""."""
         return self._dialled_at.path or host_port(*self._dialled_at[:2]) if self._dialled_at else ""
-
-    @property
-    def is_remote(self) -> bool:
-        """Return whether this proxy has dialed another site for the connection."""
-        return self._dialled_at is not None and self._dialled_at.is_remote
 
     def close_if_dead(self) -> None:
         """Abort the connection if the other end has stopped acknowledging data, as after a loss of power."""
@@ -446,6 +443,11 @@ class Link:
         if count < CHUNK_FIRST_BYTES and not self._secure_at_end:
             self._secure_in = False
         if not is_done:
+            is_responding = not self.policy.dials_first and self._tls.has_output
+            if is_responding and self._proxy.application_is_down(self._contexts.port_name(self._tls)):
+                self._drop_secure()  # without our response, the caller can still try another instance
+                self.close("refused")
+                return
             self._send_secure(self._tls.output())
             self._step_soon()
             return
@@ -513,7 +515,7 @@ class Link:
             if target.path:
                 code = unix.connect(sock, target.path)
             else:
-                (liveness.keep_alive if target.is_remote else tune)(sock)
+                (liveness.keep_alive if side is Side.SECURE else tune)(sock)
                 code = sock.connect_ex((target.host, target.port))
         except (OSError, ValueError, OverflowError):  # an unresolved host name
             code = errno.EADDRNOTAVAIL

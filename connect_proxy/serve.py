@@ -25,7 +25,7 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any, Final
 
-from rostra.connect_proxy import unix
+from rostra.connect_proxy import application_probe, unix
 from rostra.connect_proxy.flows import Flows
 from rostra.connect_proxy.gateway import liveness
 from rostra.connect_proxy.hot_restart import (
@@ -226,7 +226,7 @@ class Proxy(ListenerOwner):
         self._outbounds: dict[tuple[str, str, Address], Outbound] = {}
         self._listeners: dict[tuple[str, Address], Listener] = {}
         self._succeeded = succeeded
-        self._is_retired = self._is_draining = self._watches_remote = False
+        self._is_retired = self._is_draining = self._watches_peers = False
         if limits.idle_timeout_s:
             self._watch_idle()
 
@@ -507,6 +507,14 @@ class Proxy(ListenerOwner):
         self._process.grown_bytes += size
         return size * 2
 
+    def application_is_down(self, port_name: str) -> bool:
+        """Return whether the application refuses connections at this port. If so, count and log that."""
+        target = self._guests.rules.local(port_name)
+        if target is None or not application_probe.is_refused(target):
+            return False
+        self._local_failed("refused")
+        return True
+
     def handshake_done(self, is_resumed: bool) -> None:
         self.counters.handshakes += 1
         self.counters.handshakes_resumed += is_resumed
@@ -555,9 +563,9 @@ class Proxy(ListenerOwner):
     def link_relays(self, link: Link) -> None:
         self.flows.began(link)
         link.stats.relayed += 1
-        if link.is_remote and not self._watches_remote:
-            self._watches_remote = True
-            self.loop.call_later(liveness.CHECK_S, self._watch_remote)
+        if not self._watches_peers:
+            self._watches_peers = True
+            self.loop.call_later(liveness.CHECK_S, self._watch_peers)
 
     def link_closed(self, link: Link, reason: str) -> None:
         self.flows.ended(link, reason)
@@ -572,13 +580,13 @@ class Proxy(ListenerOwner):
         if self._is_retired and not self.links and not self._listeners:
             self._ended()
 
-    def _watch_remote(self) -> None:
-        """Close the dead connections to other sites. This repeats only while there is a connection to one."""
-        remote = [link for link in self.links.values() if link.is_remote and link.is_relaying]
-        self._watches_remote = bool(remote)
-        if remote:
-            self.loop.call_later(liveness.CHECK_S, self._watch_remote)
-        for link in remote:
+    def _watch_peers(self) -> None:
+        """Close the connections to silent hosts. This repeats only while there is a connection."""
+        relaying = [link for link in self.links.values() if link.is_relaying]
+        self._watches_peers = bool(relaying)
+        if relaying:
+            self.loop.call_later(liveness.CHECK_S, self._watch_peers)
+        for link in relaying:
             link.close_if_dead()
 
     def _watch_idle(self) -> None:
@@ -704,7 +712,7 @@ class Listener:
         if address.path:
             self._inode = unix.listen(sock, address.path, address.mode, _BACKLOG, takes_over=joins)
             return
-        tune(sock)
+        (liveness.keep_alive if self.key[0] == "public" else tune)(sock)
         if joins or self.handover:
             self._share_with_envoy(sock)
         if address.host and not names.is_literal(address.host):  # `bind` would look it up on the loop

@@ -47,7 +47,6 @@ class Dial(NamedTuple):
     server_name: str = ""
     identity: str = ""
     path: str = ""  # a Unix socket, instead of host and port
-    is_remote: bool = False  # the connection leads to another site
 
 
 class Identify(NamedTuple):

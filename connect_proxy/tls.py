@@ -185,8 +185,12 @@ class TlsContexts:
             self._certificates[der] = known
         if known.not_after_s < now_s:
             raise TlsError("certificate_expired", f"the certificate of {known.uri} has expired")
-        port_name = channel.value_in(self._port_names) if self._port_names else None
+        port_name = self.port_name(channel)
         return known._replace(port_name=port_name) if port_name else known
+
+    def port_name(self, channel: TlsChannel) -> str:
+        """Return the server name by which the peer's ClientHello has asked for a named port, or ""."""
+        return (channel.value_in(self._port_names) or "") if self._port_names else ""
 
 
 class TlsChannel:

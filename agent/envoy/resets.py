@@ -18,16 +18,20 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from rostra.agent.envoy import sockets
+from rostra.agent.envoy import dead_peers, sockets
 from rostra.agent.envoy.admin import short_path
 from rostra.agent.xds.program import user_ids
+from rostra.connect_proxy.gateway.liveness import CHECK_S
 from rostra.runtime.lifeline import Child
 from rostra.runtime.side_threads import SideThreads
+from rostra.runtime.tasks import Tasks
 
 REQUEST_S = 10.0
 MESSAGE_BYTES_MAX = 32 << 20
 #: The parent gives up after this many failed requests in a row. A single one can fail because Envoy is exiting.
 FAILURES_MAX = 3
+#: The share of a core that the search for dead peers may use. With very many connections, it runs less often.
+SWEEP_SHARE_MAX = 0.03
 _THREADS = SideThreads(4, "envoy-reset")
 
 
@@ -58,7 +62,21 @@ class Resetter:
                 listener.bind(short)
             path.chmod(0o600)
             with closing(await asyncio.start_unix_server(self._respond, sock=listener, limit=MESSAGE_BYTES_MAX)):
-                yield
+                tasks = Tasks("agent.proxies")
+                tasks.supervise("dead peers", self._close_dead_peers)
+                try:
+                    yield
+                finally:
+                    await tasks.stop()
+
+    async def _close_dead_peers(self) -> None:
+        used_s = 0.0
+        while True:
+            await asyncio.sleep(max(CHECK_S, used_s / SWEEP_SHARE_MAX))
+            used_s = 0.0
+            for child in self._children:
+                if not child.has_ended and not self.obstacle:
+                    used_s += await _THREADS.run(partial(dead_peers.sweep, child.pid))
 
     async def _respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(OSError, ValueError, LookupError, TypeError):

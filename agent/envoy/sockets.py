@@ -75,21 +75,36 @@ def reset(pid: int, selection: Selection) -> set[Ends]:
     This inspects every descriptor of the process, so call it in a thread. A process that has exited has no connections.
     """
     done: set[Ends] = set()
+    for borrowed in borrow_all(pid):
+        if (ends := _ends_of(borrowed)) is not None and selection.includes(ends):
+            disconnect(borrowed)
+            done.add(ends)
+    return done
+
+
+def borrow_all(pid: int) -> Iterator[socket.socket]:
+    """Yield a duplicate of each socket of the process `pid`, which is closed before the next. Raises OSError."""
     with suppress(ProcessLookupError, FileNotFoundError), _opened(pid) as pidfd:
         for name in os.listdir(f"/proc/{pid}/fd"):
             if (duplicate := _duplicate(pidfd, int(name))) is None:
                 continue
             try:
-                if (ends := _ends_of(duplicate)) is not None and selection.includes(ends):
-                    if ends[0][1]:
-                        # Unlike shutdown(2), this discards buffered data, and cannot be taken for a half-close.
-                        syscalls.call_libc("connect", duplicate, _UNSPECIFIED, len(_UNSPECIFIED))
-                    else:
-                        syscalls.call_libc("shutdown", duplicate, socket.SHUT_RDWR)
-                    done.add(ends)
-            finally:
+                # Without SOCK_NONBLOCK, a default timeout would make Python change the mode that it shares with Envoy.
+                borrowed = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=duplicate)
+            except OSError:
                 os.close(duplicate)
-    return done
+                continue
+            with borrowed:
+                yield borrowed
+
+
+def disconnect(sock: socket.socket) -> None:
+    """End a connection for all processes that have its socket. Raises OSError."""
+    if sock.family == socket.AF_UNIX:
+        sock.shutdown(socket.SHUT_RDWR)
+    else:
+        # Unlike shutdown(2), this discards buffered data, and cannot be taken for a half-close.
+        syscalls.call_libc("connect", sock.fileno(), _UNSPECIFIED, len(_UNSPECIFIED))
 
 
 def parse_address(text: str) -> Address:
@@ -117,20 +132,15 @@ def _duplicate(pidfd: int, descriptor: int) -> int | None:
     return None
 
 
-def _ends_of(descriptor: int) -> Ends | None:
-    """Return the addresses of a connected TCP or Unix socket, or None for any other descriptor."""
+def _ends_of(sock: socket.socket) -> Ends | None:
+    """Return the addresses of a connected TCP or Unix socket, or None for any other socket."""
     with suppress(OSError):
-        # Without SOCK_NONBLOCK, a default timeout would make Python change the mode that it shares with Envoy.
-        borrowed = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=descriptor)
-        try:
-            if borrowed.proto == socket.IPPROTO_TCP:
-                local = borrowed.getsockname()
-                remote = borrowed.getpeername()
-                return (_plain(local[0]), local[1]), (_plain(remote[0]), remote[1])
-            if borrowed.family == socket.AF_UNIX:
-                return (os.fsdecode(borrowed.getsockname()), 0), (os.fsdecode(borrowed.getpeername()), 0)
-        finally:
-            borrowed.detach()
+        if sock.proto == socket.IPPROTO_TCP:
+            local = sock.getsockname()
+            remote = sock.getpeername()
+            return (_plain(local[0]), local[1]), (_plain(remote[0]), remote[1])
+        if sock.family == socket.AF_UNIX:
+            return (os.fsdecode(sock.getsockname()), 0), (os.fsdecode(sock.getpeername()), 0)
     return None
 
 

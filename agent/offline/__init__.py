@@ -10,6 +10,4 @@ watch.py          one watch with its record; `dns_watches.py` and `mesh_watches.
 own_services.py   this host's services with their current checks, for DNS
 tokens.py         the permissions of ACL tokens
 leaves.py         the proxies' leaf certificates and keys
-
-`dead_applications.py` makes callers avoid an application that dies during the outage.
 """

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
-from rostra.agent.offline.dead_applications import watch_applications
 from rostra.agent.offline.dns_watches import DnsWatches
 from rostra.agent.offline.leaves import StoredLeaves
 from rostra.agent.offline.mesh_watches import MeshWatches
@@ -136,7 +135,6 @@ class OfflineState:
                 if not (self.is_enabled if key.kind == TOKEN_KIND else user):
                     file.remove(key)
             await file.commit()
-        self._tasks.supervise("dead applications", lambda: watch_applications(self.outage, self._proxies))
 
     async def stop(self) -> None:
         """Write the latest state. Later restrictive changes are still committed, until `close`."""

@@ -185,12 +185,10 @@ class FollowedProxy:
         self._woken = asyncio.Event()  # replaced after each change
         self.commands = ProxyCommands(self._wake)
         self._is_due = False
-        owner.all_followed.add(self)
         self._changed()
 
     def close(self) -> None:
         self.closed = True
-        self._owner.all_followed.discard(self)
         self._leave_leaf()
         self._watched.close()
         self._of_entries.close()
@@ -338,8 +336,7 @@ class FollowedProxy:
                 resolved.append((replace(upstream, handover=step.order) if step.order else upstream, instances))
         config = config_of(proxy) | usable(PROXY, proxy.get("config"))
         resolved = within_size_limit(resolved)
-        has_public = public.builtin_listens and self.row.id not in self._owner.without_application
-        whole = Resolved(config, resolved, has_public, None, self._telemetry(), placement, public.order)
+        whole = Resolved(config, resolved, public.builtin_listens, None, self._telemetry(), placement, public.order)
         tls = entries_in(self._of_entries.rows_if_any(ConfigEntries(*MESH_KEY))).get(MESH_KEY, {}).get("TLS", {})
         problems = (*sites.problems, *(tls_problems(tls) if resolved or public.builtin_listens else ()))
         # In the step RELEASED, new connections already go to Envoy, so callers do not notice the refusal.
@@ -466,9 +463,6 @@ class ProxyConfigs:
     with_page: set[FollowedProxy] = field(default_factory=set)  # the proxies whose `metrics_config` is not empty
     #: Which proxy has each listener of a supervised sidecar. `envoy/instances.py` sets it.
     placement_of: Callable[[str], Placement] = field(default=lambda proxy_id: {})
-    #: The sidecars whose public listener is closed: see `offline/dead_applications.py`.
-    without_application: set[str] = field(default_factory=set)
-    all_followed: set[FollowedProxy] = field(default_factory=set)  # including those of Envoy
     _proxies: dict[str, FollowedProxy] = field(default_factory=dict)
     _used: dict[str, tuple[str, Placement]] = field(default_factory=dict)  # by proxy: its acknowledged snapshot
     _sent: dict[str, deque[tuple[str, Holder, Placement]]] = field(default_factory=dict)  # by proxy: last few sent

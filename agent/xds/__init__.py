@@ -8,6 +8,7 @@
     shapes      builders for small parts of Envoy's API       bootstrap   Envoy's bootstrap configuration
     session     the state machine of one ADS stream           protos      encodes dicts as protobuf
     telemetry   spans and access logs                         tracing.lua reads and writes trace headers
+    application_probe   refuses handshakes while the application is down, with application_probe.lua
     headers     header tests of permissions                   headers.lua compares the values of repeated headers
     program     finds and starts Envoy                        pinned      the SHA-256 of its binary
     rules       building blocks of RBAC rules                 domains     which hosts of a gateway serve a domain

@@ -10,12 +10,16 @@ from rostra.mesh.fields import Json
 _INPUTS = "matching.common_inputs.network.v3."
 SERVER_NAME = {"name": "server_name", "typed_config": typed(_INPUTS + "ServerNameInput")}
 SOURCE = {"name": "source", "typed_config": typed(_INPUTS + "SourceIPInput")}
-_PORT = {"name": "port", "typed_config": typed(_INPUTS + "DestinationPortInput")}
+PORT = {"name": "port", "typed_config": typed(_INPUTS + "DestinationPortInput")}
+ALPN = {"name": "alpn", "typed_config": typed(_INPUTS + "ApplicationProtocolInput")}
 
 
 def by_pattern(pattern: str, chain: str, subject: Json = SERVER_NAME) -> Json:
-    test = {"input": subject, "value_match": {"safe_regex": {"google_re2": {}, "regex": pattern}}}
-    return {"predicate": {"single_predicate": test}, "on_match": use(chain)}
+    return {"predicate": matches(pattern, subject), "on_match": use(chain)}
+
+
+def matches(pattern: str, subject: Json) -> Json:
+    return {"single_predicate": {"input": subject, "value_match": {"safe_regex": {"google_re2": {}, "regex": pattern}}}}
 
 
 def use(chain: str) -> Json:
@@ -23,11 +27,12 @@ def use(chain: str) -> Json:
     return {"action": {"name": "chain", "typed_config": value}}
 
 
-def requiring_server_name(chains: list[Json]) -> tuple[list[Json], Json]:
-    """Return named chains, and a matcher that selects the default chain only if the client sends a server name.
+def selecting(chains: list[Json], refusals: dict[str, Json], *, needs_name: bool) -> tuple[list[Json], Json]:
+    """Return named chains, and a matcher that replaces their `filter_chain_match`, which can express less.
 
-    A `filter_chain_match` cannot express that. An RBAC filter would decide only once the client sends data, by when
-    the application may have spoken.
+    `refusals` has predicates for connections to close, by a chain's first server name, or "*" for the default chain.
+    With `needs_name`, the default chain requires a server name. An RBAC filter would decide that only once the client
+    sends data, by when the application may have spoken.
     """
     named = []
     matchers = []
@@ -35,10 +40,16 @@ def requiring_server_name(chains: list[Json]) -> tuple[list[Json], Json]:
         match = chain.get("filter_chain_match", {})
         if "destination_port" in match:
             name = str(match["destination_port"])
-            matchers.append(by_pattern(name, name, _PORT))
-        else:
+            predicate = matches(name, PORT)
+        elif match or needs_name:
             names = match.get("server_names", ["*"])
             name = names[0]
-            matchers.append(by_pattern("|".join(re.escape(one).replace(r"\*", ".+") for one in names), name))
+            predicate = matches("|".join(re.escape(one).replace(r"\*", ".+") for one in names), SERVER_NAME)
+        else:
+            name = "*"
+            predicate = matches(".+", PORT)
+        if refusal := refusals.get(name):  # Envoy closes a connection if no chain has the selected name
+            matchers.append({"predicate": {"and_matcher": {"predicate": [predicate, refusal]}}, "on_match": use("-")})
+        matchers.append({"predicate": predicate, "on_match": use(name)})
         named.append({key: value for key, value in chain.items() if key != "filter_chain_match"} | {"name": name})
     return named, {"matcher_list": {"matchers": matchers}}

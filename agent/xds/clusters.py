@@ -32,6 +32,12 @@ _RETRIES_MIN = 32
 #: The default choice count of least-request balancing. With Envoy's 2, one of three instances that hangs would still
 #: get every ninth request; with 10 it gets one in 59,000.
 CHOICES = 10
+#: A TCP proxy's retry cannot exclude an instance, and a dead one has the fewest connections. With two choices, an
+#: attempt finds the other of two instances at least once in four times, even if ejection does not tell them apart.
+CONNECT_ATTEMPTS: Json = {
+    "max_connect_attempts": 32,
+    "backoff_options": {"base_interval": "0.002s", "max_interval": "0.020s"},
+}
 #: Makes Envoy use the next priority or target only when the current one has no healthy endpoint.
 _UNTIL_THE_LAST = {"overprovisioning_factor": 100_000}
 _LIMITS = {
@@ -62,6 +68,14 @@ def healthy(outbound: Outbound, resolver: str) -> int:
     return sum(len(priority) for target in targets for priority in outbound.endpoints.get(target, ()))
 
 
+def can_strand(priorities: Priorities) -> bool:
+    """Return whether ejecting half of the endpoints can leave a single one in use.
+
+    In a rolling restart, that one stops while the others are back but still ejected, so it must be ejected too.
+    """
+    return len(priorities) > 1 or sum(map(len, priorities)) <= 2
+
+
 def add_resolver(compiled: Compiled, outbound: Outbound, resolver: str) -> str:
     """Add the cluster of a resolver node (an aggregate cluster if it has failover), and return its name."""
     node = outbound.chain["Nodes"][resolver]
@@ -78,10 +92,10 @@ def add_resolver(compiled: Compiled, outbound: Outbound, resolver: str) -> str:
     settings: Json = {"connect_timeout": duration(parse_duration(node["Resolver"]["ConnectTimeout"]))}
     settings |= _breakers(outbound.config.get("limits", {})) | flows.of_target(compiled.own, targets[0])
     each = settings | speaking(outbound.chain["Protocol"], _POOLED_AT_FIRST_S if outbound.is_new else _POOLED_S)
-    each |= balancing(node.get("LoadBalancer", {}), outbound.config)
+    ejects_all = len(targets) > 1 or can_strand(outbound.endpoints.get(targets[0]["ID"], ()))
+    each |= balancing(node.get("LoadBalancer", {}), outbound.config, outbound.chain["Protocol"], ejects_all=ejects_all)
+    each |= remote.KEEPALIVE
     if len(targets) > 1:  # prefer the next target to a failing instance
-        if "max_ejection_percent" not in outbound.config.get("passive_health_check", ()):
-            each["outlier_detection"]["max_ejection_percent"] = 100
         each["common_lb_config"] = {"healthy_panic_threshold": {}, "update_merge_window": "0s"}
     members = [
         add_cluster(
@@ -120,7 +134,7 @@ def _add_routes(compiled: Compiled, outbound: Outbound, node: Json) -> str:
     for route in node["SiteRoutes"]:
         each: Json = {"connect_timeout": duration(route.connect_timeout_ns)} | breakers
         each |= speaking(protocol, _POOLED_AT_FIRST_S if outbound.is_new else _POOLED_S, remote.pings(route))
-        each |= balancing(node.get("LoadBalancer", {}), outbound.config) | remote.keepalive(route, protocol)
+        each |= balancing(node.get("LoadBalancer", {}), outbound.config, protocol) | remote.keepalive(route, protocol)
         each["outlier_detection"] |= remote.ejection(route, outbound.config.get("passive_health_check", {}))
         each |= flows.of_target(compiled.own, route.target, route.site) | tls.to_mesh(
             compiled.own, route.server_name, route.identity
@@ -180,14 +194,14 @@ def speaking(protocol: str, lifetime_s: int = 0, pings: Json | None = None) -> J
 
 def unlimited() -> Json:
     """Return cluster settings that disable the circuit breakers, for a cluster whose callers have their own limits."""
-    return {"circuit_breakers": {"thresholds": [dict.fromkeys(_LIMITS.values(), _UNLIMITED)]}}
+    return {"circuit_breakers": {"thresholds": [dict.fromkeys((*_LIMITS.values(), "max_retries"), _UNLIMITED)]}}
 
 
-def balancing(balancer: Json, config: Json) -> Json:
+def balancing(balancer: Json, config: Json, protocol: str, *, ejects_all: bool = False) -> Json:
     """Return a cluster's load balancing and outlier detection settings."""
     policy = balancer.get("Policy", "least_request")
     given = config.get("passive_health_check", {})
-    ejection = {"max_ejection_percent": 50, "always_eject_one_host": True}
+    ejection = {"max_ejection_percent": 100 if ejects_all else 50, "always_eject_one_host": True}
     ejection |= {theirs: given[ours] for ours, theirs in _EJECTION.items() if ours in given}
     times = {name: duration(given[name]) for name in ("interval", "base_ejection_time") if name in given}
     found: Json = {"lb_policy": policy.upper(), "outlier_detection": ejection | times} | _last_one_stays()
@@ -195,7 +209,9 @@ def balancing(balancer: Json, config: Json) -> Json:
         found["outlier_detection"]["max_ejection_time"] = times["base_ejection_time"]
     if policy == "ring_hash":
         found["ring_hash_lb_config"] = dict(zip(("minimum_ring_size", "maximum_ring_size"), ring_sizes(balancer)))
-    if choices := balancer.get("LeastRequestConfig", {}).get("ChoiceCount", 0 if balancer else CHOICES):
+    if choices := balancer.get("LeastRequestConfig", {}).get(
+        "ChoiceCount", 0 if balancer or protocol == "tcp" else CHOICES
+    ):
         found["least_request_lb_config"] = {"choice_count": max(2, choices)}
     return found
 

@@ -11,7 +11,7 @@ from itertools import groupby
 from operator import itemgetter
 from typing import NamedTuple
 
-from rostra.agent.xds import clusters, domains, flows, inbound, jwt, limits, rbac, routes, shapes, tls
+from rostra.agent.xds import clusters, domains, flows, inbound, jwt, limits, rbac, remote, routes, shapes, tls
 from rostra.agent.xds.routes import Leg, Step
 from rostra.agent.xds.rules import ALL, negated
 from rostra.agent.xds.shapes import DENIED, ROUTES, SECRETS, UNSENT, Compiled, extension, some
@@ -79,12 +79,15 @@ def _of_linked(compiled: Compiled, own: Inbound, linked: Linked, roots: tuple[st
     secured = inbound.secured(compiled, linked.inbound, roots)
     timeout = shapes.duration((own.config.get("connect_timeout_ms") or CONNECT_TIMEOUT_MS) * MILLISECOND)
     settings = {"connect_timeout": timeout} | clusters.speaking(linked.inbound.protocol) | clusters.unlimited()
-    settings |= clusters.balancing(resolver.get("LoadBalancer", {}), {})
+    ejects_all = any(map(clusters.can_strand, linked.endpoints.values()))
+    settings |= clusters.balancing(resolver.get("LoadBalancer", {}), {}, linked.inbound.protocol, ejects_all=ejects_all)
+    settings |= remote.KEEPALIVE
     if "CAFile" in link:
         files = [tls.certificate("filename", link["CertFile"], link["KeyFile"])] if "CertFile" in link else []
         shown = [tls.secret(compiled.add(SECRETS, f"client:{service}", one)) for one in files]
         settings |= tls.to_outside({"filename": link["CAFile"]}, link.get("SNI", ""), shown)
     action = some(auto_host_rewrite="DisableAutoHostRewrite" not in link, hash_policy=routes.hash_policies(resolver))
+    action["retry_policy"] = routes.connect_retries()
     peers = [site.name for site in rbac.admitted_sites(compiled.own, linked.inbound) if site.is_peer]
     for subset, priorities in linked.endpoints.items():
         target = ".".join(filter(None, (subset, service, "default")))

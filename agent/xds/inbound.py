@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rostra.agent.xds import flows, jwt, jwt_routes, limits, open_connections, rbac, routes, shapes, tls
+from rostra.agent.xds import clusters, flows, jwt, jwt_routes, limits, open_connections, rbac, routes, shapes, tls
 from rostra.agent.xds.shapes import DENIED, ROUTES, UNSENT, Compiled, duration, extension, header, local_reply, some
 from rostra.agent.xds.traffic import Inbound
 from rostra.mesh.fields import Json
@@ -37,6 +37,7 @@ def filters(compiled: Compiled, inbound: Inbound, name: str, action: Json) -> li
     """Return the network filters that enforce intentions on a service's inbound traffic and forward it.
 
     `name` is the stat prefix and the name of the route configuration. `action` is a route action with a `cluster`.
+    If it has a `retry_policy`, TCP connections are retried too.
     """
     compiled.destinations[compiled.own.stat(name)] = inbound.service
     most = inbound.config.get("max_inbound_connections")
@@ -53,6 +54,7 @@ def filters(compiled: Compiled, inbound: Inbound, name: str, action: Json) -> li
         compiled.own.stat(name),
         action["cluster"],
         **_AFTER_HANDSHAKE,
+        **(clusters.CONNECT_ATTEMPTS if "retry_policy" in action else {}),
         **flows.of_connections(compiled.own, inbound.service),
     )
     intentions = open_connections.discovered(compiled, name, rbac.of_connections(compiled.own, inbound))

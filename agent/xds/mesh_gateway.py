@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable, Iterator
 from ipaddress import ip_network
 
-from rostra.agent.xds import clusters, shapes
+from rostra.agent.xds import clusters, remote, shapes
 from rostra.agent.xds.chain_matchers import SERVER_NAME, SOURCE, by_pattern, use
 from rostra.agent.xds.shapes import Compiled, extension, some
 from rostra.connect_proxy.gateway.connection import ATTEMPTS_MAX
@@ -23,7 +23,6 @@ from rostra.wire.durations import MILLISECOND
 from rostra.wire.link_routing import LINK_REQUEST_NAME, LINK_SUFFIX
 
 _SERVERS = "servers"
-_PROBES = {"keepalive_time": 10, "keepalive_interval": 5, "keepalive_probes": 3}
 
 #: Pairs of a server name, or of a site's trust domain, and a cluster.
 _Chains = tuple[tuple[str, str], ...]
@@ -53,8 +52,7 @@ def parts(gateway: GatewaySnapshot) -> Iterator[tuple[str, Callable[..., object]
 
 def _add_cluster(compiled: Compiled, name: str, endpoints: tuple[Endpoint, ...], timeout_ms: int) -> None:
     settings: Json = {"connect_timeout": shapes.duration(timeout_ms * MILLISECOND), "lb_policy": "ROUND_ROBIN"}
-    settings |= {"upstream_connection_options": {"tcp_keepalive": _PROBES}} | clusters.unlimited()
-    settings["circuit_breakers"]["thresholds"][0]["max_retries"] = 2**32 - 1
+    settings |= remote.KEEPALIVE | clusters.unlimited()
     clusters.add_cluster(compiled, name, (endpoints,), settings | _ejection())
 
 

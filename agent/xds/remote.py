@@ -1,7 +1,7 @@
 """Envoy settings for chains that can lead to other sites, with which failover waits for no health check.
 
 A whole site can vanish without a reset. Its connections must then fail soon, its hosts must be ejected at once, and all
-requests that waited for it must be retried at the same time. Chains that stay in one datacenter use none of this.
+requests that waited for it must be retried at the same time. Chains in one datacenter use only `KEEPALIVE`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,14 @@ CONNECT_ATTEMPTS: Json = {
     "max_connect_attempts": 12,
     "backoff_options": {"base_interval": "0.020s", "max_interval": "0.100s"},
 }
-#: TCP_USER_TIMEOUT also ends a connection whose receiver reads nothing for that long, so it cannot be much shorter.
+#: Closes an idle connection to a silent host after 25 s. `envoy/dead_peers.py` closes a busy one.
+KEEPALIVE: Json = {
+    "upstream_connection_options": {
+        "tcp_keepalive": {"keepalive_time": 10, "keepalive_interval": 5, "keepalive_probes": 3}
+    }
+}
+#: TCP_USER_TIMEOUT also ends a connection whose receiver reads nothing for that long, unless `envoy/dead_peers.py`
+#: clears it first. It therefore cannot be much shorter.
 _UNACKNOWLEDGED_MS = {True: 30_000, False: 10_000}
 
 
@@ -43,16 +50,14 @@ def ejection(route: Route, given: Json) -> Json:
 
 
 def keepalive(route: Route, protocol: str) -> Json:
-    """Return the socket options that end a dead connection to another site."""
+    """Return the socket options that end a dead connection of a route."""
     if not route.site:
-        return {}
+        return KEEPALIVE
     is_tcp = protocol == "tcp"
-    probes = {"keepalive_time": 10 if is_tcp else 4, "keepalive_interval": 5 if is_tcp else 2, "keepalive_probes": 3}
+    sooner = {"tcp_keepalive": {"keepalive_time": 4, "keepalive_interval": 2, "keepalive_probes": 3}}
+    probes = KEEPALIVE if is_tcp else {"upstream_connection_options": sooner}
     limit = {"level": socket.IPPROTO_TCP, "name": socket.TCP_USER_TIMEOUT, "int_value": _UNACKNOWLEDGED_MS[is_tcp]}
-    return {
-        "upstream_connection_options": {"tcp_keepalive": probes},
-        "upstream_bind_config": {"socket_options": [limit | {"state": "STATE_PREBIND"}]},
-    }
+    return probes | {"upstream_bind_config": {"socket_options": [limit | {"state": "STATE_PREBIND"}]}}
 
 
 def pings(route: Route) -> Json:

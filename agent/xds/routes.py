@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from rostra.agent.xds import flows, remote, shapes
-from rostra.agent.xds.clusters import CHOICES, add_resolver, healthy
+from rostra.agent.xds.clusters import CHOICES, CONNECT_ATTEMPTS, add_resolver, can_strand, healthy
 from rostra.agent.xds.shapes import REASON, UNSENT, Compiled, duration, header, header_changes, some, typed
 from rostra.agent.xds.traffic import Outbound
 from rostra.mesh.fields import Cursor, Decoder, Json
@@ -22,6 +22,8 @@ from rostra.mesh.kinds.routing import ROUTE, http_match
 from rostra.wire.durations import SECOND
 
 _NEVER_ARRIVED = ("connect-failure", "refused-stream", "reset-before-request", "retriable-headers")
+#: Enough for one request to eject a dead instance with five failures, and then to reach one that was ejected before.
+_RETRIES_PAST_EJECTION = 6
 #: Envoy's default stream idle timeout.
 _IDLE_NS = 300 * SECOND
 _SAFE = shapes.header_tests({"Methods": ("GET", "HEAD", "OPTIONS")})
@@ -103,13 +105,13 @@ def of_step(compiled: Compiled, step: Step, legs: list[Leg]) -> list[Json]:
     timeouts = (holder.get("RequestTimeout") for holder in (to, *(leg.node["Resolver"] for leg in legs)))
     configured_ns = next(filter(None, timeouts), 0)
     timeout_ns = configured_ns or (0 if is_grpc else REQUEST_TIMEOUT_NS)  # gRPC has deadlines
-    crosses = any("SiteRoutes" in leg.node for leg in legs)
+    count = max(map(_default_retries, legs))
     action = _clusters(compiled, legs) | some(
         timeout=duration(timeout_ns),
         idle_timeout=("IdleTimeout" in to or timeout_ns > _IDLE_NS) and duration(to.get("IdleTimeout", timeout_ns)),
         max_stream_duration=is_grpc and _UNTIL_DEADLINE,
         prefix_rewrite=to.get("PrefixRewrite"),
-        retry_policy=to.get("NumRetries") != 0 and _retries(to, remote.NUM_RETRIES if crosses else 2),
+        retry_policy=to.get("NumRetries") != 0 and _retries(to, count),
         hash_policy=next(filter(None, (hash_policies(leg.node) for leg in legs)), None),
     )
     if "hash_policy" in action and len(legs) > 1 and _tells_clients_apart(compiled, legs[0].outbound, action):
@@ -124,11 +126,24 @@ def of_step(compiled: Compiled, step: Step, legs: list[Leg]) -> list[Json]:
         return [*streams, route]
     has_others = timeout_ns > 0 and all(healthy(leg.outbound, leg.resolver) > 1 for leg in legs)
     hedges = has_others and "hash_policy" not in action
-    count = remote.NUM_RETRIES if crosses else 2
     policy = some(NumRetries=count, RetryOn=("reset",), PerTryTimeout=hedges and timeout_ns // 3)
     safe = action | {"retry_policy": _retries(policy, count)}
     safe |= some(hedge_policy=hedges and {"hedge_on_per_try_timeout": True})
     return [*streams, shapes.narrowed(route | {"route": safe}, *_SAFE), route]
+
+
+def connect_retries() -> Json:
+    """Return a retry policy that tries another instance only if the connection to one fails."""
+    policy = _retries({}, _RETRIES_PAST_EJECTION) | {"retry_on": "connect-failure"}
+    del policy["retriable_headers"]
+    return policy
+
+
+def _default_retries(leg: Leg) -> int:
+    if "SiteRoutes" in leg.node:
+        return remote.NUM_RETRIES
+    priorities = leg.outbound.endpoints.get(leg.node["Resolver"]["Target"], ())
+    return _RETRIES_PAST_EJECTION if healthy(leg.outbound, leg.resolver) > 1 and can_strand(priorities) else 2
 
 
 def _for_streams(route: Json, to: Json, protocol: str, configured_ns: int) -> Iterator[Json]:
@@ -169,7 +184,7 @@ def of_connections(compiled: Compiled, outbound: Outbound) -> Json:
     return shapes.tcp_proxy(
         stat_of(compiled, outbound),
         cluster,
-        **(remote.CONNECT_ATTEMPTS if "SiteRoutes" in outbound.chain["Nodes"][start] else {"max_connect_attempts": 4}),
+        **(remote.CONNECT_ATTEMPTS if "SiteRoutes" in outbound.chain["Nodes"][start] else CONNECT_ATTEMPTS),
         hash_policy=hashed,
         # Any change of the filter drains its open connections. This one is harmless while no new one can be made.
         max_downstream_connection_duration="IsBlocked" in outbound.chain and "31536000s",

@@ -20,6 +20,8 @@ from rostra.wire.errors import BadRequest
 
 #: The longest that a cluster which does not warm up may delay routes, and so denies.
 WARMING_S = 5.0
+#: The same limit for a route or listener that names a new cluster, and would fail every call without it.
+NEW_CLUSTER_S = 25.0
 #: How long an unused cluster is kept, because requests in flight may still be retried to it.
 LINGER_S = 30.0
 #: How long a postponed update waits. Meanwhile, busy connections move from a replaced listener to its successor.
@@ -31,6 +33,8 @@ UNANSWERED_MAX = 16_384
 REASON_CHARS_MAX = 500
 #: Wildcard subscriptions: Envoy gets all resources of these kinds, and requests the others by name.
 _WHOLE = (CLUSTERS, LISTENERS)
+#: Part of a type URL in every resource that enforces intentions.
+_RBAC = b".rbac.v3."
 
 
 class Encoded(NamedTuple):
@@ -98,6 +102,7 @@ class Session:
         self._unanswered: dict[str, _Sent] = {}
         self._going: dict[Key, float] = {}
         self._postponed: dict[Key, float] = {}
+        self._warming: dict[str, float] = {}  # new clusters that Envoy has not answered, with their deadlines
         self._suspects: set[Key] = set()
         self._nonces = count(1)
         self.refused: dict[Key, Refusal] = {}
@@ -166,6 +171,7 @@ class Session:
                 self.refused[key] = refusal._replace(again_at=math.inf)
                 self._again(*key)
         self._postponed = {key: until for key, until in self._postponed.items() if until > now}
+        self._warming = {name: until for name, until in self._warming.items() if until > now}
         for kind in KINDS if "" not in self.unknown else ():
             if kind in (LISTENERS, ROUTES) and now < self._warm_at():
                 return
@@ -175,6 +181,7 @@ class Session:
     def due_at(self, now: float) -> float:
         times = [self._warm_at(), *self._going.values(), *(one.again_at for one in self.refused.values())]
         times += self._postponed.values()
+        times += self._warming.values()
         return min((at for at in times if at > now), default=math.inf)
 
     def sent_as(self, nonce: str) -> _Sent | None:
@@ -208,6 +215,8 @@ class Session:
         blamed = ([name for name in names if name in asked.error] or names) if asked.error else []
         for name in names:
             key = kind, name
+            if kind == CLUSTERS:
+                self._warming.pop(name, None)
             if asked.error and self._is_delta and len(names) > 1:  # resend singly, so that one cannot block the rest
                 self._suspects.add(key)
                 self._again(*key)
@@ -241,7 +250,11 @@ class Session:
     def _must_wait(self, kind: str, name: str, now: float) -> bool:
         if kind == EXTENSIONS and name.endswith(JWT_SUFFIX) and now < self._warm_at():
             return True  # the filter fetches its keys at once, through a cluster
-        return (kind, name) in self._postponed and bool(self._sent[kind].get(name))
+        if not self._sent[kind].get(name):
+            return False
+        data = self._wanted[kind][name].data
+        may_wait = kind in (LISTENERS, ROUTES) and _RBAC not in data
+        return (kind, name) in self._postponed or (may_wait and any(one.encode() in data for one in self._warming))
 
     def _removed(self, kind: str, now: float) -> tuple[str, ...]:
         """Forget the resources whose removal is due, and return the names that Envoy must be told to remove."""
@@ -261,6 +274,8 @@ class Session:
         nonce = str(next(self._nonces))
         self._unanswered[nonce] = _Sent(kind, names, now)
         for name in names:
+            if kind == CLUSTERS and name not in self._sent[kind]:
+                self._warming[name] = now + NEW_CLUSTER_S
             self._sent[kind][name] = wanted[name].version
             if kind == CLUSTERS:  # a changed cluster warms up only once its endpoints are resent
                 self._again(ENDPOINTS, name)

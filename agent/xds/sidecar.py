@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from rostra.agent.xds import clusters, destinations, flows, inbound, rbac, routes, shapes
-from rostra.agent.xds.chain_matchers import requiring_server_name
+from rostra.agent.xds import application_probe, clusters, destinations, flows, inbound, rbac, routes, shapes
+from rostra.agent.xds.chain_matchers import selecting
 from rostra.agent.xds.shapes import CLUSTERS, LISTENERS, ROUTES, UNSENT, Compiled, duration, extension
 from rostra.agent.xds.traffic import Inbound, Outbound
 from rostra.connect_proxy.snapshot import CONNECT_TIMEOUT_MS, PORT_SUFFIX, Address, Endpoint, NamedPort
@@ -61,10 +61,13 @@ def add_public(
             )
     handshakes = flows.of_handshakes(compiled.own, own.service, has_sites=bool(own.sites))
     more = _balance(config, "inbound") | handshakes | compiled.movable(at)
-    if needs_name := "require_sni" in config:
-        chains, more["filter_chain_matcher"] = requiring_server_name(chains)
-    inspectors = [*(_ORIGINAL if is_redirected else ()), *(_TLS_INSPECTOR if ports or needs_name else ())]
-    if (ports or needs_name) and is_redirected and local.port not in (0, at.port):  # a plaintext server may speak first
+    applications = {named.server_name: Address(local.host, named.port) for named in ports}
+    applications |= {} if "envoy_local_cluster_json" in config else {"*": local}
+    refusals = {name: application_probe.refusal(compiled.own, to, own.protocol) for name, to in applications.items()}
+    chains, more["filter_chain_matcher"] = selecting(chains, refusals, needs_name="require_sni" in config)
+    reads_hello = ports or "require_sni" in config or own.protocol != "tcp"
+    inspectors = [*(_ORIGINAL if is_redirected else ()), *(_TLS_INSPECTOR if reads_hello else ())]
+    if reads_hello and is_redirected and local.port not in (0, at.port):  # a plaintext server may speak first
         inspectors[-1] = inspectors[-1] | {"filter_disabled": _port_is(local.port)}
     return compiled.listener("public_listener", at, chains, [at], listener_filters=inspectors, **more)
 

@@ -302,7 +302,10 @@ def _inbound(check: _Check, settings: Json) -> Iterator[Result]:
     socket_path = settings.get("LocalServiceSocketPath", "")
     if port or socket_path:
         address = settings.get("LocalServiceAddress") or "127.0.0.1"
-        yield mesh_probes.application(mesh_probes.Listener(address, port, socket_path))
+        application = mesh_probes.application(mesh_probes.Listener(address, port, socket_path))
+        yield application
+        if application.status == FAIL:  # the sidecar then refuses handshakes
+            return
     elif check.proxy["Envoy"] and not settings.get("LocalServicePorts"):
         # Without an application, Envoy closes a TCP connection before the handshake.
         yield Result(NOT_APPLICABLE, "inbound listener", "the service has no port, so it only calls other services")
@@ -504,11 +507,28 @@ def _through_listener(check: _Check, upstream: Json, chain: Json, service: str) 
     if not target and "builtin" in check.proxy["Engines"] and "Targets" in chain:
         services = {service, *(one["Service"] for one in chain["Targets"].values())}
         request = request._replace(attempts=min(request.attempts, _instances(check.call, services) or request.attempts))
+    connections = None if target else _envoy_connections(check, chain)
     result = send(name, at, request, service)
+    # Envoy makes more attempts than the test waits for.
+    if result.status == OK and connections is not None and connections == _envoy_connections(check, chain):
+        why = f"the connection through {at} stayed open, but Envoy has not reached any instance"
+        return Result(FAIL, name, why, f"run `rostra mesh check {service}` on a host of that service")
     if result.status == OK and not target and _has_authorization(check.call, service):
         why = f"{result.found}, but the authorization service of {service} is asked only once a caller sends data"
         return Result(SKIP, name, why, f"run `rostra mesh check {service}` on a host of that service")
     return result
+
+
+def _envoy_connections(check: _Check, chain: Json) -> int | None:
+    """Count the TCP connections that Envoy has relayed to a chain's targets. Return None if that is unknown."""
+    names = tuple(one.get("Name", "") for one in chain.get("Targets", {}).values())
+    if "builtin" in check.proxy["Engines"] or not all(names):
+        return None
+    with suppress(ApiError):
+        clusters = check.call.client.get(of_envoy("clusters", check.proxy["ID"])) or ()
+        counts = [one["Requests"] for each in clusters if each["Name"].endswith(names) for one in each["Endpoints"]]
+        return sum(counts) if counts else None
+    return None
 
 
 def _has_authorization(call: Call, service: str) -> bool:

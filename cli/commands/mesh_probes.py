@@ -24,7 +24,7 @@ from rostra.wire.address import host_port
 RESPONSE_S = 20.0
 #: The longest wait for a silent TCP connection.
 SILENCE_S = 30.0
-#: How many connection attempts the built-in proxy and Envoy make for one TCP connection.
+#: How many connection attempts the test of a TCP connection waits for. The built-in proxy makes no more.
 ATTEMPTS_MAX = 4
 #: The agent leaves requests with this User-Agent out of its statistics on trace propagation.
 _USER_AGENT = "rostra-mesh-check"

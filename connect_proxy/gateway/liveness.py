@@ -22,8 +22,9 @@ KEEPALIVE: Final = (
     (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3),
     (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
 )
-#: tcpi_retransmits, tcpi_probes and tcpi_last_ack_recv of `struct tcp_info` (linux/tcp.h).
-_INFO: Final = struct.Struct("=2xBB52xI")
+#: tcpi_state, tcpi_retransmits, tcpi_probes, tcpi_backoff and tcpi_last_ack_recv of `struct tcp_info` (linux/tcp.h).
+_INFO: Final = struct.Struct("=BxBBB51xI")
+_SYN_SENT: Final = 2
 
 
 def keep_alive(sock: socket.socket) -> None:
@@ -34,5 +35,15 @@ def keep_alive(sock: socket.socket) -> None:
 
 def is_dead(sock: socket.socket) -> bool:
     """Return whether retransmissions or window probes have gone unanswered, with no acknowledgement for DEAD_S."""
-    retransmits, probes, silent_ms = _INFO.unpack(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO.size))
-    return bool((retransmits or probes > 1) and silent_ms >= DEAD_S * 1000)
+    state, retransmits, probes, _, silent_ms = _info(sock)
+    return bool(state != _SYN_SENT and (retransmits or probes > 1) and silent_ms >= DEAD_S * 1000)
+
+
+def has_zero_window(sock: socket.socket) -> bool:
+    """Return whether data waits because the other end is not reading."""
+    _, retransmits, _, backoff, _ = _info(sock)
+    return bool(backoff and not retransmits)
+
+
+def _info(sock: socket.socket) -> tuple[int, ...]:
+    return _INFO.unpack(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO.size))

@@ -365,7 +365,8 @@ PASSIVE_HEALTH = Subfield(
             "MaxEjectionPercent",
             "max_ejection_percent",
             "Maximum percentage of ejected instances (default with "
-            "Envoy: 50, or 100 with failover or other sites). One can be ejected despite this limit, but the built-in"
+            "Envoy: 50, or 100 with two instances, localities, failover or other sites)."
+            " One can be ejected despite this limit, but the built-in"
             " proxy never ejects the last.",
             10,
         ),

@@ -300,7 +300,7 @@ _RING = Table(
     Subfield("MaximumRingSize", COUNT, "Maximum entries in the hash ring.", default=8192),
 )
 _LEAST = Table(
-    Subfield("ChoiceCount", Number(0, 64), "Random instances to compare. Envoy without `LoadBalancer`: 10.", default=2)
+    Subfield("ChoiceCount", Number(0, 64), "Random instances to compare. HTTP without `LoadBalancer`: 10.", default=2)
 )
 _BALANCER = Table(
     Subfield("Policy", _POLICY, "Load balancing algorithm.", default="least_request"),

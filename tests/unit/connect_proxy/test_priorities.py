@@ -7,7 +7,7 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any
 
-from rostra.connect_proxy.outbound import ATTEMPTS_MAX, Outbound, OutboundPolicy
+from rostra.connect_proxy.outbound import ATTEMPTS_MAX, REPEATS_MAX, Outbound, OutboundPolicy
 from rostra.connect_proxy.snapshot import Endpoint, Priority, Upstream
 
 
@@ -60,11 +60,13 @@ def test_shared_gateway_is_dialed_with_each_site_s_server_name_and_identity() ->
         assert target is not None
         assert target.server_name == site.server_name
         assert target.identity == site.identity
-        assert target.is_remote is True
         own: Any = SimpleNamespace(uri=site.identity)
         wrong: Any = SimpleNamespace(uri=other.identity)
         assert policy.admit(own) is None
         assert policy.admit(wrong) == ("wrong_identity",)
+        for _ in range(REPEATS_MAX):  # the gateway may choose another instance
+            policy.failed("hung_up")
+            assert policy.target() == target
         policy.failed("hung_up")
 
 

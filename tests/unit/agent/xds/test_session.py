@@ -56,6 +56,14 @@ def test_route_waits_for_its_cluster_and_the_old_cluster_is_removed_last(session
     assert settle(session, LINGER_S) == ["clusters -old"]
 
 
+@pytest.mark.parametrize(("data", "sent"), [(b"new", []), (b"new filters.http.rbac.v3.RBACPerRoute", ["routes r"])])
+def test_route_waits_longer_for_a_new_cluster_unless_it_enforces_intentions(session: Session, data, sent) -> None:
+    session.want(MOVE | {(ROUTES, "r"): Encoded("2", data)}, 0)
+    assert told(session.updates(0)) == ["clusters new"]
+    assert settle(session, WARMING_S) == sent
+    assert [*sent, *settle(session, session.due_at(WARMING_S))].count("routes r") == 1
+
+
 def test_a_cluster_that_never_gets_warm_does_not_hold_up_a_deny_for_long(session: Session) -> None:
     session.want(MOVE, 0)
     assert told(session.updates(0)) == ["clusters new"]

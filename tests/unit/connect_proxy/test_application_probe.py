@@ -1,0 +1,22 @@
+"""The probe tells whether an application listens, and the application does not notice."""
+
+import select
+import socket
+
+import pytest
+
+from rostra.connect_proxy.application_probe import is_refused
+from rostra.connect_proxy.session import Dial
+
+
+@pytest.mark.parametrize("family", [socket.AF_INET, socket.AF_UNIX])
+def test_probe_opens_no_connection_and_notices_a_stop_at_once(family, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with socket.socket(family) as listener:
+        listener.bind("app" if family == socket.AF_UNIX else ("127.0.0.1", 0))
+        listener.listen(1)
+        target = Dial("", 0, 1, path="app") if family == socket.AF_UNIX else Dial(*listener.getsockname(), 1)
+
+        assert not any(is_refused(target) for _ in range(20))
+        assert select.select([listener], [], [], 0.25)[0] == []
+    assert is_refused(target)
