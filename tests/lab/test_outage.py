@@ -216,7 +216,7 @@ def test_clients_serve_after_a_power_cut_and_avoid_dead_instances(site: Site) ->
 
 
 def test_clients_serve_after_73_hours_and_later_fail_closed(site: Site) -> None:
-    _run_cluster_and_deny_job(site, after_hours=39)  # nearly a third of the first leaves' life
+    _run_cluster_and_deny_job(site, after_hours=39)  # shows that the shifted clock alone breaks nothing
 
     site.reboot(*CLIENTS, after_hours=73)
     _check_that_clients_serve(site)
