@@ -174,6 +174,8 @@ class OfflineState:
 
     async def run(self) -> None:
         """Follow the contact with the servers until cancelled. Start this once the local services are loaded."""
+        if self.is_enabled:
+            self.tokens.set_registered(self._registered_tokens())
         unfollow = self._sync.local.on_change(self._local_changed)
         try:
             while True:
@@ -201,7 +203,10 @@ class OfflineState:
                 file.write_now()
         if outage.is_offline and not was_offline and any(file.records for file in self._files):
             log.info("no server with a leader responds; using the last known state")
-        is_due = time.monotonic() >= self._maintain_at or outage.is_offline != was_offline
+        is_due = time.monotonic() >= self._maintain_at or (outage.is_offline, outage.has_leader) != (
+            was_offline,
+            had_leader,
+        )
         if is_due:
             self._maintain_at = time.monotonic() + MAINTAIN_S
         if is_due and outage.has_leader:
