@@ -308,7 +308,7 @@ class EnvoyProxy(FollowedProxy):
                 for one in (*self._outbound(upstreams, here, sites), *kept)
             ),
             exposed=(*self._exposed(proxy), *self._exposed_checks(proxy)),
-            has_public=step(proxy).envoy_serves and self.row.id not in self._owner.without_application,
+            has_public=step(proxy).envoy_serves,
             drains_public=step(proxy).envoy_serves and not step(proxy).envoy_listens,
             shares_ports=self.setting.shares_ports,
         )
