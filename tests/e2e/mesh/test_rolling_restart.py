@@ -4,8 +4,10 @@ import http.client
 import select
 import socket
 import ssl
+import tempfile
 from collections import Counter
 from contextlib import ExitStack, closing, suppress
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -20,8 +22,17 @@ ENGINES = ("builtin", "envoy")
 
 
 @pytest.fixture(scope="module")
-def agent(module_processes):
-    cluster = Cluster(module_processes, ["s1"], [], ONE_THREAD)
+def socket_directory():
+    with tempfile.TemporaryDirectory() as directory:
+        Path(directory).chmod(0o755)  # Envoy has another user
+        yield Path(directory)
+
+
+@pytest.fixture(scope="module")
+def agent(module_processes, socket_directory):
+    cluster = Cluster(
+        module_processes, ["s1"], [], ONE_THREAD, f'-hcl=proxy {{ socket_dirs = ["{socket_directory}"] }}'
+    )
     cluster.start()
     cluster.wait_until_healthy()
     return cluster.agents["s1"]
@@ -112,3 +123,28 @@ def test_mesh_check_fails_while_envoy_is_still_trying_to_connect(agent):
         agent.api.done("/v1/agent/service/deregister/hung")
 
         eventually("it passes", lambda: "past all connect" in agent.rostra("mesh", "check", "checked").out, 6)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("engine", ENGINES)
+@pytest.mark.parametrize("family", [socket.AF_INET6, socket.AF_UNIX])
+def test_handshake_is_refused_once_an_ipv6_or_unix_application_stops(agent, socket_directory, engine, family):
+    context = mesh_client(agent, "web")
+
+    def shakes_hands():
+        with suppress(OSError), context.wrap_socket(socket.create_connection(sidecar, 60)):
+            return True
+        return False
+
+    path = socket_directory / engine
+    with socket.create_server(str(path) if family == socket.AF_UNIX else ("::1", 0), family=family) as listener:
+        if family == socket.AF_UNIX:
+            path.chmod(0o666)
+            app = SimpleNamespace(name=f"unix-{engine}", host="", port=0)
+            sidecar = serve(agent, app.name, app, Config={"engine": engine}, LocalServiceSocketPath=str(path))
+        else:
+            app = SimpleNamespace(name=f"ipv6-{engine}", host="::1", port=listener.getsockname()[1])
+            sidecar = serve(agent, app.name, app, Config={"engine": engine})
+        eventually("the sidecar responds", shakes_hands, 12)
+
+    assert not shakes_hands()

@@ -14,8 +14,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from rostra.agent.envoy import resets, sockets
+from rostra.agent.envoy import dead_peers, resets, sockets
 from rostra.agent.envoy.sockets import Selection
+from tests.support.processes import eventually
 
 pytestmark = pytest.mark.skipif(
     bool(sockets.why_not_permitted(os.geteuid(), os.getegid())), reason="pidfd_getfd is not permitted"
@@ -29,6 +30,21 @@ def holding(*connections: socket.socket) -> Iterator[int]:
     descriptors = [one.fileno() for one in connections]
     with subprocess.Popen(argv, stdin=subprocess.PIPE, pass_fds=descriptors) as child:
         yield child.pid
+
+
+def test_sweep_clears_the_user_timeout_only_once_the_peer_stops_reading() -> None:
+    with socket.create_server(("127.0.0.2", 0)) as listener, socket.create_connection(listener.getsockname()) as sender:
+        sender.setblocking(False)
+        sender.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 30_000)
+
+        def timeout_after_sweep_ms() -> int:
+            dead_peers.sweep(pid)
+            return sender.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
+
+        with holding(sender) as pid:
+            assert timeout_after_sweep_ms() == 30_000
+            sender.send(bytes(8 << 20))
+            eventually("the timeout is cleared", lambda: timeout_after_sweep_ms() == 0, 2)
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1", "::ffff:127.0.0.1"])
