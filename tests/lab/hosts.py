@@ -85,6 +85,7 @@ class Host:
             *(f"--machine={self.name}", f"--network-namespace-path=/run/netns/{self.namespace}"),
             *("--capability=CAP_NET_ADMIN", "--resolv-conf=off", "--timezone=off", "--link-journal=no"),
             "--console=pipe",
+            "--system-call-filter=pidfd_getfd",  # as on a real host, only the units restrict it
         ]
         with (self.directory / "console.log").open("ab") as log:
             self._container = subprocess.Popen(
