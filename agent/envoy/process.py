@@ -14,10 +14,12 @@ import json
 import secrets
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Self
 
 from rostra.agent.envoy.admin import ADMIN_SOCKET, ask_admin
+from rostra.agent.envoy.replaced_listeners import reload_when_grown
 from rostra.agent.envoy.resets import Resetter
 from rostra.agent.envoy.restart_relay import Relay, give_to_envoy, shared_memory
 from rostra.agent.envoy.short_drain import UNREPORTED
@@ -66,7 +68,12 @@ class Envoy(Succession["_Process"]):
             _remove(self.directory, "restart_")
             self._resources.callback(shared_memory(self.base_id).unlink, missing_ok=True)
             await self._resources.enter_async_context(self.resetter.serving(self.directory))
-        await super().serve()
+        watch_memory = partial(reload_when_grown, self.directory, lambda: self.wanted["memory_mb"] << 20, self.reload)
+        watching = self._tasks.supervise(f"memory of {self.name}", watch_memory)
+        try:
+            await super().serve()
+        finally:
+            watching.cancel()
 
     async def close(self) -> None:
         await super().close()

@@ -1,0 +1,33 @@
+import asyncio
+from contextlib import closing
+from itertools import count
+
+import pytest
+
+from rostra.agent.envoy import replaced_listeners
+from tests.support.mesh_entries import entry
+from tests.support.traffic import ONE_THREAD, App, needs_envoy, serve, write
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_envoy]
+
+
+async def test_envoy_is_reloaded_when_replaced_listeners_pile_up(processes, monkeypatch):
+    monkeypatch.setattr(replaced_listeners, "POLL_S", 0.05)
+    agent = processes.server("s1", ONE_THREAD)
+    reloaded = asyncio.Event()
+    limits = count(1000)
+
+    def edit():
+        write(agent, entry("service-defaults", "api", Protocol="http", MaxInboundConnections=next(limits)))
+        return reloaded.is_set()
+
+    with closing(App(agent.host, "api")) as app:
+        edit()
+        serve(agent, "api", app)
+        directory = agent.data_dir / "envoy" / "shared"
+        watching = asyncio.create_task(replaced_listeners.reload_when_grown(directory, lambda: 8 << 20, reloaded.set))
+        try:
+            await eventually(edit)
+        finally:
+            watching.cancel()
