@@ -121,23 +121,24 @@ class Mesh:
             sources += [source | {"Peer": "far"} for source in sources]
         write(self.server, entry("service-intentions", service, Sources=sources))
 
+    def start_agent(self, name: str, *flags: str, env: dict[str, str] | None = None) -> Agent:
+        shared = str(self.selection.process == "shared").lower()
+        settings = f'-hcl=proxy {{ shared = {shared}, tcp_engine = "{self.selection.tcp_engine}" }}'
+        data = self._processes.directory / name
+        agent = self._processes.agent(name, settings, self._secret, ONE_THREAD, *flags, data_dir=data, env=env)
+        self.agents[name] = agent
+        return agent
+
     def _start_agents(self) -> None:
         sites = self.selection.sites
         calling = "front" if sites == "single" else "far"
         old = {"old_caller": calling, "old_destination": "back"}.get(self.selection.versions)
-        shared = str(self.selection.process == "shared").lower()
-        settings = f'-hcl=proxy {{ shared = {shared}, tcp_engine = "{self.selection.tcp_engine}" }}'
-        secret = f"-encrypt={base64.b64encode(os.urandom(32)).decode()}"
-        directory = self._processes.directory
+        self._secret = f"-encrypt={base64.b64encode(os.urandom(32)).decode()}"
         self.agents: dict[str, Agent] = {}
 
         def start(name: str, *flags: str) -> Agent:
-            env = release(PREVIOUS_LEVEL_VERSION, directory) if name == old else None
-            agent = self._processes.agent(
-                name, settings, secret, ONE_THREAD, *flags, data_dir=directory / name, env=env
-            )
-            self.agents[name] = agent
-            return agent
+            env = release(PREVIOUS_LEVEL_VERSION, self._processes.directory) if name == old else None
+            return self.start_agent(name, *flags, env=env)
 
         # Servers are upgraded first, so an old agent at the destination's site is a client.
         self.server = start("front" if old == "back" else "back", "-server", "-bootstrap")

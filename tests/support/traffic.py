@@ -80,7 +80,7 @@ class App:
             return stream
         if request.path == "/events":
             await (stream := web.StreamResponse(headers={"content-type": "text/event-stream"})).prepare(request)
-            for _ in range(600):
+            for _ in range(int(request.query_string or 600)):
                 await stream.write(b"data: tick\n\n")
                 await asyncio.sleep(0.1)
             return stream

@@ -158,7 +158,6 @@ def test_reload_waits_at_the_limit_of_draining_processes(host):
         host.assert_serving()
     host.unit.send(signal.SIGHUP)
     host.wait_for_problem("the reload waits")
-    print(host.agent.rostra("proxy", "status").out, host.agent.rostra("doctor").out)
     assert len(host.proxies()) == 2 * (DRAINING_MAX + 1)
     for _ in ENGINES:
         host.held.pop(0).close()
