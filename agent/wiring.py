@@ -352,7 +352,10 @@ class RunningAgent:
         self._link.on_refused.append(offline.refused)
         self._link.lag.saw(offline.highest_index)
         self._link.restored_index = offline.restored_index
-        if offline.dns is not None and offline.dns.has_record(Links()):
+        if offline.dns is None:
+            return
+        offline.dns.datacenters = agent.datacenters
+        if offline.dns.has_record(Links()):
             agent.datacenters.watch()
 
     def _owner(self) -> Owner:
@@ -507,6 +510,8 @@ class RunningAgent:
         tokens.on_change.append(follow_source)
         if stored_sockets.IS_AWAITED:
             await source.ready(AWAITED_S)
+        if agent.offline and agent.offline.dns and agent.offline.dns.file.records:
+            dns.resolver.expect_names(AWAITED_S)
         await dns.start()
         self._stop_steps.append(("dns", dns.stop))
         await self._add_ipv4("dns", lambda host: dns.listen([host], dns.port))

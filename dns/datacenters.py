@@ -49,7 +49,7 @@ class SiteInstances(NamedTuple):
 
 
 class Patience:
-    """A view that becomes ready when another view has loaded or failed, or at the latest after `PATIENCE_S`.
+    """A view that becomes ready when another view has loaded or failed, or after `wait_s` or `PATIENCE_S`.
 
     A query that can do without a datacenter waits for this, so that it is answered even if that datacenter is silent.
     Only the first queries wait: the time starts when the datacenter's watch does.
@@ -57,9 +57,9 @@ class Patience:
 
     age_s = 0.0
 
-    def __init__(self, view: LiveRows) -> None:
+    def __init__(self, view: LiveRows, wait_s: float | None = None) -> None:
         self._view = view
-        self._until = time.monotonic() + PATIENCE_S
+        self._until = time.monotonic() + (wait_s or PATIENCE_S)
         self._has_waited = False
 
     @property

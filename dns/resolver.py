@@ -380,6 +380,7 @@ class Resolver:
         self._unwatched_answers: list[_Rotation] = []  # in the fast path until the next tick: no watch invalidates them
         self._nodes: _Watched | None = None
         self._datacenters: _Watched | None = None
+        self._first_names: Patience | None = None
         self._now = 0
         self._cache_max = cache_max
         self._cache_bytes_max = cache_bytes_max
@@ -406,6 +407,10 @@ class Resolver:
         self._ra = FLAG_RA if config.recursors else 0
         for key in list(self._cache):
             self._invalidate(key)
+
+    def expect_names(self, wait_s: float) -> None:
+        """For the next `wait_s` seconds, let queries wait for the list of services instead of failing without it."""
+        self._first_names = Patience(self._source.names, wait_s)
 
     def ask(self, source: Source) -> None:
         """Switch to another source of catalog data, and clear the cache."""
@@ -577,6 +582,10 @@ class Resolver:
             return None
         if kind is Kind.REVERSE:
             return self._plan_reverse(lookup, qtype)
+        if self._first_names is not None:
+            if not self._first_names.is_ready:
+                return Wait(self._first_names)
+            self._first_names = None
         soa = make_soa(config, lookup.zone, len(name), int(self._clock()))
         if lookup.datacenter and lookup.datacenter != self._own_datacenter and kind is not Kind.ADDRESS:
             return self._plan_elsewhere(lookup, qtype, soa, client)

@@ -997,7 +997,8 @@ TESTS = (
     Test(
         "admission",
         "the servers admit this node",
-        "follow the message; if two nodes have the same name, change one `node_name`",
+        "follow the message; if two nodes have the same name, change one `node_name`;"
+        " to undo a revocation, run `rostra operator node restore`",
         _admission,
         needs=("servers",),
     ),
@@ -1013,6 +1014,7 @@ TESTS = (
         "no server outage has outlasted this host's stored state or leaf certificates",
         "bring the servers back; docs/operate/outage.md says how to outlast a longer outage",
         _offline_start,
+        ("admission",),
         notes=_offline_notes,
     ),
     Test(

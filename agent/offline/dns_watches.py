@@ -8,17 +8,19 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from rostra.agent.cluster.cache import Results
-from rostra.agent.cluster.datacenters import Site
+from rostra.agent.cluster.datacenters import Datacenters, Site
 from rostra.agent.cluster.live import WatchedRows, Watches
 from rostra.agent.offline.own_services import OwnServices
 from rostra.agent.offline.record import RecordKey
 from rostra.agent.offline.state_file import StateFile
 from rostra.agent.offline.watch import LINGER_S, Result, StoredWatch, StoredWatches, key_of
+from rostra.server.state.catalog import Nodes, ServiceAddresses, ServiceNames
 from rostra.server.state.config_entry import ConfigEntries
+from rostra.server.state.coordinate import Coordinates
 from rostra.server.state.gateway import GatewayInstances
 from rostra.server.state.health import ConnectInstances, ServiceInstances
 from rostra.server.state.peer_catalog import PeerInstances, PeerServiceNames
@@ -40,6 +42,14 @@ _KEPT_OPEN: dict[str, Callable[..., Query[Any]]] = {
     QueriesToRun.kind: QueriesToRun,
     ConfigEntries.kind: ConfigEntries,
 }
+#: All queries that are run with the DNS token.
+_WITH_TOKEN: dict[str, Callable[..., Query[Any]]] = {
+    **_KEPT_OPEN,
+    ServiceNames.kind: ServiceNames,
+    Nodes.kind: Nodes,
+    ServiceAddresses.kind: ServiceAddresses,
+    Coordinates.kind: Coordinates,
+}
 
 
 @dataclass(eq=False, repr=False)
@@ -50,6 +60,7 @@ class DnsWatches(StoredWatches):
     own: OwnServices
     token: Callable[[], str]
     kept_s: float
+    datacenters: Datacenters = field(default_factory=Datacenters)
 
     def live(self, query: Query[Any], *, token: str = "") -> WatchedRows[Any]:
         return self.use(self.results, query, token, "")
@@ -113,16 +124,24 @@ class DnsWatches(StoredWatches):
         token = self.token()
         records = self.file.records
         room = REOPENED_MAX
-        for stored_key in [key for key in records if key not in self.watches and _stays_open(key)]:
-            query = _KEPT_OPEN[stored_key.kind](**unpack(stored_key.arguments))
-            key = key_of(query, token)
+        for stored_key in [key for key in records if key not in self.watches and key.kind in _WITH_TOKEN]:
+            query = _WITH_TOKEN[stored_key.kind](**unpack(stored_key.arguments))
+            key = key_of(query, token, stored_key.site)
+            if key == stored_key and not _stays_open(key):
+                continue
             if key != stored_key and key in records:
                 if key not in self.watches or self.watches[key].is_idle:
                     records[key].used_at = records[stored_key].used_at
                 self.file.remove(stored_key)
             elif room and key not in self.watches and not (key in records and records[key].error):
-                room -= 1
-                self.use(self.results, query, token, "").set_idle()
+                site = self.datacenters.known_site(key.site.partition(" ")[0])
+                if key.site == (_label(site) if site else ""):
+                    room -= 1
+                    self.use(site.results if site else self.results, query, token, key.site).set_idle()
+
+
+def _label(site: Site) -> str:
+    return f"{site.name} {site.cluster_id}"
 
 
 def _stays_open(key: RecordKey) -> bool:
@@ -134,4 +153,4 @@ class _SiteWatches(NamedTuple):
     site: Site
 
     def live(self, query: Query[Any], *, token: str = "") -> WatchedRows[Any]:
-        return self.watches.use(self.site.results, query, token, f"{self.site.name} {self.site.cluster_id}")
+        return self.watches.use(self.site.results, query, token, _label(self.site))

@@ -291,6 +291,8 @@ class OfflineState:
         if dns is None or (key := key_of(BARE_SERVICE_NAMES, dns.token())) not in dns.watches:
             return None
         record = dns.file.records.get(key)
+        if self.tokens.is_refused(dns.token()) or (record and record.error):
+            return Endurance(0.0, "the DNS token, which was deleted or has expired")
         return self._left(dns.limit, record.confirmed_at if record and dns.file.is_writable else None)
 
     def mesh_endurance(self) -> Endurance | None:
@@ -307,5 +309,5 @@ class OfflineState:
 
     def _left(self, limit: AgeLimit, confirmed_at: float | None) -> Endurance:
         if confirmed_at is None:
-            return Endurance(0.0, "the lack of a stored state")
+            return Endurance(0.0, "no usable state is stored")
         return Endurance(max(0.0, limit.seconds - abs(self.outage.now() - confirmed_at)), limit.setting)

@@ -188,7 +188,6 @@ class StoredWatch(WatchedRows[Any]):
     async def _confirm(self) -> None:
         """Take the source's result once it is as recent as the leader's. A server that is behind must undo no deny."""
         while self._may_be_older() and not await self._agrees_with_leader():
-            self._is_in_doubt = True
             self.refresh()
             await asyncio.sleep(CONFIRM_RETRY_S)
         self._waiting = None
@@ -199,7 +198,8 @@ class StoredWatch(WatchedRows[Any]):
         try:
             fresh = await self._results.fetch(self.query, token=self.token)
         except RostraError as error:
-            return isinstance(error, Denied | BadRequest) and self._source_error() is not None
+            self._is_in_doubt = not isinstance(error, Denied | BadRequest)
+            return not self._is_in_doubt and self._source_error() is not None
         return not self._source_error() and (self.source.index > fresh.index or self.source.rows == fresh.rows)
 
     def _take(self) -> None:
@@ -296,7 +296,7 @@ class StoredWatch(WatchedRows[Any]):
     def _report_other_token(self) -> None:
         records = self.file.records
         if records and not any(key.token_hash == self.key.token_hash for key in records):
-            problem = f"{self.file.path} is ignored where it was stored with another ACL token"
+            problem = f"the results in {self.file.path} cannot be used, because they were read with another ACL token"
             remedy = f"Set the previous token again, or bring the servers back. {REPLACED}"
             conditions.report(self._owner.part, problem, remedy, for_s=PROBLEM_S)
 

@@ -1,11 +1,13 @@
 """DNS and snapshots of an agent that restarts without servers."""
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 
 from rostra.agent.cluster.authorizers import AgentAuthorizers
 from rostra.agent.offline import dns_watches, state_file
+from rostra.agent.offline.record import hash_token
 from rostra.agent.offline.state_file import Owner
 from rostra.runtime import conditions
 from rostra.runtime.data_directory import DataDirectory
@@ -16,6 +18,7 @@ from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied, NoLeader, RostraError
 from rostra.wire.reasons import Reason
 from tests.support.offline_host import PROXY, Servers, running
+from tests.support.store_datacenters import StoreDatacenters
 from tests.support.waiting import eventually
 
 HOUR = 3600
@@ -129,6 +132,29 @@ async def test_a_damaged_file_does_not_affect_the_others(tmp_path, servers):
         assert await host.lookup("db")
         assert not host.offline.mesh.permissions.records
         assert "permissions was damaged" in problems()
+
+
+async def test_a_refused_dns_token_leaves_no_answers_and_no_time(tmp_path, servers):
+    await store(tmp_path, servers)
+    servers.refuse["catalog.services"] = Denied("ACL not found")
+    servers.read = AsyncMock(side_effect=Denied("ACL not found"))
+    for change in (servers.reconnect, servers.disconnect):
+        change()
+        async with running(tmp_path, servers) as host:
+            assert await host.lookup("db") is None
+            assert host.offline.dns_endurance().remaining_s == 0
+
+
+async def test_names_of_another_datacenter_are_read_again_with_a_new_dns_token(tmp_path, servers):
+    sites = StoreDatacenters()
+    register(sites.link("dc2", 10), "far")
+    async with running(tmp_path, servers) as host:
+        dns = host.offline.dns
+        dns.datacenters = sites
+        assert await dns.of_site(sites.known_site("dc2")).live(ServiceInstances("far")).ready(5)
+        await host.tokens.give("dns", "new")
+        await eventually(lambda: [key.token_hash for key in dns.file.records] == [hash_token("new")])
+    await sites.known_site("dc2").results.close()
 
 
 async def test_max_stale_limits_dns_but_not_the_mesh(tmp_path, servers):

@@ -286,3 +286,14 @@ async def test_template_of_another_datacenter_fails_over_to_this_one(dns: Dns) -
     await dns.becomes("geo-web-dc1.query.dc3.consul", ["10.1.0.1"])
     assert await dns.data("geo-web-dc2.query.dc3.consul") == ["10.2.0.1"]
     assert await dns.data("geo-web-dc2.query.consul") == "NXDOMAIN"
+
+
+async def test_the_first_queries_wait_for_the_list_of_services_if_it_is_expected():
+    results = Results(StoreServers())
+    resolver = Resolver(DnsConfig(), CatalogSource(results))
+    resolver.expect_names(30)
+    waiting = resolver.resolve(packet("web.service.consul"))
+    assert isinstance(waiting, Wait)
+    await waiting.view.ready(30)
+    assert dnslib.DNSRecord.parse(resolver.resolve(packet("web.service.consul"))).header.rcode == dnslib.RCODE.NXDOMAIN
+    await results.close()
