@@ -10,7 +10,8 @@ from rostra.agent.offline.leaves import LEAF_KIND, UNUSED_KEPT_S
 from rostra.agent.offline.record import RecordKey
 from rostra.agent.offline.state_file import StateFile
 from rostra.agent.offline.tokens import TOKEN_KIND
-from rostra.agent.offline.watch import LINGER_S, StoredWatch, StoredWatches, key_of
+from rostra.agent.offline.watch import LINGER_S, PROBLEM_S, StoredWatch, StoredWatches, key_of
+from rostra.runtime import conditions
 from rostra.server.state.catalog import Nodes, ServiceNames
 from rostra.server.state.cluster import Members
 from rostra.server.state.gateway import GatewayInstances
@@ -29,6 +30,8 @@ class MeshWatches(StoredWatches):
 
     def __post_init__(self) -> None:
         self._unwatched = set(_query_keys(self.permissions))
+        self.permissions.are_new_records_urgent = True
+        self.endpoints.are_new_records_urgent = True
 
     def live(self, query: Query[Any], *, token: str = "") -> WatchedRows[Any]:
         key = key_of(query, token)
@@ -44,6 +47,12 @@ class MeshWatches(StoredWatches):
 
     def may_restore(self, token: str) -> bool:
         return not self.tokens.has_acls or self.tokens.recall(token) is not None
+
+    def report_missing(self, key: RecordKey) -> None:
+        problem = (
+            f"a proxy waits for a result that was never stored ({key.kind}), because it is new or has just changed"
+        )
+        conditions.report(self.part, problem, "Bring the servers back.", for_s=PROBLEM_S)
 
     def permissions_changed(self) -> None:
         """Remove the permissions that no watch keeps current: the same deny may be missing from them."""

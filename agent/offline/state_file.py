@@ -29,6 +29,8 @@ FORMAT = 1
 ROWS_BYTES_MAX = 32 << 20
 #: The rate limit of ordinary writes.
 BYTES_PER_S = 20_000
+#: The rate limit of writes with a new record of the mesh, which a proxy cannot start without.
+URGENT_BYTES_PER_S = 1_000_000
 #: What a write costs the file system beyond the content.
 WRITE_OVERHEAD_BYTES = 8192
 #: How long an ordinary change waits for others. A new record does not wait.
@@ -63,6 +65,7 @@ class StateFile:
         self.is_writable = True
         #: The records that the size limit kept out of the last write.
         self.left_out: set[RecordKey] = set()
+        self.are_new_records_urgent = False
         self._slot = slot
         self._owner = owner
         self._tasks = tasks
@@ -75,6 +78,8 @@ class StateFile:
         self._committing = asyncio.Lock()
         self._due_at = math.inf  # monotonic times
         self._not_before = 0.0
+        self._urgent_not_before = 0.0
+        self._is_urgent = False
         self._wake = asyncio.Event()
         self._next_write = asyncio.Event()  # set when the next write to begin has ended
 
@@ -113,6 +118,9 @@ class StateFile:
         self.records[key] = record
         if is_restrictive and not is_new:
             self._restrictions += 1
+        if is_new and self.are_new_records_urgent and self.is_writable:
+            self._is_urgent = True
+            self._wake.set()
         self.write_within(0.0 if is_new else CHANGE_DELAY_S)
 
     def remove(self, key: RecordKey) -> None:
@@ -194,11 +202,13 @@ class StateFile:
         """Write the file whenever that is due, until cancelled."""
         while True:
             self._wake.clear()
-            left_s = max(self._due_at, self._not_before) - time.monotonic()
+            not_before = self._urgent_not_before if self._is_urgent else self._not_before
+            left_s = max(self._due_at, not_before) - time.monotonic()
             if left_s > 0 and self._due_at > -math.inf:
                 await wait_at_most(min(left_s, 3600.0), self._wake.wait())
                 continue
             self._due_at = math.inf
+            self._is_urgent = False
             ended = self._next_write
             self._next_write = asyncio.Event()
             try:
@@ -229,6 +239,7 @@ class StateFile:
             del encoded[key]
         size = await asyncio.to_thread(self._replace, (FORMAT, stamp, self._owner(), list(encoded.items())))
         self._not_before = time.monotonic() + (size + WRITE_OVERHEAD_BYTES) / BYTES_PER_S
+        self._urgent_not_before = time.monotonic() + (size + WRITE_OVERHEAD_BYTES) / URGENT_BYTES_PER_S
         if stamp != self._stamp:  # it was invalidated meanwhile
             await asyncio.to_thread(self._erase)
             return

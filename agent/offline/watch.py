@@ -66,6 +66,9 @@ class StoredWatches:
         """Return what the watch shows in place of `result`."""
         return result
 
+    def report_missing(self, key: RecordKey) -> None:
+        """React to a watch that is needed during an outage, and has no record."""
+
     def permissions_changed(self) -> None:
         """React to a new result of a watch that holds permissions, before that result is committed."""
 
@@ -285,7 +288,7 @@ class StoredWatch(WatchedRows[Any]):
     def _restore(self) -> Result:
         record = self.file.records.get(self.key)
         if record is None and self.held:
-            self._report_other_token()
+            self._report_missing()
         is_uncommitted = self._restored is None and self._waiting is not None and not self.file.is_committed
         if record is None or is_uncommitted or not self._owner.may_restore(self.token):
             self._restored = None
@@ -293,12 +296,14 @@ class StoredWatch(WatchedRows[Any]):
         self._restored = record
         return Result(record.rows if record.index else None, from_wire(*record.error) if record.error else None)
 
-    def _report_other_token(self) -> None:
+    def _report_missing(self) -> None:
         records = self.file.records
         if records and not any(key.token_hash == self.key.token_hash for key in records):
             problem = f"the results in {self.file.path} cannot be used, because they were read with another ACL token"
             remedy = f"Set the previous token again, or bring the servers back. {REPLACED}"
             conditions.report(self._owner.part, problem, remedy, for_s=PROBLEM_S)
+        elif records:
+            self._owner.report_missing(self.key)
 
     def _show(self, result: Result) -> None:
         self._shown = result

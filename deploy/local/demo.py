@@ -1,7 +1,7 @@
 """The whole product on one machine: `make demo`.
 
 Three servers, two client agents, two services over mutual TLS, an intention that cuts them off, a leader killed
-without loss, a second datacenter, and clients that restart without servers.
+without loss, clients that restart without servers, and a second datacenter.
 
 Each address 127.0.10.x plays a host. Every command is shown with what it truly answered, every step is checked, and the
 first that fails is named (exit 1). `KEEP=1` leaves everything running until Ctrl-C. No process stays, whatever happens:
@@ -192,8 +192,8 @@ class Demo:
         else:
             Requests(self.directory).play()
         the_mesh_is_seen()
-        self.a_second_datacenter_is_linked()
         self.clients_restart_without_servers()
+        self.a_second_datacenter_is_linked()
 
     def servers_elect_a_leader(self) -> None:
         step("1. Three servers elect a leader")
@@ -356,7 +356,7 @@ class Demo:
         self.processes.check_alive()
 
     def a_second_datacenter_is_linked(self) -> None:
-        step("17. A second datacenter links with a one-time token, and follows the first")
+        step("18. A second datacenter links with a one-time token, and follows the first")
         show(f"rostra link create -http-addr={HOSTS['s1']}:8500 dc2   # prints the token for dc2.hcl")
         token = rostra("link", "create", "dc2", at="s1", quiet=True).splitlines()[0]
         config = self.directory / "dc2.hcl"
@@ -379,7 +379,7 @@ class Demo:
         self.processes.check_alive()
 
     def clients_restart_without_servers(self) -> None:
-        step("18. All servers are killed, and both clients restart from their stored state")
+        step("17. All servers are killed, and both clients restart from their stored state")
         show(f"kill -9 {' '.join(MEMBERS)}   # with all their proxies")
         for name in MEMBERS:
             self.processes.kill_tree(name)

@@ -255,3 +255,21 @@ async def test_the_least_recently_used_and_the_largest_records_are_left_out(tmp_
     servers.disconnect()
     async with running(tmp_path, servers) as host:
         assert [await host.lookup(name) for name in ("old", "small", "large")] == [None, ["10.0.0.1"], None]
+
+
+async def test_a_result_that_a_proxy_newly_needs_does_not_wait_for_the_rate_limit(tmp_path, servers, monkeypatch):
+    monkeypatch.setattr(state_file, "BYTES_PER_S", 1)
+    path = tmp_path / "offline" / "permissions"
+    async with running(tmp_path, servers) as host:
+        await host.snapshot()
+        await host.offline.stop()
+        before = path.read_bytes()
+        host.offline.mesh.live(IntentionsFor("new"))
+        await eventually(lambda: path.read_bytes() != before, 1)
+
+
+async def test_a_result_that_a_proxy_lacks_is_reported(tmp_path, servers):
+    await store(tmp_path, servers)
+    async with running(tmp_path, servers) as host:
+        host.offline.mesh.live(IntentionsFor("new")).on_change(lambda: None)
+        await eventually(lambda: "never stored" in problems(), 1)
