@@ -42,7 +42,7 @@ _INBOUND = {"caller": "%DOWNSTREAM_PEER_URI_SAN%"}
 _REQUEST = {
     "method": "%REQ(:METHOD):32%",
     "path": "%PATH(NQ:PATH):2048%",
-    "jwt": " %DYNAMIC_METADATA(envoy.filters.http.jwt_authn):4096%",
+    "jwt": " %METADATA(DYNAMIC:envoy.filters.http.jwt_authn):4096%",  # Envoy 1.36 cannot limit DYNAMIC_METADATA
     "tries": "%UPSTREAM_REQUEST_ATTEMPT_COUNT%",
 }
 _OUTBOUND = {"callee": "%UPSTREAM_PEER_URI_SAN%", "from": "%UPSTREAM_LOCAL_ADDRESS%", "to": "%UPSTREAM_REMOTE_ADDRESS%"}
