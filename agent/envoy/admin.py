@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from urllib.parse import urlencode
 
@@ -29,6 +30,16 @@ def short_path(path: Path) -> Iterator[str]:
         yield f"/proc/self/fd/{directory}/{path.name}"
     finally:
         os.close(directory)
+
+
+def any_listens(directory: Path) -> bool:
+    """Return whether an Envoy listens at its admin socket in a subdirectory of `directory`."""
+    for path in directory.glob(f"*/{ADMIN_SOCKET}"):
+        with suppress(OSError), short_path(path) as short, socket.socket(socket.AF_UNIX) as probe:
+            probe.setblocking(False)
+            probe.connect(short)
+            return True
+    return False
 
 
 async def ask_admin(

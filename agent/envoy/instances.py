@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING
 from rostra.acl.authorizer import EVERYTHING
 from rostra.agent.cluster.authorizers import Known
 from rostra.agent.definitions.proxy_kinds import BUILTIN, PROXIES, SIDECAR
-from rostra.agent.envoy.admin import ADMIN_SOCKET, ADS_SOCKET
+from rostra.agent.envoy.admin import ADMIN_SOCKET, ADS_SOCKET, any_listens
 from rostra.agent.envoy.handover import Handover
 from rostra.agent.proxycfg.placement import Placement, Step, wanted_by
 from rostra.agent.proxycfg.snapshots import ProxyConfigs
@@ -42,6 +42,7 @@ from rostra.agent.settings.table import Config
 from rostra.agent.xds.program import find_envoy, unusable
 from rostra.mesh.fields import Json
 from rostra.mesh.proxy_config import PAGE
+from rostra.runtime import conditions
 from rostra.runtime.metrics import Histogram, Metrics
 from rostra.runtime.tasks import Tasks
 from rostra.server.state.ca import Roots
@@ -56,6 +57,7 @@ if TYPE_CHECKING:
 #: The name of the Envoy that sidecars share. It gets a suffix for sidecars that have bootstrap settings.
 SHARED = "shared"
 LOOK_AGAIN_S = 5.0
+PROGRAM_PART = "Envoy program"
 
 
 class _Divided:
@@ -165,7 +167,7 @@ class Envoys:
 
     def start(self) -> None:
         self.configs.placement_of = self._placement_of
-        self._found(unusable("") if not find_envoy() else "")
+        self._found("" if find_envoy() or self._is_running() else unusable(""))
         self._remover = self.local.on_change(lambda: self._compare(self.local.last_change.proxies))
         self.configs.tokens.on_change.append(self._compare_all)
         self.configs.revocations.on_change.append(self._wake_feeds)
@@ -192,11 +194,22 @@ class Envoys:
         while True:
             lack = await asyncio.to_thread(lambda: unusable(find_envoy()))
             self._is_tried = True
-            self._found(lack)
+            if lack and self._is_running():
+                problem = f"the running Envoy keeps serving, but no new one can start: {lack}"
+                conditions.report(PROGRAM_PART, problem, "Repair the program before the proxies restart.")
+                self._found("")
+            else:
+                conditions.clear(PROGRAM_PART)
+                self._found(lack)
             self.changed()
             if not lack:
                 return
             await asyncio.sleep(LOOK_AGAIN_S)
+
+    def _is_running(self) -> bool:
+        """Return whether an Envoy of this host is running, as one does after a restart of the agent alone."""
+        config = self.config()
+        return bool(config.data_dir) and not config.dev and any_listens(Path(config.data_dir) / "envoy")
 
     def changed(self, proxy_ids: Collection[str] | None = None) -> None:
         """Recompute which Envoy serves each of `proxy_ids`, or each proxy of this host if `proxy_ids` is None.

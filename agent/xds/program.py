@@ -83,6 +83,8 @@ def unusable(path: str) -> str:
     """Check the binary's SHA-256 and its `--version`. Return "" if it is usable, else one line with the reason and a
     fix.
     """
+    if not path and (named := os.environ.get("ROSTRA_ENVOY")):
+        return f"Envoy is not installed at {named}: correct ROSTRA_ENVOY, or unset it and {HOW_TO_GET}"
     if not path:
         return f"Envoy is not installed: {HOW_TO_GET}"
     try:

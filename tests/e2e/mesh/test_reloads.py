@@ -11,7 +11,17 @@ import pytest
 
 from rostra.agent.envoy.succession import DRAINING_MAX
 from rostra.agent.xds.program import find_envoy
-from tests.support.processes import EchoServer, command_line, descendants, eventually, freeze, gone, new_host, send
+from tests.support.processes import (
+    ROSTRA,
+    EchoServer,
+    command_line,
+    descendants,
+    eventually,
+    freeze,
+    gone,
+    new_host,
+    send,
+)
 from tests.support.traffic import ONE_THREAD, caller, heard, needs_envoy, serve
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, needs_envoy]
@@ -163,3 +173,15 @@ def test_reload_waits_at_the_limit_of_draining_processes(host):
         host.held.pop(0).close()
     host.wait_for_recovery()
     host.assert_serving()
+
+
+def test_running_envoy_survives_a_restart_of_the_agent_with_a_broken_program(host, processes):
+    agent = host.agent
+    running = host.proxies()
+    agent.process.stop()
+    agent.process = processes.start([*ROSTRA, *agent.argv], env={"ROSTRA_ENVOY": "/bin/false"})
+    eventually("it is reported", lambda: "no new one can start" in agent.api.get("/v1/agent/conditions").text)
+    (at,) = caller(agent, "later", "db", engine="envoy")
+    eventually("Envoy opens a new listener", lambda: heard(at) == b"db")
+    host.assert_serving()
+    assert host.proxies() == running
