@@ -301,10 +301,10 @@ async def test_a_cached_default_read_is_never_older_than_an_acknowledged_write(t
 
 
 async def test_queued_reads_without_leader_time_out_on_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server_link, "HOLD_S", 1.0)
     async with Cluster(tmp_path) as cluster:
         session = cluster.session(cluster.followers()[0], "a1")
         await session.barrier("default")
+        monkeypatch.setattr(server_link, "HOLD_S", 1.0)
         for server in cluster.servers.values():
             isolate(server)
         await eventually(lambda: all(server.node.leader_id is None for server in cluster.servers.values()))
