@@ -79,6 +79,7 @@ class OfflineState:
         self._sync = sync
         self._proxies = proxies
         self._tasks = Tasks("agent.offline")
+        self._unread: list[StateFile] = []
         self._files = [self._open(Path(config.data_dir), name) for name in FILE_NAMES]
         dns_file, permissions, endpoints = self._files
         limit = AgeLimit(config.offline_max_age_s)
@@ -123,12 +124,15 @@ class OfflineState:
         try:
             file.load()
         except OSError as error:
+            self._unread.append(file)
             problem = f"cannot use {file.path}: {error.strerror}"
             conditions.report("offline state", problem, DISK_REMEDY, for_s=conditions.EVENT_S)
         return file
 
     async def start(self) -> None:
         """Remove the records of disabled parts, which would become outdated, and start the background tasks."""
+        for file in self._unread:
+            await file.invalidate_unread()
         for file, user in zip(self._files, (self.dns, self.mesh, self.mesh), strict=True):
             self._tasks.supervise(f"write {file.path.name}", file.run)
             for key in list(file.records):

@@ -160,6 +160,11 @@ class StateFile:
             if self._committed < wanted:
                 await self._invalidate()
 
+    async def invalidate_unread(self) -> None:
+        """Invalidate the file after `load` has raised. It may be valid on disk, but would not get later denies."""
+        self._stamp = new_stamp()  # stands for the unknown one
+        await self._invalidate()
+
     async def _invalidate(self) -> None:
         restrictions = self._restrictions
         if self._stamp:

@@ -1,7 +1,8 @@
 """DNS and snapshots of an agent that restarts without servers."""
 
 import asyncio
-from unittest.mock import AsyncMock
+import errno
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -273,3 +274,13 @@ async def test_a_result_that_a_proxy_lacks_is_reported(tmp_path, servers):
     async with running(tmp_path, servers) as host:
         host.offline.mesh.live(IntentionsFor("new")).on_change(lambda: None)
         await eventually(lambda: "never stored" in problems(), 1)
+
+
+async def test_a_file_that_could_not_be_loaded_is_not_used_by_a_later_start(tmp_path, servers, monkeypatch):
+    await store(tmp_path, servers)
+    with monkeypatch.context() as patch:
+        patch.setattr(state_file.damaged_files, "read_expendable", Mock(side_effect=OSError(errno.ENFILE, "failed")))
+        async with running(tmp_path, servers):
+            pass
+    async with running(tmp_path, servers) as host:
+        assert not host.offline.mesh.permissions.records
