@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
-import time
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
@@ -250,6 +250,10 @@ def test_routine_events_and_denials_leave_the_sidecar_passing(processes):
         (at,) = caller(first, "web", "api")
         (denied,) = caller(first, "reports", "api")
         write(first, intentions("api", reports="deny"))
+        # This sidecar fails once it is called. Its report shows that the agent has had time to judge the other one.
+        write(first, defaults(script("function envoy_on_request(r) error('broken') end")) | {"Name": "control"})
+        serve(first, "control", SimpleNamespace(name="control", host=app.host, port=app.port))
+        (control,) = caller(first, "probe", "control")
         reaches(at, "api")
         first.said("reload")
         first.process.stop()
@@ -257,11 +261,18 @@ def test_routine_events_and_denials_leave_the_sidecar_passing(processes):
         reaches(at, "api")
         cluster.agents["s1"].process.kill_tree()
         server.verdict = "deny"
-        for _ in range(40):
-            assert ask(at).status == 403
-            assert ask(denied).status != 200
-            time.sleep(0.2)
-        assert "refuses all calls" not in first.process.log + cluster.agents["c1"].process.log
+        statuses = set()
+
+        def is_control_reported():
+            statuses.add((ask(at).status, ask(denied).status == 200))
+            ask(control)
+            return "_refusing:control-sidecar-proxy" in first.api.get("/v1/agent/checks").json()
+
+        eventually("the failing sidecar is reported", is_control_reported, 15, 0.2)
+        assert statuses == {(403, False)}
+        lines = first.process.lines + cluster.agents["c1"].process.lines
+        assert not [line for line in lines if "refuses all calls" in line and "control" not in line]
+        first.api.done("/v1/agent/service/deregister/control")
         cluster.start("s1")
         cluster.wait_until_healthy()
         write(first, defaults(script("not Lua")))

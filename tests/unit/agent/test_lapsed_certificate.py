@@ -1,4 +1,4 @@
-"""Which nodes may start with an expired certificate."""
+"""Test which nodes may start with an expired certificate."""
 
 from __future__ import annotations
 
