@@ -41,7 +41,8 @@ from typing import Any, NamedTuple
 #:    The RPC methods of the timeline, and a time range for the audit log.
 #:    The field `is_restored` of `acl.set-policy`.
 #:    The live migration from Consul.
-LEVEL = 6
+#: 7: `feature_level` in the card of a linked site.
+LEVEL = 7
 #: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2
 #: The lowest value of `max_feature_level`. Tests roll back to every kept release from this level on.

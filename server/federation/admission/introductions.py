@@ -22,7 +22,7 @@ from rostra.runtime.tasks import wait_at_most
 from rostra.server.federation.admission.linking import admit_link
 from rostra.server.federation.admission.withdrawals import Withdrawals
 from rostra.server.federation.link.connections import LinkConnections
-from rostra.server.federation.link.site_card import GATEWAYS_MAX, SiteCard, link_fields
+from rostra.server.federation.link.site_card import GATEWAYS_MAX, SiteCard, link_fields, link_level
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.link import ACCEPTED, ACTIVE, FAILING, LINKS_MAX, PENDING, LinkRow
 from rostra.server.state.link_admission import BY_PRIMARY, BY_WAN, AdmitLink, is_by_wan
@@ -165,7 +165,8 @@ def _card_of(row: LinkRow) -> SiteCard:
     return SiteCard(
         cluster_id=row.cluster_id,
         datacenter=row.name,
-        level=row.level,
+        level=link_level(row.level),
+        feature_level=row.level,
         ca_pems=row.ca_pems,
         servers=row.servers,
         gateways=row.gateways[:GATEWAYS_MAX],

@@ -20,7 +20,7 @@ from rostra.server.federation.link.ending import UNKNOWN, WITHDRAWN, ending_of
 from rostra.server.federation.link.live_link import LiveLink
 from rostra.server.federation.link.own_gateways import is_gateway_host
 from rostra.server.federation.link.own_site import OwnSite
-from rostra.server.federation.link.site_card import level_problem
+from rostra.server.federation.link.site_card import level_problem, link_level
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer, text_in
 from rostra.server.rpc.endpoint import HELLO_BYTES_MAX, Serve
@@ -99,7 +99,7 @@ class LinkHandshakes:
             version=self._version,
             datacenter=node.datacenter,
             cluster=node.cluster_id,
-            cluster_level=node.tables.level,
+            cluster_level=link_level(node.tables.level),
             **more,
         )
 

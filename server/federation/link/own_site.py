@@ -7,7 +7,7 @@ import ssl
 from rostra.runtime.log import get
 from rostra.runtime.tls.link_ca import create_link_ca, issue_link_certificate, link_context
 from rostra.server.federation.link.own_gateways import gateway_addresses
-from rostra.server.federation.link.site_card import SiteCard
+from rostra.server.federation.link.site_card import SiteCard, link_level
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.cluster_ca import hash_of, trust_of
 from rostra.server.state.link import LINKS_MAX, LinkServer
@@ -39,7 +39,8 @@ class OwnSite:
         return {
             "cluster_id": cluster.cluster_id,
             "datacenter": cluster.datacenter,
-            "level": tables.level,
+            "level": link_level(tables.level),
+            "feature_level": tables.level,
             "ca_pems": tables.link_ca.rows[""].lineage,
             "servers": self._servers(),
             "gateways": gateway_addresses(tables),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection
-from typing import Any, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 from rostra.runtime.tls.link_ca import CA_CHARS_MAX, is_link_ca
 from rostra.server.raft.configuration import MEMBERS_MAX
@@ -19,6 +19,8 @@ from rostra.wire.feature_level import LEVEL, VERSION_CHARS_MAX
 CARD_BYTES_MAX = 256 << 10
 #: Linked sites may be this many feature levels apart.
 LEVELS_APART_MAX = 1
+#: Feature levels that count as a lower one for that limit, because they changed nothing about links.
+_LINKS_AS = {7: 6}
 #: The limit on the mesh gateways that a site announces as addresses of its links.
 GATEWAYS_MAX = 8
 #: The optional key of a card with which a site asks to be dialled only through its gateways.
@@ -34,7 +36,8 @@ class SiteCard(TypedDict):
 
     cluster_id: str
     datacenter: str
-    level: int  # the cluster's feature level
+    level: int  # the cluster's `link_level`
+    feature_level: NotRequired[int]  # absent below feature level 7
     ca_pems: tuple[str, ...]  # the link CA and its predecessors, newest first
     servers: tuple[LinkServer, ...]
     gateways: tuple[tuple[str, int], ...]  # the WAN addresses of its mesh gateways
@@ -69,9 +72,10 @@ def link_fields(card: object) -> dict[str, object]:
     if not is_link_ca(lineage[0]):
         raise _invalid("ca_pems")
     gateways = tuple(map(_gateway, _items(card, "gateways", GATEWAYS_MAX))) if "gateways" in card else ()
+    level = _number(card, "level", 1 << 16)
     return {
         "cluster_id": _text(card, "cluster_id", _ID),
-        "level": _number(card, "level", 1 << 16),
+        "level": _number(card, "feature_level", 1 << 16) if "feature_level" in card else level,
         "ca_pems": lineage[:1],
         "servers": tuple(map(_server, _items(card, "servers", MEMBERS_MAX))),
         "gateways": gateways,
@@ -82,12 +86,17 @@ def link_fields(card: object) -> dict[str, object]:
     }
 
 
+def link_level(feature_level: int) -> int:
+    """Return the level that a cluster announces to other sites, which compare it with their own."""
+    return _LINKS_AS.get(feature_level, feature_level)
+
+
 def level_problem(datacenter: str, its_level: int, our_level: int) -> str:
     """Return why clusters at these feature levels cannot be linked, or "" if they can.
 
     The levels are those of the clusters, which stay the same throughout a rolling upgrade.
     """
-    if abs(its_level - our_level) <= LEVELS_APART_MAX:
+    if min(abs(its_level - our_level), abs(link_level(its_level) - link_level(our_level))) <= LEVELS_APART_MAX:
         return ""
     older = "this datacenter" if its_level > our_level else datacenter
     if its_level > our_level and its_level <= LEVEL + LEVELS_APART_MAX:
