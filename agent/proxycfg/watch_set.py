@@ -126,13 +126,14 @@ class WatchSet:
 class _Watch:
     """One watch, and the cached conversions of its rows."""
 
-    __slots__ = ("_of", "_version", "end", "live", "made")
+    __slots__ = ("_of", "_pending", "_version", "end", "live", "made")
 
     def __init__(self, live: WatchedRows[object], end: Callable[[], None]) -> None:
         self.live = live
         self.end = end
         self._version = -1
         self._of: dict[Key, tuple[Row, object]] = {}
+        self._pending: list[Key] = []  # the rows that the next slices convert
         self.made: tuple[Any, ...] = ()
 
     @property
@@ -146,20 +147,19 @@ class _Watch:
         how many more rows could have been converted. If that is 0, some rows may still need converting.
         """
         live = self.live
-        if self._version == live.version:
-            return room
         rows = live.rows
-        before = self._of
-        self._of = {}
-        for key in live.keys:
-            row = rows[key]
-            known = before.get(key)
-            if known is not None and known[0] is row:
-                self._of[key] = known
-            elif room:
-                self._of[key] = (row, make(row))
-                room = room - 1 if time.thread_time() < until else 0
-        if room:
-            self.made = tuple(made for _, made in self._of.values() if made is not None)
-            self._version = live.version
+        known = self._of
+        while room and self._version != live.version:
+            is_resumed = bool(self._pending)  # if so, other rows may have changed since the previous slice
+            if not is_resumed:
+                self._pending = [key for key in live.keys if key not in known or known[key][0] is not rows[key]]
+            while room and self._pending:
+                key = self._pending.pop()
+                if (row := rows.get(key)) is not None:
+                    known[key] = (row, make(row))
+                    room = room - 1 if time.thread_time() < until else 0
+            if not is_resumed and not self._pending:
+                self._of = {key: known[key] for key in live.keys}
+                self.made = tuple(made for _, made in self._of.values() if made is not None)
+                self._version = live.version
         return room

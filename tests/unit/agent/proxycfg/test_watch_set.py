@@ -174,3 +174,23 @@ async def test_many_rows_are_converted_over_several_iterations(monkeypatch: pyte
         await c.become({"api": (1, 2, 3, 4, 5)})
         assert max(per_turn) == 2
         assert c.values in ([{"api": (1, 2, 3, 4, 5)}], [{}, {"api": (1, 2, 3, 4, 5)}])
+
+
+async def test_slices_resume_without_visiting_all_rows_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    class CountingRows(dict):
+        lookups = 0
+
+        def __getitem__(self, key):
+            self.lookups += 1
+            return super().__getitem__(key)
+
+    monkeypatch.setattr(watch_set, "ROWS_S", 0.0)  # one row per slice
+    async with callers() as c:
+        for i in range(1, 51):
+            c.instance("api", f"n{i:02}", i)
+        live = c.watched._results.live(ConnectInstances("api"))
+        await live.ready(30)
+        live.rows = CountingRows(live.rows)
+        c.allow("api")
+        await c.become({"api": tuple(range(1, 51))})
+        assert live.rows.lookups <= 3 * 50
