@@ -10,9 +10,10 @@ from __future__ import annotations
 
 import re
 from bisect import insort
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Annotated, Any, ClassVar, TypeVar
+from typing import Annotated, Any, ClassVar, NamedTuple, TypeVar
 
 from rostra.acl.authorizer import Authorizer
 from rostra.mesh.gateways import MESH, TERMINATING
@@ -188,6 +189,8 @@ class Register:
                 row = row._replace(create_index=former.create_index)
             tx.put(tables.nodes, row.name, row)
             invalidate_node(tx, name)
+            if old is not None and old.meta != row.meta:
+                _invalidate_selections(tx, name)
         return name
 
 
@@ -240,16 +243,29 @@ class Deregister:
 
 @dataclass(frozen=True, slots=True)
 class Nodes(CatalogQuery):
-    """Query {name: NodeRow} of all nodes."""
+    """Query {name: NodeRow} of all nodes, or of those with this metadata, one of these names, or this address.
+
+    An older server ignores the fields.
+    """
 
     kind: ClassVar[str] = "catalog.nodes"
+    node_meta: tuple[Pair, ...] = ()
+    only: tuple[str, ...] = ()
+    address: str = ""
 
     def keys(self, view: View) -> list[str]:
         view.reads("table:nodes")
-        return list(view.tables.nodes.order or ())
+        if self.only:
+            return sorted(set(self.only))
+        if self.address:
+            return list(view.tables.nodes_at.get(self.address, ()))
+        return list(view.tables.candidate_nodes(self.node_meta))
 
     def row(self, view: View, key: str) -> NodeRow | None:
-        return view.tables.nodes.get(key)
+        row = view.tables.nodes.get(key)
+        if row is None or (self.only and key not in self.only) or self.address not in ("", row.address):
+            return None
+        return row if view.tables.node_has(key, self.node_meta) else None
 
     def visible(self, can: Authorizer, key: str, row: NodeRow) -> bool:
         return can.node_read(key)
@@ -345,23 +361,81 @@ MESH_INSTANCES_KEY = "table:mesh-instances"
 
 
 @dataclass(frozen=True, slots=True)
-class Services(PublicQuery):
-    """Query {(node, service id): ServiceRow} of all services."""
+class Services(CatalogQuery):
+    """Query {(node, service id): ServiceRow} of all services, or of those on nodes with this metadata.
+
+    With `only_tags`, a row is (service name, tags). An older server ignores both fields.
+    """
 
     kind: ClassVar[str] = "catalog.instances"
+    node_meta: tuple[Pair, ...] = ()
+    only_tags: bool = False
 
     def keys(self, view: View) -> list[Pair]:
         tables = view.tables
         if tables.level < SERVICES_SINCE:
             raise Conflict("not yet: a server of the cluster is of an older version (rostra operator feature list)")
         view.reads("table:services")
-        return [(node, each) for node in tables.nodes.order or () for each in tables.services_on.get(node, ())]
+        if self.node_meta:
+            view.reads("table:nodes")
+        return [
+            (node, each) for node in tables.candidate_nodes(self.node_meta) for each in tables.services_on.get(node, ())
+        ]
 
-    def row(self, view: View, key: Pair) -> ServiceRow | None:
-        return view.tables.services.get(key)
+    def row(self, view: View, key: Pair) -> ServiceRow | tuple[str, tuple[str, ...]] | None:
+        row = view.tables.services.get(key)
+        if row is None or (self.node_meta and not view.tables.node_has(row.node, self.node_meta)):
+            return None
+        return (row.name, row.tags) if self.only_tags else row
 
-    def visible(self, can: Authorizer, key: Pair, row: ServiceRow) -> bool:
-        return can.service_read(row.name) and can.node_read(row.node)
+    def visible(self, can: Authorizer, key: Pair, row: ServiceRow | tuple[str, tuple[str, ...]]) -> bool:
+        return can.service_read(row.name if isinstance(row, ServiceRow) else row[0]) and can.node_read(key[0])
+
+
+class CountsRow(NamedTuple):
+    nodes: int
+    services: int
+    instances: int
+    by_category: dict[str, int]  # of instances: see `categories_of`
+
+
+@dataclass(frozen=True, slots=True)
+class CatalogCounts(CatalogQuery):
+    """Query {"": CountsRow} of the whole catalog. Only a caller who may read all nodes and services sees the row."""
+
+    kind: ClassVar[str] = "catalog.counts"
+    only_key: ClassVar[str] = ""
+
+    def keys(self, view: View) -> list[str]:
+        if view.tables.level < 7:  # a watch could not move to an older server
+            raise BadRequest("catalog counts need feature level 7", Reason.UNKNOWN_REQUEST)
+        view.reads("table:nodes")
+        view.reads("table:services")
+        return [self.only_key]
+
+    def row(self, view: View, key: str) -> CountsRow | None:
+        tables = view.tables
+        by_category = {name: tables.instance_counts[name] for name in (BILLABLE, *MESH_CATEGORIES)}
+        row = CountsRow(len(tables.nodes.rows), len(tables.instances_of), len(tables.services.rows), by_category)
+        return row if key == self.only_key else None
+
+    def visible(self, can: Authorizer, key: str, row: CountsRow) -> bool:
+        return self.sees_all(can)
+
+
+BILLABLE = "billable"
+_NATIVE = "connect-native"
+MESH_CATEGORIES = (_NATIVE, "connect-proxy", "ingress-gateway", MESH, TERMINATING)
+
+
+def categories_of(row: ServiceRow) -> list[str]:
+    """Return the categories in which an instance is counted: `BILLABLE` and `MESH_CATEGORIES`."""
+    found = [_NATIVE] if row.native else []
+    if row.kind in MESH_CATEGORIES:
+        found.append(row.kind)
+    elif not row.kind and row.name != "consul":
+        found.append(BILLABLE)
+    return found
 
 
 class ServiceName:
@@ -386,13 +460,18 @@ class ServiceName:
 
 
 class CatalogResource(
-    Resource, commands=(Register, Deregister), queries=(Nodes, ServiceNames, NodeServices, ServiceAddresses, Services)
+    Resource,
+    commands=(Register, Deregister),
+    queries=(Nodes, ServiceNames, NodeServices, ServiceAddresses, Services, CatalogCounts),
 ):
     """The node and service tables. Names are case-insensitive, so they are looked up folded (in lower case)."""
 
     def declare(self) -> None:
         self.node_by_fold: dict[str, str] = {}
         self.node_by_id: dict[str, str] = {}
+        self.nodes_with: dict[Pair, list[str]] = {}  # (name, value) of metadata -> nodes
+        self.nodes_at: dict[str, list[str]] = {}  # address -> nodes
+        self.instance_counts: Counter[str] = Counter()  # by category
         self.services_on: dict[str, list[str]] = {}  # node -> service ids
         self.instances_of: dict[str, list[Pair]] = {}  # folded service name -> (node, service id)
         self.meshed_for: dict[str, list[Pair]] = {}  # folded destination -> instances that accept its mesh connections
@@ -421,6 +500,18 @@ class CatalogResource(
         """Return the spelling under which the node is registered, or `name` if it is not registered."""
         return name if name in self.nodes.rows else self.node_by_fold.get(name.lower(), name)
 
+    def candidate_nodes(self, meta: Sequence[Pair]) -> list[str]:
+        """Return the sorted nodes that have the rarest pair of `meta`, or all nodes. Do not modify the list."""
+        return min((self.nodes_with.get(pair, []) for pair in meta), key=len, default=self.nodes.order or [])
+
+    def node_has(self, node: str, meta: Sequence[Pair]) -> bool:
+        """Return True if an existing node's metadata has all of these pairs."""
+        has = self.nodes.rows[node].meta
+        for name, value in meta:  # noqa: SIM110 - runs for each row, and `all` takes three times as long
+            if has.get(name) != value:
+                return False
+        return True
+
     def services_like(self, node: str, service_id: str) -> list[Pair]:
         """Return the keys of the services on `node` with this ID in any case, the exact spelling first.
 
@@ -434,6 +525,12 @@ class CatalogResource(
         return other_spellings(self.services.rows, self.odd_services, key)
 
     def _node_changed(self, name: str, old: NodeRow | None, new: NodeRow | None) -> None:
+        before, after = ((row.meta if row else {}).items() for row in (old, new))
+        for pair in before - after:
+            take(self.nodes_with, pair, name)
+        for pair in after - before:
+            add(self.nodes_with, pair, name)
+        move(self.nodes_at, name, old.address if old else "", new.address if new else "")
         if old is not None and old.id and self.node_by_id.get(old.id) == name:
             del self.node_by_id[old.id]
         if new is None:
@@ -453,6 +550,10 @@ class CatalogResource(
                 self._uncount(old)
             if new is not None:
                 self._count(new)
+        for category in categories_of(old) if old else ():
+            self.instance_counts[category] -= 1
+        for category in categories_of(new) if new else ():
+            self.instance_counts[category] += 1
         if old is None:
             add(self.services_on, key[0], key[1])
             note_odd(self.odd_services, key, add)
@@ -718,6 +819,17 @@ def invalidate_node(tx: Tx, node: str) -> None:
     tx.invalidate("node:" + node.lower(), ("",))
     tx.invalidate("table:nodes", node)
     invalidate_instances_on(tx, node)
+
+
+def _invalidate_selections(tx: Tx, node: str) -> None:
+    """Name the rows that enter or leave the queries with `node_meta` when a node's metadata changes.
+
+    This uses the watch key that the node's change invalidates anyway, so that older servers keep the same indexes.
+    """
+    for service_id in tx.tables.services_on.get(node, ()):
+        tx.invalidate("table:nodes", (node, service_id))
+    for key in tx.tables.checks_on.get(node, ()):
+        tx.invalidate("table:nodes", key)
 
 
 def invalidate_instances_on(tx: Tx, node: str) -> None:

@@ -44,16 +44,17 @@ class UpdateCoordinates(ServerCommand):
 
 @dataclass(frozen=True, slots=True)
 class Coordinates(CatalogQuery):
-    """Query {node in lower case: CoordinateRow}."""
+    """Query {node in lower case: CoordinateRow}, of `only` these nodes if given. An older server ignores that."""
 
     kind: ClassVar[str] = "coordinate.list"
+    only: tuple[str, ...] = ()
 
     def keys(self, view: View) -> list[str]:
         view.reads("table:coordinates")
-        return list(view.tables.coordinates.order or ())
+        return sorted(set(self.only)) or list(view.tables.coordinates.order or ())
 
     def row(self, view: View, key: str) -> CoordinateRow | None:
-        return view.tables.coordinates.get(key)
+        return view.tables.coordinates.get(key) if not self.only or key in self.only else None
 
     def visible(self, can: Authorizer, key: str, row: CoordinateRow) -> bool:
         return can.node_read(row.node)

@@ -4,6 +4,8 @@ An instance's row is (NodeRow, ServiceRow, the node's checks followed by the ser
 endpoints, DNS and proxies all build their responses from these rows. Filtering by status or tag is left to the agent,
 so that one watch per service is enough for all of them. If too many instances fail at once, the health guard has some
 of them shown as passing (`health_guard_decision.py`).
+
+The field `node_meta` selects the rows on nodes with that metadata. An older server ignores it, and `status` too.
 """
 
 from __future__ import annotations
@@ -46,6 +48,7 @@ class ServiceInstances(InstanceQuery, CatalogQuery):
 
     kind: ClassVar[str] = "health.service"
     name: str
+    node_meta: tuple[Pair, ...] = ()
 
     def keys(self, view: View) -> list[Pair]:
         name = self.name.lower()
@@ -57,6 +60,8 @@ class ServiceInstances(InstanceQuery, CatalogQuery):
         service = tables.services.get(key)
         if service is None or (service.name != self.name and service.name.lower() != self.name.lower()):
             return None
+        if self.node_meta and not tables.node_has(service.node, self.node_meta):
+            return None
         return _instance(tables, key, service)
 
 
@@ -66,6 +71,7 @@ class ConnectInstances(InstanceQuery, CatalogQuery):
 
     kind: ClassVar[str] = "health.connect"
     name: str
+    node_meta: tuple[Pair, ...] = ()
 
     def keys(self, view: View) -> list[Pair]:
         name = self.name.lower()
@@ -76,6 +82,8 @@ class ConnectInstances(InstanceQuery, CatalogQuery):
         tables = view.tables
         service = tables.services.get(key)
         if service is None or mesh_destination(service).lower() != self.name.lower():
+            return None
+        if self.node_meta and not tables.node_has(service.node, self.node_meta):
             return None
         return _instance(tables, key, service)
 
@@ -99,17 +107,26 @@ class NodeChecks(CheckQuery, PublicQuery):
 
 @dataclass(frozen=True, slots=True)
 class Checks(CheckQuery, CatalogQuery):
-    """Query {(node, check id): CheckRow} of all checks."""
+    """Query {(node, check id): CheckRow} of all checks, or of those with this status."""
 
     kind: ClassVar[str] = "health.state"
+    status: str = ""
+    node_meta: tuple[Pair, ...] = ()
 
     def keys(self, view: View) -> list[Pair]:
         tables = view.tables
+        if self.node_meta:
+            view.reads("table:nodes")
+        if self.status not in ("", "passing"):
+            return AilingChecks().keys(view)
         view.reads("table:checks")
-        return [key for node in tables.nodes.order or () for key in tables.checks_on.get(node, ())]
+        return [key for node in tables.candidate_nodes(self.node_meta) for key in tables.checks_on.get(node, ())]
 
     def row(self, view: View, key: Pair) -> CheckRow | None:
-        return view.tables.checks.get(key)
+        row = view.tables.checks.get(key)
+        if row is None or self.status not in ("", row.status):
+            return None
+        return row if not self.node_meta or view.tables.node_has(row.node, self.node_meta) else None
 
 
 @dataclass(frozen=True, slots=True)

@@ -101,6 +101,7 @@ QUERIES = frozenset(
         "catalog.node",
         "catalog.addresses",
         "catalog.instances",
+        "catalog.counts",
         "health.service",
         "health.connect",
         "health.node",
