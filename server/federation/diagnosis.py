@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import islice
 
 from rostra.server.federation.metrics import Sample
 from rostra.server.node.server_node import ServerNode
@@ -46,7 +47,7 @@ def gateway_counts(tables: Tables) -> dict[str, tuple[int, int]]:
     view = View(tables)
     for site in ("", *tables.links.rows) if tables.links.rows else ():
         query = ImportedGateways(site) if site else MeshGateways()
-        rows = [row for key in query.keys(view)[:COUNTED_MAX] if (row := query.row(view, key))]
+        rows = [row for key in islice(query.keys(view), COUNTED_MAX) if (row := query.row(view, key))]
         if rows:
             found[site] = sum(all(check.status != "critical" for check in row[2]) for row in rows), len(rows)
     return found

@@ -1,7 +1,7 @@
 """Throttles large responses: the initial result of a watch, and large reads. They wait if the server is overloaded.
 
 Encoding and sending them gets a fixed time budget in each event loop iteration, so they never delay pings, writes, or
-updates to existing watches. The oldest request goes first. Short results have a separate queue, so that they do not
+updates to existing watches. The oldest request goes first. Short results have a separate lane, so that they do not
 wait behind long ones.
 
 Two caches avoid repeated work. A row is encoded once for all agents that request it at about the same time. An agent
@@ -12,24 +12,20 @@ the result only once. `watches.py` calls this module, on the event loop only.
 from __future__ import annotations
 
 import asyncio
-import heapq
-import itertools
-import time
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
+from rostra.runtime.slices import SLICE_ROWS, work_queue
 from rostra.wire.errors import BadRequest
 from rostra.wire.frames import pack
 from rostra.wire.resume import MARK_BYTES, mark_of
 from rostra.wire.rpc import CHUNK_BYTES, DONE, END, FULL, HIDES, RESUMED, ServedStream, join_rows
 
-#: The number of rows processed in one slice of work: about 0.3 ms for joined rows.
-SLICE_ROWS = 100
-#: A queue's time budget per loop iteration.
-BUDGET_S = 0.0005
-#: How many waiters are woken to use the budget.
-WOKEN_AT_ONCE = 8
+#: Lanes of the `WorkQueue`: the first slice of a read, the rest of its evaluation, and the rest of its response.
+SHORT = "short reads"
+FILLING = "long evaluations"
+LONG = "long responses"
 #: The number of long responses sent concurrently on one connection. Further ones wait without holding a chunk.
 LONG_AT_ONCE = 4
 #: The limit on the bytes of all pending offers. A request over the limit gets a full response. An offer takes ten times
@@ -49,57 +45,6 @@ COUNTS = (
     *("watch_full_answers", "watch_resumes", "watch_deltas_sent"),
     *("watch_bytes_full", "watch_bytes_resumed", "watch_bytes_deltas"),
 )
-
-
-class WorkQueue:
-    """Lets tasks do their work in small slices, for a total of `share_s` seconds per event loop iteration.
-
-    Each task waits with a ticket number, and the lowest number goes first.
-    """
-
-    def __init__(self, share_s: float = BUDGET_S, clock: Callable[[], float] = time.perf_counter) -> None:
-        self._share_s = share_s
-        self._clock = clock
-        self._waiting: list[tuple[int, asyncio.Future[None]]] = []
-        self._ends: float | None = None  # the end of this iteration's budget; None until it is first used
-        self._is_armed = False
-
-    def __len__(self) -> int:
-        return len(self._waiting)
-
-    async def turn(self, ticket: int) -> None:
-        """Wait until the calling task may run its next slice of work.
-
-        The task with the lowest `ticket` number goes first. Two tasks must not use the same number.
-        """
-        is_next = not self._waiting or ticket < self._waiting[0][0]
-        while True:
-            self._arm()
-            if is_next:
-                if self._ends is None:
-                    self._ends = self._clock() + self._share_s
-                    return
-                if self._clock() < self._ends:
-                    return
-            woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            heapq.heappush(self._waiting, (ticket, woken))
-            await woken
-            is_next = True
-
-    def _arm(self) -> None:
-        if not self._is_armed:
-            self._is_armed = True
-            asyncio.get_running_loop().call_soon(self._next_turn)
-
-    def _next_turn(self) -> None:
-        self._ends = None
-        self._is_armed = False
-        if self._waiting:
-            for _ in range(min(WOKEN_AT_ONCE, len(self._waiting))):
-                _, woken = heapq.heappop(self._waiting)
-                if not woken.done():
-                    woken.set_result(None)
-            self._arm()
 
 
 class Offer:
@@ -140,16 +85,11 @@ class Answer:
 
 
 class Answers:
-    """Sends the initial results of watches and large reads, throttled by `WorkQueue`s, and caches their encoded
-    rows.
-    """
+    """Sends the initial results of watches and large reads in slices, and caches their encoded rows."""
 
     def __init__(self) -> None:
         self.counts = dict.fromkeys(COUNTS, 0)
-        self.short = WorkQueue()
-        self.long = WorkQueue()
-        self.filling = WorkQueue()  # for the first evaluation of large watches
-        self.tickets = itertools.count()
+        self.queue = work_queue()
         self.offered_bytes = 0
         self.offered_by: dict[str, int] = {}  # bytes, by the key of a node
         self.under_way = 0
@@ -187,13 +127,13 @@ class Answers:
         chunks = self._cached_chunks(answer, marks) if len(marks) > SLICE_ROWS * MARK_BYTES else self._chunks(answer)
         self.under_way += 1
         try:
-            await self.short.turn(next(self.tickets))
+            await self.queue.turn(SHORT)
             if self._send_next(stream, answer, chunks):
                 return
             async with self._slot(stream.served):
-                ticket = next(self.tickets)
+                ticket = next(self.queue.tickets)
                 while await stream.more():
-                    await self.long.turn(ticket)
+                    await self.queue.turn(LONG, ticket)
                     if self._send_next(stream, answer, chunks):
                         return
         finally:

@@ -20,9 +20,10 @@ from typing import Any, Protocol
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.runtime import conditions
+from rostra.runtime.slices import SLICE_ROWS
 from rostra.runtime.tasks import on_failure
 from rostra.server.node.forwarding import Spawn
-from rostra.server.node.watch_queue import SLICE_ROWS, Answer, Answers, Offer
+from rostra.server.node.watch_queue import FILLING, SHORT, Answer, Answers, Offer
 from rostra.server.state.acl import PERMISSIONS_KEY
 from rostra.server.state.protocols import Query
 from rostra.server.state.store import Invalidations, Store
@@ -306,12 +307,13 @@ class SharedWatch:
         if not self._filled:
             self.index = evaluation.index
         self._invalidated_index = max(self._invalidated_index, evaluation.index)
-        while self.subscribers and (part := evaluation.step(SLICE_ROWS)):
-            rows.update(part)
+        while self.subscribers and not evaluation.done:
+            await self._hub.until_fully_applied()
+            rows.update(evaluation.step(SLICE_ROWS))
             if self._filled:
                 await self._hub.turns.wait_turn()
             else:  # a ticket per slice, so that one node's thousands of large watches do not starve other nodes
-                await (answers.short if len(rows) < SLICE_ROWS else answers.filling).turn(next(answers.tickets))
+                await answers.queue.turn(SHORT if evaluation.done else FILLING)
         return rows
 
     def _answer_waiting(self) -> None:

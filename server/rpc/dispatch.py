@@ -271,11 +271,8 @@ class Dispatcher:
     def _read_now(self, query: Query[object], stream: ServedStream, can: Authorizer) -> None:
         try:
             evaluation = self._node.store.evaluate(query, can)
-            if len(evaluation.keys) > SMALL_ANSWER_ROWS:
-                self._node.watches.subscribe(query, stream, can, once=True)
-                return
-            rows = evaluation.step(SMALL_ANSWER_ROWS)
-            if sum(bytes_of(row) for _, row in rows) > CHUNK_BYTES:
+            rows = evaluation.rows_if_few(SMALL_ANSWER_ROWS)
+            if rows is None or sum(bytes_of(row) for _, row in rows) > CHUNK_BYTES:
                 self._node.watches.subscribe(query, stream, can, once=True)
                 return
         except RostraError as e:

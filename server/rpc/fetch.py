@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Container, Sequence
 
 from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.required_permissions import RecordingAuthorizer
+from rostra.runtime import slices
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.watches import hashes_of
 from rostra.server.state.commands import QUERY_VOCABULARY
@@ -37,7 +37,7 @@ def answer_reads(
     if node.store.is_partly_applied:
         return [None] * len(reads)
     answers: list[object] = []
-    until = time.perf_counter() + SLICE_S
+    until = slices.clock() + SLICE_S
     for read in reads:
         try:
             kind, fields, token, wants_rules = unpack_first(read)
@@ -48,7 +48,7 @@ def answer_reads(
             answers.append({"message": e.message, "reason": e.reason.value} if sends_reasons else e.message)
         except Exception:  # the verb "read" reports the error to the agent, and logs it if it is a bug
             answers.append(None)
-        if time.perf_counter() > until:
+        if slices.clock() > until:
             break
     node.counts["reads"] += len(answers) - answers.count(None)
     return answers
@@ -67,11 +67,12 @@ def _answer(node: ServerNode, query: Query[object], caller: Caller, wants_rules:
         node.check_query(query, caller)  # raises Denied, with the name of the missing permission
         return None
     evaluation = node.store.evaluate(query, can)
-    if len(evaluation.keys) > ROWS_MAX:
+    found = evaluation.rows_if_few(ROWS_MAX)
+    if found is None:
         return None
     rows = []
     size = 0
-    for row in evaluation.step(ROWS_MAX):
+    for row in found:
         rows.append(pack(row))
         size += len(rows[-1])
         if size > ROWS_BYTES_MAX:

@@ -8,6 +8,7 @@ commands.py      all commands and queries, by kind
 entry.py         the encoding of a log entry
 dedup.py         deduplicates retried writes, by remembering each client's results
 store.py         applies entries and evaluates queries
+evaluation.py    a query in progress; `cursors.py` has the lazy iterators that supply its keys
 effects.py       what applied commands report to the server, such as a released lock
 snapshot.py      dumps and loads the state; `restore.py` replaces it with a saved one
 transaction.py   `Tx` (writes with undo) and `View` (reads that record what they depend on)

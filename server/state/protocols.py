@@ -7,7 +7,7 @@ RPCs and in the Raft log (`wire/codec.py`).
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable
 from typing import Any, ClassVar, Protocol, TypeVar
 
 from rostra.acl.authorizer import Authorizer
@@ -44,8 +44,14 @@ class Query(Protocol[Row_co]):
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         """Return True if the caller may run this query at all."""
 
-    def keys(self, view: View) -> Sequence[Key]:
-        """Return the keys of the result in order, and record in `view` the watch keys that the result depends on."""
+    def keys(self, view: View) -> Iterable[Key]:
+        """Record in `view` the watch keys that the result depends on, and return the result's keys in order.
+
+        Neither this call nor any single key may cost work that grows with a table. Return a short list of your own, or
+        a cursor (`cursors.py`), because commands run while the keys are consumed. Keys without a row are allowed: leave
+        filtering to `row`, since a filter here could pass over a whole table to find one key. This method must not be
+        a generator function, which would record the watch keys too late.
+        """
 
     def row(self, view: View, key: Any, /) -> Row_co | None:
         """Return the current row for `key`, or None if it is not part of the result. The key type varies by query."""

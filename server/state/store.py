@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from hashlib import blake2b
 from itertools import islice, takewhile
-from typing import Any, Generic, TypeVar
+from typing import Any, TypeVar
 from zlib import crc32
 
 import msgpack
@@ -23,6 +23,7 @@ from rostra.server.state.commands import COMMAND_VOCABULARY
 from rostra.server.state.dedup import Clients, Result
 from rostra.server.state.effects import Defect, Effect, LeaderChecksum, StateDiffers, StateReplaced, TreeDeleted
 from rostra.server.state.entry import UnknownEntry, read_entry
+from rostra.server.state.evaluation import Evaluation
 from rostra.server.state.history.recording import record_keys, record_objects
 from rostra.server.state.independence import is_newly_independent, record_independence
 from rostra.server.state.primary_owned import OWNED_KINDS
@@ -58,50 +59,6 @@ _pack = msgpack.Packer(use_bin_type=True).pack
 
 #: One entry's invalidations: (state index after it, ((watch key, row key or None), ...), changed KV keys).
 Invalidations = tuple[int, tuple[tuple[str, Key | None], ...], tuple[str, ...]]
-
-
-class Evaluation(Generic[R]):
-    """A query in progress: the keys are computed at once and the rows in steps, so as not to block the event loop.
-
-    The state may change between steps. A deleted row is skipped, and a changed row is returned as it is now. To keep
-    the result current, the caller watches for invalidations of `watch_keys`, and reads each invalidated row again with
-    `query.row(view, key)`.
-    """
-
-    __slots__ = ("_at", "_can", "watch_keys", "hides", "index", "keys", "query", "view")
-
-    def __init__(self, query: Query[R], view: View, can: Authorizer) -> None:
-        self.query = query
-        self._can = can
-        self.view = view
-        self.keys = query.keys(view)
-        self.watch_keys: tuple[str, ...] = tuple(view.watch_keys)
-        self.index = view.index
-        self.hides = False  # whether rows were omitted that the caller may not see
-        self._at = 0
-
-    @property
-    def done(self) -> bool:
-        return self._at >= len(self.keys)
-
-    def step(self, max_rows: int = 256) -> list[tuple[Key, R]]:
-        """Return the next rows in key order, at most `max_rows`. The list is empty only if there are no more."""
-        row_of = self.query.row
-        view = self.view
-        while not self.done:
-            keys = self.keys[self._at : self._at + max_rows]
-            self._at += len(keys)
-            rows = [(key, row) for key in keys if (row := row_of(view, key)) is not None]
-            if self._can is not EVERYTHING:
-                found, rows = rows, [(key, row) for key, row in rows if self.query.visible(self._can, key, row)]
-                self.hides |= len(rows) < len(found)
-            if rows:
-                return rows
-        return []
-
-    def rows(self) -> list[tuple[Key, R]]:
-        """Return all remaining rows."""
-        return self.step(len(self.keys))
 
 
 class Store:
@@ -367,7 +324,7 @@ class Store:
     def evaluate(self, query: Query[R], can: Authorizer = EVERYTHING) -> Evaluation[R]:
         """Start evaluating `query`, and omit the rows that the authorizer `can` may not see.
 
-        The result's row keys, watch keys and index are determined immediately. Its rows are read later, in steps.
+        The result's watch keys and index are determined immediately. Its rows are read later, in steps.
         """
         return Evaluation(query, View(self.tables), can)
 

@@ -152,7 +152,7 @@ class StoreServers:
     async def _fetch_one(self, read: Read) -> Fetched:
         """Answer without suspending. A large result, or any while there is a `read_gate`, is left to `read`."""
         try:
-            if self.read_gate is not None or len(self.store.evaluate(read.query).keys) > ROWS_MAX:
+            if self.read_gate is not None or self.store.evaluate(read.query).rows_if_few(ROWS_MAX) is None:
                 return None
             return await self.read(read.query, token=read.token)
         except RostraError as e:

@@ -106,12 +106,11 @@ class InboundReads:
             stream.send(status.packed(UNCHANGED | END, evaluation.index), end=True)
             return
         stream.send(status.packed(0, evaluation.index))
-        if len(evaluation.keys) <= SMALL_ANSWER_ROWS:
-            rows = evaluation.step(SMALL_ANSWER_ROWS)
-            if sum(bytes_of(row) for _, row in rows) <= CHUNK_BYTES:
-                flags = FULL | DONE | END | (HIDES if evaluation.hides else 0)
-                stream.send(pack_rows(flags, evaluation.index, (), rows, ()), end=True)
-                return
+        rows = evaluation.rows_if_few(SMALL_ANSWER_ROWS)
+        if rows is not None and sum(bytes_of(row) for _, row in rows) <= CHUNK_BYTES:
+            flags = FULL | DONE | END | (HIDES if evaluation.hides else 0)
+            stream.send(pack_rows(flags, evaluation.index, (), rows, ()), end=True)
+            return
         # These rows may be newer than the validator. That is safe: it then never matches again.
         self._widen(stream)
         node.watches.subscribe(query, stream, can, once=True)

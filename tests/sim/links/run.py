@@ -27,13 +27,14 @@ from typing import Any
 from rostra.agent.cluster import remote_results, row_set
 from rostra.agent.front import home
 from rostra.runtime import log as logging
+from rostra.runtime import slices
 from rostra.server.backup import rebuild
 from rostra.server.federation.imports import export_feed, importer
 from rostra.server.federation.link import channel, handshake, own_site, site_card
 from rostra.server.federation.primary import promotion
 from rostra.server.federation.replication import feed, follower, plan, protocol
 from rostra.server.methods import restore
-from rostra.server.node import watch_queue, watches
+from rostra.server.node import watches
 from tests.sim.links.procedures import Procedures
 from tests.sim.links.scenario import Scenario
 from tests.sim.migration.scenario import Migration
@@ -115,7 +116,7 @@ def _patches(world: World) -> list[tuple[Any, str, Any]]:
         (home, "time", VirtualTime),
         (row_set, "time", VirtualTime),
         (remote_results, "time", VirtualTime),
-        (watch_queue.WorkQueue.__init__, "__defaults__", (watch_queue.BUDGET_S, VirtualTime.perf_counter)),
+        (slices, "clock", VirtualTime.perf_counter),
         (importer, "uuid", SimpleNamespace(uuid4=lambda: f"import {next(numbers)}")),
         (follower, "uuid", SimpleNamespace(uuid4=lambda: f"stream {next(numbers)}")),
         (promotion, "uuid", SimpleNamespace(uuid4=lambda: f"federation-{next(numbers)}")),

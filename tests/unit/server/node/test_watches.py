@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 
 from rostra.acl.authorizer import EVERYTHING
-from rostra.server.node.watch_queue import LONG_AT_ONCE, Answers, WorkQueue
+from rostra.runtime import slices
+from rostra.server.node.watch_queue import LONG_AT_ONCE, Answers
 from rostra.server.node.watches import LAG_CHUNKS, SLICE_ROWS, SLICE_SUBSCRIBERS, SharedWatch, Watches
 from rostra.server.state.catalog import BARE_SERVICE_NAMES, Deregister, Nodes, Register, ServiceNames
 from rostra.server.state.cluster import Bootstrap
@@ -133,7 +134,7 @@ class Server:
         async with asyncio.timeout(30):
             while any(watch._busy or watch._sending for watch in self.watches._by_query.values()):
                 await asyncio.sleep(0)
-            while self.watches.answers.short or self.watches.answers.long:
+            while self.watches.answers.queue:
                 await asyncio.sleep(0)
         for _ in range(50):
             await asyncio.sleep(0)
@@ -496,10 +497,10 @@ async def test_equal_visible_changes_are_encoded_once() -> None:
     assert server.watches.counts["watch_deltas_sent"] == 30
 
 
-async def test_long_responses_go_oldest_first_and_block_nothing() -> None:
+async def test_long_responses_go_oldest_first_and_block_nothing(monkeypatch) -> None:
     server = Server()
     wires = [Wire() for _ in range(20)]
-    server.watches.answers.long = WorkQueue(share_s=0)  # one slice in a turn
+    monkeypatch.setattr(slices, "BUDGET_S", 0)  # one slice in a turn
     for i in range(SLICE_ROWS * 10):
         server.do(SetKey(f"k/{i}", b"0"))
     old = server.watch(ListKeys("k/"))
@@ -518,11 +519,10 @@ async def test_long_responses_go_oldest_first_and_block_nothing() -> None:
     await server.until(lambda: all(wire.views[1] == truth for wire in wires))
 
 
-async def test_many_large_watches_do_not_starve_others() -> None:
+async def test_many_large_watches_do_not_starve_others(monkeypatch) -> None:
     server = Server()
     other = Wire()
-    server.watches.answers.long = WorkQueue(share_s=0)
-    server.watches.answers.filling = WorkQueue(share_s=0)
+    monkeypatch.setattr(slices, "BUDGET_S", 0)
     for i in range(SLICE_ROWS * 12):
         server.do(SetKey(f"large/{i}" if i % 6 else f"medium/{i}", b"0"))
     for end in range(1, 7):
@@ -548,7 +548,7 @@ async def test_equal_offer_with_other_permissions_is_not_cached() -> None:
         assert server.wire.views[stream.id] == server.truth(query, can)
 
 
-def test_offer_bytes_are_limited_per_node() -> None:
+async def test_offer_bytes_are_limited_per_node() -> None:
     answers = Answers()
     marks = bytes(ROWS_MAX * MARK_BYTES)
     of_rogue = [answers.offered(marks, "rogue") for _ in range(200)]
@@ -612,6 +612,7 @@ async def test_evaluation_stops_without_subscribers() -> None:
             self.view = self._inner.view
             self.watch_keys = self._inner.watch_keys
             self.index = self._inner.index
+            self.done = False
 
         def step(self, rows: int) -> Any:
             nonlocal steps

@@ -543,16 +543,15 @@ def test_a_long_answer_is_taken_in_steps(log):
     assert dict(rest)["k5"].value == b"new"
 
 
-def test_a_step_is_empty_only_at_the_end(log):
+def test_step_ends_after_its_keys_even_if_they_have_no_rows(log):
     for i in range(10):
         log.do(SetKey(f"k{i}", b""))
     evaluation = log.store.evaluate(ListKeys("k"))
-    log.do(DeleteTree("k0"))
-    log.do(DeleteTree("k1"))
+    evaluation.step(1)
+    log.do(DeleteKey("k1"))
+    assert evaluation.step(1) == []
+    assert not evaluation.done
     assert [key for key, _ in evaluation.step(2)] == ["k2", "k3"]
-    log.do(DeleteTree(""))
-    assert evaluation.step(2) == []
-    assert evaluation.done
 
 
 def test_invalidation_is_reported_once(log):

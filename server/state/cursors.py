@@ -1,0 +1,52 @@
+"""Cursors: lazy iterators over sorted keys, which stay valid while commands change those keys. See `Query.keys`.
+
+A cursor remembers its last key instead of a position. It yields keys in order, and each at most once. It yields every
+key that exists from its start to its end. It may or may not yield a key that is added or removed meanwhile.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import islice
+from typing import Any, TypeVar
+
+from sortedcontainers import SortedList
+
+from rostra.server.state.watch_keys import after_prefix
+
+K = TypeVar("K")
+N = TypeVar("N")
+
+#: The number of keys that a cursor copies after each search.
+PAGE_KEYS = 128
+
+
+def scan(keys: Sequence[K] | None) -> Iterator[K]:
+    """Return a cursor over a sorted list that is changed in place, such as `Table.order`."""
+    return _scan(lambda: keys or ())
+
+
+def scan_group(groups: Mapping[N, Sequence[K]], name: N) -> Iterator[K]:
+    """Return a cursor over the sorted list `groups[name]`, which may be missing, removed or created again."""
+    return _scan(lambda: groups.get(name, ()))
+
+
+def scan_prefix(keys: SortedList, prefix: str) -> Iterator[str]:
+    """Return a cursor over the keys that begin with `prefix`."""
+    end = after_prefix(prefix)
+    page = list(islice(keys.irange(prefix, end, (True, False)), PAGE_KEYS))
+    yield from page
+    while len(page) == PAGE_KEYS:
+        page = list(islice(keys.irange(page[-1], end, (False, False)), PAGE_KEYS))
+        yield from page
+
+
+def _scan(current: Callable[[], Sequence[Any]]) -> Iterator[Any]:
+    page = current()[:PAGE_KEYS]
+    yield from page
+    while len(page) == PAGE_KEYS:
+        keys = current()
+        at = bisect_right(keys, page[-1])
+        page = keys[at : at + PAGE_KEYS]
+        yield from page
