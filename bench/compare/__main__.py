@@ -12,6 +12,7 @@ import sys
 import tempfile
 import time
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from pathlib import Path
 
 from bench.compare import programs, report, rows
@@ -33,11 +34,13 @@ def main() -> int:
         return 0
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
-    sides = _sides(options)
+    sides = [replace(side, size_percent=options.size) for side in _sides(options)]
     _prepare(selected)
     versions = " beside ".join(programs.version(side.program) for side in sides)
     runs = f"{options.runs} runs of {options.dur} s after a warm-up of {options.warm_up} s"
     heading = f"{versions}: {runs}, on {os.cpu_count()} cores"
+    if options.size != 100:
+        heading += f", with {options.size}% of the large data"
     print(f"{heading}; load average {os.getloadavg()[0]:.1f}", flush=True)
     options.out.mkdir(parents=True, exist_ok=True)
     results: list[Result] = []
@@ -69,6 +72,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--runs", type=_positive, default=3, help="runs of each row on each side (default 3)")
     parser.add_argument("--dur", type=_positive, default=2, help="seconds per run (default 2)")
     parser.add_argument("--warm-up", type=_positive, default=1, help="seconds of load before a row's runs (default 1)")
+    parser.add_argument("--size", type=_positive, default=100, help="percentage of the large rows' data (default 100)")
     parser.add_argument("--rostra", type=Path, default=ROSTRA, help="the rostra program to measure")
     other = parser.add_mutually_exclusive_group()
     other.add_argument("--against", type=Path, metavar="ROSTRA", help="compare with this rostra instead of Consul")
@@ -108,9 +112,9 @@ def _prepare(selected: list[Row]) -> None:
 def _hold(sides: list[Side], results: list[Result], seconds: int) -> None:
     """Print what a profiler needs, and wait."""
     for side in sides:
-        leader = side.cluster.leader()
+        leader = side.latest_cluster.leader()
         print(f"\n{side.name}: HTTP port {HTTP}, DNS port {DNS}, management token {leader.token}")
-        for node in side.cluster.fleet.nodes.values():
+        for node in side.latest_cluster.fleet.nodes.values():
             if node is leader:
                 place = Place.LEADER
             elif node.is_server:

@@ -22,7 +22,7 @@ from tests.support.processes import descendants
 REGRESSION_RATIO = 0.85
 _QUIET_CORES = 0.5
 _QUIET_STEP_S = 0.1
-_QUIET_STEPS_MAX = 30
+_QUIET_WAIT_S_MAX = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +67,7 @@ def _alternate(result: Result, plan: Plan) -> None:
             run = Run(number, duration_s, plan.directory / f"{row.name}.{number}")
             run.directory.mkdir()
             for name, sampler in samplers.items():
-                _wait_until_quiet()
+                wait_until_quiet(descendants(os.getpid()), _QUIET_WAIT_S_MAX)
                 sample = sampler(run)
                 if number:
                     result.samples.setdefault(name, []).append(sample)
@@ -75,10 +75,9 @@ def _alternate(result: Result, plan: Plan) -> None:
                 shutil.rmtree(run.directory)
 
 
-def _wait_until_quiet() -> None:
-    """Let the previous run's background work end, such as a garbage collection or a snapshot."""
-    pids = descendants(os.getpid())
-    for _ in range(_QUIET_STEPS_MAX):
+def wait_until_quiet(pids: Sequence[int], wait_s_max: float) -> None:
+    """Let the background work of these processes end, such as a garbage collection or a snapshot."""
+    for _ in range(round(wait_s_max / _QUIET_STEP_S)):
         before_s = cpu_s(pids)
         time.sleep(_QUIET_STEP_S)
         if cpu_s(pids) - before_s < _QUIET_CORES * _QUIET_STEP_S:

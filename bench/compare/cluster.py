@@ -1,19 +1,21 @@
-"""Three servers and a client agent of one program, with ACLs and default deny."""
+"""The servers and a client agent of one program, with ACLs and default deny."""
 
 from __future__ import annotations
 
 import json
+import threading
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from enum import StrEnum
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
 from bench.compare import teams
-from bench.processes import Failure, Fleet, Node, cpu_s, eventually
+from bench.processes import HTTP, Failure, Fleet, Node, cpu_s, eventually
 
 PATIENCE_S = 60
 LIMITS = {"http_max_conns_per_client": 10_000}
@@ -25,6 +27,7 @@ CONSUL_SETTINGS = {
 }
 _MOVES_MAX = 12
 _PROBES = 300
+_WRITERS = 16
 
 
 class Place(StrEnum):
@@ -68,8 +71,20 @@ class Cluster:
     def put_all(self, path: str, bodies: Iterable[Any]) -> list[Any]:
         """Send these writes to the leader in parallel, with the management token. Return the responses."""
         leader = self.leader()
-        with ThreadPoolExecutor(8) as pool:
-            return list(pool.map(lambda body: json.loads(leader.put(path, body, timeout_s=PATIENCE_S)), bodies))
+        own = threading.local()
+
+        def connect() -> None:
+            own.connection = stack.enter_context(closing(HTTPConnection(leader.address, HTTP, timeout=PATIENCE_S)))
+
+        def put(body: Any) -> Any:
+            own.connection.request("PUT", path, json.dumps(body), {"X-Consul-Token": leader.token})
+            response = own.connection.getresponse()
+            if response.status != 200:
+                raise Failure(f"PUT {path} at {leader.name}: {response.status} {response.read(200)!r}")
+            return json.load(response)
+
+        with ExitStack() as stack, ThreadPoolExecutor(_WRITERS, initializer=connect) as pool:
+            return list(pool.map(put, bodies))
 
     def create_token(self, name: str, rules: str, secret: str) -> None:
         self.put_all("/v1/acl/policy", [{"Name": name, "Rules": rules}])
@@ -105,15 +120,26 @@ class Cluster:
 
 
 @contextmanager
-def running_cluster(program: Path, network: str, *, is_consul: bool) -> Iterator[Cluster]:
-    """Start a cluster on the addresses `network` + 1 to 4, and create the teams' tokens."""
+def running_cluster(
+    program: Path, network: str, *, is_consul: bool, servers: int = 3, first: int = 1
+) -> Iterator[Cluster]:
+    """Start a cluster on the addresses from `network` + `first`, and create the teams' tokens."""
     management = str(uuid4())
     dns = str(uuid4())
     # Consul 1.8 has no DNS token, and answers DNS with the default token.
     tokens = {"master": management, "agent": management, "default": dns}
     settings = {"acl": {"enabled": True, "default_policy": "deny", "tokens": tokens}, "limits": LIMITS}
     settings |= CONSUL_SETTINGS if is_consul else {}
-    with Fleet(prefix=network, extra=settings, log_level="warn", program=program, token=management) as fleet:
+    fleet = Fleet(
+        servers=servers,
+        prefix=network,
+        first=first,
+        extra=settings,
+        log_level="warn",
+        program=program,
+        token=management,
+    )
+    with fleet:
         cluster = Cluster(fleet)
         # Consul refuses the ACL API for a moment after its first election.
         eventually("the ACL API", PATIENCE_S, lambda: cluster.leader().get("/v1/acl/policies"))

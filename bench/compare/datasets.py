@@ -39,12 +39,31 @@ def single_services(cluster: Cluster) -> None:
 
 def write_keys(cluster: Cluster, values: Mapping[str, bytes]) -> None:
     encoded = {key: base64.b64encode(value).decode() for key, value in values.items()}
-    _transact(cluster, [{"KV": {"Verb": "set", "Key": key, "Value": value}} for key, value in encoded.items()])
+    transact(cluster, [{"KV": {"Verb": "set", "Key": key, "Value": value}} for key, value in encoded.items()])
+
+
+def instance(item: int, check: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield the two operations for a check and its instance. Transactions have an even size, so they stay together."""
+    service = {
+        "ID": check["ServiceID"],
+        "Service": teams.service(item),
+        "Port": 8000 + item,
+        "Tags": ["bench", "v1"],
+        "Meta": {"version": "1.2.3"},
+    }
+    yield {"Service": {"Verb": "set", "Node": check["Node"], "Service": service}}
+    yield {"Check": {"Verb": "set", "Check": check}}
+
+
+def transact(cluster: Cluster, operations: list[dict[str, Any]]) -> None:
+    starts = range(0, len(operations), _OPERATIONS_MAX)
+    cluster.put_all("/v1/txn", (operations[start : start + _OPERATIONS_MAX] for start in starts))
 
 
 def _register(cluster: Cluster, sizes: Mapping[int, int]) -> None:
     cluster.load(_hosts)
-    _transact(cluster, [operation for item, size in sizes.items() for operation in _instances(item, size)])
+    checks = [(item, teams.check(item, number)) for item, size in sizes.items() for number in range(size)]
+    transact(cluster, [operation for item, check in checks for operation in instance(item, check)])
     # ACLs filter results without an error, so make sure that a team sees every instance.
     item = max(sizes, key=lambda item: (sizes[item], item))
     for node in cluster.fleet.nodes.values():
@@ -58,24 +77,4 @@ def _hosts(cluster: Cluster) -> None:
         {"Node": teams.host(0, number), "Address": f"10.20.0.{number + 1}", "Meta": {"rack": f"r{number % 8}"}}
         for number in range(teams.HOSTS)
     ]
-    _transact(cluster, [{"Node": {"Verb": "set", "Node": node}} for node in nodes])
-
-
-def _instances(item: int, size: int) -> Iterator[dict[str, Any]]:
-    """Yield two operations for each instance. Transactions have an even size, so the two stay together."""
-    for instance in range(size):
-        check = teams.check(item, instance)
-        service = {
-            "ID": check["ServiceID"],
-            "Service": teams.service(item),
-            "Port": 8000 + item,
-            "Tags": ["bench", "v1"],
-            "Meta": {"version": "1.2.3"},
-        }
-        yield {"Service": {"Verb": "set", "Node": check["Node"], "Service": service}}
-        yield {"Check": {"Verb": "set", "Check": check}}
-
-
-def _transact(cluster: Cluster, operations: list[dict[str, Any]]) -> None:
-    starts = range(0, len(operations), _OPERATIONS_MAX)
-    cluster.put_all("/v1/txn", (operations[start : start + _OPERATIONS_MAX] for start in starts))
+    transact(cluster, [{"Node": {"Verb": "set", "Node": node}} for node in nodes])

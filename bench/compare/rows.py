@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase
 from itertools import product
 
-from bench.compare import datasets, loads, teams, vault
+from bench.compare import datasets, large, loads, teams, vault
 from bench.compare.cluster import Place
 from bench.compare.dns_rate import DnsRate
 from bench.compare.failover import failover
@@ -16,6 +16,7 @@ from bench.compare.loads import Items
 from bench.compare.proxy_rate import ProxyBulk, ProxyHttp, through_envoy
 from bench.compare.replay_rate import ReplayRate
 from bench.compare.row import PER_S, Row
+from bench.compare.side import LargeData, Measurement
 from bench.compare.watches import wake_time
 from bench.processes import Failure
 
@@ -25,8 +26,9 @@ GROUPS = {
     "basic": "writes, repeated reads, blocking queries, failover and the proxy",
     "idle": "memory and CPU use without load",
     "envoy": "the built-in proxy beside Envoy",
+    "large": "500,000 keys, 100,000 instances and 50,000 tokens",
 }
-TARGETS, VARIED, BASIC, IDLE, ENVOY = ((name,) for name in GROUPS)
+TARGETS, VARIED, BASIC, IDLE, ENVOY, LARGE = ((name,) for name in GROUPS)
 
 WRITE_SHARE = 0.05
 #: About 5% of the rate at which Consul answers DNS queries on two cores.
@@ -44,7 +46,7 @@ def select(patterns: Sequence[str]) -> list[Row]:
         return pattern in row.groups or fnmatchcase(row.name, pattern)
 
     parts = (_empty_cluster, _key_reads, _writes, _recorded, _vault, _proxy, _beside_envoy, _discovery, _many_keys)
-    rows = [row for part in parts for row in part()]
+    rows = [row for part in (*parts, _large) for row in part()]
     for pattern in patterns:
         if not any(matches(row, pattern) for row in rows):
             raise Failure(f"no row or group matches {pattern!r}: --list shows them")
@@ -167,6 +169,32 @@ def _discovery() -> Iterator[Row]:
 
 
 def _many_keys() -> Iterator[Row]:
-    """This row runs last, because its keys would slow down the snapshots and garbage collections of other rows."""
+    """This row is the shared cluster's last, because its keys would slow down snapshots and garbage collections."""
     rate = HttpRate(loads.key_reads(Items(teams.MANY_KEYS)), Place.CLIENT, dataset=datasets.many_keys)
     yield Row(*_at(Place.CLIENT, "get-many", "`GET` of 200,000 keys at random"), rate, VARIED)
+
+
+def _large() -> Iterator[Row]:
+    """Rows with the same data are adjacent, so that it is loaded once."""
+    critical = large.CatalogRead("/v1/health/state/critical", lambda checks: checks == [])
+    in_rack = large.CatalogRead(
+        "/v1/catalog/services?node-meta=rack:r1",
+        lambda names: teams.service(0) in names and teams.service(1) not in names,
+    )
+
+    def memory(name: str, data: LargeData) -> Row:
+        title = f"Memory of a server with {data.count:,} {name}"
+        return Row(f"{name}-memory", title, large.ServerMemory(data), LARGE, target=2, unit="MB", needs=())
+
+    def cpu_time(name: str, task: str, measurement: Measurement, target: float = 1.0) -> Row:
+        return Row(name, f"CPU time to {task}", measurement, LARGE, target, unit="ms", needs=())
+
+    yield memory("keys", large.KEYS)
+    yield cpu_time("keys-folders", "list two folders above 500,000 keys", large.folder_listing, target=10)
+    title = "First `GET` of each key, 64 clients, at the leader"
+    yield Row("keys-first-read", title, large.first_reads, LARGE, target=0.6)
+    yield memory("instances", large.INSTANCES)
+    yield cpu_time("instances-critical", "find no critical check among 100,000 instances", critical)
+    yield cpu_time("instances-node-meta", "list the services of 1% of those instances by `node-meta`", in_rack)
+    yield memory("tokens", large.TOKENS)
+    yield cpu_time("tokens-delete", "delete a token while 2,000 others hold blocking queries", large.token_deletion)

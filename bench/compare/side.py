@@ -13,6 +13,15 @@ from bench.compare.cluster import Cluster, running_cluster
 from bench.compare.samples import Sampler
 
 T = TypeVar("T")
+_LARGE_FIRST_ADDRESS = 11
+
+
+@dataclass(frozen=True, slots=True)
+class LargeData:
+    """Data that gets a cluster of its own. `load` writes the given number of items."""
+
+    load: Callable[[Cluster, int], None]
+    count: int
 
 
 @dataclass
@@ -23,13 +32,38 @@ class Side:
     program: Path
     network: str
     is_consul: bool = False
+    size_percent: int = 100
     stack: ExitStack = field(default_factory=ExitStack)
     _started: dict[object, Any] = field(default_factory=dict)
+    _large: dict[LargeData, Cluster] = field(default_factory=dict)
+    _large_stack: ExitStack = field(default_factory=ExitStack)
 
     @cached_property
     def cluster(self) -> Cluster:
         """The side's cluster, started by the first row that needs it."""
         return self.stack.enter_context(running_cluster(self.program, self.network, is_consul=self.is_consul))
+
+    def cluster_with(self, data: LargeData) -> Cluster:
+        """Return one server and a client agent that hold only `data`. Stop the cluster of the previous large data."""
+        if data not in self._large:
+            self._large.clear()
+            self._large_stack.close()
+            self._large_stack = self.stack.enter_context(ExitStack())
+            running = running_cluster(
+                self.program, self.network, is_consul=self.is_consul, servers=1, first=_LARGE_FIRST_ADDRESS
+            )
+            cluster = self._large_stack.enter_context(running)
+            data.load(cluster, self.scaled(data.count))
+            self._large[data] = cluster
+        return self._large[data]
+
+    @property
+    def latest_cluster(self) -> Cluster:
+        """The cluster of the last row. The rows with large data run after all others."""
+        return next(iter(self._large.values()), None) or self.cluster
+
+    def scaled(self, count: int) -> int:
+        return count * self.size_percent // 100
 
     def start_once(self, start: Callable[[Side], AbstractContextManager[T]]) -> T:
         """Return what `start` gives. It starts at the first call, and runs until the side stops."""
