@@ -22,7 +22,7 @@ Change = tuple[Json | None, Json | None]
 Users = Callable[[EntryKey], Iterable[EntryKey]]
 
 _ROUTING = ("service-router", "service-splitter", "service-resolver")
-#: The check blocks every server's event loop. This limit allows 5,000 services that each have a splitter.
+#: All later writes wait for the check. This limit allows 5,000 services that each have a splitter.
 _STEPS_MAX = 30_000
 
 

@@ -26,6 +26,7 @@ from rostra.mesh.kinds.parts import is_name
 from rostra.mesh.kinds.routing import routing_field_of_level_5
 from rostra.server.state.intention import DeleteIntention, SetIntention, invalidate_entry, refuse_site_in_name
 from rostra.server.state.normalize import canonical
+from rostra.server.state.pacing import paced, spend
 from rostra.server.state.peer_intention import WATCH_KEY as OF_PEERS
 from rostra.server.state.peer_intention import peer_entry_row, set_peer_entry
 from rostra.server.state.primary import followed
@@ -45,6 +46,8 @@ ROUTING_KINDS = ("service-router", "service-splitter", "service-resolver")
 ALSO = "also"
 ONLY = "only"
 _WITH_STATUS = (API, *ROUTES)
+#: The work of compiling a discovery chain, per entry that it looks up.
+_LOOKUP_WORK = 2
 
 
 class IntentionIndexRow(NamedTuple):
@@ -329,9 +332,9 @@ def entry_row(tables: Tables, key: EntryKey) -> ConfigEntryRow | None:
     row = tables.entries.get(key)
     if key[0] != INTENTIONS:
         return row
-    intentions = [tables.intentions.rows[pair] for pair in tables.intentions_for.get(key[1], ())]
+    intentions = [tables.intentions.rows[pair] for pair in paced(tables.intentions_for.get(key[1], ()))]
     # The legacy intentions API accepts names that no entry or certificate can have. Such an intention never matches.
-    intentions = [one for one in intentions if is_name(one.source) and is_name(one.destination)]
+    intentions = [one for one in paced(intentions) if is_name(one.source) and is_name(one.destination)]
     if not intentions:
         return None
     head = row.entry if row else {"Kind": INTENTIONS, "Name": intentions[0].destination}
@@ -339,7 +342,7 @@ def entry_row(tables: Tables, key: EntryKey) -> ConfigEntryRow | None:
     modified = watch_key_index(tables, f"intention:{key[1]}")
     if (replicated := tables.intention_indexes.get(key[1])) is not None and followed(tables):
         modified = replicated.modify_index
-    return ConfigEntryRow(head | {"Sources": tuple(map(source_of, intentions))}, created, modified)
+    return ConfigEntryRow(head | {"Sources": tuple(map(source_of, paced(intentions)))}, created, modified)
 
 
 def whole_entry_row(tables: Tables, key: EntryKey) -> ConfigEntryRow | None:
@@ -368,6 +371,7 @@ def _is_same(stored: Json, given: Json) -> bool:
 
 def find_entry(tables: Tables, key: EntryKey) -> Json | None:
     """Return an entry as it is stored, or None. A stored service-intentions entry has no `Sources`."""
+    spend(_LOOKUP_WORK)
     row = tables.entries.get(key)
     return row.entry if row else None
 
@@ -436,7 +440,7 @@ def _set_intentions(tx: Tx, key: EntryKey, entry: Json | None) -> None:
         old = tables.entries.get(key)
         if is_other := old is None or old.entry != head:
             _put(tx, key, head)
-        for source in entry["Sources"]:
+        for source in paced(entry["Sources"]):
             pair = (source["Name"], entry["Name"])
             kept.add(pair)
             former = tables.intentions_like(*pair)
@@ -456,12 +460,14 @@ def _set_intentions(tx: Tx, key: EntryKey, entry: Json | None) -> None:
 
 def _users(tables: Tables, key: EntryKey) -> Iterable[EntryKey]:
     if key[0] != "jwt-provider":
-        return tables.entries_needing.get(key, ())
+        return paced(tables.entries_needing.get(key, ()))
     # A provider is seldom deleted, so no index is kept for this.
-    asking = {row.destination.lower() for row in tables.intentions.rows.values() if row.permissions}
-    asking |= {name for (kind, name), row in tables.entries.rows.items() if kind == INTENTIONS and "JWT" in row.entry}
-    rows = [entry_row(tables, (INTENTIONS, name)) for name in asking] + [*tables.peer_intentions.rows.values()]
-    return sorted({key_of(row.entry) for row in rows if row and key in needs(row.entry)})
+    asking = {row.destination.lower() for row in paced(tables.intentions.rows.values()) if row.permissions}
+    asking |= {
+        name for (kind, name), row in paced(tables.entries.rows.items()) if kind == INTENTIONS and "JWT" in row.entry
+    }
+    rows = [entry_row(tables, (INTENTIONS, name)) for name in paced(asking)] + [*tables.peer_intentions.rows.values()]
+    return sorted({key_of(row.entry) for row in paced(rows) if row and key in needs(row.entry)})
 
 
 def _datacenter(tables: Tables) -> str:

@@ -20,6 +20,7 @@ from rostra.server.state.acl import HashKeyRow, PolicyRow, RoleRow, TokenRow, de
 from rostra.server.state.config_entry import IntentionIndexRow, invalidate_queries
 from rostra.server.state.intention import invalidate_intention
 from rostra.server.state.lineage import LineageRow, Span, Writer, as_writer, stored_lineage
+from rostra.server.state.pacing import paced
 from rostra.server.state.peer_intention import keep_head_for_peers
 from rostra.server.state.primary import PrimaryRow, followed, is_site_entry, put_primary
 from rostra.server.state.resource import Resource, Table
@@ -219,7 +220,7 @@ def overwrite(tables: Tables, changes: Iterable[Change]) -> None:
 
     A global token displaces a local token of the snapshot that has the same AccessorID or secret.
     """
-    for name, key, row in changes:
+    for name, key, row in paced(changes):
         table = table_of(tables, name)
         old = table.get(key)
         if old == row:
@@ -242,7 +243,7 @@ def _check_stream(tables: Tables, stream: str) -> None:
 
 def _store(tx: Tx, chunk: bytes) -> None:
     """Store a chunk of changes, and invalidate the queries that they affect."""
-    for name, key, row in unpack_changes(chunk):
+    for name, key, row in paced(unpack_changes(chunk)):
         table = table_of(tx.tables, name)
         old = table.get(key)
         # The leader has checked this too, but a local token may have been created since.

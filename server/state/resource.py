@@ -14,6 +14,7 @@ from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 
 from sortedcontainers import SortedList
 
+from rostra.server.state.pacing import paced
 from rostra.wire.errors import BadRequest
 from rostra.wire.feature_level import FIRST_LEVEL, width_at
 
@@ -44,7 +45,7 @@ class Table(Generic[K, R]):
     ordered, `order` holds its sorted keys.
     """
 
-    __slots__ = ("changed", "get", "key", "load", "make", "name", "order", "part", "rows", "stays", "width")
+    __slots__ = ("changed", "derived", "get", "key", "load", "make", "name", "order", "part", "rows", "stays", "width")
 
     def __init__(
         self,
@@ -78,6 +79,8 @@ class Table(Generic[K, R]):
         self.key = key
         self.load = load or self._load  # takes rows as they were captured
         self.changed = changed
+        #: The attributes of `Tables` that `changed` may update; see `isolation.py`.
+        self.derived: list[str] = []
         self.stays = stays
         self.part = part
         self.rows: dict[K, R] = {}
@@ -128,24 +131,23 @@ class Table(Generic[K, R]):
         return {} if stays else self.rows
 
     def take_over(self, other: Table[K, R], *, wholly: bool) -> None:
-        """Move the rows that survive a snapshot restore from the old table `other` into this table.
+        """Copy the rows that survive a snapshot restore from the old table `other` into this table.
 
         By default these are the rows that describe the cluster itself, such as its members. If `wholly` is True, all
-        rows of `other` replace those of this table. `other` is unusable afterwards.
+        rows of `other` replace those of this table.
         """
         stays = self.stays
         if wholly or stays is True:
             changed = self.changed or _nothing
-            for key, row in self.rows.items():
+            for key, row in paced(self.rows.items()):
                 changed(key, row, None)
-            self.rows, other.rows = other.rows, {}
-            self.order, other.order = other.order, self.order
+            self.rows = other.rows.copy()
+            self.order = None if other.order is None else other.order.copy()
             self.get = self.rows.get
-            other.get = other.rows.get
-            for key, row in self.rows.items():
+            for key, row in paced(self.rows.items()):
                 changed(key, None, row)
         elif callable(stays):
-            for key, row in other.rows.items():
+            for key, row in paced(other.rows.items()):
                 if stays(key):
                     self.put(key, row)
 
@@ -200,7 +202,7 @@ class Resource:
         self.floors: Table[str, int] = Table("floors", load=self._load_floors)
         for resource in type(self).__mro__[:-1]:
             if "declare" in vars(resource):
-                resource.declare(self)  # type: ignore[attr-defined]
+                self._add(resource)
         for floor in self.deletions:
             self.floors.put(floor, 1)
         tables = [part for part in vars(self).values() if isinstance(part, Table)]
@@ -212,6 +214,16 @@ class Resource:
 
     def declare(self) -> None:
         """Create this resource's tables, in loading order, and its derived data."""
+
+    def _add(self, resource: type[Resource]) -> None:
+        """Declare a resource. Its other attributes count as derived from each table to which it gives a callback."""
+        parts = vars(self)
+        callbacks = {name: getattr(part, "changed", None) for name, part in parts.items()}
+        resource.declare(self)
+        derived = [name for name, part in parts.items() if name not in callbacks and not isinstance(part, Table)]
+        for name, part in parts.items():
+            if isinstance(part, Table) and part.changed is not callbacks.get(name):
+                part.derived += derived
 
     def has_watch_keys(self, floor: str, **families: Container[str]) -> None:
         """Track the index of each object's last change for blocking queries, under watch keys like `<prefix>:<name>`.
@@ -225,7 +237,7 @@ class Resource:
 
         def oldest() -> Iterator[tuple[int, str]]:
             outdated = 0
-            for index, watch_key in gone:
+            for index, watch_key in paced(gone):
                 if rows.get(watch_key) == index:
                     break
                 outdated += 1

@@ -18,6 +18,7 @@ from typing import Annotated, Any, ClassVar
 from rostra.server.state.history.restoring import adapt_history, add_gaps
 from rostra.server.state.independence import is_newly_independent
 from rostra.server.state.lineage import LINEAGE_LEVEL, last_replicated_change, lineage_of, new_span, only_for
+from rostra.server.state.pacing import paced
 from rostra.server.state.primary import followed, has_reached_primary
 from rostra.server.state.replication import REPLICATED, Change, is_replicated, overwrite, table_of
 from rostra.server.state.resource import Resource, Table
@@ -149,13 +150,11 @@ def keeps_replicated(tables: Tables) -> bool:
 
 
 def take_over(new: Tables, old: Tables, *, keeps_replicated: bool = False) -> None:
-    """Move the rows that survive a restore from the current tables (`old`) into the restored tables (`new`).
+    """Copy the rows that survive a restore from the current tables (`old`) into the restored tables (`new`).
 
     Rows that describe the cluster itself, such as its members, always survive. The ACL, CA and operator tables each
     survive if `new` has no rows for that group, because the operator excluded the group or the snapshot predates it. A
     node that is in both states keeps its current node ID, because its agent goes on registering with that ID.
-
-    `old` is unusable afterwards.
     """
     there = {table.part for table in new.all if table.rows}
     if keeps_replicated:
@@ -163,7 +162,7 @@ def take_over(new: Tables, old: Tables, *, keeps_replicated: bool = False) -> No
     for old_table, new_table in zip(old.all, new.all):
         new_table.take_over(old_table, wholly=new_table.part not in ("", *there))
     name_of = new.node_by_id.get
-    for name, node in old.nodes.rows.items():
+    for name, node in paced(old.nodes.rows.items()):
         if node.id and name_of(node.id) != name:
             row = new.nodes.get(new.node_name(name))
             if row is not None:
@@ -173,11 +172,11 @@ def take_over(new: Tables, old: Tables, *, keeps_replicated: bool = False) -> No
 def _replicated_changes(saved: Tables, current: Tables) -> Iterator[Change]:
     """Yield the changes that give the snapshot the current replicated rows."""
     for name in REPLICATED:
-        rows = {key: row for key, row in table_of(current, name).rows.items() if is_replicated(name, key, row)}
-        for key, row in table_of(saved, name).rows.items():
+        rows = {key: row for key, row in paced(table_of(current, name).rows.items()) if is_replicated(name, key, row)}
+        for key, row in paced(table_of(saved, name).rows.items()):
             if key not in rows and is_replicated(name, key, row):
                 yield name, key, None
-        yield from ((name, key, row) for key, row in rows.items())
+        yield from ((name, key, row) for key, row in paced(rows.items()))
 
 
 def _drop_staged(tx: Tx) -> None:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeVar
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.effects import Effect
+from rostra.server.state.pacing import spend
 from rostra.server.state.resource import Table
 from rostra.server.state.rows import KVRow
 from rostra.server.state.watch_keys import directory_of
@@ -27,8 +28,10 @@ K = TypeVar("K")
 R = TypeVar("R")
 
 Key = str | tuple[str, ...]
+#: (table, key, old row, new row). A missing row is None.
+Change = tuple[Table[Any, Any], Any, Any, Any]
 
-#: A command that changes more rows than this is applied in parts of about a millisecond each: see `Tx.left`.
+#: The rows in one part of a command that uses `Tx.left`.
 PART_ROWS = 256
 
 
@@ -131,7 +134,7 @@ class UnfilteredQuery:
 
 
 class Tx:
-    """The transaction in which one command changes the state."""
+    """The transaction in which one command changes the state. Each change may pause the command (`pacing.py`)."""
 
     __slots__ = (
         "actor",
@@ -143,8 +146,10 @@ class Tx:
         "invalidated",
         "keys",
         "left",
+        "noted",
         "replacement",
         "tables",
+        "versioned_index",
     )
 
     def __init__(self, tables: Tables) -> None:
@@ -155,10 +160,12 @@ class Tx:
         self.keys: list[str] = []
         self.effects: list[Effect] = []
         self.replacement: tuple[Tables, int] | None = None
-        #: The resume state of a partly applied command, which is then applied again at the same index. None: finished.
+        #: Unless this is None, the store commits the changes so far, and applies the command again at the same index.
+        #: Only for released commands whose checksums or versions depend on these parts. A new command needs none.
         self.left: Any = None
-        #: (table, key, old row, new row) of every change, in order. A missing row is None.
-        self.changes: list[tuple[Table[Any, Any], object, object, object]] = []
+        self.changes: list[Change] = []
+        self.noted = 0  # the number of `changes` that the store has passed to `Isolation.note`
+        self.versioned_index = 0  # of the last command that added to the history, which bypasses `changes`
 
     def begin(self, index: int, cluster_id: str, at_ms: int, actor: str) -> None:
         """Start the next command. The previous command's changes must have been committed or rolled back."""
@@ -169,6 +176,7 @@ class Tx:
 
     def put(self, table: Table[K, R], key: K, row: R) -> None:
         self.changes.append((table, key, table.put(key, row), row))
+        spend()
 
     def put_key(self, row: KVRow, old: KVRow | None) -> None:
         """Set a KV row: the fast path of `put` for the busiest table. `old` is the current row."""
@@ -178,12 +186,14 @@ class Tx:
         if old is None or old.session != row.session:
             kv.changed(key, old, row)  # type: ignore[misc]
         self.changes.append((kv, key, old, row))
+        spend()
 
     def delete(self, table: Table[K, R], key: K) -> R | None:
         """Delete a row and return it, or None if there was none."""
         old = table.remove(key)
         if old is not None:
             self.changes.append((table, key, old, None))
+            spend()
         return old
 
     def invalidate(self, watch_key: str, key: Key | None = None) -> None:
@@ -192,6 +202,7 @@ class Tx:
         `key` identifies the one result row that changed. None means that any row may have changed.
         """
         self.invalidated.append((watch_key, key))
+        spend()
 
     def effect(self, effect: Effect) -> None:
         """Record a side effect, such as starting a session's TTL timer, for the server to carry out after the commit.
@@ -206,12 +217,14 @@ class Tx:
 
     def rollback(self) -> None:
         """Undo all changes in reverse order, which also restores the derived data."""
-        for table, key, old, _ in reversed(self.changes):
+        while self.changes:
+            spend()
+            table, key, old, _ = self.changes.pop()
             if old is None:
                 table.remove(key)
             else:
                 table.put(key, old)
-        self.changes.clear()
+        self.noted = 0
         self.invalidated.clear()
         self.keys.clear()
         self.effects.clear()

@@ -83,6 +83,7 @@ LIBRARIES = {
     "azure": ("agent.cluster.clouds",),
     "boto3": ("agent.cluster.clouds",),
     "google": ("agent.xds.protos", "agent.cluster.clouds", "agent.envoy.grpc_authorization"),
+    "greenlet": ("server.state.pacing",),
     "grpclib": ("agent.envoy.ads", "agent.envoy.grpc_authorization"),
     "lark": ("runtime.filter",),
     "logging": ("runtime.log",),
@@ -125,11 +126,12 @@ PURE = {
         "operator",
         "re",
         "sys",
+        "threading",
         "typing",
         "zlib",
     },
 }
-PURE_LIBRARIES = {"acl": set(), "mesh": set(), "server.state": {"msgpack", "sortedcontainers"}}
+PURE_LIBRARIES = {"acl": set(), "mesh": set(), "server.state": {"greenlet", "msgpack", "sortedcontainers"}}
 
 
 class Import(NamedTuple):

@@ -22,6 +22,7 @@ from rostra.server.state.history.versions import (
     intention_name,
     intentions_name,
 )
+from rostra.server.state.pacing import paced
 from rostra.server.state.primary import followed
 from rostra.server.state.replication import ApplyReplicated
 from rostra.server.state.rows import ConfigEntryRow
@@ -36,10 +37,10 @@ def record_keys(tx: Tx) -> None:
     prefixes = tx.tables.history_prefixes
     before: dict[str, Any] = {}
     key: Any
-    for table, key, old, _ in tx.changes:
+    for table, key, old, _ in paced(tx.changes):
         if table is kv and key.startswith(prefixes):
             before.setdefault(key, old)
-    for key, row in before.items():
+    for key, row in paced(before.items()):
         new = kv.get(key)
         if row is None:
             if new is not None:
@@ -52,7 +53,7 @@ def record_objects(tx: Tx, command_kind: str) -> None:
     """Record the changed configuration entries, intentions and policies."""
     tables = tx.tables
     rows: dict[tuple[str, Any], Any] = {}
-    for table, key, old, _ in tx.changes:
+    for table, key, old, _ in paced(tx.changes):
         if table.name in _RECORDED_TABLES:
             rows.setdefault((table.name, key), old)
     if not rows or not tables.has_history:
@@ -62,7 +63,7 @@ def record_objects(tx: Tx, command_kind: str) -> None:
         if before.get((kind, name), ABSENT) == ABSENT:  # an intention that is spelled differently now has two rows
             before[kind, name] = content
     actor = f"datacenter {followed(tables)}" if command_kind == ApplyReplicated.kind else tx.actor
-    for (kind, name), content in before.items():
+    for (kind, name), content in paced(before.items(), 4):
         current = objects.current_content(tables, kind, name)
         if content != current:
             _store(tx, kind, name, (content[0] or current[0], content[1], 0), actor)
@@ -71,7 +72,7 @@ def record_objects(tx: Tx, command_kind: str) -> None:
 
 def _previous_contents(tables: Tables, rows: dict[tuple[str, Any], Any]) -> Iterator[tuple[str, str, Content]]:
     """Yield the kind, name and previous content of each object that may have changed with these rows."""
-    for (table, key), old in rows.items():
+    for (table, key), old in paced(rows.items(), 4):
         if table == "policies":
             yield POLICY, key, objects.policy_content(old)
         elif table == "intentions":
@@ -103,4 +104,5 @@ def _store(tx: Tx, kind: str, name: str, content: Content, actor: str) -> None:
     """Store a replaced version. It bypasses `tx.put`, since the command can no longer fail."""
     tables = tx.tables
     fields = (name, *content, *beginning(tables, kind, name, content[1]), tx.index, tx.at_ms, actor, False)
+    tx.versioned_index = tx.index
     tables.versions[kind].append(tuple.__new__(VersionRow, fields), tables.history_limits.versions)
