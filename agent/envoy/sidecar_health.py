@@ -46,6 +46,7 @@ async def report_refusing_sidecars(envoys: Envoys) -> None:
     polls: dict[str, int] = {}
     while True:
         await asyncio.sleep(POLL_S)
+        undecided = _awaiting_envoy(envoys)
         failures = await extensions.poll()
         envoys.extension_problems = {key: [one.message for one in found] for key, found in failures.items()}
         before = polls
@@ -53,6 +54,9 @@ async def report_refusing_sidecars(envoys: Envoys) -> None:
         for proxy_id in [key for key, one in envoys.local.services.items() if one.row.kind == SIDECAR]:
             fatal = (_Refusal(one.message) for one in failures.get(proxy_id, ()) if one.refuses_all)
             refusal = _of_builtin(envoys, proxy_id) or await _of_envoy(envoys, proxy_id) or next(fatal, None)
+            if refusal is None and proxy_id in before and proxy_id in undecided | _awaiting_envoy(envoys):
+                polls[proxy_id] = before[proxy_id]
+                continue
             if refusal is None:
                 envoys.local.report_refusal(proxy_id, "")
                 continue
@@ -61,6 +65,12 @@ async def report_refusing_sidecars(envoys: Envoys) -> None:
                 log.warn("sidecar refuses all calls", proxy=proxy_id, cause=refusal.cause)
             if polls[proxy_id] >= refusal.polls_min:
                 envoys.local.report_refusal(proxy_id, refusal.cause)
+
+
+def _awaiting_envoy(envoys: Envoys) -> set[str]:
+    """Return the proxies whose newest Envoy has yet to accept or reject their configuration, as during a reload."""
+    newest = {proxy_id: feed for feed in envoys.feeds for proxy_id in feed.proxies}
+    return {proxy_id for proxy_id, feed in newest.items() if not feed.is_current(proxy_id)}
 
 
 def _of_builtin(envoys: Envoys, proxy_id: str) -> _Refusal | None:
