@@ -11,6 +11,7 @@ protocol".
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import count
 from typing import NamedTuple
@@ -30,6 +31,8 @@ AGAIN_S = 0.1
 AGAIN_MAX_S = 5.0
 NAMES_MAX = 65_536
 UNANSWERED_MAX = 16_384
+#: The limit on the unanswered versions of a listener or route. Without it, a deny would queue behind a burst of edits.
+IN_FLIGHT_MAX = 2
 REASON_CHARS_MAX = 500
 #: Wildcard subscriptions: Envoy gets all resources of these kinds, and requests the others by name.
 _WHOLE = (CLUSTERS, LISTENERS)
@@ -234,6 +237,9 @@ class Session:
         due = self._changed[kind] if kind in _WHOLE else self._changed[kind] & asked
         names = sorted(name for name in due if name in wanted and sent.get(name) != wanted[name].version)
         self._changed[kind] = {name for name in names if self._must_wait(kind, name, now)}
+        if names and kind in (LISTENERS, ROUTES):
+            in_flight = Counter(name for one in self._unanswered.values() if one.kind == kind for name in one.names)
+            self._changed[kind] |= {name for name in names if in_flight[name] >= IN_FLIGHT_MAX}
         names = [name for name in names if name not in self._changed[kind]]
         alone = [n for n in names if self._is_delta and ((kind, n) in self._suspects or (kind, n) in self.refused)]
         self._suspects -= {(kind, name) for name in alone}

@@ -5,6 +5,7 @@ from itertools import count
 import pytest
 
 from rostra.agent.envoy import replaced_listeners
+from rostra.agent.envoy.admin import ask_admin
 from tests.support.mesh_entries import entry
 from tests.support.traffic import ONE_THREAD, App, needs_envoy, serve, write
 from tests.support.waiting import eventually
@@ -20,6 +21,10 @@ async def test_envoy_is_reloaded_when_replaced_listeners_pile_up(processes, monk
 
     def edit():
         write(agent, entry("service-defaults", "api", Protocol="http", MaxInboundConnections=next(limits)))
+
+    async def is_reloaded_after_edit():
+        await ask_admin(directory, "server_info")  # paces the edits, so that Envoy keeps answering
+        edit()
         return reloaded.is_set()
 
     with closing(App(agent.host, "api")) as app:
@@ -28,6 +33,6 @@ async def test_envoy_is_reloaded_when_replaced_listeners_pile_up(processes, monk
         directory = agent.data_dir / "envoy" / "shared"
         watching = asyncio.create_task(replaced_listeners.reload_when_grown(directory, lambda: 8 << 20, reloaded.set))
         try:
-            await eventually(edit)
+            await eventually(is_reloaded_after_edit, 20)
         finally:
             watching.cancel()

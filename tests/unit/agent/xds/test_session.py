@@ -76,6 +76,18 @@ def test_changed_cluster_resends_endpoints_and_unchanged_resources_are_skipped(s
     assert settle(session) == ["clusters old", "endpoints old"]
 
 
+@pytest.mark.parametrize("key", [(LISTENERS, "l"), (ROUTES, "r")])
+def test_slow_envoy_skips_intermediate_versions(session: Session, key) -> None:
+    sent = []
+    for version in range(2, 100):
+        session.want({key: Encoded(str(version), b"")}, 0)
+        sent += session.updates(0)
+    assert len(sent) == 2
+    session.receive(Asked(key[0], sent[0].nonce), 0)
+    (latest,) = session.updates(0)
+    assert latest.resources[key[1]].version == "99"
+
+
 def test_rejected_resource_is_isolated_and_retried(session: Session) -> None:
     session.want({(LISTENERS, "bad"): ONE, (LISTENERS, "good"): ONE}, 0)
     assert settle(session, refuses="bad") == ["listeners bad good", "listeners bad", "listeners good"]
