@@ -36,6 +36,7 @@ class _Clock:
     def __init__(self) -> None:
         self.looked_s: float | None = None
         self.stalled_s = 0.0
+        self.is_stopped = False
         self.lock = threading.RLock()
 
     def __call__(self) -> float:
@@ -46,7 +47,9 @@ class _Clock:
             if self.looked_s is not None:
                 gap_s = now_s - self.looked_s
                 self.looked_s = now_s
-                if gap_s > STALL_S:
+                if self.is_stopped:
+                    self.stalled_s += gap_s
+                elif gap_s > STALL_S:
                     self.stalled_s += gap_s - TICK_S
             return now_s - self.stalled_s
 
@@ -57,6 +60,12 @@ _clock = _Clock()
 def install() -> None:
     """Before Rostra is imported: its parts keep `time.monotonic` as a default. Outside `steady` it is the real one."""
     time.monotonic = _clock
+
+
+def set_stopped(is_stopped: bool) -> None:
+    """Stop or resume the clock under `steady`, to exclude work that the test itself makes slow."""
+    _clock()
+    _clock.is_stopped = is_stopped
 
 
 @contextmanager

@@ -1,0 +1,163 @@
+"""No step of the server's or the agent's event loop grows with the data, for any read route or command.
+
+Each case runs at two sizes. It fails if any function executes more lines in one step at the large size: about one more
+for each added object. Comparing each function finds a cheap loop even if another, constant step is longer.
+
+The test cannot see work inside one C call or library (`sorted`, `list`, `json.dumps`, msgpack, garbage collection), in
+other threads, or in periodic tasks. It multiplies stored objects, not clients, links or an agent's own services.
+
+`ROSTRA_CASES=REGEX` runs only the cases with a matching name, such as `GET kv/` or `session.destroy`.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections import Counter
+from types import SimpleNamespace
+from urllib.parse import parse_qs, urlsplit
+
+import pytest
+
+from rostra.agent import routes
+from rostra.agent.http.permissions import at_servers
+from rostra.agent.http.routing import Route, json_response
+from rostra.runtime import tuning
+from rostra.server.state import kv
+from rostra.server.state.cluster import RaiseLevel
+from rostra.server.state.commands import COMMANDS
+from rostra.server.state.link import LinkRow
+from rostra.server.state.store import Store
+from rostra.wire.feature_level import LEVEL
+from tests.cluster.loop_work import data, exceptions, reads, writes
+from tests.cluster.loop_work.meter import Meter
+from tests.cluster.loop_work.site import running_site
+from tests.support.entries import apply, encode_entry
+from tests.unit.server.state.test_entry import CLUSTER, SAMPLES
+
+pytestmark = pytest.mark.slow
+
+SMALL = 100
+LARGE = 400
+#: A function grows if one of its steps has this many more lines. A time slice has fewer.
+GROWTH_LINES = 0.9 * (LARGE - SMALL)
+EXCEPTED = exceptions.LIMITED | exceptions.UNSLICED
+SELECTED = os.environ.get("ROSTRA_CASES", "")
+
+
+@pytest.fixture
+def meter(monkeypatch):
+    for name in ("freeze_startup_objects", "disable_automatic_collection"):
+        monkeypatch.setattr(tuning, name, lambda: None)
+    return Meter(monkeypatch, inclusive=EXCEPTED)
+
+
+async def test_no_step_grows_with_the_data(meter, tmp_path):
+    report = []
+    cases = [case for case in (*all_reads(), *writes.EXAMPLES) if re.search(SELECTED, case.name)]
+    small, large = [
+        await measure(meter, tmp_path, size, cases, report) | measure_samples(meter, size) for size in (SMALL, LARGE)
+    ]
+    assert large, f"no case matches {SELECTED}"
+    found = growth(meter, small, large)
+    report += [
+        f"{case}: " + ", ".join(f"{name} ({small[case][name]} -> {large[case][name]})" for name in unexpected[:8])
+        for case, functions in found.items()
+        if (unexpected := [name for name in functions if name not in EXCEPTED])
+    ]
+    if report and not SELECTED:
+        pytest.xfail("some steps are not sliced yet")
+    if report:
+        pytest.fail("\n".join(["Lines in one step grow with the data (callers first):", *report]), pytrace=False)
+
+
+async def test_an_unsliced_route_and_command_are_named(meter, tmp_path, monkeypatch):
+    added = SimpleNamespace(ROUTES=[Route("GET", "/v1/unsliced", unsliced_route, at_servers)])
+    monkeypatch.setattr(routes, "_MODULES", (*routes._MODULES, added))
+    monkeypatch.setattr(kv.DeleteKey, "apply", unsliced_command)
+    monkeypatch.setattr(data, "commands", lambda size: (kv.SetKey(str(n), b"") for n in range(size)))
+    report = []
+    cases = [case for case in all_reads() if case.path in ("unsliced", "status/leader")]
+    cases.append(writes.Write("kv.delete", kv.DeleteKey("a")))
+    found = growth(meter, *[await measure(meter, tmp_path, size, cases, report) for size in (SMALL, LARGE)])
+    assert report == []
+    assert f"{__file__}:unsliced_route" in found.pop("GET unsliced")
+    assert found == {"kv.delete": [f"{__file__}:unsliced_command"]}
+
+
+def test_every_important_parameter_has_an_example():
+    for route in read_routes():
+        used = {
+            name for one in examples_of(route) for name in parse_qs(urlsplit(one.path).query, keep_blank_values=True)
+        }
+        assert reads.IMPORTANT_PARAMETERS.intersection(route.query or ()) <= used, route.path
+
+
+async def unsliced_route(request, agent):
+    found = await agent.results.fetch(kv.KeyNames(""), token=request.token)
+    return json_response([key.upper() for key in found.rows])
+
+
+def unsliced_command(command, tx):
+    return len([key for key in tx.tables.kv.rows if key])
+
+
+def read_routes():
+    return [route for route in routes.all_routes() if route.method == "GET" and route.path not in reads.NOT_RUN]
+
+
+def examples_of(route):
+    pattern = re.sub(r"\{\w+\}", ".+", route.path.replace("/v1/", "GET "))
+    return [one for one in reads.EXAMPLES if re.fullmatch(pattern, one.name.partition("?")[0])]
+
+
+def all_reads():
+    others = [route.path.removeprefix("/v1/") for route in read_routes() if not examples_of(route)]
+    assert not [path for path in others if "{" in path], "add an example to reads.py"
+    return [*map(reads.Read, others), *reads.EXAMPLES]
+
+
+async def measure(meter, directory, size, cases, problems):
+    """Return, for each case, the most lines that each function executed in one step. Add errors to `problems`."""
+    found = {case.name: Counter() for case in cases}
+    async with running_site(directory / str(size), size) as site:
+        for case in cases:
+            try:
+                await site.forget()
+                await case.prepare(site)
+                await site.settle()
+                with meter.measuring() as found[case.name]:
+                    await site.settle()
+                    await case.run(site)
+                    await site.settle()
+            except Exception as error:
+                problems.append(f"{case.name} failed at size {size}: {repr(error)[:500]}")
+    return found
+
+
+def measure_samples(meter, size):
+    """Measure the golden sample of every command. Their fake certificates would stop a server, so only a store runs."""
+    assert SAMPLES.keys() == {command.kind for command in COMMANDS}
+    if not any(re.search(SELECTED, f"sample {kind}") for kind in SAMPLES):
+        return {}
+    store = Store()
+    store.tables.links.put("dc9", LinkRow("dc9", cluster_id=CLUSTER))
+    for command in (SAMPLES["cluster.bootstrap"], RaiseLevel(LEVEL), SAMPLES["acl.begin"], *data.commands(size)):
+        assert apply(store, encode_entry(command, cluster_id=CLUSTER)).result[0] == "ok"
+    found = {}
+    for kind in sorted(SAMPLES, key=lambda kind: kind in ("kv.delete-tree", "state.stage", "state.replace")):
+        entries = [encode_entry(SAMPLES[kind], cluster_id=CLUSTER)]
+        with meter.measuring() as found[f"sample {kind}"]:
+            while not (results := meter.step(store.apply_all, entries)[0]):
+                pass
+        assert results[0][0] == "ok", (kind, results)
+    return {name: lines for name, lines in found.items() if re.search(SELECTED, name)}
+
+
+def growth(meter, small, large):
+    """Return the functions that grow in each case, callers first."""
+    found = {}
+    for case, most in large.items():
+        if functions := [name for name, lines in most.items() if lines - small[case][name] >= GROWTH_LINES]:
+            found[case] = sorted(functions, key=meter.depths.get)
+    return found

@@ -1,0 +1,149 @@
+"""The commands that can affect many objects. They run in this order, through the server's Raft log."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from rostra.server.state import acl, auth_method, catalog, cluster, health_guard, intention, kv, session, txn
+from rostra.server.state.history import commands as history
+from rostra.server.state.history.rollback import RollbackTree
+from rostra.server.state.imported import PurgeImports
+from rostra.server.state.link_peering import DeletePeering
+from tests.cluster.loop_work.data import FIRST, PEER, entry, instance, node_check
+
+
+@dataclass
+class Write:
+    """A command, or a function from the site to a command.
+
+    `given(size)` yields the commands that load its own data. It must change at least `size` rows of the table
+    `changes`, and the response to a blocking query of each path in `watched`.
+    """
+
+    name: str
+    command: object
+    changes: str = ""
+    given: Callable = lambda size: ()
+    watched: tuple[str, ...] = ()
+
+    async def prepare(self, site):
+        site.load(self.given(site.size))
+        self._blocked = []
+        for path in self.watched:
+            first = await site.request("GET", path)
+            blocking = f"{path}{'&' if '?' in path else '?'}index={first.headers['X-Consul-Index']}"
+            await site.request("GET", f"{blocking}&wait=1ms")  # starts the watch
+            self._blocked.append((first, asyncio.create_task(site.request("GET", blocking))))
+
+    async def run(self, site):
+        rows = {table.name: table.rows for table in site.node.tables.all}[self.changes] if self.changes else {}
+        before = dict(rows)
+        command = self.command(site) if callable(self.command) else self.command
+        assert self.name.split()[0] == command.kind
+        assert await site.node.own_write(command) is not False
+        if self.changes:
+            assert sum(rows.get(key) != row for key, row in before.items()) >= site.size
+        for first, update in self._blocked:
+            assert (await update).body != first.body
+
+
+class Restore:
+    """Saves and restores a snapshot, which takes several commands."""
+
+    name = "state.stage state.replace"
+
+    async def prepare(self, site):
+        self._saved = (await site.request("GET", "snapshot")).body
+
+    async def run(self, site):
+        before = site.node.tables
+        await site.request("PUT", "snapshot", self._saved)
+        assert site.node.tables is not before
+        assert len(site.node.tables.kv.rows) >= site.size
+
+
+def _tree(size):
+    return (kv.SetKey(f"doomed/{n}", b"") for n in range(size))
+
+
+def _tombstones(size):
+    return (*_tree(size), kv.DeleteTree("doomed/"))
+
+
+def _session_with_locks(size):
+    yield session.CreateSession("holder", "edge", behavior="delete", node_checks=())
+    yield from (kv.SetKey(f"held/{n}", b"", acquire="holder") for n in range(size))
+
+
+def _busy_node(size):
+    yield node_check("busy", "passing")
+    for n in range(size):
+        yield instance("busy", f"job-{n}")
+        yield session.CreateSession(f"busy-{n}", "busy", node_checks=("alive",))
+
+
+def _failures(size):
+    for status in ("passing", "critical"):
+        yield from (instance(f"node-{n}", "flaky", status) for n in range(size))
+
+
+EXAMPLES = [
+    Write("kv.set", kv.SetKey("app/tree/new", b""), watched=("kv/app/tree/?recurse", "kv/app/tree/?keys&separator=/")),
+    Write(
+        "catalog.register of an instance",
+        instance("added", "web", node_meta={"rack": "r1"}),
+        watched=("health/service/web?passing", "health/state/any", "catalog/nodes"),
+    ),
+    Write(
+        "catalog.register of a service",
+        instance("node-1", "added", "critical", skip_node_update=True),
+        watched=("catalog/services", "catalog/services?node-meta=rack:r1", "health/state/critical"),
+    ),
+    Write("catalog.register of a node's address", catalog.Register("hub", "127.0.0.2")),
+    Write("session.create", session.CreateSession("added", "hub", node_checks=()), watched=("session/list",)),
+    Write("intention.set", intention.SetIntention("added", "web", "deny"), watched=("connect/intentions",)),
+    Write(
+        "acl.delete-token",
+        acl.DeleteToken("added"),
+        watched=("acl/tokens",),
+        given=lambda size: [acl.SetToken("added", {"hash": "e" * 64})],
+    ),
+    Write("config.change of a shared resolver", entry("service-resolver", "web", ConnectTimeout="3s")),
+    Write("config.change of the protocol", entry("proxy-defaults", "global", Config={"protocol": "http2"})),
+    Write("config.change of a gateway", entry("terminating-gateway", "egress", Services=({"Name": "web"},))),
+    Write("kv.rollback-tree", lambda site: RollbackTree("app/tree/", site.old_index), "kv"),
+    Write("history.purge", history.PurgeVersions("kv", "app/tree/", is_prefix=True), "history-kv"),
+    Write("history.disable", history.DisableHistory("app/tree/"), "history-kv"),
+    Write("history.prune", history.PruneHistory("intention", 1 << 60, 0), "history-intention"),
+    Write("kv.delete-tree", kv.DeleteTree("doomed/"), "kv", _tree, watched=("kv/?keys",)),
+    Write("txn.apply of delete-tree", txn.transact((kv.DeleteTree("doomed/"),)), "kv", _tree),
+    Write(
+        "cluster.reap-tombstones",
+        lambda site: cluster.ReapTombstones("kv", site.node.store.index + 1),
+        "tombstones",
+        _tombstones,
+    ),
+    Write("session.destroy", session.DestroySession("holder"), "kv", _session_with_locks),
+    Write(
+        "session.expire",
+        lambda site: session.ExpireSession("holder", site.node.store.session_seen("holder")),
+        "kv",
+        _session_with_locks,
+    ),
+    Write("acl.erase-token-secrets", acl.EraseTokenSecrets(), "token-secrets"),
+    Restore(),
+    Write("catalog.register of a failed check", node_check("hub", "critical"), "sessions"),
+    Write("catalog.deregister", catalog.Deregister("busy"), "services", _busy_node, watched=("catalog/services",)),
+    Write("txn.apply of a node's deletion", txn.transact((catalog.Deregister("busy"),)), "services", _busy_node),
+    Write("guard.release", health_guard.ReleaseGuard("flaky"), "losses", _failures),
+    Write("guard.age", health_guard.AgeLosses(1 << 40), "losses", _failures),
+    Write("acl.set-policy", acl.SetPolicy(FIRST, {"name": "policy-0", "rules": ""}, exists=True)),
+    Write("acl.set-role", acl.SetRole(FIRST, {"name": "role-0"}, exists=True)),
+    Write("acl.delete-policy", acl.DeletePolicy(FIRST)),
+    Write("acl.delete-role", acl.DeleteRole(FIRST)),
+    Write("acl.delete-method", auth_method.DeleteMethod("method-0"), "tokens"),
+    Write("peering.delete", DeletePeering(PEER)),
+    Write("imports.purge", PurgeImports(PEER), given=lambda size: [DeletePeering(PEER)]),
+]
