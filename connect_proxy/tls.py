@@ -275,9 +275,9 @@ class TlsChannel:
                     self.is_input_ended = True
                     break
                 filled += int(got)
-                # A read takes one record and, as read-ahead is off, leaves the rest in the BIO: no need for the
-                # exception that an empty BIO would raise.
-                if not incoming.pending and not self._object.pending():
+                # A read returns one whole record and, as read-ahead is off, leaves the rest in the BIO: no need for
+                # the exception that an empty BIO would raise.
+                if not incoming.pending:
                     break
         except ssl.SSLWantReadError:
             pass
