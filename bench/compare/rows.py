@@ -70,8 +70,8 @@ def _key_reads() -> Iterator[Row]:
     at_random = "`GET` of 20,000 keys at random"
     for name, title, keys, clients, targets in (
         ("get-random", at_random, _KEYS, 64, (1.0, None, 2.0)),
-        ("get-random", at_random, _KEYS, 1, (0.9, 0.9, 1.0)),
-        ("get-one", "`GET` of one key", Items(1), 1, (0.9, 0.9, 1.0)),
+        ("get-random", at_random, _KEYS, 1, (0.9, 1.0, 1.0)),
+        ("get-one", "`GET` of one key", Items(1), 1, (0.9, 1.0, 1.0)),
     ):
         for place, target in zip(Place, targets):
             rate = HttpRate(loads.key_reads(keys), place, clients, datasets.keys)
@@ -122,7 +122,8 @@ def _proxy() -> Iterator[Row]:
         ("reconnect", "new connections, 16 clients", ProxyHttp(16, reconnects=True), PER_S),
         ("memory", "memory after new connections", ProxyHttp(16, reconnects=True, reports_memory=True), "MB"),
     ):
-        yield Row(f"proxy-{name}", f"Built-in proxy: {title}", rate, BASIC, unit=unit, needs=("wrk", "nginx"))
+        target = 1.0 if name == "http" else None
+        yield Row(f"proxy-{name}", f"Built-in proxy: {title}", rate, BASIC, target, unit, needs=("wrk", "nginx"))
 
 
 def _beside_envoy() -> Iterator[Row]:

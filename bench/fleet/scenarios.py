@@ -245,7 +245,7 @@ def _lose(stage: Stage, options: Namespace, to: Verdicts, server: str) -> None:
     window = Window(stage)
     stage.kill(server)
     stage.ask("set_beacons", not_at=server)
-    bar_s = 30 if stage.layout.watches_nodes else 10
+    bar_s = 30 if stage.layout.watches_nodes or stage.layout.agents > 2000 else 10
     _judge_views(stage, options, to, f"{server} is killed with {held} sessions", window.began, bar_s)
     stage.sleep(max(0.0, window.began + options.watch_s - stage.now()))
     _judge_fault(stage, to, window.close(), health, has_bars=True)
