@@ -425,7 +425,9 @@ COMMANDS = {
         text="Run it as root or as the agent's user. It changes nothing, and the agent need not be running.\n"
         "Exit status: 0 if all tests passed, 1 if one failed, 2 if it cannot read the agent's directories, a\n"
         "-config-file or the token, 3 if no test failed but some were skipped.\n"
-        "docs/reference/diagnostics.md explains each test.",
+        "docs/reference/diagnostics.md explains each test.\n"
+        "If the host is healthy, continue with `rostra mesh check SERVICE` for a failing call,\n"
+        "`rostra explain service NAME` for a missing instance, or `rostra history list` for recent changes.",
         example="rostra doctor\nrostra doctor -config-dir=/opt/rostra/config -format=json",
     )
 }

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 import textwrap
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
-from rostra.cli.command import AGENT_FLAGS, SERVER_FLAGS, Command, Flag
+from rostra.cli.command import AGENT_FLAGS, FORMAT, SERVER_FLAGS, Command, Flag
 from rostra.cli.help import description, example_lines, in_order, paragraphs, synopsis
 from rostra.cli.main import GROUPS, commands_of
 
@@ -17,11 +18,13 @@ _INTRODUCTION = """# CLI reference
 <!-- `make docs` generates this page from the commands in cli/. Edit their help texts, not this file. -->
 
 This page lists every `rostra` command. `rostra COMMAND -h` prints the same information. The
-[CLI conventions](cli-conventions.md) describe flag placement, JSON output, exit statuses and input files."""
-_SHARED = {
-    "agent": "Also takes the [HTTP options](#http-options).",
-    "server": "Also takes the [HTTP options](#http-options) and the [query options](#query-options).",
-}
+[CLI conventions](cli-conventions.md) describe flag placement, JSON output, exit statuses and input files.
+
+Options that many commands share are described once. A command takes those that its line "Also" links to."""
+_HTTP = "[HTTP options](#http-options)"
+_SHARED = {"agent": [_HTTP], "server": [_HTTP, "[query options](#query-options)"]}
+#: A flag that so many subcommands of one command have is described once, above them.
+_SHARED_BY_MIN = 3
 
 
 def page() -> str:
@@ -29,18 +32,42 @@ def page() -> str:
     parts = [_INTRODUCTION, "## Commands"]
     for heading, nouns in GROUPS.items():
         parts.append(_table((heading, "Purpose"), [(f"[{noun}](#{noun})", text) for noun, text in nouns.items()]))
-    parts += ["## HTTP options", "A command takes these options if its section says so.", _flags(AGENT_FLAGS)]
-    parts += ["## Query options", "A command takes these too if its section says so.", _flags(SERVER_FLAGS)]
+    parts += ["## HTTP options", _flags(AGENT_FLAGS)]
+    parts += ["## Query options", _flags(SERVER_FLAGS)]
+    parts += ["## Output format", _flags([FORMAT])]
     for nouns in GROUPS.values():
         for noun, summary in nouns.items():
-            commands = commands_of(noun)
-            parts += [f"## {noun}", *([] if "" in commands else [_prose(f"{summary}.")])]
-            for name, command in sorted(commands.items()):
-                parts += [*([f"### {noun} {name}"] if name else []), *_command(command)]
+            parts += _noun(noun, summary)
     return "\n\n".join(parts) + "\n"
 
 
-def _command(command: Command) -> Iterator[str]:
+def _noun(noun: str, summary: str) -> Iterator[str]:
+    commands = commands_of(noun)
+    yield f"## {noun}"
+    anchors = {FORMAT: "output-format"}
+    if "" not in commands:
+        yield _prose(f"{summary}.")
+        if shared := _shared_flags(commands.values()):
+            yield from ("Several subcommands take these options:", _flags(shared))
+            anchors |= dict.fromkeys(shared, noun)
+    for name, command in sorted(commands.items()):
+        if name:
+            yield f"### {noun} {name}"
+        yield from _command(command, anchors)
+
+
+def _shared_flags(commands: Iterable[Command]) -> list[Flag]:
+    """Return the flags that many of the commands have, with only the most common meaning of each name."""
+    uses = Counter(flag for command in commands for flag in command.flags if flag != FORMAT)
+    by_name: dict[str, Flag] = {}
+    for flag, count in uses.most_common():
+        if count >= _SHARED_BY_MIN:
+            by_name.setdefault(flag.name, flag)
+    return list(by_name.values())
+
+
+def _command(command: Command, anchors: dict[Flag, str]) -> Iterator[str]:
+    """Yield a command's paragraphs. The flags in `anchors` become links to the sections that describe them."""
     yield _prose(command.summary.removesuffix(".") + ".")
     if command.program_help is None:
         yield _code(f"rostra {command.usage}")
@@ -49,16 +76,19 @@ def _command(command: Command) -> Iterator[str]:
     else:
         yield _code(command.program_help().strip())
     yield from (_code(text) if "\n" in text else _prose(text) for text in paragraphs(command))
-    if command.flags:
-        yield _flags(command.flags)
+    if own := [flag for flag in command.flags if flag not in anchors]:
+        yield _flags(own)
+    links = [f"[`-{flag.name}`](#{anchors[flag]})" for flag in in_order(command.flags) if flag in anchors]
     if command.http_flags:
-        yield _SHARED[command.http_flags]
+        links += _SHARED[command.http_flags]
+    if links:
+        yield f"Also: {', '.join(links)}."
     if command.example:
         yield from ("Example:", _code("\n".join(example_lines(command))))
 
 
 def _flags(flags: Sequence[Flag]) -> str:
-    return _table(("Option", "Description"), [(f"`{synopsis(f)}`", _escaped(description(f))) for f in in_order(flags)])
+    return "\n".join(f"- `{synopsis(flag)}`: {_escaped(description(flag))}" for flag in in_order(flags))
 
 
 def _table(head: tuple[str, str], rows: list[tuple[str, str]]) -> str:

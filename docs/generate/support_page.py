@@ -7,6 +7,7 @@ from pathlib import Path
 from docs.generate.api_page import table
 from rostra.agent.definitions.schema import PROXY
 from rostra.mesh.entries import KINDS
+from rostra.mesh.fields import Table
 from rostra.mesh.support import HTTP, OF_KIND, Proxy, Support
 from rostra.mesh.support_table import declarations
 
@@ -20,15 +21,19 @@ def tables() -> str:
     """Return all that follows BEGIN."""
     parts = []
     for title, schema in ({name: kind.table for name, kind in KINDS.items()} | {"Registration": PROXY}).items():
-        rows = [_row(*one) for one in declarations(schema) if not one.support.is_central]
-        if rows:
-            parts += [f"## {title}", table(("Field", *_COLUMNS, "If not applied"), rows)]
+        if rows := _rows(schema):
+            parts += [f"## {title}", table(("Fields", *_COLUMNS, "If not applied"), rows)]
     return "\n" + "\n\n".join(parts) + "\n"
 
 
-def _row(field: str, support: Support) -> tuple[str, ...]:
-    name = f"**`{field}`**" if support.protects else f"`{field}`"
-    return name, *(_cell(support, proxies) for proxies in _COLUMNS.values()), support.instead
+def _rows(schema: Table) -> list[tuple[str, ...]]:
+    """Return one row for all fields that have the same support."""
+    names: dict[tuple[str, ...], list[str]] = {}
+    for field, support in declarations(schema):
+        if not support.is_central:
+            cells = (*(_cell(support, proxies) for proxies in _COLUMNS.values()), support.instead)
+            names.setdefault(cells, []).append(f"**`{field}`**" if support.protects else f"`{field}`")
+    return [(", ".join(fields), *cells) for cells, fields in names.items()]
 
 
 def _cell(support: Support, proxies: Proxy) -> str:
