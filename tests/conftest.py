@@ -24,8 +24,9 @@ pytest_plugins = ["tests.support.skips"]
 
 TESTS = Path(__file__).parent
 
-# Let tests import `docs.generate`. The repository's root stays off `sys.path`, where `dns/` would clash with dnspython.
-sys.modules["docs"] = module_from_spec(PathFinder.find_spec("docs", [str(TESTS.parent)]))
+# Let tests import these packages. The repository's root stays off `sys.path`, where `dns/` would clash with dnspython.
+for _package in ("bench", "docs"):
+    sys.modules[_package] = module_from_spec(PathFinder.find_spec(_package, [str(TESTS.parent)]))
 
 clock.install()
 

@@ -121,7 +121,7 @@ class Cluster:
 
 @contextmanager
 def running_cluster(
-    program: Path, network: str, *, is_consul: bool, servers: int = 3, first: int = 1
+    program: Path, network: str, *, is_consul: bool, servers: int = 3, clients: int = 1, first: int = 1
 ) -> Iterator[Cluster]:
     """Start a cluster on the addresses from `network` + `first`, and create the teams' tokens."""
     management = str(uuid4())
@@ -132,6 +132,7 @@ def running_cluster(
     settings |= CONSUL_SETTINGS if is_consul else {}
     fleet = Fleet(
         servers=servers,
+        clients=clients,
         prefix=network,
         first=first,
         extra=settings,

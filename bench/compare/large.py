@@ -88,7 +88,7 @@ def token_deletion(side: Side) -> Iterator[Sampler]:
         wait_until_quiet(pids, PATIENCE_S)
         return cpu_s(pids) - before_s
 
-    with _blocking_queries(cluster, side.scaled(WATCHERS)) as selector:
+    with blocking_queries(cluster, side.scaled(WATCHERS)) as selector:
         yield lambda run: Sample(_mean_ms(delete, run), errors=nonzero(woken=len(selector.select(0))))
 
 
@@ -143,7 +143,7 @@ def _mean_ms(measure_s: Callable[[], float], run: Run) -> float:
 
 
 @contextmanager
-def _blocking_queries(cluster: Cluster, tokens: int) -> Iterator[selectors.BaseSelector]:
+def blocking_queries(cluster: Cluster, tokens: int) -> Iterator[selectors.BaseSelector]:
     """Hold one blocking query for each of the first tokens. The selector reports those that have returned."""
     agent = cluster.fleet.clients[0]
     agent.put(_WATCHED)
