@@ -2,6 +2,7 @@
 
 authorizer.py         the permission checks that commands and queries make
 policy_authorizer.py  answers those checks from a token's rules
+compiled_policy.py    indexes the rules of one policy
 rules.py              parses the rules of a policy into grants
 refusal.py            explains a denial: the missing permission, and the rule that would grant it
 templates.py          the rules of service identities, node identities and templated policies

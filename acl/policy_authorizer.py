@@ -7,10 +7,10 @@ Names that are case-insensitive in the catalog are also case-insensitive in rule
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Iterable
 
-from rostra.acl.rules import LEVELS, Grant
+from rostra.acl.compiled_policy import FOLDED, CompiledPolicy, ResourceRules, checksum_of, stronger
+from rostra.acl.rules import Grant
 
 #: The verbs that each policy level allows.
 _ALLOWS = {
@@ -19,46 +19,35 @@ _ALLOWS = {
     "write": ("read", "list", "write"),
     "deny": (),
 }
-_FOLDED = {"agent", "intention", "node", "query", "service", "session"}
 #: The resources that fall back to the `operator` rule if they have no rule of their own.
 _OF_OPERATORS = {"mesh", "peering"}
 ANY = "*"
 
 
-class _Names:
-    """The rules of one resource."""
-
-    __slots__ = ("exact", "lengths", "prefixes")
-
-    def __init__(self) -> None:
-        self.exact: dict[str, Grant] = {}
-        self.prefixes: dict[str, Grant] = {}
-        self.lengths: tuple[int, ...] = ()  # the prefixes' lengths, longest first
-
-    def add(self, name: str, grant: Grant) -> None:
-        rules = self.prefixes if grant.is_prefix else self.exact
-        known = rules.get(name)
-        if known is None or LEVELS.index(known.level) < LEVELS.index(grant.level):
-            rules[name] = grant
-
-    def decides(self, name: str) -> Grant | None:
-        return self.exact.get(name) or self.covers(name)
-
-    def covers(self, name: str) -> Grant | None:
-        """Return the prefix rule with the longest prefix that matches `name`, or None."""
-        size = len(name)
-        for length in self.lengths:
-            if length <= size and (found := self.prefixes.get(name[:length])) is not None:
-                return found
-        return None
-
-    def below(self, prefix: str) -> Iterable[Grant]:
-        return [
-            grant for rules in (self.exact, self.prefixes) for name, grant in rules.items() if name.startswith(prefix)
-        ]
+def _covers(policies: Iterable[ResourceRules], name: str) -> Grant | None:
+    """Return the strongest rule for the longest prefix that matches `name`, or None."""
+    size = len(name)
+    found = None
+    longest = 0
+    for rules in policies:
+        for length in rules.lengths:
+            if longest <= length <= size and (grant := rules.prefixes.get(name[:length])) is not None:
+                found = grant if found is None or length > longest else stronger(found, grant)
+                longest = length
+                break
+    return found
 
 
-_NONE = _Names()
+def _below(policies: Iterable[ResourceRules], prefix: str) -> Iterable[Grant]:
+    """Return the strongest rule for each name and prefix that begins with `prefix`."""
+    found: dict[tuple[str, bool], Grant] = {}
+    for rules in policies:
+        for by_name in (rules.exact, rules.prefixes):
+            for name, grant in by_name.items():
+                if name.startswith(prefix):
+                    key = name, grant.is_prefix
+                    found[key] = stronger(found.get(key), grant)
+    return found.values()
 
 
 def _may(verb: str, resource: str) -> Callable[..., bool]:
@@ -75,38 +64,89 @@ def _may_all(verb: str, resource: str) -> Callable[..., bool]:
     return may_all
 
 
-@dataclass(frozen=True, slots=True)
 class PolicyAuthorizer:
-    """The permissions that a set of ACL rules grants. Two authorizers that compare equal grant the same permissions.
+    """The permissions that the rules `grants` and the shared `policies` give together.
+
+    Authorizers are immutable. They are equal if they have the same rules, however these are divided into policies.
 
     `default_allow` applies if no rule matches, but never to the `acl` resource. With `lists_keys`, listing KV keys
     needs the policy level `list`. Without it, any caller may list, and sees only the keys that it may read.
     """
 
-    grants: frozenset[Grant]
-    default_allow: bool = False
-    lists_keys: bool = False
-    _of: dict[str, _Names] = field(default_factory=dict, init=False, repr=False, compare=False)
+    __slots__ = ("__weakref__", "_of", "_sum", "default_allow", "lists_keys", "policies")
 
-    def __post_init__(self) -> None:
-        for grant in self.grants:
-            name = grant.name.lower() if grant.resource in _FOLDED else grant.name
-            self._of.setdefault(grant.resource, _Names()).add(name, grant)
-        for names in self._of.values():
-            names.lengths = tuple(sorted({len(prefix) for prefix in names.prefixes}, reverse=True))
+    def __init__(
+        self,
+        grants: Collection[Grant] = (),
+        default_allow: bool = False,
+        lists_keys: bool = False,
+        *,
+        policies: Iterable[CompiledPolicy] = (),
+    ) -> None:
+        self.policies = tuple(dict.fromkeys(policies))
+        if grants or not self.policies:
+            self.policies += (CompiledPolicy(grants),)
+        self.default_allow = default_allow
+        self.lists_keys = lists_keys
+        self._sum: int | None = None
+        self._of: dict[str, list[ResourceRules]] = {}
+        for policy in self.policies:
+            for resource, rules in policy.resources.items():
+                self._of.setdefault(resource, []).append(rules)
+
+    @property
+    def grants(self) -> frozenset[Grant]:
+        """A copy of all rules."""
+        return frozenset().union(*(policy.grants for policy in self.policies))
+
+    @property
+    def rule_count(self) -> int:
+        return sum(len(policy.grants) for policy in self.policies)
+
+    def __hash__(self) -> int:
+        return self._checksum()
+
+    def _checksum(self) -> int:
+        if self._sum is None:  # the sum over the distinct rules, without visiting those of the largest policy
+            *others, largest = sorted(self.policies, key=lambda policy: len(policy.grants))
+            rest = frozenset().union(*(policy.grants - largest.grants for policy in others))
+            self._sum = largest.checksum + checksum_of(rest)
+        return self._sum
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, PolicyAuthorizer):
+            return NotImplemented
+        if self.default_allow != other.default_allow or self.lists_keys != other.lists_keys:
+            return False
+        return self is other or (
+            self._checksum() == other._checksum() and self._includes(other) and other._includes(self)
+        )
+
+    def _includes(self, other: PolicyAuthorizer) -> bool:
+        for policy in set(other.policies).difference(self.policies):
+            missing = policy.grants
+            for own in self.policies:
+                missing -= own.grants
+            if missing:
+                return False
+        return True
 
     def decides(self, resource: str, name: str = "") -> Grant | None:
         """Return the rule that applies to the named resource, or None if the default policy applies."""
-        names = self._of.get(resource)
+        policies = self._of.get(resource, ())
+        if resource in FOLDED:
+            name = name.lower()
         found = None
-        if names is not None:
-            found = names.decides(name.lower() if resource in _FOLDED else name)
+        for rules in policies:
+            if (grant := rules.exact.get(name)) is not None:
+                found = stronger(found, grant)
+        found = found or _covers(policies, name)
         return self.decides("operator") if found is None and resource in _OF_OPERATORS else found
 
     @staticmethod
     def matches(grant: Grant, resource: str, name: str) -> bool:
         """Return True if the rule matches this name, even if another rule takes precedence."""
-        if resource in _FOLDED:
+        if resource in FOLDED:
             grant = grant._replace(name=grant.name.lower())
             name = name.lower()
         return grant.resource == resource and (name.startswith(grant.name) if grant.is_prefix else name == grant.name)
@@ -120,12 +160,10 @@ class PolicyAuthorizer:
 
     def may_all(self, verb: str, resource: str, prefix: str) -> bool:
         """Return True if `verb` is allowed on every name that begins with `prefix`."""
-        names = self._of.get(resource)
-        if names is None:
-            return self.default_allow
-        covers = names.covers(prefix)
+        policies = self._of.get(resource, ())
+        covers = _covers(policies, prefix)
         allowed = self.default_allow if covers is None else verb in _ALLOWS[covers.level]
-        return allowed and all(verb in _ALLOWS[grant.level] for grant in names.below(prefix))
+        return allowed and all(verb in _ALLOWS[grant.level] for grant in _below(policies, prefix))
 
     key_read = _may("read", "key")
     key_write = _may("write", "key")
@@ -162,9 +200,9 @@ class PolicyAuthorizer:
         if destination != ANY:
             return self.may("read", "intention", destination)
         # A wildcard intention is readable with read permission on any destination.
-        names = self._of.get("intention", _NONE)
-        is_default = self.default_allow and "" not in names.prefixes
-        return is_default or any("read" in _ALLOWS[grant.level] for grant in names.below(""))
+        policies = self._of.get("intention", ())
+        is_default = self.default_allow and _covers(policies, "") is None
+        return is_default or any("read" in _ALLOWS[grant.level] for grant in _below(policies, ""))
 
     def intention_write(self, destination: str, /) -> bool:
         if destination != ANY:

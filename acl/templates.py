@@ -58,6 +58,11 @@ def grants_of(template: str, name: str = "") -> tuple[Grant, ...]:
     return read_rules(rules_of(template, name)).grants
 
 
+def may_name(identity_name: str, resource_name: str) -> bool:
+    """Return False if no rule that a template derives from `identity_name` can match `resource_name`."""
+    return resource_name.lower().startswith(identity_name.lower())
+
+
 def problem(template: str, name: str) -> str:
     """Return why the template or its name is invalid, or ""."""
     if template in NAMELESS:

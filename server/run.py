@@ -27,7 +27,6 @@ from functools import partial
 from pathlib import Path
 from typing import NoReturn, TypeVar
 
-from rostra.acl.authorizer import EVERYTHING
 from rostra.runtime import conditions, core_dumps, event_loop, log_queue, systemd, tuning
 from rostra.runtime import log as logging
 from rostra.runtime.damaged_files import write_expendable
@@ -322,9 +321,7 @@ class Server:
             primary_datacenter=s.primary_datacenter,
             awaits_primary=s.makes_links or s.acl_enabled,  # or anyone could bootstrap the ACLs of a new follower
             spawn=self._spawn,
-            authorize=authorizers if s.acl_enabled else lambda caller: EVERYTHING,
-            who=authorizers.who,
-            accessor=authorizers.accessor,
+            tokens=authorizers if s.acl_enabled else None,
             acl_reset=lambda: reset_index(self._directory),
             store=store,
             on_outdated=lambda: self._exit(EXIT_DAMAGED),

@@ -35,7 +35,7 @@ def is_node_name(name: str) -> bool:
     return _NODE_NAME.fullmatch(name) is not None
 
 
-def check_arguments(args: object, items_max: int = ITEMS_MAX) -> None:
+def check_arguments(args: object, items_max: int = ITEMS_MAX, text_chars_max: int = TEXT_CHARS_MAX) -> None:
     """Check the size and nesting of a command's or query's fields. Raises BadRequest or TooLarge.
 
     Nesting matters most. If a map in the Raft log exceeded Python's recursion limit, every server would stop on
@@ -67,8 +67,8 @@ def check_arguments(args: object, items_max: int = ITEMS_MAX) -> None:
             for value in (*holder, *holder.values()) if type(holder) is dict else holder:
                 kind = type(value)
                 if kind is str:
-                    if len(value) > TEXT_CHARS_MAX:
-                        raise TooLarge(f"a text of {len(value)} characters; at most {TEXT_CHARS_MAX} are allowed")
+                    if len(value) > text_chars_max:
+                        raise TooLarge(f"a text of {len(value)} characters; at most {text_chars_max} are allowed")
                 elif kind is dict or kind is tuple:
                     deeper.append(value)
                 elif kind is float:

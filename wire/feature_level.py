@@ -42,6 +42,7 @@ from typing import Any, NamedTuple
 #:    The field `is_restored` of `acl.set-policy`.
 #:    The live migration from Consul.
 #: 7: `feature_level` in the card of a linked site.
+#:    ACL policies of more than 65,536 characters.
 LEVEL = 7
 #: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2

@@ -14,6 +14,7 @@ import time
 import uuid
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from functools import wraps
 from hashlib import blake2b
@@ -42,12 +43,15 @@ from rostra.agent.http.revocations import SOME_ACCESS, THE_TOKEN, may_have_follo
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response, load_json
 from rostra.agent.views.api_json import Json
 from rostra.mesh.fields import Many, Table
+from rostra.runtime.side_threads import SideThreads
 from rostra.server.state.acl import (
     ANONYMOUS,
     ANONYMOUS_SECRET,
     HIDDEN,
+    LARGE_RULES_LEVEL,
     LINKS_MAX,
     MANAGEMENT,
+    RULES_BYTES_MAX,
     SECRETS_AT_ONCE_MAX,
     AclIndex,
     BootstrapAcls,
@@ -64,6 +68,7 @@ from rostra.server.state.acl import (
     SetToken,
     TokenRow,
     Tokens,
+    check_rules_size,
 )
 from rostra.server.state.protocols import Query
 from rostra.server.state.rows import read_row
@@ -95,6 +100,10 @@ _ONLY_HASHED = (
 )
 _QUESTIONS_MAX = 64
 _REMARKS_MAX = 8
+_INLINE_RULES_CHARS_MAX = 4096
+_PARSER = SideThreads(1, "ACL rules")
+#: JSON may take six bytes for each byte of the rules.
+_POLICY_BODY_BYTES_MAX = 8 * RULES_BYTES_MAX
 
 _LINK = Table(fields(types.TEXT, "id name"), is_strict=False)
 _LINKS = (
@@ -273,6 +282,14 @@ def _identities(body: Json) -> tuple[Identity, ...]:
     )
 
 
+async def _check_rules_of_any_size(request: Request, text: str) -> tuple[str, bool]:
+    """Return `_check_rules(text)`. Large rules take up to a second, so they are parsed in a thread."""
+    if len(text) <= _INLINE_RULES_CHARS_MAX:
+        return _check_rules(text)
+    await row_of(request, Policies, "")  # refuses a caller without access to ACLs before the work
+    return await _PARSER.run(_check_rules, text)
+
+
 def _check_rules(text: str) -> tuple[str, bool]:
     """Parse a policy's rules, and return (warnings, needs_new_parser). Raises HttpError if the rules are invalid.
 
@@ -361,8 +378,9 @@ async def set_policy(request: Request, agent: Agent) -> Response:
     """
     body = decode_body(request, _POLICY, "Policy decoding failed")
     policy_id = id_to_update(request, body["id"], "policy")
+    check_rules_size(body["rules"])
     try:
-        remarks, needs_new_parser = _check_rules(body["rules"])
+        remarks, needs_new_parser = await _check_rules_of_any_size(request, body["rules"])
     except HttpError as error:
         stored = await row_of(request, Policies, policy_id) if policy_id else None
         if stored is None or read_row(PolicyRow, stored).rules != body["rules"]:
@@ -382,6 +400,11 @@ async def set_policy(request: Request, agent: Agent) -> Response:
         if needs_new_parser and e.reason is Reason.LEVEL_TOO_LOW:
             raise Conflict(f"{e.message}. {_OLD_PARSER}") from None
         raise
+    if command.is_large() and may_have_followers(agent):
+        warning = (
+            f"a following datacenter below feature level {LARGE_RULES_LEVEL} stops replicating at this large policy"
+        )
+        remarks = f"{remarks}; {warning}" if remarks else warning
     if command.exists:
         request.revoked = SOME_ACCESS
     with after_write():
@@ -932,9 +955,8 @@ def routes(*table: tuple[str, str, Handler, May, str]) -> tuple[Route, ...]:
     for method, path, handler, may, names in table:
         is_read = method == "GET" and may is at_servers and handler not in (explain, who_can)
         query = read_parameters(names) if is_read else parameters(names)
-        found.append(
-            Route(method, path, _enabled(handler), may, query=query, forwards=not path.startswith(_NOT_FORWARDED))
-        )
+        route = Route(method, path, _enabled(handler), may, query=query, forwards=not path.startswith(_NOT_FORWARDED))
+        found.append(replace(route, body_bytes_max=_POLICY_BODY_BYTES_MAX) if handler is set_policy else route)
     return tuple(found)
 
 

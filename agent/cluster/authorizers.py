@@ -1,7 +1,7 @@
 """Resolves a request's ACL token to an authorizer, for the endpoints that the agent serves itself.
 
 The agent asks the servers once per token and caches the result. Before each request it runs a read barrier: a round
-trip to a server, whose reply says whether any permissions have changed. If they have, the cache is cleared. While no
+trip to a server, whose reply says which tokens may have other permissions. Those are resolved again. While no
 server responds, `acl.down_policy` decides.
 """
 
@@ -11,20 +11,19 @@ import asyncio
 import hmac
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import replace
 from typing import NamedTuple
 
 from rostra.acl.authorizer import DENIED, EVERYTHING, Authorizer
 from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.rules import Grant
 from rostra.agent.cluster.interface import Servers
+from rostra.agent.cluster.token_changes import TokenChanges
+from rostra.agent.cluster.token_rules import TokenResolver
 from rostra.agent.cluster.token_watches import UNKNOWN_TOKEN, TokenState, TokenStore
 from rostra.runtime.limited_map import LimitedMap
-from rostra.server.state.acl import PERMISSIONS_KEY
-from rostra.server.state.watch_keys import watch_key_hash
+from rostra.server.state.acl import token_hash
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied, NoLeader, Timeout
-from rostra.wire.methods.acl import ACL_RESOLVE
 from rostra.wire.reasons import Reason
 
 KNOWN_MAX = 4096
@@ -32,7 +31,6 @@ KNOWN_MAX = 4096
 FRESH_S = 0.2
 #: How long to wait for the servers if the token is not cached.
 ASK_S = 2.0
-_PERMISSIONS_HASH = watch_key_hash(PERMISSIONS_KEY)
 
 
 class Known(NamedTuple):
@@ -50,12 +48,14 @@ class AgentAuthorizers:
         self._servers = servers
         self._down_policy = down_policy
         self._store = store
-        self._known: LimitedMap[str, Known] = LimitedMap(KNOWN_MAX)  # by token
-        self._is_old = False  # the cached permissions may be outdated
+        self._resolver = TokenResolver(ASK_S)
+        self._changes = TokenChanges()
+        # token -> (its permissions, its hash, the version of `_changes` at which it was sent)
+        self._known: LimitedMap[str, tuple[Known, int, int]] = LimitedMap(KNOWN_MAX)
         servers.on_invalidated(self._on_invalidated)
 
     def _on_invalidated(self, index: int, hashes: frozenset[int] | None) -> None:
-        self._is_old |= hashes is None or _PERMISSIONS_HASH in hashes
+        self._changes.note(hashes)
 
     async def __call__(self, caller: Caller) -> Known:
         """Resolve the caller's token. Raises Denied if it does not exist, and NoLeader if no leader can confirm it."""
@@ -80,20 +80,20 @@ class AgentAuthorizers:
                 raise Denied(f'{DENIED}: no server is reachable, and acl.down_policy is "deny"') from None
             if self._down_policy == "allow":
                 return Known(EVERYTHING, "provided token")
-        if self._is_old:
-            self._is_old = False
-            self._known.clear()
+        if (cached := self._known.get(caller.token)) and self._changes.has_changed(*cached[1:]):
+            del self._known[caller.token]
+            cached = None
         # A barrier that was only slow is no reason to replace a cached state, or to skip asking the server.
         if store and not has_leader and store.is_offline and (stored := store.recall(caller.token)):
             if not stored.exists:
                 raise Denied(stored.cannot_act_as(""), Reason.UNKNOWN_TOKEN)
             store.note_use(caller.token)
-            self._known[caller.token] = Known(stored.can, stored.who)
-        known = self._known.get(caller.token)
-        if known is not None:
-            return known
+            return Known(stored.can, stored.who)
+        if cached is not None:
+            return cached[0]
+        version = self._changes.version
         try:
-            told = await self._servers.call(ACL_RESOLVE, {}, caller=Caller(caller.token), timeout_s=ASK_S)
+            can, rules = await self._resolver.resolve(self._servers, caller.token)
         except Denied:
             if has_leader:
                 if store:
@@ -103,11 +103,12 @@ class AgentAuthorizers:
                 return await self(caller)
             # That server may lag behind, and a proxy or native service that gets 403 closes its connections.
             raise NoLeader from None
-        state = TokenState.from_rules(told)
+        state = TokenState.from_rules(rules, can)
         if store and has_leader:
             store.note_use(caller.token)
             store.put(caller.token, state)
-        known = self._known[caller.token] = Known(state.can, state.who)
+        known = Known(state.can, state.who)
+        self._known[caller.token] = known, token_hash(caller.token), version
         return known
 
 
@@ -131,7 +132,8 @@ def with_recovery_token(
             known = await authorize(caller)
             if known.can.agent_write(node) or not isinstance(known.can, PolicyAuthorizer):
                 return known
-            return known._replace(can=replace(known.can, grants=known.can.grants | grants))
+            can = known.can
+            return Known(PolicyAuthorizer(grants, can.default_allow, can.lists_keys, policies=can.policies), known.who)
         return recovery
 
     return check

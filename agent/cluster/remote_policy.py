@@ -7,15 +7,13 @@ the token. Its servers still authorize every read and write.
 from __future__ import annotations
 
 from rostra.acl.authorizer import EVERYTHING
-from rostra.acl.policy_authorizer import PolicyAuthorizer
-from rostra.acl.rules import Grant
 from rostra.agent.cluster.authorizers import KNOWN_MAX, Known
 from rostra.agent.cluster.datacenters import Site
+from rostra.agent.cluster.token_rules import TokenResolver
 from rostra.runtime.limited_map import LimitedMap
 from rostra.server.state.session import SessionInfo
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError, Timeout
-from rostra.wire.methods.acl import ACL_RESOLVE
 from rostra.wire.methods.status import SITE_DEFAULTS, SiteDefaults
 
 
@@ -27,6 +25,7 @@ class RemotePolicy:
         self._site = site
         self._keeps_permissions = down_policy != "deny"
         self._last: LimitedMap[str, Known] = LimitedMap(KNOWN_MAX)  # by token
+        self._resolver = TokenResolver(timeout_s=10.0)
         self._defaults: SiteDefaults | None = None
 
     async def authorize(self, caller: Caller) -> Known:
@@ -61,19 +60,21 @@ class RemotePolicy:
 
     async def _resolve(self, caller: Caller) -> Known:
         try:
-            reply = await self._site.servers.call(ACL_RESOLVE, {}, caller=caller)
+            return await self._ask(caller)
         except Denied:
             # A follower may not have a new token yet. This empty read waits until it has caught up.
             await self._site.results.fetch(SessionInfo(""))
-            reply = await self._site.servers.call(ACL_RESOLVE, {}, caller=caller)
+            return await self._ask(caller)
         except BadRequest:  # servers without ACLs do not have the method
             if (await self.defaults())["acl_enabled"]:
                 raise
             return Known(EVERYTHING, "provided token")
+
+    async def _ask(self, caller: Caller) -> Known:
         try:
-            grants = frozenset(Grant(*grant) for grant in reply["grants"])
-            return Known(PolicyAuthorizer(grants, reply["default_allow"], reply["lists_keys"]), str(reply["who"]))
-        except (LookupError, TypeError, ValueError):
+            can, reply = await self._resolver.resolve(self._site.servers, caller.token)
+            return Known(can, str(reply["who"]))
+        except (AttributeError, LookupError, RecursionError, TypeError, ValueError):
             raise self._malformed() from None
 
     def _malformed(self) -> RostraError:

@@ -17,14 +17,13 @@ from functools import partial
 from typing import NamedTuple, Protocol
 
 from rostra.acl.policy_authorizer import PolicyAuthorizer
-from rostra.acl.rules import Grant
 from rostra.agent.cluster.interface import Servers
+from rostra.agent.cluster.token_rules import TokenResolver, authorizer_of
 from rostra.runtime.backoff import Backoff
 from rostra.runtime.tasks import Tasks
 from rostra.server.state.ca import Roots
-from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied, RostraError
-from rostra.wire.methods.acl import ACL_RESOLVE, TokenRules
+from rostra.wire.methods.acl import TokenRules
 
 #: Beyond this many tokens, only those of proxies are watched: a server allows 8,192 watches for each agent.
 TOKENS_MAX = 2048
@@ -48,10 +47,8 @@ class TokenState(NamedTuple):
     expires_ms: int = 0  # 0 if it never expires, or if the server is too old to say
 
     @classmethod
-    def from_rules(cls, rules: TokenRules) -> TokenState:
-        grants = frozenset(Grant(*grant) for grant in rules["grants"])
-        can = PolicyAuthorizer(grants, rules["default_allow"], rules["lists_keys"])
-        return cls(can, rules["who"], expires_ms=rules.get("expires_ms", 0))
+    def from_rules(cls, rules: TokenRules, can: PolicyAuthorizer | None = None) -> TokenState:
+        return cls(can or authorizer_of(rules), rules["who"], expires_ms=rules.get("expires_ms", 0))
 
     def to_rules(self) -> TokenRules:
         return {
@@ -119,6 +116,7 @@ class TokenWatches:
         self._servers = servers
         self.store: TokenStore | None = None
         self._watched: dict[str, _Watched] = {}
+        self._resolver = TokenResolver(ASK_S)
         self._tasks = Tasks("agent.tokens")
 
     def __len__(self) -> int:
@@ -188,12 +186,12 @@ class TokenWatches:
     async def _ask(self, servers: Servers, token: str) -> TokenState:
         await servers.barrier("default")  # afterwards this agent's server knows every token that the leader knows
         try:
-            told = await servers.call(ACL_RESOLVE, {}, caller=Caller(token), timeout_s=ASK_S)
+            can, rules = await self._resolver.resolve(servers, token)
         except Denied:
             before = self.state(token)
             state = UNKNOWN_TOKEN._replace(who=before.who if before else "")
         else:
-            state = TokenState.from_rules(told)
+            state = TokenState.from_rules(rules, can)
         if self.store is not None and self.store.put(token, state):
             await self.store.commit()
         return state

@@ -17,7 +17,7 @@ from rostra.mesh.entries import INTENTIONS
 from rostra.runtime.tls.secret import Secret
 from rostra.server.backup.recovery_data import RECOVERY, RecoveryData
 from rostra.server.ca.settings import read_config
-from rostra.server.state.acl import TOKEN_KEY
+from rostra.server.state.acl import RULES_BYTES_MAX, TOKEN_KEY
 from rostra.server.state.authority import SECRETS, signing_key_name
 from rostra.server.state.config_entry import checked, source_of
 from rostra.server.state.health_guard import SetGuard
@@ -30,7 +30,7 @@ from rostra.server.state.replication import REPLICATED, table_of
 from rostra.server.state.rows import CaRow, IntentionRow, RootRow, SessionRow
 from rostra.server.state.snapshot import CHUNK_ROWS, FORMAT, Dump, Loader
 from rostra.server.state.tables import Tables
-from rostra.wire.bounds import ITEMS_MAX, check_arguments
+from rostra.wire.bounds import ITEMS_MAX, TEXT_CHARS_MAX, check_arguments
 from rostra.wire.codec import decode_fields
 from rostra.wire.errors import BadRequest, RostraError
 from rostra.wire.feature_level import width_at
@@ -190,7 +190,8 @@ class DumpReader:
             tail = row[len(names) :]
             if tail and (table != "sessions" or tuple(map(type, tail)) != _TAIL):
                 raise BadRequest(f"{table}: a row has more fields than all servers know: a newer version wrote it")
-        check_arguments({"row": tuple([value for value in row if type(value) is not bytes])})
+        chars_max = RULES_BYTES_MAX if table == "policies" else TEXT_CHARS_MAX
+        check_arguments({"row": tuple([value for value in row if type(value) is not bytes])}, text_chars_max=chars_max)
         index_max = INDEX_MAX if table in _REPLICATED else self.index
         if not all(0 <= fields.get(name, 0) <= index_max for name in ("create_index", "modify_index")):
             raise BadRequest(f"{table}: a row is newer than the dump")

@@ -29,7 +29,8 @@ async def end_expired_watches(node: ServerNode) -> None:
     checked_ms = 0
     while True:
         expired_ms = last_expiry_ms(node.tables, node.wall_ms())
-        if expired_ms > checked_ms:
+        if expired_ms > checked_ms and node.tokens is not None:
+            node.tokens.cache.drop_expired(expired_ms)
             node.watches.permissions_changed()
         checked_ms = expired_ms
         await asyncio.sleep(WATCHES_S)

@@ -6,19 +6,21 @@ tokens here to authorize the requests that they serve locally.
 
 from __future__ import annotations
 
-import asyncio
 import secrets
 import uuid
+from functools import partial
 from pathlib import Path
 
 from rostra.acl.authorizer import Authorizer
-from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.rules import RESOURCES
+from rostra.acl.templates import may_name
 from rostra.runtime.inputs import read_text
 from rostra.runtime.log import get
+from rostra.runtime.slices import in_slices, work_queue
 from rostra.server.leader.token_expiry import TokenExpiry
 from rostra.server.methods.token_secrets import TokenSecrets
-from rostra.server.node.authorizers import TokenAuthorizers, granted
+from rostra.server.node.authorizers import TokenAuthorizers
+from rostra.server.node.policies import when_compiled
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import Arguments, acl_read, anyone, handle, method_table
@@ -37,14 +39,15 @@ from rostra.wire.methods.acl import (
     OwnToken,
     Permission,
     TokenRules,
+    WantedPolicy,
 )
 
 log = get("acl")
 
 RESET_FILE = "acl-bootstrap-reset"
-#: Rows that `who_can` evaluates before it yields to the event loop.
-ROWS_AT_ONCE = 16
-#: Rows of each kind in its reply.
+#: An agent gets a policy with more rules than this once, and not with each token.
+INLINE_RULES_MAX = 64
+#: Rows of each kind in the reply of `who_can`.
 SHOWN_MAX = 1000
 
 
@@ -117,13 +120,16 @@ class Acls:
 
     # -- what agents ask ------------------------------------------------------------------------------------------
 
-    async def resolve_token(self, peer: Peer, args: NoArguments, caller: Caller | None) -> TokenRules:
+    async def resolve_token(self, peer: Peer, args: WantedPolicy, caller: Caller | None) -> TokenRules:
         caller = caller or Caller()
         authorizer = self._authorizers(caller)
-        assert isinstance(authorizer, PolicyAuthorizer)
+        self._authorizers.cache.note_agent(caller.token, peer.key_hash)
+        large = [one for one in authorizer.policies if "policy" in args and len(one.grants) > INLINE_RULES_MAX]
         return {
             "who": self._authorizers.who(caller),
-            "grants": list(authorizer.grants),
+            "grants": list(frozenset().union(*(one.grants for one in authorizer.policies if one not in large))),
+            "digests": [one.digest for one in large],
+            "policy": next((one.encoded for one in large if one.digest == args["policy"]), ""),
             "default_allow": authorizer.default_allow,
             "lists_keys": authorizer.lists_keys,
             "expires_ms": self._authorizers.token(caller).expires_ms,
@@ -142,15 +148,17 @@ class Acls:
         row = tables.tokens.get(accessor) if accessor else self._authorizers.token(caller or Caller())
         if row is None:
             raise NotFound(f"no token has the AccessorID {accessor[:64]!r}")
-        authorizer = self._authorizers.rights(tables, row)
-        found = list(granted(tables, row, self._node.datacenter))
+        authorizer = await when_compiled(partial(self._authorizers.authorizer, tables, row))
+        policies = self._authorizers.policies.of(tables, row)
+        found = ((grant, source) for policy, source in policies for grant in policy.listed)
         winner = authorizer.decides(resource, name)
         return {
             "accessor": row.accessor,
             "allowed": authorizer.may(verb, resource, name),
             "rules": [
                 {"rule": grant.rule, "source": source, "decides": grant == winner}
-                for grant, source in found
+                async for some in in_slices(found)
+                for grant, source in some
                 if grant == winner or authorizer.matches(grant, resource, name)
             ],
         }
@@ -161,22 +169,31 @@ class Acls:
         found: dict[str, list[list[str]]] = {"tokens": [], "roles": []}
         more = 0
         rows: list[TokenRow | RoleRow] = [*tables.tokens.rows.values(), *tables.roles.rows.values()]
-        for at, row in enumerate(rows):
-            if at % ROWS_AT_ONCE == 0:
-                await asyncio.sleep(0)
-            authorizer = self._authorizers.rights(tables, row)
-            if not authorizer.may(verb, resource, name):
-                continue
-            kind = "tokens" if isinstance(row, TokenRow) else "roles"
-            if len(found[kind]) >= SHOWN_MAX:
-                more += 1
-                continue
-            winner = authorizer.decides(resource, name)
-            rules = granted(tables, row, self._node.datacenter) if winner is not None else ()
-            source = next((source for grant, source in rules if grant == winner), "the default policy")
-            shown = (row.accessor, row.description) if isinstance(row, TokenRow) else (row.id, row.name)
-            found[kind].append([*shown, source])
+        decisions: dict[object, str | None] = {}  # by the parts of a row that can affect the decision
+        async for some in in_slices(rows):
+            for row in some:
+                kind = "tokens" if isinstance(row, TokenRow) else "roles"
+                identities = [(template, may_name(of, name) and of, sites) for template, of, sites in row.identities]
+                key = row.policies, row.roles if isinstance(row, TokenRow) else (), *identities
+                is_shown = len(found[kind]) < SHOWN_MAX
+                if key not in decisions or (is_shown and decisions[key]):  # a source names the row's own identity
+                    await work_queue().turn()
+                    decisions[key] = await when_compiled(partial(self._allowed_by, tables, row, resource, name, verb))
+                if (source := decisions[key]) and is_shown:
+                    shown = (row.accessor, row.description) if isinstance(row, TokenRow) else (row.id, row.name)
+                    found[kind].append([*shown, source])
+                elif source:
+                    more += 1
         return {"tokens": found["tokens"], "roles": found["roles"], "more": more}
+
+    def _allowed_by(self, tables: Tables, row: TokenRow | RoleRow, resource: str, name: str, verb: str) -> str | None:
+        """Return the source of the rule that gives a token or role the permission, or None. Raises Compiling."""
+        authorizer = self._authorizers.authorizer(tables, row)
+        if not authorizer.may(verb, resource, name):
+            return None
+        winner = authorizer.decides(resource, name)
+        policies = self._authorizers.policies.of(tables, row)
+        return next((source for policy, source in policies if winner in policy.grants), "the default policy")
 
 
 def _question(args: Arguments) -> tuple[str, str, str]:

@@ -77,6 +77,7 @@ class KeyChanges:
         given = Cursor.decode(args["cursor"]) if args["cursor"] else None
         node = self._node
         await node.barrier("consistent" if args["consistent"] else "default")
+        await node.until_compiled(caller)
         await node.watches.until_fully_applied()
         for _ in range(_ATTEMPTS):
             can = node.check_query(PrefixIndex(prefix), caller)

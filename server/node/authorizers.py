@@ -1,8 +1,8 @@
 """Resolves ACL tokens to authorizers, using the tokens, roles and policies in this server's state.
 
-`TokenAuthorizers` is consulted for every read, write and RPC method, so it caches the authorizers. The cache is cleared
-whenever a token changes, or a role or policy that is in use, so a revocation applies to the next request. Tokens with
-equal rules share one `PolicyAuthorizer`.
+`TokenAuthorizers` is consulted for every read, write and RPC method, so it caches the authorizers. An ACL change drops
+the tokens that depend on it (`token_cache.py`), so a revocation applies to the next request. Tokens with the same
+policies (`policies.py`) share one `PolicyAuthorizer`.
 """
 
 from __future__ import annotations
@@ -10,27 +10,21 @@ from __future__ import annotations
 import hashlib
 import hmac
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import NamedTuple
+from weakref import WeakValueDictionary
 
-from rostra.acl.authorizer import Authorizer
+from rostra.acl.compiled_policy import CompiledPolicy
 from rostra.acl.policy_authorizer import PolicyAuthorizer
-from rostra.acl.rules import Grant, read_rules
-from rostra.acl.templates import grants_of
-from rostra.runtime.limited_map import LimitedMap
 from rostra.runtime.metrics import durations
-from rostra.server.state.acl import ANONYMOUS, ANONYMOUS_SECRET, Identity, RoleRow, TokenRow
+from rostra.server.node.policies import CompiledPolicies
+from rostra.server.node.token_cache import Resolved, TokenCache
+from rostra.server.state.acl import ANONYMOUS, ANONYMOUS_SECRET, RoleRow, TokenRow
 from rostra.server.state.store import Store
 from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied, NoLeader
-from rostra.wire.hcl import SyntaxProblem, parse_entries
 from rostra.wire.reasons import Reason
-from rostra.wire.sized_cache import sized_cache
-
-#: The number of cached tokens. The limit protects memory, yet allows for a token per node of a large fleet.
-KNOWN_MAX = 32_768
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,13 +37,6 @@ class AclSettings:
 
 class TokenBlocked(Denied):
     """The token exists, but an operator has blocked it at this site."""
-
-
-class Granted(NamedTuple):
-    """A rule and its source, such as `policy web`, `role ops, policy web` or `service identity web`."""
-
-    grant: Grant
-    source: str
 
 
 def secret_hash(key: str, secret: str) -> str:
@@ -69,35 +56,6 @@ def stored_hash(tables: Tables, secret: str) -> str:
     return next((one for one in hashes if one in tables.accessors), own)
 
 
-@sized_cache(32 << 20)
-def grants_in(rules: str) -> tuple[Grant, ...]:
-    """Return what a stored policy grants. Its syntax was checked when it was written."""
-    try:
-        return read_rules(parse_entries(rules, is_stored=True).entries, is_stored=True).grants
-    except SyntaxProblem:
-        return ()
-
-
-def granted(tables: Tables, row: TokenRow | RoleRow, datacenter: str, via: str = "") -> Iterator[Granted]:
-    """Return all rules of a token or a role that apply in this datacenter."""
-    for policy_id in row.policies:
-        policy = tables.policies.get(policy_id)
-        if policy is not None and (not policy.datacenters or datacenter in policy.datacenters):
-            yield from (Granted(grant, f"{via}policy {policy.name}") for grant in grants_in(policy.rules))
-    yield from _of_identities(row.identities, datacenter, via)
-    for role_id in row.roles if isinstance(row, TokenRow) else ():
-        role = tables.roles.get(role_id)
-        if role is not None:
-            yield from granted(tables, role, datacenter, f"role {role.name}, ")
-
-
-def _of_identities(identities: Iterable[Identity], datacenter: str, via: str) -> Iterator[Granted]:
-    for template, name, datacenters in identities:
-        if not datacenters or datacenter in datacenters:
-            source = f"{via}{template}{' identity' if '/' not in template else ''} {name}".rstrip()
-            yield from (Granted(grant, source) for grant in grants_of(template, name))
-
-
 class TokenAuthorizers:
     """Resolves a caller's token, with a cache. `store()` returns the current state, and `wall()` Unix time in
     seconds.
@@ -110,38 +68,32 @@ class TokenAuthorizers:
         self._settings = settings
         self._datacenter = datacenter
         self._wall = wall
-        self._of: tuple[Tables | None, int] = (None, -1)  # the state for which `_known` is valid
-        # secret -> (authorizer, expiry, accessor)
-        self._known: LimitedMap[str, tuple[PolicyAuthorizer, int, str]] = LimitedMap(KNOWN_MAX)
-        self._equal: dict[PolicyAuthorizer, PolicyAuthorizer] = {}
+        self.policies = CompiledPolicies(lambda: store().tables, datacenter)
+        self.cache = TokenCache(store)
+        self._shared: WeakValueDictionary[tuple[CompiledPolicy, ...], PolicyAuthorizer] = WeakValueDictionary()
         self.resolving = durations()  # the time taken by cache misses
 
-    def __call__(self, caller: Caller) -> Authorizer:
-        """Return the caller's authorizer. Raises Denied for an unknown token."""
-        tables = self._store().tables
-        if self._of[0] is not tables or self._of[1] != tables.acl_changes:
-            self._of = tables, tables.acl_changes
-            self._known.clear()
-            self._equal.clear()
-        known = self._known.get(caller.token)
+    def __call__(self, caller: Caller) -> PolicyAuthorizer:
+        """Return the caller's authorizer. Raises Denied for an unknown token, and Compiling."""
+        known = self.cache.get(caller.token)
         if known is None:
             began = time.perf_counter()
             row = self.token(caller)
-            rights = self.rights(tables, row)
+            known = Resolved(caller.token, row.accessor, row.expires_ms, self.authorizer(self._store().tables, row))
+            self.cache.add(known)
             self.resolving.add(time.perf_counter() - began)
-            known = self._known[caller.token] = (
-                self._equal.setdefault(rights, rights),
-                row.expires_ms,
-                row.accessor,
-            )
-        rights, ends_ms, _ = known
-        if ends_ms and self._wall() * 1000 >= ends_ms:
+        if known.expires_ms and self._wall() * 1000 >= known.expires_ms:
             self.token(caller)  # raises Denied
-        return rights
+        return known.can
 
-    def rights(self, tables: Tables, row: TokenRow | RoleRow) -> PolicyAuthorizer:
-        grants = frozenset(one.grant for one in granted(tables, row, self._datacenter))
-        return PolicyAuthorizer(grants, self._settings.default_allow, self._settings.lists_keys)
+    def authorizer(self, tables: Tables, row: TokenRow | RoleRow) -> PolicyAuthorizer:
+        """Return the permissions of a token or role. Raises Compiling."""
+        policies = tuple(policy for policy, _ in self.policies.of(tables, row))
+        found = self._shared.get(policies)
+        if found is None:
+            found = PolicyAuthorizer((), self._settings.default_allow, self._settings.lists_keys, policies=policies)
+            self._shared[policies] = found
+        return found
 
     def token(self, caller: Caller) -> TokenRow:
         """Return the caller's token. Raises Denied if it is unknown, and TokenBlocked if it is blocked."""
@@ -180,8 +132,8 @@ class TokenAuthorizers:
 
         Call this right after resolving the token, while it is still cached.
         """
-        known = self._known.get(caller.token)
-        return known[2] if known is not None else ""
+        known = self.cache.get(caller.token)
+        return known.accessor if known is not None else ""
 
     def who(self, caller: Caller) -> str:
         """Name the caller's token for a permission error."""

@@ -11,7 +11,7 @@ from itertools import chain
 from types import SimpleNamespace
 from typing import cast
 
-from rostra.server.node.authorizers import granted
+from rostra.server.node.authorizers import TokenAuthorizers
 from rostra.server.state.acl import (
     ANONYMOUS,
     MANAGEMENT,
@@ -39,11 +39,13 @@ CAN_LOCK_OUT = frozenset(
 )
 
 
-def check_lockout(command: Command[object], accessor: str, tables: Tables, datacenter: str, now_ms: int) -> None:
+def check_lockout(
+    command: Command[object], accessor: str, tables: Tables, tokens: TokenAuthorizers, now_ms: int
+) -> None:
     """Raise BadRequest if the command blocks the caller's token, or leaves no usable token with `acl:write`.
 
     `accessor` identifies the caller's token. Other tokens are examined only if the command takes `acl:write` away from
-    that token.
+    that token. Raises Compiling.
     """
     own = tables.tokens.get(accessor)
     if own is None:
@@ -58,8 +60,7 @@ def check_lockout(command: Command[object], accessor: str, tables: Tables, datac
             continue
         if candidate in tables.blocks.rows:
             continue
-        levels = {one.grant.level for one in granted(after, token, datacenter) if one.grant.resource == "acl"}
-        if "write" in levels and "deny" not in levels:
+        if tokens.authorizer(after, token).acl_write():
             return
     raise BadRequest(
         "This change would leave no token with acl:write, so nobody could manage ACLs. Nothing was changed."

@@ -24,17 +24,18 @@ from rostra.runtime import conditions
 from rostra.runtime.log import get
 from rostra.runtime.tasks import wait_at_most
 from rostra.runtime.trusted_clock import TrustedClock
-from rostra.server.node.authorizers import stored_hash
+from rostra.server.node.authorizers import TokenAuthorizers, stored_hash
 from rostra.server.node.feature_gate import ClusterLevel
 from rostra.server.node.forwarding import HOLD_S, AwaitedWrite, Forwarder, Origin, Spawn
 from rostra.server.node.home import check_home
 from rostra.server.node.lockout import CAN_LOCK_OUT, check_lockout
 from rostra.server.node.observers import Observers
+from rostra.server.node.policies import when_compiled
 from rostra.server.node.spans import Spans
 from rostra.server.node.timers import TIMED, TimedOutcome, timers
 from rostra.server.node.watches import Watches
 from rostra.server.raft.log import RaftLog
-from rostra.server.state.acl import NO_ACLS, SetToken
+from rostra.server.state.acl import LARGE_RULES_LEVEL, NO_ACLS, SMALL_RULES_CHARS_MAX, SetPolicy, SetToken
 from rostra.server.state.catalog import Deregister
 from rostra.server.state.commands import COMMAND_VOCABULARY
 from rostra.server.state.dedup import Result
@@ -116,8 +117,7 @@ class ServerNode:
         wall: Callable[[], float] = time.time,
         client_id: str = "",
         authorize: Callable[[Caller], Authorizer] = lambda caller: EVERYTHING,
-        who: Callable[[Caller], str] = lambda caller: "provided token",
-        accessor: Callable[[Caller], str] = lambda caller: "",
+        tokens: TokenAuthorizers | None = None,
         acl_reset: Callable[[], int] = lambda: 0,
         store: Store | None = None,
         on_outdated: Callable[[], object] = lambda: None,
@@ -126,14 +126,12 @@ class ServerNode:
         """Create the node. Its `raft` is None until the server has started its Raft log.
 
         `clock` returns monotonic seconds, and `wall` returns Unix time for log entries. `client_id` identifies this
-        process when its writes are deduplicated. Three functions take a caller: `authorize` returns the authorizer of
-        its token, `who` describes the token for error messages, and `accessor` returns the AccessorID for log entries.
+        process when its writes are deduplicated. `tokens` resolves ACL tokens; without it, `authorize` does.
         `acl_reset` returns the index in the ACL bootstrap reset file. `on_outdated` must end the process; it is called
         if this version cannot apply a log entry. `awaits_primary` rules out `is_unconnected`.
         """
-        self._authorize = authorize
-        self._who = who
-        self._accessor = accessor
+        self.tokens = tokens
+        self._authorize = tokens or authorize
         self._spawn = spawn
         self.acl_reset = acl_reset
         self.seal_secret: Callable[[str, str], str] = lambda accessor, secret: ""
@@ -149,6 +147,8 @@ class ServerNode:
         #: The cluster id for new entries. It comes from the bootstrap file, before the state knows it.
         self.cluster_id = ""
         self.watches = Watches(self.store, spawn, self.check_query)
+        if tokens is not None:
+            self.watches.changed_tokens = tokens.cache.dropped_since
         self.raft: RaftLog | None = None
         #: Returns the client to the server with an id, or None while that server is down.
         self.peer: Callable[[str], RpcClient | None] = lambda server_id: None
@@ -257,6 +257,7 @@ class ServerNode:
             for hold in self.store.tables.past_holds.rows.values()
             if (left_ms := hold.until_ms + hold.lock_delay_ms - wall_ms) > 0
         }
+        self.watches.permissions_changed()
         self.watches.touch_all()
         if self.store.tables.replaced.rows != before.replaced.rows:  # a restore, not a snapshot of the same history
             self.watches.end_streams()
@@ -330,10 +331,16 @@ class ServerNode:
 
     # -- who may do what --------------------------------------------------------------------------------------
 
-    def can(self, caller: Caller | None) -> Authorizer:
-        """Return the caller's authorizer. A caller of None is a server acting for itself, and may do everything."""
+    def can(self, caller: Caller | None, agent: str | None = None) -> Authorizer:
+        """Return the caller's authorizer. A caller of None is a server acting for itself, and may do everything.
+
+        If an agent may cache the outcome, pass its key hash as `agent`: its barriers then report changes of the token.
+        Raises Denied or Compiling.
+        """
+        if caller is None:
+            return EVERYTHING
         try:
-            return EVERYTHING if caller is None else self._authorize(caller)
+            can = self._authorize(caller)
         except Denied:
             if self.store.cluster_id:
                 raise
@@ -341,16 +348,24 @@ class ServerNode:
             raise NoLeader(
                 "No cluster leader: this server cannot resolve tokens yet: it is starting or waiting to be admitted"
             ) from None
+        if agent is not None and self.tokens is not None:
+            self.tokens.cache.note_agent(caller.token, agent)
+        return can
+
+    async def until_compiled(self, caller: Caller | None) -> None:
+        """Wait until the policies of the caller's token are compiled. This authorizes nothing."""
+        with suppress(RostraError):
+            await when_compiled(lambda: self.can(caller))
 
     def set_audit_caller(self, caller: Caller | None) -> None:
         """Attribute the current task's later writes to `caller` in the audit log. Call this right after
         `can(caller)`.
         """
-        _acting_for.set(self._accessor(caller) if caller is not None else "")
+        _acting_for.set(self.tokens.accessor(caller) if self.tokens and caller is not None else "")
 
-    def check_query(self, query: Query[object], caller: Caller | None) -> Authorizer:
-        """Authorize a query and return the authorizer that filters its rows. Raises Denied."""
-        can = self.can(caller)
+    def check_query(self, query: Query[object], caller: Caller | None, agent: str | None = None) -> Authorizer:
+        """Authorize a query and return the authorizer that filters its rows. See `can`."""
+        can = self.can(caller, agent)
         tables = self.store.tables
         if can is not EVERYTHING and not query.allowed(can, tables):
             raise self.refused(caller, can, lambda can: query.allowed(can, tables), repr(query))
@@ -366,7 +381,7 @@ class ServerNode:
 
     def who(self, caller: Caller | None) -> str:
         """Name the caller's token for an error message."""
-        return self._who(caller or ANONYMOUS)
+        return self.tokens.who(caller or ANONYMOUS) if self.tokens else "provided token"
 
     # -- writes -----------------------------------------------------------------------------------------------
 
@@ -437,11 +452,11 @@ class ServerNode:
         can = self.can(caller)
         if can is not EVERYTHING and not command.allowed(can, store.tables):
             raise self.refused(caller, can, lambda can: command.allowed(can, store.tables), repr(args))
-        if can is not EVERYTHING and caller is not None:
-            accessor = self._accessor(caller)
+        if self.tokens is not None and caller is not None:
+            accessor = self.tokens.accessor(caller)
             actor = f"{accessor} at {actor}"
             if kind in CAN_LOCK_OUT:
-                check_lockout(command, accessor, store.tables, self.datacenter, self.wall_ms())
+                check_lockout(command, accessor, store.tables, self.tokens, self.wall_ms())
             if isinstance(command, SetToken):
                 command.check_secrets_stay_private(self)
         if kind in OWNED_KINDS and (primary := self.followed) and not self.is_unconnected:
@@ -456,6 +471,8 @@ class ServerNode:
                 raise NoLeader
             is_of_copier = caller is not None and caller.token == self.copier_secret
             check_home(store.tables, command, is_of_client=caller is not None, is_of_copier=is_of_copier)
+        if isinstance(command, SetPolicy) and command.is_large() and self.level.in_force < LARGE_RULES_LEVEL:
+            raise self.level.too_early(f"a policy of more than {SMALL_RULES_CHARS_MAX} characters", LARGE_RULES_LEVEL)
         if kind in NEEDS:
             self.level.check(kind, args)
         if (before_log := getattr(command, "before_log", None)) is not None:

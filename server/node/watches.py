@@ -170,6 +170,8 @@ class SharedWatch:
 
     def subscribe(self, subscriber: _Subscriber) -> None:
         self.subscribers[subscriber] = None
+        if subscriber.caller is not None:
+            self._hub.by_token.setdefault(subscriber.caller.token, set()).add(subscriber)
         subscriber.stream.on_cancel = subscriber.leave
         if self._busy:
             return  # answered when the refresh is done
@@ -183,17 +185,6 @@ class SharedWatch:
         for subscriber in [s for s in self.subscribers if not s.once]:
             subscriber.stream.fail(NoLeader("the state was replaced: retry the request"))
             self._unsubscribe(subscriber)
-
-    async def permissions_changed(self) -> None:
-        """End the streams of subscribers whose ACL permissions have changed.
-
-        Their agents then subscribe again, and are authorized with the new permissions.
-        """
-        for at, subscriber in enumerate([s for s in self.subscribers if s.caller is not None]):
-            if at % SLICE_SUBSCRIBERS == 0:
-                await self._hub.turns.wait_turn()
-            if subscriber in self.subscribers:
-                self._check(subscriber)
 
     def _check(self, subscriber: _Subscriber) -> bool:
         """End the subscriber's stream if its permissions have changed. Return True if the stream continues."""
@@ -210,6 +201,10 @@ class SharedWatch:
 
     def _unsubscribe(self, subscriber: _Subscriber) -> None:
         self.subscribers.pop(subscriber, None)
+        if subscriber.caller is not None and (of_token := self._hub.by_token.get(subscriber.caller.token)):
+            of_token.discard(subscriber)
+            if not of_token:
+                del self._hub.by_token[subscriber.caller.token]
         answering, subscriber.answering = subscriber.answering, None
         if answering is not None:
             answering.cancel()  # it may be waiting for a slot, and holds rows meanwhile
@@ -543,6 +538,10 @@ class Watches:
         self._by_watch_key: dict[str, set[Listener]] = {}
         self._recheck_task: asyncio.Task[object] | None = None  # rechecks the subscribers' permissions
         self._needs_recheck = False
+        self._rechecked_index = 0
+        #: Returns the tokens that may have changed since an index, or None for all: see `TokenCache.dropped_since`.
+        self.changed_tokens: Callable[[int], Iterable[str] | None] = lambda index: None
+        self.by_token: dict[str, set[_Subscriber]] = {}
         self._apply_waiters: list[asyncio.Future[None]] = []
         self._kv_watch_keys = 0  # how many keys of `_by_watch_key` are KV keys or directories
         self.deltas = 0
@@ -641,7 +640,7 @@ class Watches:
             watch.touch_all()
 
     def permissions_changed(self) -> None:
-        """Recheck all subscribers after a token, role or policy has changed."""
+        """End the streams whose permissions an ACL change has altered. Their agents then subscribe again."""
         if self._by_query and not self.is_checking:
             self._recheck_task = self.spawn(self._recheck_permissions())
         self._needs_recheck = True
@@ -655,8 +654,15 @@ class Watches:
         while self._needs_recheck:
             self._needs_recheck = False
             try:
-                for watch in list(self._by_query.values()):
-                    await watch.permissions_changed()
+                changed = self.changed_tokens(self._rechecked_index)
+                self._rechecked_index = self.store.index
+                tokens = list(self.by_token) if changed is None else changed
+                subscribers = (one for token in tokens for one in list(self.by_token.get(token, ())))
+                for at, subscriber in enumerate(subscribers):
+                    if at % SLICE_SUBSCRIBERS == 0:
+                        await self.turns.wait_turn()
+                    if subscriber in subscriber.watch.subscribers:
+                        subscriber.watch._check(subscriber)
             except Exception as error:
                 self._fail_closed(error)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -15,25 +16,28 @@ from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.runtime.log import RateLimited, get
 from rostra.server.node.forwarding import Origin, Spawn
 from rostra.server.node.handover import write_after_handover
+from rostra.server.node.policies import Compiling, when_compiled
 from rostra.server.node.server_node import ServerNode
+from rostra.server.node.token_cache import TokenCache
 from rostra.server.node.watches import bytes_of, hashes_of
 from rostra.server.rpc.arguments import Peer, caller_of_peer, index_in, origin_in
 from rostra.server.rpc.fetch import answer_reads, check_reads
 from rostra.server.rpc.method import MethodHandler, by_node_key
 from rostra.server.rpc.outcomes import AgentWrite, Proposed, settle, unforeseen
 from rostra.server.rpc.returning_agents import ReturningAgents
-from rostra.server.state.acl import PERMISSIONS_KEY, last_expiry_ms
+from rostra.server.state.acl import PERMISSIONS_KEY, TOKENS_LISTED_KEY, SetPolicy, last_expiry_ms, token_hash
 from rostra.server.state.commands import COMMAND_VOCABULARY, EDGE_VOCABULARY, QUERY_VOCABULARY
 from rostra.server.state.operator import SetAutopilot, check_remote_autopilot
 from rostra.server.state.primary_owned import OWNED_KINDS
 from rostra.server.state.protocols import Query
 from rostra.server.state.txn import Transact
 from rostra.server.state.watch_keys import watch_key_hash
-from rostra.wire.bounds import NAME_CHARS_MAX, check_arguments
+from rostra.wire.bounds import NAME_CHARS_MAX, TEXT_CHARS_MAX, check_arguments
 from rostra.wire.caller import Caller, read_caller
 from rostra.wire.codec import Unknown
 from rostra.wire.errors import MESH_DISABLED, BadRequest, Denied, NoLeader, RostraError, TooLarge
 from rostra.wire.feature_level import LEVEL
+from rostra.wire.frames import RPC_FRAME_BYTES_MAX
 from rostra.wire.methods.members import NODE_JOIN
 from rostra.wire.reasons import Reason
 from rostra.wire.rpc import (
@@ -63,6 +67,8 @@ CLIENTS_OF_A_CONNECTION_MAX = 8
 #: Results up to this many rows are evaluated in one step; `node/watches.py` evaluates larger ones in slices.
 SMALL_ANSWER_ROWS = 32
 
+_PERMISSIONS_HASH = watch_key_hash(PERMISSIONS_KEY)
+_LISTED_HASH = watch_key_hash(TOKENS_LISTED_KEY)
 _Answer = Callable[[Query[object], ServedStream, Authorizer], None]
 #: The queries and RPC methods that a server refuses while `connect.enabled` is false.
 _OF_MESH_CA = frozenset(
@@ -104,8 +110,8 @@ class Dispatcher:
             kind, args, min_index, caller = arguments
             query = _query(served, kind, args)
             min_index = index_in(min_index)
-            may_see = partial(self._node.check_query, query, read_caller(caller))
-            can = may_see() if self._node.store.index >= min_index else None
+            may_see = partial(self._node.check_query, query, read_caller(caller), served.peer.key_hash)
+            can = self._authorize_now(may_see, min_index)
             self._node.counts["reads"] += 1
             self._once_at(min_index, self._read_now, query, served.open_stream(request_id), can, may_see)
         elif verb == "barrier":
@@ -121,8 +127,8 @@ class Dispatcher:
             query = _query(served, kind, args)
             min_index = index_in(seen[0]) if seen else 0
             caller = read_caller(caller)
-            may_see = partial(self._node.check_query, query, caller)
-            can = may_see() if self._node.store.index >= min_index else None
+            may_see = partial(self._node.check_query, query, caller, served.peer.key_hash)
+            can = self._authorize_now(may_see, min_index)
             self._node.counts["watches_opened"] += 1
             offer = self._node.watches.answers.offered(seen[1] if len(seen) > 1 else None, served.peer.key_hash)
             subscribe = partial(self._node.watches.subscribe, caller=caller, offer=offer)
@@ -203,7 +209,8 @@ class Dispatcher:
             for _, fields in COMMAND_VOCABULARY.decode(kind, args).parts:
                 check_arguments(fields)
         elif served.request_bytes > NAME_CHARS_MAX or kind not in _FLAT_KINDS:
-            check_arguments(args)
+            # The leader checks the size of a policy, and names that limit.
+            check_arguments(args, text_chars_max=RPC_FRAME_BYTES_MAX if kind == SetPolicy.kind else TEXT_CHARS_MAX)
             if kind == SetAutopilot.kind and not served.peer.local:
                 check_remote_autopilot(args)
 
@@ -221,6 +228,13 @@ class Dispatcher:
             self._spawn(settle(*_answers(served, request_id), work))
         else:
             AgentWrite(node, origin, kind, args, peer.name, source, caller).answer(served, request_id)
+
+    def _authorize_now(self, may_see: Callable[[], Authorizer], min_index: int) -> Authorizer | None:
+        """Return `may_see()`, or None if the request has to wait for `min_index` or for its token's policies."""
+        try:
+            return may_see() if self._node.store.index >= min_index else None
+        except Compiling:
+            return None
 
     def _once_at(
         self,
@@ -258,9 +272,11 @@ class Dispatcher:
         stream.on_cancel = asyncio.current_task().cancel  # type: ignore[union-attr]
         try:
             await self._node.at_least(min_index)
+            with suppress(RostraError):  # the call below decides
+                await when_compiled(may_see)
             if returning_node:
                 await self.returning.wait(returning_node, min_index)
-                await self._node.watches.until_fully_applied()
+            await self._node.watches.until_fully_applied()
             if not stream.cancelled:
                 answer(query, stream, may_see())
         except RostraError as e:
@@ -291,7 +307,7 @@ class Dispatcher:
     def _fetch(self, served: Served, request_id: int, mode: str, since: int, reads: Sequence[bytes]) -> None:
         def answer() -> object:
             barrier = self._barrier_reply(served, since)
-            return barrier, answer_reads(self._node, reads, self._disabled, served.sends_reasons)
+            return barrier, answer_reads(self._node, reads, self._disabled, served.sends_reasons, served.peer.key_hash)
 
         async def later() -> object:
             await self._node.barrier(mode)
@@ -335,16 +351,33 @@ class Dispatcher:
         """Return the state's index, the watch keys that were invalidated after `since`, and the leader status."""
         store = self._node.store
         touched = store.invalidated_since(since) if since else None
-        if store.tables.ends:
-            # A token stops working when it expires, a moment before the leader's command removes it.
-            expiry_ms = last_expiry_ms(store.tables, self._node.wall_ms())
+        if (tokens := self._node.tokens) is not None:
+            tokens.cache.mark()
             if touched is not None:
-                if expiry_ms > served.peer.reported_expiry_ms:
-                    touched |= {watch_key_hash(PERMISSIONS_KEY)}
-                served.peer.reported_expiry_ms = expiry_ms  # it decreases if the clock is set back
+                touched = self._with_changed_tokens(touched, tokens.cache, served.peer, since)
         known, contact_ms = self._node.contact()
         packed = None if touched is None else b"".join(h.to_bytes(8, "big") for h in touched)
         return store.index, packed, known, contact_ms
+
+    def _with_changed_tokens(
+        self, touched: frozenset[int], cache: TokenCache, peer: Peer, since: int
+    ) -> frozenset[int]:
+        """Add the peer's tokens that may have changed to a barrier's hashes: see `agent/cluster/token_changes.py`."""
+        store = self._node.store
+        # A token stops working when it expires, a moment before the leader's command removes it.
+        expiry_ms = last_expiry_ms(store.tables, self._node.wall_ms()) if store.tables.ends else 0
+        has_expired = expiry_ms > peer.reported_expiry_ms
+        peer.reported_expiry_ms = expiry_ms  # it decreases if the clock is set back
+        if has_expired:
+            cache.drop_expired(expiry_ms)
+        elif since == store.index:
+            return touched
+        secrets = cache.dropped_since(since, peer.key_hash)
+        if secrets is None:
+            return touched | {_PERMISSIONS_HASH}
+        if secrets or has_expired or _PERMISSIONS_HASH in touched:
+            return touched | {_PERMISSIONS_HASH, _LISTED_HASH, *map(token_hash, secrets)}
+        return touched
 
     def _call_method(
         self, served: Served, request_id: int, kind: str, args: dict[str, object], caller: Caller | None
@@ -381,7 +414,7 @@ class Dispatcher:
         peer: Peer,
         *stream: ServedBytes,
     ) -> object:
-        can = self._node.can(caller)
+        can = await when_compiled(partial(self._node.can, caller))
         tables = self._node.store.tables
         if can is not EVERYTHING and not handler.may(can, tables, args):
             raise self._node.refused(caller, can, lambda can: handler.may(can, tables, args), repr(args))

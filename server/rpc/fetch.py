@@ -31,7 +31,7 @@ def check_reads(reads: object) -> Sequence[bytes]:
 
 
 def answer_reads(
-    node: ServerNode, reads: Sequence[bytes], disabled: Container[str], sends_reasons: bool
+    node: ServerNode, reads: Sequence[bytes], disabled: Container[str], sends_reasons: bool, agent: str
 ) -> list[object]:
     """Answer as many reads as fit into the time slice, and at least one. Queries in `disabled` are not evaluated."""
     if node.store.is_partly_applied:
@@ -43,7 +43,8 @@ def answer_reads(
             kind, fields, token, wants_rules = unpack_first(read)
             query = QUERY_VOCABULARY.decode(kind, fields)
             check_arguments(fields)
-            answers.append(None if kind in disabled else _answer(node, query, read_caller(token), bool(wants_rules)))
+            caller = read_caller(token)
+            answers.append(None if kind in disabled else _answer(node, query, caller, agent, bool(wants_rules)))
         except Denied as e:
             answers.append({"message": e.message, "reason": e.reason.value} if sends_reasons else e.message)
         except Exception:  # the verb "read" reports the error to the agent, and logs it if it is a bug
@@ -54,12 +55,12 @@ def answer_reads(
     return answers
 
 
-def _answer(node: ServerNode, query: Query[object], caller: Caller, wants_rules: bool) -> object:
+def _answer(node: ServerNode, query: Query[object], caller: Caller, agent: str, wants_rules: bool) -> object:
     """Evaluate one read. Return None if its result is too large for a batch. Raises Denied."""
-    can = node.can(caller)
+    can = node.can(caller, agent)
     recording = rules = None
     if isinstance(can, PolicyAuthorizer):
-        if wants_rules and len(can.grants) <= RULES_MAX:
+        if wants_rules and can.rule_count <= RULES_MAX:
             rules = list(can.grants), can.default_allow, can.lists_keys
         recording = RecordingAuthorizer(can)
         can = recording

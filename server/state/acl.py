@@ -10,8 +10,10 @@ watch key PERMISSIONS_KEY, so that cached query results are not served under out
 from __future__ import annotations
 
 import re
+from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
+from hashlib import sha256
 from itertools import islice
 from typing import Annotated, ClassVar, NamedTuple, TypeVar
 
@@ -34,10 +36,14 @@ from rostra.server.state.transaction import (
     watch_key_index,
 )
 from rostra.wire.codec import decode_row
-from rostra.wire.errors import BadRequest, Conflict, Denied
+from rostra.wire.errors import BadRequest, Conflict, Denied, TooLarge
 from rostra.wire.feature_level import Since
 
 PERMISSIONS_KEY = "table:rights"
+#: Marks a read barrier that lists the `token_hash` of each token that PERMISSIONS_KEY concerns. No command uses it.
+TOKENS_LISTED_KEY = "table:tokens-listed"
+#: Stands in `AclResource.acl_changed` for a change that may affect every token.
+ANY_TOKEN = ""
 NO_ACLS = "this cluster has no ACLs yet: servers need acl.enabled = true"
 #: Built in, with Consul's ids.
 MANAGEMENT = "00000000-0000-0000-0000-000000000001"
@@ -51,7 +57,10 @@ HIDDEN = "<hidden>"
 TOKEN_KEY = "token-key:"  # noqa: S105
 #: How many sealed secrets an agent may ask for in one request.
 SECRETS_AT_ONCE_MAX = 1000
-RULES_CHARS_MAX = 65_536
+#: The size limit of a policy's rules, as of a KV value. Below LARGE_RULES_LEVEL, it is SMALL_RULES_CHARS_MAX.
+RULES_BYTES_MAX = 512 << 10
+LARGE_RULES_LEVEL = 7
+SMALL_RULES_CHARS_MAX = 65_536
 TEXT_CHARS_MAX = 1024
 LINKS_MAX = 256
 _NAME = re.compile(r"[A-Za-z0-9_/-]{1,128}")
@@ -240,6 +249,14 @@ class SetPolicy(AclCommand):
     #: The ID is that of a deleted policy, so tokens and roles may still refer to it.
     is_restored: Annotated[bool, Since(6)] = False
 
+    def is_large(self) -> bool:
+        """Return True if the rules need LARGE_RULES_LEVEL."""
+        return len(str(self.policy.get("rules", ""))) > SMALL_RULES_CHARS_MAX
+
+    def before_log(self, leader: Leader) -> SetPolicy:
+        check_rules_size(str(self.policy.get("rules", "")))
+        return self
+
     def apply(self, tx: Tx) -> None:
         _check_index(tx.tables.policies.get(self.id), self.cas)
         table = tx.tables.policies
@@ -253,10 +270,9 @@ class SetPolicy(AclCommand):
             raise BadRequest(f'Invalid Policy: A {what} "{row.name}" already exists')
         if old is not None and row.id in (MANAGEMENT, READ_ONLY) and (row.rules, row.datacenters) != (old.rules, ()):
             raise BadRequest(f"Changing the Rules and Datacenters of the builtin {old.name} policy is not permitted")
-        if len(row.rules) > RULES_CHARS_MAX or len(row.description) > TEXT_CHARS_MAX:
-            raise BadRequest(
-                f"Invalid Policy: its rules have more than {RULES_CHARS_MAX} characters, or its description"
-            )
+        chars_max = rules_chars_max(tx.tables.level)
+        if len(row.rules) > chars_max or len(row.description) > TEXT_CHARS_MAX:
+            raise BadRequest(f"Invalid Policy: its rules have more than {chars_max} characters, or its description")
         tx.put(table, row.id, row)
         permissions_changed(tx, permissions=old is not None or self.is_restored)
 
@@ -594,6 +610,7 @@ class AclResource(
         self.tokens_linked_to: dict[str, dict[str, None]] = {}  # by the ID of a policy or a role
         self.tokens_of_method: dict[str, dict[str, None]] = {}  # in the order of the table's rows
         self.acl_changes = 0  # grows with each change that can alter the permissions of an existing token
+        self.acl_changed: deque[str] = deque(maxlen=4096)  # the IDs of the objects in the latest of those changes
         self.acl: Table[str, AclRow] = Table("acl", AclRow, self._acl_changed, key=lambda _: "", part="acl")
         self.hash_keys: Table[str, HashKeyRow] = Table(
             "hash-keys", HashKeyRow, self._acl_changed, key=lambda row: row.key, part="acl"
@@ -612,12 +629,16 @@ class AclResource(
             "token-secrets", TokenSecretRow, key=lambda row: row.accessor, part="acl"
         )
 
-    def _acl_changed(self, key: str, old: object, new: object) -> None:
+    def note_acl_change(self, object_id: str) -> None:
         self.acl_changes += 1
+        self.acl_changed.append(object_id)
+
+    def _acl_changed(self, key: str, old: object, new: object) -> None:
+        self.note_acl_change(ANY_TOKEN)
 
     def _policy_changed(self, key: str, old: PolicyRow | None, new: PolicyRow | None) -> None:
         if key in self.tokens_linked_to or key in self.roles_linked_to:
-            self.acl_changes += 1
+            self.note_acl_change(key)
         if old is not None and self.policy_ids.get(old.name) == key:  # a replicated transaction may swap two names
             del self.policy_ids[old.name]
         if new is not None:
@@ -625,7 +646,7 @@ class AclResource(
 
     def _role_changed(self, key: str, old: RoleRow | None, new: RoleRow | None) -> None:
         if key in self.tokens_linked_to:
-            self.acl_changes += 1
+            self.note_acl_change(key)
         regroup(self.roles_linked_to, key, old.policies if old else (), new.policies if new else ())
         if old is not None and self.role_ids.get(old.name) == key:
             del self.role_ids[old.name]
@@ -638,7 +659,7 @@ class AclResource(
         regroup(self.tokens_linked_to, key, before.policies + before.roles, after.policies + after.roles)
         regroup(self.tokens_of_method, key, filter(None, [before.method]), filter(None, [after.method]))
         if old is not None:
-            self.acl_changes += 1
+            self.note_acl_change(key)
             if self.accessors.get(old.hash) == key:
                 del self.accessors[old.hash]
             if old.expires_ms:
@@ -660,6 +681,28 @@ def permissions_changed(tx: Tx, *, permissions: bool = True) -> None:
     if permissions:
         tx.invalidate(PERMISSIONS_KEY)
         tx.effect(PermissionsChanged())
+
+
+def token_digest(secret: str) -> bytes:
+    return sha256(secret.encode("utf-8", "surrogatepass")).digest() if secret else b""
+
+
+def token_hash(secret: str) -> int:
+    """Return the hash by which a read barrier names a token, to an agent that has sent its secret."""
+    return int.from_bytes(token_digest(secret)[:8], "big")
+
+
+def rules_chars_max(level: int) -> int:
+    """Return the length of the longest rules that a cluster at this feature level stores."""
+    return RULES_BYTES_MAX if level >= LARGE_RULES_LEVEL else SMALL_RULES_CHARS_MAX
+
+
+def check_rules_size(rules: str) -> None:
+    if (size := len(rules.encode())) > RULES_BYTES_MAX:
+        raise TooLarge(
+            f"Invalid Policy: its Rules have {size} bytes, and the policy size limit is {RULES_BYTES_MAX}:"
+            " divide them among several policies"
+        )
 
 
 def delete_token(tx: Tx, accessor: str) -> bool:

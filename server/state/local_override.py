@@ -8,7 +8,7 @@ neither replication nor a snapshot restore replaces. `node/authorizers.py` enfor
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import ClassVar, NamedTuple
+from typing import ClassVar, NamedTuple, cast
 
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.intention import ANY, split_source
@@ -208,8 +208,6 @@ class LocalOverrideResource(
     commands=(BlockToken, UnblockToken, DropObsoleteBlocks, AddLocalDeny, RemoveLocalDeny),
     queries=(LocalOverrides,),
 ):
-    acl_changes: int  # see `AclResource`
-
     def declare(self) -> None:
         self.blocks: Table[str, BlockRow] = Table(
             "blocked-tokens", BlockRow, self._block_changed, key=lambda row: row.accessor, ordered=True, stays=True
@@ -219,4 +217,4 @@ class LocalOverrideResource(
         )
 
     def _block_changed(self, key: str, old: BlockRow | None, new: BlockRow | None) -> None:
-        self.acl_changes += 1
+        cast("Tables", self).note_acl_change(key)

@@ -13,7 +13,7 @@ from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.agent.cluster.server_link import ServerLink
 from rostra.agent.proxies.connections import Host, read_host
 from rostra.runtime.tasks import Tasks
-from rostra.server.node.authorizers import grants_in
+from rostra.server.node.policies import grants_in
 from rostra.server.state.catalog import Register
 from rostra.wire.errors import Denied, NotFound
 from rostra.wire.frames import pack, unpack

@@ -95,7 +95,19 @@ LIBRARIES = {
 }
 #: Parts that must give the same result on every server and at every time, and what of the standard library they use.
 PURE = {
-    "acl": {"collections", "dataclasses", "difflib", "enum", "re", "typing", "urllib"},
+    "acl": {
+        "collections",
+        "dataclasses",
+        "difflib",
+        "enum",
+        "functools",
+        "hashlib",
+        "json",
+        "re",
+        "typing",
+        "urllib",
+        "zlib",
+    },
     "mesh": set(
         [
             "base64",

@@ -13,10 +13,14 @@ TokenRules = TypedDict(
         "default_allow": bool,
         "lists_keys": bool,
         "expires_ms": NotRequired[int],
+        "digests": NotRequired[Sequence[str]],
+        "policy": NotRequired[str],
     },
 )
-#: Resolve the caller's token to its rules.
-ACL_RESOLVE = Method[NoArguments, TokenRules]("acl.rights")
+WantedPolicy = TypedDict("WantedPolicy", {"policy": NotRequired[str]})
+#: Resolve the caller's token to its rules. If the request has `policy`, large policies may be listed in `digests`
+#: instead of `grants`. If `policy` is one of those digests, the reply has that policy (`CompiledPolicy.encoded`).
+ACL_RESOLVE = Method[WantedPolicy, TokenRules]("acl.rights")
 
 OwnToken = TypedDict("OwnToken", {"token": RowFields, "names": dict[str, str]})
 #: Return the caller's token without its hash, and the names of its policies and roles by ID.

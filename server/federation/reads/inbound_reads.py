@@ -97,6 +97,7 @@ class InboundReads:
     ) -> None:
         node = self._node
         await node.barrier(mode)
+        await node.until_compiled(caller)
         await node.watches.until_fully_applied()
         can = node.check_query(query, caller)
         evaluation = node.store.evaluate(query, can)
@@ -126,6 +127,7 @@ class InboundReads:
 
     async def _authorize(self, query: Query[object], caller: Caller) -> Authorizer:
         node = self._node
+        await node.until_compiled(caller)
         await node.watches.until_fully_applied()
         with suppress(Denied):
             return node.check_query(query, caller)

@@ -22,12 +22,12 @@ from rostra.server.federation.replication.protocol import CHUNK_ROWS, Stopped
 from rostra.server.state.acl import (
     ANONYMOUS,
     LINKS_MAX,
-    RULES_CHARS_MAX,
     TEXT_CHARS_MAX,
     HashKeyRow,
     PolicyRow,
     RoleRow,
     TokenRow,
+    rules_chars_max,
 )
 from rostra.server.state.config_entry import IntentionIndexRow
 from rostra.server.state.intention import SetIntention
@@ -118,6 +118,8 @@ def _row(name: str, key: Any, fields: Any, level: int, is_from_newer: bool) -> o
         require(since <= level or field not in fields, f"its field {field} needs feature level {since}")
     for field, value in fields.items():
         require(type(value) is not int or field == "drain_ms" or 0 <= value <= NUMBER_MAX, f"{field} is out of range")
+    if isinstance(row, PolicyRow):
+        require(len(row.rules) <= rules_chars_max(level), "its rules are too long")
     own_key, row = _checked(row, is_from_newer)
     require(key == own_key, "it has another key")
     return row
@@ -151,7 +153,6 @@ def _checked(row: object, is_from_newer: bool) -> tuple[Key, object]:
 
 def _check_policy(row: PolicyRow, is_from_newer: bool) -> None:
     """Check a policy. A rule that this version skips has no effect at the primary either, unless that is newer."""
-    require(len(row.rules) <= RULES_CHARS_MAX, "its rules are too long")
     require(max(len(row.name), len(row.description)) <= TEXT_CHARS_MAX, "a text is too long")
     if not is_from_newer:
         return

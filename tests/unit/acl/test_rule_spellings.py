@@ -8,7 +8,7 @@ import pytest
 
 from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.rules import BadRule, read_rules
-from rostra.server.node.authorizers import grants_in
+from rostra.server.node.policies import grants_in
 from rostra.wire.hcl import parse_entries
 from tests.support.real_consul import needs_consul
 from tests.unit.acl.test_permissions_against_consul import consul, ours, questions  # noqa: F401 - a fixture

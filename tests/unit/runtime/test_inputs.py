@@ -10,7 +10,7 @@ import pytest
 
 from rostra.runtime import inputs
 from rostra.runtime.inputs import InputError
-from rostra.server.node.authorizers import grants_in
+from rostra.server.node.policies import grants_in
 from rostra.wire import hcl
 from rostra.wire.durations import parse_duration
 from tests.support.saved_files import SAVED_AS

@@ -14,7 +14,7 @@ from rostra.server.federation.replication.plan import Plan, plan
 from rostra.server.federation.replication.protocol import Buckets, Stopped, chunks
 from rostra.server.federation.replication.receiver import Receiver
 from rostra.server.federation.replication.validation import validated
-from rostra.server.node.authorizers import AclSettings, TokenAuthorizers, granted
+from rostra.server.node.authorizers import AclSettings, TokenAuthorizers
 from rostra.server.state.acl import PERMISSIONS_KEY, BeginAcls, PolicyRow, SetToken, TokenRow
 from rostra.server.state.auth_method import DeleteMethod, MethodRow
 from rostra.server.state.cluster import RaiseLevel
@@ -242,7 +242,8 @@ async def test_token_has_its_old_or_its_new_permissions_throughout_a_large_batch
         return {("tokens", f"t{number}"): None for number in range(500)} | {row[:2]: row[2] for row in rows}
 
     def permissions() -> dict[str, object]:
-        return {key: {one.grant for one in granted(tables, row, "dc1")} for key, row in tables.tokens.rows.items()}
+        tokens = TokenAuthorizers(lambda: log.store, AclSettings(), "dc1")
+        return {key: tokens.authorizer(tables, row).grants for key, row in tables.tokens.rows.items()}
 
     list(transactions(log, await plan(tables, state())))
     old = permissions()

@@ -77,13 +77,14 @@ def test_only_blocks_of_deleted_tokens_are_dropped(secured):
 
 def test_blocks_cannot_lock_the_operator_out(secured):
     tables = secured.store.tables
+    tokens = TokenAuthorizers(lambda: secured.store, AclSettings(), "dc1")
     with pytest.raises(BadRequest, match="Blocking the request's authorization token"):
-        check_lockout(BlockToken("a"), "a", tables, "dc1", 0)
+        check_lockout(BlockToken("a"), "a", tables, tokens, 0)
     demotion = SetToken("a", {"policies": ()}, exists=True)
-    check_lockout(demotion, "a", tables, "dc1", 0)
+    check_lockout(demotion, "a", tables, tokens, 0)
     secured.do(BlockToken("b"))
     with pytest.raises(BadRequest, match="no token with acl:write"):
-        check_lockout(demotion, "a", tables, "dc1", 0)
+        check_lockout(demotion, "a", tables, tokens, 0)
 
 
 def test_overrides_are_limited(secured, monkeypatch):
