@@ -19,10 +19,10 @@ _CHECKS = frozenset(name for name in vars(Authorizer) if not name.startswith("_"
 class RecordingAuthorizer:
     """An `Authorizer` that passes each check on to `can`, and records it."""
 
-    __slots__ = ("_can", "_results")
+    __slots__ = ("_results", "wrapped")
 
     def __init__(self, can: Authorizer) -> None:
-        self._can = can
+        self.wrapped = can
         self._results: dict[Permission, bool] = {}
 
     @property
@@ -40,7 +40,7 @@ class RecordingAuthorizer:
             permission = name, *arguments
             result = self._results.get(permission)
             if result is None:
-                result = self._results[permission] = getattr(self._can, name)(*arguments)
+                result = self._results[permission] = getattr(self.wrapped, name)(*arguments)
             return result
 
         return check

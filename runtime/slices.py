@@ -14,9 +14,11 @@ import heapq
 import itertools
 import time
 from collections.abc import AsyncIterator, Callable, Hashable, Iterable
+from contextlib import suppress
 from typing import TypeVar
 from weakref import WeakKeyDictionary
 
+K = TypeVar("K")
 T = TypeVar("T")
 
 #: The number of rows in one slice: about 0.3 ms for joined rows.
@@ -25,6 +27,8 @@ SLICE_ROWS = 100
 BUDGET_S = 0.001
 #: The number of waiting tasks that are woken to use one iteration's budget.
 WOKEN_AT_ONCE = 8
+#: The number of entries that a discarded `LargeDict` frees in one iteration.
+FREED_AT_ONCE = 256
 
 #: Measures the budget, in seconds. A test may replace it with a counter of work.
 clock: Callable[[], float] = time.perf_counter
@@ -116,3 +120,22 @@ async def in_slices(items: Iterable[T], size: int = SLICE_ROWS, lane: Hashable =
         if len(part) < size:
             return
         await work_queue().turn(lane)
+
+
+class LargeDict(dict[K, T]):
+    """A dict that frees its entries over many loop iterations once its last user has dropped it."""
+
+    __slots__ = ()
+
+    def __del__(self) -> None:
+        self._free_later()
+
+    def _free_later(self) -> None:
+        if len(self) > FREED_AT_ONCE:
+            with suppress(RuntimeError):  # there is no loop to block
+                asyncio.get_running_loop().call_soon(self._free_some)
+
+    def _free_some(self) -> None:
+        for _ in range(FREED_AT_ONCE):
+            self.popitem()
+        self._free_later()

@@ -40,6 +40,7 @@ from rostra.wire.fetch import FETCH_LEVEL
 from rostra.wire.frames import ANSWER_FRAME_BYTES_MAX
 from rostra.wire.jitter import patience_s, respite_s, spread_s
 from rostra.wire.outcome import Outcome
+from rostra.wire.progress import next_chunk
 from rostra.wire.reasons import Reason
 from rostra.wire.rpc import END, HIDES, Lost, RpcClient, check_hello, hello
 from rostra.wire.single_flight import SingleFlight
@@ -190,8 +191,7 @@ class ServerLink(ServerRequests):
             client = await self._connected_for(kind, token, deadline)
             was_behind = self.lag.is_behind
             try:
-                async with asyncio.timeout(max(0.0, deadline - time.monotonic())):
-                    return await self._told(self._read(client, kind, args, min_index, Caller(token)))
+                return await self._told(self._read(client, kind, args, min_index, Caller(token)))
             except Denied:
                 self.lag.refused(kind, token)
                 if not was_behind:
@@ -206,12 +206,12 @@ class ServerLink(ServerRequests):
         """Return the error of a read that timed out: an overload if the server responds to pings and has a leader."""
         if self._loop.time() - self._leader_known_at > LEADERLESS_S:
             return NoLeader()
-        return overloaded(f"a read took more than {HOLD_S:g} s; retry later, or ask for less")
+        return overloaded(f"a read made no progress for {HOLD_S:g} s; retry later")
 
     async def _read(self, client: RpcClient, kind: str, args: object, min_index: int, caller: Caller) -> ReadAnswer[R]:
         with closing(client.stream("read", kind, args, min_index, caller.packed())) as stream:
             rows: list[tuple[Key, WireRow[R]]] = []
-            while (chunk := await stream.next()) is not None:
+            while (chunk := await next_chunk(stream, HOLD_S)) is not None:
                 rows += chunk.rows
                 if chunk.flags & END:
                     return ReadAnswer(chunk.index, chunk.watch_keys, rows, bool(chunk.flags & HIDES))

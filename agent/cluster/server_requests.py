@@ -22,7 +22,7 @@ from rostra.wire.caller import ANONYMOUS, Caller
 from rostra.wire.codec import encode_value
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, Timeout
 from rostra.wire.feature_level import FIRST_LEVEL
-from rostra.wire.methods import Method, Reply, Request, RequestOf, StreamMethod
+from rostra.wire.methods import Method, ReadMethod, Reply, Request, RequestOf, StreamMethod
 from rostra.wire.reasons import Reason
 from rostra.wire.resume import Held
 from rostra.wire.rpc import CHUNK_BYTES, DONE, FULL, HIDES, ByteStream, Lost, RpcClient
@@ -234,6 +234,10 @@ class ServerRequests:
                 self.lag.refused(method, caller.token)
                 if not was_behind or (once and e.reason is not Reason.UNKNOWN_TOKEN):
                     raise
+            except Timeout:
+                if isinstance(method, ReadMethod):
+                    raise NoLeader(f"the servers did not respond to the read {method} in time; retry later") from None
+                raise
             except Lost:
                 if once:
                     raise Timeout("the server was lost before it answered; it may or may not have been done") from None

@@ -24,6 +24,7 @@ from rostra.mesh.graph import contradictions, needs
 from rostra.mesh.kinds.intentions import drain_ms, open_connections, with_sources
 from rostra.mesh.kinds.parts import is_name
 from rostra.mesh.kinds.routing import routing_field_of_level_5
+from rostra.server.state.cursors import scan_group
 from rostra.server.state.intention import DeleteIntention, SetIntention, invalidate_entry, refuse_site_in_name
 from rostra.server.state.normalize import canonical
 from rostra.server.state.pacing import paced, spend
@@ -200,7 +201,7 @@ class ConfigEntries:
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         return not self.name or (self.of_kind in KINDS and KINDS[self.of_kind].may_read(can, self.name))
 
-    def keys(self, view: View) -> list[EntryKey]:
+    def keys(self, view: View) -> Iterable[EntryKey]:
         kind = self.of_kind
         name = self.name.lower()
         if kind in _WITH_STATUS:
@@ -215,7 +216,7 @@ class ConfigEntries:
             of_peers = view.tables.peer_intentions.rows if self.with_peers else ()
             return [(kind, destination) for destination in sorted({*view.tables.intentions_for, *of_peers})]
         view.reads(f"table:{kind}")
-        return list(view.tables.entries_of_kind.get(kind, ()))
+        return scan_group(view.tables.entries_of_kind, kind)
 
     def row(self, view: View, key: EntryKey) -> ConfigEntryRow | None:
         is_meant = key[0] == self.of_kind and self.name.lower() in ("", key[1])

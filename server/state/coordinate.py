@@ -6,10 +6,12 @@ batches. A node's coordinate is deleted with the node.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
+from rostra.server.state.cursors import scan
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.transaction import CatalogQuery, ServerCommand, Tx, View
 
@@ -49,9 +51,9 @@ class Coordinates(CatalogQuery):
     kind: ClassVar[str] = "coordinate.list"
     only: tuple[str, ...] = ()
 
-    def keys(self, view: View) -> list[str]:
+    def keys(self, view: View) -> Iterable[str]:
         view.reads("table:coordinates")
-        return sorted(set(self.only)) or list(view.tables.coordinates.order or ())
+        return sorted(set(self.only)) or scan(view.tables.coordinates.order)
 
     def row(self, view: View, key: str) -> CoordinateRow | None:
         return view.tables.coordinates.get(key) if not self.only or key in self.only else None

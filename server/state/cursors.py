@@ -6,9 +6,10 @@ key that exists from its start to its end. It may or may not yield a key that is
 
 from __future__ import annotations
 
+import heapq
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import islice
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import groupby, islice
 from typing import Any, TypeVar
 
 from sortedcontainers import SortedList
@@ -32,14 +33,19 @@ def scan_group(groups: Mapping[N, Sequence[K]], name: N) -> Iterator[K]:
     return _scan(lambda: groups.get(name, ()))
 
 
-def scan_prefix(keys: SortedList, prefix: str) -> Iterator[str]:
-    """Return a cursor over the keys that begin with `prefix`."""
+def scan_prefix(keys: SortedList, prefix: str, start: str = "") -> Iterator[str]:
+    """Return a cursor over the keys that begin with `prefix`, from the key `start` on."""
     end = after_prefix(prefix)
-    page = list(islice(keys.irange(prefix, end, (True, False)), PAGE_KEYS))
+    page = list(islice(keys.irange(start or prefix, end, (True, False)), PAGE_KEYS))
     yield from page
     while len(page) == PAGE_KEYS:
         page = list(islice(keys.irange(page[-1], end, (False, False)), PAGE_KEYS))
         yield from page
+
+
+def merge(*cursors: Iterable[Any]) -> Iterator[Any]:
+    """Return a cursor over the distinct keys of several cursors."""
+    return (key for key, _ in groupby(heapq.merge(*cursors)))
 
 
 def _scan(current: Callable[[], Sequence[Any]]) -> Iterator[Any]:

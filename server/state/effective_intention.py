@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator
 from hashlib import blake2b
 
 from rostra.acl.intention import ANY, LOCAL_DENY, precedence
+from rostra.server.state.cursors import merge
 from rostra.server.state.local_override import DenyRow
 from rostra.server.state.resource import Pair
 from rostra.server.state.rows import IntentionRow
@@ -44,14 +45,16 @@ def effective(tables: Tables, key: Pair) -> IntentionRow | None:
     )
 
 
-def with_local_denies(tables: Tables, stored: Iterable[Pair], destinations: Iterable[str] | None = None) -> list[Pair]:
-    """Return the sorted keys in `stored`, and those of the rows that local denies add.
+def with_local_denies(
+    tables: Tables, stored: Iterable[Pair], destinations: Iterable[str] | None = None
+) -> Iterable[Pair]:
+    """Merge the sorted keys in `stored` with those of the rows that local denies add.
 
     `destinations` are in lower case, and limit the added rows. The caller filters the rows further.
     """
     if not tables.denies.rows:
-        return sorted(stored)
-    return sorted({*stored, *_added(tables, None if destinations is None else set(destinations))})
+        return stored
+    return merge(stored, sorted(_added(tables, None if destinations is None else set(destinations))))
 
 
 def _added(tables: Tables, destinations: set[str] | None) -> Iterator[Pair]:

@@ -13,6 +13,18 @@ from rostra.server.state.transaction import Key, View
 R = TypeVar("R")
 
 
+def for_reader(query: Query[R], can: Authorizer) -> Query[R]:
+    """Return the query that is evaluated when a reader with the permissions `can` asks for `query`."""
+    adapt = getattr(query, "for_reader", None)
+    return query if adapt is None else adapt(can)
+
+
+def row_key(query: Query[object], changed: object) -> object:
+    """Return the key of the row that must be read again after an invalidation has named the key `changed`."""
+    convert = getattr(query, "row_key", None)
+    return getattr(query, "only_key", changed) if convert is None else convert(changed)
+
+
 class Evaluation(Generic[R]):
     """A query in progress. Its index and watch keys are known at once, and its keys and rows are read in steps.
 
@@ -24,7 +36,7 @@ class Evaluation(Generic[R]):
     __slots__ = ("_can", "done", "hides", "index", "keys", "query", "view", "watch_keys")
 
     def __init__(self, query: Query[R], view: View, can: Authorizer) -> None:
-        self.query = query
+        self.query = query = for_reader(query, can)
         self._can = can
         self.view = view
         self.keys = iter(query.keys(view))  # those that are not read yet

@@ -5,10 +5,12 @@ An event may target only some nodes. Servers store its filters unchanged, and ag
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
+from rostra.server.state.cursors import scan
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.transaction import PublicQuery, Tables, Tx, View
 from rostra.wire.errors import BadRequest
@@ -69,9 +71,9 @@ class Events(PublicQuery):
 
     kind: ClassVar[str] = "event.list"
 
-    def keys(self, view: View) -> list[str]:
+    def keys(self, view: View) -> Iterable[str]:
         view.reads("table:events")
-        return list(view.tables.events.order or ())
+        return scan(view.tables.events.order)
 
     def row(self, view: View, key: str) -> EventRow | None:
         return view.tables.events.get(key)

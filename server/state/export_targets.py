@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from typing import ClassVar
@@ -10,6 +10,7 @@ from typing import ClassVar
 from rostra.acl.authorizer import Authorizer
 from rostra.mesh.chain import Options, compile_chain
 from rostra.server.state.config_entry import EXPORTS_KEY, ROUTING_KINDS, find_entry
+from rostra.server.state.cursors import scan
 from rostra.server.state.exports import NEVER_EXPORTED, exported_to
 from rostra.server.state.link import ACCEPTED, WATCH_KEY
 from rostra.server.state.resource import Resource
@@ -46,10 +47,10 @@ class ExportedPeers(UnfilteredQuery):
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         return can.service_read(self.service)
 
-    def keys(self, view: View) -> list[str]:
+    def keys(self, view: View) -> Iterable[str]:
         view.reads(EXPORTS_KEY)
         view.reads(WATCH_KEY)
-        return list(view.tables.links.order or ())
+        return scan(view.tables.links.order)
 
     def row(self, view: View, key: str) -> tuple[str] | None:
         tables = view.tables

@@ -10,6 +10,7 @@ A *topic* is one list of rows of one site: (site, part, service name in lower ca
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any, ClassVar, NamedTuple, cast
@@ -18,6 +19,7 @@ from zlib import crc32
 import msgpack
 
 from rostra.acl.authorizer import Authorizer
+from rostra.server.state.cursors import scan_group
 from rostra.server.state.effects import WantedImportsChanged
 from rostra.server.state.health import Instance, InstanceQuery, sees_instance
 from rostra.server.state.link import ACCEPTED
@@ -269,7 +271,7 @@ class ImportedInstances(PublicQuery):
     service: str
     connect: bool = False
 
-    def keys(self, view: View) -> list[Pair]:
+    def keys(self, view: View) -> Iterable[Pair]:
         return _keys(view, self._topic())
 
     def row(self, view: View, key: Pair) -> Instance | None:
@@ -289,7 +291,7 @@ class ImportedGateways(InstanceQuery, PublicQuery):
     kind: ClassVar[str] = "imports.gateways"
     site: str
 
-    def keys(self, view: View) -> list[Pair]:
+    def keys(self, view: View) -> Iterable[Pair]:
         return _keys(view, (self.site, GATEWAYS, ""))
 
     def row(self, view: View, key: Pair) -> Instance | None:
@@ -307,7 +309,7 @@ class ImportedChain(PublicQuery):
     site: str
     service: str
 
-    def keys(self, view: View) -> list[Pair]:
+    def keys(self, view: View) -> Iterable[Pair]:
         return _keys(view, (self.site, CHAIN, self.service.lower()))
 
     def row(self, view: View, key: Pair) -> ConfigEntryRow | None:
@@ -329,7 +331,7 @@ class ImportedServices(PublicQuery):
     site: str = ""
     service: str = ""
 
-    def keys(self, view: View) -> list[Pair]:
+    def keys(self, view: View) -> Iterable[Pair]:
         tables = view.tables
         view.reads(SERVICES_KEY)
         view.reads(STATUS_KEY)
@@ -388,10 +390,10 @@ def _reason(state: str, site: str, service: str) -> str:
     }.get(state, "")
 
 
-def _keys(view: View, topic: Topic) -> list[Pair]:
+def _keys(view: View, topic: Topic) -> Iterable[Pair]:
     view.reads(watch_key_of(topic[:1]))
     view.reads(watch_key_of(topic))
-    return list(view.tables.imported_in.get(topic, ())) if topic[0] in view.tables.import_status.rows else []
+    return scan_group(view.tables.imported_in, topic) if topic[0] in view.tables.import_status.rows else []
 
 
 def _row(view: View, topic: Topic, key: Pair) -> ImportedRow | None:

@@ -7,8 +7,10 @@ match case-sensitively. `acl/intention.py` decides which intention wins, for the
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from hashlib import blake2b
+from itertools import chain
 from typing import Annotated, ClassVar
 
 from rostra.acl.authorizer import Authorizer
@@ -17,6 +19,7 @@ from rostra.acl.permission import connection_action
 from rostra.mesh.entries import CHARS_MAX, INTENTIONS, decode, lines, size_of, size_problems
 from rostra.mesh.graph import missing_providers
 from rostra.mesh.kinds.intentions import SITE_IN_NAME, SOURCES_MAX, open_connections
+from rostra.server.state.cursors import merge, scan, scan_group
 from rostra.server.state.effective_intention import effective, with_local_denies
 from rostra.server.state.normalize import canonical
 from rostra.server.state.peer_intention import WATCH_KEY as OF_PEERS
@@ -225,19 +228,19 @@ class Intentions(PublicQuery):
     #: Add the intentions with a `Peer`, under the keys (source, destination, peer). Older agents never ask for them.
     with_peers: bool = False
 
-    def keys(self, view: View) -> list[_Key]:
+    def keys(self, view: View) -> Iterable[_Key]:
         view.reads("table:intentions")
-        return [*self._local_keys(view.tables), *_peer_keys(view, self.with_peers, None)]
+        return chain(self._local_keys(view.tables), _peer_keys(view, self.with_peers, None))
 
-    def _local_keys(self, tables: Tables) -> list[Pair]:
+    def _local_keys(self, tables: Tables) -> Iterable[Pair]:
         if self.id:
             return list(tables.intentions_by_id.get(self.id, ()))
         if self.pair:
             return sorted(tables.intentions_like(*self.pair))
         if self.source:
-            stored = (key for name in _or_any(self.source) for key in tables.intentions_from.get(name, ()))
+            stored = merge(*(scan_group(tables.intentions_from, name) for name in _or_any(self.source)))
             return with_local_denies(tables, stored)
-        return with_local_denies(tables, tables.intentions.order or ())
+        return with_local_denies(tables, scan(tables.intentions.order))
 
     def row(self, view: View, key: _Key) -> IntentionRow | None:
         row = view.tables.intentions.get((key[0], key[1])) if self.id or self.pair else _row(view.tables, key)
@@ -270,17 +273,17 @@ class IntentionsFor(UnfilteredQuery):
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         return can.intention_read(self.destination)
 
-    def keys(self, view: View) -> list[_Key]:
-        found: list[Pair] = []
+    def keys(self, view: View) -> Iterable[_Key]:
+        found: list[Iterable[Pair]] = []
         for destination in sorted(_or_any(self.destination)):
             view.reads("intention:" + destination)
             if self.source:
                 for source in _or_any(self.source):
-                    found += view.tables.intentions_like(source, destination)
+                    found.append(sorted(view.tables.intentions_like(source, destination)))
             else:
-                found += view.tables.intentions_for.get(destination, ())
+                found.append(scan_group(view.tables.intentions_for, destination))
         names = sorted(_or_any(self.destination))
-        return [*with_local_denies(view.tables, found, names), *_peer_keys(view, self.with_peers, names)]
+        return chain(with_local_denies(view.tables, merge(*found), names), _peer_keys(view, self.with_peers, names))
 
     def row(self, view: View, key: _Key) -> IntentionRow | None:
         if self.source and key[0].lower() not in _or_any(self.source):

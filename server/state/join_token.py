@@ -7,11 +7,12 @@ so a node can retry without using up the token.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from rostra.server.state.cluster import ROLES
+from rostra.server.state.cursors import scan
 from rostra.server.state.effects import JoinTokensChanged
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.rows import WireRow, wire_row
@@ -168,9 +169,9 @@ class JoinTokens(OperatorQuery, UnfilteredQuery):
 
     kind: ClassVar[str] = "join-token.list"
 
-    def keys(self, view: View) -> list[str]:
+    def keys(self, view: View) -> Iterable[str]:
         view.reads("table:join-tokens")
-        return list(view.tables.join_tokens.order or ())
+        return scan(view.tables.join_tokens.order)
 
     def row(self, view: View, key: str) -> JoinTokenRow | None:
         return view.tables.join_tokens.get(key)

@@ -10,13 +10,17 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
+from operator import attrgetter
 from typing import ClassVar
 
 from sortedcontainers import SortedList
 
 from rostra.acl.authorizer import Authorizer
+from rostra.server.state.cursors import merge, scan_prefix
 from rostra.server.state.effects import TreeDeleted
+from rostra.server.state.kv_folders import Folders, folders_for
 from rostra.server.state.lock import DELETED, Ending, begin_hold, end_hold
+from rostra.server.state.range_max import RangeMax
 from rostra.server.state.resource import Deletions, Resource, Table
 from rostra.server.state.rows import KVRow, WireRow
 from rostra.server.state.transaction import PART_ROWS, Leader, Tables, Tx, UnfilteredQuery, View
@@ -179,8 +183,9 @@ class ListKeys:
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         return can.key_list(self.prefix)
 
-    def keys(self, view: View) -> list[str]:
-        return view.reads_keys_under(self.prefix)
+    def keys(self, view: View) -> Iterator[str]:
+        view.reads_prefix(self.prefix)
+        return scan_prefix(view.tables.kv_names, self.prefix)
 
     def row(self, view: View, key: str) -> KVRow | None:
         return view.tables.kv.get(key) if key.startswith(self.prefix) else None
@@ -191,16 +196,25 @@ class ListKeys:
 
 @dataclass(frozen=True, slots=True)
 class KeyNames:
-    """Query {key: (key,)} of all keys that begin with `prefix`."""
+    """Query {key: (key,)} of all keys that begin with `prefix`.
+
+    With a `separator`, a server may send a common prefix in place of keys that are equal up to the separator. The
+    receiver must still cut the names, because older servers send all keys.
+    """
 
     kind: ClassVar[str] = "kv.names"
     prefix: str
+    separator: str = ""
+
+    def for_reader(self, can: Authorizer) -> KeyNames | Folders:
+        return (folders_for(can, self.prefix, self.separator) or self) if self.separator else self
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         return can.key_list(self.prefix)
 
-    def keys(self, view: View) -> list[str]:
-        return view.reads_keys_under(self.prefix)
+    def keys(self, view: View) -> Iterator[str]:
+        view.reads_prefix(self.prefix)
+        return scan_prefix(view.tables.kv_names, self.prefix)
 
     def row(self, view: View, key: str) -> tuple[str] | None:
         return (key,) if key.startswith(self.prefix) and key in view.tables.kv.rows else None
@@ -213,7 +227,8 @@ class KVResource(Resource, commands=(SetKey, DeleteKey, DeleteTree), queries=(Ge
     """The KV table, and the tombstones that keep the index of each deletion until they are reaped."""
 
     def declare(self) -> None:
-        self.kv_names: SortedList = SortedList()  # keys of rows and of tombstones
+        self.kv_names: SortedList = SortedList()  # keys of rows
+        self.tombstone_names = RangeMax()
         self.kv_directories: dict[str, int] = {}  # directory -> index of the last change below it
         self.locks_of: dict[str, set[str]] = {}  # session -> keys that it holds
         self.kv: Table[str, KVRow] = Table("kv", KVRow, self._kv_changed, key=lambda row: row.key, load=self._load_keys)
@@ -228,26 +243,18 @@ class KVResource(Resource, commands=(SetKey, DeleteKey, DeleteTree), queries=(Ge
         self.index_of["kv"] = self._key_index
         self.index_of["kvdir"] = self._directory_index
 
-    def keys_under(self, prefix: str) -> list[str]:
-        """Return the keys that begin with `prefix`, sorted."""
-        names = self.names_under(prefix)
-        rows = self.kv.rows
-        return [key for key in names if key in rows] if self.tombstones.rows else list(names)
-
     def rows_under(self, prefix: str) -> Iterator[KVRow]:
         """Iterate lazily over the rows whose keys begin with `prefix`."""
-        return (row for key in self.names_under(prefix) if (row := self.kv.rows.get(key)) is not None)
+        return (row for key in scan_prefix(self.kv_names, prefix) if (row := self.kv.rows.get(key)) is not None)
 
     def names_under(self, prefix: str, after: str | None = None) -> Iterator[str]:
         """Iterate over the keys and tombstones that begin with `prefix`, starting after the given key."""
-        if not prefix and after is None:
-            return iter(self.kv_names)
-        end = after_prefix(prefix) if prefix else None
-        first, inclusive = (prefix, True) if after is None else (after, False)
-        return self.kv_names.irange(first, end, (inclusive, False))  # type: ignore[no-any-return]
+        start = prefix if after is None else after + "\0"
+        end = after_prefix(prefix)
+        return merge(self.kv_names.irange(start, end, (True, False)), self.tombstone_names.names(start, end))
 
-    def prefix_index(self, prefix: str, keys: list[str]) -> int:
-        """Return the X-Consul-Index for a listing of `prefix`. `keys` are the existing keys under that prefix.
+    def prefix_index(self, prefix: str) -> int:
+        """Return the X-Consul-Index for a listing of `prefix`.
 
         A directory (a prefix that ends in "/") has a stored index. For any other prefix, the result is the highest
         index of the matching rows and tombstones. If too many keys match, the enclosing directory's index is used
@@ -257,14 +264,14 @@ class KVResource(Resource, commands=(SetKey, DeleteKey, DeleteTree), queries=(Ge
         deletion's index is higher than any index returned before.
         """
         directory = directory_of(prefix)
-        if directory == prefix or len(keys) > EXACT_PREFIX_KEYS_MAX:
+        if directory == prefix:
             return self._directory_index(directory)
-        rows = self.kv.rows
-        index = max([rows[key].modify_index for key in keys], default=0)
-        tombstones = self.tombstones.rows
-        if tombstones:
-            index = max(index, max([tombstones.get(key, 0) for key in self.names_under(prefix)], default=0))
-        return max(self.floors.rows["kv"], index)
+        end = after_prefix(prefix)
+        keys = list(islice(self.kv_names.irange(prefix, end, (True, False)), EXACT_PREFIX_KEYS_MAX + 1))
+        if len(keys) > EXACT_PREFIX_KEYS_MAX:
+            return self._directory_index(directory)
+        written = max(map(attrgetter("modify_index"), map(self.kv.get, keys)), default=0)
+        return max(self.floors.rows["kv"], written, self.tombstone_names.highest(prefix, end))
 
     def _key_index(self, key: str) -> int:
         row = self.kv.rows.get(key)
@@ -275,14 +282,12 @@ class KVResource(Resource, commands=(SetKey, DeleteKey, DeleteTree), queries=(Ge
 
     def _kv_changed(self, key: str, old: KVRow | None, new: KVRow | None) -> None:
         if old is None:
-            if key not in self.tombstones.rows:
-                self.kv_names.add(key)
+            self.kv_names.add(key)
             before = ""
         else:
             before = old.session
         if new is None:
-            if key not in self.tombstones.rows:
-                self.kv_names.remove(key)
+            self.kv_names.remove(key)
             after = ""
         else:
             after = new.session
@@ -296,12 +301,11 @@ class KVResource(Resource, commands=(SetKey, DeleteKey, DeleteTree), queries=(Ge
                 self.locks_of.setdefault(after, set()).add(key)
 
     def _tombstone_changed(self, key: str, old: int | None, new: int | None) -> None:
-        if key in self.kv.rows:
-            return
-        if old is None:
-            self.kv_names.add(key)
-        elif new is None:
-            self.kv_names.remove(key)
+        if old is not None:
+            self.tombstone_names.remove(key)
+        if new is not None:
+            self.tombstone_names.add(key, new)
+        elif key not in self.kv.rows:
             # The tombstone was reaped. A directory that is unchanged since then has the floor's index from now on.
             highest = self.kv_directories
             for directory in parent_directories(key):
@@ -324,11 +328,8 @@ class KVResource(Resource, commands=(SetKey, DeleteKey, DeleteTree), queries=(Ge
             raise ValueError("a key is there twice")
 
     def _load_tombstones(self, rows: Sequence[tuple[str, int]]) -> None:
-        keys = self.kv.rows
-        tombstones = self.tombstones.rows
-        self.kv_names.update([key for key in dict(rows) if key not in keys and key not in tombstones])
         for key, index in rows:
-            tombstones[key] = index
+            self.tombstones.put(key, index)
             self._raise_directories(key, index)
 
     def _raise_directories(self, key: str, index: int) -> None:

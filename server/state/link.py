@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
+from rostra.server.state.cursors import scan
 from rostra.server.state.effects import LinkChanged
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.transaction import PublicQuery, ServerCommand, Tx, UnfilteredQuery, View
@@ -190,9 +191,9 @@ class Links(PublicQuery, UnfilteredQuery):
 
     kind: ClassVar[str] = "link.list"
 
-    def keys(self, view: View) -> list[str]:
+    def keys(self, view: View) -> Iterable[str]:
         view.reads(WATCH_KEY)
-        return list(view.tables.links.order or ())
+        return scan(view.tables.links.order)
 
     def row(self, view: View, key: str) -> LinkRow | None:
         return view.tables.links.get(key)

@@ -5,6 +5,7 @@ Each query covers all services, so that the number of a gateway's watches does n
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
@@ -18,6 +19,7 @@ from rostra.server.state.catalog import (
     mesh_destination,
 )
 from rostra.server.state.config_entry import EXPORTS_KEY, ROUTING_KINDS, find_entry
+from rostra.server.state.cursors import scan, scan_group
 from rostra.server.state.export_targets import local_targets
 from rostra.server.state.exports import exported_to
 from rostra.server.state.health import Instance, InstanceQuery, ServiceInstances
@@ -34,9 +36,9 @@ class MeshGateways(InstanceQuery, PublicQuery):
 
     kind: ClassVar[str] = "gateway.mesh"
 
-    def keys(self, view: View) -> list[Pair]:
+    def keys(self, view: View) -> Iterable[Pair]:
         _reads(view, MESH_GATEWAYS_KEY)
-        return list(view.tables.mesh_gateways.get(MESH_GATEWAY, ()))
+        return scan_group(view.tables.mesh_gateways, MESH_GATEWAY)
 
     def row(self, view: View, key: Pair) -> Instance | None:
         service = view.tables.services.get(key)
@@ -49,9 +51,10 @@ class MeshInstances(InstanceQuery, PublicQuery):
 
     kind: ClassVar[str] = "mesh-gateway.instances"
 
-    def keys(self, view: View) -> list[Pair]:
+    def keys(self, view: View) -> Iterable[Pair]:
         _reads(view, MESH_INSTANCES_KEY)
-        return sorted(key for key, row in view.tables.services.rows.items() if _is_in_mesh(row))
+        tables = view.tables
+        return ((node, each) for node in scan(tables.nodes.order) for each in scan_group(tables.services_on, node))
 
     def row(self, view: View, key: Pair) -> Instance | None:
         service = view.tables.services.get(key)

@@ -7,7 +7,7 @@ and that datacenter's ACLs have not been applied to them.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import ClassVar
 
@@ -80,7 +80,7 @@ class PeerInstances(PeerQuery):
     name: str
     connect: bool = False
 
-    def keys(self, view: View) -> list[Pair]:
+    def keys(self, view: View) -> Iterable[Pair]:
         view.reads(STATUS_KEY)
         keys = ImportedInstances(self.peer, self.name, self.connect).keys(view)
         return keys if self.is_visible(view.tables) else []
@@ -135,7 +135,7 @@ class PeerServices(PeerQuery):
 
     kind: ClassVar[str] = "peer.services"
 
-    def keys(self, view: View) -> list[Pair]:
+    def keys(self, view: View) -> Iterable[Pair]:
         return list(_pairs(self.reads(view, _INSTANCES)))
 
     def row(self, view: View, key: Pair) -> ServiceRow | None:
@@ -152,7 +152,7 @@ class PeerChecks(CheckQuery, PeerQuery):
 
     kind: ClassVar[str] = "peer.checks"
 
-    def keys(self, view: View) -> list[Pair]:
+    def keys(self, view: View) -> Iterable[Pair]:
         return [(node, service_id + _CHECK_SUFFIX) for node, service_id in _pairs(self.reads(view, _CHECKS))]
 
     def row(self, view: View, key: Pair) -> CheckRow | None:

@@ -7,11 +7,13 @@ session is deleted with it.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Annotated, ClassVar, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.acl import HIDDEN
+from rostra.server.state.cursors import scan
 from rostra.server.state.resource import Resource, Table, add, take
 from rostra.server.state.transaction import PublicQuery, Tables, Tx, View
 from rostra.wire.codec import decode_row
@@ -107,9 +109,9 @@ class Queries(PublicQuery):
 
     kind: ClassVar[str] = "query.list"
 
-    def keys(self, view: View) -> list[str]:
+    def keys(self, view: View) -> Iterable[str]:
         view.reads("table:queries")
-        return list(view.tables.prepared_queries.order or ())
+        return scan(view.tables.prepared_queries.order)
 
     def row(self, view: View, key: str) -> QueryRow | None:
         row = view.tables.prepared_queries.get(key)
@@ -129,9 +131,9 @@ class QueriesToRun(PublicQuery):
 
     kind: ClassVar[str] = "query.run"
 
-    def keys(self, view: View) -> list[str]:
+    def keys(self, view: View) -> Iterable[str]:
         view.reads("table:queries")
-        return list(view.tables.prepared_queries.order or ())
+        return scan(view.tables.prepared_queries.order)
 
     def row(self, view: View, key: str) -> QueryRow | None:
         row = view.tables.prepared_queries.get(key)

@@ -37,7 +37,12 @@ class Command(Protocol[Result_co]):
 
 
 class Query(Protocol[Row_co]):
-    """A read of the replicated state, answered as rows by key. An agent receives each row as a `WireRow`."""
+    """A read of the replicated state, answered as rows by key. An agent receives each row as a `WireRow`.
+
+    An invalidation names the key of a changed row. A query whose rows have other keys converts it in a method
+    `row_key`, or names its single row in `only_key`. A method `for_reader` can substitute a cheaper query for one
+    reader's permissions. `evaluation.py` applies all three.
+    """
 
     kind: ClassVar[str]
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
+from rostra.server.state.cursors import scan
 from rostra.server.state.effects import KeyRevoked
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.transaction import (
@@ -69,9 +71,9 @@ class RevokedKeys(OperatorQuery, UnfilteredQuery):
 
     kind: ClassVar[str] = "node.revoked"
 
-    def keys(self, view: View) -> list[str]:
+    def keys(self, view: View) -> Iterable[str]:
         view.reads("table:revoked")
-        return list(view.tables.revoked.order or ())
+        return scan(view.tables.revoked.order)
 
     def row(self, view: View, key: str) -> RevokedRow | None:
         return view.tables.revoked.get(key)

@@ -14,11 +14,13 @@ when such a session is created, and becomes critical when such a session ends.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import ClassVar
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state import kv
+from rostra.server.state.cursors import scan, scan_group
 from rostra.server.state.effects import LockReleased, SessionCreated, SessionEnded, SessionRenewed
 from rostra.server.state.lock import Ending, end_hold
 from rostra.server.state.prepared_query import end_queries_of
@@ -172,9 +174,9 @@ class Sessions(PublicQuery):
 
     kind: ClassVar[str] = "session.list"
 
-    def keys(self, view: View) -> list[str]:
+    def keys(self, view: View) -> Iterable[str]:
         view.reads("table:sessions")
-        return list(view.tables.sessions.order or ())
+        return scan(view.tables.sessions.order)
 
     def row(self, view: View, key: str) -> SessionRow | None:
         return view.tables.sessions.get(key)
@@ -190,9 +192,9 @@ class NodeSessions(PublicQuery):
     kind: ClassVar[str] = "session.node"
     node: str
 
-    def keys(self, view: View) -> list[str]:
+    def keys(self, view: View) -> Iterable[str]:
         view.reads("table:sessions")
-        return list(view.tables.sessions_on.get(view.tables.node_name(self.node), ()))
+        return scan_group(view.tables.sessions_on, view.tables.node_name(self.node))
 
     def row(self, view: View, key: str) -> SessionRow | None:
         row = view.tables.sessions.get(key)

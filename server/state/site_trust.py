@@ -6,12 +6,13 @@ omits them and a restore leaves them in place.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
 from hashlib import sha256
 from typing import ClassVar, NamedTuple
 
+from rostra.server.state.cursors import scan
 from rostra.server.state.link import ACCEPTED
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.transaction import PublicQuery, ServerCommand, Tables, Tx, UnfilteredQuery, View
@@ -144,9 +145,9 @@ class SiteTrusts(PublicQuery, UnfilteredQuery):
 
     kind: ClassVar[str] = "site-trust.list"
 
-    def keys(self, view: View) -> list[str]:
+    def keys(self, view: View) -> Iterable[str]:
         view.reads(WATCH_KEY)
-        return list(view.tables.site_trusts.order or ())
+        return scan(view.tables.site_trusts.order)
 
     def row(self, view: View, key: str) -> SiteTrustRow | None:
         row = view.tables.site_trusts.get(key)

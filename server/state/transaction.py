@@ -257,14 +257,10 @@ class View:
         self.reads(watch_key)
         self.broad_keys += (watch_key,)
 
-    def reads_keys_under(self, prefix: str) -> list[str]:
-        """Return the KV keys under `prefix`, and record that the result depends on all current and future ones."""
+    def reads_prefix(self, prefix: str) -> None:
+        """Record that the result depends on all current and future KV keys that begin with `prefix`."""
         self.watch_keys.append("kvdir:" + directory_of(prefix))
-        keys = self.tables.keys_under(prefix)
-        index = self.tables.prefix_index(prefix, keys)
-        if index > self.index:
-            self.index = index
-        return keys
+        self.index = max(self.index, self.tables.prefix_index(prefix))
 
 
 def watch_key_index(tables: Tables, watch_key: str) -> int:

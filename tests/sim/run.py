@@ -24,6 +24,7 @@ from typing import Any
 import pysyncobj.syncobj as library
 
 from rostra.runtime import log as logging
+from rostra.runtime import slices
 from rostra.server.node import server_pool as peers
 from rostra.server.raft import log as raft_log
 from rostra.server.raft import proposals, pysyncobj_adapter, replication, snapshotting
@@ -284,6 +285,8 @@ def virtual(world: World, *more: tuple[Any, str, Any]) -> Iterator[None]:
         (raft_log, "Links", ObservedLinks),
         (raft_log, "Role", ObservedRole),
         (scheduler, "_of_loop", {}),  # a scheduler refers to its loop, so the real table would keep every run alive
+        (slices, "_of_loop", {}),
+        (slices, "clock", VirtualTime.perf_counter),
         # Scale the limits down, so that a small run reaches all of them.
         (proposals, "BATCH_BYTES_MAX", 4 << 10),
         (storage, "POSITION_EVERY_S", 0.3),

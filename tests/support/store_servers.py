@@ -20,6 +20,7 @@ from rostra.server.ca.issue import create_root, sign_leaf
 from rostra.server.state.ca import SetRoot
 from rostra.server.state.cluster import Bootstrap, RaiseLevel
 from rostra.server.state.commands import COMMAND_VOCABULARY
+from rostra.server.state.evaluation import row_key
 from rostra.server.state.lock import about_lock
 from rostra.server.state.session import SessionInfo
 from rostra.server.state.store import Store
@@ -294,11 +295,12 @@ class StoreServers:
             view = self.store.view()
             evaluation = self.store.evaluate(watch.query, self.reader)
             now = dict.fromkeys(evaluation.keys)
+            keys = dict.fromkeys(key and row_key(evaluation.query, key) for key in keys)
             watch.watch_keys = frozenset(evaluation.watch_keys)
             rows = []
             removed = []
             for key in keys if None not in keys else [*now, *watch.keys.difference(now)]:
-                row = watch.query.row(view, key) if key in now else None
+                row = evaluation.query.row(view, key) if key in now else None
                 if row is None or not watch.query.visible(self.reader, key, row):
                     watch.keys.discard(key)
                     removed.append(over_the_wire(key))

@@ -42,6 +42,10 @@ class Method(str, Generic[Request, Reply]):
         return server.call("act", self, request, *caller)
 
 
+class ReadMethod(Method[Request, Reply]):
+    """A method that changes nothing. If it times out, its outcome is not in doubt, and the caller may simply retry."""
+
+
 class StreamMethod(str, Generic[Request, Reply]):
     """The name of an RPC method that transfers a byte stream. Agents call it with `Servers.download` or
     `Servers.upload`.

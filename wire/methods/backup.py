@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Any, NotRequired, TypedDict
 
-from rostra.wire.methods import Done, Method, NoArguments, StreamMethod
+from rostra.wire.methods import Done, Method, NoArguments, ReadMethod, StreamMethod
 
 SaveRequest = TypedDict("SaveRequest", {"mode": str})
 #: Stream a packed map of metadata, and then a dump of the state at one index.
@@ -24,7 +24,7 @@ SNAPSHOT_PREVIEW = StreamMethod[RestoreRequest, RestorePreview]("snapshot.previe
 #: `id` is "" if the cluster has no recovery key.
 RecoveryKeyStatus = TypedDict("RecoveryKeyStatus", {"cluster_id": str, "id": str, "created_ms": int})
 NewRecoveryKey = TypedDict("NewRecoveryKey", {"public_key": bytes, "replaces": str})
-RECOVERY_KEY_STATUS = Method[NoArguments, RecoveryKeyStatus]("recovery-key.status")
+RECOVERY_KEY_STATUS = ReadMethod[NoArguments, RecoveryKeyStatus]("recovery-key.status")
 RECOVERY_KEY_SET = Method[NewRecoveryKey, RecoveryKeyStatus]("recovery-key.set")
 
 AuditQuery = TypedDict(

@@ -6,7 +6,7 @@ The seal keys encrypt the secrets of both CAs.
 from collections.abc import Mapping, Sequence
 from typing import NotRequired, TypedDict
 
-from rostra.wire.methods import Done, Method, NoArguments
+from rostra.wire.methods import Done, Method, NoArguments, ReadMethod
 
 
 class SignedLeaf(TypedDict):
@@ -30,7 +30,7 @@ SIGN_AGENT_LEAF = Method[AgentCsr, SignedLeaf]("connect.sign-agent")
 CaStatusRequest = TypedDict("CaStatusRequest", {"only_health": NotRequired[bool]})
 CaHealth = TypedDict("CaHealth", {"Health": str, "Alarms": Sequence[str]})
 #: Return the mesh CA's health and, unless `only_health`, the other fields of `GET /v1/connect/ca/status`.
-CA_STATUS = Method[CaStatusRequest, CaHealth]("ca.status")
+CA_STATUS = ReadMethod[CaStatusRequest, CaHealth]("ca.status")
 
 
 class CaChange(TypedDict, total=False):
@@ -79,7 +79,7 @@ class ClusterCaStatus(TypedDict):
     more: int  # how many of them are left out
 
 
-CLUSTER_CA_STATUS = Method[NoArguments, ClusterCaStatus]("cluster-ca.status")
+CLUSTER_CA_STATUS = ReadMethod[NoArguments, ClusterCaStatus]("cluster-ca.status")
 #: Start a rotation of the cluster CA. Raises Conflict if one is in progress.
 CLUSTER_CA_ROTATE = Method[NoArguments, Done]("cluster-ca.rotate")
 

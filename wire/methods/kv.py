@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TypedDict
 
-from rostra.wire.methods import Method, RowFields
+from rostra.wire.methods import ReadMethod, RowFields
 
 PAGE_KEYS_MAX = 1000
 
@@ -28,4 +28,4 @@ class ChangesPage(TypedDict):
 
 
 #: List the readable keys below a prefix that have changed since a cursor.
-KV_CHANGES = Method[ChangesRequest, ChangesPage]("kv.changes")
+KV_CHANGES = ReadMethod[ChangesRequest, ChangesPage]("kv.changes")

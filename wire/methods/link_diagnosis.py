@@ -2,7 +2,7 @@
 
 from typing import NotRequired, TypedDict
 
-from rostra.wire.methods import Method, NoArguments
+from rostra.wire.methods import NoArguments, ReadMethod
 
 
 class SiteState(TypedDict):
@@ -18,4 +18,4 @@ class SiteState(TypedDict):
     outdated_nodes: NotRequired[list[str]]
 
 
-LINK_SITE_STATE = Method[NoArguments, SiteState]("link.site-state")
+LINK_SITE_STATE = ReadMethod[NoArguments, SiteState]("link.site-state")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TypedDict
 
-from rostra.wire.methods import Method
+from rostra.wire.methods import ReadMethod
 
 
 class LinkViewRequest(TypedDict):
@@ -23,4 +23,4 @@ class LinkView(TypedDict):
     problem: str  # why the last connection or attempt failed
 
 
-LINK_VIEW = Method[LinkViewRequest, LinkView]("link.view")
+LINK_VIEW = ReadMethod[LinkViewRequest, LinkView]("link.view")

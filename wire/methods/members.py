@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from typing import NotRequired, Required, TypedDict
 
 from rostra.wire.clones import Instance
-from rostra.wire.methods import Done, Method, NoArguments, StreamMethod
+from rostra.wire.methods import Done, Method, NoArguments, ReadMethod, StreamMethod
 from rostra.wire.methods.ca import NodeCertificate
 
 #: The node that a request is about. Agents send neither key: their server adds both when it forwards the request.
@@ -42,7 +42,7 @@ InstanceQuery = TypedDict(
 #: List a node's processes, other than `instance`, that are connected to the called server, each with the seconds since
 #: it was last heard from. With `close`, also disconnect them. With `reserved`, list instead the original for which the
 #: server refuses `instance` as a clone.
-OTHER_INSTANCES = Method[InstanceQuery, Sequence[tuple[Instance, float]]]("member.other-instances")
+OTHER_INSTANCES = ReadMethod[InstanceQuery, Sequence[tuple[Instance, float]]]("member.other-instances")
 
 ProbeRequest = TypedDict("ProbeRequest", {"name": str, "nonce": bytes})
 ProbeProof = TypedDict("ProbeProof", {"nonce": bytes, "proof": bytes})
@@ -84,4 +84,4 @@ JoinAttempt = TypedDict(
     "JoinAttempt", {"node": str, "address": str, "token": str, "outcome": str, "at_ms": int, "server": str}
 )
 #: List a node's attempts to join with a token, from all servers that respond, oldest first.
-JOIN_ATTEMPTS = Method[NodeName, Sequence[JoinAttempt]]("join.attempts")
+JOIN_ATTEMPTS = ReadMethod[NodeName, Sequence[JoinAttempt]]("join.attempts")

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Required, TypedDict
 
-from rostra.wire.methods import Done, Method, NoArguments, RowFields, StreamMethod
+from rostra.wire.methods import Done, Method, NoArguments, ReadMethod, RowFields, StreamMethod
 from rostra.wire.methods.members import CallingNode
 
 #: Receive (ID, source, destination, whether to close, services) of each query about this host's connections.
@@ -17,7 +17,7 @@ ConnectionsQuery = TypedDict("ConnectionsQuery", {"source": str, "destination": 
 AllConnections = TypedDict("AllConnections", {"hosts": Sequence[tuple[str, bytes | None, bytes | None]], "hides": bool})
 ConnectionsByNode = dict[str, tuple[bytes, bytes | None]]
 #: List the matching connections of all hosts or, if `ends`, close them.
-CONNECTIONS_GATHER = Method[ConnectionsQuery, AllConnections]("connections.gather")
+CONNECTIONS_GATHER = ReadMethod[ConnectionsQuery, AllConnections]("connections.gather")
 #: The same method as servers see it: a calling server gets the connections of the called server's agents, by node.
 CONNECTIONS_OF_SERVER = Method[ConnectionsQuery, AllConnections | ConnectionsByNode](CONNECTIONS_GATHER)
 
@@ -47,7 +47,7 @@ class GatheredFlows(FlowBlocks, total=False):
 FLOWS_QUERIES = StreamMethod[NoArguments, None]("flows.questions")
 FLOWS_RESPOND = Method[HostFlows, Done]("flows.answer")
 FlowsQuery = TypedDict("FlowsQuery", {"question": RowFields})
-FLOWS_GATHER = Method[FlowsQuery, GatheredFlows]("flows.gather")
+FLOWS_GATHER = ReadMethod[FlowsQuery, GatheredFlows]("flows.gather")
 
 
 class NodeReport(CallingNode):
@@ -58,8 +58,8 @@ ServiceName = TypedDict("ServiceName", {"service": str})
 #: Report (service, subset, proxy process, counters) of the calling node's proxies.
 CANARY_REPORT = Method[NodeReport, None]("traffic.report")
 #: List (node, subset, proxy process, counters) of the requests to a service.
-CANARY_STATS = Method[ServiceName, Sequence[tuple[str, str, str, tuple[int, ...]]]]("traffic.figures")
+CANARY_STATS = ReadMethod[ServiceName, Sequence[tuple[str, str, str, tuple[int, ...]]]]("traffic.figures")
 #: Report (service ID, service name, reason) of the calling node's refused registrations.
 REFUSALS_REPORT = Method[NodeReport, None]("refusals.report")
 #: List (node, service ID, service name, reason) of the refusals that the caller may read. "" is any service.
-REFUSALS_LIST = Method[ServiceName, Sequence[tuple[str, str, str, str]]]("refusals.list")
+REFUSALS_LIST = ReadMethod[ServiceName, Sequence[tuple[str, str, str, str]]]("refusals.list")

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Any, NotRequired, TypedDict
 
 from rostra.wire.errors import BadRequest
-from rostra.wire.methods import Done, Method, NoArguments
+from rostra.wire.methods import Done, Method, NoArguments, ReadMethod
 
 #: The longest that a step may take. Writes are held for only a small part of it.
 STEP_S = 28.0
@@ -70,7 +70,7 @@ def check_step(request: StepRequest) -> None:
 
 #: The replies of these two are the JSON of the HTTP API.
 MIGRATION_STEP = Method[StepRequest, dict[str, Any]]("migration.step")
-MIGRATION_STATUS = Method[NoArguments, dict[str, Any]]("migration.status")
+MIGRATION_STATUS = ReadMethod[NoArguments, dict[str, Any]]("migration.status")
 
 
 class CopyJob(TypedDict):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TypedDict
 
-from rostra.wire.methods import Done, Method
+from rostra.wire.methods import Done, Method, ReadMethod
 
 
 class PeeringName(TypedDict):
@@ -34,4 +34,4 @@ PEERING_TOKEN = Method[PeeringTokenRequest, str]("peering.token")
 PEERING_ESTABLISH = Method[GivenPeeringToken, Done]("peering.establish")
 PEERING_DELETE = Method[PeeringName, Done]("peering.delete")
 #: The reply is by peer name. The name "" asks for all peerings.
-PEERING_STREAMS = Method[PeeringName, dict[str, StreamStatus]]("peering.streams")
+PEERING_STREAMS = ReadMethod[PeeringName, dict[str, StreamStatus]]("peering.streams")

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Any, NotRequired, TypedDict
 
-from rostra.wire.methods import Method, NoArguments
+from rostra.wire.methods import Method, NoArguments, ReadMethod
 
 PromoteRequest = TypedDict("PromoteRequest", {"force": bool})
 
@@ -51,7 +51,7 @@ class Position(TypedDict):
     stays: NotRequired[bool]  # its primary works, so it refuses PRIMARY_SWITCH
 
 
-PRIMARY_POSITION = Method[NoArguments, Position]("primary.position")
+PRIMARY_POSITION = ReadMethod[NoArguments, Position]("primary.position")
 
 #: Returns (datacenter, kind, name...) for each local override that a follower has reported to this site.
-OVERRIDES_OFFERED = Method[NoArguments, Sequence[Sequence[str]]]("override.offered")
+OVERRIDES_OFFERED = ReadMethod[NoArguments, Sequence[Sequence[str]]]("override.offered")

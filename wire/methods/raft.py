@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import NotRequired, TypedDict
 
-from rostra.wire.methods import Done, Method, NoArguments
+from rostra.wire.methods import Done, Method, NoArguments, ReadMethod
 
 RaftServer = TypedDict("RaftServer", {"id": str, "name": str, "address": str, "suffrage": str})
 RemovedServer = TypedDict("RemovedServer", {"id": str, "name": str, "address": str, "ago_s": int})
@@ -35,9 +35,9 @@ class WaitingServer(RaftServer):
 
 Staleness = TypedDict("Staleness", {"stale": NotRequired[bool]})
 #: Return the leader's Raft configuration or, if `stale`, the called server's.
-RAFT_CONFIGURATION = Method[Staleness, RaftConfiguration]("raft.configuration")
+RAFT_CONFIGURATION = ReadMethod[Staleness, RaftConfiguration]("raft.configuration")
 #: List the servers that wait to be admitted.
-RAFT_WAITING = Method[NoArguments, Sequence[WaitingServer]]("raft.waiting")
+RAFT_WAITING = ReadMethod[NoArguments, Sequence[WaitingServer]]("raft.waiting")
 
 #: Names a server by "id", "name" or "address". An empty value is ignored.
 ServerSelector = Mapping[str, str]
@@ -68,7 +68,7 @@ ClusterHealth = TypedDict(
     "ClusterHealth",
     {"healthy": bool, "failure_tolerance": int, "leader": str, "term": int, "servers": Sequence[ServerHealth]},
 )
-AUTOPILOT_HEALTH = Method[NoArguments, ClusterHealth]("autopilot.health")
+AUTOPILOT_HEALTH = ReadMethod[NoArguments, ClusterHealth]("autopilot.health")
 
 Feature = TypedDict("Feature", {"name": str, "level": int, "in_force": bool, "reason": str})
 ServerLevel = TypedDict("ServerLevel", {"name": str, "version": str, "level": int, "max_level": NotRequired[int]})
@@ -76,4 +76,4 @@ Features = TypedDict(
     "Features", {"level": int, "wanted": int, "servers": Sequence[ServerLevel], "features": Sequence[Feature]}
 )
 #: List the feature levels as the called server knows them. It needs no leader.
-FEATURE_LIST = Method[NoArguments, Features]("feature.list")
+FEATURE_LIST = ReadMethod[NoArguments, Features]("feature.list")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NotRequired, TypedDict
 
-from rostra.wire.methods import Method, NoArguments
+from rostra.wire.methods import Method, NoArguments, ReadMethod
 
 
 class ReplicationStatus(TypedDict):
@@ -25,11 +25,11 @@ class ReplicationStatus(TypedDict):
 
 
 #: Return the state of replication, from the leader. `problem` and `error` have details only with `acl:read`.
-REPLICATION_STATUS = Method[NoArguments, ReplicationStatus]("replication.status")
+REPLICATION_STATUS = ReadMethod[NoArguments, ReplicationStatus]("replication.status")
 #: Wait briefly until the leader has every write that the primary has acknowledged, and return whether it has.
 REPLICATION_CATCH_UP = Method[NoArguments, bool]("replication.catch-up")
 #: Wait briefly until all followers have the primary's current state, and return those that do not.
-REPLICATION_BEHIND = Method[NoArguments, Sequence[str]]("replication.behind")
+REPLICATION_BEHIND = ReadMethod[NoArguments, Sequence[str]]("replication.behind")
 
 AtIndex = TypedDict("AtIndex", {"index": int})
 #: Between servers: return the followers that the called server serves, and that have stored this index.

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import NotRequired, TypedDict
 
-from rostra.wire.methods import Method, RowFields
+from rostra.wire.methods import Method, ReadMethod, RowFields
 
 SessionId = TypedDict("SessionId", {"id": str})
 #: Reset a session's TTL. Returns its row, or None if it does not exist.
@@ -21,7 +21,7 @@ class LockState(TypedDict):
 
 
 LockKey = TypedDict("LockKey", {"key": str})
-LOCK_STATE = Method[LockKey, LockState]("lock.why")
+LOCK_STATE = ReadMethod[LockKey, LockState]("lock.why")
 
 #: (position, message) of each operation that failed.
 TxnErrors = Sequence[tuple[int, str]]
@@ -31,8 +31,8 @@ TxnResult = TypedDict(
     "TxnResult", {"outcome": TxnOutcome, "known_leader": bool, "last_contact_ms": int, "filtered": NotRequired[bool]}
 )
 #: Evaluate a read-only transaction at one index, with the consistency `mode`.
-TXN_READ = Method[TxnRead, TxnResult]("txn.read")
+TXN_READ = ReadMethod[TxnRead, TxnResult]("txn.read")
 
 TxnParts = TypedDict("TxnParts", {"parts": Sequence[tuple[str, object]]})
 #: List the operations of a transaction that the caller lacks a permission for.
-TXN_DENIED = Method[TxnParts, TxnErrors]("txn.denied")
+TXN_DENIED = ReadMethod[TxnParts, TxnErrors]("txn.denied")

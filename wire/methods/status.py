@@ -3,18 +3,18 @@
 from collections.abc import Sequence
 from typing import NotRequired, TypedDict
 
-from rostra.wire.methods import Done, Method, NoArguments, RowFields, StreamMethod
+from rostra.wire.methods import Done, Method, NoArguments, ReadMethod, RowFields, StreamMethod
 from rostra.wire.methods.members import NodeName
 
 PING = Method[NoArguments, Done]("ping")
 #: Return the time on the server's host, in milliseconds since 1970, even if that clock is known to be wrong.
-SERVER_TIME = Method[NoArguments, int]("status.time")
+SERVER_TIME = ReadMethod[NoArguments, int]("status.time")
 #: Return the leader's "host:port", or "" if no leader is known.
-STATUS_LEADER = Method[NoArguments, str]("status.leader")
-STATUS_PEERS = Method[NoArguments, Sequence[str]]("status.peers")
+STATUS_LEADER = ReadMethod[NoArguments, str]("status.leader")
+STATUS_PEERS = ReadMethod[NoArguments, Sequence[str]]("status.peers")
 SiteDefaults = TypedDict("SiteDefaults", {"acl_enabled": bool, "intentions_allow": bool})
 #: Return the default policies of the server's datacenter, which agents of other datacenters cannot know.
-SITE_DEFAULTS = Method[NoArguments, SiteDefaults]("status.defaults")
+SITE_DEFAULTS = ReadMethod[NoArguments, SiteDefaults]("status.defaults")
 
 
 class ListedServer(TypedDict):
@@ -27,12 +27,12 @@ class ListedServer(TypedDict):
     fleet: NotRequired[int]  # the number of nodes in the cluster
 
 
-LIST_SERVERS = Method[NoArguments, Sequence[ListedServer]]("servers")
+LIST_SERVERS = ReadMethod[NoArguments, Sequence[ListedServer]]("servers")
 #: Return the nested maps of numbers that `server/methods/metrics.py` builds.
-SERVER_METRICS = Method[NoArguments, dict[str, object]]("server.metrics")
+SERVER_METRICS = ReadMethod[NoArguments, dict[str, object]]("server.metrics")
 ConditionsRequest = TypedDict("ConditionsRequest", {"own": NotRequired[bool]})
 #: Return the conditions (`runtime/conditions.py`) by server name: of all that respond or, if `own`, of the called one.
-SERVER_CONDITIONS = Method[ConditionsRequest, dict[str, Sequence[RowFields]]]("server.conditions")
+SERVER_CONDITIONS = ReadMethod[ConditionsRequest, dict[str, Sequence[RowFields]]]("server.conditions")
 
 LogSettings = TypedDict("LogSettings", {"level": str, "as_json": bool})
 LogLevel = TypedDict("LogLevel", {"level": str})
@@ -48,9 +48,9 @@ SummaryRequest = TypedDict("SummaryRequest", {"totals": NotRequired[bool], "deta
 #: the sums, and a row also gets the service's external sources.
 UI_SERVICES = StreamMethod[SummaryRequest, Done]("glance.services")
 #: List the last hour's changes that the caller may read, newest first.
-UI_CHANGES = Method[NoArguments, Sequence[RowFields]]("glance.changes")
+UI_CHANGES = ReadMethod[NoArguments, Sequence[RowFields]]("glance.changes")
 DisksRequest = TypedDict("DisksRequest", {"own": NotRequired[bool]})
 #: Return (total, free) bytes by server ID: of all servers that respond or, if `own`, of the called one.
-UI_DISKS = Method[DisksRequest, dict[str, tuple[int, int]]]("glance.disks")
+UI_DISKS = ReadMethod[DisksRequest, dict[str, tuple[int, int]]]("glance.disks")
 #: Return when a node's current certificate expires, in milliseconds since 1970.
-UI_CERTIFICATE = Method[NodeName, int]("glance.certificate")
+UI_CERTIFICATE = ReadMethod[NodeName, int]("glance.certificate")

@@ -11,6 +11,7 @@ import asyncio
 import os
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import closing
 from functools import partial
 from typing import Any
 
@@ -31,6 +32,7 @@ from rostra.server.node.watch_queue import Answer
 from rostra.server.state.protocols import Query
 from rostra.wire.caller import Caller, read_caller
 from rostra.wire.errors import BadRequest, Denied, NoLeader, NotFound, RostraError, Timeout
+from rostra.wire.progress import EARLY_PROGRESS_LEVEL, Progress, next_chunk
 from rostra.wire.reasons import Reason
 from rostra.wire.remote_reads import LAST_KNOWN, MODES, STATUS, UNCHANGED, VALIDATOR_BYTES, Status, read_status
 from rostra.wire.rounds import Rounds
@@ -40,8 +42,8 @@ from rostra.wire.rpc import END, HIDES, Lost, RpcClient, Served, ServedStream
 SILENT_S = 8.0
 STALE_SILENT_S = 3.0
 NEIGHBOUR_SILENT_S = 1.0
-#: The time limit of a whole read.
-READ_S = 30.0
+#: The time limit of a whole read, however steadily the other site sends.
+READ_S = 120.0
 #: The limit per link on the reads in flight.
 READS_MAX = 2048
 #: The limit per link on the size of their rows so far.
@@ -89,7 +91,9 @@ class OutboundReads:
                 raise NotFound(f"this server has no last known result of {datacenter}")
             status = self._aged(result, "")
         else:
-            result, status = await self._join(asked, mode, may_hand_off=stream.served.peer.role != "server")
+            peer = stream.served.peer
+            with closing(Progress(stream, lambda: peer.level >= EARLY_PROGRESS_LEVEL)):
+                result, status = await self._join(asked, mode, may_hand_off=peer.role != "server")
             if status.age_ms is not None:
                 await self._node.watches.until_fully_applied()
                 self._queries.check(caller, result.was_known)
@@ -190,8 +194,8 @@ class OutboundReads:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + READ_S
         try:
-            async with asyncio.timeout(silent_s) as patience:
-                checker.check_head(head := await stream.next())
+            async with asyncio.timeout_at(deadline) as patience:
+                checker.check_head(head := await next_chunk(stream, silent_s))
                 if not head.flags & STATUS:
                     raise checker.malformed("it does not begin with a status")
                 status = read_status(head, datacenter)

@@ -6,10 +6,12 @@ other writes continue.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
+from rostra.server.state.cursors import merge, scan_prefix
 from rostra.server.state.history.objects import versions_of
 from rostra.server.state.history.points import Point, version_at
 from rostra.server.state.history.selection import Selection
@@ -67,11 +69,11 @@ class _SelectionQuery(Selection):
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         return self.may_read(can)
 
-    def _read_names(self, view: View) -> list[str]:
+    def _read_names(self, view: View) -> Iterable[str]:
         view.reads(WATCH_KEY)
         if self.of_kind == KV:
             view.reads("kvdir:" + directory_of(self.name) if self.is_prefix else "kv:" + self.name)
-        return self.names(view.tables)
+        return scan_prefix(view.tables.versions[KV].names, self.name) if self.is_tree else self.names(view.tables)
 
     def _versions(self, view: View, name: str) -> list[VersionRow]:
         if self.is_tree and not (name.startswith(self.name) and name in view.tables.versions[KV].of_name):
@@ -85,7 +87,7 @@ class Reach(_SelectionQuery, UnfilteredQuery):
 
     kind: ClassVar[str] = "history.reach"
 
-    def keys(self, view: View) -> list[str]:
+    def keys(self, view: View) -> Iterable[str]:
         view.reads(WATCH_KEY)
         return [""]
 
@@ -123,7 +125,7 @@ class Actors(_SelectionQuery):
 
     kind: ClassVar[str] = "history.actors"
 
-    def keys(self, view: View) -> list[str]:
+    def keys(self, view: View) -> Iterable[str]:
         return self._read_names(view)
 
     def row(self, view: View, key: str) -> ActorsRow | None:
@@ -146,10 +148,10 @@ class _TreeQuery:
     def visible(self, can: Authorizer, key: str, row: object) -> bool:
         return can.key_read(key)
 
-    def _read_changed_keys(self, view: View) -> list[str]:
+    def _read_changed_keys(self, view: View) -> Iterable[str]:
         view.reads(WATCH_KEY)
         view.reads("kvdir:" + directory_of(self.prefix))
-        return list(view.tables.versions[KV].names_under(self.prefix))
+        return scan_prefix(view.tables.versions[KV].names, self.prefix)
 
     def _has_changed(self, view: View, key: str) -> bool:
         return key.startswith(self.prefix) and key in view.tables.versions[KV].of_name
@@ -162,7 +164,7 @@ class TreeChanges(_TreeQuery):
     kind: ClassVar[str] = "history.tree-changes"
     prefix: str
 
-    def keys(self, view: View) -> list[str]:
+    def keys(self, view: View) -> Iterable[str]:
         return self._read_changed_keys(view)
 
     def row(self, view: View, key: str) -> ChangesRow | None:
@@ -185,9 +187,9 @@ class TreeAt(_TreeQuery):
     at_ms: int = 0
     is_preview: bool = False
 
-    def keys(self, view: View) -> list[str]:
+    def keys(self, view: View) -> Iterable[str]:
         changed = self._read_changed_keys(view)
-        return changed if self.is_preview else sorted(dict.fromkeys(changed + view.tables.keys_under(self.prefix)))
+        return changed if self.is_preview else merge(changed, scan_prefix(view.tables.kv_names, self.prefix))
 
     def row(self, view: View, key: str) -> KeyAtRow | None:
         is_selected = self._has_changed(view, key) if self.is_preview else key.startswith(self.prefix)
@@ -229,7 +231,7 @@ class HistoryUsage(PublicQuery):
 
     kind: ClassVar[str] = "history.usage"
 
-    def keys(self, view: View) -> list[str]:
+    def keys(self, view: View) -> Iterable[str]:
         view.reads(WATCH_KEY)
         view.reads_broadly("kvdir:")
         return sorted(view.tables.versions)

@@ -65,7 +65,7 @@ def derived(store):
     """Everything that is derived from rows, in a form that can be compared."""
     out: dict[str, Any] = {}
     for name, value in vars(store.tables).items():
-        if name == "kv_names":
+        if name in ("kv_names", "tombstone_names"):
             out[name] = list(value)
         elif name == "service_names":
             out[name] = {n: (s.count, s.tags, s.row) for n, s in value.items()}
