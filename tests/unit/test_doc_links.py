@@ -32,6 +32,16 @@ def test_links_in_pages_lead_to_existing_files_and_headings():
     assert not broken, "\n".join(broken)
 
 
+def test_each_documented_failure_names_existing_tests():
+    rows = re.findall(r"(?m)^\| (?!Fault |---).*", (REPO / "docs/operate/failures.md").read_text())
+    assert rows
+    for row in rows:
+        tests = re.findall(r"(tests/\S+\.py)::(\w+)", row)
+        assert tests, row
+        for path, name in tests:
+            assert f"def {name}(" in (REPO / path).read_text(), f"{path} lacks {name}"
+
+
 def test_pages_named_in_source_files_exist():
     sources = [path for package in (REPO / "src/rostra").glob("*/") for path in package.resolve().rglob("*.py")]
     broken = [
