@@ -21,6 +21,7 @@ from sortedcontainers import SortedList
 
 from rostra.acl import templates
 from rostra.acl.authorizer import Authorizer
+from rostra.server.state.cursors import scan
 from rostra.server.state.effects import PermissionsChanged
 from rostra.server.state.resource import R, Resource, Table, regroup
 from rostra.server.state.rows import WireRow, wire_row
@@ -63,6 +64,8 @@ LARGE_RULES_LEVEL = 7
 SMALL_RULES_CHARS_MAX = 65_536
 TEXT_CHARS_MAX = 1024
 LINKS_MAX = 256
+#: More linked tokens than this are not sorted in one step, but selected from the whole table.
+_SORTED_TOKENS_MAX = 4096
 _NAME = re.compile(r"[A-Za-z0-9_/-]{1,128}")
 #: Not shared with `acl/rules.py`: a log entry must have the same effect in every version.
 _NAMED = ("agent", "event", "key", "node", "query", "service", "session")
@@ -274,7 +277,7 @@ class SetPolicy(AclCommand):
         if len(row.rules) > chars_max or len(row.description) > TEXT_CHARS_MAX:
             raise BadRequest(f"Invalid Policy: its rules have more than {chars_max} characters, or its description")
         tx.put(table, row.id, row)
-        permissions_changed(tx, permissions=old is not None or self.is_restored)
+        permissions_changed(tx, only=[row.id], permissions=old is not None or self.is_restored)
 
 
 @dataclass(frozen=True, slots=True)
@@ -294,7 +297,7 @@ class DeletePolicy(AclCommand):
             name = old.name if old is not None else ""
             raise BadRequest(f"Delete operation not permitted on the builtin {name} policy")
         tx.delete(tx.tables.policies, self.id)
-        permissions_changed(tx, permissions=old is not None)
+        permissions_changed(tx, only=[self.id], permissions=old is not None)
         return old is not None
 
 
@@ -326,7 +329,7 @@ class SetRole(AclCommand):
             raise BadRequest(f'Invalid Role: A Role with Name "{row.name}" already exists')
         _check_links(tx.tables, row)
         tx.put(table, row.id, row)
-        permissions_changed(tx, permissions=old is not None)
+        permissions_changed(tx, only=[row.id], permissions=old is not None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -342,7 +345,7 @@ class DeleteRole(AclCommand):
         """Return True if the role existed."""
         _check_index(tx.tables.roles.get(self.id), self.cas)
         was_there = tx.delete(tx.tables.roles, self.id) is not None
-        permissions_changed(tx, permissions=was_there)
+        permissions_changed(tx, only=[self.id], permissions=was_there)
         return was_there
 
 
@@ -414,7 +417,7 @@ class SetToken(AclCommand):
         tx.put(tables.tokens, row.accessor, row)
         if old is None or old.hash == self.token.get("hash"):  # another token may have taken its place meanwhile
             _keep_secret(tx, row.accessor, self.sealed)
-        permissions_changed(tx, permissions=old is not None)
+        permissions_changed(tx, only=[row.accessor], permissions=old is not None)
         return _as_result(tables, row)
 
 
@@ -433,7 +436,7 @@ class DeleteToken(AclCommand):
         if self.accessor == ANONYMOUS:
             raise BadRequest("Delete operation not permitted on the anonymous token")
         was_there = delete_token(tx, self.accessor)
-        permissions_changed(tx, permissions=was_there)
+        permissions_changed(tx, only=[self.accessor], permissions=was_there)
         return was_there
 
 
@@ -448,7 +451,7 @@ class DeleteTokens(ServerCommand):
     def apply(self, tx: Tx) -> None:
         for accessor in self.accessors:
             delete_token(tx, accessor)
-        permissions_changed(tx)
+        permissions_changed(tx, only=self.accessors)
 
 
 @dataclass(frozen=True, slots=True)
@@ -493,13 +496,17 @@ class AclQuery(UnfilteredQuery):
         return can.acl_read()
 
 
-def keys_among(table: Table[str, R], only: Iterable[str] | None, ids: Mapping[str, str] | None = None) -> list[str]:
-    """Return the sorted keys of a table, restricted to those in `only` unless `only` is None.
+def keys_among(
+    view: View, table: Table[str, R], only: Iterable[str] | None, ids: Mapping[str, str] | None = None
+) -> Iterable[str]:
+    """Implement `Query.keys` for an ACL table, restricted to the keys in `only` unless `only` is None.
 
     If `ids` maps names to keys, `only` may also select rows by name.
     """
     if only is None:
-        return list(table.order or ())
+        view.reads("table:acl")
+        return scan(table.order)
+    view.reads_broadly("table:acl")
     return sorted({key for one in only for key in (one, (ids or {}).get(one)) if key and key in table.rows})
 
 
@@ -514,9 +521,8 @@ class Policies(AclQuery):
     kind: ClassVar[str] = "acl.policies"
     only: tuple[str, ...] | None = None
 
-    def keys(self, view: View) -> list[str]:
-        view.reads("table:acl")
-        return keys_among(view.tables.policies, self.only, view.tables.policy_ids)
+    def keys(self, view: View) -> Iterable[str]:
+        return keys_among(view, view.tables.policies, self.only, view.tables.policy_ids)
 
     def row(self, view: View, key: str) -> PolicyRow | None:
         return view.tables.policies.get(key)
@@ -534,11 +540,11 @@ class Roles(AclQuery):
     linked_to: str = ""
     limit: int = 0
 
-    def keys(self, view: View) -> list[str]:
-        view.reads("table:acl")
+    def keys(self, view: View) -> Iterable[str]:
         if self.linked_to:
+            view.reads_broadly("table:acl")
             return _first(view.tables.roles_linked_to.get(self.linked_to, ()), self.limit)
-        return keys_among(view.tables.roles, self.only, view.tables.role_ids)
+        return keys_among(view, view.tables.roles, self.only, view.tables.role_ids)
 
     def row(self, view: View, key: str) -> RoleRow | None:
         return view.tables.roles.get(key)
@@ -557,15 +563,18 @@ class Tokens(AclQuery):
     linked_to: str = ""
     limit: int = 0
 
-    def keys(self, view: View) -> list[str]:
-        view.reads("table:acl")
-        if self.linked_to:
-            return _first(view.tables.tokens_linked_to.get(self.linked_to, ()), self.limit)
-        return keys_among(view.tables.tokens, self.only)
+    def keys(self, view: View) -> Iterable[str]:
+        linked = view.tables.tokens_linked_to.get(self.linked_to, ())
+        if self.linked_to and (self.limit > 0 or len(linked) <= _SORTED_TOKENS_MAX):
+            view.reads_broadly("table:acl")
+            return _first(linked, self.limit)
+        return keys_among(view, view.tables.tokens, self.only)
 
     def row(self, view: View, key: str) -> TokenRow | None:
         row = view.tables.tokens.get(key)
-        return None if row is None else row._replace(hash="")
+        if row is None or (self.linked_to and self.linked_to not in row.policies + row.roles):
+            return None
+        return row._replace(hash="")
 
 
 @dataclass(frozen=True, slots=True)
@@ -574,8 +583,8 @@ class AclIndex(PublicQuery, UnfilteredQuery):
 
     kind: ClassVar[str] = "acl.index"
 
-    def keys(self, view: View) -> list[str]:
-        view.reads("table:acl")
+    def keys(self, view: View) -> Iterable[str]:
+        view.reads_broadly("table:acl")
         return [""]
 
     def row(self, view: View, key: str) -> tuple[int] | None:
@@ -671,13 +680,16 @@ class AclResource(
                 self.ends.add((new.expires_ms, key))
 
 
-def permissions_changed(tx: Tx, *, permissions: bool = True) -> None:
+def permissions_changed(tx: Tx, *, permissions: bool = True, only: Iterable[str] | None = None) -> None:
     """Invalidate the results of ACL queries.
 
     By default, also signal that an existing token's permissions may have changed, so that results cached under the old
     permissions are dropped. Pass `permissions=False` for a change that cannot affect an existing token.
+
+    `only` has the keys of all changed rows. Without it, a list that is being read must start again.
     """
-    tx.invalidate("table:acl")
+    for key in only or [None]:
+        tx.invalidate("table:acl", key)
     if permissions:
         tx.invalidate(PERMISSIONS_KEY)
         tx.effect(PermissionsChanged())

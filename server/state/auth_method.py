@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar, NamedTuple
 
@@ -240,9 +240,8 @@ class Methods(AclQuery):
     kind: ClassVar[str] = "acl.methods"
     only: tuple[str, ...] | None = None
 
-    def keys(self, view: View) -> list[str]:
-        view.reads("table:acl")
-        return keys_among(view.tables.methods, self.only)
+    def keys(self, view: View) -> Iterable[str]:
+        return keys_among(view, view.tables.methods, self.only)
 
     def row(self, view: View, key: str) -> MethodRow | None:
         """Return the auth method with its secrets redacted."""
@@ -258,9 +257,8 @@ class Bindings(AclQuery):
     kind: ClassVar[str] = "acl.bindings"
     only: tuple[str, ...] | None = None
 
-    def keys(self, view: View) -> list[str]:
-        view.reads("table:acl")
-        return keys_among(view.tables.bindings, self.only)
+    def keys(self, view: View) -> Iterable[str]:
+        return keys_among(view, view.tables.bindings, self.only)
 
     def row(self, view: View, key: str) -> BindingRow | None:
         return view.tables.bindings.get(key)

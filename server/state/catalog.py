@@ -11,13 +11,15 @@ from __future__ import annotations
 import re
 from bisect import insort
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Annotated, Any, ClassVar, NamedTuple, TypeVar
 
 from rostra.acl.authorizer import Authorizer
 from rostra.mesh.gateways import MESH, TERMINATING
 from rostra.server.state.coordinate import forget_coordinate
+from rostra.server.state.cursors import scan, scan_group
 from rostra.server.state.health_guard_decision import check_changed, forget_loss
 from rostra.server.state.lock import Ending
 from rostra.server.state.normalize import canonical, check_fields, service_fields, shared_fields
@@ -253,13 +255,13 @@ class Nodes(CatalogQuery):
     only: tuple[str, ...] = ()
     address: str = ""
 
-    def keys(self, view: View) -> list[str]:
+    def keys(self, view: View) -> Iterable[str]:
         view.reads("table:nodes")
         if self.only:
             return sorted(set(self.only))
         if self.address:
-            return list(view.tables.nodes_at.get(self.address, ()))
-        return list(view.tables.candidate_nodes(self.node_meta))
+            return scan_group(view.tables.nodes_at, self.address)
+        return view.tables.candidate_nodes(self.node_meta)
 
     def row(self, view: View, key: str) -> NodeRow | None:
         row = view.tables.nodes.get(key)
@@ -281,9 +283,9 @@ class ServiceNames(CatalogQuery):
     kind: ClassVar[str] = "catalog.services"
     with_tags: bool = True
 
-    def keys(self, view: View) -> list[str]:
+    def keys(self, view: View) -> Iterable[str]:
         view.reads("table:service-names")
-        return list(view.tables.service_name_order)
+        return scan(view.tables.service_name_order)
 
     def row(self, view: View, key: str) -> tuple[tuple[str, ...]] | None:
         name = view.tables.service_names.get(key)
@@ -307,9 +309,9 @@ class ServiceAddresses(CatalogQuery):
 
     kind: ClassVar[str] = "catalog.addresses"
 
-    def keys(self, view: View) -> list[tuple[str, str]]:
+    def keys(self, view: View) -> Iterable[tuple[str, str]]:
         view.reads("table:service-addresses")
-        return list(view.tables.services.rows)
+        return view.tables.instance_keys()
 
     def row(self, view: View, key: tuple[str, str]) -> tuple[str, str] | None:
         service = view.tables.services.get(key)
@@ -326,13 +328,13 @@ class NodeServices(PublicQuery):
     kind: ClassVar[str] = "catalog.node"
     name: str
 
-    def keys(self, view: View) -> list[tuple[str, ...]]:
+    def keys(self, view: View) -> Iterable[tuple[str, ...]]:
         tables = view.tables
         node = tables.node_name(self.name)
         view.reads("node:" + node.lower())
         if node not in tables.nodes.rows:
             return []
-        return [("",), *[("s", service_id) for service_id in tables.services_on.get(node, ())]]
+        return chain([("",)], (("s", service_id) for service_id in scan_group(tables.services_on, node)))
 
     def row(self, view: View, key: tuple[str, ...]) -> NodeRow | ServiceRow | None:
         node = view.tables.node_name(self.name)
@@ -371,16 +373,14 @@ class Services(CatalogQuery):
     node_meta: tuple[Pair, ...] = ()
     only_tags: bool = False
 
-    def keys(self, view: View) -> list[Pair]:
+    def keys(self, view: View) -> Iterable[Pair]:
         tables = view.tables
         if tables.level < SERVICES_SINCE:
             raise Conflict("not yet: a server of the cluster is of an older version (rostra operator feature list)")
         view.reads("table:services")
         if self.node_meta:
             view.reads("table:nodes")
-        return [
-            (node, each) for node in tables.candidate_nodes(self.node_meta) for each in tables.services_on.get(node, ())
-        ]
+        return tables.instance_keys(self.node_meta)
 
     def row(self, view: View, key: Pair) -> ServiceRow | tuple[str, tuple[str, ...]] | None:
         row = view.tables.services.get(key)
@@ -406,7 +406,7 @@ class CatalogCounts(CatalogQuery):
     kind: ClassVar[str] = "catalog.counts"
     only_key: ClassVar[str] = ""
 
-    def keys(self, view: View) -> list[str]:
+    def keys(self, view: View) -> Iterable[str]:
         if view.tables.level < 7:  # a watch could not move to an older server
             raise BadRequest("catalog counts need feature level 7", Reason.UNKNOWN_REQUEST)
         view.reads("table:nodes")
@@ -500,9 +500,17 @@ class CatalogResource(
         """Return the spelling under which the node is registered, or `name` if it is not registered."""
         return name if name in self.nodes.rows else self.node_by_fold.get(name.lower(), name)
 
-    def candidate_nodes(self, meta: Sequence[Pair]) -> list[str]:
-        """Return the sorted nodes that have the rarest pair of `meta`, or all nodes. Do not modify the list."""
-        return min((self.nodes_with.get(pair, []) for pair in meta), key=len, default=self.nodes.order or [])
+    def candidate_nodes(self, meta: Sequence[Pair]) -> Iterator[str]:
+        """Return a cursor over the nodes that have the rarest pair of `meta`, or over all nodes."""
+        if not meta:
+            return scan(self.nodes.order)
+        return scan_group(self.nodes_with, min(meta, key=lambda pair: len(self.nodes_with.get(pair, ()))))
+
+    def instance_keys(self, meta: Sequence[Pair] = ()) -> Iterator[Pair]:
+        """Return a cursor over the instances on `candidate_nodes`. An empty node counts as one key without a row."""
+        ids = self.services_on
+        nodes = self.candidate_nodes(meta)
+        return ((node, each) for node in nodes for each in (scan_group(ids, node) if node in ids else [""]))
 
     def node_has(self, node: str, meta: Sequence[Pair]) -> bool:
         """Return True if an existing node's metadata has all of these pairs."""

@@ -24,7 +24,7 @@ from rostra.mesh.graph import contradictions, needs
 from rostra.mesh.kinds.intentions import drain_ms, open_connections, with_sources
 from rostra.mesh.kinds.parts import is_name
 from rostra.mesh.kinds.routing import routing_field_of_level_5
-from rostra.server.state.cursors import scan_group
+from rostra.server.state.cursors import merge, scan, scan_group
 from rostra.server.state.intention import DeleteIntention, SetIntention, invalidate_entry, refuse_site_in_name
 from rostra.server.state.normalize import canonical
 from rostra.server.state.pacing import paced, spend
@@ -213,8 +213,8 @@ class ConfigEntries:
             return [(kind, name)]
         if kind == INTENTIONS:
             view.reads("table:intentions")
-            of_peers = view.tables.peer_intentions.rows if self.with_peers else ()
-            return [(kind, destination) for destination in sorted({*view.tables.intentions_for, *of_peers})]
+            of_peers = scan(view.tables.peer_intentions.order) if self.with_peers else ()
+            return ((kind, destination) for destination in merge(scan(view.tables.intentions_for.keys()), of_peers))
         view.reads(f"table:{kind}")
         return scan_group(view.tables.entries_of_kind, kind)
 

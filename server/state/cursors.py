@@ -28,9 +28,9 @@ def scan(keys: Sequence[K] | None) -> Iterator[K]:
     return _scan(lambda: keys or ())
 
 
-def scan_group(groups: Mapping[N, Sequence[K]], name: N) -> Iterator[K]:
+def scan_group(groups: Mapping[N, Sequence[K]], name: N, after: Any = None) -> Iterator[K]:
     """Return a cursor over the sorted list `groups[name]`, which may be missing, removed or created again."""
-    return _scan(lambda: groups.get(name, ()))
+    return _scan(lambda: groups.get(name, ()), after)
 
 
 def scan_prefix(keys: SortedList, prefix: str, start: str = "") -> Iterator[str]:
@@ -48,11 +48,12 @@ def merge(*cursors: Iterable[Any]) -> Iterator[Any]:
     return (key for key, _ in groupby(heapq.merge(*cursors)))
 
 
-def _scan(current: Callable[[], Sequence[Any]]) -> Iterator[Any]:
-    page = current()[:PAGE_KEYS]
-    yield from page
-    while len(page) == PAGE_KEYS:
+def _scan(current: Callable[[], Sequence[Any]], after: Any = None) -> Iterator[Any]:
+    while True:
         keys = current()
-        at = bisect_right(keys, page[-1])
+        at = 0 if after is None else bisect_right(keys, after)
         page = keys[at : at + PAGE_KEYS]
         yield from page
+        if len(page) < PAGE_KEYS:
+            return
+        after = page[-1]

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import chain
 from typing import ClassVar, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.config_entry import ROUTING_KINDS, entries_of, find_entry
+from rostra.server.state.cursors import scan
 from rostra.server.state.resource import Resource
 from rostra.server.state.transaction import Tables, UnfilteredQuery, View
 
@@ -72,12 +75,12 @@ class Exports(UnfilteredQuery):
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         return can.mesh_read()
 
-    def keys(self, view: View) -> list[str]:
+    def keys(self, view: View) -> Iterable[str]:
         view.reads(WATCH_KEY)
         if not any(name == "*" for name, _ in _listed(view.tables)):
             return [""]
         view.reads("table:service-names")
-        return ["", *view.tables.service_name_order]
+        return chain([""], scan(view.tables.service_name_order))
 
     def row(self, view: View, key: str) -> tuple[tuple[str, tuple[str, ...]], ...] | None:
         if not key:

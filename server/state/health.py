@@ -10,12 +10,15 @@ The field `node_meta` selects the rows on nodes with that metadata. An older ser
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import ClassVar
 
+from sortedcontainers import SortedSet
+
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.catalog import mesh_destination, note_odd, other_spellings
+from rostra.server.state.cursors import scan, scan_group
 from rostra.server.state.health_guard_decision import as_last_good
 from rostra.server.state.resource import Pair, Resource, Table, add, move, take
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow
@@ -50,10 +53,10 @@ class ServiceInstances(InstanceQuery, CatalogQuery):
     name: str
     node_meta: tuple[Pair, ...] = ()
 
-    def keys(self, view: View) -> list[Pair]:
+    def keys(self, view: View) -> Iterable[Pair]:
         name = self.name.lower()
         view.reads("service:" + name)
-        return list(view.tables.instances_of.get(name, ()))
+        return scan_group(view.tables.instances_of, name)
 
     def row(self, view: View, key: Pair) -> Instance | None:
         tables = view.tables
@@ -73,10 +76,10 @@ class ConnectInstances(InstanceQuery, CatalogQuery):
     name: str
     node_meta: tuple[Pair, ...] = ()
 
-    def keys(self, view: View) -> list[Pair]:
+    def keys(self, view: View) -> Iterable[Pair]:
         name = self.name.lower()
         view.reads("connect:" + name)
-        return list(view.tables.meshed_for.get(name, ()))
+        return scan_group(view.tables.meshed_for, name)
 
     def row(self, view: View, key: Pair) -> Instance | None:
         tables = view.tables
@@ -95,10 +98,10 @@ class NodeChecks(CheckQuery, PublicQuery):
     kind: ClassVar[str] = "health.node"
     node: str
 
-    def keys(self, view: View) -> list[str]:
+    def keys(self, view: View) -> Iterable[str]:
         node = view.tables.node_name(self.node)
         view.reads("node:" + node.lower())
-        return [check_id for _, check_id in view.tables.checks_on.get(node, ())]
+        return (check_id for _, check_id in scan_group(view.tables.checks_on, node))
 
     def row(self, view: View, key: str) -> CheckRow | None:
         # A tuple is a key of NodeServices, which shares this watch key.
@@ -113,14 +116,17 @@ class Checks(CheckQuery, CatalogQuery):
     status: str = ""
     node_meta: tuple[Pair, ...] = ()
 
-    def keys(self, view: View) -> list[Pair]:
+    def keys(self, view: View) -> Iterable[Pair]:
         tables = view.tables
         if self.node_meta:
             view.reads("table:nodes")
         if self.status not in ("", "passing"):
             return AilingChecks().keys(view)
         view.reads("table:checks")
-        return [key for node in tables.candidate_nodes(self.node_meta) for key in tables.checks_on.get(node, ())]
+        checks = tables.checks_on
+        nodes = tables.candidate_nodes(self.node_meta)
+        # A node without checks counts as one key, so that a step ends even among many such nodes.
+        return (key for node in nodes for key in (scan_group(checks, node) if node in checks else [(node, "")]))
 
     def row(self, view: View, key: Pair) -> CheckRow | None:
         row = view.tables.checks.get(key)
@@ -135,9 +141,9 @@ class AilingChecks(CheckQuery, CatalogQuery):
 
     kind: ClassVar[str] = "health.ailing"
 
-    def keys(self, view: View) -> list[Pair]:
+    def keys(self, view: View) -> Iterable[Pair]:
         view.reads("table:checks")
-        return list(view.tables.ailing)
+        return scan(view.tables.ailing)
 
     def row(self, view: View, key: Pair) -> CheckRow | None:
         row = view.tables.checks.get(key)
@@ -149,7 +155,7 @@ class HealthResource(Resource, queries=(ServiceInstances, ConnectInstances, Node
 
     def declare(self) -> None:
         self.checks_on: dict[str, list[Pair]] = {}  # node -> (node, check id)
-        self.ailing: set[Pair] = set()  # keys of the non-passing checks
+        self.ailing: SortedSet = SortedSet()  # keys of the non-passing checks
         self.check_ids: dict[Pair, list[str]] = {}  # (node, service id or "") -> sorted check IDs
         self._checks_for: dict[Pair, tuple[CheckRow, ...]] = {}  # a cache, filled on demand
         self.odd_checks: dict[Pair, list[Pair]] = {}  # (node, folded id) -> keys of ids that have capital letters

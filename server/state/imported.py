@@ -12,14 +12,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Any, ClassVar, NamedTuple, cast
 from zlib import crc32
 
 import msgpack
 
 from rostra.acl.authorizer import Authorizer
-from rostra.server.state.cursors import scan_group
+from rostra.server.state.cursors import merge, scan_group
 from rostra.server.state.effects import WantedImportsChanged
 from rostra.server.state.health import Instance, InstanceQuery, sees_instance
 from rostra.server.state.link import ACCEPTED
@@ -337,9 +337,8 @@ class ImportedServices(PublicQuery):
         view.reads(STATUS_KEY)
         if self.site and self.service:
             return [(self.site, self.service.lower())]
-        sites = [self.site] if self.site else list(tables.links.rows)
-        listed = {(site, name) for site in sites for _, part, name in tables.imported_of.get(site, ()) if part == STATE}
-        return sorted(listed.union((site, name) for site in sites for name in tables.wanted_of.get(site, ())))
+        sites = [self.site] if self.site else sorted(tables.links.rows)
+        return ((site, name) for site in sites for name in _imported_or_wanted(tables, site))
 
     def row(self, view: View, key: Pair) -> ImportedService | None:
         site, name = key
@@ -388,6 +387,11 @@ def _reason(state: str, site: str, service: str) -> str:
         UNKNOWN: f"nothing about {service} has arrived from {site} yet: see `rostra link status {site}`",
         OVER_QUOTA: f"{site} exports more than the quota of a link, so instances of {service} may be missing",
     }.get(state, "")
+
+
+def _imported_or_wanted(tables: Tables, site: str) -> Iterable[str]:
+    states = takewhile(lambda topic: topic[1] == STATE, scan_group(tables.imported_of, site, after=(site, STATE)))
+    return merge((name for _, _, name in states), sorted(tables.wanted_of.get(site, ())))
 
 
 def _keys(view: View, topic: Topic) -> Iterable[Pair]:

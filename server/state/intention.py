@@ -13,6 +13,8 @@ from hashlib import blake2b
 from itertools import chain
 from typing import Annotated, ClassVar
 
+from sortedcontainers import SortedDict
+
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.intention import ANY, precedence, split_source
 from rostra.acl.permission import connection_action
@@ -311,7 +313,7 @@ class IntentionResource(Resource, commands=(SetIntention, DeleteIntention), quer
     """The table of intentions, with case-insensitive indexes."""
 
     def declare(self) -> None:
-        self.intentions_for: dict[str, list[Pair]] = {}  # folded destination -> (source, destination)
+        self.intentions_for: SortedDict = SortedDict()  # folded destination -> (source, destination)
         self.intentions_by_fold: dict[Pair, list[Pair]] = {}  # folded source and destination -> how they are spelled
         self.intentions_from: dict[str, list[Pair]] = {}  # folded source -> (source, destination)
         self.intention_sizes: dict[str, _Size] = {}  # by folded destination

@@ -19,7 +19,7 @@ from rostra.server.state.catalog import (
     mesh_destination,
 )
 from rostra.server.state.config_entry import EXPORTS_KEY, ROUTING_KINDS, find_entry
-from rostra.server.state.cursors import scan, scan_group
+from rostra.server.state.cursors import scan_group
 from rostra.server.state.export_targets import local_targets
 from rostra.server.state.exports import exported_to
 from rostra.server.state.health import Instance, InstanceQuery, ServiceInstances
@@ -53,8 +53,7 @@ class MeshInstances(InstanceQuery, PublicQuery):
 
     def keys(self, view: View) -> Iterable[Pair]:
         _reads(view, MESH_INSTANCES_KEY)
-        tables = view.tables
-        return ((node, each) for node in scan(tables.nodes.order) for each in scan_group(tables.services_on, node))
+        return view.tables.instance_keys()
 
     def row(self, view: View, key: Pair) -> Instance | None:
         service = view.tables.services.get(key)

@@ -9,9 +9,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import ClassVar
 
+from sortedcontainers import SortedDict
+
 from rostra.acl.authorizer import Authorizer
+from rostra.server.state.cursors import scan, scan_group
 from rostra.server.state.health import CheckQuery, Instance, sees_instance
 from rostra.server.state.imported import (
     OVERALL_CHECK,
@@ -22,7 +26,7 @@ from rostra.server.state.imported import (
     instance_of,
     watch_key_of,
 )
-from rostra.server.state.resource import Pair, Resource
+from rostra.server.state.resource import Pair, Resource, add, take
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow
 from rostra.server.state.transaction import PublicQuery, Tables, Tx, View
 
@@ -35,9 +39,11 @@ class _Index:
     """The indexes of one site's imported instances."""
 
     #: Node name in lower case -> service ID -> the keys of its rows. A valid catalog has one such row.
-    on_node: dict[str, dict[str, set[tuple[str, ...]]]] = field(default_factory=dict)
+    on_node: SortedDict = field(default_factory=SortedDict)
+    #: The same service IDs, sorted.
+    ids_on: dict[str, list[str]] = field(default_factory=dict)
     #: Service name -> the number of its instances with each tag. The tag None counts all of them.
-    tags: dict[str, Counter[str | None]] = field(default_factory=dict)
+    tags: SortedDict = field(default_factory=SortedDict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,8 +69,8 @@ class PeerQuery(PublicQuery):
         return instance_of(view.tables.imported.get(min(keys))) if keys else None
 
     def node_row(self, view: View, node: str) -> NodeRow | None:
-        ids = self.index(view.tables).on_node.get(node.lower())
-        instance = self.instance(view, node, min(ids)) if ids else None
+        ids = self.index(view.tables).ids_on.get(node.lower())
+        instance = self.instance(view, node, ids[0]) if ids else None
         return instance[0] if instance is not None else None
 
     def check(self, view: View, node: str, check_id: str) -> CheckRow | None:
@@ -100,8 +106,8 @@ class PeerServiceNames(PeerQuery):
     kind: ClassVar[str] = "peer.names"
     with_tags: bool = True
 
-    def keys(self, view: View) -> list[str]:
-        return sorted(self.reads(view, _NAMES).tags)
+    def keys(self, view: View) -> Iterable[str]:
+        return scan(self.reads(view, _NAMES).tags.keys())
 
     def row(self, view: View, key: str) -> tuple[tuple[str, ...]] | None:
         tags = self.index(view.tables).tags.get(key)
@@ -119,8 +125,8 @@ class PeerNodes(PeerQuery):
 
     kind: ClassVar[str] = "peer.nodes"
 
-    def keys(self, view: View) -> list[str]:
-        return sorted(self.reads(view, _NODES).on_node)
+    def keys(self, view: View) -> Iterable[str]:
+        return scan(self.reads(view, _NODES).on_node.keys())
 
     def row(self, view: View, key: str) -> NodeRow | None:
         return self.node_row(view, key)
@@ -136,7 +142,7 @@ class PeerServices(PeerQuery):
     kind: ClassVar[str] = "peer.services"
 
     def keys(self, view: View) -> Iterable[Pair]:
-        return list(_pairs(self.reads(view, _INSTANCES)))
+        return _pairs(self.reads(view, _INSTANCES))
 
     def row(self, view: View, key: Pair) -> ServiceRow | None:
         instance = self.instance(view, *key)
@@ -153,7 +159,7 @@ class PeerChecks(CheckQuery, PeerQuery):
     kind: ClassVar[str] = "peer.checks"
 
     def keys(self, view: View) -> Iterable[Pair]:
-        return [(node, service_id + _CHECK_SUFFIX) for node, service_id in _pairs(self.reads(view, _CHECKS))]
+        return ((node, service_id + _CHECK_SUFFIX) for node, service_id in _pairs(self.reads(view, _CHECKS)))
 
     def row(self, view: View, key: Pair) -> CheckRow | None:
         return self.check(view, *key)
@@ -166,9 +172,9 @@ class PeerNodeServices(PeerQuery):
     kind: ClassVar[str] = "peer.node"
     node: str
 
-    def keys(self, view: View) -> list[tuple[str, ...]]:
-        ids = self.reads(view, _node_key(self.peer, self.node)).on_node.get(self.node.lower(), ())
-        return [("",), *(("s", service_id) for service_id in sorted(ids))] if ids else []
+    def keys(self, view: View) -> Iterable[tuple[str, ...]]:
+        ids = scan_group(self.reads(view, _node_key(self.peer, self.node)).ids_on, self.node.lower())
+        return chain([("",)], (("s", service_id) for service_id in ids))
 
     def row(self, view: View, key: tuple[str, ...]) -> NodeRow | ServiceRow | None:
         if key == ("",):
@@ -189,9 +195,9 @@ class PeerNodeChecks(CheckQuery, PeerQuery):
     kind: ClassVar[str] = "peer.node-checks"
     node: str
 
-    def keys(self, view: View) -> list[str]:
-        ids = self.reads(view, _node_key(self.peer, self.node)).on_node.get(self.node.lower(), ())
-        return sorted(service_id + _CHECK_SUFFIX for service_id in ids)
+    def keys(self, view: View) -> Iterable[str]:
+        ids = scan_group(self.reads(view, _node_key(self.peer, self.node)).ids_on, self.node.lower())
+        return (service_id + _CHECK_SUFFIX for service_id in ids)
 
     def row(self, view: View, key: str) -> CheckRow | None:
         # A tuple is a key of an imported topic that shares this watch key.
@@ -199,7 +205,7 @@ class PeerNodeChecks(CheckQuery, PeerQuery):
 
 
 def _pairs(index: _Index) -> Iterator[Pair]:
-    return ((node, service_id) for node in sorted(index.on_node) for service_id in sorted(index.on_node[node]))
+    return ((node, service_id) for node in scan(index.on_node.keys()) for service_id in scan_group(index.ids_on, node))
 
 
 def _node_key(peer: str, node: str) -> str:
@@ -224,9 +230,11 @@ class PeerCatalogResource(
         site, part, _, node, service_id = key
         if part != SERVICE:
             return
-        index = self.peer_indexes.setdefault(site, _Index())
+        index = self.peer_indexes[site] = self.peer_indexes.get(site) or _Index()
         node = node.lower()
         ids = index.on_node.setdefault(node, {})
+        if service_id not in ids:
+            add(index.ids_on, node, service_id)
         ids.setdefault(service_id, set()).add(key)
         for service, step in ((_service(new), 1), (_service(old), -1)):
             if service is not None:
@@ -235,6 +243,7 @@ class PeerCatalogResource(
             ids[service_id].remove(key)
             if not ids[service_id]:
                 del ids[service_id]
+                take(index.ids_on, node, service_id)
             if not ids:
                 del index.on_node[node]
             if not index.on_node:

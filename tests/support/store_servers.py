@@ -296,6 +296,8 @@ class StoreServers:
             evaluation = self.store.evaluate(watch.query, self.reader)
             now = dict.fromkeys(evaluation.keys)
             keys = dict.fromkeys(key and row_key(evaluation.query, key) for key in keys)
+            if any(watch_key in evaluation.view.broad_keys for watch_key, _ in applied.invalidated):
+                keys[None] = None
             watch.watch_keys = frozenset(evaluation.watch_keys)
             rows = []
             removed = []
