@@ -78,7 +78,9 @@ class SessionExpiry:
         expired = list[SessionRow]()
         if phase_of(node.store.tables).is_consul_home:  # the renewals go there
             return
+        await node.watches.until_fully_applied()
         async for rows in in_slices(list(node.store.tables.sessions.rows.values())):
+            await node.watches.until_fully_applied()
             for row in rows:
                 if row.id not in node.session_seen and row.id in node.store.tables.sessions.rows:
                     node.session_seen[row.id] = now

@@ -23,7 +23,7 @@ from rostra.server.state.acl import ANONYMOUS, ANONYMOUS_SECRET, RoleRow, TokenR
 from rostra.server.state.store import Store
 from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
-from rostra.wire.errors import Denied, NoLeader
+from rostra.wire.errors import Denied
 from rostra.wire.reasons import Reason
 
 
@@ -98,8 +98,6 @@ class TokenAuthorizers:
     def token(self, caller: Caller) -> TokenRow:
         """Return the caller's token. Raises Denied if it is unknown, and TokenBlocked if it is blocked."""
         tables = self._store().tables
-        if tables.is_partly_replicated:
-            raise NoLeader("No cluster leader: this server is applying a large change of the primary datacenter")
         if caller.token in ("", ANONYMOUS_SECRET):
             return tables.tokens.get(ANONYMOUS) or TokenRow(ANONYMOUS)
         accessor = tables.accessors.get(stored_hash(tables, caller.token))

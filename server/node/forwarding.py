@@ -24,7 +24,9 @@ from rostra.runtime.tasks import wait_at_most
 from rostra.server.node.feature_gate import ClusterLevel
 from rostra.server.raft.log import RaftLog
 from rostra.server.state.dedup import Result
+from rostra.server.state.isolation import PartlyApplied
 from rostra.server.state.required_level import NEEDS
+from rostra.server.state.store import Store
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, NoLeader, RostraError, Timeout, from_wire
 from rostra.wire.feature_level import FIRST_LEVEL
@@ -38,6 +40,7 @@ HOLD_S = 7.0
 RETRY_S = 0.1
 #: The error message of a write whose outcome is unknown.
 UNKNOWN = "the leader was lost before it responded: the write may or may not have been done"
+_LATE = "the leader has not applied it in time, as during a large write: the write may or may not have been done"
 _NO_LEADER = NoLeader().message, Reason.NONE
 
 #: Identifies a write for deduplication: (client id, sequence, first outstanding sequence).
@@ -56,6 +59,7 @@ class Node(Protocol):
     level: ClusterLevel
     peer: Callable[[str], RpcClient | None]
     raft: RaftLog | None
+    store: Store
 
     @property
     def is_leader(self) -> bool: ...
@@ -180,7 +184,10 @@ class Forwarder:
         async def remotely(leader: RpcClient) -> None:
             await apply(await self._while_leader(leader.call("index", mode), deadline))
 
-        await self._forward(_BARRIER, deadline, locally, remotely, lambda is_unknown: NoLeader())
+        def give_up(is_unknown: bool) -> RostraError:
+            return PartlyApplied() if node.leader_id and node.store.is_partly_applied else NoLeader()
+
+        await self._forward(_BARRIER, deadline, locally, remotely, give_up)
 
     async def _forward(
         self,
@@ -204,6 +211,8 @@ class Forwarder:
                     return await remotely(leader)
             except rule.unknown:
                 is_unknown = True
+            except PartlyApplied:
+                raise  # the dispatcher retries the method after the large command
             except rule.not_done:
                 pass
             left_s = deadline - self._node.clock()
@@ -398,6 +407,10 @@ class Write:
             call, self._call = self._call, None
             call.cancel()
             self.is_unknown = True
+            if node.leader_id == self._sent_to:
+                node.forwarder.release(self)
+                self.failed(Timeout(_LATE))
+                return
         node.forwarder.release(self)
         if node.clock() >= self.deadline:
             self.failed(Timeout(UNKNOWN) if self.is_unknown else NoLeader(*self._refusal))

@@ -11,6 +11,7 @@ from rostra.runtime import conditions
 from rostra.runtime.tasks import Work, retry
 from rostra.server.node.forwarding import Spawn
 from rostra.server.state.effects import Effects, SnapshotAdopted
+from rostra.server.state.isolation import PartlyApplied
 from rostra.wire.errors import NoLeader
 
 Observe = Callable[[Effects], None]
@@ -46,7 +47,8 @@ class Observers:
             try:
                 observer.observe(effects)
             except Exception as error:
-                conditions.report_defect(observer.part, error)
+                if not isinstance(error, PartlyApplied):  # the next command of the batch has paused
+                    conditions.report_defect(observer.part, error)
                 if observer.fail_closed is not None:
                     observer.fail_closed(effects)
                 if not observer.is_behind:

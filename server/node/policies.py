@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import lru_cache, partial
 from typing import TypeVar
 
@@ -16,6 +17,7 @@ from rostra.acl.rules import Grant, read_rules
 from rostra.acl.templates import grants_of
 from rostra.runtime.side_threads import SideThreads
 from rostra.server.state.acl import Identity, PolicyRow, RoleRow, TokenRow
+from rostra.server.state.isolation import PartlyApplied
 from rostra.server.state.tables import Tables
 from rostra.wire.errors import NoLeader
 from rostra.wire.hcl import SyntaxProblem, parse_entries
@@ -107,9 +109,10 @@ class CompiledPolicies:
 
     def _keep(self, text: str, policy: CompiledPolicy) -> CompiledPolicy:
         if self._chars_until_sweep < 0:
-            stored = {row.rules for row in self._tables().policies.rows.values()}
-            self._compiled = {rules: kept for rules, kept in self._compiled.items() if rules in stored}
-            self._chars_until_sweep = max(SWEEP_CHARS_MIN, sum(map(len, self._compiled)))
+            with suppress(PartlyApplied):  # the next call sweeps
+                stored = {row.rules for row in self._tables().policies.rows.values()}
+                self._compiled = {rules: kept for rules, kept in self._compiled.items() if rules in stored}
+                self._chars_until_sweep = max(SWEEP_CHARS_MIN, sum(map(len, self._compiled)))
         self._chars_until_sweep -= len(text)
         return self._compiled.setdefault(text, policy)
 

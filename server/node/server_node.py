@@ -14,7 +14,6 @@ import uuid
 from collections.abc import Awaitable, Callable, Iterator, MutableMapping, MutableSequence, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
-from itertools import islice
 from typing import Any
 
 from rostra import __version__
@@ -25,6 +24,7 @@ from rostra.runtime.log import get
 from rostra.runtime.tasks import wait_at_most
 from rostra.runtime.trusted_clock import TrustedClock
 from rostra.server.node.authorizers import TokenAuthorizers, stored_hash
+from rostra.server.node.early_barriers import EarlyBarriers
 from rostra.server.node.feature_gate import ClusterLevel
 from rostra.server.node.forwarding import HOLD_S, AwaitedWrite, Forwarder, Origin, Spawn
 from rostra.server.node.home import check_home
@@ -55,6 +55,7 @@ from rostra.server.state.effects import (
 from rostra.server.state.entry import FORMAT as ENTRY_FORMAT
 from rostra.server.state.entry import UnknownEntry, pack_entry
 from rostra.server.state.independence import is_independent
+from rostra.server.state.isolation import PartlyApplied
 from rostra.server.state.primary import followed
 from rostra.server.state.primary_owned import OWNED_KINDS, check_not_for_primary
 from rostra.server.state.promotion import check_not_handing_over
@@ -96,6 +97,8 @@ COUNTERS = (
 
 #: The AccessorID of the caller that the current task works for. Log entries name it beside the writing server.
 _acting_for: ContextVar[str] = ContextVar("acting for", default="")
+#: Whether the current task has sent a command. An RPC method that has cannot simply run again.
+has_written: ContextVar[bool] = ContextVar("has written", default=False)
 #: Takes a write's origin, kind, fields and caller, and the datacenter that it came from ("" for this one). Returns None
 #: if this site applies the write, or else a function that carries it out elsewhere and returns its value.
 DivertWrite = Callable[[Origin, str, dict[str, object], Caller, str], Callable[[], Awaitable[object]] | None]
@@ -162,6 +165,7 @@ class ServerNode:
         #: Must end the process. Called, after logging why, if this version cannot apply an entry of the Raft log.
         self.on_outdated = on_outdated
         self.forwarder = Forwarder(self, spawn)
+        self.early_barriers = EarlyBarriers(self, node_id, spawn)
         self.spans = Spans()
         self.level = ClusterLevel(self, hold)
         self._client_id = client_id or str(uuid.uuid4())
@@ -215,6 +219,12 @@ class ServerNode:
             self._note(effects)
         if self.store.index >= self._ahead_first:
             self._reached()
+        if self.store.isolation is not None:
+            self.early_barriers.command_paused()
+        elif self.store.discarded:
+            discarded, self.store.discarded = self.store.discarded, []
+            with suppress(RostraError):  # this server is stopping
+                self._spawn(_empty(discarded))
         return results
 
     def capture(self) -> Iterator[bytes | None]:
@@ -400,6 +410,7 @@ class ServerNode:
 
         `origin` has a client ID and a sequence number, so that a retried command is applied at most once.
         """
+        has_written.set(True)
         return await AwaitedWrite(self, origin, kind, args, actor, source, caller, hold_s).start()
 
     async def own_write(self, command: Command[Result_co], *, hold_s: float = HOLD_S) -> Result_co:
@@ -495,10 +506,12 @@ class ServerNode:
         """Return whether a KV key is still in the lock-delay of the session that last held its lock.
 
         Raises NoLeader just after an election, because the new leader may not yet have applied the invalidation of that
-        session.
+        session, and during a large command, which may be invalidating it.
         """
         if not self._running().is_established:
             raise NoLeader
+        if self.store.is_partly_applied:
+            raise PartlyApplied
         until = self.lock_delays.get(key)
         if until is None:
             return False
@@ -568,8 +581,11 @@ class ServerNode:
                 waiter.set_result(None)
         self._ahead_first = min((i for i in ahead.values() if i > index), default=math.inf)
 
-    async def barrier(self, mode: str) -> int:
-        """Wait until the state is as fresh as a consistency mode requires, and return its index."""
+    async def barrier(self, mode: str, *, is_of_query: bool = False) -> int:
+        """Wait until the state is as fresh as a consistency mode requires, and return its index.
+
+        The barrier of a query may end while a large command is paused: see `early_barriers.py`.
+        """
         self.counts["barriers"] += 1
         raft = self._running()
         if mode == "stale":
@@ -577,16 +593,23 @@ class ServerNode:
         if mode == "default":
             if raft.is_leader and raft.lease_valid() and raft.applied_all:
                 return self.store.index
-            await self._default_round.join()
+            waiter = self._default_round.join()
         elif mode == "consistent":
-            await self._consistent_round.join()
+            waiter = self._consistent_round.join()
         else:
             raise BadRequest(f"unknown consistency mode {mode!r}")
+        if is_of_query:
+            self.early_barriers.waiting[waiter] = None
+        try:
+            await waiter
+        finally:
+            self.early_barriers.waiting.pop(waiter, None)
         return self.store.index
 
     async def _round(self, mode: str) -> None:
         self.counts["barrier_rounds"] += 1
         await self.forwarder.catch_up(self._running(), mode)
+        self.early_barriers.has_caught_up = True
 
     async def leader_index(self, mode: str) -> int:
         """Return the Raft index that a read in this consistency mode must see. Raises NoLeader on a follower."""
@@ -600,6 +623,7 @@ class ServerNode:
             raise NoLeader
         raft.announce_commit()
         if mode == "default" and raft.lease_valid():
+            self.early_barriers.has_caught_up = True
             return raft.commit_index  # not the applied index: a follower may already have served a later one
         return None
 
@@ -623,11 +647,15 @@ async def _free(tables: Tables) -> None:
     """
     await asyncio.sleep(FREED_AFTER_S)
     of_history = [part for kept in tables.versions.values() for part in (kept.by_age, kept.of_name, kept.names)]
-    for part in (*(table.rows for table in tables.all), *of_history, *vars(tables).values()):
+    await _empty((*(table.rows for table in tables.all), *of_history, *vars(tables).values()))
+
+
+async def _empty(parts: Sequence[object]) -> None:
+    for part in parts:
         while isinstance(part, MutableMapping | MutableSequence) and part:
             if isinstance(part, MutableMapping):
-                for key in list(islice(part, FREED_AT_ONCE)):
-                    del part[key]
+                for _ in range(min(len(part), FREED_AT_ONCE)):
+                    part.popitem()
             else:
                 del part[-FREED_AT_ONCE:]
             await get_scheduler().wait_turn()

@@ -13,6 +13,7 @@ from itertools import islice, takewhile
 
 from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.server.state.acl import ANONYMOUS, ANONYMOUS_SECRET, ANY_TOKEN
+from rostra.server.state.isolation import PartlyApplied
 from rostra.server.state.store import Store
 from rostra.server.state.tables import Tables
 
@@ -40,6 +41,7 @@ class TokenCache:
         self._store = store
         self._tables: Tables | None = None
         self._acl_changes = 0  # the changes of `_tables` that are accounted for
+        self._paused_index = 0  # the state's index during the last large change of ACLs
         self._known: OrderedDict[str, Resolved] = OrderedDict()
         self._secrets: dict[str, tuple[str, ...]] = {}  # by AccessorID
         self._dropped: deque[tuple[int, str, set[str]]] = deque()  # (index, secret, agents), oldest first
@@ -92,7 +94,13 @@ class TokenCache:
 
     def _catch_up(self) -> None:
         tables = self._store().tables
-        missed = tables.acl_changes - self._acl_changes
+        try:
+            missed = tables.acl_changes - self._acl_changes
+        except PartlyApplied:  # the command before the paused one may have changed any token
+            if self._paused_index != self._store().index:
+                self._paused_index = self._store().index
+                self._drop_all()
+            return
         if tables is self._tables and not missed:
             return
         if tables is not self._tables or missed > len(tables.acl_changed):

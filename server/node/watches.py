@@ -13,10 +13,10 @@ a watch that ends after its initial result. Call this module on the event loop o
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.runtime import conditions
@@ -25,6 +25,7 @@ from rostra.runtime.tasks import on_failure
 from rostra.server.node.forwarding import Spawn
 from rostra.server.node.watch_queue import FILLING, SHORT, Answer, Answers, Offer
 from rostra.server.state.acl import PERMISSIONS_KEY
+from rostra.server.state.isolation import PartlyApplied
 from rostra.server.state.protocols import Query
 from rostra.server.state.store import Invalidations, Store
 from rostra.server.state.transaction import CatalogQuery
@@ -47,6 +48,8 @@ Changes = list[tuple[object, object, object]]
 Removals = list[tuple[object, object]]
 #: Returns the authorizer that filters a query's rows for a caller. Raises Denied.
 MaySee = Callable[[Query[object], Caller], Authorizer]
+
+T = TypeVar("T")
 
 _UNEXPECTED = "unexpected error in a watch: retry the request"
 _PERMISSIONS_HASH = watch_key_hash(PERMISSIONS_KEY)
@@ -243,12 +246,9 @@ class SharedWatch:
         before: dict[object, object] = {}  # changed key -> published row, or None
         first = not self._filled
         try:
-            while self.subscribers and (self._dirty_all or self._dirty or self._hub.store.is_partly_applied):
-                await self._hub.until_fully_applied()
+            while self.subscribers and (self._dirty_all or self._dirty):
                 if self._dirty_all:
-                    self._dirty_all = False
-                    self._dirty.clear()
-                    fresh = await self._evaluate()
+                    fresh = await self._hub.when_readable(self._evaluate)
                     for key, row in fresh.items():
                         if (old := self.rows.get(key)) != row:
                             before.setdefault(key, old)
@@ -261,6 +261,7 @@ class SharedWatch:
                 for at in range(0, len(dirty), SLICE_ROWS):
                     if at:  # not after the last slice, or constant writes would keep this from ending
                         await self._hub.turns.wait_turn()
+                    await self._hub.until_fully_applied()
                     some, gone = self._reevaluate(dirty[at : at + SLICE_ROWS])
                     for key, _, old in some:
                         before.setdefault(key, old)
@@ -296,6 +297,11 @@ class SharedWatch:
     async def _evaluate(self) -> dict[object, object]:
         rows: dict[object, object] = {}
         answers = self._hub.answers
+        if self._filled or self._invalidated_index:  # only a first result may show the state before a large command
+            await self._hub.until_fully_applied()
+        self._dirty_all = False
+        self._dirty.clear()
+        hidden = self._hub.begin_reading(self)
         evaluation = self._hub.store.evaluate(self.query)
         self._set_watch_keys(evaluation.watch_keys)
         self.broad_keys = evaluation.view.broad_keys
@@ -303,7 +309,8 @@ class SharedWatch:
             self.index = evaluation.index
         self._invalidated_index = max(self._invalidated_index, evaluation.index)
         while self.subscribers and not evaluation.done:
-            await self._hub.until_fully_applied()
+            if self._hub.hidden is not hidden:  # the cursor may refer to data that is being changed
+                await self._hub.until_fully_applied()
             rows.update(evaluation.step(SLICE_ROWS))
             if self._filled:
                 await self._hub.turns.wait_turn()
@@ -543,6 +550,7 @@ class Watches:
         self.changed_tokens: Callable[[int], Iterable[str] | None] = lambda index: None
         self.by_token: dict[str, set[_Subscriber]] = {}
         self._apply_waiters: list[asyncio.Future[None]] = []
+        self._read_during_apply: dict[SharedWatch, None] = {}
         self._kv_watch_keys = 0  # how many keys of `_by_watch_key` are KV keys or directories
         self.deltas = 0
         self.answers = Answers()
@@ -574,6 +582,7 @@ class Watches:
     def forget(self, watch: SharedWatch) -> None:
         if self._by_query.get(watch.query) is watch:
             del self._by_query[watch.query]
+        self._read_during_apply.pop(watch, None)
         self.move(watch, watch.watch_keys, ())
 
     def move(self, watch: Listener, old: Iterable[str], new: Iterable[str]) -> None:
@@ -592,16 +601,35 @@ class Watches:
             self._by_watch_key[watch_key].add(watch)
 
     async def until_fully_applied(self) -> None:
-        """Wait while a large command is being applied in several steps, because readers must never see it half
-        applied.
-        """
+        """Wait until no large command is paused."""
         while self.store.is_partly_applied:
             waiter = asyncio.get_running_loop().create_future()
             self._apply_waiters.append(waiter)
             await waiter
 
+    async def when_readable(self, read: Callable[[], Awaitable[T]]) -> T:
+        """Run `read()`. If it needs data that a large command is changing, run it again after that command."""
+        while True:
+            try:
+                return await read()
+            except PartlyApplied:
+                await self.until_fully_applied()
+
+    @property
+    def hidden(self) -> object:
+        """A value that changes whenever a large command hides more data."""
+        return self.store.isolation and self.store.isolation.extent
+
+    def begin_reading(self, watch: SharedWatch) -> object:
+        """Return `hidden`. A watch that begins during a large command misses invalidations, so refresh it later."""
+        if self.store.is_partly_applied:
+            self._read_during_apply[watch] = None
+        return self.hidden
+
     def applied(self, touches: Iterable[Invalidations]) -> None:
         """Notify each watch of the rows that newly applied entries have touched, in log order."""
+        while self._read_during_apply and not self.store.is_partly_applied:
+            self._read_during_apply.popitem()[0].touch_all()
         if self._apply_waiters and not self.store.is_partly_applied:
             for waiter in self._apply_waiters:
                 if not waiter.done():

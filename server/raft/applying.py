@@ -29,8 +29,8 @@ APPLY_SLICE = 4
 class Applier:
     """Applies committed entries to the state machine.
 
-    `apply(proposals)` returns one result per finished proposal. If there are fewer results than proposals, the first
-    unfinished proposal is partly applied and must be passed again. `members_committed(index)` is called for each
+    `apply(proposals)` returns one result per finished proposal. If there are fewer results than proposals, the turn
+    ends, and the others are passed again in the next one. `members_committed(index)` is called for each
     configuration entry. `perf` is a clock in seconds, and `schedule()` asks the Raft main loop to run again.
     """
 
@@ -55,6 +55,7 @@ class Applier:
         self._perf = perf
         self._schedule = schedule
         self._partly: tuple[int, list[bytes], int, list[object]] | None = None  # (index, proposals, done, results)
+        self._is_paused = False  # the state machine has ended the last turn
         self._waiters: list[tuple[int, int, asyncio.Future[None]]] = []
         self._sequence = itertools.count()
 
@@ -67,13 +68,15 @@ class Applier:
         syncobj = self._syncobj
         if self._snapshots.holds_apply:  # its end schedules another turn
             return
-        until = self._perf() + APPLY_TURN_S
+        # The end of a large command also ends the turn. Otherwise, a series of them would starve the waiting reads.
+        until = self._perf() + (0 if self._is_paused else APPLY_TURN_S)
+        self._is_paused = False
         while syncobj.applied_index() < syncobj.commit_index():
             index = syncobj.applied_index() + 1
             if self._apply_some(index, until):
                 syncobj.set_applied_index(index)
                 self._snapshots.note_applied(self._journal.cost(index))
-            if self._perf() >= until:
+            if self._is_paused or self._perf() >= until:
                 break
         if syncobj.applied_index() < syncobj.commit_index():
             self._schedule()
@@ -99,8 +102,9 @@ class Applier:
             if len(outcome) > len(part):
                 raise Internal(f"apply of {len(part)} proposals returned {len(outcome)} results")
             results += outcome
-            done += len(outcome)  # if short, the next proposal is partly applied
-            if done < len(proposals) and self._perf() >= until:
+            done += len(outcome)
+            self._is_paused = len(outcome) < len(part)
+            if self._is_paused or (done < len(proposals) and self._perf() >= until):
                 self._partly = (index, proposals, done, results)
                 return False
         self._partly = None

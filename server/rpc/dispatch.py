@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -17,7 +16,7 @@ from rostra.runtime.log import RateLimited, get
 from rostra.server.node.forwarding import Origin, Spawn
 from rostra.server.node.handover import write_after_handover
 from rostra.server.node.policies import Compiling, when_compiled
-from rostra.server.node.server_node import ServerNode
+from rostra.server.node.server_node import ServerNode, has_written
 from rostra.server.node.token_cache import TokenCache
 from rostra.server.node.watches import bytes_of, hashes_of
 from rostra.server.rpc.arguments import Peer, caller_of_peer, index_in, origin_in
@@ -27,6 +26,7 @@ from rostra.server.rpc.outcomes import AgentWrite, Proposed, settle, unforeseen
 from rostra.server.rpc.returning_agents import ReturningAgents
 from rostra.server.state.acl import PERMISSIONS_KEY, TOKENS_LISTED_KEY, SetPolicy, last_expiry_ms, token_hash
 from rostra.server.state.commands import COMMAND_VOCABULARY, EDGE_VOCABULARY, QUERY_VOCABULARY
+from rostra.server.state.isolation import PartlyApplied
 from rostra.server.state.operator import SetAutopilot, check_remote_autopilot
 from rostra.server.state.primary_owned import OWNED_KINDS
 from rostra.server.state.protocols import Query
@@ -162,6 +162,8 @@ class Dispatcher:
             origin, kind, args, actor, source, *caller = arguments
             proposed = Proposed(served, request_id)
             self._node.append(proposed, origin_in(origin), kind, args, actor, source, caller_of_peer(caller))
+        elif verb == "applied":
+            served.reply(request_id, self._node.early_barriers.applied_index())
         elif verb == "index":
             (mode,) = arguments
             if (index := self._node.leader_index_now(mode)) is not None:
@@ -230,10 +232,10 @@ class Dispatcher:
             AgentWrite(node, origin, kind, args, peer.name, source, caller).answer(served, request_id)
 
     def _authorize_now(self, may_see: Callable[[], Authorizer], min_index: int) -> Authorizer | None:
-        """Return `may_see()`, or None if the request has to wait for `min_index` or for its token's policies."""
+        """Return `may_see()`, or None if the request has to wait for `min_index`, its policies or a large command."""
         try:
             return may_see() if self._node.store.index >= min_index else None
-        except Compiling:
+        except (Compiling, PartlyApplied):
             return None
 
     def _once_at(
@@ -250,11 +252,8 @@ class Dispatcher:
         `can` is the caller's authorizer, or None if this server is still behind and so may not know the token yet. In
         that case `may_see` authorizes the query after the wait.
         """
-        store = self._node.store
-        if can is None or store.is_partly_applied:
-            self._spawn(
-                self._later(max(min_index, store.index + store.is_partly_applied), answer, query, stream, may_see)
-            )
+        if can is None:
+            self._spawn(self._later(min_index, answer, query, stream, may_see))
         else:
             answer(query, stream, can)
 
@@ -272,13 +271,11 @@ class Dispatcher:
         stream.on_cancel = asyncio.current_task().cancel  # type: ignore[union-attr]
         try:
             await self._node.at_least(min_index)
-            with suppress(RostraError):  # the call below decides
-                await when_compiled(may_see)
             if returning_node:
                 await self.returning.wait(returning_node, min_index)
-            await self._node.watches.until_fully_applied()
+            can = await self._node.watches.when_readable(partial(when_compiled, may_see))
             if not stream.cancelled:
-                answer(query, stream, may_see())
+                answer(query, stream, can)
         except RostraError as e:
             stream.fail(e)
         except Exception as e:
@@ -291,6 +288,9 @@ class Dispatcher:
             if rows is None or sum(bytes_of(row) for _, row in rows) > CHUNK_BYTES:
                 self._node.watches.subscribe(query, stream, can, once=True)
                 return
+        except PartlyApplied:
+            self._node.watches.subscribe(query, stream, can, once=True)
+            return
         except RostraError as e:
             stream.fail(e)
             return
@@ -310,7 +310,7 @@ class Dispatcher:
             return barrier, answer_reads(self._node, reads, self._disabled, served.sends_reasons, served.peer.key_hash)
 
         async def later() -> object:
-            await self._node.barrier(mode)
+            await self._node.barrier(mode, is_of_query=True)
             await get_scheduler().wait_turn()  # one round of the barrier can release the batches of many agents
             return answer()
 
@@ -328,11 +328,14 @@ class Dispatcher:
             self._reply_barrier(served, request_id, since)
         elif mode == "consistent" and raft is not None and raft.is_leader:
             # Use a callback, because a task would add an event loop iteration to every consistent read.
-            raft.read_index().add_done_callback(partial(self._after_round, served, request_id, since))
+            round_ = raft.read_index()
+            node.early_barriers.waiting[round_] = None
+            round_.add_done_callback(partial(self._after_round, served, request_id, since))
         else:
             self._barrier_later(served, request_id, mode, since)
 
     def _after_round(self, served: Served, request_id: int, since: int, round_: asyncio.Future[int]) -> None:
+        del self._node.early_barriers.waiting[round_]
         if round_.cancelled() or round_.exception() is not None:  # another server leads now
             self._barrier_later(served, request_id, "consistent", since)
         else:
@@ -341,7 +344,7 @@ class Dispatcher:
 
     def _barrier_later(self, served: Served, request_id: int, mode: str, since: int) -> None:
         fail = partial(served.fail, request_id)
-        work = partial(self._node.barrier, mode)
+        work = partial(self._node.barrier, mode, is_of_query=True)
         self._spawn(settle(lambda _: self._reply_barrier(served, request_id, since), fail, work))
 
     def _reply_barrier(self, served: Served, request_id: int, since: int) -> None:
@@ -414,6 +417,17 @@ class Dispatcher:
         peer: Peer,
         *stream: ServedBytes,
     ) -> object:
+        has_written.set(False)
+        while True:
+            try:
+                await self._authorize_method(handler, args, caller)
+                return await handler.run(peer, args, caller, *stream)
+            except PartlyApplied:
+                if stream or has_written.get():
+                    raise
+                await self._node.watches.until_fully_applied()
+
+    async def _authorize_method(self, handler: MethodHandler, args: dict[str, object], caller: Caller | None) -> None:
         can = await when_compiled(partial(self._node.can, caller))
         tables = self._node.store.tables
         if can is not EVERYTHING and not handler.may(can, tables, args):
@@ -421,7 +435,6 @@ class Dispatcher:
         # A node that is authenticated by its key and sends no token does not act as the anonymous token.
         is_by_node = handler.may is by_node_key and caller is not None and not caller.token
         self._node.set_audit_caller(None if is_by_node else caller)
-        return await handler.run(peer, args, caller, *stream)
 
     def log_unknown(self, peer: Peer, error: Unknown) -> None:
         self._rejects.warn(

@@ -34,8 +34,6 @@ def answer_reads(
     node: ServerNode, reads: Sequence[bytes], disabled: Container[str], sends_reasons: bool, agent: str
 ) -> list[object]:
     """Answer as many reads as fit into the time slice, and at least one. Queries in `disabled` are not evaluated."""
-    if node.store.is_partly_applied:
-        return [None] * len(reads)
     answers: list[object] = []
     until = slices.clock() + SLICE_S
     for read in reads:

@@ -65,6 +65,7 @@ class ReturningAgents:
 
     async def _release_due(self) -> None:
         while self._waiting:
+            await self._node.watches.until_fully_applied()
             tables = self._node.tables
             failures = (tables.checks.rows[key].modify_index for key in tables.ailing if key[1] == SERF_HEALTH)
             last_failure = max(failures, default=0)

@@ -8,8 +8,7 @@ from the Raft configuration.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from itertools import islice, takewhile
-from operator import itemgetter
+from itertools import takewhile
 from typing import Annotated, ClassVar
 
 from rostra.acl.authorizer import Authorizer
@@ -17,9 +16,10 @@ from rostra.server.state.effects import LeaderChecksum, NameBound
 from rostra.server.state.independence import INDEPENDENCE_LEVEL, is_independent, record_independence
 from rostra.server.state.lineage import LINEAGE_LEVEL, record_first_lineage
 from rostra.server.state.normalize import shared_fields
+from rostra.server.state.pacing import paced
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.rows import ClusterRow, MemberRow
-from rostra.server.state.transaction import PART_ROWS, PublicQuery, ServerCommand, Tx, View
+from rostra.server.state.transaction import PublicQuery, ServerCommand, Tx, View
 from rostra.wire.codec import Unknown
 from rostra.wire.errors import BadRequest, Conflict, NotFound
 from rostra.wire.feature_level import FIRST_LEVEL, LEVEL, Since, width_at
@@ -238,18 +238,12 @@ class ReapTombstones(ServerCommand):
             raise BadRequest(f"table {self.table!r} is none of {', '.join(tables.deletions)}")
         if self.below > tx.index:
             raise BadRequest(f"index {self.below} has not been reached")
-        is_dead = self.below.__gt__
-        count: int = tx.left or len(list(takewhile(is_dead, map(itemgetter(0), deletions.oldest()))))
-        some = [name for index, name in islice(deletions.oldest(), PART_ROWS) if is_dead(index)]
-        for name in some:
+        names = [name for _, name in takewhile(lambda one: one[0] < self.below, paced(deletions.oldest()))]
+        for name in names:
             tx.delete(deletions.table, name)
-        if len(some) == PART_ROWS:
-            tx.left = count
-            return count
-        tx.left = None
         if self.below > tables.floors.rows[self.table]:
             tx.put(tables.floors, self.table, self.below)
-        return count
+        return len(names)
 
 
 @dataclass(frozen=True, slots=True)

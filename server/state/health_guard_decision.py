@@ -18,6 +18,7 @@ from hashlib import blake2b
 from typing import NamedTuple
 
 from rostra.server.state.event import EVENT_SIZE_MAX, EventRow, add_event, order_of
+from rostra.server.state.pacing import paced
 from rostra.server.state.resource import Pair
 from rostra.server.state.rows import GUARDED, CheckRow, is_maintenance
 from rostra.server.state.transaction import Tx
@@ -70,13 +71,13 @@ def check_changed(tx: Tx, old: CheckRow | None, new: CheckRow | None) -> None:
     tables = tx.tables
     if old is not None and new is not None and _has_failed(old, new):
         if tables.level >= GUARD_SINCE:
-            _lose(tx, [key for key in tables.checked_by(new) if tables.ailments_of(key) == 1])
+            _lose(tx, [key for key in paced(tables.checked_by(new)) if tables.ailments_of(key) == 1])
     elif tables.losses.rows:
         for check in filter(None, (old, new)):
             fails = check is new and check.status != "passing"
             is_meant = fails and is_maintenance(check.id)
             is_added = fails and old is None
-            for key in tables.checked_by(check):
+            for key in paced(tables.checked_by(check)):
                 if is_meant or (is_added and key in tables.held) or not tables.ailments_of(key):
                     forget_loss(tx, key)
 
@@ -111,11 +112,11 @@ def _lose(tx: Tx, keys: Iterable[Pair]) -> None:
     tables = tx.tables
     settings = tables.guard.get("", DEFAULTS)
     by_service: dict[str, list[Pair]] = {}
-    for key in keys:
+    for key in paced(keys):
         forget_loss(tx, key)  # a passing instance has a loss only after a restore
         by_service.setdefault(tables.services.rows[key].name.lower(), []).append(key)
     tripped = []
-    for name, failed in by_service.items():
+    for name, failed in paced(by_service.items()):
         registered = len(tables.instances_of[name])
         if settings.allows(registered) >= registered:
             continue  # all instances may fail, so no loss needs to be tracked

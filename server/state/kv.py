@@ -20,10 +20,11 @@ from rostra.server.state.cursors import merge, scan_prefix
 from rostra.server.state.effects import TreeDeleted
 from rostra.server.state.kv_folders import Folders, folders_for
 from rostra.server.state.lock import DELETED, Ending, begin_hold, end_hold
+from rostra.server.state.pacing import paced
 from rostra.server.state.range_max import RangeMax
 from rostra.server.state.resource import Deletions, Resource, Table
 from rostra.server.state.rows import KVRow, WireRow
-from rostra.server.state.transaction import PART_ROWS, Leader, Tables, Tx, UnfilteredQuery, View
+from rostra.server.state.transaction import Leader, Tables, Tx, UnfilteredQuery, View
 from rostra.server.state.watch_keys import after_prefix, directory_of, parent_directories
 from rostra.wire.errors import BadRequest
 
@@ -141,14 +142,11 @@ class DeleteTree:
         return can.key_write_all(self.prefix)
 
     def apply(self, tx: Tx) -> bool:
-        rows = tx.tables.kv.rows
-        names = list(islice(tx.tables.names_under(self.prefix, tx.left), PART_ROWS))
-        keys = [key for key in names if key in rows]
+        keys = [row.key for row in tx.tables.rows_under(self.prefix)]
         for key in keys:
             remove_row(tx, key)
         if keys:
             tx.effect(TreeDeleted(self.prefix, len(keys)))
-        tx.left = names[-1] if len(names) == PART_ROWS else None
         return True
 
 
@@ -245,7 +243,7 @@ class KVResource(Resource, commands=(SetKey, DeleteKey, DeleteTree), queries=(Ge
 
     def rows_under(self, prefix: str) -> Iterator[KVRow]:
         """Iterate lazily over the rows whose keys begin with `prefix`."""
-        return (row for key in scan_prefix(self.kv_names, prefix) if (row := self.kv.rows.get(key)) is not None)
+        return (row for key in paced(scan_prefix(self.kv_names, prefix)) if (row := self.kv.rows.get(key)) is not None)
 
     def names_under(self, prefix: str, after: str | None = None) -> Iterator[str]:
         """Iterate over the keys and tombstones that begin with `prefix`, starting after the given key."""

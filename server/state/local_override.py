@@ -212,6 +212,7 @@ class LocalOverrideResource(
         self.blocks: Table[str, BlockRow] = Table(
             "blocked-tokens", BlockRow, self._block_changed, key=lambda row: row.accessor, ordered=True, stays=True
         )
+        self.blocks.derived += ("acl_changes", "acl_changed")
         self.denies: Table[Pair, DenyRow] = Table(
             "local-denies", DenyRow, key=lambda row: (row.source, row.destination), ordered=True, stays=True
         )

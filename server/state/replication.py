@@ -162,11 +162,9 @@ class ApplyReplicated(ServerCommand):
             self._check(tables)
         number, acl_changes = tx.left or (0, tables.acl_changes)
         tx.left = None
-        tables.is_partly_replicated = False
         if number < self.staged:
             _store(tx, tx.delete(tables.replication_staged, number) or b"")
             tx.left = (number + 1, acl_changes)
-            tables.is_partly_replicated = True
             return
         _store(tx, self.changes)
         if tables.acl_changes != acl_changes:
@@ -281,5 +279,3 @@ class ReplicationResource(Resource, commands=(ClaimStream, StageReplicated, Appl
             "replication", ReplicationRow, key=lambda _: "", stays=True
         )
         self.replication_staged: Table[int, bytes] = Table("replication-staged", stays=True)
-        #: True between the parts of a large transaction, when no token may be resolved.
-        self.is_partly_replicated = False

@@ -242,7 +242,7 @@ class Resource:
                     break
                 outdated += 1
             del gone[:outdated]
-            return (entry for entry in gone if rows.get(entry[1]) == entry[0])
+            return (entry for entry in paced(gone) if rows.get(entry[1]) == entry[0])
 
         self.deletions[floor] = Deletions(self.watch_keys, oldest)
         for family, things in families.items():

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from hashlib import blake2b
 from itertools import islice, takewhile
 from typing import Any, TypeVar
@@ -17,15 +18,27 @@ from zlib import crc32
 import msgpack
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
-from rostra.server.state import recent, snapshot
+from rostra.server.state import pacing, recent, snapshot
 from rostra.server.state.cluster import StateHash
 from rostra.server.state.commands import COMMAND_VOCABULARY
 from rostra.server.state.dedup import Clients, Result
-from rostra.server.state.effects import Defect, Effect, LeaderChecksum, StateDiffers, StateReplaced, TreeDeleted
+from rostra.server.state.effects import (
+    Defect,
+    Effect,
+    LeaderChecksum,
+    LockReleased,
+    SessionCreated,
+    SessionEnded,
+    SessionRenewed,
+    StateDiffers,
+    StateReplaced,
+    TreeDeleted,
+)
 from rostra.server.state.entry import UnknownEntry, read_entry
 from rostra.server.state.evaluation import Evaluation
 from rostra.server.state.history.recording import record_keys, record_objects
 from rostra.server.state.independence import is_newly_independent, record_independence
+from rostra.server.state.isolation import Isolation
 from rostra.server.state.primary_owned import OWNED_KINDS
 from rostra.server.state.protocols import Query
 from rostra.server.state.session import seen_index
@@ -51,6 +64,8 @@ _RING_ENTRIES = 4096
 _RING_INVALIDATIONS = 16384
 #: Errors that may hit one server alone. If it continued, its state would differ from that of the others.
 _LOCAL_ERRORS = (MemoryError, RecursionError, OSError)
+#: Effects that only set timers. A large command reports them in steps, before its changes are visible.
+_TIMER_EFFECTS = (LockReleased, SessionCreated, SessionEnded, SessionRenewed)
 _LISTED_TABLES = recent.TABLES | HEALTH_TABLES
 
 R = TypeVar("R")
@@ -86,23 +101,34 @@ class Store:
         self._done: list[object] = []  # changes and results not yet in `history`
         #: Commands that this server has decoded already, when it proposed them; see `expect`.
         self._expected: dict[bytes, tuple[Any, ...]] = {}
+        self._results: list[Result] = []
+        self._resume: pacing.Resume | None = None
+        #: Set from a command's first pause until its end. Such a command is *large*.
+        self.isolation: Isolation | None = None
+        self._final_effects: list[Effect] = []  # of the large command
+        #: The rows that the last large command replaced. The server frees them gradually.
+        self.discarded: list[dict[Any, Any]] = []
 
     # -- writing --------------------------------------------------------------------------------------------------
 
     def apply_all(self, entries: Sequence[bytes]) -> tuple[list[Result], list[Invalidations], list[Effect]]:
         """Apply log entries in order. Return their results, the watch keys they invalidated, and their side effects.
 
-        A large command is applied in steps. If there are fewer results than entries, the first entry without a result
-        is only partly applied: let the event loop run, then call again starting with that entry. Meanwhile
-        `is_partly_applied` is True, and the state must not be read. Raises only errors that must stop the process
-        (UnknownEntry, MemoryError, ...).
+        The call returns early when a command pauses (`pacing.py`), and when such a command ends. If there are fewer
+        results than entries, let the event loop run, then call again starting with the first entry without a result.
+        During a pause, `is_partly_applied` is True and readers see the previous state (`isolation.py`). A large
+        command's invalidations are returned in steps too, before `index` reaches theirs.
+
+        Raises only errors that must stop the process (UnknownEntry, MemoryError, ...).
         """
-        apply = self._apply
-        results: list[Result] = []
-        for data in entries:
-            if (result := apply(data)) is None:
-                break
-            results.append(result)
+        results = self._results = []
+        if self._resume is None:
+            self._resume = pacing.start(partial(self._apply_entries, entries))
+        else:
+            self._isolate().reveal()
+            self._resume = self._resume()
+        if self._resume is not None:
+            self._note_previous_rows().hide()
         invalidations = self._invalidations
         effects = self._effects
         if invalidations:
@@ -121,7 +147,7 @@ class Store:
     @property
     def is_partly_applied(self) -> bool:
         """Return True while a command is partly applied."""
-        return self._tx.left is not None
+        return self._resume is not None
 
     def expect(self, data: bytes, *known: object) -> None:
         """Cache the decoded form of a log entry that this server proposes, so that it is applied without decoding.
@@ -137,8 +163,37 @@ class Store:
         """Clear the cache that `expect` fills. Call this when the proposed entries may never be committed."""
         self._expected.clear()
 
+    def _apply_entries(self, entries: Sequence[bytes]) -> None:
+        for data in entries:
+            pacing.renew()
+            while (result := self._apply(data)) is None:
+                pacing.pause()
+            self._results.append(result)
+            if self.isolation is not None:
+                self.discarded = self.isolation.end()
+                self.isolation = None
+                self._effects += self._final_effects
+                self._final_effects = []
+                return
+
+    def _isolate(self) -> Isolation:
+        if self.isolation is None:
+            self.isolation = Isolation(self.tables)
+        return self.isolation
+
+    def _note_previous_rows(self) -> Isolation:
+        """Pass the current command's latest changes to its isolation, and return that."""
+        tx = self._tx
+        isolation = self._isolate()
+        isolation.note(tx.changes[tx.noted :])
+        tx.noted = len(tx.changes)
+        if tx.versioned_index == tx.index:
+            for versions in self.tables.versions.values():
+                isolation.withhold(versions.table)
+        return isolation
+
     def _apply(self, data: bytes) -> Result | None:
-        """Apply one entry and return its result, or None if it is only partly applied."""
+        """Apply one entry and return its result, or None if it has another part (`Tx.left`)."""
         expected = self._expected.pop(data, None) if self._expected else None
         if expected is not None:
             cluster_id, client_key, at_ms, actor, kind, command = expected
@@ -192,19 +247,17 @@ class Store:
         else:
             if tx.keys or tx.invalidated:
                 self._record_versions(tx, kind)
-                self._commit_invalidations(tx)
-            if tx.effects:
-                self._take_effects(tx.effects)
-                tx.effects.clear()
             if kind == "cluster.bootstrap":
                 self.cluster_id = self.tables.cluster.rows[""].cluster_id
-            if tx.replacement is not None:
-                self._become(*tx.replacement)
-                tx.replacement = None
         if not goes_on:
             self._done.append(result)
-        if tx.changes:
-            self._note_changes(tx.changes)
+        if self.isolation is None and tx.left is None:
+            self._commit(tx)
+        else:
+            self._commit_in_steps(tx)
+        if tx.replacement is not None:
+            self._become(*tx.replacement)
+            tx.replacement = None
         if tx.left is not None:
             return None
         if client_id:
@@ -212,6 +265,34 @@ class Store:
             if client is None:
                 clients.forget_beyond(self.tables.level)
         return self._counted(result)
+
+    def _commit(self, tx: Tx) -> None:
+        """Record the invalidations, effects and changes of `tx`, and remove them from it. This never pauses."""
+        if tx.keys or tx.invalidated:
+            self._commit_invalidations(tx)
+        if tx.effects:
+            self._take_effects(tx.effects)
+            tx.effects.clear()
+        if tx.changes:
+            self._note_changes(tx.changes)
+
+    def _commit_in_steps(self, tx: Tx) -> None:
+        """Commit a large command, by passing a few items at a time to `_commit`."""
+        isolation = self._note_previous_rows()
+        invalidated, tx.invalidated = tx.invalidated, []
+        keys, tx.keys = tx.keys, []
+        effects, tx.effects = tx.effects, []
+        changes, tx.changes = tx.changes, []
+        tx.noted = 0
+        for tx.invalidated in pacing.drain(invalidated):
+            isolation.keep(self.tables.watch_keys, [watch_key for watch_key, _ in tx.invalidated])
+            self._commit(tx)
+        for tx.keys in pacing.drain(keys):
+            self._commit(tx)
+        for tx.effects in pacing.drain(effects):
+            self._commit(tx)
+        for tx.changes in pacing.drain(changes):
+            self._commit(tx)
 
     def _record_versions(self, tx: Tx, kind: str) -> None:
         """Store the versions that a command has replaced. A bug loses the same versions on every server."""
@@ -313,8 +394,10 @@ class Store:
                 theirs = effect.checksum
                 if ours is not None and ours != theirs and ours >> 48 == theirs >> 48:
                     self._effects.append(StateDiffers(effect.index, theirs, ours))
-            else:
+            elif self.isolation is None or isinstance(effect, _TIMER_EFFECTS):
                 self._effects.append(effect)
+            elif effect not in self._final_effects[-1:]:
+                self._final_effects.append(effect)
 
     # -- reading --------------------------------------------------------------------------------------------------
 
@@ -333,6 +416,8 @@ class Store:
 
         Return None if the recorded history does not cover `index`. The caller must then treat everything as changed.
         """
+        if index == self.index:  # the ring may already have the invalidations of a large command
+            return frozenset()
         if index > self.index or index < self._ring_after:
             return None
         watch_keys: set[str] = set()

@@ -64,10 +64,8 @@ class PendingEntries:
         self.queue.extend(_health_entries(tx))
 
     def note_deleted_tree(self, tx: Tx, prefix: str, keys: int) -> None:
-        """Add a recursive deletion. The parts of a large one become one entry."""
+        """Add a recursive deletion."""
         entry = Entry(tx.at_ms, tx.index, "key", "removed", prefix, accessor=accessor_of(tx.actor))
-        if self.queue and self.queue[-1][0]._replace(objects=1) == entry:
-            keys += self.queue.pop()[0].objects
         self.queue.append((entry._replace(objects=keys), ()))
 
     def note_restore(self, tx: Tx) -> None:

@@ -19,6 +19,7 @@ from rostra.acl.refusal import refusal
 from rostra.server.state.catalog import Deregister, Register, find
 from rostra.server.state.effects import LockReleased
 from rostra.server.state.kv import NEVER, DeleteKey, DeleteTree, SetKey, delayed
+from rostra.server.state.pacing import paced
 from rostra.server.state.protocols import Command
 from rostra.server.state.resource import R, Resource
 from rostra.server.state.rows import KVRow, ServiceRow
@@ -287,8 +288,6 @@ def _do(part: Any, tx: Tx) -> Iterable[Row]:
     if needs_node and tables.node_name(part.node) not in tables.nodes.rows:
         raise BadRequest("Missing node registration")
     done = part.apply(tx)
-    while tx.left is not None:  # a transaction is never applied in steps
-        part.apply(tx)
     if done is False:
         raise Conflict(_refusal(part))
     if isinstance(part, SetKey):
@@ -310,7 +309,9 @@ def _is_released(tx: Tx, key: str) -> bool:
     """Return True if an earlier operation of the transaction ended the session that held `key`, starting a lock
     delay.
     """
-    return any(isinstance(effect, LockReleased) and effect.key == key and effect.delay_ms for effect in tx.effects)
+    return any(
+        isinstance(effect, LockReleased) and effect.key == key and effect.delay_ms for effect in paced(tx.effects)
+    )
 
 
 def _refusal(part: Any) -> str:

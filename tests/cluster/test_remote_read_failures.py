@@ -7,6 +7,7 @@ import errno
 import json
 import uuid
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -15,6 +16,7 @@ from rostra.dns.answer import DnsConfig
 from rostra.dns.resolver import Resolver
 from rostra.server.federation.reads.last_known_files import ResultFiles
 from rostra.server.federation.reads.remote_query import RemoteResult
+from rostra.server.node.authorizers import TokenAuthorizers
 from rostra.server.node.watches import LAG_CHUNKS
 from rostra.server.state.acl import DeleteToken, SetPolicy, SetToken
 from rostra.server.state.catalog import Register
@@ -49,17 +51,15 @@ async def new_token(sites: Sites, *datacenters: str) -> tuple[str, str]:
     return accessor, secret
 
 
-async def test_token_check_during_a_large_replicated_change_does_not_stop_the_server(tmp_path: Path) -> None:
+async def test_token_check_that_cannot_be_decided_does_not_stop_the_server(tmp_path: Path) -> None:
     async with federated(tmp_path, **ACLS) as both:
         accessor, secret = await new_token(both.sites, "dc1", "dc2")
         live = await ready(await both.agent(), token=secret)
         near = both.near
-        near.node.tables.is_partly_replicated = True
-        try:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(TokenAuthorizers, "token", Mock(side_effect=NoLeader))
             near._federation.watches._needs_check = True
             await near._federation.watches._check_tokens()
-        finally:
-            near.node.tables.is_partly_replicated = False
         await both.register("a")
         await eventually(lambda: live.rows)
         await near.node.own_write(BlockToken(accessor))

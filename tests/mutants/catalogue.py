@@ -1549,9 +1549,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "PARTS.2",
         "watches show what a half-done command has left",
         "server/node/watches.py",
-        ("                await self._hub.until_fully_applied()\n", ""),
-        ("self._dirty or self._hub.store.is_partly_applied)", "self._dirty)"),
-        ("            and not self._hub.store.is_partly_applied\n", ""),
+        ("        while self.store.is_partly_applied:\n", "        await asyncio.sleep(0)\n        while False:\n"),
         by="tests/unit/server/node/test_watches.py test_partly_deleted_tree_is_never_visible",
     ),
     _link_mutant(

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from rostra.mesh.chain import entries_read
@@ -103,10 +104,11 @@ class ExportFeed:
         self._dirty_wants: set[str] = set()
         self._dirty_rows: dict[Pair, set[Pair] | None] = {}
         self._dirty_states: set[str] = set()
+        self._postponed: dict[tuple[Callable[[Any], None], object], None] = {}  # see `_when_readable`
         self._changes: Changes = {}
         self._error: RostraError | None = None  # set once a change may have been missed
         self._listeners = [
-            _Listener(node, changed, self._fail)
+            _Listener(node, partial(self._when_readable, changed), self._fail)
             for changed in (self._exports_changed, self._instance_changed, self._entry_changed, self._member_changed)
         ]
 
@@ -121,6 +123,7 @@ class ExportFeed:
         exports.listen([WATCH_KEY])
         instances.listen(["table:services"])
         entries.listen(f"table:{kind}" for kind in ROUTING_KINDS)
+        await self._node.watches.until_fully_applied()
         async for part in in_slices(list(self.tables.services.rows.values())):
             self._gateway_names.update(row.name.lower() for row in part if row.kind == MESH_GATEWAY)
         self._add_topic((GATEWAYS, ""), "")
@@ -147,6 +150,12 @@ class ExportFeed:
         """Return the rows that have changed since the previous call. The first call returns all rows."""
         if self._error is not None:
             raise self._error
+        await self._node.watches.until_fully_applied()
+        postponed, self._postponed = self._postponed, {}
+        async for calls in in_slices(postponed):
+            await self._node.watches.until_fully_applied()
+            for changed, row_key in calls:
+                changed(row_key)
         if self._is_selection_dirty:
             await self._select()
         names = self._dirty_services | self._dirty_wants
@@ -161,6 +170,7 @@ class ExportFeed:
                 await self._refresh(key, row_keys)
         names, self._dirty_states = self._dirty_states, set()
         async for part in in_slices(names):
+            await self._node.watches.until_fully_applied()
             for name in part:
                 self._put_state(name)
         changes, self._changes = self._changes, {}
@@ -175,6 +185,14 @@ class ExportFeed:
     def _fail(self, error: RostraError) -> None:
         self._error = error
         self.wake.set()
+
+    def _when_readable(self, changed: Callable[[Any], None], key: object) -> None:
+        """Call `changed(key)`, or leave that to `take` while a large command hides its changes."""
+        if self._node.store.is_partly_applied:
+            self._postponed[changed, key] = None
+            self.wake.set()
+        else:
+            changed(key)
 
     def _exports_changed(self, key: object) -> None:
         self._is_selection_dirty = True

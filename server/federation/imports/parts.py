@@ -80,6 +80,7 @@ class Imports:
             else:
                 self.wants.forget_times()
                 self._note_current()
+            await node.watches.until_fully_applied()
             has_work = node.tables.links.rows or node.tables.imported_of
             await wait_at_most(LEADER_CHECK_S if has_work else None, self._changed.wait())
 

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from rostra.runtime.tasks import Work
 from rostra.server.federation.imports.protocol import (
     CHUNK_ROWS,
     NAME_CHARS_MAX,
@@ -44,7 +45,8 @@ class Batch(NamedTuple):
 class Receiver:
     """Reads one stream. Raises BadRequest for malformed messages, TooLarge beyond the quota, and else RostraError."""
 
-    def __init__(self, site: str, stream: ByteStream, tables: Tables, quota: Quota) -> None:
+    def __init__(self, site: str, stream: ByteStream, tables: Tables, quota: Quota, until_readable: Work) -> None:
+        self._until_readable = until_readable
         self._site = site
         self._stream = stream
         self._tables = tables
@@ -58,7 +60,9 @@ class Receiver:
     async def open(self) -> None:
         """Tell the exporter which rows are stored and which services are wanted."""
         tables = self._tables
+        await self._until_readable()
         for topic in list(tables.imported_of.get(self._site, ())):
+            await self._until_readable()
             async for keys in in_slices(list(tables.imported_in.get(topic, ()))):
                 for row in filter(None, (tables.imported.get((*topic, *key)) for key in keys)):
                     self._offered[row.digest] = row[1:5]
@@ -69,6 +73,7 @@ class Receiver:
 
     async def send_wants(self) -> None:
         """Tell the exporter how the wanted services have changed since the previous call."""
+        await self._until_readable()
         before, self._wanted = self._wanted, set(self._tables.wanted_of.get(self._site, ()))
         added = sorted(self._wanted - before)
         removed = sorted(before - self._wanted)
@@ -110,6 +115,7 @@ class Receiver:
         tables = self._tables
         changed: list[Received] = []
         deleted: list[Received] = []
+        await self._until_readable()
         usage = Counter({what: tables.import_usage[site, what] for what in ("services", "rows", "bytes")})
         async for part in in_slices(rows):
             for row in part:

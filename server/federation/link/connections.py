@@ -149,6 +149,7 @@ class LinkConnections:
     async def card(self) -> SiteCard:
         """Return this site's card, and create the link CA on first use. Raises RostraError."""
         await self._site.create()
+        await self._node.watches.until_fully_applied()
         return self._site.card()
 
     def uses_only_gateways(self, *, is_peer: bool) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ssl
+from contextlib import suppress
 
 from rostra.runtime.log import get
 from rostra.runtime.tls.link_ca import create_link_ca, issue_link_certificate, link_context
@@ -10,6 +11,7 @@ from rostra.server.federation.link.own_gateways import gateway_addresses
 from rostra.server.federation.link.site_card import SiteCard, link_level
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.cluster_ca import hash_of, trust_of
+from rostra.server.state.isolation import PartlyApplied
 from rostra.server.state.link import LINKS_MAX, LinkServer
 from rostra.server.state.link_identity import LINK_CA_KEY, SetLinkCa, SetWanAddress
 from rostra.server.state.primary import PrimaryRow
@@ -22,6 +24,7 @@ class OwnSite:
 
     def __init__(self, node: ServerNode, wan_address: str) -> None:
         self._node = node
+        self._gateways: tuple[tuple[str, int], ...] = ()
         self._wan_address = wan_address
         self._lineage: tuple[str, ...] = ()
         self._credentials_pem = ""
@@ -36,6 +39,8 @@ class OwnSite:
         tables = self._node.tables
         cluster = tables.cluster.rows[""]
         primary = tables.primary.get("") or PrimaryRow("")
+        with suppress(PartlyApplied):  # heartbeats cannot wait, and repeat the previous addresses
+            self._gateways = gateway_addresses(tables)
         return {
             "cluster_id": cluster.cluster_id,
             "datacenter": cluster.datacenter,
@@ -43,7 +48,7 @@ class OwnSite:
             "feature_level": tables.level,
             "ca_pems": tables.link_ca.rows[""].lineage,
             "servers": self._servers(),
-            "gateways": gateway_addresses(tables),
+            "gateways": self._gateways,
             "primary": primary.datacenter,
             "federation_id": primary.federation_id,
             "epoch": primary.epoch,

@@ -161,6 +161,7 @@ class Source:
             await node.barrier("default")
             self._check(stream.follower, False)
             log.info("this datacenter is now a primary", follower=stream.follower)
+        await node.watches.until_fully_applied()
         return node.tables.primary.get("") or first
 
     async def _send_differences(self, stream: _Stream, feed: Feed, primary: PrimaryRow, digests: bytes) -> None:

@@ -92,7 +92,7 @@ async def batch_of(data: bytes, quota: Quota) -> Batch:
             return next(self.chunks, None)
 
     stream: Any = Stream()
-    return await Receiver("dc2", stream, Tables(), quota).next_batch()
+    return await Receiver("dc2", stream, Tables(), quota, lambda: asyncio.sleep(0)).next_batch()
 
 
 async def test_exporter_that_ignores_the_quota_is_refused() -> None:

@@ -25,7 +25,7 @@ from rostra.server.state.replication import ApplyReplicated, ClaimStream, StageR
 from rostra.server.state.rows import IntentionRow
 from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
-from rostra.wire.errors import BadRequest, Conflict, NoLeader
+from rostra.wire.errors import BadRequest, Conflict
 from rostra.wire.feature_level import LEVEL
 from tests.support.entries import encode_entry
 from tests.unit.server.state.conftest import CLUSTER, FOUNDING, Log, loaded
@@ -212,8 +212,8 @@ def test_staged_transaction_survives_a_snapshot_and_hides_its_parts(log: Log) ->
     assert "p" not in store.tables.policies.rows
 
     assert store.apply_all([entry])[0] == []
-    with pytest.raises(NoLeader):
-        authorizers(Caller())
+    assert authorizers(Caller()).key_read("a")
+    assert "p" not in store.tables.policies.rows
     assert store.apply_all([entry])[0] == [("ok", None)]
 
     assert authorizers(Caller()).key_read("a")

@@ -303,7 +303,20 @@ async def test_partly_deleted_tree_is_never_visible() -> None:
             await asyncio.sleep(0)
     await server.settled()
     assert shown == {0, PART_ROWS * 4}
-    assert [view for view in server.wire.views.values() if view] == []
+    assert [number for number in server.wire.streams if server.wire.views[number]] == []
+
+
+async def test_watch_that_begins_during_a_large_command_gets_both_states() -> None:
+    server = Server()
+    for i in range(PART_ROWS * 4):
+        server.do(SetKey(f"k/{i}", b""))
+    watches: list[int] = []
+    while not server.do_some(DeleteTree("k/")):
+        watches.append(server.watch(GetKey(f"k/{len(watches)}")))
+        await server.until(lambda: server.wire.views.get(watches[-1]))
+    await server.settled()
+    assert len(watches) > 1
+    assert [number for number in watches if server.wire.views[number]] == []
 
 
 @pytest.mark.slow

@@ -6,7 +6,7 @@ from typing import Any, ClassVar
 import msgpack
 import pytest
 
-from rostra.server.state import cluster, dedup, kv, snapshot
+from rostra.server.state import dedup, pacing, snapshot
 from rostra.server.state import store as module
 from rostra.server.state.catalog import Deregister, Nodes
 from rostra.server.state.cluster import RaiseLevel, ReapTombstones
@@ -328,9 +328,8 @@ def test_applying_in_parts_equals_applying_at_once(log, monkeypatch):
     log.do(SetKey("later", b""))
     assert log.do(ReapTombstones("kv", log.store.index)) == 600
     states = {(log.store.hash(), log.store.history)}
-    for rows in (1, 7, 600, 10_000):  # 10,000: as versions before did it
-        for resource in (kv, cluster):
-            monkeypatch.setattr(resource, "PART_ROWS", rows)
+    for work in (1, 7, 600, 100_000):
+        monkeypatch.setattr(pacing, "STEP_WORK", work)
         store = log.replayed()
         states.add((store.hash(), store.history))
     assert len(states) == 1
@@ -346,7 +345,7 @@ def test_no_step_removes_more_than_a_slice_of_a_tree_of_100000_keys(log):
     while not results:
         before = len(rows)
         results = log.store.apply_all([entry])[0]
-        assert 0 < before - len(rows) <= 256
+        assert before - len(rows) <= pacing.STEP_WORK
     assert len(rows) == 0
     assert log.store.is_partly_applied is False
 
@@ -360,7 +359,7 @@ def test_a_command_that_is_half_done_ends_before_another_begins(log):
     assert parts == [0, 0]
     assert log.store.is_partly_applied is True
     assert log.store.index == index
-    assert len(log.store.apply_all(entries)[0]) == 2
+    apply_entries(log.store, entries, 2)
     assert log.store.is_partly_applied is False
     assert log.store.index == index + 2
     assert set(log.ask(ListKeys(""))) == {"many/9"}

@@ -1,0 +1,149 @@
+"""Hides a paused command from everything else in the process.
+
+During a pause, `Tables` shows each changed table with its previous rows. The data that is derived from such a table,
+such as its sorted keys, has no previous version: using it raises `PartlyApplied`. All other data is read as usual. So a
+reader either sees the state before the command or must wait, without declaring what it reads.
+
+Only the attributes of `Tables` are guarded. Code that keeps a table, an index or an iterator across an `await` must
+call `Watches.until_fully_applied` before it continues.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, NoReturn
+
+from rostra.server.state.resource import Table
+from rostra.server.state.tables import Tables
+from rostra.server.state.transaction import Change
+from rostra.wire.errors import NoLeader
+from rostra.wire.reasons import Reason
+
+#: A changed table can be iterated over only up to this size, because that needs a copy.
+_COPIED_ROWS_MAX = 1024
+
+
+class PartlyApplied(NoLeader):
+    """The data is being changed by a paused command. Retry after `Watches.until_fully_applied`."""
+
+    def __init__(self) -> None:
+        super().__init__("The server is overloaded: it is still applying a large write; retry later", Reason.OVERLOADED)
+
+
+class Isolation:
+    """The previous state of everything that one command has changed so far."""
+
+    def __init__(self, tables: Tables) -> None:
+        self._tables = tables
+        self._class = type(tables)
+        self._names = {part: name for name, part in vars(tables).items() if isinstance(part, Table)}
+        self._rows: dict[Table[Any, Any], _PreviousRows] = {}
+        self._accessors = _PreviousRows(tables.accessors)
+        #: Attribute of `Tables` -> what readers get instead, or None if they must wait. Tokens must stay resolvable,
+        #: because every request has one. `ends` is in no query's result.
+        self._shown: dict[str, object] = {"accessors": self._accessors, "ends": tables.ends, "deletions": None}
+        #: Replaced whenever more data is hidden, to which a reader may have kept a reference.
+        self.extent = object()
+
+    def note(self, changes: Iterable[Change]) -> None:
+        """Keep the previous rows of all changes since the last call."""
+        known = set(self._rows)
+        tokens = self._tables.tokens
+        for table, key, old, new in changes:
+            rows = self._rows_of(table)
+            rows.previous.setdefault(key, old)
+            if table not in known:
+                rows.count += (old is not None) - (new is not None)
+            if table is tokens:
+                for row, accessor in ((old, key), (new, None)):
+                    if row is not None and row.hash:
+                        self._accessors.previous.setdefault(row.hash, accessor)
+
+    def keep(self, table: Table[str, Any], keys: Iterable[str]) -> None:
+        """Keep rows that are about to be written without `Tx`."""
+        for key in keys:
+            self._rows_of(table).previous.setdefault(key, table.get(key))
+
+    def withhold(self, table: Table[Any, Any]) -> None:
+        """Make all readers of a table wait, because it was written without `Tx`."""
+        self._rows_of(table)
+        self._shown[self._names[table]] = None
+
+    def hide(self) -> None:
+        """Guard the tables. Their class is replaced, so that reads cost nothing extra at other times."""
+        vars(self._tables)["_shown"] = self._shown
+        self._tables.__class__ = _GuardedTables
+
+    def reveal(self) -> None:
+        """Undo `hide`."""
+        self._tables.__class__ = self._class
+        del vars(self._tables)["_shown"]
+
+    def end(self) -> list[dict[Any, Any]]:
+        """Show the current rows to readers that have kept a table. Return the previous rows, to be freed gradually."""
+        discarded = []
+        for rows in (*self._rows.values(), self._accessors):
+            discarded.append(rows.previous)
+            rows.previous = {}
+        return discarded
+
+    def _rows_of(self, table: Table[Any, Any]) -> _PreviousRows:
+        rows = self._rows.get(table)
+        if rows is None:
+            rows = self._rows[table] = _PreviousRows(table.rows)
+            self._shown[self._names[table]] = _PreviousTable(table, rows)
+            for name in table.derived:
+                self._shown.setdefault(name, None)
+            self.extent = object()
+        return rows
+
+
+class _GuardedTables(Tables):
+    def __getattribute__(self, name: str) -> object:
+        shown = super().__getattribute__("_shown")
+        if name not in shown:
+            return super().__getattribute__(name)
+        if shown[name] is None:
+            raise PartlyApplied
+        return shown[name]
+
+
+class _PreviousTable:
+    """A read-only `Table` without sorted keys."""
+
+    def __init__(self, table: Table[Any, Any], rows: _PreviousRows) -> None:
+        self.name = table.name
+        self.width = table.width
+        self.rows = rows
+        self.get = rows.get
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise PartlyApplied
+
+
+class _PreviousRows(Mapping[Any, Any]):
+    """A dict as it was before the command. `previous` has the changed keys, with None for those that were added."""
+
+    def __init__(self, current: dict[Any, Any]) -> None:
+        self._current = current
+        self.previous: dict[Any, Any] = {}
+        self.count = len(current)
+
+    def __getitem__(self, key: object) -> object:
+        row = self.previous[key] if key in self.previous else self._current[key]
+        if row is None:
+            raise KeyError(key)
+        return row
+
+    def __len__(self) -> int:
+        return self.count if self.previous else len(self._current)
+
+    def __iter__(self) -> Iterator[Any]:
+        if not self.previous:
+            return iter(self._current)
+        if len(self._current) + len(self.previous) > _COPIED_ROWS_MAX:
+            raise PartlyApplied
+        return iter([key for key, row in (self._current | self.previous).items() if row is not None])
+
+    def __reversed__(self) -> NoReturn:
+        raise PartlyApplied
