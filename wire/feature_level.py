@@ -43,6 +43,7 @@ from typing import Any, NamedTuple
 #:    The live migration from Consul.
 #: 7: `feature_level` in the card of a linked site.
 #:    ACL policies of more than 65,536 characters.
+#:    The verb "applied" between servers.
 LEVEL = 7
 #: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2
