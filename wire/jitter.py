@@ -17,6 +17,8 @@ SEARCH_PAUSE_MAX_S = 60.0
 #: Above this many nodes, pings are further apart, by at most RESPITE_MAX_S: a dead node must still fail within 5 s.
 OFTEN_PINGING_MAX = 1000
 RESPITE_MAX_S = 0.5
+#: From this many nodes, every second heartbeat is a keepalive, which costs a server less because it gets no response.
+KEEPALIVE_NODES_MIN = 5000
 #: Covers an agent's longest back-off, its search for servers, and timeouts of connections to those that are still down.
 RETURN_S = 20.0
 RETURNS_EACH_SECOND = 100

@@ -332,6 +332,13 @@ class RpcClient:
         self._connection.send(pack((stream.id, verb, *arguments)))
         return stream
 
+    def send_keepalive(self) -> None:
+        """Show the server that this client is alive, without a response. Call this at most once after each `call`.
+
+        The frame cancels a request that does not exist, so servers of every release accept it.
+        """
+        self.notify(0, "cancel")
+
     def notify(self, request_id: int, verb: str, *arguments: object) -> None:
         self._connection.send(pack((request_id, verb, *arguments)))
 

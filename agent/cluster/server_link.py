@@ -38,7 +38,7 @@ from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError, Timeout, overloaded
 from rostra.wire.fetch import FETCH_LEVEL
 from rostra.wire.frames import ANSWER_FRAME_BYTES_MAX
-from rostra.wire.jitter import patience_s, respite_s, spread_s
+from rostra.wire.jitter import KEEPALIVE_NODES_MIN, patience_s, respite_s, spread_s
 from rostra.wire.outcome import Outcome
 from rostra.wire.progress import next_chunk
 from rostra.wire.reasons import Reason
@@ -385,11 +385,13 @@ class ServerLink(ServerRequests):
         record_id = server.get(HELLO_FIELD) if address.path else None
         attaching = self._spawn(self._attach(address.path, record_id)) if isinstance(record_id, str) else None
         led = self._loop.time()
+        postponed_s = 0.0
         try:
             while not lost.is_set():
                 self._end_overdue()
                 asked = self._loop.time()
                 timeout_s = LOCAL_PING_TIMEOUT_S if address.path else PING_TIMEOUT_S + patience_s(self.fleet())
+                timeout_s = max(timeout_s - postponed_s, timeout_s / 2)  # a keepalive must not delay the failover
                 try:
                     async with asyncio.timeout(timeout_s):
                         known_leader, _ = await client.call("ping")
@@ -415,7 +417,7 @@ class ServerLink(ServerRequests):
                     self._leaderless = True
                     self._quiet.warn("the server has no leader; trying another", key=str(address), server=str(address))
                     return
-                await wait_at_most(PING_EVERY_S + respite_s(0 if address.path else self.fleet()), lost.wait())
+                postponed_s = await self._wait_for_next_ping(client, 0 if address.path else self.fleet(), lost)
         except RostraError:
             pass
         finally:
@@ -428,6 +430,16 @@ class ServerLink(ServerRequests):
             if attaching is not None:
                 attaching.cancel()
             connection.abort("session over")
+
+    async def _wait_for_next_ping(self, client: RpcClient, fleet: int, lost: asyncio.Event) -> float:
+        """Wait until a ping is due, or the connection is lost. Return the seconds by which a keepalive postponed it."""
+        interval_s = PING_EVERY_S + respite_s(fleet)
+        if await wait_at_most(interval_s, lost.wait()) or fleet < KEEPALIVE_NODES_MIN or not self.has_leader:
+            return 0.0
+        client.send_keepalive()
+        self._end_overdue()
+        await wait_at_most(interval_s, lost.wait())
+        return interval_s
 
     async def _follow_index(self, client: RpcClient) -> None:
         """Keep `lag` informed about the server of one connection."""
