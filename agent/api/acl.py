@@ -44,6 +44,7 @@ from rostra.agent.http.routing import Request, Response, Route, dump_json, json_
 from rostra.agent.views.api_json import Json
 from rostra.mesh.fields import Many, Table
 from rostra.runtime.side_threads import SideThreads
+from rostra.runtime.sliced import paced
 from rostra.server.state.acl import (
     ANONYMOUS,
     ANONYMOUS_SECRET,
@@ -351,8 +352,8 @@ async def _token_in_path(request: Request) -> Row:
 
 async def policies(request: Request, agent: Agent) -> Response:
     """Lists the policies, without their rules."""
-    rows = await rows_of(request, Policies())
-    return json_response([_policy_json(read_row(PolicyRow, row), is_listed=True) for row in rows.values()])
+    rows = await request.reads.rows(Policies())
+    return json_response(_policy_json(read_row(PolicyRow, row), is_listed=True) async for _, row in rows)
 
 
 async def policy(request: Request, agent: Agent) -> Response:
@@ -444,9 +445,9 @@ def _warning(response: Response, text: str) -> Response:
 async def roles(request: Request, agent: Agent) -> Response:
     """Lists the roles."""
     wanted = request.query.get("policy")
-    rows = [read_row(RoleRow, row) for row in (await rows_of(request, Roles(linked_to=wanted))).values()]
-    known = await _for_list(request, Policies, {one for row in rows for one in row.policies})
-    return json_response([_role_json(row, known) for row in rows if not wanted or wanted in row.policies])
+    rows = [read_row(RoleRow, row) async for _, row in await request.reads.rows(Roles(linked_to=wanted))]
+    known = await _for_list(request, Policies, {one async for row in paced(rows) for one in row.policies})
+    return json_response(_role_json(row, known) async for row in paced(rows) if not wanted or wanted in row.policies)
 
 
 async def _for_list(request: Request, of: _Linkable, linked: set[str]) -> Mapping[Key, Row]:
@@ -512,23 +513,23 @@ async def tokens(request: Request, agent: Agent) -> Response:
     """Lists the tokens. With `acl.token_secrets = "sealed"`, callers with `acl:write` also get the tokens' secrets."""
     policy_id = request.query.get("policy")
     role_id = request.query.get("role")
-    found = await rows_of(request, Tokens(linked_to=policy_id or role_id))
-    rows = [read_row(TokenRow, row) for row in found.values()]
-    known = await _for_list(request, Policies, {one for row in rows for one in row.policies})
-    groups = await _for_list(request, Roles, {one for row in rows for one in row.roles})
+    found = await request.reads.rows(Tokens(linked_to=policy_id or role_id))
+    rows = [read_row(TokenRow, row) async for _, row in found]
+    known = await _for_list(request, Policies, {one async for row in paced(rows) for one in row.policies})
+    groups = await _for_list(request, Roles, {one async for row in paced(rows) for one in row.roles})
     method = request.query.get("authmethod")
     service = request.query.get("servicename").lower()
     rows = [
         row
-        for row in rows
+        async for row in paced(rows)
         if (not policy_id or policy_id in row.policies)
         and (not role_id or role_id in row.roles)
         and (not method or method == row.method)
         and (not service or any(one[:2] == ("service", service) for one in row.identities))
     ]
-    secrets = await _secrets(request, agent, [row.accessor for row in rows])
+    secrets = await _secrets(request, agent, [row.accessor async for row in paced(rows)])
     return json_response(
-        [_token_json(row, known, groups, "" if secrets is None else secrets.get(row.accessor, HIDDEN)) for row in rows]
+        _token_json(row, known, groups, "" if secrets is None else secrets.get(row.accessor, HIDDEN)) for row in rows
     )
 
 

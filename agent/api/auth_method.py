@@ -84,9 +84,11 @@ def _method_json(row: MethodRow, *, is_listed: bool = False) -> Json:
 
 async def methods(request: Request, agent: Agent) -> Response:
     """Lists the auth methods, without their configurations."""
-    rows = [read_row(MethodRow, row) for row in (await rows_of(request, Methods())).values()]
-    shown = [_method_json(row, is_listed=True) for row in rows]
-    return json_response([{k: v for k, v in one.items() if k not in ("MaxTokenTTL", "TokenLocality")} for one in shown])
+    rows = (read_row(MethodRow, row) async for _, row in await request.reads.rows(Methods()))
+    shown = (_method_json(row, is_listed=True) async for row in rows)
+    return json_response(
+        {k: v for k, v in one.items() if k not in ("MaxTokenTTL", "TokenLocality")} async for one in shown
+    )
 
 
 async def method(request: Request, agent: Agent) -> Response:
@@ -172,9 +174,9 @@ def _binding_json(row: BindingRow) -> Json:
 
 async def bindings(request: Request, agent: Agent) -> Response:
     """Lists the binding rules."""
-    rows = [read_row(BindingRow, row) for row in (await rows_of(request, Bindings())).values()]
+    rows = (read_row(BindingRow, row) async for _, row in await request.reads.rows(Bindings()))
     wanted = request.query.get("authmethod")
-    return json_response([_binding_json(row) for row in rows if not wanted or row.method == wanted])
+    return json_response(_binding_json(row) async for row in rows if not wanted or row.method == wanted)
 
 
 async def binding(request: Request, agent: Agent) -> Response:

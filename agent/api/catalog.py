@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
 import orjson
 
 from rostra.agent.api.central_config import answer_services
-from rostra.agent.api.health import named_instance, names_with
-from rostra.agent.api.ui import in_turns
+from rostra.agent.api.health import named_instance, nodes_with, selected_meta
 from rostra.agent.checks import kinds
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.cluster.row_set import Rendering
@@ -23,6 +23,7 @@ from rostra.agent.definitions.schema import CHECK, LOCALITY, PROXY, SERVICE, api
 from rostra.agent.http.all_datacenters import answer_all, refuse_with_all
 from rostra.agent.http.datacenter import ALL_DATACENTERS, DC_IGNORED, in_datacenter
 from rostra.agent.http.errors import HttpError, write
+from rostra.agent.http.large_json import encode_json
 from rostra.agent.http.parameters import parameters, read_body, read_parameters
 from rostra.agent.http.permissions import anybody, at_servers
 from rostra.agent.http.read_options import compile_filter
@@ -43,6 +44,8 @@ from rostra.agent.views.api_json import (
 )
 from rostra.agent.views.row_filters import Among, Matching, NodeWith, pairs, rules_for
 from rostra.mesh.fields import Many, Table
+from rostra.runtime.sliced import paced, sorted_in_slices
+from rostra.runtime.slices import in_slices
 from rostra.server.state.catalog import Deregister, Nodes, NodeServices, Register, ServiceNames, Services
 from rostra.server.state.gateway import GatewayServices
 from rostra.server.state.health import ConnectInstances, ServiceInstances
@@ -61,16 +64,16 @@ def _dump_on_node(key: Key, shown: object) -> bytes:
     return dump_json(shown) if key == WHOLE_KEY else member(key[1], shown)
 
 
-def _join_node(parts: list[bytes]) -> bytes:
+async def _join_node(parts: list[bytes]) -> bytes:
     if not parts:
         return b"null"
-    return b'{"Node":' + parts[0] + b',"Services":' + as_object(parts[1:]) + b"}"
+    return b'{"Node":' + parts[0] + b',"Services":' + await as_object(parts[1:]) + b"}"
 
 
-def _join_node_list(parts: list[bytes], nothing: bytes = b"null") -> bytes:
+async def _join_node_list(parts: list[bytes], nothing: bytes = b"null") -> bytes:
     if not parts:
         return b'{"Node":null,"Services":null}'
-    return b'{"Node":' + parts[0] + b',"Services":' + (as_array(parts[1:]) if parts[1:] else nothing) + b"}"
+    return b'{"Node":' + parts[0] + b',"Services":' + (await as_array(parts[1:]) if parts[1:] else nothing) + b"}"
 
 
 def _named_on_node(key: Key, row: Row, shown: object) -> Json:
@@ -88,13 +91,13 @@ _INSTANCE = Shape(
 )
 
 
-def _each_once(parts: list[bytes]) -> bytes:
+async def _each_once(parts: list[bytes]) -> bytes:
     """Join lines of JSON into a sorted array without duplicates, or `null` if there are none.
 
     Duplicates occur when several routes of a gateway lead to the same service.
     """
-    found = sorted({line for part in parts for line in part.splitlines()})
-    return as_array(found) if found else b"null"
+    found = await sorted_in_slices({line async for part in paced(parts) for line in part.splitlines()})
+    return await as_array(found) if found else b"null"
 
 
 _BEHIND = Shape(lambda key, row: row, dump=lambda key, shown: b"\n".join(map(dump_json, shown)), join=_each_once).all
@@ -104,7 +107,7 @@ async def nodes(request: Request, agent: Agent) -> Response:
     """Lists the nodes."""
     metas = request.query.all("node-meta")
     view = _NODE.view(*metas, rules=(NodeWith(pairs(metas)),)) if metas else _NODE.all
-    return await request.reads.answer(Nodes(), view)
+    return await request.reads.answer(Nodes(selected_meta(request)), view)
 
 
 async def services(request: Request, agent: Agent) -> Response:
@@ -120,30 +123,46 @@ async def services(request: Request, agent: Agent) -> Response:
     return await request.reads.answer(ServiceNames(), _NAME.all)
 
 
-def _merge_names(bodies: Sequence[bytes]) -> bytes:
+async def _merge_names(bodies: Sequence[bytes]) -> bytes:
     """Merge the services of several datacenters, each with the tags that it has in any of them."""
-    found: dict[str, set[str]] = {}
-    for body in bodies:
-        for name, tags in orjson.loads(body).items():
-            found.setdefault(name, set()).update(tags)
-    return orjson.dumps({name: sorted(tags) for name, tags in sorted(found.items())})
+    named = (one for body in bodies for one in orjson.loads(body).items())
+    return await encode_json(await _tags_by_name(named))
+
+
+async def _tags_by_name(instances: Iterable[Row]) -> dict[str, list[str]]:
+    """Combine (service name, tags) pairs. Names and tags are sorted."""
+    found: defaultdict[str, set[str]] = defaultdict(set)
+    async for some in in_slices(instances):
+        for name, tags in some:
+            found[name].update(tags)
+    return {name: sorted(found[name]) async for name in paced(await sorted_in_slices(found))}
+
+
+async def _selected_instances(request: Request) -> list[Row]:
+    """Return (service name, tags) of each instance that `?filter` and `?node-meta` select."""
+    is_meant = compile_filter(request, CATALOG_SERVICE_FIELDS)
+    metas = request.query.all("node-meta")
+    is_filtered = bool(request.query.get("filter"))
+    instances = await request.reads.rows(Services(pairs(metas), only_tags=not is_filtered))
+    if not instances.keys or len(instances.rows[instances.keys[0]]) == 2:  # the servers have selected them
+        return list(instances.rows.values())
+    whole_rows = aiter(instances)
+    allowed = await nodes_with(request, metas)
+    found: list[Row] = []
+    async for (node, _), row in whole_rows:
+        if node in allowed and (not is_filtered or is_meant(catalog_service_json(allowed[node], row))):
+            instance = read_row(ServiceRow, row)
+            found.append((instance.name, instance.tags))
+    return found
 
 
 async def _filtered_services(request: Request) -> Response:
     """Return the names and tags of the instances that `?filter` and `?node-meta` select."""
-    is_meant = compile_filter(request, CATALOG_SERVICE_FIELDS)
+    found = await _tags_by_name(await _selected_instances(request))
+    if not request.query.flag("explain"):
+        return json_response(found)
     metas = request.query.all("node-meta")
     expression = request.query.get("filter")
-    instances, all_nodes = (dict(result.rows) for result in await request.reads.all(Services(), Nodes()))
-    allowed = names_with(metas, all_nodes) if metas else all_nodes
-    found: dict[str, set[str]] = {}
-    async for key, row in in_turns(instances):
-        node = key[0]
-        if node in allowed and (not expression or is_meant(catalog_service_json(all_nodes[node], row))):
-            instance = read_row(ServiceRow, row)
-            found.setdefault(instance.name, set()).update(instance.tags)
-    if not request.query.flag("explain"):
-        return json_response({name: sorted(tags) for name, tags in sorted(found.items())})
     rule = Matching(frozenset(found), expression) if expression else Among(frozenset(found), tuple(metas))
     return await request.reads.answer(ServiceNames(), _NAME.view(rule, rules=(rule,)), handled="filter")
 
@@ -165,8 +184,8 @@ async def _answer_instances(
     query = request.query
     view = _instances(tuple(query.all("tag")), tuple(query.all("node-meta")))
     if query.get("dc") == ALL_DATACENTERS:
-        return await answer_all(request.reads, of(name), view)
-    return await answer_services(request, of(name), view)
+        return await answer_all(request.reads, of(name, selected_meta(request)), view)
+    return await answer_services(request, of(name, selected_meta(request)), view)
 
 
 @sized_cache(1 << 20)

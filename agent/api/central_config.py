@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from rostra.agent.api.ui import in_turns
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.cluster.row_set import Rendering
 from rostra.agent.definitions.proxy_kinds import PROXIES, SIDECAR
@@ -53,7 +52,7 @@ async def _entries_for(reads: Reads, query: Query[object]) -> dict[EntryKey, Jso
     """Read the configuration entries that apply to the proxies in the result of `query`."""
     found = await reads.rows(query)
     wanted: set[Query[object]] = set()
-    async for key, row in in_turns(dict(found.rows)):
+    async for key, row in found:
         if (service := _proxy_in(query, key, row)) is not None:
             proxy = settings_of(service)
             wanted |= {ConfigEntries(*GLOBAL), ConfigEntries("service-defaults", proxy["destination_service_name"])}

@@ -50,7 +50,7 @@ async def node(request: Request, agent: Agent) -> Response:
     """Returns the network coordinate of a node."""
     wanted = "" if request.query.get("segment") else request.params["node"].lower()
     view = _COORDINATES.view(wanted, keep=lambda key, row: key == wanted)
-    return await request.reads.answer(Coordinates(), view, missing="")
+    return await request.reads.answer(Coordinates(only=(wanted,)), view, missing="")
 
 
 async def datacenters(request: Request, agent: Agent) -> Response:
@@ -59,8 +59,8 @@ async def datacenters(request: Request, agent: Agent) -> Response:
     """
     servers = await agent.results.fetch(ServiceInstances("consul"), token=request.token)
     names = {node_of(key).lower() for key in servers.keys}
-    known = await agent.results.fetch(Coordinates(), token=request.token)
-    own = [row for key, row in known.rows.items() if key in names]
+    known = await agent.results.fetch(Coordinates(only=tuple(sorted(names))), token=request.token)
+    own = [known.rows[name] for name in sorted(names) if name in known.rows]
     shown = {agent.datacenter: [coordinate_json(row) for row in own]} | {name: [] for name in agent.datacenters.names()}
     places = remote_coordinates(agent.datacenters, [Coordinate(*row[1:5]) for row in own])
     for name, server in remote_servers(agent.datacenters):

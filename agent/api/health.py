@@ -1,11 +1,12 @@
 """`/v1/health/`: service instances with their checks, and checks by node, service or state.
 
-The agent applies filters such as `?passing` itself, to the query results that it has cached.
+The agent applies filters such as `?passing` itself, to the query results that it has cached. The servers select by
+check status and `?node-meta`. The agent applies those too, because older servers and a peer's imports send all rows.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 
 from rostra.agent.api.central_config import answer_services
@@ -32,6 +33,7 @@ from rostra.server.state.catalog import Nodes
 from rostra.server.state.gateway import GatewayInstances
 from rostra.server.state.health import Checks, ConnectInstances, NodeChecks, ServiceInstances
 from rostra.server.state.protocols import Query
+from rostra.server.state.resource import Pair
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow, read_row
 from rostra.wire.sized_cache import sized_cache
 
@@ -67,12 +69,12 @@ _CHECKS = Shape(
 
 async def service(request: Request, agent: Agent) -> Response:
     """Lists the instances of a service, each with its node and the checks of both."""
-    return await _answer_instances(ServiceInstances, request, agent)
+    return await _answer_instances(partial(ServiceInstances, node_meta=selected_meta(request)), request, agent)
 
 
 async def connect(request: Request, agent: Agent) -> Response:
     """Lists the sidecars and native instances that accept mesh connections for a service, with their checks."""
-    return await _answer_instances(ConnectInstances, request, agent)
+    return await _answer_instances(partial(ConnectInstances, node_meta=selected_meta(request)), request, agent)
 
 
 async def _answer_instances(of: Callable[[str], Query[object]], request: Request, agent: Agent) -> Response:
@@ -102,7 +104,7 @@ async def checks(request: Request, agent: Agent) -> Response:
     name = request.require("service", "Missing service name")
     metas = request.query.all("node-meta")
     view = _CHECKS.view(*metas, rules=rules_for(metas=metas))
-    return await request.reads.answer(ServiceInstances(name), view)
+    return await request.reads.answer(ServiceInstances(name, selected_meta(request)), view)
 
 
 async def state(request: Request, agent: Agent) -> Response:
@@ -110,17 +112,24 @@ async def state(request: Request, agent: Agent) -> Response:
     wanted = request.require("state", "Missing check state")
     rules: list[Among | InState] = []
     if metas := request.query.all("node-meta"):
-        nodes = await request.reads.rows(Nodes())
-        rules.append(Among(names_with(metas, nodes.rows), tuple(metas)))
+        rules.append(Among(frozenset(await nodes_with(request, metas)), tuple(metas)))
     if wanted != "any":
         rules.append(InState(wanted))
-    return await request.reads.answer(Checks(), _CHECK.view(*rules, rules=tuple(rules)))
+    status = "" if wanted == "any" or request.query.flag("explain") else wanted
+    return await request.reads.answer(Checks(status, selected_meta(request)), _CHECK.view(*rules, rules=tuple(rules)))
 
 
-def names_with(metas: list[str], nodes: Mapping[Key, Row]) -> frozenset[Key]:
-    """Return the names of the nodes that have every `name:value` in their Meta."""
+def selected_meta(request: Request) -> tuple[Pair, ...]:
+    """Return the node metadata by which the servers select. `?explain` needs the other rows too."""
+    metas = request.query.all("node-meta")
+    return pairs(sorted(set(metas))) if metas and not request.query.flag("explain") else ()
+
+
+async def nodes_with(request: Request, metas: list[str]) -> dict[Key, Row]:
+    """Read the nodes that have every `name:value` in their Meta."""
     wanted = NodeWith(pairs(metas))
-    return frozenset(name for name, row in nodes.items() if not wanted.against(name, row))
+    found = await request.reads.rows(Nodes(wanted.metas))
+    return {name: row async for name, row in found if not wanted.against(name, row)}
 
 
 @sized_cache(1 << 20)

@@ -52,7 +52,7 @@ async def changes(request: Request, agent: Agent) -> Response:
     body = {
         "Reset": bool(page["reset"]),
         "ResetReason": page["reset"],
-        "Changed": orjson.Fragment(as_array([dump_kv("", row) for row in page["changed"]])),
+        "Changed": orjson.Fragment(await as_array([dump_kv("", row) for row in page["changed"]])),
         "Deleted": page["deleted"],
         "More": page["more"],
         "Cursor": page["cursor"],

@@ -20,6 +20,7 @@ from rostra.agent.http.routing import Request, Response, Route, json_response, n
 from rostra.agent.http.sources import source_of
 from rostra.agent.views.api_json import Json, Shape, rfc3339
 from rostra.mesh.fields import Table
+from rostra.runtime.sliced import paced, sorted_in_slices
 from rostra.runtime.tls.link_ca import server_name
 from rostra.server.state.config_entry import ROUTING_KINDS, ConfigEntries
 from rostra.server.state.exports import NEVER_EXPORTED, Exports
@@ -126,31 +127,37 @@ async def _with_streams(request: Request, agent: Agent, response: Response, name
 
 async def exported_services(request: Request, agent: Agent) -> Response:
     """Lists the services that `exported-services` exports, with `*` expanded, and their peers. Needs `mesh:read`."""
-    return await _or_empty(request, agent, _list_exports(request, agent))
+    return await _or_empty(request, agent, _list_exports(request))
 
 
-async def _list_exports(request: Request, agent: Agent) -> Response:
+async def _list_exports(request: Request) -> Response:
+    return json_response({"Service": name, "Consumers": {"Peers": peers}} for name, peers in await _exports(request))
+
+
+async def _list_exported_names(request: Request) -> Response:
+    peer = request.query.get("peer")
+    exported = paced(await _exports(request))
+    return json_response({"Name": name} async for name, peers in exported if not peer or peer in peers)
+
+
+async def _exports(request: Request) -> list[tuple[str, list[str]]]:
+    """Return the exported services by name, each with its peers."""
     exports, *routing = await request.reads.all(Exports(), *map(ConfigEntries, ROUTING_KINDS))
     rows: dict[Any, Any] = dict(exports.rows)
     listed = rows.pop("", ())
-    of_all = {peer for name, peers in listed if name == "*" for peer in peers}
-    routed = (key[1] for entries in routing for key in entries.rows if key[1] != NEVER_EXPORTED)
-    found = {name.lower(): (name, set(of_all)) for name in (*routed, *rows)}
-    for name, peers in listed:
+    of_all = {peer async for name, peers in paced(listed) if name == "*" for peer in peers}
+    routed = [key[1] for entries in routing async for key, _ in entries if key[1] != NEVER_EXPORTED]
+    found = {name.lower(): (name, set(of_all)) async for name in paced((*routed, *rows))}
+    async for name, peers in paced(listed):
         if name != "*":
             found.setdefault(name.lower(), (name, set()))[1].update(peers)
-    exported = [(name, sorted(peers)) for name, peers in found.values() if peers]
-    shown = [{"Service": name, "Consumers": {"Peers": peers}} for name, peers in sorted(exported)]
-    return json_response(shown)
+    return await sorted_in_slices([(name, sorted(peers)) async for name, peers in paced(found.values()) if peers])
 
 
 async def exported_to_peer(request: Request, agent: Agent) -> Response:
     """Lists the names of the services that are exported to `peer`, as Consul's UI and CLI read them."""
-    name = request.query.get("peer")
     request.reads.source = source_of(agent)  # here `?peer` names a consumer, not a source
-    response = await exported_services(request, agent)
-    names = [one["Service"] for one in orjson.loads(response.body) if not name or name in one["Consumers"]["Peers"]]
-    return json_response([{"Name": one} for one in names])
+    return await _or_empty(request, agent, _list_exported_names(request))
 
 
 async def imported_services(request: Request, agent: Agent) -> Response:

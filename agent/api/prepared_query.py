@@ -34,6 +34,7 @@ from rostra.agent.views.prepared_query import check, chooser, definitions_in, fa
 from rostra.dns.name import PEER
 from rostra.mesh.fields import Many, Table
 from rostra.runtime.flags import BOOLEANS
+from rostra.runtime.sliced import by_rank
 from rostra.server.state.catalog import Nodes
 from rostra.server.state.health import ConnectInstances, ServiceInstances
 from rostra.server.state.prepared_query import DeleteQuery, Queries, QueriesToRun, QueryRow, SetQuery
@@ -223,8 +224,7 @@ async def execute(request: Request, agent: Agent) -> Response:
     if not (tried[0].body and own.is_current):
         tried += await _fail_over(request, agent, query, instances, view)
     read, selected = _best(tried)
-    pieces = pieces_in(selected)
-    pieces.sort(key=lambda _: random.random())  # noqa: S311 - spreads load, guards nothing
+    pieces = await by_rank((random.random(), one) for one in await pieces_in(selected))  # noqa: S311 - spreads load
     near = await _near(request, agent, request.query.get("near") or query.near) if read is own else ""
     order = await nearness(agent.results, near, own=agent.node_name, token=request.token) if near else None
     chosen = await nearest_first(pieces, order)
@@ -233,7 +233,7 @@ async def execute(request: Request, agent: Agent) -> Response:
     if read.datacenter.endswith(PEER):
         tail |= {"Datacenter": "", "PeerName": read.datacenter.removesuffix(PEER)}
     tail |= _about(options, barrier)
-    body = dump_json(head)[:-1] + b',"Nodes":' + as_array(chosen[: limit or None]) + b"," + dump_json(tail)[1:]
+    body = dump_json(head)[:-1] + b',"Nodes":' + await as_array(chosen[: limit or None]) + b"," + dump_json(tail)[1:]
     headers = {
         "Content-Type": JSON_TYPE,
         **consistency_headers(options.mode, 1, barrier),
@@ -354,7 +354,7 @@ async def _near(request: Request, agent: Agent, near: str) -> str:
             continue
         if address.is_loopback:
             return OWN_NODE
-        nodes = await request.reads.rows(Nodes(), mode="stale")
+        nodes = await request.reads.rows(Nodes(address=str(address)), mode="stale")
         return next((row[_NAME] for row in nodes.rows.values() if row[_ADDRESS] == str(address)), "")
     return OWN_NODE  # a client on a Unix socket
 

@@ -90,7 +90,7 @@ async def _download(request: Request, agent: Agent, query: TimelineQuery) -> byt
                     parts += [dump_json(_json(Entry(*row[: len(Entry._fields)]), token)) for row, token in message]
                     await get_scheduler().wait_turn()
     rest = dump_json({"More": about["more"], "HealthBegins": rfc3339(about["begins_ms"])})
-    return b'{"Entries":%b,%b' % (as_array(parts), rest[1:])
+    return b'{"Entries":%b,%b' % (await as_array(parts), rest[1:])
 
 
 def _json(entry: Entry, token_description: str) -> dict[str, object]:

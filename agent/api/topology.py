@@ -13,25 +13,26 @@ from contextlib import suppress
 
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.intention import ANY, decide
-from rostra.agent.api.ui import EXTERNAL_SOURCE, Summary, checks_by_owner, in_turns
+from rostra.agent.api.ui import EXTERNAL_SOURCE, Summary, checks_by_owner
 from rostra.agent.cluster.row_set import RowSet
 from rostra.agent.context import Agent
 from rostra.agent.definitions.proxy_kinds import SIDECAR
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.parameters import read_parameters
 from rostra.agent.http.routing import Request, Response, Route, json_response
-from rostra.agent.proxycfg.upstreams import entries_in, is_query, upstreams_of
+from rostra.agent.proxycfg.upstreams import is_query, upstreams_of
 from rostra.mesh.chain import Options, compile_chain, protocol_of
-from rostra.mesh.entries import EntryKey
+from rostra.mesh.entries import EntryKey, key_of
 from rostra.mesh.fields import Json
 from rostra.mesh.gateways import API, INGRESS, behind
 from rostra.mesh.gateways import ROUTES as ROUTE_KINDS
 from rostra.mesh.merge import merged
+from rostra.runtime.sliced import paced, sorted_in_slices
 from rostra.server.state.catalog import Services, mesh_destination
 from rostra.server.state.config_entry import ConfigEntries
 from rostra.server.state.health import Checks
 from rostra.server.state.intention import Intentions
-from rostra.server.state.rows import CheckRow, IntentionRow, ServiceRow, read_row
+from rostra.server.state.rows import CheckRow, ConfigEntryRow, IntentionRow, ServiceRow, read_row
 from rostra.wire.errors import BadRequest
 
 _ROUTING = ("service-router", "service-splitter", "service-resolver")
@@ -48,10 +49,7 @@ class _Service:
         self.sidecars: list[ServiceRow] = []
         self.transparent: list[bool] = []  # for each sidecar
         self.upstreams: set[str] = set()  # in lower case
-
-    @property
-    def is_native(self) -> bool:
-        return any(row.native for row in self.instances)
+        self.is_native = False
 
     @property
     def is_transparent(self) -> bool:
@@ -80,16 +78,20 @@ class _Mesh:
 
     async def load(self, instances: RowSet[object], checks: RowSet[object], intentions: RowSet[object]) -> None:
         self._checks = await checks_by_owner(checks)
-        async for (source, destination), row in in_turns(intentions.rows):
+        async for (source, destination), row in intentions:
             self._intentions[source, destination.lower()] = read_row(IntentionRow, row)
-        async for _, row in in_turns(instances.rows):
+        async for _, row in instances:
             self._add(read_row(ServiceRow, row))
-        meshed = [key for key, one in self._services.items() if one.sidecars or one.is_native]
-        routes = [entry for (kind, _), entry in sorted(self._entries.items()) if kind in ROUTE_KINDS]
-        async for (kind, _), entry in in_turns(self._entries):
+        meshed = [key async for key, one in paced(self._services.items()) if one.sidecars or one.is_native]
+        routes = [
+            entry
+            async for (kind, _), entry in paced(await sorted_in_slices(self._entries.items()))
+            if kind in ROUTE_KINDS
+        ]
+        async for (kind, _), entry in paced(self._entries.items()):
             for listener, one in behind(entry, routes) if kind in (INGRESS, API) else ():
                 protocol = listener.get("Protocol", "tcp")
-                named = [one["Name"].lower()] if one["Name"] != ANY else self._speaking(meshed, protocol)
+                named = [one["Name"].lower()] if one["Name"] != ANY else await self._speaking(meshed, protocol)
                 self.service(entry["Name"]).upstreams.update(named)
 
     def service(self, name: str) -> _Service:
@@ -112,8 +114,8 @@ class _Mesh:
 
     async def upstreams(self, own: _Service) -> list[Json]:
         found = []
-        named = {key: self._services.get(key) or _Service(key) for key in own.upstreams}
-        async for key, other in in_turns(dict(sorted((self._services | named).items()))):
+        named = {key: self._services.get(key) or _Service(key) async for key in paced(own.upstreams)}
+        async for key, other in paced(await sorted_in_slices((self._services | named).items())):
             decision = self._decision(own, other)
             if key in named and not other.instances and not other.sidecars:
                 source = "routing-config" if self._is_routed(key) else ""
@@ -123,27 +125,28 @@ class _Mesh:
                 is_candidate = own.follows_intentions and other is not own and (other.sidecars or other.is_native)
                 source = _source(decision) if is_candidate else ""
             if source:
-                found.append(self._shown(other, source, decision))
+                found.append(await self._shown(other, source, decision))
         return found
 
     async def downstreams(self, own: _Service) -> list[Json]:
         key = own.name.lower()
-        named = dict.fromkeys(name for one in self._services.values() for name in one.upstreams)
-        leading = {key} | {name async for name, _ in in_turns(named) if key in self._targets(name)}
+        named = {name async for one in paced(self._services.values()) for name in one.upstreams}
+        leading = {key} | {name async for name in paced(named) if key in self._targets(name)}
         found = []
-        async for _, other in in_turns(dict(sorted(self._services.items()))):
+        async for _, other in paced(await sorted_in_slices(self._services.items())):
             decision = self._decision(other, own)
             if not leading.isdisjoint(other.upstreams):
                 source = _REGISTERED if other.instances or other.sidecars else ""
             else:
                 source = _source(decision) if other.follows_intentions and other is not own else ""
             if source:
-                found.append(self._shown(other, source, decision))
+                found.append(await self._shown(other, source, decision))
         return found
 
     def _add(self, row: ServiceRow) -> None:
         if row.kind != SIDECAR:
             self.service(row.name).instances.append(row)
+            self.service(row.name).is_native |= row.native
             return
         proxy = row.proxy or {}
         service = self.service(mesh_destination(row))
@@ -157,8 +160,8 @@ class _Mesh:
             and one.get("datacenter") in (None, "", self._datacenter)
         )
 
-    def _speaking(self, names: Iterable[str], protocol: str) -> list[str]:
-        return [name for name in names if protocol_of(name, self._entries.get)[0] == protocol]
+    async def _speaking(self, names: Iterable[str], protocol: str) -> list[str]:
+        return [name async for name in paced(names) if protocol_of(name, self._entries.get)[0] == protocol]
 
     def _is_routed(self, name: str) -> bool:
         return any((kind, name) in self._entries for kind in _ROUTING)
@@ -184,12 +187,13 @@ class _Mesh:
             "DefaultAllow": self._default_allow,
         }
 
-    def _shown(self, service: _Service, source: str, decision: Json) -> Json:
+    async def _shown(self, service: _Service, source: str, decision: Json) -> Json:
         summary = Summary()
-        for row in service.instances:
+        async for row in paced(service.instances):
             summary.add(row, [])
-        owners = {(row.node, one) for row in (*service.instances, *service.sidecars) for one in ("", row.id)}
-        summary.checks.update(check.status for owner in owners for check in self._checks.get(owner, ()))
+        owners = {(row.node, one) async for row in paced(service.instances + service.sidecars) for one in ("", row.id)}
+        async for owner in paced(owners):
+            summary.checks.update(check.status for check in self._checks.get(owner, ()))
         return summary.shown(service.name) | {
             "Datacenter": self._datacenter,
             "TransparentProxy": service.is_transparent,
@@ -223,7 +227,8 @@ async def topology(request: Request, agent: Agent) -> Response:
         raise HttpError(400, f'Unsupported service kind "{kind[:64]}": use {INGRESS}, {API} or an empty value')
     found = await request.reads.all(Services(), Checks(), Intentions(), *map(ConfigEntries, _KINDS))
     instances, checks, intentions, *of_kinds = found
-    entries = {key: entry for rows in of_kinds for key, entry in entries_in(rows.rows).items()}
+    stored = (read_row(ConfigEntryRow, row).entry for rows in of_kinds async for _, row in rows)
+    entries = {key_of(entry): entry async for entry in stored}
     mesh = _Mesh(agent.datacenter, await agent.intentions_default_allow(), entries)
     await mesh.load(instances, checks, intentions)
     own = mesh.service(name)

@@ -24,7 +24,7 @@ from rostra.agent.http.parameters import note_unknown, parameters
 from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.read_options import read_options
 from rostra.agent.http.routing import JSON_TYPE, Request, Response, Route, dump_json, load_json
-from rostra.agent.views.api_json import as_array, check_json, dump_kv, node_json, service_json
+from rostra.agent.views.api_json import check_json, dump_kv, node_json, service_json
 from rostra.mesh.fields import Table
 from rostra.server.state.catalog import Deregister, Register
 from rostra.server.state.kv import DeleteKey, DeleteTree, SetKey
@@ -278,7 +278,7 @@ def _registration(node: Given) -> dict[str, object]:
 
 def _answer(names: Sequence[str], outcome: TxnOutcome, **more: object) -> Response:
     errors, rows = outcome
-    shown = b"null" if errors else as_array([b'{"%s":%s}' % _SHOWN[names[at]](row) for at, row in rows])
+    shown = b"null" if errors else b"[%s]" % b",".join([b'{"%s":%s}' % _SHOWN[names[at]](row) for at, row in rows])
     told = dump_json([{"OpIndex": at, "What": why} for at, why in errors] or None)
     rest = b"".join(b',"%s":%s' % (name.encode(), dump_json(value)) for name, value in more.items())
     body = b'{"Results":%s,"Errors":%s%s}' % (shown, told, rest)

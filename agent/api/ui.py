@@ -3,23 +3,21 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import AsyncGenerator, Callable, Mapping
-from typing import Any, TypeVar
+from collections.abc import AsyncIterator, Iterable, Mapping
 
-from rostra.agent.cluster.interface import Key, Row
+from rostra.agent.cluster.interface import Row
 from rostra.agent.cluster.row_set import RowSet
 from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.parameters import parameters, read_parameters
 from rostra.agent.http.permissions import anybody, at_servers
 from rostra.agent.http.read_options import compile_filter
-from rostra.agent.http.routing import JSON_TYPE, Request, Response, Route, dump_json, json_response
+from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.views.api_json import (
     CHECK_FIELDS,
     INSTANCE_FIELDS,
     NODE_FIELDS,
     SERVICE_FIELDS,
-    as_array,
     check_json,
     instance_json,
     intention_json,
@@ -27,46 +25,41 @@ from rostra.agent.views.api_json import (
     service_json,
 )
 from rostra.runtime.filter import Each, Fields
+from rostra.runtime.sliced import by_rank, paced, sorted_in_slices
 from rostra.server.state.catalog import Nodes, NodeServices, Services, mesh_destination
 from rostra.server.state.gateway import GatewayServices
-from rostra.server.state.health import Checks, NodeChecks
+from rostra.server.state.health import Checks, NodeChecks, ServiceInstances
 from rostra.server.state.intention import Intentions
-from rostra.server.state.rows import CheckRow, ServiceRow, read_row
+from rostra.server.state.rows import CheckRow, ServiceRow, guarded_status, read_row
 from rostra.wire.errors import Denied
-from rostra.wire.scheduler import get_scheduler
 
-#: Objects built per event loop step: about 0.3 ms.
-_AT_ONCE = 50
+#: The services behind a gateway are read one by one up to this number. Beyond it, the whole catalog is read.
+_NAMES_MAX = 64
 EXTERNAL_SOURCE = "external-source"  # in a service's Meta: who registered it
 _PARTS = frozenset(("ID", "Node", "Address", "TaggedAddresses", "Meta"))
 _NODE_FIELDS = NODE_FIELDS | Fields(Services=Each(SERVICE_FIELDS), Checks=Each(CHECK_FIELDS))
 
 Json = dict[str, object]
-V = TypeVar("V")
 
 
 async def nodes(request: Request, agent: Agent) -> Response:
     """Lists the nodes with their services and checks, for a web UI."""
     is_meant = compile_filter(request, _NODE_FIELDS)
-    found = await request.reads.all(Nodes(), Services(), Checks())
-    of_nodes, of_services, of_checks = (entry.rows for entry in found)
-    services = await _on_nodes(of_services, _service)
-    checks = await _on_nodes(of_checks, _check)
-    every = (_node(row, services[name], checks[name]) async for name, row in in_turns(of_nodes))
-    shown = [dump_json(one) async for one in every if is_meant(one)]
-    return Response(200, as_array(shown), {"Content-Type": JSON_TYPE})
+    of_nodes, of_services, of_checks = await request.reads.all(Nodes(), Services(), Checks())
+    services = await _on_nodes(of_services)
+    checks = await _on_nodes(of_checks)
+    every = (await _node(row, services[name], checks[name]) async for name, row in of_nodes)
+    return json_response(one async for one in every if is_meant(one))
 
 
 async def node(request: Request, agent: Agent) -> Response:
     """Returns a node with its services and checks, for a web UI."""
     name = request.require("node", "Missing node name")
-    found = await request.reads.all(NodeServices(name), NodeChecks(name))
-    of_node, of_checks = (entry.rows for entry in found)
-    row = of_node.get(("",))
-    if row is None:
+    of_node, of_checks = await request.reads.all(NodeServices(name), NodeChecks(name))
+    if not of_node.rows:
         return Response(404)
-    services = [_service(row) for key, row in of_node.items() if key != ("",)]
-    return json_response(_node(row, services, [_check(row) for row in of_checks.values()]))
+    row, *services = of_node.rows.values()
+    return json_response(await _node(row, services, of_checks.rows.values()))
 
 
 async def services(request: Request, agent: Agent) -> Response:
@@ -74,10 +67,11 @@ async def services(request: Request, agent: Agent) -> Response:
     is_meant = compile_filter(request, INSTANCE_FIELDS)
     is_filtered = bool(request.query.get("filter"))
     found = await request.reads.all(Services(), Checks(), Nodes())
-    of_services, _, of_nodes = (entry.rows for entry in found)
+    of_services = found[0]
+    of_nodes = found[2].rows
     checks = await checks_by_owner(found[1])
     named: defaultdict[str, Summary] = defaultdict(Summary)
-    async for _, row in in_turns(of_services):
+    async for _, row in of_services:
         service = read_row(ServiceRow, row)
         # A node's failing checks apply to each instance on it.
         own = [*checks[service.node, ""], *checks[service.node, service.id]]
@@ -85,52 +79,63 @@ async def services(request: Request, agent: Agent) -> Response:
             service.node in of_nodes and is_meant(instance_json((of_nodes[service.node], row, own)))
         ):
             named[service.name].add(service, [check.status for check in own])
-    shown = [dump_json(summary.shown(name)) async for name, summary in in_turns(dict(sorted(named.items())))]
-    return Response(200, as_array(shown), {"Content-Type": JSON_TYPE})
+    return json_response(named[name].shown(name) for name in await sorted_in_slices(named))
 
 
 async def gateway_services(request: Request, agent: Agent) -> Response:
     """Lists a summary of each service that a gateway's configuration names. It is empty for a mesh gateway."""
     gateway = request.require("gateway", "Missing gateway name")
-    instances, of_checks = await request.reads.all(Services(), Checks())
     try:
         behind = await request.reads.rows(GatewayServices(gateway))
-    except Denied:  # a gateway that the token may not read looks empty; the first read refuses an unknown token
+    except Denied:  # a gateway that the token may not read looks empty
+        await request.reads.rows(ServiceInstances(""))  # an empty result, which only an unknown token is refused
         return json_response([])
-    names = {one["Service"]["Name"] for row in behind.rows.values() for one in row}
-    named = {name.lower(): (name, Summary()) for name in names - {"*"}}
-    checks = await checks_by_owner(of_checks)
-    async for _, row in in_turns(instances.rows if names else {}):
-        service = read_row(ServiceRow, row)
+    names = {one["Service"]["Name"] async for _, row in behind for one in row}
+    named = {name.lower(): (name, Summary()) async for name in paced(names - {"*"})}
+    async for service, statuses in _instances_among(request, names):
         if "*" in names and not service.kind and service.name != "consul":
             named.setdefault(service.name.lower(), (service.name, Summary()))
         if service.name.lower() in named:
-            own = (*checks[service.node, ""], *checks[service.node, service.id])
-            named[service.name.lower()][1].add(service, [check.status for check in own])
-    shown = [dump_json(summary.shown(name)) async for _, (name, summary) in in_turns(dict(sorted(named.items())))]
-    return Response(200, as_array(shown), {"Content-Type": JSON_TYPE})
+            named[service.name.lower()][1].add(service, statuses)
+    return json_response(summary.shown(name) for _, (name, summary) in await sorted_in_slices(named.items()))
+
+
+async def _instances_among(request: Request, names: set[str]) -> AsyncIterator[tuple[ServiceRow, list[str]]]:
+    """Yield at least the instances of these services, each with the real statuses of its and its node's checks."""
+    if "*" in names or len(names) > _NAMES_MAX:
+        instances, of_checks = await request.reads.all(Services(), Checks())
+        checks = await checks_by_owner(of_checks)
+        async for key, row in instances:
+            yield read_row(ServiceRow, row), [check.status for check in (*checks[key[0], ""], *checks[key])]
+        return
+    for instances in await request.reads.all(*map(ServiceInstances, {name.lower() for name in names})):
+        async for _, row in instances:
+            own = (read_row(CheckRow, check) for check in row[2])
+            yield read_row(ServiceRow, row[1]), [guarded_status(check.definition) or check.status for check in own]
 
 
 async def overview(request: Request, agent: Agent) -> Response:
     """Counts how many nodes, service instances and checks are passing, warning and critical. Instances are grouped by
     service, and checks by name.
     """
-    found = await request.reads.all(Nodes(), Services(), Checks())
-    of_nodes, of_services, of_checks = (entry.rows for entry in found)
+    of_nodes, of_services, of_checks = await request.reads.all(Nodes(), Services(), Checks())
     counts: dict[str, defaultdict[str, Counter[str]]] = {
         part: defaultdict(Counter) for part in ("Nodes", "Services", "Checks")
     }
     statuses: defaultdict[tuple[str, str], set[str]] = defaultdict(set)  # by node, and service id or ""
-    async for _, row in in_turns(of_checks):
+    async for _, row in of_checks:
         check = read_row(CheckRow, row)
         statuses[check.node, check.service_id].add(check.status)
         counts["Checks"][check.name][check.status] += 1
-    async for name, _ in in_turns(of_nodes):
+    async for name, _ in of_nodes:
         counts["Nodes"][""][_worst(statuses[name, ""])] += 1
-    async for _, row in in_turns(of_services):
+    async for _, row in of_services:
         service = read_row(ServiceRow, row)
         counts["Services"][service.name][_worst(statuses[service.node, ""] | statuses[service.node, service.id])] += 1
-    shown = {part: [_tally(name, named[name]) for name in sorted(named)] for part, named in counts.items()}
+    shown = {
+        part: [_tally(name, named[name]) async for name in paced(await sorted_in_slices(named))]
+        for part, named in counts.items()
+    }
     return json_response(shown)
 
 
@@ -146,15 +151,14 @@ def _tally(name: str, counts: Counter[str]) -> Json:
 async def gateway_intentions(request: Request, agent: Agent) -> Response:
     """Lists the intentions whose destination is a service behind a gateway, highest precedence first."""
     gateway = request.require("gateway", "Missing gateway name")
-    found = await request.reads.all(GatewayServices(gateway), Intentions())
-    behind, intentions = (entry.rows for entry in found)
-    names = {one["Service"]["Name"].lower() for row in behind.values() for one in row}
+    behind, intentions = await request.reads.all(GatewayServices(gateway), Intentions())
+    names = {one["Service"]["Name"].lower() async for _, row in behind for one in row}
     shown = [
         intention_json(row)
-        async for (_, destination), row in in_turns(intentions)
+        async for (_, destination), row in intentions
         if names and ("*" in names or destination == "*" or destination.lower() in names)
     ]
-    return json_response(sorted(shown, key=lambda one: -one["Precedence"]))
+    return json_response(await by_rank((-one["Precedence"], one) for one in shown))
 
 
 async def metrics_proxy(request: Request, agent: Agent) -> Response:
@@ -162,36 +166,30 @@ async def metrics_proxy(request: Request, agent: Agent) -> Response:
     raise HttpError(404, "Metrics proxy is not enabled")
 
 
-async def in_turns(found: Mapping[Any, V]) -> AsyncGenerator[tuple[Any, V], None]:
-    """Yield the items, letting other tasks run after each batch."""
-    for n, item in enumerate(found.items()):
-        if not n % _AT_ONCE:
-            await get_scheduler().wait_turn()
-        yield item
-
-
 async def checks_by_owner(found: RowSet[object]) -> defaultdict[tuple[str, str], list[CheckRow]]:
     """Group checks by their node and service ID, which is "" for a check of the node itself."""
     checks: defaultdict[tuple[str, str], list[CheckRow]] = defaultdict(list)
-    async for _, row in in_turns(found.rows):
+    async for _, row in found:
         check = read_row(CheckRow, row)
         checks[check.node, check.service_id].append(check)
     return checks
 
 
-async def _on_nodes(rows: Mapping[Key, Row], show: Callable[[Row], Json]) -> Mapping[str, list[Json]]:
-    found: defaultdict[str, list[Json]] = defaultdict(list)
-    async for key, row in in_turns(rows):
-        found[key[0]].append(show(row))
+async def _on_nodes(rows: RowSet[object]) -> Mapping[str, list[Row]]:
+    found: defaultdict[str, list[Row]] = defaultdict(list)
+    async for key, row in rows:
+        found[key[0]].append(row)
     return found
 
 
 # -- JSON: unlike elsewhere, an empty list of tags is null -------------------------------------------------------------
 
 
-def _node(row: Row, services: list[Json], checks: list[Json]) -> Json:
+async def _node(row: Row, services: Iterable[Row], checks: Iterable[Row]) -> Json:
     shown = {name: value for name, value in node_json(row).items() if name in _PARTS}
-    return {**shown, "Services": services, "Checks": checks}
+    shown["Services"] = [_service(one) async for one in paced(services)]
+    shown["Checks"] = [_check(one) async for one in paced(checks)]
+    return shown
 
 
 def _service(row: Row) -> Json:

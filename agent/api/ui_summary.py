@@ -92,7 +92,7 @@ async def _summed(request: Request, agent: Agent, asked: SummaryRequest) -> Resp
             for some in lists:
                 parts.append(dump_json(some)[1:-1])
                 await get_scheduler().wait_turn()
-    return Response(200, as_array(parts), {"Content-Type": JSON_TYPE})
+    return Response(200, await as_array(parts), {"Content-Type": JSON_TYPE})
 
 
 async def problems(request: Request, agent: Agent) -> Response:

@@ -133,7 +133,7 @@ class Results:
     ) -> Entry[R]:
         query, reader = key
         answer = await self.servers.read(query, min_index=min_index, token=token)
-        entry = Entry(answer, reader)
+        entry = await Entry.of(answer, reader)
         entry.permissions_version = permissions_version
         # The answer was evaluated at min_index or later, and every change up to there was reported before it was sent.
         self.entries.add(query, entry, max(answer.index, min_index))
@@ -209,7 +209,7 @@ class Results:
             return None
         if is_checked and not live.is_confirmed:
             with suppress(NoLeader):
-                if not live.confirm(await self.fetch(query, mode=self._confirming_mode, token=token)):
+                if not await live.confirm(await self.fetch(query, mode=self._confirming_mode, token=token)):
                     return None
         return live
 

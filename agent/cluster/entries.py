@@ -10,15 +10,18 @@ from __future__ import annotations
 import sys
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
+from dataclasses import replace
 from itertools import islice
 from operator import itemgetter
-from typing import Any
+from typing import Any, Self
 
 from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.required_permissions import has_permissions
 from rostra.agent.cluster.interface import Key, R, ReadAnswer
-from rostra.agent.cluster.row_set import RowSet, ViewState
+from rostra.agent.cluster.row_set import JOIN_ROWS, RowSet, ViewState
 from rostra.agent.cluster.watch_views import view_bytes
+from rostra.runtime.sliced import sorted_in_slices
+from rostra.runtime.slices import in_slices
 from rostra.server.state.acl import PERMISSIONS_KEY
 from rostra.server.state.protocols import Query
 from rostra.server.state.rows import WireRow
@@ -40,7 +43,7 @@ class Entry(RowSet[R]):
     """The immutable result of one read. `valid` becomes False when one of its watch keys is invalidated."""
 
     def __init__(self, answer: ReadAnswer[R], reader: bytes = b"") -> None:
-        """`reader` is the hash of the token with which the result was read."""
+        """Take a small result at once; see `of`. `reader` is the hash of the token with which it was read."""
         super().__init__()
         self.index = max(1, answer.index)
         self.hides = answer.hides
@@ -55,12 +58,21 @@ class Entry(RowSet[R]):
         self.bytes_used = max(_ENTRY_BYTES_MIN, 256 + _estimate(answer.rows))
         self.on_grown: Callable[[int], None] | None = None
 
+    @classmethod
+    async def of(cls, answer: ReadAnswer[R], reader: bytes = b"") -> Self:
+        """Take a result of any size, in slices."""
+        entry = cls(replace(answer, rows=[]), reader)
+        async for rows in in_slices(await sorted_in_slices(answer.rows, itemgetter(0)), JOIN_ROWS):
+            entry.rows.update(rows)
+            entry.bytes_used += _estimate(rows)
+        entry.keys = list(entry.rows)
+        return entry
+
     def _adding_view(self, key: Hashable) -> None:
         self._grow(view_bytes(key))
 
     def _joined(self, state: ViewState) -> None:
         state.parts.clear()
-        state.stale.clear()  # it is empty, but still has a slot for each row
         assert state.rendered is not None
         shape = self._encoded.get(state.view.shape, {})
         if len(shape) <= 1:

@@ -6,8 +6,9 @@ import asyncio
 import weakref
 from bisect import bisect_left, insort
 from collections.abc import AsyncIterator, Callable, Hashable
+from dataclasses import dataclass, field
 from itertools import islice
-from typing import Protocol
+from typing import Generic, Protocol
 
 from rostra.agent.cluster.entries import Entry, query_bytes
 from rostra.agent.cluster.interface import Delta, Key, R, Servers
@@ -15,6 +16,8 @@ from rostra.agent.cluster.row_set import RowSet
 from rostra.agent.cluster.watch_views import WatchViews
 from rostra.runtime import conditions
 from rostra.runtime.backoff import NO_JITTER, Backoff
+from rostra.runtime.sliced import paced, sorted_in_slices
+from rostra.runtime.slices import SLICE_ROWS, in_slices, work_queue
 from rostra.runtime.tasks import Tasks
 from rostra.server.state.protocols import Query
 from rostra.server.state.rows import WireRow
@@ -25,6 +28,8 @@ WAKE_BATCH = 25
 WAKE_BYTES = 512 << 10
 #: A query and its token are *long* if they take more memory than this.
 LONG_QUERY_BYTES = 1024
+#: An update of up to this many rows is applied in place. A larger one is applied to a copy, in slices.
+IN_PLACE_ROWS = 128
 
 
 class WatchOwner(Protocol):
@@ -113,6 +118,16 @@ class Watches(Protocol):
     def live(self, query: Query[R], *, token: str = "") -> WatchedRows[R]: ...
 
 
+@dataclass(slots=True)
+class _Update(Generic[R]):
+    """The chunks of one update that have arrived so far. Readers see none of it until it is complete."""
+
+    is_full: bool
+    rows: dict[Key, WireRow[R]] = field(default_factory=dict)
+    changed: list[Key] = field(default_factory=list)  # the keys of `rows` that are new or differ
+    removed: dict[Key, None] = field(default_factory=dict)
+
+
 class Live(WatchedRows[R]):
     """A watch shared by all readers of the same query and token. Rows are replaced, never modified in place.
 
@@ -134,7 +149,7 @@ class Live(WatchedRows[R]):
         self._fresh_at = self._loop.time()
         self._waiters: dict[asyncio.Future[bool], int] = {}  # → the version that it has seen
         self._waking = False
-        self._building: tuple[bool, list[tuple[Key, WireRow[R]]], list[Key]] | None = None
+        self._building: _Update[R] | None = None
         self._task = results.tasks.supervise(f"watch {type(query).__name__}", self._follow)
 
     # -- for readers ----------------------------------------------------------------------------------------------
@@ -153,17 +168,18 @@ class Live(WatchedRows[R]):
         """True if the token's permissions are not known to have changed since the watch began or was last confirmed."""
         return self._permissions_version == self._results.permissions_version
 
-    def confirm(self, entry: Entry[object]) -> bool:
+    async def confirm(self, entry: Entry[object]) -> bool:
         """Confirm that the token may still see the watch's rows after a change of permissions. Return `is_confirmed`.
 
         `entry` is a fresh read of the same query with the same token. The watch is confirmed if both have the same
         rows.
         """
-        if entry.permissions_version > self._permissions_version and (self.hides, self.rows) == (
-            entry.hides,
-            entry.rows,
-        ):
-            self._permissions_version = entry.permissions_version
+        version = self.version
+        is_newer = entry.permissions_version > self._permissions_version
+        if is_newer and (self.hides, len(self.rows)) == (entry.hides, len(entry.rows)):
+            same = [dict(rows).items() <= self.rows.items() async for rows in in_slices(entry.rows.items())]
+            if all(same) and self.version == version:
+                self._permissions_version = max(self._permissions_version, entry.permissions_version)
         return self.is_confirmed
 
     @property
@@ -209,23 +225,19 @@ class Live(WatchedRows[R]):
 
     async def _follow(self) -> None:
         self._building = None
-        was_refused = False
         backoff = Backoff(0.2, 5.0, jitter=NO_JITTER)
         while True:
             try:
                 async for delta in self._deltas():
                     backoff.reset()
                     version = self.version
-                    was_refused |= self.is_ready and self.refusal is not None
-                    if self.error is not None:
+                    was_refused = self.is_ready and self.refusal is not None
+                    if not self.is_ready:  # readers wait for the rest of the result
                         self.error = self.refusal = None
-                        if not self.is_ready:
-                            self._ready_or_error.clear()
-                    self._take(delta)
-                    if was_refused and delta.done:
-                        was_refused = False
-                        if self.version == version:
-                            self._tell()
+                        self._ready_or_error.clear()
+                    await self._take(delta)
+                    if was_refused and delta.done and self.version == version:
+                        self._tell()
             except RostraError as e:
                 self.error = e
                 self._ready_or_error.set()
@@ -236,73 +248,77 @@ class Live(WatchedRows[R]):
             self._building = None
             await asyncio.sleep(backoff.next_s())
 
-    def _take(self, delta: Delta[R]) -> None:
+    async def _take(self, delta: Delta[R]) -> None:
         if delta.full or self._building is None:
-            self._building = (delta.full, [], [])
-        full, rows, removed = self._building
-        if full:
-            # Compare a full result chunk by chunk. Unchanged rows keep their identity, so that data derived from them
-            # stays valid.
-            old = self.rows
-            rows.extend(
-                (key, row if (known := old.get(key)) != row or known is None else known) for key, row in delta.rows
-            )
-        else:
-            rows.extend(delta.rows)
-        removed.extend(delta.removed)
+            self._building = _Update(delta.full)
+        update = self._building
+        old = self.rows
+        for number, (key, row) in enumerate(delta.rows, 1):
+            # Unchanged rows keep their identity, so that data derived from them stays valid.
+            if old.get(key) == row:
+                update.rows[key] = old[key]
+            else:
+                update.rows[key] = row
+                update.changed.append(key)
+            if not number % SLICE_ROWS:
+                await work_queue().turn()
+        update.removed.update(dict.fromkeys(delta.removed))
         if not delta.done:
             return
         self._building = None
+        is_small = not update.is_full and len(update.changed) + len(update.removed) <= IN_PLACE_ROWS
+        removed = self._change(update) if is_small else await self._replace(update)
+        self._publish(delta, update.is_full, update.changed + removed)
+        while not self._forget_some():
+            await work_queue().turn()
+
+    def _change(self, update: _Update[R]) -> list[Key]:
+        """Apply an update in place, and return the keys that it removed."""
+        gone = [key for key in update.removed if key in self.rows and key not in update.rows]
+        for key in gone:
+            del self.rows[key]
+            del self.keys[bisect_left(self.keys, key)]
+        for key in update.changed:
+            if key not in self.rows:
+                insort(self.keys, key)
+            self.rows[key] = update.rows[key]
+        return gone
+
+    async def _replace(self, update: _Update[R]) -> list[Key]:
+        """Build the rows after an update, replace the current ones in the last step, and return the removed keys."""
+        rows = update.rows
+        kept: list[Key] = []
+        gone: list[Key] = []
+        async for key in paced(self.keys):
+            if not update.is_full and key not in update.removed:
+                rows.setdefault(key, self.rows[key])
+            (kept if key in rows else gone).append(key)
+        async for keys in in_slices(rows):
+            kept += [key for key in keys if key not in self.rows]
+        self.keys = await sorted_in_slices(kept)
+        self.rows = rows
+        return gone
+
+    def _publish(self, delta: Delta[R], is_full: bool, changed: list[Key]) -> None:
+        """Tell the readers of an update that has just been applied. `delta` is its last chunk."""
+        # Different rows at the same index mean a restored state or changed permissions. Waiters would miss them.
+        is_older = delta.index < self.index or (delta.index == self.index and bool(changed))
+        went_back = is_full and self.is_ready and is_older
+        self.epoch += went_back
+        self.error = self.refusal = None
+        self.index = max(1, delta.index)
         self.watch_keys = delta.watch_keys or self.watch_keys
-        if full:
+        if is_full:
             self.hides = delta.hides
-            self._replace(delta.index, rows)
-        else:
-            self._change(max(1, delta.index), rows, removed)
+        if changed or went_back:
+            self.changed_keys = changed
+            self._outdated += changed
+            self._changed()
         self._fresh_at = self._loop.time()
         self._ready_or_error.set()
         if not self.is_ready:
             self.is_ready = True
             self._tell()
-
-    def _replace(self, index: int, rows: list[tuple[Key, WireRow[R]]]) -> None:
-        new = dict(rows)
-        changed = [key for key, row in rows if self.rows.get(key) is not row]
-        removed = [key for key in self.keys if key not in new]
-        # Different rows at the same index mean a restored state or changed permissions. Waiters would miss them.
-        went_back = self.is_ready and (index < self.index or (index == self.index and bool(changed or removed)))
-        self.keys = sorted(new)
-        self.rows = new
-        self.index = max(1, index)
-        self.changed_keys = [*changed, *removed]
-        self._forget_rows(changed, removed)
-        if went_back:
-            self.epoch += 1
-        if changed or removed or went_back:
-            self._changed()
-
-    def _change(self, index: int, rows: list[tuple[Key, WireRow[R]]], removed: list[Key]) -> None:
-        came = {key for key, _ in rows}
-        gone = [key for key in dict.fromkeys(removed) if key in self.rows and key not in came]
-        changed = [(key, row) for key, row in rows if self.rows.get(key) != row]
-        self.index = index
-        if not gone and not changed:
-            return
-        new_keys = [key for key, _ in changed if key not in self.rows]
-        for key in gone:
-            del self.rows[key]
-        for key, row in changed:
-            self.rows[key] = row
-        if len(gone) + len(new_keys) > 64:
-            self.keys = sorted(self.rows)
-        else:
-            for key in gone:
-                del self.keys[bisect_left(self.keys, key)]
-            for key in new_keys:
-                insort(self.keys, key)
-        self.changed_keys = [*(key for key, _ in changed), *gone]
-        self._forget_rows([key for key, _ in changed], gone)
-        self._changed()
 
     def _changed(self) -> None:
         self.version += 1

@@ -43,10 +43,7 @@ READ_S = 40.0
 class RemoteEntry(Entry[R]):
     """The result of a remote read. It is never `valid`, because only the other site can tell if it is still current."""
 
-    def __init__(self, answer: ReadAnswer[R], validator: bytes) -> None:
-        super().__init__(answer)
-        self.valid = False
-        self.validator = validator
+    validator = b""
 
 
 class RemoteResults(Results):
@@ -110,7 +107,10 @@ class RemoteResults(Results):
             rows += chunk.rows
             if chunk.flags & END:
                 answer = ReadAnswer(chunk.index, (), rows, bool(chunk.flags & HIDES))
-                return RemoteEntry(answer, status.validator), status
+                entry = await RemoteEntry.of(answer)
+                entry.valid = False
+                entry.validator = status.validator
+                return entry, status
         raise Lost
 
     def _new_live(self, query: Query[R], token: str) -> Live[R]:

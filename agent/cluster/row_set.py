@@ -8,18 +8,25 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
 from dataclasses import dataclass, field
 from typing import Any, Generic
 
 from rostra.agent.cluster.interface import Key, R, Row
+from rostra.runtime.sliced import paced
+from rostra.runtime.slices import in_slices, work_queue
 from rostra.server.state.rows import WireRow
 
 #: A slice of encoding or filtering ends after so many rows or so long, whichever is first.
 SLICE_ROWS = 50
 SLICE_S = 0.0005
+#: A body of up to this many rows is joined without a task.
+JOIN_ROWS = 256
 #: Maximum number of views (filters) cached per row set.
 VIEWS_MAX = 64
+
+#: Builds a body from fragments. If there can be many, it is a coroutine function that works in slices.
+Join = Callable[[list[bytes]], bytes | Awaitable[bytes]]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -36,9 +43,13 @@ class Rendering:
     shape: Any
     key: Hashable
     encode: Callable[[Key, Row], bytes]
-    join: Callable[[list[bytes]], bytes]
+    join: Join
     keep: Callable[[Key, Row], bool] | None = None
     rules: tuple[Any, ...] = ()
+
+    async def body_of(self, parts: list[bytes]) -> bytes:
+        body = self.join(parts)
+        return body if isinstance(body, bytes) else await body
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -52,10 +63,12 @@ class Rendered:
 @dataclass(slots=True, eq=False, repr=False)
 class ViewState:
     view: Rendering
-    stale: dict[Key, None]  # rows whose part is missing or old
+    unseen: list[Key]  # rows that existed when the view was added, and have no part yet
+    stale: dict[Key, None] = field(default_factory=dict)  # rows that have changed or gone since
     parts: dict[Key, bytes] = field(default_factory=dict)  # b"" where the row is not in the view
     rendered: Rendered | None = None
     version: int = -1  # of the row set, when `rendered` was made
+    index: int = 0  # likewise
     task: asyncio.Task[None] | None = None
 
 
@@ -70,6 +83,12 @@ class RowSet(Generic[R]):
         self.hides = False  # ACLs hid some rows; for a watch, as of its first result
         self._encoded: dict[Hashable, dict[Key, bytes]] = {}
         self._views: dict[Hashable, ViewState] = {}
+        self._outdated: list[Key] = []  # changed and removed rows whose cached JSON is not invalidated yet
+
+    def __aiter__(self) -> AsyncIterator[tuple[Any, WireRow[R]]]:
+        """Iterate in slices over (key, row) in key order, as they are now."""
+        keys = self.keys.copy()
+        return paced(zip(keys, map(self.rows.copy().__getitem__, keys)))
 
     def rendered(self, view: Rendering) -> Rendered | None:
         """Return the cached body for the rendering `view`, or None if it is missing or outdated."""
@@ -79,21 +98,22 @@ class RowSet(Generic[R]):
     async def render(self, view: Rendering) -> tuple[Rendered, int]:
         """Render the rows as `view` specifies, and return the body and the index of the rows.
 
-        Concurrent callers with the same rendering share one encoding task.
+        Concurrent callers with the same rendering share one encoding task. The body is at least as new as the call, but
+        a watch may have changed again while it was joined.
         """
+        wanted = self.version
         while True:
             state = self._views.get(view.key)
             if state is None:
                 if len(self._views) >= VIEWS_MAX:
                     del self._views[next(iter(self._views))]
                 self._adding_view(view.key)
-                state = self._views[view.key] = ViewState(view, dict.fromkeys(self.keys))
-            if state.version == self.version and state.rendered is not None:
-                return state.rendered, self.index
-            if state.task is None and len(state.stale) <= SLICE_ROWS:
-                self._encode(state, SLICE_ROWS, SLICE_S)
-                if not state.stale:
-                    return self._join(state), self.index
+                state = self._views[view.key] = ViewState(view, self.keys.copy())
+            if state.version >= wanted and state.rendered is not None:
+                return state.rendered, self.index if state.version == self.version else state.index
+            if state.task is None and len(self.keys) <= JOIN_ROWS and self._encode_some(state):
+                kept = list(filter(None, map(state.parts.__getitem__, self.keys)))
+                return await self._join(state, kept, self.version, self.index)
             if state.task is None:
                 state.task = asyncio.create_task(self._encode_in_slices(state), name="render slices")
             task = state.task
@@ -104,13 +124,19 @@ class RowSet(Generic[R]):
                     state.task = None
 
     async def _encode_in_slices(self, state: ViewState) -> None:
-        while state.stale:
-            self._encode(state, SLICE_ROWS, SLICE_S)
-            if state.stale:
-                await asyncio.sleep(0)
-        self._join(state)
+        while not self._encode_some(state):
+            await work_queue().turn()
+        version = self.version
+        index = self.index
+        kept: list[bytes] = []
+        async for parts in in_slices(map(state.parts.get, self.keys.copy()), JOIN_ROWS):
+            kept += filter(None, parts)
+        await self._join(state, kept, version, index)
 
-    def _encode(self, state: ViewState, rows_max: int, seconds_max: float) -> None:
+    def _encode_some(self, state: ViewState) -> bool:
+        """Bring one slice of the view's parts up to date. Return True if all of them are. Nothing else changes them."""
+        if self._outdated and not self._forget_some():
+            return False
         view = state.view
         rows = self.rows
         parts = state.parts
@@ -118,13 +144,16 @@ class RowSet(Generic[R]):
         shape = self._encoded.setdefault(view.shape, {}) if view.shape is not None else {}
         keep = view.keep
         encode = view.encode
-        until = time.perf_counter() + seconds_max
-        for _ in range(min(rows_max, len(stale))):
+        unseen = state.unseen
+        until = time.perf_counter() + SLICE_S
+        for _ in range(min(SLICE_ROWS, len(unseen) + len(stale))):
             # `popitem`, not `del`: after `del`, finding each next key would rescan the dict.
-            key, _ = stale.popitem()
+            key = unseen.pop() if unseen else stale.popitem()[0]
             try:
-                row = rows[key]
-                if keep is not None and not keep(key, row):
+                row = rows.get(key)
+                if row is None:
+                    parts.pop(key, None)
+                elif keep is not None and not keep(key, row):
                     parts[key] = b""
                 else:
                     part = shape.get(key)
@@ -136,17 +165,21 @@ class RowSet(Generic[R]):
                 stale[key] = None  # the next caller tries again
                 raise
             if time.perf_counter() > until:
-                return
+                break
+        return not unseen and not stale
 
-    def _join(self, state: ViewState) -> Rendered:
-        parts = state.parts
-        kept = [part for part in map(parts.__getitem__, self.keys) if part]
-        body = state.view.join(kept)
-        if state.rendered is None or (state.rendered.count, state.rendered.body) != (len(kept), body):
-            state.rendered = Rendered(body, len(kept))
-        state.version = self.version
-        self._joined(state)
-        return state.rendered
+    async def _join(self, state: ViewState, kept: list[bytes], version: int, index: int) -> tuple[Rendered, int]:
+        """Build and cache the body from the parts that the rows had at `version` and `index`."""
+        body = await state.view.body_of(kept)
+        rendered = state.rendered
+        if rendered is None or (rendered.count, rendered.body) != (len(kept), body):
+            rendered = Rendered(body, len(kept))
+        if version > state.version:
+            state.rendered = rendered
+            state.version = version
+            state.index = index
+            self._joined(state)
+        return rendered, index
 
     def forget_view(self, key: Hashable) -> None:
         self._views.pop(key, None)
@@ -160,16 +193,17 @@ class RowSet(Generic[R]):
         Subclasses override it to account for the body's memory, and to free the cached encodings of single rows.
         """
 
-    def _forget_rows(self, changed: Iterable[Key], removed: Iterable[Key]) -> None:
-        """Invalidate the cached JSON of changed and removed rows."""
+    def _forget_some(self) -> bool:
+        """Invalidate the cached JSON of one slice of the `_outdated` rows. Return True if none is left."""
+        keys = self._outdated[-SLICE_ROWS:]
+        del self._outdated[-SLICE_ROWS:]
         for shape in self._encoded.values():
-            for key in changed:
-                shape.pop(key, None)
-            for key in removed:
+            for key in keys:
                 shape.pop(key, None)
         for state in self._views.values():
-            for key in changed:
-                state.stale[key] = None
-            for key in removed:
-                state.stale.pop(key, None)
-                state.parts.pop(key, None)
+            for key in keys:
+                if key in state.parts or key in self.rows:
+                    state.stale[key] = None
+                else:
+                    state.stale.pop(key, None)
+        return not self._outdated

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.cluster.row_set import Rendering
@@ -18,6 +18,7 @@ from rostra.agent.http.read_headers import CONSISTENCY
 from rostra.agent.http.reads import Reads
 from rostra.agent.http.routing import JSON_TYPE, Request, Response, dump_json
 from rostra.agent.http.site_read import SiteRead, condition_headers, read_site
+from rostra.agent.views.api_json import as_array
 from rostra.agent.views.near import apart
 from rostra.server.state.protocols import Query
 from rostra.wire.errors import BadRequest, NoLeader
@@ -25,12 +26,15 @@ from rostra.wire.errors import BadRequest, NoLeader
 _HASH_BITS = 16
 
 
-def join_arrays(bodies: Sequence[bytes]) -> bytes:
-    return b"[" + b",".join(body[1:-1] for body in bodies if len(body) > 2) + b"]"
+async def join_arrays(bodies: Sequence[bytes]) -> bytes:
+    return await as_array([body[1:-1] for body in bodies if len(body) > 2])
 
 
 async def answer_all(
-    reads: Reads, query: Query[object], view: Rendering, merge: Callable[[Sequence[bytes]], bytes] = join_arrays
+    reads: Reads,
+    query: Query[object],
+    view: Rendering,
+    merge: Callable[[Sequence[bytes]], Awaitable[bytes]] = join_arrays,
 ) -> Response:
     """Run `query` in every datacenter, render each result with `view`, and respond with what `merge` makes of them.
 
@@ -41,7 +45,7 @@ async def answer_all(
     bodies = [await _render(reads, site, query, view) for site in sites]
     reads.own_index = _index_of(sites)
     reads.content = {(site.datacenter, site.is_current, body) for site, body in zip(sites, bodies, strict=True)}
-    body = merge([body for body in bodies if body])
+    body = await merge([body for body in bodies if body])
     if reads.request.query.flag("explain"):
         about = [
             about_site(reads.agent, site.datacenter, site.age_s, site.problem, is_missing=site.result is None)

@@ -66,11 +66,11 @@ from rostra.agent.views import translate
 from rostra.runtime import stored_sockets
 from rostra.runtime.log import RateLimited, get
 from rostra.runtime.metrics import Histogram
+from rostra.runtime.sliced import joined, paced
 from rostra.runtime.tasks import Tasks
 from rostra.runtime.tls import listener as tls_port
 from rostra.wire.errors import BadRequest, Denied
 from rostra.wire.reasons import Reason
-from rostra.wire.scheduler import get_scheduler
 
 log = get("http")
 
@@ -577,10 +577,5 @@ _BOUND_BY = {"/v1/kv/{key}": "limits.kv_max_value_size", "/v1/txn": "limits.txn_
 
 
 async def _pretty(response: Response) -> Response:
-    pieces: list[bytes] = []
-    for piece in indented(response.body):
-        if pieces:
-            await get_scheduler().wait_turn()
-        pieces.append(piece)
-    response.body = b"".join(pieces)
+    response.body = await joined([piece async for piece in paced(indented(response.body))])
     return response

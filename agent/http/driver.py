@@ -19,6 +19,7 @@ from rostra.agent.cluster.live import Live, Moment
 from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.fast_reads import BODY_BYTES_MAX, FastRead
+from rostra.agent.http.large_json import encode_json
 from rostra.agent.http.read_headers import acl_filtered_header, anonymous, consistency_headers
 from rostra.agent.http.reads import Dependency, Reads, Stage
 from rostra.agent.http.routing import Request, Response, Route
@@ -82,7 +83,11 @@ async def run_handler(request: Request, route: Route, agent: Agent) -> Response:
 async def _run(reads: Reads, *, is_second_round: bool = False) -> _Run:
     reads.request.reads = reads
     try:
-        run = _Run(reads, await reads.route.handler(reads.request, reads.agent))
+        response = await reads.route.handler(reads.request, reads.agent)
+        if response.unencoded is not None:
+            response.body = await encode_json(response.unencoded)
+            response.unencoded = None
+        run = _Run(reads, response)
     except HttpError as error:
         if error.status not in (403, 404) or not reads.dependencies:
             raise

@@ -194,7 +194,7 @@ class Reads:
         """Sort a body that `apart(view)` has rendered by `?near`. As in Consul, the order is not tracked."""
         near = self.request.query.get("near")
         order = await nearness(self.source.results, near, own=self.agent.near_node, token=self.request.token)
-        return view.join(await nearest_first(pieces_in(body), order))
+        return await view.body_of(await nearest_first(await pieces_in(body), order))
 
     @property
     def results(self) -> list[Result]:
@@ -256,9 +256,11 @@ class Reads:
         self.dependencies.append(dependency)
         rows = result.rows
         watch = dependency.watch
-        if watch is not None and isinstance(rows, Entry) and watch.index == rows.index and watch.confirm(rows):
+        if watch is not None and isinstance(rows, Entry) and watch.index == rows.index and await watch.confirm(rows):
             rows = watch  # it has the same rows, and has encoded them already
         rendered, result.index = await rows.render(view)
+        if result.is_from_watch and rows.rendered(view) is not rendered:
+            self.untracked()  # the watch has changed while the body was joined
         return result, rendered
 
     async def _watch_unless_woken(self, query: Query[object], watch: Live[object] | None) -> Live[object] | None:

@@ -18,6 +18,7 @@ from urllib.parse import unquote, unquote_plus
 import orjson
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
+from rostra.agent.http.large_json import is_large
 from rostra.runtime.flags import BOOLEANS
 from rostra.wire.address import unmapped
 from rostra.wire.caller import TRACE_CHARS_MAX, Caller
@@ -103,10 +104,15 @@ class Response:
     is_shareable: bool = False  # see `Route.shares_responses`
     pieces: AsyncGenerator[bytes, None] | None = None
     found_nothing: bool = False  # what was to be deleted did not exist, see consul_api.py
+    unencoded: object = None  # a large JSON value, which the driver encodes into `body` after the handler returns
 
 
 def json_response(obj: Any, *, status: int = 200, headers: Mapping[str, str] | None = None) -> Response:
-    return Response(status, dump_json(obj), {"Content-Type": JSON_TYPE, **(headers or {})})
+    """Respond with a JSON value. Pass a long array as a generator, so that its items are also built in slices."""
+    headers = {"Content-Type": JSON_TYPE, **(headers or {})}
+    if is_large(obj):
+        return Response(status, b"", headers, unencoded=obj)
+    return Response(status, dump_json(obj), headers)
 
 
 def text_response(text: str, *, status: int = 200, headers: Mapping[str, str] | None = None) -> Response:

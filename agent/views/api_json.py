@@ -10,7 +10,7 @@ from __future__ import annotations
 import base64
 import hashlib
 from binascii import b2a_base64
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Awaitable, Callable, Hashable, Mapping
 from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Any
@@ -18,11 +18,12 @@ from typing import Any
 import orjson
 
 from rostra.agent.cluster.interface import Key, Row
-from rostra.agent.cluster.row_set import Rendering
+from rostra.agent.cluster.row_set import Join, Rendering
 from rostra.agent.definitions.schema import api_name
 from rostra.agent.views.row_filters import Rule, guarded, keep_by
 from rostra.mesh.kinds.intentions import open_connections
 from rostra.runtime.filter import ByName, Each, Fields, Kind, Test
+from rostra.runtime.sliced import joined
 from rostra.server.state.rows import (
     BESIDE_DEFINITION,
     FLAP_SCORE,
@@ -472,7 +473,7 @@ class Shape:
         show: Callable[[Key, Row], object],
         *,
         dump: Callable[[Key, Any], bytes] | None = None,
-        join: Callable[[list[bytes]], bytes] | None = None,
+        join: Join | None = None,
         fields: Fields | None = None,
         named: Callable[[Key, Row, Any], Json] | None = None,
     ) -> None:
@@ -490,7 +491,7 @@ class Shape:
         self,
         *cache_key: Hashable,
         keep: Callable[[Key, Row], bool] | None = None,
-        join: Callable[[list[bytes]], bytes] | None = None,
+        join: Join | None = None,
         rules: tuple[Rule, ...] = (),
     ) -> Rendering:
         """Return a `Rendering` (a recipe for a response body) that filters rows and encodes them in this format.
@@ -526,17 +527,11 @@ def member(name: object, shown: object) -> bytes:
     return orjson.dumps(name) + b":" + orjson.dumps(shown)
 
 
-def as_array(parts: list[bytes]) -> bytes:
-    """Join fragments into `[a,b,c]`. Modifies `parts` in place, so that a large body is copied only once."""
-    if not parts:
-        return b"[]"
-    if len(parts) == 1:
-        return b"[" + parts[0] + b"]"
-    parts[0] = b"[" + parts[0]
-    parts[-1] += b"]"
-    return b",".join(parts)
+def as_array(parts: list[bytes]) -> Awaitable[bytes]:
+    """Join fragments into `[a,b,c]`."""
+    return joined(parts, b",", b"[", b"]")
 
 
-def as_object(parts: list[bytes]) -> bytes:
+def as_object(parts: list[bytes]) -> Awaitable[bytes]:
     """Join `"name":value` fragments into a JSON object."""
-    return b"{" + b",".join(parts) + b"}"
+    return joined(parts, b",", b"{", b"}")

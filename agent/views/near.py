@@ -5,14 +5,16 @@ Without coordinates, or for an unknown node, the order stays unchanged.
 
 from __future__ import annotations
 
-import asyncio
 import math
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
+from operator import itemgetter
 
 from rostra.agent.cluster.cache import Results
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.cluster.row_set import Rendering
+from rostra.runtime.sliced import by_rank, joined, paced
 from rostra.server.state.catalog import Nodes
 from rostra.server.state.coordinate import Coordinates
 from rostra.server.state.health import Checks, ConnectInstances, ServiceInstances
@@ -25,7 +27,6 @@ OWN_NODE = "_agent"
 CLIENTS_NODE = "_ip"
 #: Queries whose row keys begin with a node name.
 OF_NODES = (Nodes, Checks, ServiceInstances, ConnectInstances)
-SLICE_ROWS = 500
 #: How long the first request waits for the coordinates.
 _READY_S = 2.0
 
@@ -84,32 +85,26 @@ def apart(view: Rendering) -> Rendering:
         piece = view.encode(key, row)
         return piece and node_of(key).replace("\0", "").encode() + b"\0" + piece
 
-    return Rendering(None, (view.key, "apart"), encode, b"\0".join, view.keep)
+    return Rendering(None, (view.key, "apart"), encode, partial(joined, separator=b"\0"), view.keep)
 
 
-def pieces_in(body: bytes) -> list[tuple[str, bytes]]:
+async def pieces_in(body: bytes) -> list[tuple[str, bytes]]:
     """Split a body that was rendered with `apart` into (node name, encoded row) pairs, in key order.
 
     The separator is a zero byte, which cannot occur in JSON.
     """
     parts = iter(body.split(b"\0") if body else ())
-    return [(node.decode(), piece) for node, piece in zip(parts, parts, strict=True)]
+    return [(node.decode(), piece) async for node, piece in paced(zip(parts, parts, strict=True))]
 
 
 async def nearest_first(pieces: list[tuple[str, bytes]], near: Nearness | None) -> list[bytes]:
     """Sort (node name, encoded row) pairs by the node's distance, nearest first, and return the encoded rows.
 
-    If no distances are available, the order is unchanged. The distances for a long list are computed over several event
-    loop iterations.
+    If no distances are available, the order is unchanged.
     """
-    if near:
-        for at in range(0, len(pieces), SLICE_ROWS):
-            if at:
-                await asyncio.sleep(0)
-            for node, _ in pieces[at : at + SLICE_ROWS]:
-                near.to_s(node)  # fills the cache for the sort
-        pieces = sorted(pieces, key=lambda piece: near.to_s(piece[0]))
-    return [piece for _, piece in pieces]
+    if not near:
+        return list(map(itemgetter(1), pieces))
+    return await by_rank((near.to_s(node), piece) for node, piece in pieces)
 
 
 def node_of(key: Key) -> str:

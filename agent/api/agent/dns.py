@@ -12,7 +12,6 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from rostra.agent.api.health import named_instance
-from rostra.agent.api.ui import in_turns
 from rostra.agent.cluster.interface import Row
 from rostra.agent.context import Agent
 from rostra.agent.http.explain import about_site, about_sites, about_watch, candidate
@@ -29,6 +28,7 @@ from rostra.dns.name import ALL, PEER, Kind, Lookup, parse_name
 from rostra.dns.resolver import Forward, Resolver, Wait
 from rostra.dns.source import Instance, Source
 from rostra.dns.text import read_reply, type_of
+from rostra.runtime.sliced import paced
 from rostra.server.state.catalog import BARE_SERVICE_NAMES
 from rostra.server.state.health import ConnectInstances, ServiceInstances
 from rostra.wire.errors import BadRequest, NoLeader
@@ -261,10 +261,10 @@ async def _candidates(
     def is_chosen(row: Row) -> bool:
         return bool(asked.choose([make_instance(row, place)]))
 
-    instances = [make_instance(row, place) async for _, row in in_turns(dict(enumerate(rows)))]
+    instances = [make_instance(row, place) async for row in paced(list(rows))]
     answered = set() if instead else records(beside or instances)
     told = []
-    async for _, instance in in_turns(dict(enumerate(instances))):
+    async for instance in paced(instances):
         row = instance.row
         own = records([instance])
         is_in = not own.isdisjoint(answered)

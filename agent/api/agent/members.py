@@ -17,6 +17,7 @@ from rostra.agent.views.api_json import Json
 from rostra.agent.views.wan import remote_servers
 from rostra.runtime.consul_version import ANNOUNCED
 from rostra.runtime.filter import ByName, Fields, Kind
+from rostra.runtime.sliced import paced
 from rostra.server.state.cluster import Members
 from rostra.server.state.rows import MemberRow, read_row
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, NotFound
@@ -51,18 +52,19 @@ async def members(request: Request, agent: Agent) -> Response:
         is_ready = await live.ready(5.0)
     if not is_ready:
         raise NoLeader
-    rows = [read_row(MemberRow, live.rows[key]) for key in live.keys if request.can.node_read(str(key))]
-    hides = live.hides or len(rows) < len(live.keys)
+    total = len(live.keys)
+    rows = [read_row(MemberRow, row) async for name, row in live if request.can.node_read(name)]
+    hides = live.hides or len(rows) < total
     if request.query.get("wan"):
         remote = remote_servers(agent.datacenters)
         visible = [(datacenter, row) for datacenter, row in remote if request.can.node_read(row.name)]
         hides |= len(visible) < len(remote)
-        servers = [(agent.datacenter, row) for row in rows if row.role == "server"] + visible
-        found = [_wan_member_json(row, agent, datacenter) for datacenter, row in servers]
+        servers = [(agent.datacenter, row) async for row in paced(rows) if row.role == "server"] + visible
+        found = (_wan_member_json(row, agent, datacenter) for datacenter, row in servers)
     else:
-        found = [member_json(row, agent) for row in rows]
+        found = (member_json(row, agent) for row in rows)
     headers = await _how_old(agent) | acl_filtered_header(request, hides) | anonymous(request, agent)
-    return json_response(list(filter(is_meant, found)), headers=headers)
+    return json_response((one async for one in paced(found) if is_meant(one)), headers=headers)
 
 
 async def _how_old(agent: Agent) -> dict[str, str]:

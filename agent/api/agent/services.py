@@ -51,6 +51,7 @@ from rostra.agent.views.api_json import (
 from rostra.mesh.fields import Table
 from rostra.mesh.proxy_config import warnings
 from rostra.runtime.flags import BOOLEANS
+from rostra.runtime.sliced import paced
 from rostra.server.state.normalize import STATUSES
 from rostra.server.state.protocols import Query
 from rostra.server.state.rows import ServiceRow
@@ -279,10 +280,12 @@ async def services(request: Request, agent: Agent) -> Response:
     """Lists this agent's services by ID."""
     local = agent.local
     is_meant = compile_filter(request, SERVICE_FIELDS)
-    rows = (local.services[i].row for i in sorted(local.services))
-    shown = {row.id: service_json(row, agent.datacenter) for row in rows if request.can.service_read(row.name)}
-    headers = acl_filtered_header(request, len(shown) < len(local.services)) | anonymous(request, agent)
-    return json_response({name: one for name, one in shown.items() if is_meant(one)}, headers=headers)
+    rows = [local.services[i].row for i in sorted(local.services)]
+    shown = {
+        row.id: service_json(row, agent.datacenter) async for row in paced(rows) if request.can.service_read(row.name)
+    }
+    headers = acl_filtered_header(request, len(shown) < len(rows)) | anonymous(request, agent)
+    return json_response({name: one async for name, one in paced(shown.items()) if is_meant(one)}, headers=headers)
 
 
 async def service(request: Request, agent: Agent) -> Response:
@@ -341,15 +344,15 @@ async def checks(request: Request, agent: Agent) -> Response:
     local = agent.local
     is_meant = compile_filter(request, CHECK_FIELDS)
     now = asyncio.get_running_loop().time()
-    rows = (local.checks[i].shown(now) for i in sorted(local.checks))
+    found = [local.checks[i] for i in sorted(local.checks)]
     can = request.can  # as in Consul, service:read also shows the service's checks
     shown = {
         row.id: check_json(row) | {"ExposedPort": local.exposed_checks.port_of(row.id)}
-        for row in rows
+        async for row in paced(check.shown(now) for check in found)
         if (can.service_read(row.service_name) if row.service_name else can.node_read(row.node))
     }
-    headers = acl_filtered_header(request, len(shown) < len(local.checks)) | anonymous(request, agent)
-    return json_response({name: one for name, one in shown.items() if is_meant(one)}, headers=headers)
+    headers = acl_filtered_header(request, len(shown) < len(found)) | anonymous(request, agent)
+    return json_response({name: one async for name, one in paced(shown.items()) if is_meant(one)}, headers=headers)
 
 
 async def health_by_id(request: Request, agent: Agent) -> Response:

@@ -37,6 +37,7 @@ from rostra.mesh.entries import INTENTIONS, decode
 from rostra.mesh.fields import Table
 from rostra.mesh.kinds.intentions import drain_ms, open_connections
 from rostra.mesh.lint import unnameable
+from rostra.runtime.sliced import paced, sorted_in_slices
 from rostra.server.state.ca import CaConfig, Roots
 from rostra.server.state.intention import DeleteIntention, Intentions, IntentionsFor, SetIntention, duplicate
 from rostra.server.state.peer_intention import DeletePeerIntention, SetPeerIntention
@@ -55,10 +56,10 @@ def _show_root(key: Key, row: Row) -> dict[str, object]:
     return {"ActiveRootID": row[1], "TrustDomain": row[0]} if key == "" else root_json(row)
 
 
-def _join_roots(parts: list[bytes]) -> bytes:
+async def _join_roots(parts: list[bytes]) -> bytes:
     if not parts:
         return b'{"ActiveRootID":"","TrustDomain":"","Roots":[]}'
-    return parts[0][:-1] + b',"Roots":' + as_array(parts[1:]) + b"}"
+    return parts[0][:-1] + b',"Roots":' + await as_array(parts[1:]) + b"}"
 
 
 _ROOT = Shape(_show_root, join=_join_roots)
@@ -148,15 +149,19 @@ def _dump_ranked(key: Key, shown: dict[str, Any]) -> bytes:
     return b"%d\0%s\0%s\0" % (9 - shown["Precedence"], *names) + dump_json(shown)
 
 
-def _ranked(parts: list[bytes]) -> list[list[bytes]]:
+async def _ranked(parts: list[bytes]) -> list[list[bytes]]:
     """Split each encoded intention into [rank, source, destination, JSON], and sort by precedence, highest first."""
-    return sorted(part.split(b"\0", 3) for part in parts)
+    return [part.split(b"\0", 3) async for part in paced(await sorted_in_slices(parts))]
+
+
+async def _join_ranked(parts: list[bytes]) -> bytes:
+    return await as_array([fields[3] async for fields in paced(await _ranked(parts))])
 
 
 _RANKED = Shape(
     _show_intention,
     dump=_dump_ranked,
-    join=lambda parts: as_array([f[3] for f in _ranked(parts)]),
+    join=_join_ranked,
     fields=INTENTION_FIELDS,
 )
 
@@ -226,7 +231,7 @@ async def read_exact(request: Request, agent: Agent) -> Response:
         "exact",
         pair,
         keep=lambda key, row: (key[0].lower(), key[1].lower(), _peer(key)) == pair,
-        join=lambda parts: _ranked(parts)[0][3] if parts else b"",
+        join=lambda parts: min(parts).split(b"\0", 3)[3] if parts else b"",
     )
     query = IntentionsFor(destination, source, with_peers=bool(peer))
     return await request.reads.answer(query, view, missing="Intention not found")
@@ -347,13 +352,13 @@ def _matched(names: list[str]) -> Rendering:
     folded = {name: _name("name", name).lower() for name in sorted(set(names))}
     wanted = {*folded.values(), ANY}
 
-    def join(parts: list[bytes]) -> bytes:
+    async def join(parts: list[bytes]) -> bytes:
         groups: list[bytes] = []
-        ranked = [(f[2].decode().lower(), f[3]) for f in _ranked(parts)]
-        for name, lower in folded.items():
-            found = [shown for named, shown in ranked if named in (lower, ANY)]
-            groups.append(dump_json(name) + b":" + (as_array(found) if found else b"null"))
-        return as_object(groups)
+        ranked = [(f[2].decode().lower(), f[3]) async for f in paced(await _ranked(parts))]
+        async for name, lower in paced(folded.items()):
+            found = [shown async for named, shown in paced(ranked) if named in (lower, ANY)]
+            groups.append(dump_json(name) + b":" + (await as_array(found) if found else b"null"))
+        return await as_object(groups)
 
     return _RANKED.view("destination", *folded, keep=lambda key, row: key[1].lower() in wanted, join=join)
 
@@ -371,13 +376,17 @@ def _matched_sources(names: list[str], origins: tuple[Origin, ...]) -> Rendering
         one = HttpIntention(shown["SourceName"], "", shown["Action"], peer=shown.get("SourcePeer", ""))
         return applies(one._replace(is_local_deny=is_local_deny(one.action, shown["Meta"])), origin)
 
-    def join(parts: list[bytes]) -> bytes:
+    async def join(parts: list[bytes]) -> bytes:
         groups: list[bytes] = []
-        ranked = [(f[1].decode().lower(), f[3]) for f in _ranked(parts)]
-        for name, (site, service) in sources.items():
-            found = [one for named, one in ranked if named in (service.lower(), ANY) and is_for(one, by_site[site])]
-            groups.append(dump_json(name) + b":" + (as_array(found) if found else b"null"))
-        return as_object(groups)
+        ranked = [(f[1].decode().lower(), f[3]) async for f in paced(await _ranked(parts))]
+        async for name, (site, service) in paced(sources.items()):
+            found = [
+                one
+                async for named, one in paced(ranked)
+                if named in (service.lower(), ANY) and is_for(one, by_site[site])
+            ]
+            groups.append(dump_json(name) + b":" + (await as_array(found) if found else b"null"))
+        return await as_object(groups)
 
     return _RANKED.view("source", origins, *sources, keep=lambda key, row: key[0].lower() in wanted, join=join)
 

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from base64 import b64encode
-from collections.abc import AsyncIterator
 from dataclasses import astuple, dataclass
 
-from rostra.agent.cluster.interface import Row
-from rostra.agent.cluster.row_set import RowSet
 from rostra.agent.http.routing import Request
 from rostra.mesh.entries import INTENTIONS, show
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.parts import is_name
+from rostra.runtime.sliced import paced
 from rostra.server.state.acl import TokenRow, Tokens
 from rostra.server.state.history.objects import fields_of
 from rostra.server.state.history.points import Point, check_gaps, check_reach, not_enabled, not_recorded, version_at
@@ -159,8 +157,8 @@ async def read_history(request: Request, selection: Selection) -> ObjectHistory:
     if result.hides:
         raise Denied(f"Permission denied: the token may not read {selection.name[:256]!r} in another letter case")
     parts: dict[str, list[VersionRow]] = {}
-    for key in sorted(result.rows):
-        parts.setdefault(key[0], []).append(read_row(VersionRow, result.rows[key]))
+    async for key, row in result:
+        parts.setdefault(key[0], []).append(read_row(VersionRow, row))
     reach = await read_reach(request, selection)
     if selection.of_kind == POLICY and not parts:
         raise NotFound(f"no policy in the history has the ID or name {selection.name[:256]!r}")
@@ -173,21 +171,16 @@ async def read_history(request: Request, selection: Selection) -> ObjectHistory:
 async def add_actors(request: Request, selection: Selection, items: list[Json]) -> None:
     """Set the `Actor` of listed versions. It is None unless the servers show it to this caller."""
     actors: dict[int, str] = {}
-    async for _, row in in_turns(await request.reads.rows(Actors(*astuple(selection)))):
+    async for _, row in await request.reads.rows(Actors(*astuple(selection))):
         actors.update(read_row(ActorsRow, row).actors)
-    named = {item["Index"]: actors[item["Index"]].rpartition(" at ") for item in items if item["Index"] in actors}
-    accessors = tuple(sorted({accessor for accessor, _, _ in named.values() if accessor}))
+    named = {
+        item["Index"]: actors[item["Index"]].rpartition(" at ")
+        async for item in paced(items)
+        if item["Index"] in actors
+    }
+    accessors = tuple(sorted({accessor async for accessor, _, _ in paced(named.values()) if accessor}))
     tokens = (await request.reads.rows(Tokens(only=accessors))).rows if accessors else {}
-    for item in items:
+    async for item in paced(items):
         accessor, _, node = named.get(item["Index"], ("", "", ""))
         description = read_row(TokenRow, tokens[accessor]).description if accessor in tokens else ""
         item["Actor"] = {"AccessorID": accessor, "Description": description, "Node": node} if node or accessor else None
-
-
-async def in_turns(result: RowSet[object]) -> AsyncIterator[tuple[str, Row]]:
-    """Yield the rows of a large result in order, and let other tasks run in between."""
-    rows = dict(result.rows)
-    for number, key in enumerate(sorted(rows)):
-        if number % 128 == 127:
-            await get_scheduler().wait_turn()
-        yield str(key), rows[key]

@@ -6,9 +6,10 @@ from base64 import b64encode
 from collections.abc import AsyncIterator
 from os.path import commonprefix
 
-from rostra.agent.api.history.objects import in_turns, listed_version, read_reach
+from rostra.agent.api.history.objects import listed_version, read_reach
 from rostra.agent.http.routing import Request
 from rostra.mesh.fields import Json
+from rostra.runtime.sliced import paced, sorted_in_slices
 from rostra.server.state.history.points import Point, check_gaps, check_reach, not_recorded
 from rostra.server.state.history.queries import ChangesRow, KeyAtRow, TreeAt, TreeChanges
 from rostra.server.state.history.selection import Selection
@@ -21,12 +22,13 @@ LISTED_MAX = 1000
 async def listed(request: Request, selection: Selection) -> list[Json]:
     """Return one item per write, newest first. It has the number of changed keys, and their common prefix."""
     writes: dict[int, tuple[str, str, int, str, int]] = {}
-    async for key, row in in_turns(await request.reads.rows(TreeChanges(selection.name))):
+    async for key, row in await request.reads.rows(TreeChanges(selection.name)):
         for index, at_ms, action in read_row(ChangesRow, row).changes:
             first, _, _, others, count = writes.get(index) or (key, key, at_ms, action, 0)
             writes[index] = (first, key, at_ms, action if action == others else "changed", count + 1)
     items = []
-    for index in sorted(writes, reverse=True)[:LISTED_MAX]:
+    indexes = await sorted_in_slices(writes)
+    async for index in paced(reversed(indexes[-LISTED_MAX:])):
         first, last, at_ms, action, count = writes[index]
         shared = commonprefix([first, last])  # noqa: RUF071 (keys are not paths)
         items.append(listed_version(shared, index, at_ms, action) | {"Keys": count})
@@ -62,7 +64,7 @@ async def _rows_at(
     reach = await read_reach(request, selection)
     check_reach(selection.name, reach.scope, point)
     check_gaps(reach.gaps, point)
-    async for key, fields in in_turns(result):
+    async for key, fields in result:
         row = read_row(KeyAtRow, fields)
         if row.problem:
             raise not_recorded(row.problem)

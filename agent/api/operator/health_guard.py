@@ -5,7 +5,6 @@ Failing instances beyond that limit are "held": they are still reported as passi
 
 from __future__ import annotations
 
-from rostra.agent.api.ui import in_turns
 from rostra.agent.context import Agent
 from rostra.agent.definitions import types
 from rostra.agent.definitions.schema import fields
@@ -31,13 +30,13 @@ async def status(request: Request, agent: Agent) -> Response:
     """
     rows = (await agent.results.fetch(GuardState(), token=request.token)).rows
     settings = read_row(GuardRow, rows[SETTINGS_KEY])
-    held = [read_row(LossRow, row) async for key, row in in_turns(rows) if key != SETTINGS_KEY]
+    held = (read_row(LossRow, row) for key, row in rows.items() if key != SETTINGS_KEY)
     return json_response(
         {
             "Percent": settings.percent,
             "AtLeast": settings.at_least,
             "Window": format_duration(settings.window_ms * MILLISECOND),
-            "Held": [{"Service": one.service, "Node": one.node, "ServiceID": one.service_id} for one in held],
+            "Held": ({"Service": one.service, "Node": one.node, "ServiceID": one.service_id} for one in held),
         }
     )
 

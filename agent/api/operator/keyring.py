@@ -19,6 +19,7 @@ from rostra.agent.http.routing import Request, Response, Route
 from rostra.agent.views.wan import remote_servers
 from rostra.mesh.fields import Table
 from rostra.runtime.flags import BOOLEANS
+from rostra.runtime.sliced import paced
 from rostra.server.state.cluster import Members
 from rostra.server.state.rows import MemberRow, read_row
 from rostra.wire.errors import BadRequest
@@ -62,12 +63,14 @@ def _is_local(request: Request) -> bool:
 
 async def _refusal(request: Request, agent: Agent, why: str, *, is_local: bool) -> HttpError:
     found = await agent.results.fetch(Members(), token=request.token)
-    rows = [read_row(MemberRow, row) for row in found.rows.values()]
-    alive = [row for row in rows if row.status == "alive"]
-    servers = [f"{row.name}.{agent.datacenter}" for row in alive if row.role == "server"]
+    rows = (read_row(MemberRow, row) async for _, row in found)
+    alive = [row async for row in rows if row.status == "alive"]
+    servers = [f"{row.name}.{agent.datacenter}" async for row in paced(alive) if row.role == "server"]
     servers += [f"{row.name}.{name}" for name, row in remote_servers(agent.datacenters) if row.status == "alive"]
     lines = [] if is_local else _of_pool("WAN", servers, why)
-    return HttpError(500, _errors(lines + _of_pool(f"{agent.datacenter} (LAN)", [row.name for row in alive], why)))
+    return HttpError(
+        500, _errors(lines + _of_pool(f"{agent.datacenter} (LAN)", [row.name async for row in paced(alive)], why))
+    )
 
 
 def _of_pool(pool: str, names: list[str], why: str) -> list[str]:

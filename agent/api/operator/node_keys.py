@@ -22,8 +22,8 @@ async def revoke(request: Request, agent: Agent) -> Response:
 async def revoked(request: Request, agent: Agent) -> Response:
     """Lists the revoked node keys."""
     answer = await agent.results.fetch(RevokedKeys(), token=request.token)
-    rows = [read_row(RevokedRow, row) for row in answer.rows.values()]
-    return json_response([{"KeyHash": r.key_hash, "Node": r.name, "At": show_time(r.at_ms / 1000)} for r in rows])
+    rows = (read_row(RevokedRow, row) for row in answer.rows.values())
+    return json_response({"KeyHash": r.key_hash, "Node": r.name, "At": show_time(r.at_ms / 1000)} for r in rows)
 
 
 async def restore(request: Request, agent: Agent) -> Response:

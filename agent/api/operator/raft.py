@@ -253,7 +253,8 @@ async def state(request: Request, agent: Agent) -> Response:
     are unhealthy.
     """
     answer = await _health(request, agent)
-    nodes = (await agent.results.fetch(Nodes(), token=request.token)).rows
+    names = tuple(row["name"] for row in answer["servers"])
+    nodes = (await agent.results.fetch(Nodes(only=names), token=request.token)).rows
     metas = {name: read_row(NodeRow, row).meta for name, row in nodes.items()}
     servers = {
         row["id"]: {

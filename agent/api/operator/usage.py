@@ -4,20 +4,29 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
 
-from rostra.agent.api.ui import in_turns
-from rostra.agent.cluster.interface import Key, Row
+from rostra.agent.cluster.row_set import RowSet
 from rostra.agent.context import Agent
 from rostra.agent.http.parameters import read_parameters
 from rostra.agent.http.permissions import operator_read
 from rostra.agent.http.routing import Request, Response, Route, json_response
-from rostra.agent.registration.bounds import SERVERS_SERVICE
-from rostra.server.state.catalog import Nodes, Services
+from rostra.server.state.catalog import (
+    BILLABLE,
+    MESH_CATEGORIES,
+    CatalogCounts,
+    CountsRow,
+    Nodes,
+    Services,
+    categories_of,
+)
+from rostra.server.state.protocols import Query
 from rostra.server.state.rows import ServiceRow, read_row
+from rostra.wire.errors import BadRequest
 
-_NATIVE = "connect-native"
-_KINDS = (_NATIVE, "connect-proxy", "ingress-gateway", "mesh-gateway", "terminating-gateway")
+_Read = Callable[[Query[object]], Awaitable[RowSet[object]]]
 
 
 async def usage(request: Request, agent: Agent) -> Response:
@@ -25,8 +34,7 @@ async def usage(request: Request, agent: Agent) -> Response:
 
     Beyond Consul: Consul has this endpoint only since 1.14.
     """
-    found = await request.reads.all(Nodes(), Services())
-    counts = {agent.datacenter: await _count(*(entry.rows for entry in found))}
+    counts = {agent.datacenter: await _usage(request, request.reads.rows)}
     if request.query.flag("global"):
         others = [name for name in (agent.home.datacenter, *agent.datacenters.names()) if name not in counts]
         counts |= zip(others, await asyncio.gather(*(_count_in(request, agent, name) for name in others)))
@@ -42,28 +50,33 @@ async def usage(request: Request, agent: Agent) -> Response:
 async def _count_in(request: Request, agent: Agent, datacenter: str) -> dict[str, object]:
     """Count in another datacenter. Its indexes are unrelated to the response's, so these reads are not tracked."""
     results = (await agent.in_datacenter(datacenter)).results
-    mode = request.reads.options.mode
-    nodes = await results.fetch(Nodes(), mode=mode, token=request.token)
-    services = await results.fetch(Services(), mode=mode, token=request.token)
-    return await _count(nodes.rows, services.rows)
+    return await _usage(request, partial(results.fetch, mode=request.reads.options.mode, token=request.token))
 
 
-async def _count(nodes: Mapping[Key, Row], services: Mapping[Key, Row]) -> dict[str, object]:
+async def _usage(request: Request, read: _Read) -> dict[str, object]:
+    row = None
+    if CatalogCounts().sees_all(request.can):
+        with suppress(BadRequest):  # an older server
+            row = (await read(CatalogCounts())).rows.get("")
+    counts = read_row(CountsRow, row) if row else await _count_visible(read)
+    return {
+        "Services": counts.services,
+        "ServiceInstances": counts.instances,
+        "ConnectServiceInstances": {kind: counts.by_category.get(kind, 0) for kind in MESH_CATEGORIES},
+        "BillableServiceInstances": counts.by_category.get(BILLABLE, 0),
+        "Nodes": counts.nodes,
+    }
+
+
+async def _count_visible(read: _Read) -> CountsRow:
+    nodes, services = await asyncio.gather(read(Nodes()), read(Services()))
     names: set[str] = set()
-    kinds: Counter[str] = Counter()
-    billable = 0
-    async for _, row in in_turns(services):
+    by_category: Counter[str] = Counter()
+    async for _, row in services:
         service = read_row(ServiceRow, row)
         names.add(service.name.lower())
-        kinds.update([service.kind, *([_NATIVE] if service.native else [])])
-        billable += not service.kind and service.name != SERVERS_SERVICE
-    return {
-        "Services": len(names),
-        "ServiceInstances": len(services),
-        "ConnectServiceInstances": {kind: kinds[kind] for kind in _KINDS},
-        "BillableServiceInstances": billable,
-        "Nodes": len(nodes),
-    }
+        by_category.update(categories_of(service))
+    return CountsRow(len(nodes.rows), len(names), len(services.rows), by_category)
 
 
 ROUTES = (Route("GET", "/v1/operator/usage", usage, operator_read, query=read_parameters("global")),)

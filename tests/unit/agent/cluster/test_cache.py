@@ -2,14 +2,17 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import random
 
 import pytest
 
+from rostra.agent.cluster import row_set
 from rostra.agent.cluster.cache import Results
 from rostra.agent.cluster.entries import Entry
 from rostra.agent.cluster.interface import Delta, Key, ReadAnswer, Row
 from rostra.agent.cluster.live import Live
 from rostra.agent.cluster.row_set import Rendering, RowSet
+from rostra.runtime import sliced, slices
 from rostra.runtime.loop_lag import LoopSteps
 from rostra.server.state.catalog import Register
 from rostra.server.state.health import ServiceInstances
@@ -215,7 +218,8 @@ async def test_each_row_is_encoded_once_for_all_views_of_a_shape(servers, result
     assert len(encoded) == 5
 
 
-async def test_long_encoding_is_shared_and_yields_to_the_event_loop(servers, results):
+async def test_long_encoding_is_shared_and_yields_to_the_event_loop(servers, results, monkeypatch):
+    monkeypatch.setattr(slices, "BUDGET_S", 0.0)
     for i in range(400):
         servers.apply(SetKey(f"k{i:03}", b"x"))
     entry = await results.fetch(ListKeys("k"))
@@ -317,11 +321,11 @@ async def test_many_changes_at_once_are_applied_like_few(servers, results):
     live = results.live(ListKeys("k"))
     await live.ready(5)
     rows: list[tuple[Key, Row]] = [(f"k{i:03}", (f"k{i:03}", b"x", 0, 0, "", 2, 2)) for i in range(300)]
-    live._take(Delta(5, False, False, (), rows[:150], []))
+    await live._take(Delta(5, False, False, (), rows[:150], []))
     assert live.keys == []
-    live._take(Delta(5, False, True, (), rows[150:], []))
+    await live._take(Delta(5, False, True, (), rows[150:], []))
     assert live.keys == [key for key, _ in rows]
-    live._take(Delta(6, False, True, (), [], [key for key, _ in rows[::2]]))
+    await live._take(Delta(6, False, True, (), [], [key for key, _ in rows[::2]]))
     assert live.keys == [key for key, _ in rows[1::2]]
 
 
@@ -332,11 +336,11 @@ async def test_rows_are_kept_in_key_order_in_whatever_order_a_server_sends_them(
     assert Entry(ReadAnswer(5, (), [row("kb"), row("kc"), row("ka")])).keys == ["ka", "kb", "kc"]
     live = results.live(ListKeys("k"))
     await live.ready(5)
-    live._take(Delta(5, True, True, (), [row("kb"), row("kd"), row("ka"), row("kc")], []))
+    await live._take(Delta(5, True, True, (), [row("kb"), row("kd"), row("ka"), row("kc")], []))
     assert live.keys == ["ka", "kb", "kc", "kd"]
-    live._take(Delta(6, False, True, (), [row("kd")], ["kd", "ka", "ka"]))  # gone, and back before we were told
+    await live._take(Delta(6, False, True, (), [row("kd")], ["kd", "ka", "ka"]))  # gone, and back before we were told
     assert live.keys == sorted(live.rows) == ["kb", "kc", "kd"]
-    live._take(Delta(7, False, True, (), [], ["kd"]))
+    await live._take(Delta(7, False, True, (), [], ["kd"]))
     assert live.keys == sorted(live.rows) == ["kb", "kc"]
 
 
@@ -457,3 +461,39 @@ async def test_first_result_notifies_once_readable_even_if_empty(servers, result
         live.on_change(lambda live=live, told=told: told.append((live.is_ready, list(live.keys))))
         await until(lambda told=told: told)
         assert told == [(True, keys)]
+
+
+async def test_each_body_has_the_rows_of_its_index_while_a_large_watch_changes(results, monkeypatch):
+    monkeypatch.setattr(slices, "BUDGET_S", 0.0)
+    monkeypatch.setattr(row_set, "SLICE_S", 60.0)
+    monkeypatch.setattr(sliced, "SLICE_S", 60.0)
+    live = results.live(ListKeys("k"))
+    await live.ready(30)
+    chance = random.Random(1)
+    names = [f"k{number:03}" for number in range(900)]
+    bodies = {live.index: b""}
+
+    async def change() -> None:
+        rows = {}
+        for index in range(100, 160):
+            keys = chance.sample(names, chance.choice((3, 3, 600)))
+            is_full = index % 20 == 0
+            removed = set(rows) if is_full else set(keys[::3])
+            changed = {key: (key, f"{key}={index}".encode()) for key in keys if key not in removed}
+            rows = {key: row for key, row in rows.items() if key not in removed} | changed
+            bodies[index] = joined([row[1] for _, row in sorted(rows.items())])
+            await live._take(Delta(index, is_full, True, (), list(changed.items()), [] if is_full else list(removed)))
+            for _ in range(chance.randrange(20)):
+                await asyncio.sleep(0)
+
+    changing = asyncio.create_task(change())
+    overtaken = 0
+    while not changing.done():
+        asked_at = live.index
+        rendered, index = await live.render(VALUES)
+        assert index >= asked_at
+        assert rendered.body == bodies[index]
+        overtaken += index < live.index
+        await asyncio.sleep(0)
+    await changing
+    assert overtaken

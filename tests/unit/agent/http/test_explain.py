@@ -26,10 +26,11 @@ from rostra.agent.views.dns_source import CatalogSource, dns_config
 from rostra.dns.answer import plan_texts
 from rostra.dns.message import encode_host
 from rostra.dns.resolver import Resolver, Wait
+from rostra.runtime import sliced
+from rostra.runtime.slices import WorkQueue
 from rostra.server.state.catalog import Register
 from rostra.server.state.prepared_query import SetQuery
 from rostra.wire.errors import BadRequest
-from rostra.wire.scheduler import Scheduler
 from tests.support.partial_agent import partial_agent
 from tests.support.store_servers import StoreServers
 from tests.support.waiting import eventually
@@ -314,7 +315,7 @@ async def test_explaining_many_instances_yields_to_the_event_loop(api, monkeypat
     at_once = 0
     most = 0
     make_instance = dns.make_instance
-    turn = Scheduler.wait_turn
+    turn = WorkQueue.turn
 
     def counted(*args: Any) -> Any:
         nonlocal at_once, most
@@ -322,13 +323,14 @@ async def test_explaining_many_instances_yields_to_the_event_loop(api, monkeypat
         most = max(most, at_once)
         return make_instance(*args)
 
-    async def next_turn(turns: Scheduler, step_s: float | None = None) -> None:
+    async def next_turn(*args: Any) -> None:
         nonlocal at_once
         at_once = 0
-        await turn(turns, step_s)
+        await turn(*args)
 
     monkeypatch.setattr(dns, "make_instance", counted)
-    monkeypatch.setattr(Scheduler, "wait_turn", next_turn)
+    monkeypatch.setattr(WorkQueue, "turn", next_turn)
+    monkeypatch.setattr(sliced, "SLICE_S", 0.0)
     assert len((await api.get("/v1/agent/dns/web.service.consul")).json["Candidates"]) == 250
     assert 0 < most <= 100
 

@@ -1,0 +1,42 @@
+"""Encodes large JSON values in slices. `json_response` leaves them to the driver, so a handler need not know.
+
+A value is large if it is a long list or dict, an iterator, or a short dict that holds such a value. An iterator becomes
+an array. The items of an array or of a long dict are each encoded at once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from types import AsyncGeneratorType, GeneratorType
+from typing import Any
+
+import orjson
+
+from rostra.runtime.sliced import joined, paced
+from rostra.runtime.slices import SLICE_ROWS, in_slices
+
+_ITERATORS = frozenset((GeneratorType, AsyncGeneratorType, map))
+
+
+def is_large(value: Any) -> bool:
+    kind = type(value)
+    if kind is dict:
+        return len(value) > SLICE_ROWS or any(map(is_large, value.values()))
+    if kind is list or kind is tuple:
+        return len(value) > SLICE_ROWS
+    return kind in _ITERATORS
+
+
+async def encode_json(value: Any) -> bytes:
+    """Return the value as JSON. It must not change meanwhile."""
+    if not is_large(value):
+        return orjson.dumps(value)
+    if type(value) is not dict:
+        items = value if isinstance(value, AsyncIterator) else paced(value)
+        # A copy: what orjson returns keeps the 4 KiB that were reserved for it.
+        return await joined([bytes(memoryview(orjson.dumps(item))) async for item in items], b",", b"[", b"]")
+    if len(value) > SLICE_ROWS:
+        parts = [orjson.dumps(dict(some))[1:-1] async for some in in_slices(value.items())]
+    else:
+        parts = [orjson.dumps(name) + b":" + await encode_json(one) for name, one in value.items()]
+    return await joined(parts, b",", b"{", b"}")

@@ -1,0 +1,94 @@
+"""The servers select by check status and node metadata, and count. Older servers give the same responses."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import fields, replace
+
+import pytest
+
+from rostra.acl.policy_authorizer import PolicyAuthorizer
+from rostra.acl.rules import read_rules
+from rostra.server.state.catalog import CatalogCounts, Deregister, Register
+from rostra.server.state.store import Store
+from rostra.wire.errors import BadRequest
+from tests.support.waiting import eventually
+
+BY_META = [
+    f"/v1/{path}?node-meta=rack:r1&node-meta=zone:a"
+    for path in (
+        "catalog/nodes",
+        "catalog/services",
+        "catalog/service/web",
+        "catalog/connect/web",
+        "health/service/web",
+        "health/connect/web",
+        "health/checks/web",
+        "health/state/any",
+        "health/state/critical",
+    )
+]
+SELECTIVE = [*BY_META, f"{BY_META[1]}&filter=ServicePort==0", "/v1/health/state/critical", "/v1/operator/usage"]
+NEW_FIELDS = ("node_meta", "status", "only_tags")
+
+
+def node(number, rack, **more):
+    return Register(f"n{number}", "10.0.0.1", node_meta={"rack": f"r{rack}", "zone": "a"}, **more)
+
+
+@pytest.fixture(autouse=True)
+def catalog(api):
+    for number in range(10):
+        service = {"id": "w", "name": "web", "tags": (f"n{number}",), "native": True}
+        check = {
+            "id": "c",
+            "service_id": "w",
+            "status": {1: "critical", 2: "critical", 3: "warning"}.get(number, "passing"),
+        }
+        api.servers.apply(node(number, number, service=service, checks=(check,)))
+    api.servers.apply(Deregister("n9"))
+
+
+@pytest.mark.parametrize("hidden", [{}, {"node": "n1"}, {"service": "web"}])
+async def test_response_equals_that_of_an_older_server(api, monkeypatch, hidden):
+    rules = read_rules({kind: {name: {"policy": "deny"}} for kind, name in hidden.items()})
+    api.servers.reader = PolicyAuthorizer(rules.grants, default_allow=True)
+    selected = [(await api.get(path)).json for path in SELECTIVE]
+    evaluate = Store.evaluate
+
+    def as_older_server(store, query, *more):
+        if isinstance(query, CatalogCounts):
+            raise BadRequest("unknown kind")
+        defaults = {field.name: field.default for field in fields(query) if field.name in NEW_FIELDS}
+        return evaluate(store, replace(query, **defaults), *more)
+
+    monkeypatch.setattr(Store, "evaluate", as_older_server)
+    api.servers.reconnect()
+    assert [(await api.get(path)).json for path in SELECTIVE] == selected
+    assert selected[1] == ({} if hidden else {"web": ["n1"]})
+
+
+async def test_only_the_selected_rows_are_sent(api, monkeypatch):
+    read = api.servers.read
+    sent = []
+
+    async def counted(query, **more):
+        answer = await read(query, **more)
+        sent.append(len(answer.rows))
+        return answer
+
+    monkeypatch.setattr(api.servers, "read", counted)
+    for path in SELECTIVE:
+        assert (await api.get(path)).json
+        assert max(sent) <= 2, path
+
+
+@pytest.mark.parametrize("path", BY_META)
+async def test_blocking_query_follows_a_change_of_metadata(api, path):
+    reply = await api.get(path)
+    for rack, is_selected in ((1, True), (2, False)):
+        waiting = asyncio.create_task(api.get(f"{path}&index={reply.index}"))
+        await eventually(lambda: any(one.held and one.is_ready for one in api.agent.results._lives.values()))
+        api.servers.apply(node(2, rack))
+        reply = await waiting
+        assert ('"n2"' in reply.text) == is_selected
