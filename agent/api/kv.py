@@ -41,7 +41,7 @@ async def read(request: Request, agent: Agent) -> Response:
     if query.has("keys"):
         separator = query.get("separator")
         view = _names(len(prefix) if separator else 0, separator).all
-        return await request.reads.answer(KeyNames(prefix), view, missing="" if prefix else None)
+        return await request.reads.answer(KeyNames(prefix, separator), view, missing="" if prefix else None)
     if query.has("recurse"):
         return await request.reads.answer(ListKeys(prefix), _ROWS, missing="")
     key = request.require("key", "Missing key name")

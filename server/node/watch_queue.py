@@ -26,6 +26,8 @@ from rostra.wire.rpc import CHUNK_BYTES, DONE, END, FULL, HIDES, RESUMED, Served
 SHORT = "short reads"
 FILLING = "long evaluations"
 LONG = "long responses"
+#: The lane of large changes to existing watches.
+UPDATES = "long updates"
 #: The number of long responses sent concurrently on one connection. Further ones wait without holding a chunk.
 LONG_AT_ONCE = 4
 #: The limit on the bytes of all pending offers. A request over the limit gets a full response. An offer takes ten times

@@ -3,28 +3,31 @@
 A watch keeps the rows of its last result, and the watch keys (names such as `kv:KEY`) that the result depends on. An
 applied command reports which watch keys and rows it touched, and only those rows are evaluated again. Changed rows are
 sent as a delta, which is encoded once for all subscribers that may see the same rows. If a subscriber is slow, the
-watch remembers only which rows it has missed, and later sends their current values.
+watch keeps only the latest value of each row that it has missed, and sends those later.
 
-The initial result is built in slices, between which the event loop runs. Rows that change meanwhile are evaluated
-again, so a result is always consistent at one index. `watch_queue.py` sends initial results. A large read is served as
-a watch that ends after its initial result. Call this module on the event loop only.
+`watch_rows.py` evaluates the rows in steps, and `watch_queue.py` sends initial results. A large read is served as a
+watch that ends after its initial result. Call this module on the event loop only.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from typing import Any, Protocol, TypeVar
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.runtime import conditions
-from rostra.runtime.slices import SLICE_ROWS
+from rostra.runtime.slices import SLICE_ROWS, LargeDict
 from rostra.runtime.tasks import on_failure
 from rostra.server.node.forwarding import Spawn
-from rostra.server.node.watch_queue import FILLING, SHORT, Answer, Answers, Offer
+from rostra.server.node.watch_queue import FILLING, SHORT, UPDATES, Answer, Answers, Offer
+from rostra.server.node.watch_rows import Rows, WatchRows
 from rostra.server.state.acl import PERMISSIONS_KEY
+from rostra.server.state.evaluation import Evaluation, for_reader
 from rostra.server.state.isolation import PartlyApplied
 from rostra.server.state.protocols import Query
 from rostra.server.state.store import Invalidations, Store
@@ -32,6 +35,7 @@ from rostra.server.state.transaction import CatalogQuery
 from rostra.server.state.watch_keys import parent_directories, watch_key_hash
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Internal, NoLeader, RostraError, Timeout
+from rostra.wire.progress import Progress
 from rostra.wire.rpc import CHUNK_BYTES, DONE, ServedStream, pack_rows
 from rostra.wire.scheduler import get_scheduler
 
@@ -41,11 +45,11 @@ SLICE_SUBSCRIBERS = 64
 LAG_CHUNKS = 64
 #: A subscriber that has missed more keys than this gets a Timeout and must subscribe again.
 MISSED_MAX = 65_536
+#: An evaluation that had to start again more often than this makes no progress, so its readers time out.
+RESTARTS_MAX = 64
 
-
-#: (key, row, previous row or None) for changed rows, and (key, previous row) for removed rows.
-Changes = list[tuple[object, object, object]]
-Removals = list[tuple[object, object]]
+#: A slice of a delta: its rows by key, with None for removed ones, and their chunks.
+_Part = tuple[Rows, list[bytes]]
 #: Returns the authorizer that filters a query's rows for a caller. Raises Denied.
 MaySee = Callable[[Query[object], Caller], Authorizer]
 
@@ -81,7 +85,20 @@ class _Subscriber:
     A server has several of these per connected agent, so the class avoids closures, which cost 250 bytes each.
     """
 
-    __slots__ = ("answering", "caller", "can", "missed", "offer", "once", "sees", "started", "stream", "watch")
+    __slots__ = (
+        "answering",
+        "caller",
+        "can",
+        "missed",
+        "missed_index",
+        "offer",
+        "once",
+        "progress",
+        "sees",
+        "started",
+        "stream",
+        "watch",
+    )
 
     def __init__(
         self,
@@ -103,9 +120,11 @@ class _Subscriber:
         self.sees = EVERYTHING if isinstance(watch.query, CatalogQuery) and watch.query.sees_all(can) else can
         self.answering: asyncio.Task[object] | None = None  # sends the first result
         self.started = False  # its first result has been taken from the watch's rows
-        #: The keys that changed while the first result was sent or the stream was blocked. None once the subscriber is
-        #: up to date.
-        self.missed: set[object] | None = set()
+        #: The rows that changed while the first result was sent or the stream was blocked, as of `missed_index`. None
+        #: once the subscriber is up to date.
+        self.missed: Rows | None = LargeDict()
+        self.missed_index = 0
+        self.progress = Progress(stream, watch.is_progressing) if once else None
 
     def leave(self) -> None:
         self.watch._unsubscribe(self)
@@ -115,13 +134,11 @@ class _Subscriber:
 class _Change:
     """The changed and removed rows of one update of a watch, while the update is being sent to the subscribers."""
 
-    changed: Changes
-    removed: Removals
-    to: list[_Subscriber]  # the subscribers that do not have it yet
-    #: (visible changed keys, removed keys) -> chunks. Different authorizers may see the same keys.
-    chunks: dict[tuple[tuple[object, ...], tuple[object, ...]], list[bytes]]
-    #: authorizer -> (the changed and removed keys that it may see, their chunks)
-    seen: dict[Authorizer, tuple[tuple[object, ...], list[bytes]]]
+    before: Rows  # see `WatchRows.before`
+    #: (visible changed keys, removed keys) -> their part. Different authorizers may see the same keys.
+    parts: dict[tuple[tuple[object, ...], tuple[object, ...]], _Part]
+    #: authorizer -> the parts of its delta
+    seen: dict[Authorizer, list[_Part]]
 
 
 class SharedWatch:
@@ -134,21 +151,15 @@ class SharedWatch:
     def __init__(self, hub: Watches, query: Query[object]) -> None:
         self._hub = hub
         self.query = query
-        self.rows: dict[object, object] = {}
-        self._copy: dict[object, object] | None = None  # a copy of `rows`, shared by first results
+        self._result = WatchRows(hub.store, query)
         self._revision = object()  # replaced after each refresh; see `Answer.edition`
         self.watch_keys: tuple[str, ...] = ()
         self.broad_keys: tuple[str, ...] = ()
         self.index = 0
         self._invalidated_index = 0
         self.subscribers: dict[_Subscriber, None] = {}
-        self._dirty: set[object] = set()
-        self._dirty_all = True
-        #: Set if the query has one row, which depends on whichever row an invalidation names.
-        self._only_key: object = getattr(query, "only_key", None)
-        self._filled = False
         self._busy = False
-        self._sending: _Change | None = None  # the next refresh waits until this change is sent
+        self._sending: Iterator[None] | None = None  # the next refresh waits until this change is sent
         self._is_due = False  # a refresh is waiting for `_sending`
 
     # -- invalidation -----------------------------------------------------------------------------------------
@@ -159,10 +170,7 @@ class SharedWatch:
         `key` identifies the row that may have changed. None means that any row may have changed.
         """
         self._invalidated_index = index
-        if key is None:
-            self._dirty_all = True
-        else:
-            self._dirty.add(key if self._only_key is None else self._only_key)
+        self._result.invalidate(key)
         if not self._busy:
             self._busy = True
             self._hub.turns.queue(self._refresh, of_many=True)
@@ -178,7 +186,7 @@ class SharedWatch:
         subscriber.stream.on_cancel = subscriber.leave
         if self._busy:
             return  # answered when the refresh is done
-        if self._filled:
+        if self._result.is_filled:
             self._start_first_answer(subscriber)
         else:
             self._busy = True
@@ -204,6 +212,8 @@ class SharedWatch:
 
     def _unsubscribe(self, subscriber: _Subscriber) -> None:
         self.subscribers.pop(subscriber, None)
+        if subscriber.progress is not None:
+            subscriber.progress.close()
         if subscriber.caller is not None and (of_token := self._hub.by_token.get(subscriber.caller.token)):
             of_token.discard(subscriber)
             if not of_token:
@@ -216,70 +226,57 @@ class SharedWatch:
 
     # -- evaluating -------------------------------------------------------------------------------------------
 
+    def is_progressing(self) -> bool:
+        return self._result.restarts <= RESTARTS_MAX
+
     def _refresh(self) -> None:
         if not self.subscribers:
             return  # the watch was dropped meanwhile
         if self._sending is not None:
             self._is_due = True
-        elif (
-            self._filled
-            and not self._dirty_all
-            and len(self._dirty) <= SLICE_ROWS
-            and not self._hub.store.is_partly_applied
-        ):
-            keys, self._dirty = self._dirty, set()
-            try:
-                changed, removed = self._reevaluate(keys)
-                self._busy = False
-                self._publish(changed, removed)
-                self._answer_waiting()
-            except Exception as e:
-                self.fail(e)
-        else:
-            self._spawn(self._refresh_sliced())
+            return
+        steps = self._result.refresh(self._follow)
+        # Most updates take one step, and need no task.
+        if not self._result.is_filled or self._hub.store.is_partly_applied or self._step(steps):
+            self._spawn(self._refresh_sliced(steps))
 
-    async def _refresh_sliced(self) -> None:
-        """Evaluate the query in slices that yield to the event loop, and then publish the result.
+    async def _refresh_sliced(self, steps: Iterator[None]) -> None:
+        lane = UPDATES if self._result.is_filled else SHORT
+        hidden = None
+        while True:
+            # A ticket per slice, so that one node's thousands of large watches do not starve other nodes.
+            await self._hub.answers.queue.turn(lane)
+            if lane == SHORT:
+                hidden = self._hub.hidden
+            # Only an undisturbed first result may show the state before a large command. If more data is hidden than at
+            # its start, its cursor may refer to data that is being changed.
+            if self._result.is_filled or self._invalidated_index > self.index or self._hub.hidden is not hidden:
+                await self._hub.until_fully_applied()
+            if not self.subscribers or not self._step(steps):
+                return
+            lane = UPDATES if self._result.is_filled else FILLING
 
-        Rows that change between slices are evaluated again, until the whole result is consistent at one index.
-        """
-        before: dict[object, object] = {}  # changed key -> published row, or None
-        first = not self._filled
+    def _step(self, steps: Iterator[None]) -> bool:
+        """Run one step of a refresh, and publish the result after the last. Return True if more steps follow."""
+        is_first = not self._result.is_filled
         try:
-            while self.subscribers and (self._dirty_all or self._dirty):
-                if self._dirty_all:
-                    fresh = await self._hub.when_readable(self._evaluate)
-                    for key, row in fresh.items():
-                        if (old := self.rows.get(key)) != row:
-                            before.setdefault(key, old)
-                    for key, row in self.rows.items():
-                        if key not in fresh:
-                            before.setdefault(key, row)
-                    self.rows = fresh
-                dirty = list(self._dirty)
-                self._dirty = set()
-                for at in range(0, len(dirty), SLICE_ROWS):
-                    if at:  # not after the last slice, or constant writes would keep this from ending
-                        await self._hub.turns.wait_turn()
-                    await self._hub.until_fully_applied()
-                    some, gone = self._reevaluate(dirty[at : at + SLICE_ROWS])
-                    for key, _, old in some:
-                        before.setdefault(key, old)
-                    for key, old in gone:
-                        before.setdefault(key, old)
+            for _ in steps:
+                return True
+            self._busy = False
+            if is_first and self._invalidated_index > self.index:
+                self.index = self._hub.store.evaluate(self.query).index
+            self._publish()
+            self._answer_waiting()
+        except PartlyApplied:
+            self._spawn(self._restart())
         except Exception as e:
             self.fail(e)
-            return
-        if not self.subscribers:
-            return  # the watch was dropped meanwhile
-        self._filled = True
-        self._busy = False
-        if not first:
-            rows = self.rows
-            changed = [(key, rows[key], old) for key, old in before.items() if key in rows and rows[key] != old]
-            removed = [(key, old) for key, old in before.items() if key not in rows and old is not None]
-            self._publish(changed, removed)
-        self._answer_waiting()
+        return False
+
+    async def _restart(self) -> None:
+        await self._hub.until_fully_applied()
+        self._result.invalidate(None)
+        self._refresh()
 
     def _spawn(self, work: Coroutine[object, object, None]) -> asyncio.Task[object]:
         return on_failure(self._hub.spawn(work), lambda: self.fail(Internal(_UNEXPECTED)))
@@ -294,32 +291,15 @@ class SharedWatch:
             self._unsubscribe(subscriber)
         self._hub.forget(self)
 
-    async def _evaluate(self) -> dict[object, object]:
-        rows: dict[object, object] = {}
-        answers = self._hub.answers
-        if self._filled or self._invalidated_index:  # only a first result may show the state before a large command
-            await self._hub.until_fully_applied()
-        self._dirty_all = False
-        self._dirty.clear()
-        hidden = self._hub.begin_reading(self)
-        evaluation = self._hub.store.evaluate(self.query)
+    def _follow(self, evaluation: Evaluation[object]) -> None:
+        self._hub.begin_reading(self)
         self._set_watch_keys(evaluation.watch_keys)
         self.broad_keys = evaluation.view.broad_keys
-        if not self._filled:
+        if not self._result.is_filled:
             self.index = evaluation.index
         self._invalidated_index = max(self._invalidated_index, evaluation.index)
-        while self.subscribers and not evaluation.done:
-            if self._hub.hidden is not hidden:  # the cursor may refer to data that is being changed
-                await self._hub.until_fully_applied()
-            rows.update(evaluation.step(SLICE_ROWS))
-            if self._filled:
-                await self._hub.turns.wait_turn()
-            else:  # a ticket per slice, so that one node's thousands of large watches do not starve other nodes
-                await answers.queue.turn(SHORT if evaluation.done else FILLING)
-        return rows
 
     def _answer_waiting(self) -> None:
-        self._copy = None
         self._revision = object()
         for subscriber in self.subscribers:
             if not subscriber.started:
@@ -331,161 +311,163 @@ class SharedWatch:
             self._hub.move(self, self.watch_keys, new)
             self.watch_keys = new
 
-    def _reevaluate(self, keys: Iterable[object]) -> tuple[Changes, Removals]:
-        """Update `rows` for the given keys. Return the changed and the removed rows."""
-        view = self._hub.store.view()
-        rows = self.rows
-        query = self.query
-        changed: Changes = []
-        removed: Removals = []
-        for key in keys:
-            row = query.row(view, key)
-            if row is None:
-                if (old := rows.pop(key, None)) is not None:
-                    removed.append((key, old))
-            elif (old := rows.get(key)) != row:
-                rows[key] = row
-                changed.append((key, row, old))
-        return changed, removed
-
     # -- publishing -------------------------------------------------------------------------------------------
 
-    def _publish(self, changed: Changes, removed: Removals) -> None:
+    def _publish(self) -> None:
         """Send the changed and removed rows to the subscribers that may see them.
 
         The delta is encoded once per group of subscribers that see the same rows. The watch's index advances only when
         a row changes, so a KV write just outside a watched prefix does not advance it.
         """
-        if not changed and not removed:
+        if not self._result.before:
             return
         self.index = max(self.index, self._invalidated_index)
         self._hub.deltas += 1
-        subscribers = list(self.subscribers)
-        change = _Change(changed, removed, [s for s in reversed(subscribers) if s.missed is None], {}, {})
-        for subscriber in subscribers:
-            # Subscribers that are catching up must record the missed keys at once, because the next index that they get
-            # covers this change.
-            if subscriber.missed is not None and subscriber.started and not subscriber.once:
-                self._deliver(subscriber, change)
-        if change.to:
-            self._sending = change
-            self._send_some()
-
-    def _deliver(self, subscriber: _Subscriber, change: _Change) -> None:
-        if self._hub.is_checking and not self._check(subscriber):
-            return  # its permissions changed, so it must not see this change
-        seen = change.seen.get(subscriber.sees)
-        if seen is None:
-            shown, gone = self._filter_change(subscriber.sees, change.changed, change.removed)
-            part = tuple([key for key, _ in shown]), tuple(gone)
-            if part not in change.chunks:
-                change.chunks[part] = list(self._delta(shown, gone, self.index))
-            seen = change.seen[subscriber.sees] = part[0] + part[1], change.chunks[part]
-        keys, chunks = seen
-        if not chunks:
-            return
-        if subscriber.missed is None:
-            if subscriber.stream.credit > -LAG_CHUNKS:
-                self._send(subscriber.stream, chunks)
-                return
-            subscriber.missed = set()
-            self._spawn(self._catch_up(subscriber))
-        subscriber.missed.update(keys)
-        if len(subscriber.missed) > MISSED_MAX:
-            subscriber.stream.fail(Timeout("the watch fell too far behind its changes"))
-            self._unsubscribe(subscriber)
-
-    def _send(self, stream: ServedStream, chunks: Iterable[bytes]) -> None:
-        counts = self._hub.counts
-        for chunk in chunks:
-            counts["watch_deltas_sent"] += 1
-            counts["watch_bytes_deltas"] += len(chunk)
-            stream.send(chunk)
-
-    def _filter_change(
-        self, can: Authorizer, changed: Changes, removed: Removals
-    ) -> tuple[list[tuple[object, object]], list[object]]:
-        """Filter a change by an authorizer. A row that is no longer visible counts as removed."""
-        if can is EVERYTHING:
-            return [(key, row) for key, row, _ in changed], [key for key, _ in removed]
-        visible = self.query.visible
-        shown: list[tuple[object, object]] = []
-        gone = [key for key, row in removed if visible(can, key, row)]
-        for key, row, old in changed:
-            if visible(can, key, row):
-                shown.append((key, row))
-            elif old is not None and visible(can, key, old):
-                gone.append(key)
-        return shown, gone
-
-    def _is_visible(self, can: Authorizer, key: object) -> bool:
-        """Return whether the row exists and is visible to the authorizer."""
-        row = self.rows.get(key)
-        return row is not None and (can is EVERYTHING or self.query.visible(can, key, row))
-
-    def _delta(
-        self, changed: list[tuple[object, object]], removed: list[object], index: int, *, done: bool = True
-    ) -> Iterator[bytes]:
-        return delta_chunks(changed, removed, index, hashes_of(self.watch_keys), done=done)
+        change = _Change(self._result.take_changes(), LargeDict(), {})
+        self._sending = self._deliver_all([s for s in self.subscribers if s.started and not s.once], change)
+        self._send_some()
 
     def _send_some(self) -> None:
-        change = self._sending
-        assert change is not None
-        for _ in range(min(SLICE_SUBSCRIBERS, len(change.to))):
-            if (subscriber := change.to.pop()) in self.subscribers:
-                try:
-                    self._deliver(subscriber, change)
-                except Exception as e:
-                    self.fail(e)
-        if change.to:
-            self._hub.turns.queue(self._send_some, of_many=True)
-            return
+        assert self._sending is not None
+        try:
+            for _ in self._sending:
+                self._hub.turns.queue(self._send_some, of_many=True)
+                return
+        except Exception as e:
+            self.fail(e)
         self._sending = None
         if self._is_due:
             self._is_due = False
             self._hub.turns.queue(self._refresh, of_many=True)
 
-    def _start_first_answer(self, subscriber: _Subscriber) -> None:
-        """Start sending a subscriber's initial result.
+    def _deliver_all(self, subscribers: list[_Subscriber], change: _Change) -> Iterator[None]:
+        """Send a change, and yield between the steps."""
+        for count, subscriber in enumerate(subscribers, 1):
+            if subscriber in self.subscribers:
+                yield from self._deliver(subscriber, change)
+            if count % SLICE_SUBSCRIBERS == 0:
+                yield
 
-        The rows are copied first, because a later refresh may modify `rows` while the result is still being sent.
-        """
+    def _deliver(self, subscriber: _Subscriber, change: _Change) -> Iterator[None]:
+        if self._hub.is_checking and not self._check(subscriber):
+            return  # its permissions changed, so it must not see this change
+        parts = change.seen.get(subscriber.sees)
+        if parts is None:
+            parts = change.seen[subscriber.sees] = yield from self._encode(subscriber.sees, change)
+        if not parts:
+            return
+        if subscriber.missed is not None or subscriber.stream.credit <= -LAG_CHUNKS:
+            self._defer(subscriber, parts)
+            return
+        is_first = True
+        for _, chunks in parts:
+            for chunk in chunks:
+                if not is_first:
+                    yield
+                is_first = False
+                self._send(subscriber.stream, chunk)
+
+    def _encode(self, can: Authorizer, change: _Change) -> Generator[None, None, list[_Part]]:
+        """Return the delta that an authorizer may see, and yield between the steps."""
+        parts: list[_Part] = []
+        is_short = len(change.before) <= SLICE_ROWS
+        rest = iter(change.before.items())
+        while some := list(islice(rest, SLICE_ROWS)):
+            shown, gone = self._filter_change(can, some)
+            keys = tuple(shown), tuple(gone)
+            if keys not in change.parts:
+                chunks = []
+                for chunk in self._delta(list(shown.items()), gone, self.index, done=is_short):
+                    chunks.append(chunk)
+                    if len(chunks) > 1:
+                        yield
+                change.parts[keys] = shown | dict.fromkeys(gone), chunks
+            if shown or gone:
+                parts.append(change.parts[keys])
+            if not is_short:
+                yield
+        if parts and not is_short:
+            parts.append(({}, [pack_rows(DONE, self.index, hashes_of(self.watch_keys), (), ())]))
+        return parts
+
+    def _filter_change(self, can: Authorizer, before: list[tuple[object, object]]) -> tuple[Rows, list[object]]:
+        """Return the visible changed rows and removed keys. A row that is no longer visible counts as removed."""
+        visible = self.query.visible
+        shown: Rows = {}
+        gone = []
+        for key, old in before:
+            row = self._result.rows.get(key)
+            if row is not None and (can is EVERYTHING or visible(can, key, row)):
+                shown[key] = row
+            elif old is not None and (can is EVERYTHING or visible(can, key, old)):
+                gone.append(key)
+        return shown, gone
+
+    def _defer(self, subscriber: _Subscriber, parts: list[_Part]) -> None:
+        """Add a whole delta to the rows that a slow subscriber has missed."""
+        if subscriber.missed is None:
+            subscriber.missed = LargeDict()
+            self._spawn(self._catch_up(subscriber))
+        subscriber.missed_index = self.index
+        for rows, _ in parts:
+            subscriber.missed.update(rows)
+            if len(subscriber.missed) > MISSED_MAX:
+                subscriber.stream.fail(Timeout("the watch fell too far behind its changes"))
+                self._unsubscribe(subscriber)
+                return
+
+    def _send(self, stream: ServedStream, chunk: bytes) -> None:
+        counts = self._hub.counts
+        counts["watch_deltas_sent"] += 1
+        counts["watch_bytes_deltas"] += len(chunk)
+        stream.send(chunk)
+
+    def _delta(
+        self, changed: list[tuple[object, object]], removed: list[object], index: int, *, done: bool
+    ) -> Iterator[bytes]:
+        return delta_chunks(changed, removed, index, hashes_of(self.watch_keys), done=done)
+
+    def _start_first_answer(self, subscriber: _Subscriber) -> None:
+        """Start sending a subscriber's initial result."""
         subscriber.started = True
-        if self._copy is None:
-            self._copy = self.rows.copy()
+        index = self.index
+        if subscriber.once:  # a watch's index advances only with its rows, and may be behind that of a fresh read
+            with suppress(PartlyApplied):
+                index = max(index, self._hub.store.evaluate(self.query).index)
         visible = None if subscriber.sees is EVERYTHING else partial(self.query.visible, subscriber.sees)
         offer, subscriber.offer = subscriber.offer, None
         hashes = hashes_of(self.watch_keys)
         is_shared = len(self.subscribers) > 1
         edition = self._revision, subscriber.sees
-        answer = Answer(self._copy, self.index, hashes, visible, offer, subscriber.once, is_shared, edition)
+        answer = Answer(self._result.lend(), index, hashes, visible, offer, subscriber.once, is_shared, edition)
         subscriber.answering = self._spawn(self._first_answer(subscriber, answer))
 
     async def _first_answer(self, subscriber: _Subscriber, answer: Answer) -> None:
         await self._hub.answers.send(subscriber.stream, answer)
         del answer
-        self._copy = subscriber.answering = None
+        subscriber.answering = None
         if subscriber.once:
             self._unsubscribe(subscriber)
         else:
             await self._catch_up(subscriber)
 
     async def _catch_up(self, subscriber: _Subscriber) -> None:
-        """Send the current value of the rows that a subscriber missed, as fast as it accepts them."""
+        """Send the rows that a subscriber missed, as fast as it accepts them."""
         stream = subscriber.stream
-        while missed := subscriber.missed:
-            subscriber.missed = set()  # a key appears once per delta, so later changes go into the next
-            keys = list(missed)
-            index = self.index  # read it now, because later changes belong to the next delta
-            for at in range(0, len(keys), SLICE_ROWS):
-                if not await stream.more():
-                    return
-                part = keys[at : at + SLICE_ROWS]
-                shown = {key for key in part if self._is_visible(subscriber.sees, key)}
-                changed = [(key, self.rows[key]) for key in part if key in shown]
-                removed = [key for key in part if key not in shown]
-                self._send(stream, self._delta(changed, removed, index, done=at + SLICE_ROWS >= len(keys)))
-                await self._hub.turns.wait_turn()
+        while subscriber.missed:
+            if not await stream.more():
+                return
+            missed, subscriber.missed = subscriber.missed, LargeDict()  # later changes go into the next delta
+            index = subscriber.missed_index
+            while missed:
+                part = [missed.popitem() for _ in range(min(SLICE_ROWS, len(missed)))]
+                changed = [(key, row) for key, row in part if row is not None]
+                removed = [key for key, row in part if row is None]
+                for chunk in self._delta(changed, removed, index, done=not missed):
+                    if not await stream.more():
+                        return
+                    self._send(stream, chunk)
+                    await self._hub.turns.wait_turn()
         subscriber.missed = None
 
 
@@ -574,6 +556,7 @@ class Watches:
         The stream ends if the caller's permissions change. If `once` is true, the stream ends after the initial result.
         `offer` has fingerprints of the rows that the agent already has, and the initial result omits those rows.
         """
+        query = for_reader(query, can)
         watch = self._by_query.get(query)
         if watch is None:
             watch = self._by_query[query] = SharedWatch(self, query)
@@ -620,11 +603,10 @@ class Watches:
         """A value that changes whenever a large command hides more data."""
         return self.store.isolation and self.store.isolation.extent
 
-    def begin_reading(self, watch: SharedWatch) -> object:
-        """Return `hidden`. A watch that begins during a large command misses invalidations, so refresh it later."""
+    def begin_reading(self, watch: SharedWatch) -> None:
+        """Refresh a watch again later if it begins during a large command, because it misses invalidations."""
         if self.store.is_partly_applied:
             self._read_during_apply[watch] = None
-        return self.hidden
 
     def applied(self, touches: Iterable[Invalidations]) -> None:
         """Notify each watch of the rows that newly applied entries have touched, in log order."""

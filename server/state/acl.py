@@ -680,7 +680,7 @@ class AclResource(
                 self.ends.add((new.expires_ms, key))
 
 
-def permissions_changed(tx: Tx, *, permissions: bool = True, only: Iterable[str] | None = None) -> None:
+def permissions_changed(tx: Tx, *, permissions: bool = True, only: Iterable[str | None] = ()) -> None:
     """Invalidate the results of ACL queries.
 
     By default, also signal that an existing token's permissions may have changed, so that results cached under the old

@@ -7,11 +7,13 @@ from the Raft configuration.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import takewhile
 from typing import Annotated, ClassVar
 
 from rostra.acl.authorizer import Authorizer
+from rostra.server.state.cursors import scan
 from rostra.server.state.effects import LeaderChecksum, NameBound
 from rostra.server.state.independence import INDEPENDENCE_LEVEL, is_independent, record_independence
 from rostra.server.state.lineage import LINEAGE_LEVEL, record_first_lineage
@@ -280,9 +282,9 @@ class Members(PublicQuery):
 
     kind: ClassVar[str] = "cluster.members"
 
-    def keys(self, view: View) -> list[str]:
+    def keys(self, view: View) -> Iterable[str]:
         view.reads("table:cluster")
-        return list(view.tables.members.order or ())
+        return scan(view.tables.members.order)
 
     def row(self, view: View, key: str) -> MemberRow | None:
         return view.tables.members.get(key)

@@ -168,7 +168,7 @@ class ApplyReplicated(ServerCommand):
             return
         _store(tx, self.changes)
         if tables.acl_changes != acl_changes:
-            permissions_changed(tx)
+            permissions_changed(tx, only=[""])  # `_store` has invalidated the changed rows
         primary = PrimaryRow(followed(tables), self.federation_id, self.epoch)
         put_primary(tx, primary)
         row = tables.replication.rows[""]._replace(primary=primary)
@@ -260,7 +260,7 @@ def _store(tx: Tx, chunk: bytes) -> None:
 
 def _invalidate(tx: Tx, name: str, key: Any) -> None:
     if name in _OF_ACLS:
-        permissions_changed(tx, permissions=False)
+        permissions_changed(tx, permissions=False, only=[key])
     elif name == "intentions":
         invalidate_intention(tx, key[1].lower(), key)
     elif name == "intention_indexes":

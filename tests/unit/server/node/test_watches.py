@@ -12,6 +12,8 @@ from typing import Any
 import pytest
 
 from rostra.acl.authorizer import EVERYTHING
+from rostra.acl.policy_authorizer import PolicyAuthorizer
+from rostra.acl.rules import Grant
 from rostra.runtime import slices
 from rostra.server.node.watch_queue import LONG_AT_ONCE, Answers
 from rostra.server.node.watches import LAG_CHUNKS, SLICE_ROWS, SLICE_SUBSCRIBERS, SharedWatch, Watches
@@ -256,6 +258,54 @@ async def test_first_result_completes_under_constant_writes() -> None:
     finally:
         stop = True
     await server.settled()
+
+
+async def test_result_has_one_index_when_writes_outpace_the_slices(monkeypatch) -> None:
+    monkeypatch.setattr(slices, "BUDGET_S", 0)
+    server = Server()
+    query = ListKeys("k/")
+    truths = {}
+    number = server.watch(query)
+    for round_ in range(100):
+        for i in range(SLICE_ROWS * 3):
+            server.do(SetKey(f"k/{i}", b"%d" % round_))
+        truths[server.store.index] = server.truth(query)
+        await asyncio.sleep(0)
+        if number in server.wire.done:
+            break
+    assert number in server.wire.done
+    assert server.wire.views[number] == truths[server.wire.indexes[number]]
+    await server.settled()
+
+
+async def test_large_change_is_sent_over_many_iterations_as_one_update() -> None:
+    server = Server()
+    server.watches.turns = Scheduler(asyncio.get_running_loop().call_soon, lambda: 0.0)
+    number = server.watch(ListKeys("k/"))
+    await server.settled()
+    server.wire.done.clear()
+    for i in range(SLICE_ROWS * 10):
+        server.do(SetKey(f"k/{i}", b""))
+    while not server.wire.done:
+        before = server.wire.chunks[number]
+        await asyncio.sleep(0)
+        assert server.wire.chunks[number] <= before + 1
+    assert server.wire.views[number] == server.truth(ListKeys("k/"))
+
+
+async def test_watched_folder_is_visible_only_while_it_has_a_readable_key() -> None:
+    server = Server()
+    can = PolicyAuthorizer(frozenset({Grant("key", "a/secret", True, "deny")}), True)
+    whole = server.watch(KeyNames("", "/"))
+    partial = server.watch(KeyNames("", "/"), can)
+    for command, is_listed in ((SetKey("a/secret", b""), False), (SetKey("a/b", b""), True), (DeleteKey("a/b"), False)):
+        server.do(command)
+        await server.settled()
+        assert list(server.wire.views[whole]) == ["a/"]
+        assert bool(server.wire.views[partial]) is is_listed
+    read = server.watch(KeyNames("", "/"), once=True)
+    await server.settled()
+    assert server.wire.indexes[read] == server.store.index
 
 
 async def test_result_is_consistent_on_a_busy_loop() -> None:
@@ -543,7 +593,7 @@ async def test_many_large_watches_do_not_starve_others(monkeypatch) -> None:
     server.watches.subscribe(ListKeys("medium/"), other.open(), EVERYTHING)
 
     await server.until(lambda: other.done)
-    assert sum(watch._filled for watch in server.watches._by_query.values()) == 1
+    assert sum(watch._result.is_filled for watch in server.watches._by_query.values()) == 1
     await server.until(lambda: len(server.wire.done) == 6)
 
 
