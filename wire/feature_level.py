@@ -44,6 +44,7 @@ from typing import Any, NamedTuple
 #: 7: `feature_level` in the card of a linked site.
 #:    ACL policies of more than 65,536 characters.
 #:    The verb "applied" between servers.
+#:    Progress chunks before the status of a read of another datacenter.
 LEVEL = 7
 #: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2
