@@ -26,6 +26,7 @@ from rostra.server.state.rows import WireRow
 from rostra.wire.caller import Caller
 from rostra.wire.codec import encode_value
 from rostra.wire.errors import NoLeader, Timeout
+from rostra.wire.progress import next_chunk
 from rostra.wire.reasons import Reason
 from rostra.wire.remote_reads import MISSING, STATUS, UNCHANGED, Status, read_status
 from rostra.wire.resume import Held
@@ -36,8 +37,8 @@ from rostra.wire.rpc import DONE, END, FULL, HIDES, Lost, RpcClient, Stream
 BYTES_MAX = 32 << 20
 #: How long a read waits for a connection to a server of this site.
 CONNECT_S = 7.0
-#: The time limit of a read. The server enforces shorter ones, and explains them.
-READ_S = 40.0
+#: How long a read may make no progress. The server enforces shorter limits, and explains them.
+SILENT_S = 40.0
 
 
 class RemoteEntry(Entry[R]):
@@ -79,8 +80,7 @@ class RemoteResults(Results):
             request = *encode_value(key[0]), Caller(token).packed(), mode, validator
             stream = client.stream("dc", self.datacenter, "read", *request)
             try:
-                async with asyncio.timeout(READ_S):
-                    entry, status = await self._receive(stream, held)
+                entry, status = await self._receive(stream, held)
                 break
             except (Timeout, TimeoutError):
                 raise NoLeader(f"datacenter {self.datacenter} did not respond to a read in time") from None
@@ -96,14 +96,14 @@ class RemoteResults(Results):
         return entry, Barrier(entry.index, status.known_leader, status.last_contact_ms, age_s)
 
     async def _receive(self, stream: Stream, held: Entry[R] | None) -> tuple[Entry[R], Status]:
-        head = await stream.next()
+        head = await next_chunk(stream, SILENT_S)
         status = read_status(head, self.datacenter)
         if head.flags & UNCHANGED and held is not None:
             self.hits += 1
             return held, status
         self.misses += 1
         rows: list[tuple[Key, WireRow[R]]] = []
-        while (chunk := await stream.next()) is not None:
+        while (chunk := await next_chunk(stream, SILENT_S)) is not None:
             rows += chunk.rows
             if chunk.flags & END:
                 answer = ReadAnswer(chunk.index, (), rows, bool(chunk.flags & HIDES))

@@ -92,7 +92,7 @@ class OutboundReads:
             status = self._aged(result, "")
         else:
             peer = stream.served.peer
-            with closing(Progress(stream, lambda: peer.role == "server" and peer.level >= EARLY_PROGRESS_LEVEL)):
+            with closing(Progress(stream, lambda: peer.level >= EARLY_PROGRESS_LEVEL)):
                 result, status = await self._join(asked, mode, may_hand_off=peer.role != "server")
             if status.age_ms is not None:
                 await self._node.watches.until_fully_applied()
