@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
+from rostra.runtime.slices import in_slices
 from rostra.server.federation.metrics import Sample
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
@@ -12,7 +13,7 @@ from rostra.server.rpc.method import MethodHandler, by_node_key, handle, method_
 from rostra.server.state.imported import ImportedGateways
 from rostra.server.state.link import ACTIVE
 from rostra.server.state.mesh_gateway import MeshGateways
-from rostra.server.state.outdated_nodes import outdated_mesh_nodes
+from rostra.server.state.outdated_nodes import is_outdated, mesh_instances_on
 from rostra.server.state.transaction import Tables, View
 from rostra.wire.caller import Caller
 from rostra.wire.methods import NoArguments
@@ -26,6 +27,7 @@ def diagnosis_methods(node: ServerNode) -> dict[str, MethodHandler]:
     """Return the method table. The reply comes from this server's own state, so it needs no leader."""
 
     async def site_state(peer: Peer, request: NoArguments, caller: Caller | None) -> SiteState:
+        outdated = await _outdated_mesh_nodes(node) if node.tables.links.rows else []
         tables = node.store.tables
         primary = tables.primary.get("")
         return {
@@ -33,12 +35,20 @@ def diagnosis_methods(node: ServerNode) -> dict[str, MethodHandler]:
             "primary": primary.datacenter if primary is not None else "",
             "blocked_tokens": len(tables.blocks.rows),
             "local_denies": len(tables.denies.rows),
-            "outdated_nodes": outdated_mesh_nodes(tables) if tables.links.rows else [],
+            "outdated_nodes": outdated,
             "gateways": gateway_counts(tables),
             "withheld": {site: status.withheld for site, status in tables.import_status.rows.items()},
         }
 
     return method_table(handle(LINK_SITE_STATE, site_state, by_node_key))
+
+
+async def _outdated_mesh_nodes(node: ServerNode) -> list[str]:
+    """Return the names of the outdated nodes that have instances in the mesh."""
+    found = []
+    async for members in in_slices(list(node.tables.members.rows.values())):
+        found += [one.name for one in members if is_outdated(one) and mesh_instances_on(node.tables, one.name)]
+    return sorted(found)
 
 
 def gateway_counts(tables: Tables) -> dict[str, tuple[int, int]]:

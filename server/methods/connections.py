@@ -15,6 +15,7 @@ from typing import cast
 
 from rostra.acl.authorizer import DENIED, Authorizer
 from rostra.runtime.log import get
+from rostra.runtime.slices import in_slices
 from rostra.server.node.forwarding import on_behalf_of
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
@@ -140,8 +141,10 @@ class Connections:
         may = can.service_write if ends else can.service_read
         for name in list(tables.meshed_for):
             await get_scheduler().wait_turn()
-            for row in (tables.services.rows[key] for key in tables.meshed_for.get(name, ())):
-                if row.kind == "connect-proxy" and only in ("", row.node) and row.node in tables.members.rows:
+            async for keys in in_slices(list(tables.meshed_for.get(name, ()))):
+                for row in filter(None, map(tables.services.get, keys)):
+                    if row.kind != "connect-proxy" or only not in ("", row.node) or row.node not in tables.members.rows:
+                        continue
                     if may(service := (row.proxy or {}).get("destination_service_name", "")):
                         found.setdefault(row.node, set()).add(service)
                     else:

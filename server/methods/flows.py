@@ -15,6 +15,7 @@ from functools import lru_cache, partial
 
 from rostra.acl.authorizer import Authorizer
 from rostra.mesh.flows import FIRST, FLOWS_MAX, LAST, FlowQuery, Tallies, joined, may_see, read_row, sees_all
+from rostra.runtime.slices import in_slices
 from rostra.server.node.forwarding import on_behalf_of
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
@@ -183,10 +184,11 @@ class Flows:
         only = question.destination.lower() if question.only_denied or "decision" in question.by else ""
         for name in [only] if only in tables.meshed_for else list(tables.meshed_for):
             await get_scheduler().wait_turn()
-            rows = [tables.services.rows[key] for key in tables.meshed_for.get(name, ())]
-            if rows and can.service_read((rows[0].proxy or {}).get("destination_service_name", rows[0].name)):
-                found |= {row.node for row in rows if row.kind and row.node in tables.members.rows}
-                sees_any = True
+            async for keys in in_slices(list(tables.meshed_for.get(name, ()))):
+                rows = list(filter(None, map(tables.services.get, keys)))
+                if rows and can.service_read((rows[0].proxy or {}).get("destination_service_name", rows[0].name)):
+                    found |= {row.node for row in rows if row.kind and row.node in tables.members.rows}
+                    sees_any = True
         return found, sees_any
 
     async def _ask_server(self, client: RpcClient, merged: _Merged, caller: Caller | None) -> None:

@@ -25,9 +25,3 @@ def mesh_instances_on(tables: Tables, node: str) -> list[ServiceRow]:
     """Return the instances of a node that accept mesh connections."""
     rows = (tables.services.rows[node, service_id] for service_id in tables.services_on.get(node, ()))
     return [row for row in rows if row.kind == TERMINATING or mesh_destination(row)]
-
-
-def outdated_mesh_nodes(tables: Tables) -> list[str]:
-    """Return the names of the outdated nodes that have instances in the mesh."""
-    outdated = (row.name for row in tables.members.rows.values() if is_outdated(row))
-    return sorted(name for name in outdated if mesh_instances_on(tables, name))
