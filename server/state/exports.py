@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import chain
 from typing import ClassVar, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
-from rostra.server.state.config_entry import ROUTING_KINDS, entries_of, find_entry
-from rostra.server.state.cursors import scan
+from rostra.server.state.config_entry import ROUTING_KINDS, find_entry
+from rostra.server.state.cursors import scan, scan_group
 from rostra.server.state.resource import Resource
 from rostra.server.state.transaction import Tables, UnfilteredQuery, View
 
@@ -41,14 +41,22 @@ def exported_to(tables: Tables, peer: str) -> Exported:
     return Exported(names - {"*", NEVER_EXPORTED}, "*" in names)
 
 
-def exported_services(tables: Tables, peer: str) -> list[str]:
-    """Return the sorted names of the services that are exported to `peer`, with "*" expanded."""
+def export_candidates(tables: Tables, peer: str) -> Iterator[str | None]:
+    """Yield each service that is exported to `peer`, with "*" expanded, and None for each other service examined.
+
+    This is a cursor. A name may repeat, and its last spelling is the preferred one.
+    """
     exported = exported_to(tables, peer)
-    listed = (name for name, _ in _listed(tables))
-    registered = (name for name in tables.service_name_order if _is_ordinary(tables, name)) if exported.is_all else ()
-    routed = (entry["Name"] for entry in entries_of(tables, *ROUTING_KINDS)) if exported.is_all else ()
-    spelled = {name.lower(): name for name in (*listed, *routed, *registered) if name != "*" and exported.has(name)}
-    return sorted(spelled.values())
+    for name, _ in _listed(tables):
+        yield name if name != "*" and exported.has(name) else None
+    if not exported.is_all:
+        return
+    for kind in ROUTING_KINDS:
+        for key in scan_group(tables.entries_of_kind, kind):
+            entry = find_entry(tables, key)
+            yield entry["Name"] if entry is not None and key[1] not in ("*", NEVER_EXPORTED) else None
+    for name in scan(tables.service_name_order):
+        yield name if name != "*" and _is_ordinary(tables, name) else None
 
 
 def _listed(tables: Tables) -> tuple[tuple[str, tuple[str, ...]], ...]:

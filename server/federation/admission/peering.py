@@ -9,9 +9,12 @@ from __future__ import annotations
 import asyncio
 import re
 import uuid
+from collections.abc import AsyncIterator, Iterator
+from itertools import islice
 
 from rostra.acl.authorizer import Authorizer
 from rostra.runtime.log import get
+from rostra.runtime.slices import SLICE_ROWS, work_queue
 from rostra.runtime.tls.link_token import token_ca
 from rostra.runtime.wall_clock import show_time
 from rostra.server.federation.admission.link_request import LinkReply, LinkRequest
@@ -22,7 +25,7 @@ from rostra.server.federation.link.site_card import card_for_peer
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import Arguments, handle, method_table, text_in
-from rostra.server.state.exports import exported_services
+from rostra.server.state.exports import export_candidates
 from rostra.server.state.imported import IMPORTED, ImportedServices
 from rostra.server.state.link import ACCEPTED, ACTIVE
 from rostra.server.state.link_admission import TTL_MAX_MS
@@ -147,28 +150,31 @@ class Peering:
         return ()
 
     async def _streams(self, peer: Peer, args: PeeringName, caller: Caller | None) -> dict[str, StreamStatus]:
-        found = {}
-        for name in [name for name in self._node.tables.peerings.rows if args["name"] in ("", name)]:
-            found[name] = self._stream(name)
-            await asyncio.sleep(0)  # each list can have thousands of names
-        return found
+        names = [name for name in self._node.tables.peerings.rows if args["name"] in ("", name)]
+        return {name: await self._stream(name) for name in names}
 
-    def _stream(self, name: str) -> StreamStatus:
+    async def _stream(self, name: str) -> StreamStatus:
         tables = self._node.tables
         query = ImportedServices(name)
         if (link := tables.links.get(name)) is None or link.state not in ACCEPTED:
             return StreamStatus(imported=(), exported=(), heard_ms=0, sent_ms=0)
         view = View(tables)
+        rows = (query.row(view, key) for key in query.keys(view))
+        services = (row.service if row and row.is_exported and row.state == IMPORTED else None for row in rows)
+        imported = [service async for service in self._names(services)]
+        exported = {service.lower(): service async for service in self._names(export_candidates(tables, name))}
         now_ms = self._node.wall_ms()
-        rows = filter(None, (query.row(view, key) for key in query.keys(view)))
         ages_s = self._connections.silence_s(name)
         heard_ms, sent_ms = (now_ms - int(age_s * 1000) for age_s in ages_s) if ages_s else (0, 0)
-        return StreamStatus(
-            imported=[row.service for row in rows if row.is_exported and row.state == IMPORTED],
-            exported=exported_services(tables, name),
-            heard_ms=heard_ms,
-            sent_ms=sent_ms,
-        )
+        return StreamStatus(imported=imported, exported=sorted(exported.values()), heard_ms=heard_ms, sent_ms=sent_ms)
+
+    async def _names(self, cursor: Iterator[str | None]) -> AsyncIterator[str]:
+        """Consume a cursor over the state in slices, and skip None."""
+        while part := list(islice(cursor, SLICE_ROWS)):
+            for name in filter(None, part):
+                yield name
+            await work_queue().turn()
+            await self._node.watches.until_fully_applied()
 
 
 def _of_peer(datacenter: str, fields: dict[str, object]) -> dict[str, object]:

@@ -23,7 +23,10 @@ LINE_S = 20e-6
 #: The CPU clock, which limits filters, advances at a realistic rate.
 LINE_CPU_S = 50e-9
 #: Constants with such names count the rows of a slice. They are lowered to ROWS, so that little data fills a slice.
-ROW_LIMITS = re.compile(r"_?(SLICE(_ROWS|_NAMES|_KEYS)?|(PART|CHUNK)_(ROWS|KEYS|LOSSES)|(FREED_|ROWS_|SENT_)?AT_ONCE)")
+ROW_LIMITS = re.compile(
+    r"_?(SLICE(_[A-Z]{2,})?|(BATCH|CHUNK|COPIED|PAGE|PART)_(ROWS|KEYS|LOSSES)|(FREED_|ROWS_|SENT_)?AT_ONCE|STEP_WORK"
+    r"|DRAINED_ITEMS|CATCH_UP_ROWS_MAX|SORTED_TOKENS_MAX)"
+)
 ROWS = 25
 
 _SOURCE = os.path.dirname(rostra.__file__) + "/"
@@ -77,6 +80,7 @@ class Meter:
             for function, lines in self._in_step.items():
                 most[function] = max(most[function], lines)
             self._in_step.clear()
+            self._charged = self._charged_frame = None
 
     def _on_call(self, frame, event, argument):
         try:
