@@ -880,8 +880,8 @@ async def who_can(request: Request, agent: Agent) -> Response:
     resource, verb, name = map(request.query.get, ("resource", "verb", "name"))
     asked = Permission(resource=resource, verb=verb, name=name)
     found = await agent.servers.call(ACL_WHO_CAN, asked, caller=request.caller, timeout_s=30.0)
-    tokens = [{"AccessorID": i, "Description": text, "Source": source} for i, text, source in found["tokens"]]
-    roles = [{"ID": i, "Name": name, "Source": source} for i, name, source in found["roles"]]
+    tokens = ({"AccessorID": i, "Description": text, "Source": source} for i, text, source in found["tokens"])
+    roles = ({"ID": i, "Name": name, "Source": source} for i, name, source in found["roles"])
     return json_response({"Tokens": tokens, "Roles": roles, "NotShown": found["more"]})
 
 

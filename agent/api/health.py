@@ -111,12 +111,15 @@ async def state(request: Request, agent: Agent) -> Response:
     """Lists the checks with a status: `passing`, `warning`, `critical` or `any`."""
     wanted = request.require("state", "Missing check state")
     rules: list[Among | InState] = []
-    if metas := request.query.all("node-meta"):
-        rules.append(Among(frozenset(await nodes_with(request, metas)), tuple(metas)))
+    metas = request.query.all("node-meta")
+    names = list(await nodes_with(request, metas)) if metas else []
+    if metas:
+        rules.append(Among(frozenset(names), tuple(metas)))
     if wanted != "any":
         rules.append(InState(wanted))
     status = "" if wanted == "any" or request.query.flag("explain") else wanted
-    return await request.reads.answer(Checks(status, selected_meta(request)), _CHECK.view(*rules, rules=tuple(rules)))
+    view = _CHECK.view(wanted, dump_json(names), *metas, rules=tuple(rules))
+    return await request.reads.answer(Checks(status, selected_meta(request)), view)
 
 
 def selected_meta(request: Request) -> tuple[Pair, ...]:

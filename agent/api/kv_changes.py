@@ -21,7 +21,7 @@ from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.read_headers import anonymous
 from rostra.agent.http.read_options import blocking_wait_s
 from rostra.agent.http.routing import Request, Response, Route, json_response
-from rostra.agent.views.api_json import as_array, dump_kv
+from rostra.agent.views.api_json import dump_kv
 from rostra.server.state.kv_changes import PrefixIndex
 from rostra.wire.errors import BadRequest, RostraError
 from rostra.wire.methods.kv import KV_CHANGES, PAGE_KEYS_MAX, ChangesPage, ChangesRequest
@@ -52,7 +52,7 @@ async def changes(request: Request, agent: Agent) -> Response:
     body = {
         "Reset": bool(page["reset"]),
         "ResetReason": page["reset"],
-        "Changed": orjson.Fragment(await as_array([dump_kv("", row) for row in page["changed"]])),
+        "Changed": (orjson.Fragment(dump_kv("", row)) for row in page["changed"]),
         "Deleted": page["deleted"],
         "More": page["more"],
         "Cursor": page["cursor"],

@@ -130,7 +130,7 @@ class _Mesh:
 
     async def downstreams(self, own: _Service) -> list[Json]:
         key = own.name.lower()
-        named = {name async for one in paced(self._services.values()) for name in one.upstreams}
+        named = {name async for one in paced(self._services.values()) async for name in paced(one.upstreams)}
         leading = {key} | {name async for name in paced(named) if key in self._targets(name)}
         found = []
         async for _, other in paced(await sorted_in_slices(self._services.items())):

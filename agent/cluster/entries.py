@@ -18,7 +18,7 @@ from typing import Any, Self
 from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.required_permissions import has_permissions
 from rostra.agent.cluster.interface import Key, R, ReadAnswer
-from rostra.agent.cluster.row_set import JOIN_ROWS, RowSet, ViewState
+from rostra.agent.cluster.row_set import RowSet, ViewState
 from rostra.agent.cluster.watch_views import view_bytes
 from rostra.runtime.sliced import sorted_in_slices
 from rostra.runtime.slices import in_slices
@@ -62,7 +62,7 @@ class Entry(RowSet[R]):
     async def of(cls, answer: ReadAnswer[R], reader: bytes = b"") -> Self:
         """Take a result of any size, in slices."""
         entry = cls(replace(answer, rows=[]), reader)
-        async for rows in in_slices(await sorted_in_slices(answer.rows, itemgetter(0)), JOIN_ROWS):
+        async for rows in in_slices(await sorted_in_slices(answer.rows, itemgetter(0))):
             entry.rows.update(rows)
             entry.bytes_used += _estimate(rows)
         entry.keys = list(entry.rows)
@@ -94,7 +94,7 @@ def _estimate(rows: list[tuple[Key, WireRow[R]]]) -> int:
     """Estimate the memory use of decoded rows from a sample, plus the size of all byte values."""
     if not rows:
         return 0
-    step = max(1, len(rows) // 16)
+    step = max(1, len(rows) // 4)
     sample = rows[::step]
     size = sum(sum(60 + len(f) if isinstance(f, (str, bytes)) else 120 for f in row) + 200 for _, row in sample)
     size = size * len(rows) // len(sample)

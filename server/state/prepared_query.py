@@ -105,16 +105,17 @@ class DeleteQuery:
 
 @dataclass(frozen=True, slots=True)
 class Queries(PublicQuery):
-    """Query {id: QueryRow} of all prepared queries."""
+    """Query {id: QueryRow} of all prepared queries, or of `only` one. An older server ignores that."""
 
     kind: ClassVar[str] = "query.list"
+    only: str = ""
 
     def keys(self, view: View) -> Iterable[str]:
         view.reads("table:queries")
-        return scan(view.tables.prepared_queries.order)
+        return [self.only] if self.only else scan(view.tables.prepared_queries.order)
 
     def row(self, view: View, key: str) -> QueryRow | None:
-        row = view.tables.prepared_queries.get(key)
+        row = view.tables.prepared_queries.get(key) if self.only in ("", key) else None
         is_secret = row is not None and bool(row.token) and view.tables.acl.get("") is not None
         return row._replace(token=HIDDEN) if row is not None and is_secret else row
 

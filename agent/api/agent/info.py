@@ -27,6 +27,7 @@ from rostra.agent.views.api_json import Json
 from rostra.agent.views.wan import remote_servers
 from rostra.agent.xds.program import VERSIONS
 from rostra.runtime.consul_version import ANNOUNCED, node_meta
+from rostra.runtime.sliced import paced
 from rostra.server.state.cluster import Members
 from rostra.server.state.coordinate import Coordinates
 from rostra.server.state.primary import Primary, PrimaryRow
@@ -49,12 +50,12 @@ async def self_(request: Request, agent: Agent) -> Response:
     is_server = config.server or config.dev
     known, places, leader, server_process, primary = await asyncio.gather(
         _rows(agent, Members()),
-        _rows(agent, Coordinates()),
+        _rows(agent, Coordinates(only=(agent.node_name.lower(),))),
         ask_servers(agent, STATUS_LEADER, ""),
         server_stats(agent),
         _primary(agent),
     )
-    members = {str(name): read_row(MemberRow, row) for name, row in known.items()}
+    members = {str(name): read_row(MemberRow, row) async for name, row in paced(dict(known).items())}
     place = places.get(agent.node_name.lower())
     role = "server" if is_server else "client"
     row = members.get(agent.node_name) or MemberRow(agent.node_name, agent.node_id, role, _own_address(config), "")
@@ -74,7 +75,7 @@ async def self_(request: Request, agent: Agent) -> Response:
             "DebugConfig": _debug_config(agent, is_server),
             "Coord": coordinate_json(place)["Coord"] if place is not None else _INITIAL_COORDINATE,
             "Member": member_json(row, agent),
-            "Stats": _stats(agent, is_server, members.values(), leader, server_process.get("raft") or {}),
+            "Stats": await _stats(agent, is_server, members.values(), leader, server_process.get("raft") or {}),
             "Meta": node_meta(config.consul_api, config.node_meta),
             **_xds(config),
         }
@@ -135,10 +136,11 @@ def _own_address(config: Config) -> str:
 # -- stats -------------------------------------------------------------------------------------------------------------
 
 
-def _stats(agent: Agent, is_server: bool, members: Collection[MemberRow], leader: str, raft: Json) -> Json:
+async def _stats(agent: Agent, is_server: bool, members: Collection[MemberRow], leader: str, raft: Json) -> Json:
     """Return the `Stats` section. All values are strings, as in Consul."""
     local = agent.local
     types = [c.row.type for c in local.checks.values()] if local is not None else []
+    servers = [member async for member in paced(members) if member.role == "server"]
     stats: Json = {
         "agent": {
             "check_monitors": str(types.count("script")),
@@ -152,7 +154,7 @@ def _stats(agent: Agent, is_server: bool, members: Collection[MemberRow], leader
             "bootstrap": _text(agent.config.bootstrap and not agent.config.dev),
             "server": _text(is_server),
             "known_datacenters": str(1 + len(agent.datacenters.names())),
-            "known_servers": str(sum(member.role == "server" for member in members)),
+            "known_servers": str(len(servers)),
             "leader_addr": leader,
             "leader": _text(bool(raft.get("is_leader"))),
         },
@@ -162,11 +164,10 @@ def _stats(agent: Agent, is_server: bool, members: Collection[MemberRow], leader
             "os": platform.system().lower(),
             "version": f"python{platform.python_version()}",
         },
-        "serf_lan": _pool(members),
+        "serf_lan": await _pool(members),
     }
     if is_server:
-        own = [member for member in members if member.role == "server"]
-        stats["serf_wan"] = _pool([*own, *(member for _, member in remote_servers(agent.datacenters))])
+        stats["serf_wan"] = await _pool([*servers, *(member for _, member in remote_servers(agent.datacenters))])
     server_process = agent.server_process
     if server_process is not None:
         is_up = agent.servers.connected if server_process.attached else server_process.is_up
@@ -176,8 +177,8 @@ def _stats(agent: Agent, is_server: bool, members: Collection[MemberRow], leader
     return stats
 
 
-def _pool(members: Iterable[MemberRow]) -> Json:
-    statuses = [member.status for member in members]
+async def _pool(members: Iterable[MemberRow]) -> Json:
+    statuses = [member.status async for member in paced(members)]
     counts = {"members": len(statuses), "failed": statuses.count("failed"), "left": statuses.count("left")}
     return {name: str(count) for name, count in counts.items()} | {"encrypted": "true"}
 
