@@ -11,14 +11,15 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass
-from itertools import islice
+from itertools import chain
 from typing import Any, ClassVar
 
-from sortedcontainers import SortedList
+from sortedcontainers import SortedList, SortedSet
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.catalog import invalidate_instance
 from rostra.server.state.health_guard_decision import DEFAULTS, GUARD_SINCE, GuardRow, LossRow
+from rostra.server.state.pacing import paced
 from rostra.server.state.resource import K, Pair, Resource, Table
 from rostra.server.state.rows import CheckRow, ServiceRow
 from rostra.server.state.transaction import OperatorCommand, OperatorQuery, ServerCommand, Tx, View
@@ -27,8 +28,8 @@ from rostra.wire.errors import BadRequest
 WINDOW_MS_MIN = 1000
 WINDOW_MS_MAX = 3_600_000
 AT_LEAST_MAX = 1_000_000
-#: The number of losses that one part of a command expires: about a millisecond of work.
-PART_LOSSES = 96
+#: Losses are released in groups of this size, the last group first. The checksum depends on this order.
+_GROUP_SIZE = 96
 SETTINGS_KEY = ("",)
 
 
@@ -90,19 +91,19 @@ class ReleaseGuard(OperatorCommand):
         """Return the number of released instances."""
         tables = tx.tables
         name = self.service.lower()
-        if tx.left is None:
-            meant = {*tables.instances_of.get(name, ()), *tables.meshed_for.get(name, ())}
-            keys = sorted(tables.losses.rows.keys() & meant if name else tables.losses.rows)
-            tx.left = keys, len(tables.held.intersection(keys))
-        keys, held = tx.left
-        for key in keys[-PART_LOSSES:]:
-            loss = tx.delete(tables.losses, key)
-            if loss is not None and loss.is_held:
-                _show_truth(tx, key)
-        del keys[-PART_LOSSES:]
-        if not keys:
-            tx.left = None
-        return int(held)
+        keys = SortedSet()
+        meant = chain(tables.instances_of.get(name, ()), tables.meshed_for.get(name, ()))
+        for key in paced(meant if name else tables.losses.rows):
+            if key in tables.losses.rows:
+                keys.add(key)
+        held = 0
+        for end in range(len(keys), 0, -_GROUP_SIZE):
+            for key in keys[max(0, end - _GROUP_SIZE) : end]:
+                loss = tx.delete(tables.losses, key)
+                if loss is not None and loss.is_held:
+                    held += 1
+                    _show_truth(tx, key)
+        return held
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,15 +122,14 @@ class AgeLosses(ServerCommand):
     def apply(self, tx: Tx) -> None:
         tables = tx.tables
         through = min(self.through, tx.index - 1)
-        keys = [key for index, key in islice(tables.losses_by_age, PART_LOSSES) if index <= through]
-        for key in keys:
+        while tables.losses_by_age and tables.losses_by_age[0][0] <= through:
+            key = tables.losses_by_age[0][1]
             loss = tables.losses.rows[key]
             if loss.is_held:
                 tx.put(tables.losses, key, loss._replace(is_held=False, modify_index=tx.index))
                 _show_truth(tx, key)
             else:
                 tx.delete(tables.losses, key)
-        tx.left = True if len(keys) == PART_LOSSES else None
 
 
 def _show_truth(tx: Tx, key: Pair) -> None:
@@ -189,7 +189,7 @@ class GuardResource(Resource, commands=(SetGuard, ReleaseGuard, AgeLosses), quer
         """Return the instances whose health includes this check."""
         if check.service_id:
             return [key] if (key := (check.node, check.service_id)) in self.services.rows else []
-        return [(check.node, service_id) for service_id in self.services_on.get(check.node, ())]
+        return [(check.node, service_id) for service_id in paced(self.services_on.get(check.node, ()))]
 
     def ailments_of(self, key: Pair) -> int:
         """Return the number of non-passing checks of an instance and its node."""
@@ -200,7 +200,7 @@ class GuardResource(Resource, commands=(SetGuard, ReleaseGuard, AgeLosses), quer
             if check is not None and check.status != "passing":
                 left = _count(self._ailments, (check.node, check.service_id), step)
                 if not left or left == step:  # the count has just dropped to 0 or risen from 0
-                    for each in self.checked_by(check):
+                    for each in paced(self.checked_by(check)):
                         self._file(each, self.services.rows[each], is_down=self.ailments_of(each) > 0)
 
     def _file_instance(self, key: Pair, old: ServiceRow | None, new: ServiceRow | None) -> None:

@@ -14,6 +14,7 @@ from typing import ClassVar, NamedTuple
 from rostra.server.state.cluster import ROLES
 from rostra.server.state.cursors import scan
 from rostra.server.state.effects import JoinTokensChanged
+from rostra.server.state.pacing import paced
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.rows import WireRow, wire_row
 from rostra.server.state.transaction import (
@@ -70,7 +71,7 @@ class SetJoinToken(ServerCommand):
     def apply(self, tx: Tx) -> None:
         table = tx.tables.join_tokens
         remembered_ms = REMEMBERED_MS if len(table.rows) < TOKENS_MAX else 0
-        for ended in [i for i, row in table.rows.items() if row.expires_ms + remembered_ms <= tx.at_ms]:
+        for ended in [i for i, row in paced(table.rows.items()) if row.expires_ms + remembered_ms <= tx.at_ms]:
             tx.delete(table, ended)
         row: JoinTokenRow = decode_row(
             JoinTokenRow, self.token, "token", id=self.id, create_index=tx.index, modify_index=tx.index

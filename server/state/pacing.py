@@ -52,7 +52,7 @@ def renew() -> None:
 
 
 def spend(work: int = 1) -> None:
-    """Count work, and pause if the step is used up. Never call this from a table's `changed` callback."""
+    """Count work, and pause if the step is used up."""
     _thread.budget = left = _thread.budget - work
     if left < 0:
         pause()

@@ -175,7 +175,12 @@ class Tx:
         self.actor = actor
 
     def put(self, table: Table[K, R], key: K, row: R) -> None:
-        self.changes.append((table, key, table.put(key, row), row))
+        self.changes.append((table, key, table.get(key), row))  # first, because the table's callback may pause
+        try:
+            table.put(key, row)
+        except Exception:
+            self.changes.pop()  # a rollback would run the broken callback again
+            raise
         spend()
 
     def put_key(self, row: KVRow, old: KVRow | None) -> None:
@@ -190,9 +195,14 @@ class Tx:
 
     def delete(self, table: Table[K, R], key: K) -> R | None:
         """Delete a row and return it, or None if there was none."""
-        old = table.remove(key)
+        old = table.get(key)
         if old is not None:
             self.changes.append((table, key, old, None))
+            try:
+                table.remove(key)
+            except Exception:
+                self.changes.pop()
+                raise
             spend()
         return old
 
@@ -219,11 +229,12 @@ class Tx:
         """Undo all changes in reverse order, which also restores the derived data."""
         while self.changes:
             spend()
-            table, key, old, _ = self.changes.pop()
+            table, key, old, _ = self.changes[-1]
             if old is None:
                 table.remove(key)
             else:
                 table.put(key, old)
+            self.changes.pop()
         self.noted = 0
         self.invalidated.clear()
         self.keys.clear()
