@@ -414,13 +414,14 @@ class Lost(NoLeader):
 class ServedStream(Sending):
     """The server's end of a stream. Call `send` while `credit` is positive, and `await more()` when it runs out."""
 
-    __slots__ = ("served", "id", "on_cancel")
+    __slots__ = ("served", "id", "on_cancel", "on_over")
 
     def __init__(self, served: Served, request_id: int) -> None:
         super().__init__(CREDIT_CHUNKS)
         self.served = served
         self.id = request_id
         self.on_cancel: Callable[[], object] | None = None
+        self.on_over: Callable[[], object] | None = None  # called once, however the stream ends
 
     def send(self, packed_rest: bytes, *, end: bool = False) -> None:
         """Send a chunk that `pack_rows` has encoded. A chunk can thus be encoded once and sent on many streams."""
@@ -451,6 +452,9 @@ class ServedStream(Sending):
         self.cancelled = True
         self._wake()
         self.on_cancel = None  # break the reference cycle: the server process rarely collects garbage
+        on_over, self.on_over = self.on_over, None
+        if on_over is not None:
+            on_over()
 
     def _cancel(self) -> None:
         if not self.cancelled:

@@ -15,12 +15,11 @@ invalidated since the previous barrier.
 from __future__ import annotations
 
 import asyncio
-import hashlib
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, get_args
+from typing import Any, Protocol, get_args
 
 from rostra.agent.cluster.entries import Entries, Entry
 from rostra.agent.cluster.interface import Barrier, Mode, R, Servers
@@ -29,6 +28,7 @@ from rostra.agent.cluster.read_batches import ReadBatches
 from rostra.agent.cluster.watch_views import WatchViews
 from rostra.runtime.metrics import Metrics
 from rostra.runtime.tasks import Tasks
+from rostra.server.state.acl import token_digest, token_hash
 from rostra.server.state.protocols import Query
 from rostra.wire.caller import TOKEN_CHARS_MAX
 from rostra.wire.errors import NoLeader, RostraError
@@ -54,6 +54,14 @@ class _Read:
     min_index: int
     permissions_version: int
     task: asyncio.Task[Entry[Any]]
+
+
+class Admission(Protocol):
+    """Lets a large read wait for its turn: see `agent/http/large_reads.py`."""
+
+    async def admit(self) -> None: ...
+
+    def hold_during(self, transfer: asyncio.Future[Any]) -> None: ...
 
 
 class Results:
@@ -87,6 +95,9 @@ class Results:
         """Grows whenever the permissions of any token may have changed, which includes every new connection."""
         return self.entries.permissions_version
 
+    def has_token_changed(self, token_hash: int, version: int) -> bool:
+        return self.entries.token_changes.has_changed(token_hash, version)
+
     # -- one answer -----------------------------------------------------------------------------------------------
 
     def measure(self, metrics: Metrics) -> None:
@@ -102,7 +113,7 @@ class Results:
         return entry
 
     async def fetch_with_barrier(
-        self, query: Query[R], *, mode: Mode = "default", token: str = ""
+        self, query: Query[R], *, mode: Mode = "default", token: str = "", admission: Admission | None = None
     ) -> tuple[Entry[R], Barrier]:
         """Return the same rows as `fetch`, together with the barrier reply, which has the server's leader status."""
         reader = self._token_key(token)
@@ -116,17 +127,37 @@ class Results:
         entry, barrier = await self._batches[mode].read(query, token, reader)
         self.last_barrier = barrier
         if entry is None and (entry := self.entries.find(query, reader)) is None:
-            entry = await self._read_by_stream((query, reader), token, barrier.index)
+            entry = await self._read_large((query, reader), token, barrier.index, admission)
         return entry, barrier
 
-    def _read_by_stream(self, key: tuple[Query[R], bytes], token: str, min_index: int) -> asyncio.Future[Entry[R]]:
+    async def _read_large(
+        self, key: tuple[Query[R], bytes], token: str, min_index: int, admission: Admission | None
+    ) -> Entry[R]:
         """Read a result that was not part of a batch. Callers share a read in flight if it is recent enough."""
-        read = self._reads.get(key)
-        if read is None or read.min_index < min_index or read.permissions_version != self.permissions_version:
+        if admission is not None and self._in_flight(key, token, min_index) is None:
+            await admission.admit()
+            if (entry := self.entries.find(*key)) is not None:
+                return entry
+        return await self._read_by_stream(key, token, min_index, admission)
+
+    def _read_by_stream(
+        self, key: tuple[Query[R], bytes], token: str, min_index: int, admission: Admission | None
+    ) -> asyncio.Future[Entry[R]]:
+        read = self._in_flight(key, token, min_index)
+        if read is None:
+            min_index = max(min_index, self.last_barrier.index)  # recent enough for all who have waited
             task = asyncio.create_task(self._read(key, token, min_index, self.permissions_version), name="read")
-            read = self._reads[key] = _Read(min_index, self.permissions_version, task)
-            task.add_done_callback(lambda _: self._read_done(key, read))
+            started = read = self._reads[key] = _Read(min_index, self.permissions_version, task)
+            task.add_done_callback(lambda _: self._read_done(key, started))
+            if admission is not None:
+                admission.hold_during(task)
         return asyncio.shield(read.task)
+
+    def _in_flight(self, key: _CacheKey, token: str, min_index: int) -> _Read | None:
+        read = self._reads.get(key)
+        if read is None or read.min_index < min_index:
+            return None
+        return None if self.has_token_changed(token_hash(token), read.permissions_version) else read
 
     async def _read(
         self, key: tuple[Query[R], bytes], token: str, min_index: int, permissions_version: int
@@ -155,7 +186,7 @@ class Results:
         if found is None:
             if len(self._token_keys) > 1024:
                 self._token_keys = {"": b""}
-            found = hashlib.sha256(token.encode()).digest()
+            found = token_digest(token)
             if len(token) <= TOKEN_CHARS_MAX:  # the servers refuse a longer one
                 self._token_keys[token] = found
         return found

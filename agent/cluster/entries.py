@@ -1,8 +1,8 @@
 """The results of single reads, which the agent keeps until a barrier reports that their data has changed.
 
 A result belongs to the token that read it. If the server has also said which permissions the result requires, any other
-token with those permissions may use it: the server would have sent that token the same rows. Every change of
-permissions, and every token that expires, clears the results and all that is known about tokens.
+token with those permissions may use it: the server would have sent that token the same rows. If a token changes
+or expires, the results that it may have used are dropped, together with its rules.
 """
 
 from __future__ import annotations
@@ -19,13 +19,12 @@ from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.required_permissions import has_permissions
 from rostra.agent.cluster.interface import Key, R, ReadAnswer
 from rostra.agent.cluster.row_set import RowSet, ViewState
+from rostra.agent.cluster.token_changes import PERMISSIONS_HASH, TokenChanges
 from rostra.agent.cluster.watch_views import view_bytes
 from rostra.runtime.sliced import sorted_in_slices
 from rostra.runtime.slices import in_slices
-from rostra.server.state.acl import PERMISSIONS_KEY
 from rostra.server.state.protocols import Query
 from rostra.server.state.rows import WireRow
-from rostra.server.state.watch_keys import watch_key_hash
 
 #: The number of watch keys whose last invalidation is remembered, for the reads that are in flight.
 INVALIDATED_MAX = 65536
@@ -33,7 +32,8 @@ INVALIDATED_MAX = 65536
 RULES_MAX = 16384
 #: The memory of an entry without rows.
 _ENTRY_BYTES_MIN = 1000
-_PERMISSIONS_HASH = watch_key_hash(PERMISSIONS_KEY)
+#: The number of tokens that are remembered to have used the results of other tokens.
+BORROWERS_MAX = 16384
 
 #: A query, and the hash of the token that its result belongs to. The hash is None if tokens share the result.
 CacheKey = tuple[Query[object], bytes | None]
@@ -54,6 +54,7 @@ class Entry(RowSet[R]):
         self.reader = reader
         self.requires = answer.requires
         self.valid = True
+        self.is_borrowed = False  # another token than `reader` has used it
         self.permissions_version = -1  # that of `Entries` when the result was read
         self.bytes_used = max(_ENTRY_BYTES_MIN, 256 + _estimate(answer.rows))
         self.on_grown: Callable[[int], None] | None = None
@@ -103,20 +104,37 @@ def _estimate(rows: list[tuple[Key, WireRow[R]]]) -> int:
     return size
 
 
+def _barrier_hash(reader: bytes) -> int:
+    """Return the `token_hash` of the token with this digest."""
+    return int.from_bytes(reader[:8], "big")
+
+
+def _dependencies(entry: Entry[object]) -> tuple[int, ...]:
+    """Return the entry's watch keys, with its token in place of the key for any ACL change that servers append."""
+    watch_keys = entry.watch_keys
+    if watch_keys and watch_keys[-1] == PERMISSIONS_HASH:
+        watch_keys = watch_keys[:-1]
+    return (*watch_keys, _barrier_hash(entry.reader))
+
+
 class Entries:
     """The valid results, within a size limit. The least recently used ones are evicted first."""
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
         self.bytes_used = 0
-        #: Grows whenever the permissions of any token may have changed, which includes every new connection.
-        self.permissions_version = 0
+        self.token_changes = TokenChanges()
+        self._borrowers: dict[int, bytes] = {}  # the tokens whose rules are or were known, by `_barrier_hash`
         self._entries: OrderedDict[CacheKey, Entry[Any]] = OrderedDict()  # least recently used first
         self._by_watch_key: dict[int, dict[CacheKey, None]] = {}
         self._invalidated: dict[int, int] = {}  # watch key → index at or after its last invalidation; oldest first
         self._floor = 0  # any other watch key may have been invalidated up to this index
         self._authorizers: dict[bytes, PolicyAuthorizer] = {}  # by the hash of the token
         self._rules = 0
+
+    @property
+    def permissions_version(self) -> int:
+        return self.token_changes.version
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -141,33 +159,41 @@ class Entries:
         if entry.reader == reader:
             return True
         can = self._authorizers.get(reader)
-        return can is not None and entry.requires is not None and has_permissions(can, entry.requires)
+        if can is None or entry.requires is None or not has_permissions(can, entry.requires):
+            return False
+        entry.is_borrowed = True
+        return True
 
     def needs_rules(self, query: Query[object], reader: bytes) -> bool:
         """Return True if knowing the token's ACL rules could let it use a result that another token has read."""
         return reader not in self._authorizers and (query, None) in self._entries
 
     def remember_rules(self, reader: bytes, can: PolicyAuthorizer) -> None:
-        """Keep a token's ACL rules, which must be as of the latest barrier, until any permissions change."""
+        """Keep a token's ACL rules, which must be as of the latest barrier, until they change."""
         if reader in self._authorizers:  # they come with each of its reads in a batch
             return
-        rules = len(can.grants) + 4  # an authorizer without rules takes memory too
+        rules = can.rule_count + 4  # an authorizer without rules takes memory too
         if self._rules + rules > RULES_MAX:
             self._forget_rules()
+        if len(self._borrowers) >= BORROWERS_MAX:
+            self._drop_borrowed()
+            self._borrowers.clear()
+            self._forget_rules()
+        self._borrowers[_barrier_hash(reader)] = reader
         self._authorizers[reader] = can
         self._rules += rules
 
     def add(self, query: Query[R], entry: Entry[R], evaluated_at: int) -> None:
         """Store a result that a server evaluated at the index `evaluated_at` or later, or mark it as not valid.
 
-        It is not valid if a barrier has reported a later change of its data, or of any permissions.
+        It is not valid if a barrier has reported a later change of its data, or of its token.
         """
         invalidated = self._invalidated
         floor = self._floor
         if (
             not entry.watch_keys
-            or entry.permissions_version != self.permissions_version
-            or any(invalidated.get(watch_key, floor) > evaluated_at for watch_key in entry.watch_keys)
+            or self.token_changes.has_changed(_barrier_hash(entry.reader), entry.permissions_version)
+            or any(invalidated.get(watch_key, floor) > evaluated_at for watch_key in _dependencies(entry))
         ):
             entry.valid = False
         elif entry.requires is not None and (query, None) not in self._entries:
@@ -185,16 +211,20 @@ class Entries:
             return
         self._entries[key] = entry
         entry.on_grown = self._grow
-        for watch_key in entry.watch_keys:
-            if watch_key != _PERMISSIONS_HASH:
-                self._by_watch_key.setdefault(watch_key, {})[key] = None
+        for watch_key in _dependencies(entry):
+            self._by_watch_key.setdefault(watch_key, {})[key] = None
         self._grow(entry.bytes_used)
 
     def invalidate(self, index: int, hashes: frozenset[int] | None) -> None:
         """Drop the results that depend on the watch keys with these hashes, or all results if `hashes` is None."""
         invalidated = self._invalidated
-        if hashes is None or _PERMISSIONS_HASH in hashes:
+        tokens = self.token_changes.note(hashes)
+        if tokens is None:
             self._drop_all()
+        elif borrowers := [self._borrowers.pop(token) for token in tokens if token in self._borrowers]:
+            self._drop_borrowed()
+            for reader in borrowers:
+                self._authorizers.pop(reader, None)
         if hashes is None:
             invalidated.clear()
             self._floor = index
@@ -219,12 +249,16 @@ class Entries:
         entry.valid = False
         entry.on_grown = None
         self.bytes_used -= entry.bytes_used
-        for watch_key in entry.watch_keys:
+        for watch_key in _dependencies(entry):
             keys = self._by_watch_key.get(watch_key)
             if keys is not None:
                 keys.pop(key, None)
                 if not keys:
                     del self._by_watch_key[watch_key]
+
+    def _drop_borrowed(self) -> None:
+        for key in [key for key, entry in self._entries.items() if entry.is_borrowed]:
+            self._drop(key)
 
     def _drop_all(self) -> None:
         for entry in self._entries.values():
@@ -233,7 +267,7 @@ class Entries:
         self._entries.clear()
         self._by_watch_key.clear()
         self._forget_rules()
-        self.permissions_version += 1
+        self._borrowers.clear()
         self.bytes_used = 0
 
     def _forget_rules(self) -> None:

@@ -19,6 +19,7 @@ from rostra.runtime.backoff import NO_JITTER, Backoff
 from rostra.runtime.sliced import paced, sorted_in_slices
 from rostra.runtime.slices import SLICE_ROWS, in_slices, work_queue
 from rostra.runtime.tasks import Tasks
+from rostra.server.state.acl import token_hash
 from rostra.server.state.protocols import Query
 from rostra.server.state.rows import WireRow
 from rostra.wire.errors import Denied, RostraError
@@ -43,6 +44,8 @@ class WatchOwner(Protocol):
 
     @property
     def permissions_version(self) -> int: ...
+
+    def has_token_changed(self, token_hash: int, version: int) -> bool: ...
 
 
 class WatchedRows(RowSet[R]):
@@ -139,6 +142,7 @@ class Live(WatchedRows[R]):
         super().__init__(query)
         self._results = results
         self._token = token
+        self._token_hash = token_hash(token)
         size = query_bytes(query) + len(token)
         self.long_query_bytes = size if size > LONG_QUERY_BYTES else 0
         self.epoch = 0
@@ -166,7 +170,7 @@ class Live(WatchedRows[R]):
     @property
     def is_confirmed(self) -> bool:
         """True if the token's permissions are not known to have changed since the watch began or was last confirmed."""
-        return self._permissions_version == self._results.permissions_version
+        return not self._results.has_token_changed(self._token_hash, self._permissions_version)
 
     async def confirm(self, entry: Entry[object]) -> bool:
         """Confirm that the token may still see the watch's rows after a change of permissions. Return `is_confirmed`.
@@ -175,11 +179,12 @@ class Live(WatchedRows[R]):
         rows.
         """
         version = self.version
-        is_newer = entry.permissions_version > self._permissions_version
+        allowed_at = self._results.permissions_version if entry.valid else entry.permissions_version
+        is_newer = not self.is_confirmed and allowed_at > self._permissions_version
         if is_newer and (self.hides, len(self.rows)) == (entry.hides, len(entry.rows)):
             same = [dict(rows).items() <= self.rows.items() async for rows in in_slices(entry.rows.items())]
             if all(same) and self.version == version:
-                self._permissions_version = max(self._permissions_version, entry.permissions_version)
+                self._permissions_version = max(self._permissions_version, allowed_at)
         return self.is_confirmed
 
     @property

@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import Any
 
-from rostra.agent.cluster.cache import Results
+from rostra.agent.cluster.cache import Admission, Results
 from rostra.agent.cluster.entries import Entry
 from rostra.agent.cluster.interface import Barrier, Delta, Key, Mode, R, ReadAnswer, Servers
 from rostra.agent.cluster.live import Live
@@ -65,8 +65,9 @@ class RemoteResults(Results):
         self._rounds: Rounds[tuple[Entry[Any], Barrier]] = Rounds(partial(self.tasks.start, "remote read"))
 
     async def fetch_with_barrier(
-        self, query: Query[R], *, mode: Mode = "default", token: str = ""
+        self, query: Query[R], *, mode: Mode = "default", token: str = "", admission: Admission | None = None
     ) -> tuple[Entry[R], Barrier]:
+        """Read across the link, which has its own limits. A result's size is not known in time for `admission`."""
         key = (query, self._token_key(token))
         return await self._rounds.join((key, mode), partial(self._revalidate, key, mode, token))
 

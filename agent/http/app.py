@@ -43,6 +43,7 @@ from rostra.agent.http.fast_reads import FastReads
 from rostra.agent.http.fast_writes import FastWrites
 from rostra.agent.http.indent import indented
 from rostra.agent.http.interrupt import blocking_answer, next_piece
+from rostra.agent.http.large_reads import LargeReads, client_of
 from rostra.agent.http.lock_clients import LockClients, may_monitor_lock
 from rostra.agent.http.not_found import clean_path, moved, no_endpoint, origin_form, other_method
 from rostra.agent.http.open_connections import OpenConnections
@@ -50,7 +51,7 @@ from rostra.agent.http.parameters import add_warning, check_parameters, warning
 from rostra.agent.http.parser import MalformedRequest, RequestHead
 from rostra.agent.http.permissions import May, anybody, at_servers, check_permissions, owner
 from rostra.agent.http.rate_limit import BlockingQueryLimit, RequestRateLimit, RpcRateLimit, TooManyRequests
-from rostra.agent.http.reply import WriteScheduler, encode_response
+from rostra.agent.http.reply import WRITE_BYTES, WriteScheduler, encode_response
 from rostra.agent.http.revocations import warn_of_followers
 from rostra.agent.http.routing import (
     JSON_TYPE,
@@ -97,6 +98,7 @@ class HttpServer:
         self._routes = list(routes)
         self.write_scheduler = WriteScheduler()
         self._deadlines = Deadlines()
+        self._large_reads = LargeReads(agent.servers, self._deadlines.postpone)
         self._unknown_token_throttle = AuthThrottle()
         self._denied_throttle = AuthThrottle(per_second=DENIED_PER_SECOND)
         self._refusals = RateLimited(log, REFUSED_EVERY_S)
@@ -217,6 +219,7 @@ class HttpServer:
         await self._tls_ports.stop(timeout_s)
         await self.fast_reads.close()
         await self.connections.close(timeout_s)
+        await self._large_reads.tasks.stop()
         self._deadlines.stop()
         for path in self._unix_paths:
             with suppress(FileNotFoundError):
@@ -309,6 +312,7 @@ class HttpServer:
             params=match.params,
             remote=remote,
             default_token=self._agent.tokens.default,
+            large_reads=self._large_reads if method in READS else None,
         )
         if is_streamed:
             request.pieces = self._pieces(connection, head, route)
@@ -365,6 +369,8 @@ class HttpServer:
             response = await _pretty(response)
         if len(response.body) >= COMPRESSED_BYTES_MIN and response.pieces is None:
             await self._compression.apply(response, request.headers.get("Accept-Encoding", ""))
+        if len(response.body) > WRITE_BYTES:
+            response.while_sent = self._large_reads.queue.sending(client_of(request, route), response.body)
         return response
 
     async def _allowed_answer(self, request: Request, route: Route, agent: Agent) -> Response:
@@ -509,6 +515,10 @@ class Deadlines:
             self._timer = asyncio.get_running_loop().call_later(self.LOOK_S, self._look)
 
     extend = begin
+
+    def postpone(self, task: asyncio.Task[object] | None, seconds: float) -> None:
+        if task in self._due:
+            self._due[task] += seconds
 
     def end(self) -> None:
         task = asyncio.current_task()

@@ -20,6 +20,7 @@ from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.fast_reads import BODY_BYTES_MAX, FastRead
 from rostra.agent.http.large_json import encode_json
+from rostra.agent.http.large_reads import LargeRead
 from rostra.agent.http.read_headers import acl_filtered_header, anonymous, consistency_headers
 from rostra.agent.http.reads import Dependency, Reads, Stage
 from rostra.agent.http.routing import Request, Response, Route
@@ -82,6 +83,9 @@ async def run_handler(request: Request, route: Route, agent: Agent) -> Response:
 
 async def _run(reads: Reads, *, is_second_round: bool = False) -> _Run:
     reads.request.reads = reads
+    slot = None
+    if (queue := reads.request.large_reads) is not None:
+        slot = reads.source.large_read = LargeRead(queue, reads.request, reads.route)
     try:
         response = await reads.route.handler(reads.request, reads.agent)
         if response.unencoded is not None:
@@ -94,6 +98,8 @@ async def _run(reads: Reads, *, is_second_round: bool = False) -> _Run:
         run = _Run(reads, error.with_traceback(None))
     finally:
         del reads.request.reads  # it would be a reference cycle
+        if slot is not None:
+            slot.release()
     if reads.source.has_barriers or is_second_round or not reads.route.accepts("index"):
         return run
     if len({result.index for result in reads.results}) <= 1:

@@ -110,7 +110,8 @@ async def write_response(output: Output, request: RequestHead, response: Respons
         body = b""
     if len(body) > WRITE_BYTES:
         _write(output, head)
-        await _write_large(output, memoryview(body), turns)
+        with response.while_sent as is_first:  # a client's only response does not queue behind another's hundreds
+            await _write_large(output, memoryview(body), turns, needs_place=not is_first)
         return
     _write(output, head + body)
     if output.is_writing_paused:
@@ -153,8 +154,8 @@ async def _write_pieces(
             raise ConnectionResetError(e.message) from None
 
 
-async def _write_large(output: Output, body: memoryview, turns: WriteScheduler) -> None:
-    has_place = True
+async def _write_large(output: Output, body: memoryview, turns: WriteScheduler, *, needs_place: bool) -> None:
+    has_place = needs_place
 
     def give_place() -> None:
         nonlocal has_place
@@ -162,7 +163,8 @@ async def _write_large(output: Output, body: memoryview, turns: WriteScheduler) 
             has_place = False
             turns.leave()
 
-    await turns.enter()
+    if needs_place:
+        await turns.enter()
     try:
         for at in range(0, len(body), WRITE_BYTES):
             await turns.take(WRITE_BYTES)

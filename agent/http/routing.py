@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Literal
 from urllib.parse import unquote, unquote_plus
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from rostra.agent.http.reads import Reads
 
 JSON_TYPE = "application/json"
+_NOTHING = nullcontext(False)
 TEXT_TYPE = "text/plain; charset=utf-8"
 
 #: Maximum nesting of a JSON body: processing uses stack for each level.
@@ -105,6 +107,7 @@ class Response:
     pieces: AsyncGenerator[bytes, None] | None = None
     found_nothing: bool = False  # what was to be deleted did not exist, see consul_api.py
     unencoded: object = None  # a large JSON value, which the driver encodes into `body` after the handler returns
+    while_sent: AbstractContextManager[bool] = _NOTHING  # see `ReadQueue.sending`
 
 
 def json_response(obj: Any, *, status: int = 200, headers: Mapping[str, str] | None = None) -> Response:
@@ -262,6 +265,7 @@ class Request:
     query: Query = _EMPTY_QUERY
     default_token: str = ""  # the agent's default token, for requests without one
     revoked: str = ""  # what this write may have taken away, see revocations.py
+    large_reads: Any = None  # the `LargeReads` in which it waits if its result is large
     reads: Reads = field(init=False)  # set while the handler runs
     _token: str | None = None
     _caller: Caller | None = None

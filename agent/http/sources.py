@@ -11,6 +11,7 @@ from rostra.agent.cluster.interface import Barrier, Mode
 from rostra.agent.cluster.live import Live
 from rostra.agent.cluster.row_set import Rendering, RowSet
 from rostra.agent.context import Agent
+from rostra.agent.http.large_reads import CACHED_ROWS, LargeRead
 from rostra.agent.http.read_options import ReadOptions
 from rostra.agent.http.routing import Request
 from rostra.agent.views.peers import import_age_s, of_peer, with_peer_name
@@ -42,6 +43,8 @@ class Source:
 
     #: Whether the index of a barrier is the site's Raft index, and not only that of one result.
     has_barriers = True
+    #: The slot of the handler that is running.
+    large_read: LargeRead | None = None
 
     def __init__(self, agent: Agent, name: str, results: Results) -> None:
         self.agent = agent
@@ -72,7 +75,10 @@ class Source:
         """Return the rows of `watch`, or fetch them from a server if it is None. Raises RostraError."""
         if watch is not None:
             return Result(watch, watch.index, self.results.last_barrier, watch.age_s, is_from_watch=True)
-        entry, barrier = await self.results.fetch_with_barrier(query, mode=options.mode, token=token)
+        slot = self.large_read
+        entry, barrier = await self.results.fetch_with_barrier(query, mode=options.mode, token=token, admission=slot)
+        if slot is not None and len(entry.rows) >= CACHED_ROWS:
+            await slot.admit()
         return Result(entry, entry.index, barrier, barrier.age_s or 0.0)
 
 

@@ -7,7 +7,9 @@ from typing import Any
 
 from rostra.runtime import conditions
 from rostra.runtime import log as logging
+from rostra.runtime.read_queue import Usage
 from rostra.server.leader.startup import Startup
+from rostra.server.node.heavy_clients import HeavyClient
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.fanout import call_servers
@@ -20,12 +22,14 @@ from rostra.wire.methods.status import (
     LIST_SERVERS,
     LOG_CONFIGURE,
     PING,
+    REPORT_HEAVY_CLIENT,
     SERVER_CONDITIONS,
     SERVER_METRICS,
     SITE_DEFAULTS,
     STATUS_LEADER,
     STATUS_PEERS,
     ConditionsRequest,
+    HeavyClientReport,
     ListedServer,
     LogSettings,
     SiteDefaults,
@@ -57,6 +61,7 @@ class StatusMethods:
             handle(LIST_SERVERS, self.list_servers, by_node_key),
             handle(SERVER_METRICS, self.metrics, by_node_key),
             handle(SERVER_CONDITIONS, self.list_conditions, by_node_key),
+            handle(REPORT_HEAVY_CLIENT, self.note_heavy_client, by_node_key),
             handle(LOG_CONFIGURE, self.configure_log, by_node_key),
         )
 
@@ -83,12 +88,24 @@ class StatusMethods:
     async def list_conditions(
         self, peer: Peer, args: ConditionsRequest, caller: Caller | None
     ) -> dict[str, Sequence[RowFields]]:
-        found: dict[str, Sequence[RowFields]] = {self._node.name: [tuple(each) for each in conditions.current()]}
+        names_tokens = args.get("tokens") is True and self._node.can(caller).acl_read()
+        own = conditions.current() + self._node.heavy_clients.conditions(names_tokens=names_tokens)
+        found: dict[str, Sequence[RowFields]] = {self._node.name: [tuple(each) for each in own]}
         if not args.get("own"):
             others = [(each["id"], client) for each in self._servers() if (client := self._node.peer(each["id"]))]
-            for _, more in await call_servers(others, SERVER_CONDITIONS, {"own": True}, timeout_s=CONDITIONS_S):
+            asked: ConditionsRequest = {"own": True, "tokens": names_tokens}
+            for _, more in await call_servers(others, SERVER_CONDITIONS, asked, timeout_s=CONDITIONS_S):
                 found.update(more)
         return found
+
+    async def note_heavy_client(self, peer: Peer, args: HeavyClientReport, caller: Caller | None) -> Done:
+        match args.get("usage"):
+            case (int(reads), int(seconds), int(waiting), int(refused), *_) if caller is not None:
+                token = self._node.who(caller) if self._node.tokens else ""
+                client = HeavyClient(peer.name or self._node.name, caller.address, token, text_in(args, "route", 200))
+                self._node.heavy_clients.note(client, Usage(reads, seconds, waiting, refused))
+                return ()
+        raise BadRequest("the usage of a heavy client is a list of four numbers")
 
     async def configure_log(self, peer: Peer, args: LogSettings, caller: Caller | None) -> Done:
         if not peer.local:

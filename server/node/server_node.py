@@ -11,6 +11,7 @@ import asyncio
 import math
 import time
 import uuid
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, MutableMapping, MutableSequence, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
@@ -27,6 +28,7 @@ from rostra.server.node.authorizers import TokenAuthorizers, stored_hash
 from rostra.server.node.early_barriers import EarlyBarriers
 from rostra.server.node.feature_gate import ClusterLevel
 from rostra.server.node.forwarding import HOLD_S, AwaitedWrite, Forwarder, Origin, Spawn
+from rostra.server.node.heavy_clients import HeavyClients
 from rostra.server.node.home import check_home
 from rostra.server.node.lockout import CAN_LOCK_OUT, check_lockout
 from rostra.server.node.observers import Observers
@@ -166,6 +168,7 @@ class ServerNode:
         self.on_outdated = on_outdated
         self.forwarder = Forwarder(self, spawn)
         self.early_barriers = EarlyBarriers(self, node_id, spawn)
+        self.heavy_clients = HeavyClients()
         self.spans = Spans()
         self.level = ClusterLevel(self, hold)
         self._client_id = client_id or str(uuid.uuid4())
@@ -656,6 +659,8 @@ async def _empty(parts: Sequence[object]) -> None:
             if isinstance(part, MutableMapping):
                 for _ in range(min(len(part), FREED_AT_ONCE)):
                     part.popitem()
+            elif isinstance(part, deque):  # it has a small maximum length, and no slices
+                part.clear()
             else:
                 del part[-FREED_AT_ONCE:]
             await get_scheduler().wait_turn()

@@ -18,7 +18,7 @@ from rostra.server.state.store import Store
 from rostra.server.state.tables import Tables
 
 #: The number of cached tokens. The limit protects memory, yet allows for a token per node of a large fleet.
-KNOWN_MAX = 65_536
+KNOWN_MAX = 32_768
 #: The length of the log. A change of more cached tokens counts as a change of all.
 DROPPED_MAX = 4096
 #: The number of agents that are remembered for one token.

@@ -1,7 +1,7 @@
 """Throttles large responses: the initial result of a watch, and large reads. They wait if the server is overloaded.
 
 Encoding and sending them gets a fixed time budget in each event loop iteration, so they never delay pings, writes, or
-updates to existing watches. The oldest request goes first. Short results have a separate lane, so that they do not
+updates to existing watches. The oldest watch goes first. Short results have a separate lane, so that they do not
 wait behind long ones.
 
 Two caches avoid repeated work. A row is encoded once for all agents that request it at about the same time. An agent
@@ -26,10 +26,14 @@ from rostra.wire.rpc import CHUNK_BYTES, DONE, END, FULL, HIDES, RESUMED, Served
 SHORT = "short reads"
 FILLING = "long evaluations"
 LONG = "long responses"
+#: The lane of the responses to one-time reads. They take turns, because `rpc/large_reads.py` has admitted them fairly.
+READS = "long reads"
 #: The lane of large changes to existing watches.
 UPDATES = "long updates"
 #: The number of long responses sent concurrently on one connection. Further ones wait without holding a chunk.
 LONG_AT_ONCE = 4
+#: The same for one-time reads, which have their own slots: more than one client of an agent can take.
+READS_AT_ONCE = 8
 #: The limit on the bytes of all pending offers. A request over the limit gets a full response. An offer takes ten times
 #: its size while it is compared.
 OFFERED_BYTES_MAX = 128 << 20
@@ -95,7 +99,7 @@ class Answers:
         self.offered_bytes = 0
         self.offered_by: dict[str, int] = {}  # bytes, by the key of a node
         self.under_way = 0
-        # connection -> (its slots for long responses, one item for each response that holds or awaits a slot)
+        # (connection, once) -> (its slots for long responses, one item for each response that holds or awaits a slot)
         self._slots: dict[object, tuple[asyncio.Semaphore, list[None]]] = {}
         #: id(row) -> (key, row, the encoded pair, its fingerprint)
         self._packed: dict[int, tuple[object, object, bytes, bytes]] = {}
@@ -132,18 +136,19 @@ class Answers:
             await self.queue.turn(SHORT)
             if self._send_next(stream, answer, chunks):
                 return
-            async with self._slot(stream.served):
+            async with self._slot(stream.served, answer.once):
                 ticket = next(self.queue.tickets)
                 while await stream.more():
-                    await self.queue.turn(LONG, ticket)
+                    await (self.queue.turn(READS) if answer.once else self.queue.turn(LONG, ticket))
                     if self._send_next(stream, answer, chunks):
                         return
         finally:
             self.under_way -= 1
 
     @asynccontextmanager
-    async def _slot(self, connection: object) -> AsyncIterator[None]:
-        slots, users = self._slots.setdefault(connection, (asyncio.Semaphore(LONG_AT_ONCE), []))
+    async def _slot(self, connection: object, once: bool) -> AsyncIterator[None]:
+        key = connection, once
+        slots, users = self._slots.setdefault(key, (asyncio.Semaphore(READS_AT_ONCE if once else LONG_AT_ONCE), []))
         users.append(None)
         try:
             async with slots:
@@ -151,7 +156,7 @@ class Answers:
         finally:
             users.pop()
             if not users:
-                del self._slots[connection]
+                del self._slots[key]
 
     def _send_next(self, stream: ServedStream, answer: Answer, chunks: Iterator[tuple[int, bytes]]) -> bool:
         """Send one slice of the response. Return whether it was the last."""

@@ -21,6 +21,7 @@ from rostra.server.node.token_cache import TokenCache
 from rostra.server.node.watches import bytes_of, hashes_of
 from rostra.server.rpc.arguments import Peer, caller_of_peer, index_in, origin_in
 from rostra.server.rpc.fetch import answer_reads, check_reads
+from rostra.server.rpc.large_reads import LargeReads
 from rostra.server.rpc.method import MethodHandler, by_node_key
 from rostra.server.rpc.outcomes import AgentWrite, Proposed, settle, unforeseen
 from rostra.server.rpc.returning_agents import ReturningAgents
@@ -38,6 +39,7 @@ from rostra.wire.codec import Unknown
 from rostra.wire.errors import MESH_DISABLED, BadRequest, Denied, NoLeader, RostraError, TooLarge
 from rostra.wire.feature_level import LEVEL
 from rostra.wire.frames import RPC_FRAME_BYTES_MAX
+from rostra.wire.methods.acl import ACL_TOKEN
 from rostra.wire.methods.members import NODE_JOIN
 from rostra.wire.reasons import Reason
 from rostra.wire.rpc import (
@@ -95,6 +97,7 @@ class Dispatcher:
         self._bootstrap = bootstrap
         self._disabled = frozenset() if mesh_enabled else _OF_MESH_CA
         self._rejects = RateLimited(log, 10.0)
+        self._large_reads = LargeReads(node, spawn)
         self.returning = ReturningAgents(node, spawn)
         #: Serves the verb "dc", a request for another datacenter: see `server/federation/requests/outbound.py`.
         self.forward: Callable[[Served, int, Sequence[Any]], None] | None = None
@@ -110,10 +113,13 @@ class Dispatcher:
             kind, args, min_index, caller = arguments
             query = _query(served, kind, args)
             min_index = index_in(min_index)
-            may_see = partial(self._node.check_query, query, read_caller(caller), served.peer.key_hash)
+            caller = read_caller(caller)
+            may_see = partial(self._node.check_query, query, caller, served.peer.key_hash)
             can = self._authorize_now(may_see, min_index)
             self._node.counts["reads"] += 1
-            self._once_at(min_index, self._read_now, query, served.open_stream(request_id), can, may_see)
+            self._once_at(
+                min_index, partial(self._read_now, caller), query, served.open_stream(request_id), can, may_see
+            )
         elif verb == "barrier":
             mode, since = arguments
             served.count_question()
@@ -281,15 +287,15 @@ class Dispatcher:
         except Exception as e:
             stream.fail(unforeseen("read", e))
 
-    def _read_now(self, query: Query[object], stream: ServedStream, can: Authorizer) -> None:
+    def _read_now(self, caller: Caller, query: Query[object], stream: ServedStream, can: Authorizer) -> None:
         try:
             evaluation = self._node.store.evaluate(query, can)
             rows = evaluation.rows_if_few(SMALL_ANSWER_ROWS)
             if rows is None or sum(bytes_of(row) for _, row in rows) > CHUNK_BYTES:
-                self._node.watches.subscribe(query, stream, can, once=True)
+                self._large_reads.start(query, stream, can, caller)
                 return
         except PartlyApplied:
-            self._node.watches.subscribe(query, stream, can, once=True)
+            self._large_reads.start(query, stream, can, caller)
             return
         except RostraError as e:
             stream.fail(e)
@@ -420,7 +426,9 @@ class Dispatcher:
         has_written.set(False)
         while True:
             try:
-                await self._authorize_method(handler, args, caller)
+                # That method checks its token itself. Each new token calls it, and would fill the cache of authorizers.
+                if kind != ACL_TOKEN or not self._node.store.cluster_id:
+                    await self._authorize_method(handler, args, caller)
                 return await handler.run(peer, args, caller, *stream)
             except PartlyApplied:
                 if stream or has_written.get():

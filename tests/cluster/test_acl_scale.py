@@ -8,9 +8,10 @@ import threading
 import pytest
 
 from rostra.server.methods import acl as acl_methods
-from rostra.server.node import policies
+from rostra.server.node import policies, server_node
 from rostra.server.state.acl import RULES_BYTES_MAX
 from rostra.server.state.kv import GetKey, ListKeys, SetKey
+from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied
 from tests.support.acl_cluster import MANAGEMENT_TOKEN, acl_cluster, manage
@@ -52,6 +53,7 @@ async def test_deleting_a_token_leaves_the_watches_and_results_of_others_alone(t
         await api.agent.servers.barrier("default")
         watch = results.live(GetKey("k0"), token=kept)
         await eventually(lambda: watch.is_ready)
+        entries = [await results.fetch(query, token=kept) for query in (GetKey("k0"), ListKeys(""))]
         known = await api.agent.authorize(Caller(kept))
         node.watches.permissions_changed()  # the first check after a start covers all tokens
         await eventually(lambda: not node.watches.is_checking)
@@ -75,6 +77,8 @@ async def test_deleting_a_token_leaves_the_watches_and_results_of_others_alone(t
                 await use(token["SecretID"])
         await eventually(lambda: not node.watches.is_checking)
         assert kept not in rechecked
+        assert watch.is_confirmed
+        assert all(entry.valid for entry in entries)
         assert await api.agent.authorize(Caller(kept)) is known
 
 
@@ -119,9 +123,10 @@ async def test_policy_limits_are_named(tmp_path):
 
 
 async def test_who_can_evaluates_similar_tokens_once(tmp_path, monkeypatch):
-    async with acl_cluster(tmp_path) as (_, (api,)):
+    async with acl_cluster(tmp_path) as (server, (api,)):
         await manage(api, "PUT", "acl/policy", {"Name": "shared", "Rules": READS})
-        await asyncio.gather(*(new_token(api, f"s{n}") for n in range(10)))
+        tokens = await asyncio.gather(*(new_token(api, f"s{n}") for n in range(10)))
+        assert server.node.tokens.cache.get(tokens[0]["SecretID"]) is None  # it has not been used
         rows = []
         decide = acl_methods.Acls._allowed_by
         monkeypatch.setattr(acl_methods.Acls, "_allowed_by", lambda *args: rows.append(args[2]) or decide(*args))
@@ -130,3 +135,11 @@ async def test_who_can_evaluates_similar_tokens_once(tmp_path, monkeypatch):
         assert len(rows) == 4  # those two, the anonymous token, and one of the others
         found = await manage(api, "GET", "acl/who-can?resource=node&verb=read&name=n1")
         assert len({one["Source"] for one in found["Tokens"]}) == 11
+
+
+async def test_replaced_state_with_acl_changes_is_freed(monkeypatch):
+    monkeypatch.setattr(server_node, "FREED_AFTER_S", 0)
+    tables = Tables()
+    tables.note_acl_change("accessor")
+    await server_node._free(tables)
+    assert not tables.acl_changed

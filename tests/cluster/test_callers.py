@@ -66,6 +66,7 @@ NODE_METHODS = {
         "seal-key.give",
         "seal-key.take",
         "server.conditions",
+        "status.heavy-client",
         "server.metrics",
         "servers",
         "join.found",

@@ -28,7 +28,7 @@ WIRE_NAMES = """
     member.revoke node.certificate node.join node.report ping probe.ask probe.orders probe.proof raft.add-peer
     raft.configuration raft.moved raft.remove-peer raft.transfer-leader raft.waiting recovery-key.set
     recovery-key.status refusals.list refusals.report seal-key.give seal-key.take server.log server.metrics
-    server.conditions server.telemetry servers session.held session.renew snapshot.preview
+    server.conditions status.heavy-client server.telemetry servers session.held session.renew snapshot.preview
     snapshot.restore snapshot.save status.leader status.peers status.time
     traffic.figures traffic.report txn.denied txn.read status.defaults
     link.site-state migration.report migration.status migration.step

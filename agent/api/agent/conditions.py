@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import suppress
 
 from rostra.acl.authorizer import Authorizer
@@ -11,10 +12,11 @@ from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.runtime import conditions
 from rostra.runtime.conditions import Condition
 from rostra.wire.errors import RostraError
-from rostra.wire.methods.status import SERVER_CONDITIONS
+from rostra.wire.methods.status import HEAVY_CLIENT_PART, SERVER_CONDITIONS
 
-#: The time limit for the servers. `rostra doctor` waits 2 s in all.
+#: The time limits for the first request to the servers, and for both. `rostra doctor` waits 2 s in all.
 ASK_S = 1.2
+TOTAL_S = 1.8
 
 
 async def list_conditions(request: Request, agent: Agent) -> Response:
@@ -24,8 +26,15 @@ async def list_conditions(request: Request, agent: Agent) -> Response:
     """
     found = [_as_json(agent.node_name, "agent", each) for each in conditions.current()]
     servers = {}
+    began = time.monotonic()
     with suppress(RostraError, TimeoutError):  # no server is reachable, or it runs an older version
         servers = await agent.servers.call(SERVER_CONDITIONS, {}, timeout_s=ASK_S)
+        # Only now send the token: the request may have been allowed without one that the servers know.
+        if any(row[0] == HEAVY_CLIENT_PART for rows in servers.values() for row in rows):
+            left_s = TOTAL_S - (time.monotonic() - began)
+            servers = await agent.servers.call(
+                SERVER_CONDITIONS, {"tokens": True}, caller=request.caller, timeout_s=left_s
+            )
     for name, rows in sorted(servers.items()):
         found += [_as_json(name, "server", Condition._make(row[: len(Condition._fields)])) for row in rows]
     return json_response({"Conditions": found, "Servers": sorted(servers)})

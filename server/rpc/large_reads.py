@@ -1,0 +1,73 @@
+"""Queues the large one-time reads of agents (`runtime/read_queue.py`), before any of their rows are held."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing, suppress
+from functools import partial
+from typing import NamedTuple
+
+from rostra.acl.authorizer import Authorizer
+from rostra.runtime.read_queue import ReadQueue, Slot, Usage
+from rostra.server.node.forwarding import Spawn
+from rostra.server.node.heavy_clients import HeavyClient
+from rostra.server.node.policies import when_compiled
+from rostra.server.node.server_node import ServerNode
+from rostra.server.rpc.outcomes import settle
+from rostra.server.state.isolation import PartlyApplied
+from rostra.server.state.protocols import Query
+from rostra.wire.caller import Caller
+from rostra.wire.errors import overloaded
+from rostra.wire.progress import Progress
+from rostra.wire.rpc import ServedStream
+
+SLOTS = 64
+#: More than an agent gives to one of its clients, so that another client with the same token need not wait.
+SLOTS_PER_CLIENT = 4
+WAIT_S = 20.0
+#: From this feature level, agents report their heavy clients themselves.
+_REPORTING_LEVEL = 7
+
+
+class _Client(NamedTuple):
+    node: str
+    level: int
+    caller: Caller
+    query_kind: str
+
+
+class LargeReads:
+    def __init__(self, node: ServerNode, spawn: Spawn) -> None:
+        self._node = node
+        self._spawn = spawn
+        self._queue: ReadQueue[_Client] = ReadQueue(SLOTS, SLOTS_PER_CLIENT, self._on_heavy)
+
+    def start(self, query: Query[object], stream: ServedStream, can: Authorizer, caller: Caller) -> None:
+        """Send the rows of an authorized query as soon as its client has a slot."""
+        peer = stream.served.peer
+        slot = self._queue.enter(_Client(peer.name or self._node.name, peer.level, Caller(caller.token), query.kind))
+        stream.on_over = partial(self._queue.leave, slot)
+        if slot.admitted.is_set():
+            self._node.watches.subscribe(query, stream, can, once=True)
+        else:
+            self._spawn(settle(lambda _: None, stream.fail, partial(self._start_later, query, stream, slot)))
+
+    async def _start_later(self, query: Query[object], stream: ServedStream, slot: Slot[_Client]) -> None:
+        if stream.cancelled:
+            return
+        stream.on_cancel = asyncio.current_task().cancel  # type: ignore[union-attr]
+        node = self._node
+        with closing(Progress(stream)):
+            if not await slot.wait(WAIT_S):
+                stream.on_over = partial(self._queue.leave, slot, is_refused=True)
+                raise overloaded(f"a large read has waited for {WAIT_S:g} s; rostra doctor names the heaviest clients")
+            # The token may have been revoked meanwhile.
+            may_see = partial(node.check_query, query, slot.client.caller, stream.served.peer.key_hash)
+            can = await node.watches.when_readable(partial(when_compiled, may_see))
+        node.watches.subscribe(query, stream, can, once=True)
+
+    def _on_heavy(self, client: _Client, usage: Usage) -> None:
+        if client.level < _REPORTING_LEVEL:
+            with suppress(PartlyApplied):
+                token = self._node.who(client.caller) if self._node.tokens else ""
+                self._node.heavy_clients.note(HeavyClient(client.node, "", token, f"query {client.query_kind}"), usage)
