@@ -45,6 +45,7 @@ from typing import Any, NamedTuple
 #:    ACL policies of more than 65,536 characters.
 #:    The verb "applied" between servers.
 #:    Progress chunks before the status of a read of another datacenter.
+#:    The query `catalog.counts`.
 LEVEL = 7
 #: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2

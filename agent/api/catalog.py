@@ -135,7 +135,7 @@ async def _tags_by_name(instances: Iterable[Row]) -> dict[str, list[str]]:
     async for some in in_slices(instances):
         for name, tags in some:
             found[name].update(tags)
-    return {name: sorted(found[name]) async for name in paced(await sorted_in_slices(found))}
+    return {name: sorted(found[name]) async for names in in_slices(await sorted_in_slices(found)) for name in names}
 
 
 async def _selected_instances(request: Request) -> list[Row]:

@@ -22,7 +22,7 @@ from rostra.agent.cluster.row_set import RowSet, ViewState
 from rostra.agent.cluster.token_changes import PERMISSIONS_HASH, TokenChanges
 from rostra.agent.cluster.watch_views import view_bytes
 from rostra.runtime.sliced import sorted_in_slices
-from rostra.runtime.slices import in_slices
+from rostra.runtime.slices import LargeDict, in_slices
 from rostra.server.state.protocols import Query
 from rostra.server.state.rows import WireRow
 
@@ -63,6 +63,7 @@ class Entry(RowSet[R]):
     async def of(cls, answer: ReadAnswer[R], reader: bytes = b"") -> Self:
         """Take a result of any size, in slices."""
         entry = cls(replace(answer, rows=[]), reader)
+        entry.rows = LargeDict()
         async for rows in in_slices(await sorted_in_slices(answer.rows, itemgetter(0))):
             entry.rows.update(rows)
             entry.bytes_used += _estimate(rows)

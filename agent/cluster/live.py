@@ -17,7 +17,7 @@ from rostra.agent.cluster.watch_views import WatchViews
 from rostra.runtime import conditions
 from rostra.runtime.backoff import NO_JITTER, Backoff
 from rostra.runtime.sliced import paced, sorted_in_slices
-from rostra.runtime.slices import SLICE_ROWS, in_slices, work_queue
+from rostra.runtime.slices import SLICE_ROWS, LargeDict, in_slices, work_queue
 from rostra.runtime.tasks import Tasks
 from rostra.server.state.acl import token_hash
 from rostra.server.state.protocols import Query
@@ -126,7 +126,7 @@ class _Update(Generic[R]):
     """The chunks of one update that have arrived so far. Readers see none of it until it is complete."""
 
     is_full: bool
-    rows: dict[Key, WireRow[R]] = field(default_factory=dict)
+    rows: dict[Key, WireRow[R]]
     changed: list[Key] = field(default_factory=list)  # the keys of `rows` that are new or differ
     removed: dict[Key, None] = field(default_factory=dict)
 
@@ -255,7 +255,7 @@ class Live(WatchedRows[R]):
 
     async def _take(self, delta: Delta[R]) -> None:
         if delta.full or self._building is None:
-            self._building = _Update(delta.full)
+            self._building = _Update(delta.full, LargeDict() if delta.full else {})
         update = self._building
         old = self.rows
         for number, (key, row) in enumerate(delta.rows, 1):
