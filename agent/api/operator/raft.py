@@ -214,10 +214,7 @@ async def _change(
 
 
 async def _configuration(request: Request, agent: Agent) -> RaftConfiguration:
-    try:
-        return await agent.servers.call(RAFT_CONFIGURATION, {}, caller=request.caller, timeout_s=LOOK_S)
-    except Timeout:
-        raise NoLeader from None  # only a read: nothing was changed
+    return await agent.servers.call(RAFT_CONFIGURATION, {}, caller=request.caller, timeout_s=LOOK_S)
 
 
 def _server(row: RaftServer) -> dict[str, object]:

@@ -14,8 +14,10 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from itertools import chain
 
 from rostra.runtime.backoff import Backoff
+from rostra.runtime.slices import in_slices
 from rostra.runtime.tasks import on_failure
 from rostra.server.federation.reads.last_known import LastKnown
 from rostra.server.federation.reads.remote_query import RemoteQueries, RemoteQuery, RemoteResult, as_error
@@ -409,15 +411,23 @@ class Mirror:
         result = self._result
         assert result is not None
         removed = [key for key in dict.fromkeys(update.removed) if key not in update.rows]
+        index = self._seen
+        chunks: list[bytes] = []
+        left = len(update.rows) + len(removed)
+        # Encode first: a restart may cancel this task, and subscribers must get every change of `result`.
+        async for part in in_slices(chain(update.rows, removed)):
+            left -= len(part)
+            changed = [(key, update.rows[key]) for key in part if key in update.rows]
+            chunks += delta_chunks(changed, [key for key in part if key not in update.rows], index, (), done=not left)
         for key in removed:
             result.rows.pop(key, None)
             update.growth_bytes -= self._sizes.pop(key, 0)
         result.rows.update(update.rows)
-        result.index = self._seen
+        result.index = index
         result.validator = b""
         result.size_bytes = max(0, result.size_bytes + update.growth_bytes)
         self._changed(result, checker)
-        await self._publish(list(delta_chunks(list(update.rows.items()), removed, result.index, ())))
+        await self._publish(chunks)
 
     def _changed(self, result: RemoteResult, checker: RowChecker) -> None:
         self._copy = None
