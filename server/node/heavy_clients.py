@@ -39,6 +39,9 @@ class HeavyClients:
         """Return a warning for each of the heaviest clients, heaviest first."""
         now = time.monotonic()
         recent = [(client, usage, now - at) for client, (usage, at) in self._reports.items() if now - at < SHOWN_S]
+        # Reads also take long because of another client's, so only those with a backlog are named while there are any.
+        if any(usage.waiting and age_s <= WINDOW_S for _, usage, age_s in recent):
+            recent = [report for report in recent if report[1].waiting or report[1].refused]
         recent.sort(key=lambda report: (report[2] > WINDOW_S, -report[1].waiting, -report[1].seconds))
         return [
             Condition(HEAVY_CLIENT_PART, _describe(client, usage, age_s, names_tokens), _REMEDY, False, age_s)
@@ -53,6 +56,6 @@ def _describe(client: HeavyClient, usage: Usage, age_s: float, names_tokens: boo
     if client.token:
         text += f", by the {client.token}" if names_tokens else " (acl:read is needed to see its token)"
     return (
-        f"{text}: {usage.reads} large reads took {usage.seconds} s in all, {usage.waiting} waited,"
-        f" and {usage.refused} were refused ({age_s:.0f} s ago)"
+        f"{text}: {usage.reads} large reads took {usage.seconds} s in all"
+        f" ({usage.waiting} waiting, {usage.refused} refused; reported {age_s:.0f} s ago)"
     )

@@ -9,6 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from rostra.agent.http import large_reads as at_agent
+from rostra.runtime.read_queue import Usage
+from rostra.server.node.heavy_clients import HeavyClient
 from rostra.server.rpc import large_reads as at_server
 from rostra.server.state.kv import ListKeys, SetKey
 from rostra.wire.errors import Denied, NoLeader
@@ -92,6 +94,7 @@ async def test_greedy_client_waits_or_gets_429_while_others_proceed(world, monke
     assert refused.status == 429
     assert refused.headers["Retry-After"] == "5"
     await eventually(lambda: world.node.heavy_clients.conditions(names_tokens=False))
+    world.node.heavy_clients.note(HeavyClient("delayed by the other", "", "", "GET /"), Usage(3, 17, 0, 0))
     (problem,) = await heavy_clients(world.api)
     assert problem.startswith("GET /v1/kv/{key}?recurse at node s1, by the token")
     assert world.greedy["AccessorID"] in problem
