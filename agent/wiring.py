@@ -67,7 +67,7 @@ from rostra.agent.proxies.connections import serve_connection_commands
 from rostra.agent.proxies.denied_connections import close_denied_connections
 from rostra.agent.proxies.sidecars import Sidecars
 from rostra.agent.proxies.site_trust_report import report_site_roots
-from rostra.agent.proxies.supervisor import find_processes
+from rostra.agent.proxies.supervisor import find_processes, left_running
 from rostra.agent.proxies.trust_report import report_trust_bundles
 from rostra.agent.proxycfg.leaf import Leaves
 from rostra.agent.proxycfg.leaf_health import report_invalid_leaves
@@ -389,6 +389,8 @@ class RunningAgent:
         agent.flows.start()
         self._stop_steps.append(("telemetry", Telemetry(agent, self._link).stop))
         envoys.start()
+        running = left_running(data_dir(config))
+        envoys.resume(running.handovers, running.envoys)
         await agent.proxies.start()
         ports = AdsPorts(envoys)
         self._stop_steps.append(("token watches", agent.token_watches.stop))

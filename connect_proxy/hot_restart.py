@@ -30,9 +30,9 @@ if TYPE_CHECKING:
 HEARTBEAT_S: Final = 1.0
 #: How long the old process keeps listening, because a TCP handshake that began there also ends there.
 HANDSHAKES_S: Final = 2.0
-#: A retired process exits after this long, even with open connections.
+#: The connections of a retired process, or of a listener that has moved to another proxy, are closed after this long.
 RETIRED_S_MAX: Final = 24 * 3600.0
-#: After a listener has moved to or from Envoy, the connections of the old proxy have this long to finish.
+#: The drain time after the removal of a listener. Earlier releases also apply it after a handover.
 DRAIN_S: Final = 60.0
 #: The steps of moving a listener. SHARE: let Envoy listen too. RELEASE: send all new connections to Envoy. JOIN: listen
 #: beside Envoy, and take all new connections.

@@ -20,7 +20,7 @@ from urllib.parse import unquote
 from rostra.acl.intention import qualified
 from rostra.connect_proxy.balance import Balancer, Target
 from rostra.connect_proxy.session import ConnectionStats, Dial, Edge, Refusal
-from rostra.connect_proxy.snapshot import PORT_SUFFIX, Endpoint, Priority, Upstream, can_be_server_name
+from rostra.connect_proxy.snapshot import PORT_SUFFIX, Address, Endpoint, Priority, Upstream, can_be_server_name
 from rostra.connect_proxy.tls import PeerCertificate
 
 #: Per connection: at one route, and at all routes together.
@@ -119,6 +119,11 @@ class OutboundPolicy:
     def __post_init__(self) -> None:
         self._route = self._outbound.routes[0]
         self.edge = self._route.edge
+
+    @property
+    def bind(self) -> Address:
+        """The address of the listener that accepted the connection."""
+        return self._outbound.upstream.bind
 
     @property
     def identity(self) -> str:

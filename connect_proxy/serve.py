@@ -29,7 +29,6 @@ from rostra.connect_proxy import application_probe, unix
 from rostra.connect_proxy.flows import Flows
 from rostra.connect_proxy.gateway import liveness
 from rostra.connect_proxy.hot_restart import (
-    DRAIN_S,
     HANDSHAKES_S,
     JOIN,
     RELEASE,
@@ -348,6 +347,8 @@ class Proxy(ListenerOwner):
         self._apply_upstreams(snapshot, is_renamed=old is not None and old.trust_domain != snapshot.trust_domain)
         if snapshot.blocked and (old is None or old.blocked != snapshot.blocked):
             self._close_blocked(frozenset(snapshot.blocked))
+        if old is not None and old.protected != snapshot.protected:
+            self._close_protected(frozenset(map(str, snapshot.protected)))
         self._apply_listeners(snapshot)
         if old is None:
             about = {"proxy": snapshot.proxy_id, "service": snapshot.service, "upstreams": len(snapshot.upstreams)}
@@ -361,8 +362,17 @@ class Proxy(ListenerOwner):
         blocked = [one for one in self.links if isinstance(one, OutboundPolicy) and one.identity.lower() in identities]
         if blocked:
             self.log.warn("connections to other sites closed by a local deny", connections=len(blocked))
-        self.counters.cut_off += len(blocked)
-        for policy in blocked:
+        self._cut_off(blocked)
+
+    def _close_protected(self, addresses: frozenset[str]) -> None:
+        unchecked = [one for one in self.links if isinstance(one, OutboundPolicy) and str(one.bind) in addresses]
+        if unchecked:
+            self.log.warn("outbound connections closed: an extension needs Envoy", connections=len(unchecked))
+        self._cut_off(unchecked)
+
+    def _cut_off(self, policies: list[OutboundPolicy]) -> None:
+        self.counters.cut_off += len(policies)
+        for policy in policies:
             self.links[policy].close("denied")
 
     def _close_for_token(self) -> None:
@@ -400,7 +410,7 @@ class Proxy(ListenerOwner):
             listener = self._listeners.pop(key)
             listener.close()
             if listener.handover == RELEASE:
-                self.loop.call_later(DRAIN_S, partial(self._end_drain, key, listener.stats))
+                self.loop.call_later(RETIRED_S_MAX, partial(self._end_drain, key, listener.stats, self.loop.now))
             self.log.info("listener closed", listener=key[0], address=key[1])
         for key, (accept, fix, handover, stats) in wanted.items():
             if key in self._listeners:
@@ -409,12 +419,10 @@ class Proxy(ListenerOwner):
                 self._listeners[key] = Listener(self, key, accept, fix, stats, handover)
         self.listening()
 
-    def _end_drain(self, key: tuple[str, Address], stats: ConnectionStats) -> None:
-        """Close the remaining connections of a listener that Envoy has taken over.
-
-        If they stayed open, these connections would bypass Envoy's routes.
-        """
-        if key not in self._listeners and (left := [link for link in self.links.values() if link.stats is stats]):
+    def _end_drain(self, key: tuple[str, Address], stats: ConnectionStats, closed_at: float) -> None:
+        """Close the remaining connections of a listener that Envoy has taken over."""
+        left = [link for link in self.links.values() if link.stats is stats and link.accepted_at <= closed_at]
+        if left and key not in self._listeners:
             self.log.info("connections closed after the handover to Envoy", listener=key[0], connections=len(left))
             for link in left:
                 link.close("stopping")

@@ -466,6 +466,8 @@ class ProxySnapshot(Part):
     blocked: Annotated[tuple[str, ...], "Blocked", Many(Text(URI_CHARS_MAX), INTENTIONS_MAX)] = ()
     incoming_tls: Annotated[TlsSettings | None, "IncomingTLS", Object(TlsSettings)] = None
     outgoing_tls: Annotated[TlsSettings | None, "OutgoingTLS", Object(TlsSettings)] = None
+    #: The upstream listeners whose open connections are closed, because they would bypass an Envoy extension.
+    protected: Annotated[tuple[Address, ...], "Protected", Many(Object(Address), UPSTREAMS_MAX)] = ()
     #: Why every caller is denied, whatever the intentions say; or "".
     denial_cause: Annotated[str, "DenialCause", NOTE] = ""
 

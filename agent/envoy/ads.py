@@ -123,6 +123,7 @@ class Ads(Server):
             feed = _feed_of(envoys, partial(envoys.served_by, name), is_delta, name=name, shares_ports=shares_ports)
             obstacle = request.node.metadata.fields.get(RESET_OBSTACLE)
             feed.name = name
+            feed.role_of = partial(envoys.role_of, name)
             feed.started_s = request.node.metadata.fields[STARTED].number_value
             feed.short_drain = short_drain_of(None if obstacle is None else obstacle.string_value)
         else:

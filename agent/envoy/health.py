@@ -189,6 +189,8 @@ def problems_of(envoys: Envoys, proxy_id: str) -> Iterator[str]:
         yield "no Envoy has connected for this gateway: start one with `rostra connect envoy`"
     if followed := envoys.configs.followed(proxy_id):
         yield from followed.problems
+    if stalled := envoys.move_problem(proxy_id):
+        yield stalled
     if proxy_id in envoys.page_problems:
         yield envoys.page_problems[proxy_id]
     if row := envoys.proxy(proxy_id):

@@ -26,7 +26,7 @@ from rostra.agent.cluster.authorizers import Known
 from rostra.agent.definitions.proxy_kinds import BUILTIN, PROXIES, SIDECAR
 from rostra.agent.envoy.admin import ADMIN_SOCKET, ADS_SOCKET, any_listens
 from rostra.agent.envoy.handover import Handover
-from rostra.agent.proxycfg.placement import Placement, Step, wanted_by
+from rostra.agent.proxycfg.placement import Placement, Role, Step, wanted_by
 from rostra.agent.proxycfg.snapshots import ProxyConfigs
 from rostra.agent.proxycfg.upstreams import with_defaults
 from rostra.agent.proxycfg.watch_set import WatchSet
@@ -74,6 +74,8 @@ class _Divided:
         self.handover: Handover = (
             previous.handover if previous else Handover(owner, row.id, partial(owner.moved, row.id))
         )
+        if previous and previous.row.kind != row.kind:  # a gateway must never be in a shared Envoy
+            self.handover.want_envoy("")
         self.wanted: Placement = previous.wanted if previous else {}
         self._watched = WatchSet(owner.configs.results, self._changed, token=token)
         self._due: asyncio.Handle | None = None
@@ -89,6 +91,8 @@ class _Divided:
 
         An Envoy that was started by hand serves all listeners whatever their protocol, so it needs no handover.
         """
+        if self.division is None:
+            return
         lacks = bool(self._owner.lack)
         at_once = lacks or self.row.id in self._owner.feeds.values()
         self.handover.want(dict.fromkeys(self.wanted, Step.BUILTIN) if lacks else self.wanted, at_once=at_once)
@@ -162,6 +166,11 @@ class Envoys:
     is_decided: bool = False
     _divided: dict[str, _Divided] = field(default_factory=dict)
     _names: dict[str, str] = field(default_factory=dict)  # by proxy ID: the name of its Envoy on this host
+    #: By proxy ID: the state of its handover, which the next agent process needs for `resume`.
+    handovers: dict[str, Json] = field(default_factory=dict)
+    _roles: dict[str, dict[str, Role]] = field(default_factory=dict)  # by proxy ID and name of an Envoy
+    _chosen: dict[str, str] = field(default_factory=dict)  # by proxy ID: the Envoy that fits its current settings
+    _processes: dict[str, Json] = field(default_factory=dict)  # the last result of `processes`
     _pages: dict[str, str] = field(default_factory=dict)  # by proxy ID; see `metrics_addresses`
     _remover: Callable[[], None] | None = None
 
@@ -172,6 +181,12 @@ class Envoys:
         self.configs.tokens.on_change.append(self._compare_all)
         self.configs.revocations.on_change.append(self._wake_feeds)
         self._compare_all()
+
+    def resume(self, handovers: dict[str, Json], processes: dict[str, Json]) -> None:
+        """Adopt the proxies that an earlier agent process has left running. Call this right after `start`."""
+        self._processes = processes
+        for proxy_id in handovers.keys() & self._divided.keys():
+            self._divided[proxy_id].handover.resume(handovers[proxy_id])
 
     async def stop(self) -> None:
         if self._remover is not None:
@@ -216,23 +231,32 @@ class Envoys:
 
         Then call the `on_change` callbacks and wake the ADS streams.
         """
+        tables = self._names, self._roles, self._chosen, self._pages, self.handovers
         if proxy_ids is None or not self.is_decided:
             proxy_ids = None
-            self._names.clear()
-            self._pages.clear()
+            for table in tables:
+                table.clear()
         self.last_changed = proxy_ids
         by_hand = {*self.feeds.values()}
         can_run = self._is_tried and not self.lack
         is_needed = False
         for proxy_id in self._divided if proxy_ids is None else proxy_ids:
-            self._names.pop(proxy_id, None)
-            self._pages.pop(proxy_id, None)
+            for table in tables:
+                table.pop(proxy_id, None)
             if (division := self._division(proxy_id)) is None:
                 continue
-            has_envoy = division.has_envoy or self._divided[proxy_id].handover.needs_envoy
+            handover = self._divided[proxy_id].handover
+            has_envoy = division.has_envoy or handover.needs_envoy
             is_needed |= has_envoy
             if has_envoy and can_run and proxy_id not in by_hand:
-                self._names[proxy_id] = self._name(proxy_id, division)
+                if division.has_envoy or not handover.move.serving:  # otherwise its Envoy only drains
+                    self._chosen[proxy_id] = self._name(proxy_id, division)
+                handover.want_envoy(self._chosen.get(proxy_id, handover.move.serving))
+                self._names[proxy_id] = handover.move.serving
+                self._roles[proxy_id] = handover.move.roles
+            elif self._is_tried or not has_envoy:
+                handover.want_envoy("")
+            self.handovers[proxy_id] = handover.state()
             if PAGE in division.at_start:
                 self._pages[proxy_id] = division.at_start[PAGE]
         if is_needed or self.feeds:
@@ -245,10 +269,12 @@ class Envoys:
 
     def moved(self, proxy_id: str) -> None:
         """Rebuild a sidecar's configuration after one of its listeners has moved to another handover step."""
-        fed = (feed.proxies[proxy_id].followed for feed in self.feeds if proxy_id in feed.proxies)
+        fed = (feed.all_proxies[proxy_id].followed for feed in self.feeds if proxy_id in feed.all_proxies)
         for followed in filter(None, (self.configs.followed(proxy_id), *fed)):
             followed.placement_changed()
         self.changed([proxy_id])
+        for feed in self.feeds:
+            feed.apply_role(proxy_id)
 
     def started_by_hand(self, proxy_id: str) -> None:
         """Handle the connection of an Envoy that was started by hand for this sidecar, by ending any handover at once.
@@ -261,6 +287,9 @@ class Envoys:
 
     def handover_notes(self, proxy_id: str) -> list[str]:
         return self._divided[proxy_id].handover.notes() if proxy_id in self._divided else []
+
+    def move_problem(self, proxy_id: str) -> str:
+        return self._divided[proxy_id].handover.move.problem if proxy_id in self._divided else ""
 
     def _placement_of(self, proxy_id: str) -> Placement:
         return self._divided[proxy_id].handover.placement if proxy_id in self._divided else {}
@@ -287,17 +316,30 @@ class Envoys:
 
     @property
     def names(self) -> set[str]:
+        return set[str]().union(*self._roles.values())
+
+    @property
+    def serving_names(self) -> set[str]:
         return set(self._names.values())
 
     def served_by(self, name: str) -> list[str] | None:
-        return [i for i, its in self._names.items() if its == name and self.proxy(i)] if self.is_decided else None
+        return [i for i, its in self._roles.items() if name in its and self.proxy(i)] if self.is_decided else None
+
+    def role_of(self, name: str, proxy_id: str) -> Role:
+        return self._roles.get(proxy_id, {}).get(name, Role.DRAINS)
 
     def is_shared(self, name: str) -> bool:
         return name.startswith(SHARED)
 
     def processes(self) -> dict[str, Json]:
-        """Return the settings of each Envoy process that must run, by name."""
-        return {name: self._process(name, i) for name, i in {name: i for i, name in self._names.items()}.items()}
+        """Return the settings of each Envoy that must run, by name. One that its proxies leave keeps its settings."""
+        users = {name: proxy_id for proxy_id, roles in self._roles.items() for name in roles}
+        chosen = {name: proxy_id for proxy_id, name in self._chosen.items()}
+        kept = {name: how for name, how in self._processes.items() if name not in chosen}
+        self._processes = {
+            name: kept.get(name) or self._process(name, chosen.get(name, i)) for name, i in users.items()
+        }
+        return self._processes
 
     def metrics_addresses(self) -> dict[str, str]:
         """Return the address of each proxy's Prometheus listener, which the agent serves, by proxy ID."""
@@ -307,6 +349,10 @@ class Envoys:
     def feed_of(self, proxy_id: str) -> Feed | None:
         """Return the agent's state of the newest ADS stream that serves the proxy, or None if no stream serves it."""
         return next((feed for feed in reversed(self.feeds) if proxy_id in feed.proxies), None)
+
+    def feed_named(self, name: str) -> Feed | None:
+        """Return the ADS stream of the newest process of an Envoy that the agent runs."""
+        return next((feed for feed in reversed(self.feeds) if name and feed.name == name), None)
 
     def view_of(self, proxy_id: str) -> View | None:
         feed = self.feed_of(proxy_id)
@@ -397,5 +443,5 @@ class Envoys:
         if is_other or not self.is_decided:
             self.changed(proxy_ids)
         for feed in self.feeds if proxy_ids else ():
-            if any(proxy_id in feed.proxies for proxy_id in proxy_ids):
+            if any(proxy_id in feed.all_proxies for proxy_id in proxy_ids):
                 feed.look_at_registrations()

@@ -83,7 +83,9 @@ class Resetter:
             async with asyncio.timeout(REQUEST_S):
                 request = json.loads(await reader.readline())
                 listeners = {(host, port) for host, port in request["listeners"]}
-                selection = sockets.Selection(_ends_in(request["connections"]), listeners, _ends_in(request["spared"]))
+                released = {(host, port) for host, port in request.get("released", ())}
+                spared = _ends_in(request["spared"])
+                selection = sockets.Selection(_ends_in(request["connections"]), listeners, spared, released)
                 writer.write(json.dumps(await self._reset(selection)).encode() + b"\n")
                 await writer.drain()
 

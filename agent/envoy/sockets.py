@@ -16,6 +16,7 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
 
+from rostra.connect_proxy.hot_restart import take_all
 from rostra.runtime import syscalls
 from rostra.wire.address import unmapped
 
@@ -33,6 +34,8 @@ class Selection(NamedTuple):
     connections: Collection[Ends] = ()
     listeners: Collection[Address] = ()
     spared: Collection[Ends] = ()
+    #: The listeners whose new connections must go to the other process that listens on their port.
+    released: Collection[Address] = ()
 
     def includes(self, ends: Ends) -> bool:
         if ends in self.connections:
@@ -79,6 +82,10 @@ def reset(pid: int, selection: Selection) -> set[Ends]:
         if (ends := _ends_of(borrowed)) is not None and selection.includes(ends):
             disconnect(borrowed)
             done.add(ends)
+        elif ends is None and borrowed.proto == socket.IPPROTO_TCP:
+            with suppress(OSError):  # it does not share its port
+                if borrowed.getsockname()[:2] in selection.released:
+                    take_all(borrowed)
     return done
 
 

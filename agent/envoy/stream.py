@@ -20,11 +20,12 @@ from rostra.agent.cluster.authorizers import Known
 from rostra.agent.envoy.short_drain import ShortDrain
 from rostra.agent.proxycfg.envoy_mesh_gateway import EnvoyMeshGateway
 from rostra.agent.proxycfg.envoy_snapshots import EnvoyProxy, Setting, View
+from rostra.agent.proxycfg.placement import Role
 from rostra.agent.proxycfg.snapshots import ProxyConfigs
 from rostra.agent.xds import jwt, older_connections, protos, routes, scripts
 from rostra.agent.xds.resources import Compiler
 from rostra.agent.xds.session import Encoded, Session, Update
-from rostra.agent.xds.shapes import KINDS, ROUTES, SECRETS, Compiled, Key
+from rostra.agent.xds.shapes import KINDS, LISTENERS, ROUTES, SECRETS, Compiled, Key
 from rostra.mesh.gateways import MESH, TERMINATING
 from rostra.runtime.tasks import wait_at_most
 from rostra.server.state.authority import Holder
@@ -32,6 +33,8 @@ from rostra.server.state.authority import Holder
 #: How long a shared Envoy's first response waits for its slowest proxy. That response lets a successor take over.
 ALL_KNOWN_S = 10.0
 AGAIN_S = 2.0
+#: The first pause between attempts to bind a port that another Envoy is closing.
+REBIND_S = 0.01
 #: A limit, because Envoy chooses the names that it requests, and each closed route has to be encoded.
 CLOSED_ROUTES_MAX = 16_384
 #: Name prefixes of the listeners and routes that enforce intentions, in a sidecar and in a terminating gateway.
@@ -59,14 +62,15 @@ class Fed:
     compiled: Compiled | None = None
     held: Holder | None = None
     is_behind: bool = False
+    drains: bool = False  # `compiled` has no listeners, because another Envoy has taken over
     unfit: dict[Key, str] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self._compiler = Compiler(self.scope)
 
-    def compile(self, view: View) -> tuple[Compiled, dict[Key, Encoded | None]]:
+    def compile(self, view: View, drains: bool) -> tuple[Compiled, dict[Key, Encoded | None]]:
         """Compile the xDS resources; return them and the encoded changes. Runs in a worker thread."""
-        compiled = self._compiler.compile(view.snapshot, view.traffic, is_behind=self.is_behind)
+        compiled = self._compiler.compile(view.snapshot, view.traffic, is_behind=self.is_behind, drains=drains)
         before = self.compiled.resources if self.compiled else {}
         changes: dict[Key, Encoded | None] = dict.fromkeys(before.keys() - compiled.resources.keys())
         unfit = {key: why for key, why in self.unfit.items() if before.get(key) == compiled.resources.get(key)}
@@ -101,7 +105,10 @@ class Feed:
     short_drain: ShortDrain | None = None
     #: When the Envoy process started, in monotonic seconds; 0 if unknown.
     started_s: float = 0.0
+    role_of: Callable[[str], Role] = field(default=lambda proxy_id: Role.SERVES)
+    #: `all_proxies` also has the sidecars that are moving to or from this Envoy, while another one serves them.
     proxies: dict[str, Fed] = field(default_factory=dict)
+    all_proxies: dict[str, Fed] = field(default_factory=dict)
     _closed_routes: set[str] = field(default_factory=set)
     _woken: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -113,12 +120,26 @@ class Feed:
     def wake(self) -> None:
         self._woken.set()
 
+    def apply_role(self, proxy_id: str) -> None:
+        """Update `proxies` after this Envoy's role for a proxy has changed."""
+        if proxy_id in self.all_proxies and self.role_of(proxy_id) is Role.SERVES:
+            self.proxies[proxy_id] = self.all_proxies[proxy_id]
+        else:
+            self.proxies.pop(proxy_id, None)
+
+    def retry_listeners(self) -> None:
+        """Restart the backoff of the rejected listeners, because their ports are about to become free."""
+        for key, refusal in self.session.refused.items():
+            if key[0] == LISTENERS:
+                self.session.refused[key] = refusal._replace(again_at=0.0, pause_s=REBIND_S)
+        self.wake()
+
     def look_at_registrations(self) -> None:
         """Wake this stream's task if the registration of one of its proxies has changed.
 
         Most changes of the agent's registrations concern other services, and need no wake-up.
         """
-        if not all(fed.followed.is_of(self.configs.services.get(i)) for i, fed in self.proxies.items()):
+        if not all(fed.followed.is_of(self.configs.services.get(i)) for i, fed in self.all_proxies.items()):
             self.wake()
 
     async def once(self, within_s: float) -> None:
@@ -130,12 +151,12 @@ class Feed:
                 while True:
                     self._woken.clear()
                     await self._refresh(asyncio.get_running_loop().time)
-                    if all(fed.compiled or fed.followed.closed for fed in self.proxies.values()):
+                    if all(fed.compiled or fed.followed.closed for fed in self.all_proxies.values()):
                         return
                     await self._woken.wait()
 
     def close(self) -> None:
-        for fed in self.proxies.values():
+        for fed in self.all_proxies.values():
             fed.followed.close()
 
     async def run(self, send: Callable[[Update], Awaitable[None]]) -> None:
@@ -150,18 +171,18 @@ class Feed:
                 for update in list(session.updates(now)):
                     await send(update)
                 self._acknowledge()
-                is_waiting = session.unknown or any(fed.followed.closed for fed in self.proxies.values())
+                is_waiting = session.unknown or any(fed.followed.closed for fed in self.all_proxies.values())
                 due_at = min(session.due_at(now) + 0.002, now + (AGAIN_S if is_waiting else 60))
                 await wait_at_most(due_at - clock(), self._woken.wait())
 
     def is_current(self, proxy_id: str) -> bool:
         """Return whether Envoy has acknowledged or rejected the proxy's latest configuration."""
-        fed = self.proxies[proxy_id]
+        fed = self.all_proxies[proxy_id]
         return fed.view is not None and fed.view is fed.followed.view and self.session.has_all(*KINDS)
 
     def refusals(self, proxy_id: str) -> Iterator[str]:
         """Yield a message for each part of the proxy's configuration that is not in effect."""
-        fed = self.proxies[proxy_id]
+        fed = self.all_proxies[proxy_id]
         if problem := self.configs.revocations.closed.get(proxy_id):
             yield str(problem)
         elif fed.view is None or fed.followed.failure:
@@ -185,7 +206,7 @@ class Feed:
         A resource that proxies share, such as a metrics listener, is removed only when no proxy has it any more.
         """
         self._closed_routes -= {name for (kind, name), one in changes.items() if kind == ROUTES and one}
-        others = [fed.compiled.resources for fed in self.proxies.values() if fed.compiled]
+        others = [fed.compiled.resources for fed in self.all_proxies.values() if fed.compiled]
         self.session.want({k: one for k, one in changes.items() if one or not any(k in its for its in others)}, now)
 
     async def _refresh(self, clock: Callable[[], float]) -> None:
@@ -193,17 +214,20 @@ class Feed:
             return
         self._follow(proxy_ids, clock())
         closed = self.configs.revocations.closed
-        for proxy_id, fed in list(self.proxies.items()):
+        for proxy_id, fed in list(self.all_proxies.items()):
             if proxy_id in closed:
                 self._close(fed, clock())
                 continue
             is_behind = any(name.removeprefix(fed.scope).startswith(_WITH_INTENTIONS) for _, name in self._refused(fed))
-            if fed.followed.view is not None and (fed.followed.view is not fed.view or is_behind != fed.is_behind):
+            drains = self.role_of(proxy_id) is Role.DRAINS
+            is_stale = fed.followed.view is not fed.view or is_behind != fed.is_behind or drains != fed.drains
+            if fed.followed.view is not None and is_stale:
                 fed.is_behind = is_behind
                 before = fed.compiled
                 async with self.compiling:
                     view = fed.followed.view
-                    compiled, changes = await asyncio.to_thread(fed.compile, view)
+                    compiled, changes = await asyncio.to_thread(fed.compile, view, drains)
+                fed.drains = drains
                 fed.compiled = compiled
                 fed.view = view
                 self._want(changes, clock())
@@ -211,9 +235,9 @@ class Feed:
                 self.session.postpone(older_connections.postponed(before or Compiled(compiled.own), compiled), clock())
                 self.wake()  # an encoding failure may have changed `is_behind`
         await self._close_routes(clock)
-        late = [fed for proxy_id, fed in self.proxies.items() if fed.view is None and proxy_id not in closed]
+        late = [fed for proxy_id, fed in self.all_proxies.items() if fed.view is None and proxy_id not in closed]
         is_early = any(clock() < fed.since + ALL_KNOWN_S and not fed.followed.closed for fed in late)
-        if "" not in self.session.unknown or not (is_early or len(late) == len(self.proxies)):
+        if "" not in self.session.unknown or not (is_early or len(late) == len(self.all_proxies)):
             self.session.unknown = tuple(fed.scope for fed in late)
 
     def _close(self, fed: Fed, now: float) -> None:
@@ -233,11 +257,11 @@ class Feed:
         restarted.
         """
         # A shared Envoy may still have a closed proxy that is no longer assigned to it, as its protocol is unreadable.
-        closed = [i for i in self.configs.revocations.closed if self.is_shared or i in self.proxies]
+        closed = [i for i in self.configs.revocations.closed if self.is_shared or i in self.all_proxies]
         scopes = tuple(map(self._scope_of, closed))
         asked = self.session.routes_asked()
         names = {name for name in asked if name.startswith(scopes)} if scopes else set()
-        for fed in self.proxies.values():
+        for fed in self.all_proxies.values():
             if fed.view is not None and fed.view.traffic.kind == TERMINATING:
                 ending = f".default.default.{fed.view.snapshot.datacenter}"
                 served = tuple(f".{one.inbound.service}{ending}" for one in fed.view.traffic.linked)
@@ -259,17 +283,18 @@ class Feed:
         services = self.configs.services
         setting = self.setting()
         token = self.process_token
-        for proxy_id in self.proxies.keys() - proxy_ids:
-            gone = self.proxies.pop(proxy_id)
+        for proxy_id in self.all_proxies.keys() - proxy_ids:
+            gone = self.all_proxies.pop(proxy_id)
+            self.apply_role(proxy_id)
             gone.followed.close()
             self._want(dict.fromkeys(gone.compiled.resources if gone.compiled else ()), now)
         for proxy_id in proxy_ids:
-            fed = self.proxies.get(proxy_id)
+            fed = self.all_proxies.get(proxy_id)
             service = services[proxy_id]
             follow = EnvoyMeshGateway if service.row.kind == MESH else EnvoyProxy
             if fed is None:
                 followed = follow(self.configs, service, setting, self.wake, token)
-                self.proxies[proxy_id] = Fed(self._scope_of(proxy_id), followed, now)
+                self.all_proxies[proxy_id] = Fed(self._scope_of(proxy_id), followed, now)
             elif proxy_id not in self.configs.revocations.closed and (
                 not fed.followed.is_of(service)
                 or fed.followed.has_other_permissions(token)
@@ -279,10 +304,11 @@ class Feed:
                 with closing(fed.followed):  # close it last, so that shared watches stay open
                     fed.followed = follow(self.configs, service, setting, self.wake, token)
                     fed.since = now
+            self.apply_role(proxy_id)
 
     def _acknowledge(self) -> None:
         if self.session.has_all(SECRETS):
             refused = [name for kind, name in self.session.refused if kind == SECRETS]
-            for fed in self.proxies.values():
+            for fed in self.all_proxies.values():
                 if fed.view is not None and not any(name.startswith(fed.scope) for name in refused):
                     fed.held = fed.view.holder

@@ -121,13 +121,7 @@ class Succession(Generic[G]):
             await generation.resources.aclose()
 
     async def _wait_for_room(self, serving: G) -> None:
-        while self._draining:
-            if len(self._draining) >= DRAINING_MAX:
-                limit = f"{DRAINING_MAX} processes"
-            elif sum(_resident_bytes(one.child.pid) for one in (serving, *self._draining)) > DRAINING_BYTES_MAX:
-                limit = f"{DRAINING_BYTES_MAX >> 20} MiB"
-            else:
-                return
+        while limit := exceeded_limit([serving.child.pid], [one.child.pid for one in self._draining]):
             problem = f"the reload waits, because earlier processes still have connections (limit: {limit})"
             remedy = f"Wait for up to a day, or close the oldest connections with `kill {self._draining[0].child.pid}`."
             conditions.report(self._part, problem, remedy)
@@ -182,6 +176,16 @@ class Succession(Generic[G]):
             await generation.resources.aclose()
             self._draining.remove(generation)
             log.info("draining process ended", of=self.name, pid=generation.child.pid)
+
+
+def exceeded_limit(serving_pids: list[int], draining_pids: list[int]) -> str:
+    """Return the limit that a proxy would exceed if its serving processes drained too, or ""."""
+    pids = serving_pids + draining_pids
+    if draining_pids and len(pids) > DRAINING_MAX:
+        return f"{DRAINING_MAX} processes"
+    if draining_pids and sum(map(_resident_bytes, pids)) > DRAINING_BYTES_MAX:
+        return f"{DRAINING_BYTES_MAX >> 20} MiB"
+    return ""
 
 
 def builtin_name(proxy_id: str) -> str:

@@ -54,6 +54,8 @@ class Configuration(NamedTuple):
     snapshot: ProxySnapshot
     traffic: Traffic
     chains: Mapping[str, bool]
+    #: The same for the other Envoys of a moving sidecar, in which its chains have other IDs.
+    other_chains: tuple[Mapping[str, bool], ...] = ()
 
 
 class _RequestRules(NamedTuple):
@@ -148,7 +150,11 @@ class Authorizer:
         if current is None or current.snapshot.service.lower() != chain.service.lower():
             return None
         rules = self._rules.get(chain.proxy_id)
-        if rules is None or rules.current.chains is not current.chains:
+        if (
+            rules is None
+            or rules.current.chains is not current.chains
+            or rules.current.other_chains != current.other_chains
+        ):
             rules = self._rules[chain.proxy_id] = _Rules(current)
         denial = rules.denial(chain, uri)
         since_s = self._draining.pop((chain, uri), (now_s,))[0]
@@ -188,7 +194,8 @@ class _Rules:
         return self._denials[chain, uri]
 
     def _decide(self, chain: Chain, uri: str) -> _Denial | None:
-        snapshot, traffic, chains = self.current
+        snapshot, traffic, chains, other_chains = self.current
+        chains = next((one for one in (chains, *other_chains) if chain.id in one), chains)
         required = protections_of(self._extensions, chain.direction, chains.get(chain.id, chain.is_http))
         if not set(required) <= set(chain.protections):
             return _Denial(Cause(chain.proxy_id, "a new extension must check the connection"))

@@ -119,9 +119,11 @@ async def reset(envoys: Envoys, selection: Selection, only: str = "") -> set[End
 
 def configuration_of(envoys: Envoys, proxy_id: str) -> Configuration | None:
     """Return the configuration that was last compiled for a proxy, or None if there is none."""
-    for feed in reversed(envoys.feeds):
-        if (fed := feed.proxies.get(proxy_id)) and fed.view and fed.compiled:
-            return Configuration(fed.view.snapshot, fed.view.traffic, fed.compiled.chains)
+    feds = [fed for feed in reversed(envoys.feeds) if (fed := feed.all_proxies.get(proxy_id))]
+    for fed in feds:
+        if fed.view and fed.compiled:
+            others = tuple(one.compiled.chains for one in feds if one.compiled and one.scope != fed.scope)
+            return Configuration(fed.view.snapshot, fed.view.traffic, fed.compiled.chains, others)
     return None
 
 
@@ -174,6 +176,6 @@ async def _close_idle_connections(envoys: Envoys) -> None:
 def _listeners(envoys: Envoys) -> Iterator[tuple[str, Address]]:
     """Yield the name of an Envoy and the address for each configured listener."""
     for feed in envoys.feeds:
-        for fed in feed.proxies.values():
+        for fed in feed.all_proxies.values():
             if feed.resets and fed.compiled:
                 yield from ((feed.name, address) for address in fed.compiled.addresses)

@@ -88,4 +88,6 @@ class Sidecars:
         of_envoy = envoys.processes() if envoys else {}
         sidecars = dict(self._builtin)
         gateways = dict(self._gateways)
-        self.processes.follow(Wanted(self.http_addr, self.log_level, sidecars, self.is_shared, of_envoy, gateways))
+        handovers = dict(envoys.handovers) if envoys else {}
+        wanted = Wanted(self.http_addr, self.log_level, sidecars, self.is_shared, of_envoy, gateways, handovers)
+        self.processes.follow(wanted)

@@ -52,6 +52,8 @@ class Wanted:
     envoys: dict[str, dict[str, Any]] = field(default_factory=dict)  # by name, see envoy/process.py
     #: The tokens of mesh gateways, by proxy ID. Each has its own process, because untrusted clients can overload it.
     gateways: dict[str, str] = field(default_factory=dict, repr=False)
+    #: By proxy ID: which processes have its listeners and connections. Only the next agent process reads this.
+    handovers: dict[str, dict[str, Any]] = field(default_factory=dict)
 
     def by_process(self) -> dict[str, str]:
         """Return the content of each process's token file, by proxy ID."""
@@ -196,6 +198,14 @@ def find_processes(data_dir: str) -> ProxyProcesses | ProxiesUnit:
     return ProxyProcesses()
 
 
+def left_running(data_dir: str) -> Wanted:
+    """Return the processes that the proxies' systemd unit has kept running while the agent was down."""
+    with suppress(OSError):
+        if data_dir and is_locked(Path(data_dir), LOCK):
+            return damaged_files.read_expendable(Path(data_dir) / FILE, read_wanted) or Wanted()
+    return Wanted()
+
+
 def main(argv: Sequence[str]) -> int:
     """Run `rostra connect proxies` with the agent's flags. Return 0 after SIGINT or SIGTERM, 1 if it cannot start."""
     log_queue.protect_streams()
@@ -279,7 +289,8 @@ def read_wanted(data: bytes) -> Wanted:
         is_shared = found.get("is_shared") is True
         envoys = dict(found.get("envoys", {}))
         gateways = {str(proxy_id): str(token) for proxy_id, token in found.get("gateways", {}).items()}
-        return Wanted(str(found["http_addr"]), str(found["log_level"]), tokens, is_shared, envoys, gateways)
+        handovers = dict(found.get("handovers", {}))
+        return Wanted(str(found["http_addr"]), str(found["log_level"]), tokens, is_shared, envoys, gateways, handovers)
     except (ValueError, KeyError, TypeError, AttributeError) as e:
         raise BadRequest(
             f"{FILE} in the data directory is damaged ({e!r}): restart the agent, which rewrites it"

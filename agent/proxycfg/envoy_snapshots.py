@@ -263,7 +263,8 @@ class EnvoyProxy(FollowedProxy):
     def _usable(self, table: Table, holder: Json) -> Json:
         config = proxy_config.usable(table, holder.get("config"))
         for key in [] if self.setting.takes_hatches else list(filter(proxy_config.is_escape_hatch, config)):
-            self._problems.append(HATCH_IS_OFF.format(key))
+            if not self._owner.takes_hatches:  # otherwise the sidecar is moving to its own Envoy
+                self._problems.append(HATCH_IS_OFF.format(key))
             del config[key]
         return config
 

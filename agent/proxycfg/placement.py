@@ -4,13 +4,14 @@ A placement maps each listener to its current step. The built-in proxy's snapsho
 from the same placement, so they always agree. `envoy/handover.py` moves listeners from step to step:
 
     to Envoy:                BUILTIN → OFFERED → ENVOY_JOINS → RELEASED → BUILTIN_DRAINS → (RECONNECTING →) ENVOY
+    with long connections:   BUILTIN_DRAINS → BUILTIN_LINGERS → ENVOY
     to the built-in proxy:   ENVOY → BUILTIN_JOINS → ENVOY_DRAINS → BUILTIN
     back while Envoy drains: ENVOY_DRAINS → REOFFERED → ENVOY_JOINS
 """
 
 from __future__ import annotations
 
-from enum import Enum
+from enum import Enum, auto
 
 from rostra.agent.definitions.proxy_kinds import uses_envoy
 from rostra.agent.proxycfg.upstreams import bind_of, upstreams_of
@@ -21,6 +22,14 @@ from rostra.mesh.fields import Json
 PUBLIC = "public"
 
 
+class Role(Enum):
+    """The part that an Envoy has in serving one proxy."""
+
+    SERVES = auto()
+    LISTENS = auto()  # beside the serving Envoy, as its successor or predecessor
+    DRAINS = auto()
+
+
 class Step(Enum):
     """A step in moving one listener between the built-in proxy and Envoy. The values are shown to operators."""
 
@@ -29,6 +38,7 @@ class Step(Enum):
     ENVOY_JOINS = "Envoy is starting to listen"
     RELEASED = "new connections go to Envoy"
     BUILTIN_DRAINS = "the built-in proxy finishes its connections"
+    BUILTIN_LINGERS = "the built-in proxy finishes its long-lived connections"
     RECONNECTING = "Envoy has it, and reconnects often in case the upstream's instances are still being handed over"
     ENVOY = "Envoy has it"
     BUILTIN_JOINS = "the built-in proxy is starting to listen"
@@ -41,7 +51,7 @@ class Step(Enum):
 
     @property
     def builtin_listens(self) -> bool:
-        return self not in (Step.BUILTIN_DRAINS, Step.RECONNECTING, Step.ENVOY)
+        return self not in (Step.BUILTIN_DRAINS, Step.BUILTIN_LINGERS, Step.RECONNECTING, Step.ENVOY)
 
     @property
     def envoy_serves(self) -> bool:

@@ -36,6 +36,7 @@ from rostra.agent.proxycfg.site_access import SiteAccess, anchors_of, issuers_of
 from rostra.agent.proxycfg.sites import Sites
 from rostra.agent.proxycfg.upstreams import (
     Instance,
+    bind_of,
     entries_in,
     resolve,
     upstreams_of,
@@ -146,6 +147,8 @@ class Resolved(NamedTuple):
     blocked: tuple[str, ...] = ()  # see `Sites`
     #: The public listener has a protective extension that this proxy cannot run, even on draining connections.
     denies_all: bool = False
+    #: The addresses of the upstream listeners that have such an extension.
+    protected: tuple[Address, ...] = ()
     #: Why new inbound calls fail as a result, or "".
     public_refusal: str = ""
 
@@ -341,7 +344,9 @@ class FollowedProxy:
         problems = (*sites.problems, *(tls_problems(tls) if resolved or public.builtin_listens else ()))
         # In the step RELEASED, new connections already go to Envoy, so callers do not notice the refusal.
         reported = {refusal for step, refusal in refusals if refusal and step is not Step.RELEASED}
+        protected = (bind_of(one) for one in upstreams_of(proxy) if protective_extension(proxy, one))
         return whole._replace(
+            protected=tuple(filter(None, protected))[:UPSTREAMS_MAX],
             problems=(*sorted(reported), *problems),
             settings=settings,
             tls=tls,
@@ -439,6 +444,7 @@ class FollowedProxy:
             peer_intentions=() if denies_all else answers.access.rules,
             exported_to=answers.access.exported_to,
             blocked=answers.resolved.blocked,
+            protected=answers.resolved.protected,
             incoming_tls=tls_settings(answers.resolved.tls, "Incoming"),
             outgoing_tls=tls_settings(answers.resolved.tls, "Outgoing"),
         )

@@ -33,7 +33,10 @@ _PERCENT = re.compile(r"%%|%([A-Z][A-Z0-9_]{2,})(?:\([^%)]*\))?(?::\d+)?%|%")
 #: The number of such variables in one extension. Each can copy a whole header.
 _VARIABLES_MAX = 16
 _CYCLE = "its authorization service is in turn authorized by this service: remove one of these builtin/ext-authz"
-_NEEDS_HATCHES = "builtin/lua needs proxy.escape_hatches in the agent's configuration, because a script can read keys"
+_NEEDS_HATCHES = (
+    "builtin/lua needs proxy.escape_hatches in the agent's configuration, because a script can read keys. "
+    "With that setting, it runs once the sidecar has moved to its own Envoy"
+)
 #: Arguments that are fields of Envoy's filters under the same name.
 _OF_BOTH_FILTERS = ("BootstrapMetadataLabelsKey", "IncludePeerCertificate", "FailureModeAllow")
 _OF_HTTP_FILTER = ("ClearRouteCache", "WithRequestBody")

@@ -19,7 +19,7 @@ from rostra.agent.xds import (
     tls,
 )
 from rostra.agent.xds.envoy_extensions import Extensions, extend
-from rostra.agent.xds.shapes import EXTENSIONS, KINDS, ROUTES, Compiled, Own
+from rostra.agent.xds.shapes import EXTENSIONS, KINDS, LISTENERS, ROUTES, Compiled, Own
 from rostra.agent.xds.traffic import Traffic
 from rostra.connect_proxy.snapshot import Address, ProxySnapshot
 from rostra.mesh.fields import Json
@@ -41,7 +41,10 @@ class Compiler:
         self._parts: dict[str, tuple[tuple[object, ...], Compiled]] = {}
         self._marked_routes: dict[str, Json] = {}
 
-    def compile(self, snapshot: ProxySnapshot, traffic: Traffic, *, is_behind: bool = False) -> Compiled:
+    def compile(
+        self, snapshot: ProxySnapshot, traffic: Traffic, *, is_behind: bool = False, drains: bool = False
+    ) -> Compiled:
+        """Return the proxy's resources. With `drains`, leave out its listeners."""
         s = snapshot
         mesh = traffic.own.entries.get(("mesh", "mesh"), {})
         own = Own(s.service, s.trust_domain, s.datacenter, s.default_allow, mesh, s.targets, self._scope, is_behind)
@@ -73,10 +76,13 @@ class Compiler:
                     if add is sidecar.add_public:
                         compiled.public_refusal = compiled.problems[0]
             self._parts[name] = (given, extensions), compiled
-            whole.resources |= compiled.resources
+            if drains or compiled.drains:
+                whole.resources |= {key: body for key, body in compiled.resources.items() if key[0] != LISTENERS}
+            else:
+                whole.resources |= compiled.resources
+                whole.extensions += compiled.extensions
             whole.problems += compiled.problems
             whole.notes += compiled.notes
-            whole.extensions += compiled.extensions
             whole.public_refusal = whole.public_refusal or compiled.public_refusal
             whole.required_marks |= compiled.required_marks
             whole.chains |= compiled.chains

@@ -126,6 +126,8 @@ class Compiled:
     chains: dict[str, bool] = field(default_factory=dict)
     #: The host and port of each listener, or its path and 0.
     addresses: set[tuple[str, int]] = field(default_factory=set)
+    #: The listeners of this part are left out, but their open connections still need its other resources.
+    drains: bool = False
 
     def add(self, kind: str, name: str, body: Json) -> str:
         """Add a resource, and return the scoped name by which others refer to it."""

@@ -78,8 +78,7 @@ def add_drained_public(compiled: Compiled, *given: Any) -> None:
     Use this while the removed listener drains, so that changes of intentions still apply to its open connections.
     """
     add_public(compiled, *given)
-    compiled.resources = {key: body for key, body in compiled.resources.items() if key[0] != LISTENERS}
-    compiled.addresses.clear()
+    compiled.drains = True
 
 
 def _port_is(port: int) -> Json:
@@ -115,12 +114,11 @@ def add_upstream(compiled: Compiled, outbound: Outbound, config: Json) -> None:
         hosts = [routes.host(name, routes.of_chain(compiled, outbound))]
         compiled.add(ROUTES, name, {"virtual_hosts": hosts, "response_headers_to_remove": [UNSENT]})
     chains = [{"filters": [_to_upstream(compiled, outbound, config)]}]
+    compiled.drains = outbound.drained is not None
     if hatches := outbound.config.get("envoy_listener_json"):
         compiled.add(LISTENERS, hatches[0].get("name", name), hatches[0])
-    elif outbound.bind is not None:
-        compiled.listener(
-            name, outbound.bind, chains, **_balance(outbound.config, "outbound"), **compiled.movable(outbound.bind)
-        )
+    elif at := outbound.bind or outbound.drained:
+        compiled.listener(name, at, chains, **_balance(outbound.config, "outbound"), **compiled.movable(at))
 
 
 def add_redirected(compiled: Compiled, at: Address, upstreams: tuple[Outbound, ...], config: Json) -> None:

@@ -158,7 +158,7 @@ def test_stream_is_judged_by_its_token_and_by_the_service_that_it_reached(site: 
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
-def test_handover_closes_the_streams_and_idle_connections_that_envoy_still_has(site: Site) -> None:
+def test_handover_keeps_the_streams_and_idle_connections_that_envoy_still_has(site: Site) -> None:
     agent = site.agent
     serve(agent, "api", site.app)
     web = site.websocket(*caller(agent, "web", "api"))
@@ -172,7 +172,10 @@ def test_handover_closes_the_streams_and_idle_connections_that_envoy_still_has(s
     proxy = {"Upstreams": [upstream], "Config": {"engine": "builtin"}}
     sidecar = {"Port": status(agent, "batch")["PublicListener"]["Port"], "Checks": [], "Proxy": proxy}
     agent.api.done("/v1/agent/service/register", {"Name": "batch", "Connect": {"SidecarService": sidecar}})
-    assert gets_closed(idle.sock)
-    assert gets_closed(stream)
+    idle.sock.settimeout(DRAIN_S + 15)
+    with pytest.raises(TimeoutError):
+        idle.sock.recv(1)
+    assert ask(idle).status == 200
+    assert echoes(stream)
     assert echoes(web)
     assert ask(at).status == 200

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from rostra.agent.envoy.process import SHORT_END_S
+from rostra.agent.envoy.process import SHORT_DRAIN_S, SHORT_END_S
 from rostra.agent.xds.program import find_envoy
 from tests.support.combinations import Caller, Mesh, Selection
 from tests.support.everyday_traffic import Calls, GrpcEcho, Held
@@ -57,6 +57,19 @@ def test_long_form(scenario):
     scenario.server_outage(SHORT_END_S + 30)  # also outlasts any short drain time of the events so far
     scenario.revocations(drain_s=5)
     scenario.second_destination()
+    scenario.kill_calling_proxies()
+    scenario.restart_calling_host()
+    assert not scenario.losses, scenario.processes.logs()
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_moves(scenario):
+    scenario.moves()
+    scenario.restart_agents(signal.SIGKILL)
+    with scenario.event("a minute later"):
+        let_pass(SHORT_DRAIN_S)
+    scenario.revocations(drain_s=1)
     assert not scenario.losses, scenario.processes.logs()
 
 
@@ -74,14 +87,19 @@ class MeshWithUnits(Mesh):
         self._envoy.unlink(missing_ok=True)
         self._envoy.symlink_to(program)
 
-    def start_agent(self, name, *flags, env=None):
+    def start_unit(self, name):
         data = self._processes.directory / name
+        (data / "proxies.sock").unlink(missing_ok=True)
         argv = [*ROSTRA, "connect", "proxies", f"-data-dir={data}", "-bind=127.0.0.1"]
         self.units[name] = self._processes.start(argv, env={"ROSTRA_ENVOY": str(self._envoy)})
-        eventually("the unit runs", (data / "proxies.lock").exists, 10)
+        eventually("the unit runs", (data / "proxies.sock").exists, 10)
+
+    def start_agent(self, name, *flags, env=None):
+        self.start_unit(name)
         tokens = f'initial_management = "{self._token}", default = "{self._token}"'
         acl = f'-hcl=acl {{ enabled = true, default_policy = "deny", tokens {{ {tokens} }} }}'
-        return super().start_agent(name, acl, *flags, env=env)
+        features = "-hcl=proxy { escape_hatches = true }", "-hcl=offline_start { mesh = true }"
+        return super().start_agent(name, acl, *features, *flags, env=env)
 
 
 class Scenario:
@@ -159,6 +177,32 @@ class Scenario:
         units = self.mesh.units.values()
         eventually("they take over", lambda: all(one.log.count("Envoy has taken over") >= count for one in units), 10)
 
+    def moves(self):
+        def configure(**config):
+            write(self.mesh.server, entry("proxy-defaults", "global", Config=config))
+
+        def have_moved():
+            proxies = (one.api.get("/v1/agent/connect/proxies").json() for one in self.mesh.agents.values())
+            return all("finishes" in note for of_agent in proxies for one in of_agent for note in one["Handovers"])
+
+        def count():
+            log = self.mesh.back.process.log
+            return log.count("handed over") + log.count("moved to another Envoy")
+
+        lua = {"Name": "builtin/lua", "Arguments": {"Listener": "inbound", "Script": "function envoy_on_request() end"}}
+        for name, edit in {
+            "Lua added": lambda: self._defaults(EnvoyExtensions=[lua]),
+            "Lua removed": self._defaults,
+            "bootstrap setting": lambda: configure(envoy_stats_tags=["team=a"]),
+            "engine = builtin": lambda: configure(engine="builtin"),
+            "engine = envoy": lambda: configure(engine="envoy", envoy_stats_tags=["team=b"]),
+        }.items():
+            with self.event(name, rounds=10):
+                before = count()
+                edit()
+                eventually("the sidecars have moved", lambda before=before: count() > before and have_moved(), 30, 0.2)
+            self.held.append(self._hold(self.web))
+
     def restart_agents(self, number):
         with self.event(f"agents restarted after {number.name}"):
             for agent in (self.mesh.front, self.mesh.back):
@@ -178,16 +222,41 @@ class Scenario:
             eventually("every leaf is renewed", lambda: not before & leaves(), 40, 0.5)
 
     def server_outage(self, for_s):
-        with self.event("server outage"):
-            pid = self.mesh.server.server_pid()
-            until = time.monotonic() + for_s
-            freeze(pid)
-            try:
-                eventually("the time has passed", lambda: time.monotonic() > until, for_s, 1)
-            finally:
-                send(pid, signal.SIGCONT)
-            eventually("the server is back", self.mesh.front.is_registered, 20)
-            self._wait_until_current()
+        with self.event("server outage"), self._without_server():
+            let_pass(for_s)
+
+    def kill_calling_proxies(self):
+        with self.event("caller's proxies killed"), self._calling_proxies_stopped():
+            kill(descendants(self.mesh.units["front"].pid))
+
+    def restart_calling_host(self):
+        mesh = self.mesh
+        with self._without_server(), self.event("host restarted without a server"), self._calling_proxies_stopped():
+            mesh.front.process.stop()
+            mesh.units["front"].stop()
+            mesh.start_unit("front")
+            self.processes.restart(mesh.front)
+
+    @contextmanager
+    def _without_server(self):
+        pid = self.mesh.server.server_pid()
+        freeze(pid)
+        try:
+            yield
+        finally:
+            send(pid, signal.SIGCONT)
+        eventually("the server is back", self.mesh.front.is_registered, 20)
+        self._wait_until_current()
+
+    @contextmanager
+    def _calling_proxies_stopped(self):
+        """Record how long calls fail after the block, and replace the connections that ended with the proxies."""
+        with self.calls.paused:
+            yield
+            began = time.monotonic()
+            eventually("calls succeed again", lambda: not self.calls.round(), 20, 0.1)
+            self.results.append(f"calls failed for {time.monotonic() - began:.1f} s after the next event")
+        self.held = [self._hold(self.web)]
 
     def revocations(self, drain_s):
         token = f"/v1/acl/token/{self._tokens['batch']}"
@@ -229,10 +298,7 @@ class Scenario:
             for app in apps.values():
                 app.close()
         with self.event("destination's proxies killed", rounds=20), self.calls.paused:
-            killed = descendants(mesh.units["spare"].pid)
-            for pid in killed:
-                send(pid, signal.SIGKILL)
-            eventually("they are gone", lambda: gone(killed))
+            kill(descendants(mesh.units["spare"].pid))
 
     def _revoke(self, name, revoke, held, drain_s):
         assert not held.ended
@@ -295,6 +361,17 @@ class Scenario:
             service = {"Name": one, "Connect": {"SidecarService": sidecar}}
             front.api.done(f"/v1/agent/service/register?token={token['SecretID']}", service)
         return Caller(front, name, "", {service: (front.host, port) for service, port in ports.items()})
+
+
+def let_pass(duration_s):
+    until = time.monotonic() + duration_s
+    eventually("the time has passed", lambda: time.monotonic() > until, duration_s + 2, 1)
+
+
+def kill(pids):
+    for pid in pids:
+        send(pid, signal.SIGKILL)
+    eventually("they are gone", lambda: gone(pids))
 
 
 def sidecars(name):

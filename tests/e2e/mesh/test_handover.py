@@ -9,13 +9,12 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from typing import Any
 
 import pytest
 
-from rostra.connect_proxy.hot_restart import DRAIN_S
 from tests.support.mesh_entries import entry, intentions
 from tests.support.processes import Agent, Processes, eventually, free_port
 from tests.support.traffic import (
@@ -183,15 +182,3 @@ def test_open_connections_outlive_a_handover_and_still_obey_intentions(site: Sit
         eventually("it has applied that", lambda: status(site.agent, "api")["Envoy"]["Current"])
         assert outcome(kept) == 403
         assert finish(through_envoy) == b"HTTP/1.1 200"
-
-
-@pytest.mark.long
-def test_a_connection_that_never_ends_is_closed_after_the_drain_and_new_requests_go_on(site: Site) -> None:
-    with load(site.web, RATE) as allowed, socket.create_connection(site.web, 60) as idle:
-        site.speak("http")
-        site.handed_over(1)
-        idle.settimeout(5 * DRAIN_S)
-        with suppress(ConnectionResetError):
-            assert idle.recv(1) == b""
-        site.settled("envoy")
-    assert set(allowed) == {"a"}, allowed
