@@ -54,12 +54,17 @@ def check_lockout(
         raise BadRequest("Blocking the request's authorization token is not permitted: use another management token")
     after = _tables_after(command, tables)
     deleted_method = command.name if isinstance(command, DeleteMethod) else None
-    for candidate in chain((accessor,), tables.tokens.rows):
-        token = after.tokens.get(candidate)
+    changed = getattr(command, "accessor", None)
+    examined = set()
+    for candidate, stored in chain([(accessor, own)], tables.tokens.rows.items()):
+        token = after.tokens.get(candidate) if candidate == changed else stored
         if token is None or 0 < token.expires_ms <= now_ms or (token.method and token.method == deleted_method):
             continue
-        if candidate in tables.blocks.rows:
+        # Only its template and its datacenters decide whether an identity grants acl:write.
+        links = token.policies, token.roles, *[(template, sites) for template, _, sites in token.identities]
+        if links in examined or candidate in tables.blocks.rows:
             continue
+        examined.add(links)
         if tokens.authorizer(after, token).acl_write():
             return
     raise BadRequest(
