@@ -60,7 +60,6 @@ async def test_reads_and_renewals_continue_until_a_server_has_finished(tmp_path)
         links = [cluster.session(leader), cluster.session(follower)]
 
         async with paused(cluster, DestroySession("ending")) as held:
-            listing = asyncio.create_task(links[0].read(KeyNames("")))
             acquire = asyncio.create_task(leader.node.own_write(SetKey("lock", b"", acquire="other"), hold_s=120))
             for link in links:
                 for mode in ("default", "consistent"):
@@ -75,6 +74,7 @@ async def test_reads_and_renewals_continue_until_a_server_has_finished(tmp_path)
             await eventually(lambda: not fastest.node.store.is_partly_applied)
             shown_index = fastest.node.store.index
             barriers = [link.barrier("default") for link in links]
+            listing = asyncio.create_task(links[0].read(KeyNames("")))
             done, _ = await asyncio.wait([listing, *barriers], timeout=0.2)
             assert not done
 

@@ -202,7 +202,7 @@ class Read(Question):
 
     def ask(self, server: Server) -> None:
         raft = server.raft
-        if self.mode == "default" and raft is not None and raft.is_leader and raft.lease_valid():
+        if self.mode == "default" and raft is not None and raft.lease_valid() and raft.applied_all:
             self.answered(server, server.look(self.key))  # as the endpoint does, without a task
         else:
             server.ask(self, server.read(self.mode, self.key))

@@ -484,7 +484,7 @@ class Server:
         """Return (the state's index, the response's index, the value)."""
         if not self.is_up:
             raise NoLeader
-        await self.node.barrier(mode)
+        await self.node.barrier(mode, is_of_query=True)
         return self.look(key)
 
     def look(self, key: str) -> tuple[int, int, bytes | None]:
