@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import orjson
@@ -125,17 +125,22 @@ async def services(request: Request, agent: Agent) -> Response:
 
 async def _merge_names(bodies: Sequence[bytes]) -> bytes:
     """Merge the services of several datacenters, each with the tags that it has in any of them."""
-    named = (one for body in bodies for one in orjson.loads(body).items())
+    named = ((name, tuple(tags)) for body in bodies for name, tags in orjson.loads(body).items())
     return await encode_json(await _tags_by_name(named))
 
 
 async def _tags_by_name(instances: Iterable[Row]) -> dict[str, list[str]]:
     """Combine (service name, tags) pairs. Names and tags are sorted."""
-    found: defaultdict[str, set[str]] = defaultdict(set)
+    first: dict[str, tuple[str, ...]] = {}
+    others: defaultdict[str, set[str]] = defaultdict(set)  # rare: the instances of a service mostly have equal tags
     async for some in in_slices(instances):
         for name, tags in some:
-            found[name].update(tags)
-    return {name: sorted(found[name]) async for names in in_slices(await sorted_in_slices(found)) for name in names}
+            if first.setdefault(name, tags) != tags:
+                others[name].update(tags)
+    async for name, more in paced(others.items()):
+        first[name] += tuple(more)
+    in_order = cache(lambda tags: sorted(set(tags)))
+    return {name: in_order(first[name]) async for names in in_slices(await sorted_in_slices(first)) for name in names}
 
 
 async def _selected_instances(request: Request) -> list[Row]:
