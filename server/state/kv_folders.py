@@ -5,7 +5,8 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from os.path import commonprefix
+from itertools import takewhile
+from operator import eq
 from typing import ClassVar
 
 from sortedcontainers import SortedList
@@ -73,7 +74,8 @@ class Folders:
         length = at + len(self.separator)
         place = bisect_left(self.stems, key)
         for stem in self.stems[max(0, place - 1) : place + 1]:
-            length = max(length, len(commonprefix((key, stem))) + 1)  # noqa: RUF071 - keys are not paths
+            common_chars = sum(takewhile(bool, map(eq, key, stem)))
+            length = max(length, common_chars + 1)
         return key[:length] if length <= len(key) else ""
 
 

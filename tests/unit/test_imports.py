@@ -130,6 +130,7 @@ PURE = {
     "server.state": {
         "base64",
         "bisect",
+        "heapq",
         "collections",
         "dataclasses",
         "functools",
