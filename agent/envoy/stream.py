@@ -60,6 +60,7 @@ class Fed:
     since: float
     view: View | None = None
     compiled: Compiled | None = None
+    compiled_s: float = 0.0
     held: Holder | None = None
     is_behind: bool = False
     drains: bool = False  # `compiled` has no listeners, because another Envoy has taken over
@@ -229,6 +230,7 @@ class Feed:
                     compiled, changes = await asyncio.to_thread(fed.compile, view, drains)
                 fed.drains = drains
                 fed.compiled = compiled
+                fed.compiled_s = clock()
                 fed.view = view
                 self._want(changes, clock())
                 self.session.postpone(jwt.postponed(before.resources if before else {}, compiled.resources), clock())

@@ -56,6 +56,7 @@ class Configuration(NamedTuple):
     chains: Mapping[str, bool]
     #: The same for the other Envoys of a moving sidecar, in which its chains have other IDs.
     other_chains: tuple[Mapping[str, bool], ...] = ()
+    compiled_s: float = math.inf
 
 
 class _RequestRules(NamedTuple):
@@ -116,7 +117,7 @@ class Authorizer:
 
     configuration_of: Callable[[str], Configuration | None]
     why_closed: Callable[[Chain], str]
-    #: By chain and peer's URI: when the peer was first and last reported while it was denied.
+    #: By chain and peer's URI: when the peer was denied, and when it was last reported.
     _draining: dict[tuple[Chain, str], tuple[float, float]] = field(default_factory=dict)
     _rules: dict[str, _Rules] = field(default_factory=dict)
     _requests: LimitedMap[int, bool] = field(default_factory=lambda: LimitedMap(REQUESTS_MAX))
@@ -157,7 +158,7 @@ class Authorizer:
         ):
             rules = self._rules[chain.proxy_id] = _Rules(current)
         denial = rules.denial(chain, uri)
-        since_s = self._draining.pop((chain, uri), (now_s,))[0]
+        since_s = self._draining.pop((chain, uri), (min(current.compiled_s, now_s),))[0]
         if denial and denial.drain_s and len(self._draining) < DRAINING_MAX:
             self._draining[chain, uri] = since_s, now_s
             if now_s < since_s + denial.drain_s:
@@ -194,7 +195,7 @@ class _Rules:
         return self._denials[chain, uri]
 
     def _decide(self, chain: Chain, uri: str) -> _Denial | None:
-        snapshot, traffic, chains, other_chains = self.current
+        snapshot, traffic, chains, other_chains, _ = self.current
         chains = next((one for one in (chains, *other_chains) if chain.id in one), chains)
         required = protections_of(self._extensions, chain.direction, chains.get(chain.id, chain.is_http))
         if not set(required) <= set(chain.protections):

@@ -123,7 +123,7 @@ def configuration_of(envoys: Envoys, proxy_id: str) -> Configuration | None:
     for fed in feds:
         if fed.view and fed.compiled:
             others = tuple(one.compiled.chains for one in feds if one.compiled and one.scope != fed.scope)
-            return Configuration(fed.view.snapshot, fed.view.traffic, fed.compiled.chains, others)
+            return Configuration(fed.view.snapshot, fed.view.traffic, fed.compiled.chains, others, fed.compiled_s)
     return None
 
 

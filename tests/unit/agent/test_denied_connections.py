@@ -70,6 +70,12 @@ def test_drain_time_counts_from_the_first_denied_report_and_restarts_after_an_al
     assert not authorizer.denied(batch, 100)
 
 
+def test_late_report_does_not_extend_the_drain_time() -> None:
+    authorizer = authorizer_of(denying(5000)._replace(compiled_s=10))
+    batch = report(caller=uri("batch"))
+    assert [bool(authorizer.denied(batch, now_s)) for now_s in (11.5, 14.9, 15)] == [False, False, True]
+
+
 def test_keep_leaves_connections_open_unless_too_many_callers_drain(monkeypatch: pytest.MonkeyPatch) -> None:
     authorizer = authorizer_of(denying(KEEP))
     batch = report(caller=uri("batch"))
