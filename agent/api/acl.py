@@ -49,7 +49,6 @@ from rostra.server.state.acl import (
     ANONYMOUS,
     ANONYMOUS_SECRET,
     HIDDEN,
-    LARGE_RULES_LEVEL,
     LINKS_MAX,
     MANAGEMENT,
     RULES_BYTES_MAX,
@@ -401,11 +400,6 @@ async def set_policy(request: Request, agent: Agent) -> Response:
         if needs_new_parser and e.reason is Reason.LEVEL_TOO_LOW:
             raise Conflict(f"{e.message}. {_OLD_PARSER}") from None
         raise
-    if command.is_large() and may_have_followers(agent):
-        warning = (
-            f"a following datacenter below feature level {LARGE_RULES_LEVEL} stops replicating at this large policy"
-        )
-        remarks = f"{remarks}; {warning}" if remarks else warning
     if command.exists:
         request.revoked = SOME_ACCESS
     with after_write():

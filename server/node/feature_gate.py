@@ -128,6 +128,21 @@ class ClusterLevel:
         if needed > allowed:
             raise self.too_early(kind, needed)
 
+    def check_replicated(self, feature: str, needed: int) -> None:
+        """Raise Conflict unless this cluster and its secondary datacenters have a feature level.
+
+        A secondary stops replicating at data that it cannot store, and would then miss revocations.
+        """
+        if needed > self.in_force:
+            raise self.too_early(feature, needed)
+        tables = self._node.store.tables
+        for link in tables.links.rows.values():
+            if link.is_datacenter and link.primary == tables.cluster.rows[""].datacenter and link.level < needed:
+                raise Conflict(
+                    f"{feature} needs level {needed}, and the secondary datacenter {link.name} is at {link.level}:"
+                    " finish its upgrade first"
+                )
+
     def too_early(self, kind: str, needed: int) -> Conflict:
         return Conflict(
             f"{kind} needs level {needed}, this cluster is at {self.in_force}: {self._obstacles(needed)}",

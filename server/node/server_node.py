@@ -485,8 +485,8 @@ class ServerNode:
                 raise NoLeader
             is_of_copier = caller is not None and caller.token == self.copier_secret
             check_home(store.tables, command, is_of_client=caller is not None, is_of_copier=is_of_copier)
-        if isinstance(command, SetPolicy) and command.is_large() and self.level.in_force < LARGE_RULES_LEVEL:
-            raise self.level.too_early(f"a policy of more than {SMALL_RULES_CHARS_MAX} characters", LARGE_RULES_LEVEL)
+        if isinstance(command, SetPolicy) and command.is_large():
+            self.level.check_replicated(f"a policy of more than {SMALL_RULES_CHARS_MAX} characters", LARGE_RULES_LEVEL)
         if kind in NEEDS:
             self.level.check(kind, args)
         if (before_log := getattr(command, "before_log", None)) is not None:

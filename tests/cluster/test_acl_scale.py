@@ -11,6 +11,7 @@ from rostra.server.methods import acl as acl_methods
 from rostra.server.node import policies, server_node
 from rostra.server.state.acl import RULES_BYTES_MAX
 from rostra.server.state.kv import GetKey, ListKeys, SetKey
+from rostra.server.state.link import SetLink
 from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied
@@ -120,6 +121,18 @@ async def test_policy_limits_are_named(tmp_path):
         assert "policy size limit" in reply.text
         reply = await call(api, MANAGEMENT_TOKEN, "PUT", "acl/policy", {"Name": "p", "Rules": large("read", 65_537)})
         assert "a policy of more than 65536 characters needs level 7" in reply.text
+
+
+async def test_large_policy_is_refused_while_a_secondary_could_not_replicate_it(tmp_path):
+    async with acl_cluster(tmp_path) as (server, (api,)):
+        await eventually(lambda: server.node.level.in_force >= 7)
+        policy = {"Name": "p", "Rules": large("read", 65_537)}
+        await server.node.own_write(SetLink("dc2", {"cluster_id": "other", "primary": "dc1", "level": 6}))
+        reply = await call(api, MANAGEMENT_TOKEN, "PUT", "acl/policy", policy)
+        assert reply.status == 409
+        assert "the secondary datacenter dc2 is at 6" in reply.text
+        await server.node.own_write(SetLink("dc2", {"level": 7}))
+        await manage(api, "PUT", "acl/policy", policy)
 
 
 async def test_who_can_evaluates_similar_tokens_once(tmp_path, monkeypatch):
