@@ -525,7 +525,7 @@ class ServerLink(ServerRequests):
                     reply = await by_deadline(client.call("barrier", mode, since), deadline)
                     answers = [None] * len(reads or ())
             except Timeout:
-                raise NoLeader from None
+                raise self._late_read_error() from None
             except Lost:
                 if time.monotonic() >= deadline:
                     raise
