@@ -73,10 +73,9 @@ def measured(
 def _of_state(node: ServerNode) -> dict[str, float]:
     tables = node.store.tables
     active = next((root for root in tables.roots.rows.values() if root.active), None)
-    roles = [member.role for member in tables.members.rows.values() if member.status == "alive"]
     return {
-        "members.servers": roles.count("server"),
-        "members.clients": roles.count("client"),
+        "members.servers": tables.alive_members["server"],
+        "members.clients": tables.alive_members["client"],
         "server.isLeader": int(node.is_leader),
         "rpc.queries_blocking": len(node.watches),
         "state.nodes": len(tables.nodes.rows),

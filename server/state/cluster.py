@@ -319,6 +319,8 @@ class ClusterResource(
         )
         #: Indexes of member names: by lower-case name, by key hash and by node ID.
         self._marked: dict[str, tuple[str, ...]] = {}
+        #: The number of members with the status "alive", by role.
+        self.alive_members = dict.fromkeys(ROLES, 0)
         #: Private keys, which no query reads. A restore treats those of the mesh CA's roots like the roots.
         self.secrets: Table[str, str] = Table("secrets", stays=lambda name: name.startswith(CLUSTER_CA_KEY), part="ca")
 
@@ -337,6 +339,9 @@ class ClusterResource(
         return [row for row in map(self.members.get, sorted(names)) if row is not None]
 
     def _member_changed(self, name: str, old: MemberRow | None, new: MemberRow | None) -> None:
+        for member, step in ((old, -1), (new, 1)):
+            if member is not None and member.status == "alive" and member.role in ROLES:
+                self.alive_members[member.role] += step
         before, after = ({name.lower(), row.key_hash, row.node_id} - {""} if row else set() for row in (old, new))
         for mark in before - after:
             if others := tuple(one for one in self._marked.pop(mark) if one != name):

@@ -19,6 +19,7 @@ from typing import ClassVar, NamedTuple
 
 from rostra.server.state.cluster import CLUSTER_CA_KEY, FORMER_CA_KEY, NEXT_CA_KEY
 from rostra.server.state.effects import TrustChanged
+from rostra.server.state.pacing import paced
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.rows import MemberRow
 from rostra.server.state.transaction import PublicQuery, ServerCommand, Tables, Tx, UnfilteredQuery, View
@@ -156,7 +157,8 @@ class TrustSecret(ServerCommand):
     def apply(self, tx: Tx) -> None:
         row = tx.tables.cluster_ca.get("") or ClusterCaRow()
         ca = hash_of(trust_of(tx.tables).ca_pem)
-        dependent = [m.name for m in tx.tables.members.rows.values() if m.status != "left" and ca not in m.anchors]
+        members = paced(tx.tables.members.rows.values())
+        dependent = [m.name for m in members if m.status != "left" and ca not in m.anchors]
         if dependent and not self.trusts_secret:
             names = ", ".join(dependent[:8])
             raise Conflict(f"{len(dependent)} nodes have no certificate of the cluster CA yet and need it: {names}")

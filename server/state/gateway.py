@@ -5,9 +5,11 @@ They have no tables of their own: the results join config entries with instances
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
+from operator import itemgetter
 from typing import ClassVar
 
 from rostra.acl.authorizer import Authorizer
@@ -63,13 +65,19 @@ class GatewayInstances(PublicQuery):
     def _leads(self, tables: Tables, gateway: Json) -> bool:
         name = self.service.lower()
         protocol = protocol_of(self.service, partial(find_entry, tables))[0]
-        keys = (key for key in tables.entries_needing.get(("service", name), ()) if key[0] in ROUTES)
+        needing = tables.entries_needing.get(("service", name), [])
+        keys = (key for kind in ROUTES for key in _of_kind(needing, kind))
         fits_wildcard = (self._sidecar_name in tables.instances_of) == self.is_ingress
         return gateway["Kind"] in self._kinds and any(
             one["Name"].lower() == name
             or (one["Name"] == "*" and fits_wildcard and listener.get("Protocol", protocol) == protocol)
             for listener, one in behind(gateway, (tables.entries.rows[key].entry for key in keys))
         )
+
+
+def _of_kind(keys: list[Pair], kind: str) -> list[Pair]:
+    """Return the keys of one kind from a sorted list of entry keys."""
+    return keys[bisect_left(keys, kind, key=itemgetter(0)) : bisect_right(keys, kind, key=itemgetter(0))]
 
 
 @dataclass(frozen=True, slots=True)

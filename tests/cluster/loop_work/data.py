@@ -6,7 +6,7 @@ import uuid
 
 import msgpack
 
-from rostra.server.state.acl import SetPolicy, SetRole, SetToken
+from rostra.server.state.acl import AddTokenKey, SetPolicy, SetRole, SetToken
 from rostra.server.state.auth_method import SetBinding, SetMethod
 from rostra.server.state.authority import ReportBundles
 from rostra.server.state.catalog import Register
@@ -79,6 +79,7 @@ def _keys(size):
 
 
 def _acls(size):
+    yield AddTokenKey("key", "sealed")
     for n in range(size):
         one = id_of(n)
         yield SetPolicy(one, {"name": f"policy-{n}", "rules": 'service "web" { policy = "read" }'})
@@ -86,7 +87,7 @@ def _acls(size):
         yield SetMethod(f"method-{n}", {"type": "jwt", "config": {}})
         yield SetBinding(one, {"method": "method-0", "bind_type": "role", "bind_name": "role-0"})
         token = {"hash": f"{n:064x}", "policies": (FIRST,), "roles": (FIRST,), "method": "method-0"}
-        yield SetToken(one, token, sealed="sealed")
+        yield SetToken(one, token, sealed="key:sealed")
 
 
 def _mesh(size):

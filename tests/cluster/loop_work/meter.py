@@ -24,7 +24,7 @@ LINE_S = 20e-6
 LINE_CPU_S = 50e-9
 #: Constants with such names count the rows of a slice. They are lowered to ROWS, so that little data fills a slice.
 ROW_LIMITS = re.compile(
-    r"_?(SLICE(_[A-Z]{2,})?|(BATCH|CHUNK|COPIED|PAGE|PART)_(ROWS|KEYS|LOSSES)|(FREED_|ROWS_|SENT_)?AT_ONCE|STEP_WORK"
+    r"_?(SLICE(_[A-Z]{2,})?|(BATCH|CHUNK|COPIED|JOIN|SORT|PAGE|PART)_(ROWS|KEYS|LOSSES)|(FREED_|ROWS_|SENT_)?AT_ONCE|STEP_WORK"
     r"|DRAINED_ITEMS|CATCH_UP_ROWS_MAX|SORTED_TOKENS_MAX)"
 )
 ROWS = 25

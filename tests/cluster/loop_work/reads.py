@@ -47,7 +47,8 @@ _RACK = "node-meta=rack:r1"
 EXAMPLES = [
     *large("app/tree/", "kv/app/tree/?recurse", "kv/app/tree/?keys", "kv/app/tree/?keys&separator=/"),
     *large("app/tree/", "rostra/history/kv/app/tree/?recurse", "rostra/history/kv/app/tree/?recurse&at={old}"),
-    *large("app/tree/", "rostra/rollback/kv/app/tree/?recurse&to={old}", "rostra/changes/kv/app/tree/"),
+    *large("app/tree/", "rostra/rollback/kv/app/tree/?recurse&to={old}"),
+    *small("app/tree/", "rostra/changes/kv/app/tree/?limit=50"),
     *small("app/tree/", "kv/app/?keys&separator=/", "kv/app/tree/0/key", "rostra/history/kv/app/tree/0/key"),
     *small(FIRST, "kv/app/locks/0?why", f"session/info/{FIRST}", f"query/{FIRST}", "query/query-0/explain"),
     *large("hub", "session/list", "session/node/hub"),
@@ -138,11 +139,9 @@ EXAMPLES = [
         "internal/page/certificate/s1",
         "internal/page/totals?details",
         f"link/{PEER}",
-        "rostra/timeline?limit=1000",
-        "rostra/timeline?service=web",
-        "rostra/health-history/service/web",
-        "rostra/health-history/node/hub",
     ),
+    *small("svc-", "rostra/timeline?limit=50", "rostra/timeline?service=web", "rostra/health-history/node/hub"),
+    *small("node-", "rostra/health-history/service/web"),
     Read("txn", "app/tree/", True, "PUT", [{"KV": {"Verb": "get-tree", "Key": "app/tree/"}}]),
     Read(
         "connect/intentions/lint",
