@@ -12,6 +12,7 @@ from typing import Any, ClassVar, NamedTuple
 from rostra.server.state.effects import BecameHome, MigrationBegun, SessionCreated
 from rostra.server.state.kv import IMPORTED, remove_row, write_row
 from rostra.server.state.lock import Ending, begin_hold, end_hold
+from rostra.server.state.pacing import paced
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.restore import INDEX_MARGIN
 from rostra.server.state.rows import KVRow, SessionRow, session_row
@@ -163,13 +164,13 @@ class SetPhase(ServerCommand):
 
     def _become_home(self, tx: Tx, row: MigrationRow) -> None:
         tables = tx.tables
-        for name in row.agents:
+        for name in paced(row.agents):
             if not tables.attached_hosts.get(name):
                 raise Conflict(f"host {name} is not fronted")
         if len(tables.sessions.rows) != self.sessions:
             raise Conflict("a check has failed in Rostra, and has ended a session that Consul still has")
         delays = dict(self.lock_delays)
-        for key, past in sorted(tables.past_holds.rows.items()):
+        for key, past in paced(sorted(tables.past_holds.rows.items())):
             if past.lock_delay_ms and key not in delays:
                 tx.put(tables.past_holds, key, past._replace(lock_delay_ms=0))
         tx.effect(BecameHome(self.lock_delays))

@@ -53,7 +53,10 @@ def pairs_between(
 ) -> Iterator[Difference]:
     """Pair the rows of the tables in `replacement` for which `selects(table, key, row)` is true."""
     for name, rows in replacement.items():
-        for key in chain(current[name], (key for key in rows if key not in current[name])):
+        for place, key in enumerate(chain(current[name], rows)):
+            if place >= len(current[name]) and key in current[name]:
+                yield None, None  # already paired; skipping silently would keep the caller from pausing
+                continue
             old, new = (row if selects(name, key, row) else None for row in (current[name].get(key), rows.get(key)))
             yield old, new
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import uuid
+from unittest import mock
 
 import msgpack
 
@@ -21,6 +22,7 @@ from rostra.server.state.link_peering import EstablishPeering
 from rostra.server.state.prepared_query import SetQuery
 from rostra.server.state.revoked import RevokeKey
 from rostra.server.state.session import CreateSession
+from tests.support.entries import encode_entry
 from tests.support.ports import kept_port
 
 ADDRESS = "127.0.0.1"
@@ -38,6 +40,16 @@ FIRST = id_of(0)
 def commands(size):
     for part in (_catalog, _keys, _acls, _mesh, _imports):
         yield from part(size)
+
+
+def load(apply, cluster_id, commands, at_ms=0):
+    """Apply commands without the Raft log and without pauses, which is several times faster."""
+    with mock.patch("rostra.server.state.pacing.STEP_WORK", 1 << 30):
+        for command in commands:
+            entries = [encode_entry(command, cluster_id=cluster_id, at_ms=at_ms)]
+            while not (results := apply(entries)):
+                pass
+            assert results[0][0] == "ok", (command, results)
 
 
 def instance(node, service, status="passing", **fields):

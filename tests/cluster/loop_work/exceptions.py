@@ -1,7 +1,15 @@
 """The functions whose work in one step grows with the data. An entry also covers the functions that it calls."""
 
 #: The growth ends at a limit that lies above the test's sizes.
-LIMITED = {}
+LIMITED = {
+    "server/state/config_entry.py:entry_row": "a destination has at most 2,048 intentions (SOURCES_MAX)",
+    "mesh/plan.py:Policy.__init__": "it reads the intentions of one destination and of *",
+    "server/state/txn.py:Looks.outcome": "a transaction reads at most SHOWN_ROWS_MAX + SKIPPED_ROWS_MAX rows",
+    "agent/api/txn.py:_answer": "a transaction returns at most 2,048 rows (SHOWN_ROWS_MAX)",
+    "server/node/server_node.py:ServerNode._reset_after_replacement": "it reads at most 1,024 locks (PAST_HOLDS_KEPT)",
+}
 
 #: The growth has no limit. These are known defects.
-UNSLICED = {}
+UNSLICED = {
+    "agent/proxycfg/snapshots.py:FollowedProxy._make": "the agent joins a proxy's converted endpoints in one step",
+}

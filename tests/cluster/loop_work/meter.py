@@ -24,10 +24,10 @@ LINE_S = 20e-6
 LINE_CPU_S = 50e-9
 #: Constants with such names count the rows of a slice. They are lowered to ROWS, so that little data fills a slice.
 ROW_LIMITS = re.compile(
-    r"_?(SLICE(_[A-Z]{2,})?|(BATCH|CHUNK|COPIED|JOIN|SORT|PAGE|PART)_(ROWS|KEYS|LOSSES)|(FREED_|ROWS_|SENT_)?AT_ONCE|STEP_WORK"
-    r"|DRAINED_ITEMS|CATCH_UP_ROWS_MAX|SORTED_TOKENS_MAX)"
+    r"_?(SLICE(_[A-Z]{2,})?|(BATCH|CHUNK|COPIED|JOIN|PAGE|PART)_(ROWS|KEYS|LOSSES)|(FREED_|ROWS_|SENT_)?AT_ONCE|STEP_WORK"
+    r"|(DRAINED|RUN)_ITEMS|CATCH_UP_ROWS_MAX|SORTED_TOKENS_MAX)"
 )
-ROWS = 25
+ROWS = 20
 
 _SOURCE = os.path.dirname(rostra.__file__) + "/"
 _TESTS = os.path.dirname(__file__) + "/test_"
@@ -123,9 +123,12 @@ def _modules():
 
 def _shorten_slices(monkeypatch):
     for module in _modules():
-        for name in filter(ROW_LIMITS.fullmatch, list(vars(module))):
-            monkeypatch.setattr(module, name, min(ROWS, getattr(module, name)))
+        for name, value in list(vars(module).items()):
+            if isinstance(value, int) and value > ROWS and ROW_LIMITS.fullmatch(name):
+                monkeypatch.setattr(module, name, ROWS)
     monkeypatch.setattr(in_slices, "__defaults__", (ROWS, *in_slices.__defaults__[1:]))
+    for budget in ("rostra.runtime.slices.BUDGET_S", "rostra.runtime.sliced.SLICE_S"):
+        monkeypatch.setattr(budget, 100 * LINE_S)  # a step for each row would make the test slow
     monkeypatch.setattr("rostra.wire.scheduler.FLOOD_PAUSE_S", 0.0)  # the slicing clock stands during a pause
 
 

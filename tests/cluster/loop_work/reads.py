@@ -30,6 +30,21 @@ class Read:
         assert reply.body.count(self.text.encode()) >= (site.size - 1 if self.is_large else 1), reply.body[:300]
 
 
+class RestrictedRead(Read):
+    """A request with a token that may read only one key of the tree, and one node."""
+
+    @property
+    def name(self):
+        return f"{super().name} with few permissions"
+
+    async def run(self, site):
+        rules = 'key "app/tree/9/key" { policy = "read" } node "node-9" { policy = "read" }'
+        policy = await site.request("PUT", "acl/policy", {"Name": f"few-{site.node.store.index}", "Rules": rules})
+        token = await site.request("PUT", "acl/token", {"Policies": [{"ID": policy.json["ID"]}]})
+        (found,) = (await site.request("GET", self.path, token=token.json["SecretID"])).json
+        assert self.text in str(found)
+
+
 def large(text, *paths):
     return [Read(path, text, is_large=True) for path in paths]
 
@@ -42,6 +57,7 @@ def small(text, *paths):
 IMPORTANT_PARAMETERS = {"filter", "node-meta", "recurse", "separator"}
 
 _PAIR = "source=svc-0&destination=web"
+_CALLER = f"spiffe://{FIRST}.consul/ns/default/dc/dc1/svc/svc-0"
 _RACK = "node-meta=rack:r1"
 
 EXAMPLES = [
@@ -140,8 +156,13 @@ EXAMPLES = [
         "internal/page/totals?details",
         f"link/{PEER}",
     ),
-    *small("svc-", "rostra/timeline?limit=50", "rostra/timeline?service=web", "rostra/health-history/node/hub"),
-    *small("node-", "rostra/health-history/service/web"),
+    *small("svc-", "rostra/timeline?limit=50", "rostra/timeline?service=web&limit=50", "rostra/health-history/node/hub?limit=50"),
+    *small("node-", "rostra/health-history/service/web?limit=50"),
+    RestrictedRead("kv/app/?keys&separator=/", "app/tree/"),
+    RestrictedRead("kv/app/?recurse", "app/tree/9"),
+    RestrictedRead("catalog/nodes", "node-9"),
+    Read("discovery-chain/svc-0", "web", method="POST", body={}),
+    Read("agent/connect/authorize", "Authorized", method="POST", body={"Target": "web", "ClientCertURI": _CALLER}),
     Read("txn", "app/tree/", True, "PUT", [{"KV": {"Verb": "get-tree", "Key": "app/tree/"}}]),
     Read(
         "connect/intentions/lint",

@@ -18,7 +18,6 @@ from rostra.server.settings import ServerSettings
 from rostra.wire.feature_level import LEVEL
 from tests.cluster.loop_work import data
 from tests.support.acl_cluster import MANAGEMENT_TOKEN
-from tests.support.entries import encode_entry
 from tests.support.ports import kept_port
 from tests.support.waiting import eventually
 from tests.unit.agent.conftest import Api
@@ -37,20 +36,15 @@ class Site:
         self.size = size
 
     def load(self, commands):
-        """Apply commands without the Raft log, which is several times faster."""
-        for command in commands:
-            entry = encode_entry(command, cluster_id=self.node.cluster_id, at_ms=self.node.wall_ms())
-            while not (results := self.node.apply((entry,))):
-                pass
-            assert results[0][0] == "ok", (command, results)
+        data.load(self.node.apply, self.node.cluster_id, commands, self.node.wall_ms())
 
-    async def request(self, method, path, body=None, status=200):
+    async def request(self, method, path, body=None, status=200, token=MANAGEMENT_TOKEN):
         """Send a request from another thread, whose work is not counted."""
         if "{old}" in path:
             path = path.replace("{old}", str(self.old_index))
         path = path.replace("{now}", str(self.node.store.index))
         target = quote(f"/v1/{path}", safe="/?&=:")
-        reply = await self.api.call(method, target, body, {"X-Consul-Token": MANAGEMENT_TOKEN})
+        reply = await self.api.call(method, target, body, {"X-Consul-Token": token})
         assert reply.status == status, (path, reply.status, reply.text)
         return reply
 

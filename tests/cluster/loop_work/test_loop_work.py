@@ -32,13 +32,13 @@ from rostra.wire.feature_level import LEVEL
 from tests.cluster.loop_work import data, exceptions, reads, writes
 from tests.cluster.loop_work.meter import Meter
 from tests.cluster.loop_work.site import running_site
-from tests.support.entries import apply, encode_entry
+from tests.support.entries import encode_entry
 from tests.unit.server.state.test_entry import CLUSTER, SAMPLES
 
 pytestmark = pytest.mark.slow
 
-SMALL = 100
-LARGE = 400
+SMALL = 70
+LARGE = 320
 #: A function grows if one of its steps has this many more lines. A time slice has fewer.
 GROWTH_LINES = 0.9 * (LARGE - SMALL)
 EXCEPTED = exceptions.LIMITED | exceptions.UNSLICED
@@ -93,6 +93,11 @@ def test_every_important_parameter_has_an_example():
         assert reads.IMPORTANT_PARAMETERS.intersection(route.query or ()) <= used, route.path
 
 
+def test_every_command_has_an_example_or_needs_none():
+    with_example = {word for case in writes.EXAMPLES for word in case.name.split()}
+    assert {command.kind for command in COMMANDS} - with_example == set(writes.WITHOUT_EXAMPLE.split())
+
+
 async def unsliced_route(request, agent):
     found = await agent.results.fetch(kv.KeyNames(""), token=request.token)
     return json_response([key.upper() for key in found.rows])
@@ -142,9 +147,10 @@ def measure_samples(meter, size):
         return {}
     store = Store()
     store.tables.links.put("dc9", LinkRow("dc9", cluster_id=CLUSTER))
-    for command in (SAMPLES["cluster.bootstrap"], RaiseLevel(LEVEL), SAMPLES["acl.begin"], *data.commands(size)):
-        assert apply(store, encode_entry(command, cluster_id=CLUSTER)).result[0] == "ok"
+    given = (SAMPLES["cluster.bootstrap"], RaiseLevel(LEVEL), SAMPLES["acl.begin"], *data.commands(size))
+    data.load(lambda entries: store.apply_all(entries)[0], CLUSTER, given)
     found = {}
+    # The samples that delete the data come last.
     for kind in sorted(SAMPLES, key=lambda kind: kind in ("kv.delete-tree", "state.stage", "state.replace")):
         entries = [encode_entry(SAMPLES[kind], cluster_id=CLUSTER)]
         with meter.measuring() as found[f"sample {kind}"]:

@@ -6,12 +6,25 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from rostra.server.state import acl, auth_method, catalog, cluster, health_guard, intention, kv, session, txn
+from rostra.server.state import (
+    acl,
+    auth_method,
+    catalog,
+    cluster,
+    health_guard,
+    intention,
+    kv,
+    migration,
+    replication,
+    session,
+    txn,
+)
 from rostra.server.state.history import commands as history
 from rostra.server.state.history.rollback import RollbackTree
 from rostra.server.state.imported import PurgeImports
 from rostra.server.state.link_peering import DeletePeering
-from tests.cluster.loop_work.data import FIRST, PEER, entry, instance, node_check
+from rostra.server.state.primary import SetPrimary
+from tests.cluster.loop_work.data import FIRST, PEER, entry, id_of, instance, node_check
 
 
 @dataclass
@@ -47,6 +60,21 @@ class Write:
             assert sum(rows.get(key) != row for key, row in before.items()) >= site.size
         for first, update in self._blocked:
             assert (await update).body != first.body
+
+
+@dataclass
+class Deletion:
+    """Deletes an ACL object through its route, which also names the object's users."""
+
+    name: str
+    path: str
+
+    async def prepare(self, site):
+        pass
+
+    async def run(self, site):
+        reply = await site.request("DELETE", self.path)
+        assert "had it" in reply.headers["X-Rostra-Warning"]
 
 
 class Restore:
@@ -87,6 +115,21 @@ def _busy_node(size):
 def _failures(size):
     for status in ("passing", "critical"):
         yield from (instance(f"node-{n}", "flaky", status) for n in range(size))
+
+
+def _cutting_over(size):
+    yield from _session_with_locks(size)
+    yield session.DestroySession("holder")
+    yield migration.BeginMigration((), "sealed")
+    yield migration.SetPhase(0, "cutting-over")
+
+
+def _staged_roles(size):
+    yield SetPrimary("dc9")
+    yield replication.ClaimStream("stream", "dc9")
+    for n in range(size):
+        changed = acl.RoleRow(id_of(n), f"renamed-{n}")
+        yield replication.StageReplicated("stream", n, replication.pack_change("roles", changed.id, changed))
 
 
 EXAMPLES = [
@@ -141,9 +184,38 @@ EXAMPLES = [
     Write("guard.age", health_guard.AgeLosses(1 << 40), "losses", _failures),
     Write("acl.set-policy", acl.SetPolicy(FIRST, {"name": "policy-0", "rules": ""}, exists=True)),
     Write("acl.set-role", acl.SetRole(FIRST, {"name": "role-0"}, exists=True)),
-    Write("acl.delete-policy", acl.DeletePolicy(FIRST)),
-    Write("acl.delete-role", acl.DeleteRole(FIRST)),
+    Deletion("acl.delete-policy", f"acl/policy/{FIRST}"),
+    Deletion("acl.delete-role", f"acl/role/{FIRST}"),
     Write("acl.delete-method", auth_method.DeleteMethod("method-0"), "tokens"),
     Write("peering.delete", DeletePeering(PEER)),
     Write("imports.purge", PurgeImports(PEER), given=lambda size: [DeletePeering(PEER)]),
+    Write(
+        "migration.phase",
+        lambda site: migration.SetPhase(0, "writing-behind", sessions=len(site.node.tables.sessions.rows)),
+        given=_cutting_over,
+    ),
+    Write("replication.claim", replication.ClaimStream("next", "dc9"), "replication-staged", _staged_roles),
+    Write(
+        "replication.apply",
+        lambda site: replication.ApplyReplicated("stream", FIRST, 1, staged=site.size),
+        "replication-staged",
+        _staged_roles,
+    ),
 ]
+
+#: The commands that affect only the objects that they name. Only their golden samples are measured.
+WITHOUT_EXAMPLE = """
+    acl.add-token-key acl.begin acl.bootstrap acl.delete-binding acl.delete-tokens acl.set-binding acl.set-method
+    acl.set-token ca.bundles ca.config ca.drop-root ca.next-serial ca.set ca.set-root cluster-ca.begin cluster-ca.go-on
+    cluster-ca.trust-secret cluster.bootstrap cluster.forget-node cluster.join-node cluster.member-status
+    cluster.node-reports cluster.raise-level cluster.set-voter cluster.state-hash coordinate.update event.fire guard.set
+    history.begin history.enable history.limits imports.claim imports.status imports.store imports.want intention.delete
+    join-token.revoke join-token.set join-token.use kv.delete kv.rollback lineage.accept lineage.forked link-token.set
+    link-token.use link.accept link.admit link.adopt link.delete link.remove link.set link.set-ca link.set-wan-address
+    link.terminate link.withdraw migration.begin migration.claim migration.host migration.import migration.note
+    node.restore node.revoke operator.autopilot override.block-token override.deny override.drop-obsolete
+    override.unblock-token override.undeny peer-intention.delete peer-intention.set peering.establish peering.set-token
+    peering.use-token primary.change primary.forget primary.hand-over primary.resume-writes primary.set
+    primary.suspend-writes query.delete query.set recovery-key.set replication.confirm replication.stage session.renewed
+    site-trust.node site-trust.report site-trust.set state.raise-index state.unstage
+"""
