@@ -19,7 +19,7 @@ from rostra.server.state.tables import Tables
 
 #: The number of cached tokens. The limit protects memory, yet allows for a token per node of a large fleet.
 KNOWN_MAX = 32_768
-#: The length of the log. A change of more cached tokens counts as a change of all.
+#: The length of the log. A change of more cached tokens, or of more ACL objects, counts as a change of all.
 DROPPED_MAX = 4096
 #: The number of agents that are remembered for one token.
 AGENTS_MAX = 65_536
@@ -112,7 +112,10 @@ class TokenCache:
 
     def _drop_dependents(self, tables: Tables, changed: set[str]) -> None:
         """Drop the tokens that depend on these IDs. If a link was removed, its token or role is among the IDs."""
-        roles = [role for one in changed for role in tables.roles_linked_to.get(one, ())]
+        linked = (role for one in changed for role in tables.roles_linked_to.get(one, ()))
+        if len(changed) > DROPPED_MAX or len(roles := list(islice(linked, DROPPED_MAX))) == DROPPED_MAX:
+            self._drop_all()
+            return
         accessors = self._secrets.keys() & changed
         for one in changed.union(roles):
             accessors |= self._secrets.keys() & tables.tokens_linked_to.get(one, {}).keys()

@@ -29,6 +29,8 @@ ROW_LIMITS = re.compile(
 )
 ROWS = 20
 
+#: Finalizers are not measured, because they also run for the objects of earlier cases.
+_FINALIZER = ".__del__"
 _SOURCE = os.path.dirname(rostra.__file__) + "/"
 _TESTS = os.path.dirname(__file__) + "/test_"
 
@@ -78,7 +80,8 @@ class Meter:
             sys.settrace(before)
             clock.set_stopped(False)
             for function, lines in self._in_step.items():
-                most[function] = max(most[function], lines)
+                if not function.endswith(_FINALIZER):
+                    most[function] = max(most[function], lines)
             self._in_step.clear()
             self._charged = self._charged_frame = None
 
@@ -109,7 +112,7 @@ class Meter:
             if event == "return" and frame is self._charged_frame:
                 self._charged = self._charged_frame = None
 
-        return count_inclusive if function in self._inclusive else count
+        return count_inclusive if function in self._inclusive or function.endswith(_FINALIZER) else count
 
 
 def _modules():
@@ -129,6 +132,7 @@ def _shorten_slices(monkeypatch):
     monkeypatch.setattr(in_slices, "__defaults__", (ROWS, *in_slices.__defaults__[1:]))
     for budget in ("rostra.runtime.slices.BUDGET_S", "rostra.runtime.sliced.SLICE_S"):
         monkeypatch.setattr(budget, 100 * LINE_S)  # a step for each row would make the test slow
+    monkeypatch.setattr("rostra.server.node.watch_queue._MARKS_AT_ONCE", 2 * ROWS)
     monkeypatch.setattr("rostra.wire.scheduler.FLOOD_PAUSE_S", 0.0)  # the slicing clock stands during a pause
 
 

@@ -38,7 +38,7 @@ class RestrictedRead(Read):
         return f"{super().name} with few permissions"
 
     async def run(self, site):
-        rules = 'key "app/tree/9/key" { policy = "read" } node "node-9" { policy = "read" }'
+        rules = 'key "app/tree/69/key" { policy = "read" } node "node-69" { policy = "read" }'
         policy = await site.request("PUT", "acl/policy", {"Name": f"few-{site.node.store.index}", "Rules": rules})
         token = await site.request("PUT", "acl/token", {"Policies": [{"ID": policy.json["ID"]}]})
         (found,) = (await site.request("GET", self.path, token=token.json["SecretID"])).json
@@ -156,11 +156,16 @@ EXAMPLES = [
         "internal/page/totals?details",
         f"link/{PEER}",
     ),
-    *small("svc-", "rostra/timeline?limit=50", "rostra/timeline?service=web&limit=50", "rostra/health-history/node/hub?limit=50"),
+    *small(
+        "svc-",
+        "rostra/timeline?limit=50",
+        "rostra/timeline?service=web&limit=50",
+        "rostra/health-history/node/hub?limit=50",
+    ),
     *small("node-", "rostra/health-history/service/web?limit=50"),
     RestrictedRead("kv/app/?keys&separator=/", "app/tree/"),
-    RestrictedRead("kv/app/?recurse", "app/tree/9"),
-    RestrictedRead("catalog/nodes", "node-9"),
+    RestrictedRead("kv/app/?recurse", "app/tree/69"),
+    RestrictedRead("catalog/nodes", "node-69"),
     Read("discovery-chain/svc-0", "web", method="POST", body={}),
     Read("agent/connect/authorize", "Authorized", method="POST", body={"Target": "web", "ClientCertURI": _CALLER}),
     Read("txn", "app/tree/", True, "PUT", [{"KV": {"Verb": "get-tree", "Key": "app/tree/"}}]),

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, closing
+from http.client import HTTPConnection
 from urllib.parse import quote
 
 from rostra.agent.cluster.node_settings import server_settings
@@ -20,7 +21,7 @@ from tests.cluster.loop_work import data
 from tests.support.acl_cluster import MANAGEMENT_TOKEN
 from tests.support.ports import kept_port
 from tests.support.waiting import eventually
-from tests.unit.agent.conftest import Api
+from tests.unit.agent.conftest import Api, Reply
 
 #: The tasks that keep running. The others run by the clock, and their work would be charged to an arbitrary case.
 NEEDED_TASKS = re.compile(
@@ -70,6 +71,14 @@ class Site:
             idle_turns = 0 if ready else idle_turns + 1
 
 
+class _PatientApi(Api):
+    def _call(self, method, path, body, headers):
+        with closing(HTTPConnection(self.host, self.port, timeout=120)) as connection:
+            connection.request(method, path, body, headers)
+            response = connection.getresponse()
+            return Reply(response.status, response.msg, response.read())
+
+
 class _Agent(RunningAgent):
     async def _serve_http(self, agent, reload):
         self.parts = agent
@@ -99,7 +108,7 @@ async def running_site(directory, size):
         for task in asyncio.all_tasks():
             if not NEEDED_TASKS.fullmatch(task.get_name()):
                 task.cancel()
-        site = Site(node, Api(data.ADDRESS, config.http_port, None, agent.parts, None), size)
+        site = Site(node, _PatientApi(data.ADDRESS, config.http_port, None, agent.parts, None), size)
         await site.settle()
         site.load(data.commands(size))
         yield site
@@ -125,6 +134,6 @@ def _config(directory):
             {"name": "proxy", "kind": "connect-proxy", "port": kept_port(), "proxy": proxy},
         ],
     }
-    directory.mkdir()
+    directory.mkdir(parents=True)
     (directory / "agent.json").write_text(json.dumps(settings))
     return load([f"-config-file={directory / 'agent.json'}"])

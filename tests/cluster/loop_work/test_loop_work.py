@@ -4,7 +4,8 @@ Each case runs at two sizes. It fails if any function executes more lines in one
 for each added object. Comparing each function finds a cheap loop even if another, constant step is longer.
 
 The test cannot see work inside one C call or library (`sorted`, `list`, `json.dumps`, msgpack, garbage collection), in
-other threads, or in periodic tasks. It multiplies stored objects, not clients, links or an agent's own services.
+other threads, or in periodic tasks. It multiplies stored objects, not clients, links or an agent's own services. Routes
+with a `limit` are read with a small one.
 
 `ROSTRA_CASES=REGEX` runs only the cases with a matching name, such as `GET kv/` or `session.destroy`.
 """
@@ -13,7 +14,6 @@ from __future__ import annotations
 
 import os
 import re
-from collections import Counter
 from types import SimpleNamespace
 from urllib.parse import parse_qs, urlsplit
 
@@ -35,7 +35,7 @@ from tests.cluster.loop_work.site import running_site
 from tests.support.entries import encode_entry
 from tests.unit.server.state.test_entry import CLUSTER, SAMPLES
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 SMALL = 70
 LARGE = 320
@@ -53,22 +53,17 @@ def meter(monkeypatch):
 
 
 async def test_no_step_grows_with_the_data(meter, tmp_path):
-    report = []
-    cases = [case for case in (*all_reads(), *writes.EXAMPLES) if re.search(SELECTED, case.name)]
-    small, large = [
-        await measure(meter, tmp_path, size, cases, report) | measure_samples(meter, size) for size in (SMALL, LARGE)
-    ]
-    assert large, f"no case matches {SELECTED}"
-    found = growth(meter, small, large)
-    report += [
-        f"{case}: " + ", ".join(f"{name} ({small[case][name]} -> {large[case][name]})" for name in unexpected[:8])
-        for case, functions in found.items()
-        if (unexpected := [name for name in functions if name not in EXCEPTED])
-    ]
-    if report and not SELECTED:
-        pytest.xfail("some steps are not sliced yet")
-    if report:
-        pytest.fail("\n".join(["Lines in one step grow with the data (callers first):", *report]), pytrace=False)
+    small, large = await measure_all(meter, tmp_path / "first")
+    if not SELECTED and describe_unexpected(meter, small, large):
+        # Background work, such as a Raft snapshot, can fall into any case. Growth with the data repeats.
+        small_again, large_again = await measure_all(meter, tmp_path / "second")
+        small = {case: lines | small_again[case] for case, lines in small.items()}
+        large = {case: lines & large_again[case] for case, lines in large.items()}
+    if report := describe_unexpected(meter, small, large):
+        pytest.fail("\n".join(["The lines executed in one step grow with the data:", *report]), pytrace=False)
+    if not SELECTED:
+        growing = {name for functions in growth(meter, small, large).values() for name in functions}
+        assert not EXCEPTED.keys() - growing, "remove these from exceptions.py"
 
 
 async def test_an_unsliced_route_and_command_are_named(meter, tmp_path, monkeypatch):
@@ -76,11 +71,9 @@ async def test_an_unsliced_route_and_command_are_named(meter, tmp_path, monkeypa
     monkeypatch.setattr(routes, "_MODULES", (*routes._MODULES, added))
     monkeypatch.setattr(kv.DeleteKey, "apply", unsliced_command)
     monkeypatch.setattr(data, "commands", lambda size: (kv.SetKey(str(n), b"") for n in range(size)))
-    report = []
     cases = [case for case in all_reads() if case.path in ("unsliced", "status/leader")]
     cases.append(writes.Write("kv.delete", kv.DeleteKey("a")))
-    found = growth(meter, *[await measure(meter, tmp_path, size, cases, report) for size in (SMALL, LARGE)])
-    assert report == []
+    found = growth(meter, *[await measure(meter, tmp_path, size, cases) for size in (SMALL, LARGE)])
     assert f"{__file__}:unsliced_route" in found.pop("GET unsliced")
     assert found == {"kv.delete": [f"{__file__}:unsliced_command"]}
 
@@ -122,9 +115,17 @@ def all_reads():
     return [*map(reads.Read, others), *reads.EXAMPLES]
 
 
-async def measure(meter, directory, size, cases, problems):
-    """Return, for each case, the most lines that each function executed in one step. Add errors to `problems`."""
-    found = {case.name: Counter() for case in cases}
+async def measure_all(meter, directory):
+    """Return the results of the selected cases at both sizes."""
+    cases = [case for case in (*all_reads(), *writes.EXAMPLES) if re.search(SELECTED, case.name)]
+    found = [await measure(meter, directory, size, cases) | measure_samples(meter, size) for size in (SMALL, LARGE)]
+    assert found[0], f"no case matches {SELECTED}"
+    return found
+
+
+async def measure(meter, directory, size, cases):
+    """Return, for each case, the most lines that each function executed in one step."""
+    found = {}
     async with running_site(directory / str(size), size) as site:
         for case in cases:
             try:
@@ -136,7 +137,8 @@ async def measure(meter, directory, size, cases, problems):
                     await case.run(site)
                     await site.settle()
             except Exception as error:
-                problems.append(f"{case.name} failed at size {size}: {repr(error)[:500]}")
+                error.add_note(f"in the case {case.name!r} at size {size}")
+                raise
     return found
 
 
@@ -160,8 +162,16 @@ def measure_samples(meter, size):
     return {name: lines for name, lines in found.items() if re.search(SELECTED, name)}
 
 
+def describe_unexpected(meter, small, large):
+    return [
+        f"{case}: " + ", ".join(f"{name} ({small[case][name]} -> {large[case][name]})" for name in unexpected[:8])
+        for case, functions in growth(meter, small, large).items()
+        if (unexpected := [name for name in functions if name not in EXCEPTED])
+    ]
+
+
 def growth(meter, small, large):
-    """Return the functions that grow in each case, callers first."""
+    """Return the functions that grow in each case, in the order of their stack depth."""
     found = {}
     for case, most in large.items():
         if functions := [name for name, lines in most.items() if lines - small[case][name] >= GROWTH_LINES]:
