@@ -85,11 +85,11 @@ class Streams:
         node = self._node
         await node.barrier(str(args["mode"]))
         await self._may_copy.acquire()
-        began = time.monotonic()
+        began: list[float] = []
         try:
-            dump = await node.dump()
+            dump = await node.dump(on_start=lambda: began.append(time.monotonic()))
         finally:
-            apart_s = COPIES_APART * (time.monotonic() - began)
+            apart_s = COPIES_APART * (time.monotonic() - began[0]) if began else 0
             asyncio.get_running_loop().call_later(apart_s, self._may_copy.release)
         dump = await self._for_export(dump)
         size = 0  # the archive's header needs it, and packing twice costs less than keeping the bytes

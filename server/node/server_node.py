@@ -238,9 +238,14 @@ class ServerNode:
         """
         return self.store.capture()
 
-    async def dump(self) -> Dump:
-        """Return a copy of the user data in the current state."""
-        found = next(await self._running().copied(dump(self.store)))
+    async def dump(self, on_start: Callable[[], object] = lambda: None) -> Dump:
+        """Return a copy of the user data. The copy may have to wait for a command; `on_start` is called after that."""
+
+        def steps() -> Iterator[Dump | None]:
+            on_start()
+            yield from dump(self.store)
+
+        found = next(await self._running().copied(steps()))
         assert found is not None
         return found
 

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
+from rostra.server.leader import health_guard
+from rostra.server.methods import streams
 from rostra.server.state import pacing
 from rostra.server.state.catalog import Nodes, Register
 from rostra.server.state.kv import GetKey, KeyNames, SetKey
 from rostra.server.state.session import CreateSession, DestroySession
 from rostra.wire.errors import Timeout
+from rostra.wire.methods.backup import SNAPSHOT_SAVE
 from rostra.wire.methods.sessions import SESSION_RENEW
 from tests.support.servers import Cluster
 from tests.support.waiting import eventually
@@ -81,3 +86,34 @@ async def test_reads_and_renewals_continue_until_a_server_has_finished(tmp_path)
         assert all(barrier.index >= shown_index for barrier in await asyncio.gather(*barriers))
         assert "lock" not in dict((await listing).rows)
         assert await acquire is False  # the lock-delay of the paused command applies
+
+
+async def test_waiting_for_a_command_does_not_delay_the_next_snapshot(tmp_path, monkeypatch):
+    now_s = 0
+    monkeypatch.setattr(streams, "time", SimpleNamespace(monotonic=lambda: now_s))
+    async with Cluster(tmp_path) as cluster:
+        leader = await cluster.leading()
+        link = cluster.session(leader)
+        dump = Mock(wraps=leader.node.dump)
+        monkeypatch.setattr(leader.node, "dump", dump)
+
+        async def save():
+            return b"".join([data async for data in link.download(SNAPSHOT_SAVE, {"mode": "stale"})])
+
+        async with paused(cluster, SetKey("paused-key", b"")):
+            first = asyncio.create_task(save())
+            await eventually(lambda: dump.called)
+            now_s += 3600
+
+        assert b"paused-key" in await first
+        assert b"paused-key" in await save()
+
+
+async def test_health_guard_waits_for_a_paused_command(tmp_path, monkeypatch):
+    async with Cluster(tmp_path) as cluster:
+        node = (await cluster.leading()).node
+        async with paused(cluster, Register("n0", "10.0.0.1")):
+            node.store.isolation.withhold(node.tables.losses)
+            monkeypatch.setattr(health_guard, "LOOK_EVERY_S", 0)
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(health_guard.keep_guard(node), 0.1)
