@@ -429,6 +429,8 @@ def _of_chain(check: _Check, name: str, chain: Json) -> Iterator[Result]:
         ids = [one for its in resolvers for one in (its["Target"], *its.get("Failover", {}).get("Targets", ()))]
         if not any(counts[one] for one in ids):
             fix = f"see `rostra explain service {name}`; each instance needs a sidecar and must match the subset"
+            if refusals:
+                fix = "repair that sidecar; `rostra proxy status` on its host has the details"
             if is_filtered:
                 yield Result(SKIP, title, f"the token may not see the instances of {', '.join(ids)}", _OTHER_TOKEN)
             else:
