@@ -1,4 +1,4 @@
-"""List or close the open connections of this host's sidecars, for a local caller or for a server.
+"""List or close the open connections of this host's sidecars and gateways, for a local caller or for a server.
 
 A server sends such a command from `server/methods/connections.py`, after checking the caller's permissions. The agent
 that the caller asked parses each host's response with `read_host`, which treats the response as untrusted.
@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from rostra.agent.definitions.proxy_kinds import SIDECAR
 from rostra.agent.proxies.envoy_connections import ask_envoys
 from rostra.agent.registration.proxy_choice import service_of
+from rostra.mesh.gateways import GATEWAYS
 from rostra.runtime.tasks import Tasks
 from rostra.server.state.rows import ServiceRow
 from rostra.wire.bounds import CONNECTIONS_BYTES_MAX
@@ -24,6 +25,8 @@ from rostra.wire.methods.mesh import CONNECTIONS_QUERIES, CONNECTIONS_RESPOND, H
 if TYPE_CHECKING:
     from rostra.agent.context import Agent
 
+#: A mesh gateway is left out, because it cannot see who calls.
+_KINDS = (SIDECAR, *GATEWAYS)
 _AGAIN_S = 1.0
 _AGAIN_OF_OLD_SERVER_S = 60.0
 _ROWS_MAX = 1000
@@ -45,19 +48,20 @@ class Host(NamedTuple):
     rows: tuple[tuple[Any, ...], ...]
 
 
-def sidecars(agent: Agent) -> list[ServiceRow]:
-    return [one.row for _, one in sorted(agent.local.services.items()) if one.row.kind == SIDECAR]
+def local_proxies(agent: Agent) -> list[ServiceRow]:
+    return [one.row for _, one in sorted(agent.local.services.items()) if one.row.kind in _KINDS]
 
 
 async def ask_proxies(agent: Agent, source: str, destination: str, ends: bool, may: Callable[[str], bool]) -> Host:
     """List the connections from `source` to `destination`, and close them if `ends` is true.
 
-    Only sidecars for which `may(service_name)` is true are asked.
+    Only proxies for which `may(service_name)` is true are asked.
     """
     envoys = agent.envoys
     named = {source.lower(), destination.lower()} - {"", "*"}
-    proxies = [row for row in sidecars(agent) if may(service_of(row))]
-    ids = [row.id for row in proxies if envoys.runs_builtin(row.id) or not envoys.feed_of(row.id)]
+    proxies = [row for row in local_proxies(agent) if may(service_of(row))]
+    sidecars = [row for row in proxies if row.kind == SIDECAR]
+    ids = [row.id for row in sidecars if envoys.runs_builtin(row.id) or not envoys.feed_of(row.id)]
     feeds = {row.id: feed for row in proxies if (feed := envoys.feed_of(row.id))}
     reporting = {proxy_id for proxy_id, feed in feeds.items() if feed.resets}
     concerned = [row.id for row in proxies if not named or service_of(row).lower() in named]
@@ -79,19 +83,19 @@ async def ask_proxies(agent: Agent, source: str, destination: str, ends: bool, m
 async def serve_connection_commands(agent: Agent) -> None:
     """Run the servers' commands to list or close connections, until cancelled.
 
-    The RPC stream that delivers the commands is opened only once this host has a sidecar.
+    The RPC stream that delivers the commands is opened only once this host has a proxy.
     """
-    has_sidecar = asyncio.Event()
+    has_proxy = asyncio.Event()
     local = agent.local
 
     def look_at(service_ids: Iterable[str]) -> None:
-        if any(i in local.services and local.services[i].row.kind == SIDECAR for i in service_ids):
-            has_sidecar.set()
+        if any(i in local.services and local.services[i].row.kind in _KINDS for i in service_ids):
+            has_proxy.set()
 
     remove = local.on_change(lambda: look_at(local.last_change.proxies))
     try:
         look_at(local.services)
-        await has_sidecar.wait()
+        await has_proxy.wait()
     finally:
         remove()
     async with Tasks("agent.connections") as tasks:

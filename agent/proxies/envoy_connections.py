@@ -1,4 +1,4 @@
-"""List or close the connections of sidecars in Envoy, for `rostra connections`.
+"""List or close the connections of sidecars and gateways in Envoy, for `rostra connections`.
 
 They are found in Envoy's periodic reports, which omit idle HTTP connections and requests shorter than a second.
 """
@@ -39,7 +39,7 @@ async def ask_envoys(
         chain = decode_chain(encoded)
         current = configuration_of(envoys, chain.proxy_id) if chain.proxy_id in proxy_ids else None
         peer = peer_name(current.snapshot, uri) if current else ""
-        names = (peer, chain.service) if chain.destination else (chain.service, peer)
+        names = (peer, chain.destination) if chain.destination else (chain.service, peer)
         matches = all(wanted.lower() in ("", "*", name.lower()) for wanted, name in zip((source, destination), names))
         return (chain.proxy_id, chain.direction, *names) if peer and matches else ()
 

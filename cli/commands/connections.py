@@ -1,4 +1,4 @@
-"""`rostra connections list|kill`: lists and closes connections of the sidecars, by source and destination."""
+"""`rostra connections list|kill`: lists and closes connections of the proxies, by source and destination."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ _TEXT = "Each proxy reports its own end of a connection. Exit status 2: a host o
 COMMANDS = {
     "list": Command(
         "connections list [options]",
-        "List the open connections of the sidecars",
+        "List the open connections of the sidecars and gateways",
         _list,
         _FLAGS,
         "agent",
@@ -83,9 +83,9 @@ COMMANDS = {
         _kill,
         _FLAGS,
         "agent",
-        f"{_TEXT} It is also 2 if a selected sidecar has an Envoy whose connections the agent cannot reset.\n\n"
-        "Give -source, -destination or both. Only sidecars close connections, and only those of services"
-        " on which the token has service:write.",
+        f"{_TEXT} It is also 2 if a selected proxy has an Envoy whose connections the agent cannot reset.\n\n"
+        "Give -source, -destination or both. A proxy closes connections only if the token has"
+        " service:write on its service. Mesh gateways close none.",
         0,
         example="rostra connections kill -source=web -destination=db",
     ),

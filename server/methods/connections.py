@@ -1,6 +1,6 @@
 """Lists or closes the open mesh connections of all hosts. Nothing enters the Raft log.
 
-Each agent with a sidecar keeps a stream open, on which its server sends queries. The server that receives a request
+Each agent with a proxy keeps a stream open, on which its server sends queries. The server that receives a request
 queries its own agents, and asks the other servers to query their agents. The servers check the caller's token and tell
 each agent which of its services the caller may read or write, so agents never see the token.
 """
@@ -81,7 +81,7 @@ class Connections:
     async def gather(
         self, peer: Peer, args: ConnectionsQuery, caller: Caller | None
     ) -> AllConnections | ConnectionsByNode:
-        """List or close the matching connections on all hosts with sidecars.
+        """List or close the matching connections on all hosts with sidecars or gateways.
 
         If the request comes from another server, query only the agents that are connected to this server.
         """
@@ -127,7 +127,7 @@ class Connections:
         return {"hosts": hosts, "hides": hides}
 
     async def _services_by_host(self, can: Authorizer, only: str, ends: bool) -> tuple[dict[str, set[str]], bool]:
-        """Return (the names of the services with a sidecar on each node, whether ACLs hid any service).
+        """Return (the names of the gateways and services with a sidecar on each node, whether ACLs hid any service).
 
         The caller needs service:write on a service to close its connections (`ends`), and service:read to list them. A
         non-empty `only` restricts the result to that node.
@@ -139,13 +139,14 @@ class Connections:
         hides = False
         only = tables.node_name(only)
         may = can.service_write if ends else can.service_read
-        for name in list(tables.meshed_for):
+        for group in (*tables.meshed_for.values(), *tables.gateways_of_kind.values()):
             await get_scheduler().wait_turn()
-            async for keys in in_slices(list(tables.meshed_for.get(name, ()))):
+            async for keys in in_slices(list(group)):
                 for row in filter(None, map(tables.services.get, keys)):
-                    if row.kind != "connect-proxy" or only not in ("", row.node) or row.node not in tables.members.rows:
+                    if not row.kind or only not in ("", row.node) or row.node not in tables.members.rows:
                         continue
-                    if may(service := (row.proxy or {}).get("destination_service_name", "")):
+                    destination = (row.proxy or {}).get("destination_service_name", "")
+                    if may(service := destination if row.kind == "connect-proxy" else row.name):
                         found.setdefault(row.node, set()).add(service)
                     else:
                         hides = True

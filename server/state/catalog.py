@@ -17,7 +17,7 @@ from itertools import chain
 from typing import Annotated, Any, ClassVar, NamedTuple, TypeVar
 
 from rostra.acl.authorizer import Authorizer
-from rostra.mesh.gateways import MESH, TERMINATING
+from rostra.mesh.gateways import GATEWAYS, MESH, TERMINATING
 from rostra.server.state.coordinate import forget_coordinate
 from rostra.server.state.cursors import scan, scan_group
 from rostra.server.state.health_guard_decision import check_changed, forget_loss
@@ -476,6 +476,7 @@ class CatalogResource(
         self.instances_of: dict[str, list[Pair]] = {}  # folded service name -> (node, service id)
         self.meshed_for: dict[str, list[Pair]] = {}  # folded destination -> instances that accept its mesh connections
         self.mesh_gateways: dict[str, list[Pair]] = {}  # its only key is MESH_GATEWAY
+        self.gateways_of_kind: dict[str, list[Pair]] = {}  # the other gateways
         self.service_names: dict[str, ServiceName] = {}
         self.service_name_order: list[str] = []
         self.odd_services: dict[Pair, list[Pair]] = {}  # (node, folded id) -> keys of ids that have capital letters
@@ -571,6 +572,8 @@ class CatalogResource(
         move(self.instances_of, key, old.name.lower() if old else "", new.name.lower() if new else "")
         was, now = (MESH_GATEWAY if row and row.kind == MESH_GATEWAY else "" for row in (old, new))
         move(self.mesh_gateways, key, was, now)
+        was, now = (row.kind if row and row.kind in GATEWAYS else "" for row in (old, new))
+        move(self.gateways_of_kind, key, was, now)
         move(
             self.meshed_for,
             key,

@@ -11,7 +11,7 @@ from rostra.agent.http.parameters import parameters
 from rostra.agent.http.permissions import row_by_row
 from rostra.agent.http.read_headers import acl_filtered_header
 from rostra.agent.http.routing import JSON_TYPE, Request, Response, Route, dump_json, not_forwarded
-from rostra.agent.proxies.connections import COLUMNS, Host, ask_proxies, read_host, sidecars
+from rostra.agent.proxies.connections import COLUMNS, Host, ask_proxies, local_proxies, read_host
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.connect_proxy.snapshot import NAME_CHARS_MAX
 from rostra.wire.errors import BadRequest, Denied
@@ -23,7 +23,7 @@ _Hosts = Iterable[tuple[str, Host | None]]
 
 
 async def read(request: Request, agent: Agent) -> Response:
-    """Lists the open connections of the sidecars on all hosts, or on one `host`.
+    """Lists the open connections of the sidecars and gateways on all hosts, or on one `host`.
 
     Beyond Consul: Consul has no equivalent.
     """
@@ -31,7 +31,7 @@ async def read(request: Request, agent: Agent) -> Response:
 
 
 async def end(request: Request, agent: Agent) -> Response:
-    """Closes the open connections that match `source`, `destination` or both. Only sidecars of services on
+    """Closes the open connections that match `source`, `destination` or both. Only proxies of services on
     which the caller has `service:write` close their connections.
     """
     if not request.query.get("source") and not request.query.get("destination"):
@@ -73,7 +73,7 @@ async def _of_this_host(
 ) -> tuple[_Hosts, bool]:
     can = request.can
     name = agent.node_name
-    allowed = [may(service_of(row)) for row in sidecars(agent)]
+    allowed = [may(service_of(row)) for row in local_proxies(agent)]
     if ends and allowed and not any(allowed):
         raise Denied(f"{DENIED}: this needs service:write on a service that has a proxy on this host")
     host = await ask_proxies(agent, source, destination, ends, may)

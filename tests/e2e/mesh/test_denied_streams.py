@@ -116,6 +116,14 @@ def test_terminating_gateway_closes_the_streams_of_a_denied_ingress_gateway(site
     web = site.websocket(*caller(agent, "web", "api"))
     edge = site.websocket((agent.host, port))
 
+    def killed() -> Any:
+        return agent.api.request("DELETE", "/v1/connect/connections?source=edge&destination=api").json()["Connections"]
+
+    assert {row["Proxy"] for row in eventually("the gateways close a stream", killed)} <= {"edge", "exit"}
+    assert gets_closed(edge)
+    assert echoes(web)
+    edge = site.websocket((agent.host, port))
+
     site.intend(edge={"Action": "deny"})
     assert gets_closed(edge)
     assert echoes(web)
