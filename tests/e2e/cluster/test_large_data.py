@@ -30,9 +30,8 @@ KEYS = int(large_data.KEYS * SCALE)
 ROUTERS = int(1250 * SCALE)
 WATCHERS = int(1000 * SCALE)
 LOOP_S = max(1.0, 12 * SCALE)
-#: An event is observed this much longer, because followers apply it later, and an election takes time.
-AFTERMATH_S = 1.5
 RENEW_EVERY_S = 0.05
+DELETE_EVERY_S = 1.0
 LISTING = "/v1/kv/app/vault/?keys&separator=/"
 RECURSE = "/v1/kv/app/vault/?recurse"
 
@@ -46,7 +45,7 @@ def test_no_event_causes_an_election_or_loses_a_lock(processes, capsys):
             before = term(cluster)
             with holding_locks(cluster.fleet.clients) as holders:
                 statuses = Counter(event())
-                time.sleep(AFTERMATH_S)
+                wait_until_applied(cluster)
             elections = term(cluster) - before
             slowest_s = max(holder.result()[0] for holder in holders)
             print(f"{name:<58}{elections:>9}{slowest_s:>15.2f} s  {dict(statuses)}", flush=True)
@@ -121,7 +120,15 @@ def delete_tokens(node):
     for number in range(int(LOOP_S)):
         token = json.loads(node.put("/v1/acl/token", large_data.token(WATCHERS + number)))
         yield from send(node, "DELETE", f"/v1/acl/token/{token['AccessorID']}")
-        time.sleep(1)
+        time.sleep(DELETE_EVERY_S)
+
+
+def wait_until_applied(cluster):
+    """Wait until every server has applied a new write, and so all earlier ones."""
+    path = f"/v1/kv/marks/{time.monotonic_ns()}"
+    eventually("a write", PATIENCE_S, lambda: send(cluster.leader(), "PUT", path) == [200])
+    servers = cluster.fleet.servers
+    eventually("its copies", PATIENCE_S, lambda: all(send(one, "GET", f"{path}?stale") == [200] for one in servers))
 
 
 def term(cluster):

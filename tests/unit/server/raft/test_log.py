@@ -151,9 +151,7 @@ async def test_a_failed_disk_stops_the_process_and_nothing_is_acknowledged(
 
     monkeypatch.setattr(os, "pwrite", no_space)
     future = propose(raft, b"x")
-    async with asyncio.timeout(30):
-        while not machine.stops:
-            await asyncio.sleep(0.001)
+    await eventually(lambda: machine.stops or future.done())
     assert len(machine.stops) == 1
     assert "journal-00000001 cannot be written: OSError: [Errno 28] No space left on device" in machine.stops[0]
     assert not future.done()
