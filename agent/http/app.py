@@ -313,6 +313,7 @@ class HttpServer:
             remote=remote,
             default_token=self._agent.tokens.default,
             large_reads=self._large_reads if method in READS else None,
+            connection=connection,
         )
         if is_streamed:
             request.pieces = self._pieces(connection, head, route)

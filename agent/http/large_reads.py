@@ -28,6 +28,8 @@ SLOTS = 16
 SLOTS_PER_CLIENT = 3
 #: How long a read waits for a slot.
 WAIT_S = 25.0
+#: The same after the client has closed its side of the connection. It has probably gone, but TCP does not tell.
+HALF_CLOSED_WAIT_S = 1.0
 RETRY_AFTER_S = 5
 #: A cached result of this many rows needs a slot too, because each filter renders it again.
 CACHED_ROWS = 2000
@@ -90,15 +92,17 @@ class LargeRead:
         self._task = asyncio.current_task()
 
     async def admit(self) -> None:
-        """Wait for a slot. Raises a 429 after `WAIT_S`."""
+        """Wait for a slot. Raises a 429 after `WAIT_S`, or earlier if the connection is ending."""
         if not self._users:
             return  # another query of this handler has failed
         if self._slot is None:
             self._slot = self._owner.queue.enter(client_of(self._request, self._route), self._request.target)
         began = time.monotonic()
-        if not await self._slot.wait(WAIT_S):
-            self._is_refused = True
-            raise _too_many()
+        while not await self._slot.wait(min(WAIT_S, HALF_CLOSED_WAIT_S)):
+            waited_s = time.monotonic() - began
+            if waited_s >= WAIT_S or self._request.connection.is_ending:
+                self._is_refused = True
+                raise _too_many(waited_s)
         self._owner.postpone(self._task, time.monotonic() - began)
 
     def hold_during(self, transfer: asyncio.Future[object]) -> None:
@@ -115,10 +119,10 @@ class LargeRead:
                 self._owner.queue.leave(self._slot, is_refused=self._is_refused)
 
 
-def _too_many() -> HttpError:
+def _too_many(waited_s: float) -> HttpError:
     error = HttpError(
         429,
-        f"Too many large reads: this one has waited for {WAIT_S:g} s. An agent runs {SLOTS_PER_CLIENT} at once"
+        f"Too many large reads: this one has waited for {waited_s:.0f} s. An agent runs {SLOTS_PER_CLIENT} at once"
         f" for each token, address and route, and {SLOTS} in all. Send fewer at once, or ask for less;"
         " rostra doctor names the heaviest clients.",
     )

@@ -266,6 +266,7 @@ class Request:
     default_token: str = ""  # the agent's default token, for requests without one
     revoked: str = ""  # what this write may have taken away, see revocations.py
     large_reads: Any = None  # the `LargeReads` in which it waits if its result is large
+    connection: Any = None  # the `Connection` on which it arrived
     reads: Reads = field(init=False)  # set while the handler runs
     _token: str | None = None
     _caller: Caller | None = None

@@ -105,3 +105,22 @@ async def test_greedy_client_waits_or_gets_429_while_others_proceed(world, monke
     world.finish.set_result(None)
     assert {reply.status for reply in await reads} == {200}
     assert not queue._running
+
+
+async def test_reads_leave_the_queue_when_their_client_closes_the_connection(world, monkeypatch):
+    monkeypatch.setattr(at_agent, "WAIT_S", 3600)
+    queue = world.api.server._large_reads.queue
+    token = world.greedy["SecretID"]
+    writers = []
+    for prefix in PREFIXES:
+        _, writer = await asyncio.open_connection(world.api.host, world.api.port)
+        writer.write(f"GET /v1/kv/{prefix}?recurse HTTP/1.0\r\nX-Consul-Token: {token}\r\n\r\n".encode())
+        writers.append(writer)
+    await eventually(lambda: sum(map(len, queue._waiting.values())) == len(PREFIXES) - at_agent.SLOTS_PER_CLIENT)
+
+    for writer in writers:
+        writer.close()
+
+    await eventually(lambda: not queue._waiting)
+    world.finish.set_result(None)
+    await eventually(lambda: not queue._running)
