@@ -37,6 +37,7 @@ from rostra.runtime.reexec import reexec
 from rostra.runtime.tasks import (
     EXIT_FAIL_STOP,
     Tasks,
+    Work,
     describe_os_error,
     exit_on_thread_crash,
     on_failure,
@@ -94,6 +95,7 @@ from rostra.server.methods.timeline import TimelineMethods
 from rostra.server.methods.token_secrets import TokenSecrets
 from rostra.server.methods.ui import UiSummaries
 from rostra.server.node.authorizers import AclSettings, TokenAuthorizers
+from rostra.server.node.between_commands import between_commands
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.server_pool import Peers, dial
 from rostra.server.raft.configuration import LEARNER, REPLICA, Members, voters
@@ -229,11 +231,11 @@ class Server:
         self._steps.start()
         joining = self._tasks.start("join the cluster", self._join())
         on_failure(joining, lambda: self._fail("the Raft log could not be started"))
-        self._tasks.supervise("own certificate", self._own_certificate.keep)
-        self._tasks.supervise("mesh CA", self._mesh_ca.keep)
+        self._supervise_reader("own certificate", self._own_certificate.keep)
+        self._supervise_reader("mesh CA", self._mesh_ca.keep)
         self._tasks.supervise("tokens for Vault", lambda: keep_tokens(self.node, self._seal_keys, s.token_dirs))
         if s.acl_enabled:
-            self._tasks.supervise("token secrets", self._token_secrets.keep)
+            self._supervise_reader("token secrets", self._token_secrets.keep)
             self._tasks.supervise("watches of expired tokens", partial(end_expired_watches, self.node))
         if s.max_feature_level:
             self._tasks.supervise("report the held feature level", self.node.level.keep_reporting_hold)
@@ -515,6 +517,10 @@ class Server:
                 version=s.version,
             )
 
+    def _supervise_reader(self, name: str, work: Work) -> None:
+        """Supervise a task that reads the state, and suspend it while a large command is paused."""
+        self._tasks.supervise(name, partial(between_commands, self.node.watches, work))
+
     def _spawn(self, coro: Coroutine[object, object, _T]) -> asyncio.Task[_T]:
         if self._tasks.stopped:
             coro.close()
@@ -635,19 +641,19 @@ class Server:
         self._follow_servers()
         self._tasks.supervise("compare clocks", lambda: self._clock_monitor.keep_comparing(raft))
         self._tasks.supervise("save the time", self._clock_monitor.keep_saving)
-        self._tasks.supervise("health guard", lambda: keep_guard(self.node))
+        self._supervise_reader("health guard", lambda: keep_guard(self.node))
         self._tasks.supervise("audit log upkeep", self._audit.keep)
         self._tasks.supervise("write the health history", self._recorder.keep_writing)
         self._tasks.supervise("copy the health history", self._recorder.keep_copying)
         self._leader.start(self._tasks)
         self._tasks.start("wait for the first leader", self._startup.run())
         self._tasks.supervise("migration", self._migrations.keep)
-        self._tasks.supervise("autopilot", self._autopilot.run)
+        self._supervise_reader("autopilot", self._autopilot.run)
         if self._owns_process:
             self._tasks.supervise("garbage collection", tuning.collect_young_objects)
             self._tasks.supervise("leak collection", lambda: tuning.collect_leaks(self._rows, self._step_down))
         for name, task in self._federation.tasks.items():
-            self._tasks.supervise(name, task)
+            self._supervise_reader(name, task)
         rediscovery = self._rediscovery = Rediscovery(
             self.node,
             raft,

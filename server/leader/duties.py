@@ -19,6 +19,7 @@ from rostra.runtime.tasks import TaskExited, Tasks, Work, wait_at_most
 from rostra.server.leader.node_health import NodeHealth
 from rostra.server.leader.session_expiry import SessionExpiry
 from rostra.server.leader.slices import in_slices
+from rostra.server.node.between_commands import between_commands
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.cluster import ReapTombstones, StateHash
 from rostra.server.state.coordinate import CoordinateRow, UpdateCoordinates
@@ -48,6 +49,8 @@ COORDINATES_EVERY_S = 5.0
 COORDINATES_AT_ONCE = 256
 #: A staged restore is dropped after this long without a new chunk.
 STAGED_S = 120.0
+#: Other duties are suspended during a large command. Failure detection would mistake that time for the nodes' silence.
+_NEVER_SUSPENDED = ("failure detection", "session renewals")
 
 
 class IndexHistory:
@@ -93,7 +96,7 @@ class LeaderDuties:
         self._duties: dict[str, Work] = {
             "initialization": self._prepare,
             **initial_duties,
-            "failure detection": health.check,
+            "failure detection": lambda: node.watches.when_readable(health.check),
             "session expiry": lambda: sessions.expire(node.clock()),
             "session renewals": sessions.log_renewals,
             "restored nodes": lambda: health.remove_restored_nodes(node.clock()),
@@ -139,7 +142,10 @@ class LeaderDuties:
 
     def start(self, tasks: Tasks) -> None:
         for name in self._duties:
-            tasks.supervise(name, partial(self._repeat, name), most_s=RESTART_MAX_S)
+            work: Work = partial(self._repeat, name)
+            if name not in _NEVER_SUSPENDED:
+                work = partial(between_commands, self._node.watches, work)
+            tasks.supervise(name, work, most_s=RESTART_MAX_S)
         tasks.supervise("reports to the leader", self._report_agents, most_s=RESTART_MAX_S)
         tasks.supervise("index history", self._sample_index)
 

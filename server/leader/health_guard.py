@@ -59,7 +59,6 @@ async def keep_guard(node: ServerNode) -> None:
     told = RateLimited(log, TELL_EVERY_S)
     while True:
         await asyncio.sleep(LOOK_EVERY_S)
-        await node.watches.until_fully_applied()
         due = ages.due(node.store, node.clock())
         tables = node.tables
         if not node.is_leader:

@@ -281,7 +281,8 @@ class NodeHealth:
         alive = 0
         slices = len(members) // SLICE + 1
         turn = self._compared = (self._compared + COMPARED_SLICES) % slices
-        index, self._looked_at = self._looked_at, node.store.index
+        index = self._looked_at
+        current_index = node.store.index
         async for part in in_slices(members):
             now = node.clock()
             turn = turn + 1
@@ -291,6 +292,7 @@ class NodeHealth:
             unused += [m for m in part if m.status == "failed" and is_unused(m)]
             if len(changes) < WRITES_PER_ROUND:
                 changes += filter(None, (self._correction(member, now) for member in part))
+        self._looked_at = current_index  # only now, because a large command can interrupt the loop
         await self._judge(alive)
         if len(changes) >= WRITES_PER_ROUND:
             self._looked_at = index  # the others are looked at in the next round

@@ -15,6 +15,7 @@ from rostra.server.migration.hosts import Hosts
 from rostra.server.migration.key_import import KeyImport
 from rostra.server.migration.write_behind import WriteBehind
 from rostra.server.migration.writer import Writer
+from rostra.server.node.between_commands import between_commands
 from rostra.server.state.catalog import NodeServices
 from rostra.server.state.migration import (
     CUTTING_OVER,
@@ -79,10 +80,14 @@ class Coordinator:
         return self._differences + (self.imports if self.phase.is_consul_home else self.behind).refused
 
     async def run(self) -> None:
+        """Run until cancelled. During a large command, only the sessions in Consul are renewed."""
+        readers = (
+            lambda: self._repeat("phase", self._keep_phase, KEYS_EVERY_S),
+            lambda: self._repeat("keys", self.copy_keys, KEYS_EVERY_S, self._copying_keys),
+            lambda: self._repeat("objects", self.copy_objects, OBJECTS_EVERY_S, self._copying_objects),
+        )
         await asyncio.gather(
-            self._repeat("phase", self._keep_phase, KEYS_EVERY_S),
-            self._repeat("keys", self.copy_keys, KEYS_EVERY_S, self._copying_keys),
-            self._repeat("objects", self.copy_objects, OBJECTS_EVERY_S, self._copying_objects),
+            *(between_commands(self.node.watches, reader) for reader in readers),
             self._repeat("sessions", self._renew_sessions, OBJECTS_EVERY_S),
         )
 

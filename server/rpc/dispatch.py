@@ -13,6 +13,7 @@ from typing import Any
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.runtime.log import RateLimited, get
+from rostra.server.node.between_commands import resume_between_commands
 from rostra.server.node.forwarding import Origin, Spawn
 from rostra.server.node.handover import write_after_handover
 from rostra.server.node.policies import Compiling, when_compiled
@@ -429,7 +430,12 @@ class Dispatcher:
                 # That method checks its token itself. Each new token calls it, and would fill the cache of authorizers.
                 if kind != ACL_TOKEN or not self._node.store.cluster_id:
                     await self._authorize_method(handler, args, caller)
-                return await handler.run(peer, args, caller, *stream)
+                # A handler that has written cannot be run again, so it waits for large commands instead.
+                return await resume_between_commands(
+                    self._node.watches,
+                    handler.run(peer, args, caller, *stream),
+                    lambda error: error is None and has_written.get(),
+                )
             except PartlyApplied:
                 if stream or has_written.get():
                     raise

@@ -5,7 +5,7 @@ such as its sorted keys, has no previous version: using it raises `PartlyApplied
 reader either sees the state before the command or must wait, without declaring what it reads.
 
 Only the attributes of `Tables` are guarded. Code that keeps a table, an index or an iterator across an `await` must
-call `Watches.until_fully_applied` before it continues.
+call `Watches.until_fully_applied` before it continues, or run in `between_commands`, which does so everywhere.
 """
 
 from __future__ import annotations

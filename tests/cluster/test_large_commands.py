@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
+from itertools import product
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from rostra.runtime.tasks import wait_at_most
 from rostra.server.leader import health_guard
 from rostra.server.methods import streams
+from rostra.server.node.between_commands import between_commands
+from rostra.server.rpc.dispatch import Dispatcher
 from rostra.server.state import pacing
 from rostra.server.state.catalog import Nodes, Register
+from rostra.server.state.isolation import PartlyApplied
 from rostra.server.state.kv import GetKey, KeyNames, SetKey
 from rostra.server.state.session import CreateSession, DestroySession
 from rostra.wire.errors import Timeout
@@ -109,11 +114,69 @@ async def test_waiting_for_a_command_does_not_delay_the_next_snapshot(tmp_path, 
         assert b"paused-key" in await save()
 
 
-async def test_health_guard_waits_for_a_paused_command(tmp_path, monkeypatch):
+async def test_background_tasks_do_not_read_hidden_data(tmp_path, monkeypatch):
+    monkeypatch.setattr(health_guard, "LOOK_EVERY_S", 0.01)
+    suspended = {"health guard", "tombstones", "history pruning", "mesh CA", "autopilot", "imports"}
+    readers = set()
+    create = PartlyApplied.__init__
+
+    def note_reader(self):
+        if task := asyncio.current_task():
+            readers.add(task.get_name())
+        create(self)
+
     async with Cluster(tmp_path) as cluster:
         node = (await cluster.leading()).node
-        async with paused(cluster, Register("n0", "10.0.0.1")):
-            node.store.isolation.withhold(node.tables.losses)
-            monkeypatch.setattr(health_guard, "LOOK_EVERY_S", 0)
-            with pytest.raises(TimeoutError):
-                await asyncio.wait_for(health_guard.keep_guard(node), 0.1)
+        derived = [name for table in node.tables.all for name in table.derived]
+        async with paused(cluster, Register("n0", "10.0.0.1")) as held:
+            monkeypatch.setattr(PartlyApplied, "__init__", note_reader)
+            for tables, name in product(held, derived):
+                vars(tables)["_shown"].setdefault(name, None)
+            await wait_at_most(1.5, eventually(lambda: readers & suspended))
+
+        assert not readers & suspended
+
+
+async def test_suspended_work_outlasts_its_timeout_but_can_be_cancelled(tmp_path):
+    async with Cluster(tmp_path) as cluster:
+        node = (await cluster.leading()).node
+        timeouts = []
+
+        async def list_keys():
+            with suppress(TimeoutError):
+                async with asyncio.timeout(None) as timeout:
+                    timeouts.append(timeout)
+                    await asyncio.Event().wait()
+            return list(node.tables.kv_names)
+
+        kept, cancelled = [asyncio.create_task(between_commands(node.watches, list_keys)) for _ in range(2)]
+        await eventually(lambda: len(timeouts) == 2)
+        async with paused(cluster, SetKey("key", b"")):
+            for timeout in timeouts:
+                timeout.reschedule(0)
+            await eventually(lambda: all(timeout.expired() for timeout in timeouts))
+            cancelled.cancel()
+            await eventually(cancelled.cancelled)
+
+        assert await kept == ["key"]
+
+
+async def test_method_that_has_written_waits_for_a_paused_command(tmp_path):
+    async with Cluster(tmp_path) as cluster:
+        leader = await cluster.leading()
+        node = leader.node
+        may_read = asyncio.Event()
+
+        async def run(*_):
+            await node.own_write(SetKey("first", b""), hold_s=120)
+            await may_read.wait()
+            return list(node.tables.kv_names)
+
+        dispatcher = SimpleNamespace(_node=node, _authorize_method=AsyncMock())
+        call = asyncio.create_task(Dispatcher._run(dispatcher, SimpleNamespace(run=run), "", {}, None, None))
+        await eventually(lambda: node.tables.kv.get("first"))
+        async with paused(cluster, SetKey("second", b"")):
+            may_read.set()
+            await asyncio.sleep(0)
+
+        assert await call == ["first", "second"]
