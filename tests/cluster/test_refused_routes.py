@@ -361,7 +361,7 @@ async def test_denied_watch_responds_instead_of_hanging(tmp_path: Path) -> None:
         try:
             reply = await eventually(lambda: api.get(f"/v1/kv/{MARK}?index=1&wait=1s"))
             assert reply.status == 403
-            assert reply.text.startswith("Permission denied: anonymous token lacks permission 'key:read'")
+            assert reply.text.startswith("Permission denied: provided token lacks permission 'key:read'")
         finally:
             await http.close(1.0)
             await results.close()
