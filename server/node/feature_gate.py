@@ -18,6 +18,7 @@ from rostra import __version__
 from rostra.runtime import conditions
 from rostra.runtime.log import get
 from rostra.server.raft.log import RaftLog
+from rostra.server.state.acl import LARGE_RULES_LEVEL, SetPolicy
 from rostra.server.state.cluster import RaiseLevel
 from rostra.server.state.protocols import Command, Result_co
 from rostra.server.state.required_level import NEEDS
@@ -32,6 +33,8 @@ log = get("level")
 
 HOLD_PART = "max_feature_level"
 REPORT_EVERY_S = 1.0
+#: The features that depend on a field's value, so that `NEEDS` does not have them.
+_BY_VALUE = {SetPolicy.kind: {"large_rules": LARGE_RULES_LEVEL}}
 
 
 class Announced(NamedTuple):
@@ -217,7 +220,7 @@ class ClusterLevel:
                 "in_force": needed <= in_force,
                 "reason": "" if needed <= in_force else self._obstacles(needed),
             }
-            for kind, parts in NEEDS.newer.items()
+            for kind, parts in (*NEEDS.newer.items(), *_BY_VALUE.items())
             for part, needed in parts.items()
         ]
         servers = [

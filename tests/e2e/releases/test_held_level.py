@@ -123,7 +123,11 @@ def test_new_cluster_is_held_until_the_setting_is_removed(processes: Processes) 
 
     for leader in ("s3", "s1"):
         cluster.lead(leader)
-        assert s1.api.put("/v1/snapshot", newer_snapshot).status == 409
+        assert call(s1, "GET", "operator/features")["Level"] == PREVIOUS_LEVEL
+    assert s1.api.put("/v1/snapshot", newer_snapshot).status == 409
+    cluster.agents["s3"].process.stop()
+    cluster.start("s3", env=NEW)
+    cluster.wait_until_healthy()
     assert setting in s1.api.put("/v1/snapshot", newer_snapshot).text
     assert setting in s1.said("operator", "feature", "list")
     eventually("doctor names the others", lambda: "but not on s1, s3" in s1.rostra("doctor").out)
