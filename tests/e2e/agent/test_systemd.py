@@ -108,6 +108,13 @@ for number, fd in enumerate(high, 3):
 os.environ |= {"LISTEN_PID": str(os.getpid()), "LISTEN_FDS": str(len(fds)), "LISTEN_FDNAMES": names}
 os.execv(argv[0], argv)
 """
+#: On a busy machine, a start can outlast the deadline of the stored sockets, which has its own test.
+PATIENT_ROSTRA = """
+import runpy
+from rostra.runtime import stored_sockets
+stored_sockets.ANNOUNCED_S = 100
+runpy.run_module("rostra.cli.main", run_name="__main__")
+"""
 
 
 def test_requests_during_an_agent_restart_wait_and_are_served(processes: Processes, systemd: Systemd) -> None:
@@ -134,20 +141,21 @@ def test_requests_during_an_agent_restart_wait_and_are_served(processes: Process
         asking.send(question.pack())
         api.sendall(b"GET /v1/catalog/node/c1 HTTP/1.0\r\n\r\n")
         fds = list(systemd.kept.values())
+        passed = [":".join(name if name in names else "deadline inf" for name in systemd.kept), ",".join(map(str, fds))]
         again = subprocess.Popen(
-            [sys.executable, "-c", START, ":".join(systemd.kept), ",".join(map(str, fds)), *ROSTRA, *agent.argv],
+            [sys.executable, "-c", START, *passed, sys.executable, "-P", "-c", PATIENT_ROSTRA, *agent.argv],
             pass_fds=fds,
             env=agent.env,
             stderr=subprocess.DEVNULL,
         )
         try:
             asking.settimeout(30)
-            api.settimeout(30)
+            api.settimeout(100)
             assert api.recv(64).split()[1] == b"200"
             assert [str(row.rdata) for row in DNSRecord.parse(asking.recv(4096)).rr] == [agent.host]
         finally:
             again.terminate()
-            assert again.wait(10) == 0
+            assert again.wait(50) == 0
 
 
 def test_waiting_client_gets_an_error_if_the_start_outlasts_the_deadline() -> None:
