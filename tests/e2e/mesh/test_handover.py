@@ -37,6 +37,8 @@ pytestmark = [pytest.mark.e2e, needs_envoy]
 RATE = 100
 #: The load ends by itself if a test hangs.
 REQUESTS_MAX = 300 * RATE
+#: On a busy machine, the load slows down instead of building a backlog.
+IN_FLIGHT_MAX = 16
 
 
 @dataclass
@@ -92,17 +94,20 @@ def outcome(at: At | http.client.HTTPConnection, path: str = "/") -> Any:
 
 @contextmanager
 def load(at: At, rate: float, path: str = "/") -> Iterator[Counter[Any]]:
-    """New connections at a fixed rate, whether or not the earlier ones have been answered."""
+    """Open new connections at a fixed rate, while fewer than `IN_FLIGHT_MAX` are unanswered."""
     found = Counter[Any]()
     is_over = threading.Event()
     began = time.monotonic()
     sent = []
+    room = threading.Semaphore(IN_FLIGHT_MAX)
 
     def send() -> None:
         while len(sent) < REQUESTS_MAX and not is_over.wait(began + len(sent) / rate - time.monotonic()):
+            room.acquire()
             sent.append(pool.submit(outcome, at, path))
+            sent[-1].add_done_callback(lambda _: room.release())
 
-    with ThreadPoolExecutor(128) as pool:
+    with ThreadPoolExecutor(IN_FLIGHT_MAX) as pool:
         (thread := threading.Thread(target=send)).start()
         try:
             yield found
