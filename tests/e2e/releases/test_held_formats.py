@@ -20,6 +20,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.parametrize("versio
 
 #: The fields, format markers and essential files that a held node does not write, each with its feature level.
 GATED = {"consul-agent.json": 6}
+#: The fields that a held node does write, because the releases skip unknown keys of `proxies.json`.
+IGNORED = {"Wanted.handovers"}
 MARKER = re.compile(r"^(?:FORMAT|MAGIC) = .*", re.MULTILINE)
 FIELDS = """
 import dataclasses, json
@@ -59,7 +61,7 @@ def released(version: str, tmp_path: Path) -> dict[str, str]:
 
 def test_release_knows_the_fields_of_registrations_and_configuration_entries(version: str, tmp_path: Path) -> None:
     known = json.loads(run_in(release(version, tmp_path), FIELDS))
-    assert ungated(set(json.loads(run_in({}, FIELDS))) - set(known), version) == set()
+    assert ungated(set(json.loads(run_in({}, FIELDS))) - set(known) - IGNORED, version) == set()
 
 
 def test_format_markers_are_those_of_the_release(version: str, released: dict[str, str]) -> None:
