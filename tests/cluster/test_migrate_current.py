@@ -1,4 +1,4 @@
-"""`rostra migrate cluster` into a real server, from a stub that answers in the shapes of current Consul."""
+"""`rostra migrate cluster` into a real server, from fixed responses of the stand-in for current Consul."""
 
 import asyncio
 import json
@@ -11,7 +11,7 @@ from rostra.cli.commands import migrate
 from rostra.cli.main import main
 from rostra.mesh.entries import KINDS
 from tests.support.acl_cluster import MANAGEMENT_TOKEN, acl_cluster, manage
-from tests.unit.cli.conftest import agent  # noqa: F401
+from tests.support.current_consul import current_consul
 
 pytestmark = pytest.mark.slow
 
@@ -64,7 +64,7 @@ def list_entries(consul, entries):
 
 
 @pytest.fixture
-def consul(agent, monkeypatch):  # noqa: F811
+def consul(monkeypatch):
     key = ec.generate_private_key(ec.SECP256R1()).public_key()
     pem = key.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
     config = {"JWTValidationPubKeys": [pem], "ClaimMappings": {"sub": "name"}}
@@ -85,11 +85,12 @@ def consul(agent, monkeypatch):  # noqa: F811
         "catalog/services": {},
         **dict.fromkeys(("acl/policies", "catalog/nodes", "health/state/any", "query", "session/list"), ()),
     }
-    for path, answer in answers.items():
-        agent.on("GET", f"/v1/{path}", answer)
-    list_entries(agent, ENTRIES)
     monkeypatch.setattr(migrate, "check_sides", lambda *_: None)  # the in-process agent has no /v1/agent/version
-    return agent
+    with current_consul() as agent:
+        for path, answer in answers.items():
+            agent.on("GET", f"/v1/{path}", answer)
+        list_entries(agent, ENTRIES)
+        yield agent
 
 
 @pytest.fixture
