@@ -11,8 +11,8 @@ from grpclib.const import Cardinality, Handler, Status
 from grpclib.exceptions import GRPCError
 from grpclib.server import Server
 
+from tests.support.isolation import background_loop
 from tests.support.processes import free_port
-from tests.support.traffic import _loop
 
 
 class AuthorizationServer:
@@ -28,7 +28,7 @@ class AuthorizationServer:
         self.requests = []
         self.attributes = b""  # of the last gRPC check, encoded
         listener = socket.create_server((self.host, self.port))  # the loop's thread may be in another namespace
-        asyncio.run_coroutine_threadsafe(self._start(listener), _loop()).result(60)
+        asyncio.run_coroutine_threadsafe(self._start(listener), background_loop()).result(60)
 
     def config(self, target=None, **more):
         """Return the extension's `Config` for this server."""
@@ -36,7 +36,7 @@ class AuthorizationServer:
         return {f"{self.protocol.capitalize()}Service": {"Target": target, **more}}
 
     def close(self):
-        asyncio.run_coroutine_threadsafe(self._stop(), _loop()).result(60)
+        asyncio.run_coroutine_threadsafe(self._stop(), background_loop()).result(60)
 
     async def _start(self, listener):
         if self.protocol == "grpc":

@@ -158,6 +158,12 @@ class EveryProxy(ExitStack):
             entries += [{"Kind": kind, "Name": name_of(proxy), **entry} for kind, entry in kinds.items()]
         write(self.agent, *entries, only=True)
 
+    def shares_a_port(self):
+        """Return whether a sidecar is changing its proxy, so that the old or the new one may accept a connection."""
+        proxies = self.agent.api.get("/v1/agent/connect/proxies").json()
+        notes = [note for proxy in proxies for note in proxy["Handovers"]]
+        return any("is moving to" in note or "is starting to listen" in note for note in notes)
+
     def connect(self, proxy, *, tls=None, source="web", site=None, has_sni=True, outgoing=False):
         """Connect to the proxy's public listener, or to that of its upstream. `site` is the agent of the caller."""
         port = self._upstream_ports[proxy] if outgoing and proxy in SIDECARS else self.ports[proxy]

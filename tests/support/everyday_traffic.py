@@ -16,8 +16,9 @@ from grpclib.const import Cardinality, Handler
 from grpclib.server import Server
 
 from tests.support.combinations import Caller
+from tests.support.isolation import background_loop
 from tests.support.processes import free_port
-from tests.support.traffic import _loop, ask
+from tests.support.traffic import ask
 
 PAUSE_S = 0.1
 #: The TCP service behind each kind of proxy.
@@ -38,10 +39,10 @@ class GrpcEcho:
     def __init__(self, host: str) -> None:
         self.host = host
         self.port = free_port(host)
-        asyncio.run_coroutine_threadsafe(self._start(), _loop()).result(60)
+        asyncio.run_coroutine_threadsafe(self._start(), background_loop()).result(60)
 
     def close(self) -> None:
-        _loop().call_soon_threadsafe(self._server.close)
+        background_loop().call_soon_threadsafe(self._server.close)
 
     def __mapping__(self):
         return {_METHOD: Handler(self._echo, Cardinality.STREAM_STREAM, BytesValue, BytesValue)}

@@ -5,6 +5,7 @@ They keep programs such as Vault from contacting other hosts, and leave nothing 
 
 from __future__ import annotations
 
+import asyncio
 import ctypes
 import fcntl
 import os
@@ -17,6 +18,7 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 from typing import TypeVar
 
@@ -80,9 +82,21 @@ def require_namespaces(module: str) -> None:
     prepare_namespace()
 
 
+@cache
+def background_loop() -> asyncio.AbstractEventLoop:
+    """Return the event loop of the tests' applications.
+
+    Its thread keeps the network namespace of the first caller, so a thread calls this before it changes its namespace.
+    """
+    loop = asyncio.new_event_loop()
+    threading.Thread(target=loop.run_forever, daemon=True).start()
+    return loop
+
+
 @contextmanager
 def own_network() -> Iterator[None]:
     """Move this thread, and all that it starts, into a new network namespace. Raises OSError without root."""
+    background_loop()
     with open("/proc/thread-self/ns/net", "rb") as original:
         if _libc.unshare(CLONE_NEWNET):
             raise OSError(ctypes.get_errno(), "cannot create a network namespace (needs root)")
@@ -94,6 +108,7 @@ def own_network() -> Iterator[None]:
 
 def enter(namespace_fd: int) -> None:
     """Move the calling thread into a network namespace."""
+    background_loop()
     if _libc.setns(namespace_fd, CLONE_NEWNET):
         raise OSError(ctypes.get_errno(), "setns")
 

@@ -186,6 +186,7 @@ def run_trial(mesh, name, trial, proxies=None):
     expect(mesh, proxies, True, trial.stopped)
     mesh.configure(proxies, trial.beside | {trial.block or name.partition(" ")[0]: trial.value})
     expect(mesh, proxies, False, trial.stopped)
+    eventually("each port has one proxy", lambda: not mesh.shares_a_port(), 20)
     if trial.permitted is not None:
         expect(mesh, proxies, True, trial.permitted)
     assert [proxy for proxy in proxies if mesh.passes(proxy, **trial.stopped)] == []
