@@ -16,8 +16,8 @@ from rostra.agent.config.problems import stamp
 from rostra.agent.config.tls import GRPC, HTTPS
 from rostra.agent.context import CurrentConfig
 from rostra.agent.registration.local import LocalAgent
+from rostra.runtime import conditions, systemd
 from rostra.runtime import log as _log
-from rostra.runtime import systemd
 from rostra.wire.errors import BadRequest, NotFound, RostraError
 
 log = _log.get("agent")
@@ -26,6 +26,9 @@ log = _log.get("agent")
 POLL_S = 0.5
 #: A failed reload is retried after this many polls: the file that fixes it may not be watched yet.
 RETRY_POLLS = 10
+#: The play `restart` finds its hosts by this name.
+RESTART_PART = "pending restart"
+_RESTART_REMEDY = "Restart this host's server, if it has one, and its agent; or run the play rostra.rostra.restart."
 
 
 class Reload:
@@ -78,6 +81,11 @@ class Reload:
                 log.warn(warning)
         if config.needs_restart and config.needs_restart != before.needs_restart:
             log.warn("these settings do not apply until the agent restarts", settings=", ".join(config.needs_restart))
+        if config.needs_restart:
+            problem = f"these changed settings are not in effect: {', '.join(config.needs_restart)}"
+            conditions.record(RESTART_PART, problem, _RESTART_REMEDY)
+        else:
+            conditions.clear(RESTART_PART)
         log.info("configuration reloaded", needs_restart=", ".join(config.needs_restart) or "nothing")
         return config
 

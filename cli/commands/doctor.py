@@ -16,12 +16,12 @@ from urllib.parse import urlsplit
 from rostra.cli import diagnosis
 from rostra.cli.api import ApiError, Client, client_for, parse_address, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
+from rostra.cli.commands.local_agent import CONFIG_DIR, is_address_of, load_tokens
 from rostra.cli.commands.proxy import proxies_of
 from rostra.cli.commands.refusing_sidecars import refusals_in
 from rostra.cli.diagnosis import FAIL, NOT_APPLICABLE, NOTE, OK, SKIP, Result
 from rostra.cli.errors import Failed
 from rostra.runtime.client_settings import address_from
-from rostra.wire.errors import RostraError
 
 if TYPE_CHECKING:
     from rostra.agent.cluster.tokens import Tokens
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from rostra.agent.doctor.facts import AgentStatus, Replication, SiteStatus
     from rostra.agent.doctor.findings import Finding
 
-CONFIG_DIR = "/etc/rostra.d"
 #: Timeout of one request to the agent.
 ANSWER_S = 2.0
 FAILED = 1
@@ -120,7 +119,7 @@ def _ask_agent(
     client = _client(config, flags)
     if client is None:
         return None, ()
-    is_elsewhere = is_config_assumed and not _is_address_of(config, client.address)
+    is_elsewhere = is_config_assumed and not is_address_of(config, client.address)
     try:
         about = client.get(path("agent", "version"))
     except Failed as e:
@@ -149,7 +148,7 @@ def _ask_agent(
     if not _is_socket_of(config, client.address):
         why = f"tokens are sent only to the agent's Unix socket, and the agent was reached at {client.address}"
         return _with_proxies(_with_site(api._replace(tokens_skipped=why), client), client), peers
-    tokens = _tokens(config)
+    tokens = load_tokens(config)
     if config.acl_enabled:
         api = _with_permissions(api, config, client, tokens)
     if flags["token"] or flags["token-file"]:
@@ -171,7 +170,7 @@ def _client(config: Config, flags: Mapping[str, Any]) -> Client | None:
     own = dict(flags)
     socket = api_socket(config.data_dir)
     given = own["http-addr"]
-    if (not given or _is_address_of(config, parse_address(given))) and config.data_dir and listens(socket):
+    if (not given or is_address_of(config, parse_address(given))) and config.data_dir and listens(socket):
         own["http-addr"] = f"unix://{socket}"
     elif not given and not address_from(os.environ):
         own["http-addr"] = http_address(config)
@@ -195,21 +194,6 @@ def _is_socket_of(config: Config, url: str) -> bool:
     return os.path.realpath(url.removeprefix("unix://")) in map(os.path.realpath, own)
 
 
-def _is_address_of(config: Config, url: str) -> bool:
-    """Return whether the agent of this configuration serves its API at this URL."""
-    from rostra.agent.doctor.host import serves
-
-    if url.startswith("unix://"):
-        return False  # it is used as given
-    is_tls = url.startswith("https://")
-    hosts, port = (config.https_addrs, config.https_port) if is_tls else (config.http_addrs, config.http_port)
-    try:
-        parts = urlsplit(url)
-        return (parts.port or (443 if is_tls else 80)) == port and serves(hosts, parts.hostname or "")
-    except (OSError, ValueError):
-        return False
-
-
 def _confirms_dns_settings(config: Config, client: Client) -> bool:
     """Return whether the agent reports that it serves DNS at the addresses and for the domain of `config`."""
     from rostra.agent.doctor.host import serves
@@ -222,19 +206,6 @@ def _confirms_dns_settings(config: Config, client: Client) -> bool:
         return config.dns_port < 0 or all(serves(hosts, host) for host in config.dns_addrs)
     except (Failed, KeyError, OSError, ValueError):
         return False
-
-
-def _tokens(config: Config) -> Tokens:
-    """Load the agent's tokens from its configuration and data directory."""
-    from rostra.agent.cluster.node_settings import keeps_tokens
-    from rostra.agent.cluster.tokens import Tokens
-
-    try:
-        tokens = Tokens(Path(config.data_dir) if keeps_tokens(config) else None)
-    except RostraError:  # the test data-files reports it
-        tokens = Tokens()
-    tokens.follow(config)
-    return tokens
 
 
 def _with_permissions(api: AgentStatus, config: Config, client: Client, tokens: Tokens) -> AgentStatus:

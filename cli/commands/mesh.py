@@ -20,6 +20,7 @@ from rostra.cli import diagnosis
 from rostra.cli.api import ApiError, Json, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands import mesh_flows, mesh_sites
+from rostra.cli.commands.local_agent import CONFIG_DIR_FLAG, with_own_token
 from rostra.cli.commands.proxy import of_envoy, proxies_of
 from rostra.cli.commands.refusing_sidecars import refusals_in
 from rostra.cli.diagnosis import FAIL, NOT_APPLICABLE, OK, SKIP, Result
@@ -67,6 +68,7 @@ def run_check(call: Call, service: str, upstream: str = "") -> list[Result]:
     """Run the tests up to the first failure. Unless the format is JSON, print each result and the verdict."""
     if call["path"] and not (re.fullmatch(r"/[!-~]*", call["path"]) and len(call["path"]) <= PATH_CHARS_MAX):
         raise UsageError(f"-path must start with / and have at most {PATH_CHARS_MAX} ASCII characters, without spaces")
+    call = with_own_token(call, service)
     call.client.notes_filtering = False  # a test that depends on hidden rows is reported as skipped
     is_text = call.flags.get("format") != "json"
     results = []
@@ -570,11 +572,13 @@ COMMANDS = {
                 " of each host and service.",
                 default="",
             ),
+            CONFIG_DIR_FLAG,
             FORMAT,
         ),
         http_flags="agent",
         text="Run it on the host of the service. It stops at the first failure, and ends with real traffic: a TLS\n"
         "handshake, an idle TCP connection or one GET request. That needs service:write on the service.\n"
+        "Root needs no token for a service in the agent's configuration files.\n"
         "It follows an upstream to other datacenters and peers. To test a call from another site, name its source as\n"
         "peer:SITE/SERVICE and a local service as UPSTREAM; that works at any agent, and sends no traffic.\n"
         "Exit status: 0 if all tests passed, 2 if one failed, 3 if none failed but some were skipped.",

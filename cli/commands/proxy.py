@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from functools import partial
 
 from rostra.cli.api import ApiError, Client, Json, path
 from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, did_you_mean
+from rostra.cli.commands.local_agent import CONFIG_DIR_FLAG, with_own_token
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import columns, is_terminal, say, tabbed_json
 
@@ -154,6 +156,10 @@ def _log_level(call: Call) -> None:
     say(f"The Envoy of {call.args[0]} logs at level {call.args[1]} until it restarts")
 
 
+def _run_on_host(command: Command, call: Call) -> int | None:
+    return command.run(with_own_token(call, call.args[0] if call.args else ""))
+
+
 _STATUS = (
     "It shows the proxies of one agent; use -http-addr for another. The exit status is 2 if a proxy has a problem."
 )
@@ -212,6 +218,10 @@ COMMANDS = {
 
 _EXAMPLES = {"status": "", "log-level": " web debug"}
 COMMANDS = {
-    name: command._replace(example=f"rostra proxy {name}{_EXAMPLES.get(name, ' web')}")
+    name: command._replace(
+        run=partial(_run_on_host, command),
+        flags=(*command.flags, CONFIG_DIR_FLAG),
+        example=f"rostra proxy {name}{_EXAMPLES.get(name, ' web')}",
+    )
     for name, command in COMMANDS.items()
 }

@@ -16,7 +16,9 @@ from rostra.wire.errors import RostraError
 
 
 async def reload(request: Request, agent: Agent) -> Response:
-    """Reloads the configuration. `X-Rostra-Warning` names the changed settings that need a restart."""
+    """Reloads the configuration. `X-Rostra-Warning` names the changed settings that need a restart. It needs no token
+    on the socket in the agent's data directory.
+    """
     try:
         config = await agent.reload()
     except RostraError as e:
@@ -41,6 +43,6 @@ async def set_token(request: Request, agent: Agent) -> Response:
 
 
 ROUTES = (
-    Route("PUT", "/v1/agent/reload", reload, agent_write, query=parameters(), datacenter=False),
+    Route("PUT", "/v1/agent/reload", reload, agent_write, query=parameters(), datacenter=False, trusts_owner=True),
     Route("PUT", "/v1/agent/token/{name}", set_token, agent_write, query=parameters(), datacenter=False),
 )

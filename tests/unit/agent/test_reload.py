@@ -13,6 +13,7 @@ from rostra.agent.config import Config, load
 from rostra.agent.context import CurrentConfig
 from rostra.agent.registration.local import LocalAgent
 from rostra.agent.reload import Reload
+from rostra.runtime import conditions
 from rostra.wire.errors import BadRequest, Conflict
 
 TTL = 'check { id = "%s" ttl = "1h" status = "%s" }'
@@ -168,8 +169,12 @@ async def test_each_component_is_notified_and_restart_only_settings_are_reported
     assert config.http_port == 8500
     assert config.enable_script_checks is False
     assert set(config.needs_restart) == {"ports.http", "enable_script_checks"}  # -node wins over node_name
+    (pending,) = conditions.current()
+    assert (pending.part, pending.is_critical) == ("pending restart", False)
+    assert "ports.http" in pending.problem
     running.write("")
     assert (await running.reload()).log_level == "info"
+    assert conditions.current() == []
 
 
 async def test_definitions_loaded_at_startup_follow_the_files_too(running: Running) -> None:

@@ -50,6 +50,8 @@ rostra_config_entries: []
 # Cluster-wide ACL policies, {name: rules}, and keys, {key: value}.
 rostra_policies: {}
 rostra_kv: {}
+# Key prefixes that keep their earlier versions. Removing one here does not disable it: use `rostra history disable`.
+rostra_history_prefixes: []
 # The plays label cluster-wide objects with this owner, and delete those that are no longer in the variables.
 rostra_owner: rostra.rostra.site
 # The version of Consul that agents answer as, "1.8" or "1.22": see docs/reference/consul-api.md. Empty: the agent's default.
@@ -81,6 +83,8 @@ rostra_firewall: false # whether to restrict the cluster's ports to its nodes wi
 # a restart, so `hold` should be longer than their intervals.
 rostra_upgrade_hold: 12
 rostra_upgrade_timeout: 60
+# Whether the play `restart` also restarts hosts on which no setting awaits a restart.
+rostra_restart_all: false
 # The feature level to hold, so that an upgrade can be rolled back: see docs/operate/ansible.md. 0: none.
 rostra_max_feature_level: 0
 

@@ -180,6 +180,13 @@ argument_specs:
       rostra_kv:
         type: dict
         description: Keys with their values.
+      rostra_history_prefixes:
+        type: list
+        elements: str
+        description: Key prefixes that keep their earlier versions.
+      rostra_restart_all:
+        type: bool
+        description: Whether the play C(restart) also restarts hosts on which no setting awaits a restart.
       rostra_owner:
         type: str
         description: Owner label of the cluster-wide objects that the plays write.

@@ -28,6 +28,14 @@
   ansible.builtin.include_tasks: hold.yml
   when: rostra_max_feature_level | int > 0
 
+- name: Read the previous configuration
+  ansible.builtin.slurp:
+    src: "{{ rostra_config_dir }}/rostra.json"
+  register: rostra_previous_config
+  failed_when: false # a new host has none
+  no_log: true
+  when: ansible_diff_mode
+
 - name: Write the configuration
   ansible.builtin.template:
     src: rostra.json.j2
@@ -36,8 +44,15 @@
     group: "{{ rostra_group }}"
     mode: "0640"
     validate: "{{ rostra_program }} validate -quiet -config-format=json %s"
-  diff: "{{ ansible_diff_mode and [rostra_config, rostra_services, rostra_checks] | to_json is not search('(?i)token|encrypt|secret|passw|auth|key') }}"
+  diff: false # it would show secrets
   register: rostra_configured
+
+- name: Show the changed settings # noqa: no-handler
+  ansible.builtin.debug:
+    msg: >-
+      {{ rostra_previous_config.content | default('') | b64decode
+      | rostra.rostra.rostra_changes(lookup('ansible.builtin.template', 'rostra.json.j2')) }}
+  when: ansible_diff_mode and rostra_configured is changed
 
 - name: Write the units # the package has the same
   ansible.builtin.template:

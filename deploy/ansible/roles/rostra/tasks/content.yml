@@ -1,4 +1,8 @@
 ---
+- name: Enable the history of keys # first, so that this run's changes can be undone
+  ansible.builtin.include_tasks: history.yml
+  when: inventory_hostname == rostra_site_runner and rostra_history_prefixes | length > 0
+
 # Of the cluster, not of a host. What was written for rostra_owner and is in the variables no more, is removed.
 # A site that follows a primary replicates all of this, except the keys and what concerns its peers.
 - name: Apply the cluster-wide configuration
@@ -55,7 +59,13 @@
       rostra.rostra.rostra_kv:
         values: "{{ rostra_kv }}"
         owner: "{{ rostra_owner }}"
-      diff: "{{ ansible_diff_mode and rostra_kv | to_json is not search('(?i)token|encrypt|secret|passw|auth|key') }}"
+      diff: false # it would show secrets
+      register: rostra_written_keys
+
+    - name: Show the changed keys # noqa: no-handler
+      ansible.builtin.debug:
+        msg: "{{ rostra_written_keys.diff.before | rostra.rostra.rostra_changes(rostra_written_keys.diff.after) }}"
+      when: ansible_diff_mode and rostra_written_keys is changed
 
 - name: Make and delete the peerings
   ansible.builtin.include_tasks: peering.yml

@@ -24,21 +24,13 @@
 - name: Record the healthy state
   when: not ansible_check_mode and rostra_is_due and rostra_current.stat.lnk_target == rostra_proven.stat.lnk_target
   block:
-    - name: Wait until all servers are healthy
-      ansible.builtin.include_tasks: healthy.yml
+    - name: Check the health before the upgrade
+      ansible.builtin.import_tasks: before_restart.yml
 
     - name: Back up the configuration and units
       ansible.builtin.command:
         argv: "{{ ['sh', '-c', 'umask 077; tar --ignore-failed-read -cPf \"$@\"', 'sh', rostra_install_dir ~ '/proven.tar'] + rostra_rewritten }}"
       changed_when: true
-
-    - name: List the passing checks
-      rostra.rostra.rostra_health_info:
-        address: "{{ rostra_api }}"
-        token_file: "{{ rostra_token_file }}"
-        node: "{{ rostra_node_name }}"
-      delegate_to: "{{ rostra_operator_host }}"
-      register: rostra_checks_now
 
     - name: Read the feature level
       ansible.builtin.include_tasks: level.yml
@@ -76,45 +68,8 @@
     - name: Write the configuration and units
       ansible.builtin.include_tasks: configure.yml
 
-    - name: Restart the server
-      ansible.builtin.systemd_service:
-        name: rostra-server.service
-        state: restarted
-        daemon_reload: true
-      when: rostra_is_server
-
-    - name: Wait for the server # the agent is holding requests for it, which a restart would drop
-      ansible.builtin.include_tasks: healthy.yml
-      when: rostra_is_server
-
-    - name: Restart the agent
-      ansible.builtin.systemd_service:
-        name: rostra.service
-        state: restarted
-        daemon_reload: true
-
-    - name: Remove the offline state if this version cannot keep it current
-      ansible.builtin.file:
-        path: "{{ rostra_data_dir }}/offline"
-        state: absent
-      when: not (rostra_offline_start.stdout | from_json).is_supported
-
-    - name: Wait until all servers are healthy again
-      ansible.builtin.include_tasks: healthy.yml
-
-    - name: Replace the proxies
-      ansible.builtin.include_tasks: proxies.yml
-
-    - name: Verify that the checks still pass
-      rostra.rostra.rostra_health_info:
-        address: "{{ rostra_api }}"
-        token_file: "{{ rostra_token_file }}"
-        node: "{{ rostra_node_name }}"
-        passing: "{{ rostra_before.passing }}"
-        may_be_gone: "{{ rostra_configured is changed }}" # the inventory may have removed a service
-        hold: "{{ rostra_upgrade_hold if rostra_before.passing | length > 1 else 0 }}" # one is the node's own
-        timeout: "{{ rostra_upgrade_timeout }}"
-      delegate_to: "{{ rostra_operator_host }}"
+    - name: Restart behind the health gates
+      ansible.builtin.import_tasks: restart_units.yml
 
     - name: Record the held feature level
       ansible.builtin.copy:

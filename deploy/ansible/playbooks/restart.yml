@@ -1,0 +1,51 @@
+---
+# A host that an earlier run left down comes first: the health gates of the others would wait for it.
+- name: Find unfinished restarts
+  hosts: rostra_servers:rostra_agents
+  become: true
+  gather_facts: false
+  any_errors_fatal: true
+  tasks:
+    - name: Group the hosts by the result of their last restart
+      ansible.builtin.include_role:
+        name: rostra.rostra.rostra
+        tasks_from: unfinished_restart.yml
+
+- name: Finish the earlier restarts
+  hosts: "{{ groups['rostra_unfinished_restarts'] | default('!all') }}"
+  become: true
+  gather_facts: false
+  serial: 1
+  any_errors_fatal: true
+  tasks: &restart
+    - name: Restart the host if it is due
+      ansible.builtin.include_role:
+        name: rostra.rostra.rostra
+        tasks_from: restart.yml
+
+- name: Find the leader
+  hosts: rostra_servers
+  become: true
+  gather_facts: false
+  any_errors_fatal: true
+  tasks:
+    - name: List the servers
+      ansible.builtin.include_role:
+        name: rostra.rostra.rostra
+        tasks_from: leader.yml
+
+- name: Restart the followers and then the leader, one at a time
+  hosts: "{{ groups['rostra_followers'] | default([]) + ['rostra_servers'] }}"
+  become: true
+  gather_facts: false
+  serial: 1
+  any_errors_fatal: true
+  tasks: *restart
+
+- name: Restart the client agents
+  hosts: rostra_agents:!rostra_servers
+  become: true
+  gather_facts: false
+  serial: "{{ rostra_agents_at_once | default(1) }}"
+  any_errors_fatal: true
+  tasks: *restart
