@@ -17,6 +17,7 @@ from dnslib import QTYPE, DNSError, DNSRecord
 
 from rostra.agent.context import Agent
 from rostra.agent.front.attachment import Attachment, store
+from rostra.agent.front.bypass import has_direct_connections
 from rostra.agent.front.comparison import dns_facts
 from rostra.agent.front.consul import ASK_S, ConsulAgent, tls_context
 from rostra.agent.front.home import Home
@@ -354,8 +355,11 @@ class Host:
     async def _inspect(self) -> None:
         """Check the redirect and Consul's settings, which a restart of the host or of a firewall may have changed."""
         attachment = self._attachment
-        if attachment.is_fronted and await self._consul.is_redirected() is False:
-            self._lost_redirect = True  # even if it returns, clients may have connected to Consul meanwhile
+        is_redirected = await self._consul.is_redirected() if attachment.is_fronted else None
+        if is_redirected is False:
+            self._lost_redirect = True
+        elif is_redirected and self._lost_redirect:
+            self._lost_redirect = await asyncio.to_thread(has_direct_connections, attachment.ports)
         found = []
         if attachment.is_fronted and self._lost_redirect:
             found.append("the redirect of Consul's ports was removed: run `rostra migrate front` again")

@@ -15,6 +15,7 @@ from rostra.cli.commands.migrate_consul_api import advice
 from rostra.cli.commands.migrate_front import HOST_COMMANDS
 from rostra.cli.commands.migrate_host import HostPlan, plan_host
 from rostra.cli.commands.migrate_index import continue_index
+from rostra.cli.commands.migrate_keep_redirect import KEEP_REDIRECT
 from rostra.cli.commands.migrate_live import LIVE_COMMANDS
 from rostra.cli.commands.migrate_retire import RETIRE
 from rostra.cli.commands.migrate_source import FROM_CONFIG, FROM_FLAGS, source_client
@@ -225,6 +226,7 @@ COMMANDS = {
     ),
     **LIVE_COMMANDS,
     **HOST_COMMANDS,
+    "keep-redirect": KEEP_REDIRECT,
     "retire": RETIRE,
     "cluster": Command(
         "migrate cluster -from=ADDRESS [options]",

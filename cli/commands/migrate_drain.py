@@ -48,7 +48,7 @@ def direct_connections(ports: Sequence[Port]) -> list[list[str]]:
     return [line.split()[2:4] for line in listed.splitlines()]
 
 
-def close_direct_connections(ports: Sequence[Port]) -> int:
+def close_direct_connections(ports: Sequence[Port], *, at_once: bool = False) -> int:
     """Reset the connections that bypass the redirect, and return their number. Raises Failed."""
     began = time.monotonic()
     closed = 0
@@ -58,13 +58,36 @@ def close_direct_connections(ports: Sequence[Port]) -> int:
             if elapsed_s > 3 * DRAIN_S:
                 raise OSError(errno.ETIMEDOUT, "they still bypass the redirect")
             with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as kernel:
-                closed += sum(_reset_if_silent(kernel, ends, elapsed_s) for ends in found)
+                closed += sum(_reset_if_silent(kernel, ends, DRAIN_S if at_once else elapsed_s) for ends in found)
         except OSError as error:
             clients = ", ".join(client for _, client in found[:10])
             advice = f"restart the clients at {clients}, and run this again"
             raise Failed(f"cannot close the connections to Consul ({error.strerror}): {advice}") from None
+        if at_once:  # the redirect may be missing again, so that new ones keep arriving
+            break
         time.sleep(0.01)
     return closed
+
+
+def close_broken_connections(ports: Sequence[Port]) -> int:
+    """Reset the local clients whose redirected connection has no server's end, and return their number.
+
+    While the redirect is missing, a response resets only the server's end, and the client waits for ever.
+    """
+    to_consul = " or ".join(f"dport = :{port.of_consul}" for port in ports)
+    clients = [line.split()[2:4] for line in run("ss", "-Htn", "state", "established", to_consul).splitlines()]
+    at_servers = " or ".join(f"sport = :{number}" for port in ports for number in port[2:])
+    served = {line.split()[4].rpartition(":")[2] for line in run("ss", "-Htna", at_servers).splitlines()}
+    broken = [ends for ends in clients if _is_local(*ends) and ends[0].rpartition(":")[2] not in served]
+    try:
+        with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as kernel:
+            return sum(_reset_if_silent(kernel, ends, DRAIN_S) for ends in broken)
+    except OSError as error:
+        raise Failed(f"cannot close the connections that have lost their server: {error.strerror}") from None
+
+
+def _is_local(client: str, server: str) -> bool:
+    return server.startswith("127.") or client.rpartition(":")[0] == server.rpartition(":")[0]
 
 
 def _reset_if_silent(kernel: socket.socket, ends: list[str], elapsed_s: float) -> bool:

@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import ipaddress
+import os
+import shlex
 import shutil
+import socket
+import struct
 import subprocess
+import sys
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from rostra.cli.errors import Failed
@@ -18,19 +23,20 @@ RULES_FILE = Path("/etc/rostra-front.nft")
 UNIT_FILE = Path("/etc/systemd/system/rostra-front.service")
 COMMAND_S = 60.0
 HOLD_S = 15
-#: It restarts and reloads with nftables.service, which usually flushes all rules.
+#: Without systemd, a connection to this socket stops `keep-redirect`. Like the rules, it is per network namespace.
+KEEPER_SOCKET = "\0rostra-front"
+_PROGRAM = (sys.executable, "-P", "-m", "rostra.cli.main")
 _UNIT = """[Unit]
 Description=Redirect Consul's ports to Rostra's agent
 After=nftables.service firewalld.service
 Before=consul.service rostra.service
-PartOf=nftables.service
-ReloadPropagatedFrom=nftables.service
+StartLimitIntervalSec=0
 
 [Service]
-Type=oneshot
-RemainAfterExit=yes
-ExecStart={nft} -f {rules}
-ExecReload={nft} -f {rules}
+ExecStartPre={nft} -f {rules}
+ExecStart={keeper}
+Restart=always
+RestartSec=1
 
 [Install]
 WantedBy=multi-user.target consul.service
@@ -59,7 +65,7 @@ def require_tools() -> None:
 
 def has_systemd() -> bool:
     """Return whether systemd runs, and its units would see this network namespace."""
-    return Path("/run/systemd/system").is_dir() and Path("/proc/1/ns/net").samefile("/proc/self/ns/net")
+    return Path("/run/systemd/system").is_dir() and Path("/proc/1/ns/net").samefile("/proc/thread-self/ns/net")
 
 
 def rules(ports: Sequence[Port]) -> str:
@@ -86,19 +92,58 @@ def rules(ports: Sequence[Port]) -> str:
 
 
 def redirect(ports: Sequence[Port]) -> None:
-    """Redirect new connections to these ports and no others: now and, with systemd, after each boot."""
+    """Redirect new connections to these ports and no others: now, after a flush and, with systemd, after each boot."""
     try:
-        if has_systemd() and ports:
-            RULES_FILE.write_text(rules(ports))
-            UNIT_FILE.write_text(_UNIT.format(nft=shutil.which("nft"), rules=RULES_FILE))
-            run("systemctl", "enable", "--now", UNIT_FILE.name)
-        elif has_systemd() and UNIT_FILE.exists():
-            run("systemctl", "disable", "--now", UNIT_FILE.name)
-            UNIT_FILE.unlink()
-            RULES_FILE.unlink(missing_ok=True)
+        if has_systemd():
+            _redirect_with_unit(ports)
+        else:
+            _redirect_with_process(ports)
     except OSError as error:
-        raise Failed(f"cannot change {error.filename}: {error.strerror}") from None
+        raise Failed(f"cannot change the redirect or the process that keeps it: {error}") from None
+
+
+def _redirect_with_unit(ports: Sequence[Port]) -> None:
+    if ports:
+        is_installed = Path(sys.argv[0]).name == "rostra"  # that path outlasts an upgrade, unlike the interpreter's
+        program = [os.path.abspath(sys.argv[0])] if is_installed else _PROGRAM
+        keeper = shlex.join([*program, *_keeper_arguments(ports)])
+        RULES_FILE.write_text(rules(ports))
+        UNIT_FILE.write_text(_UNIT.format(nft=shutil.which("nft"), rules=RULES_FILE, keeper=keeper))
+        run("systemctl", "enable", UNIT_FILE.name)
+        run("systemctl", "restart", UNIT_FILE.name)
+        return
+    if UNIT_FILE.exists():
+        run("systemctl", "disable", "--now", UNIT_FILE.name)
+        UNIT_FILE.unlink()
+        RULES_FILE.unlink(missing_ok=True)
+    run("nft", "-f", "-", stdin=rules([]))
+
+
+def _redirect_with_process(ports: Sequence[Port]) -> None:
+    with socket.socket(socket.AF_UNIX) as previous, suppress(ConnectionError):
+        previous.settimeout(COMMAND_S)
+        previous.connect(KEEPER_SOCKET)
+        if is_own_user(previous):
+            previous.recv(1)
     run("nft", "-f", "-", stdin=rules(ports))
+    if ports:
+        with socket.socket(socket.AF_UNIX) as control:
+            control.bind(KEEPER_SOCKET)
+            control.listen()
+            words = [*_PROGRAM, *_keeper_arguments(ports)]
+            silenced = [(os.POSIX_SPAWN_OPEN, fd, os.devnull, os.O_WRONLY, 0) for fd in (1, 2)]
+            files = [(os.POSIX_SPAWN_DUP2, control.fileno(), 0), *silenced]
+            os.posix_spawn(sys.executable, words, os.environ, file_actions=files, setsid=True)
+
+
+def _keeper_arguments(ports: Sequence[Port]) -> list[str]:
+    return ["migrate", "keep-redirect", *(",".join(map(str, port)) for port in ports if port.front)]
+
+
+def is_own_user(connection: socket.socket) -> bool:
+    """Return whether the peer of a Unix socket has this process's user."""
+    _, user, _ = struct.unpack("iII", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+    return bool(user == os.geteuid())
 
 
 def remove_table(ports: Sequence[Port]) -> None:

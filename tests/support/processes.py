@@ -534,6 +534,9 @@ class Processes:
         """Stop everything in reverse order; the command lines of what had to be killed."""
         deadline = time.monotonic() + STOP_S
         terminate(self._started[::-1], deadline)
+        for pid in self.left():
+            if "migrate keep-redirect" in command_line(pid):  # it runs for as long as its host is fronted
+                send(pid, signal.SIGTERM)
         with contextlib.suppress(NotYet):
             eventually("no process is left", lambda: not self.left(), max(1.0, deadline - time.monotonic()))
         stayed = [f"{pid} {command_line(pid)}" for pid in self.left()]

@@ -1,0 +1,107 @@
+"""`rostra migrate keep-redirect`: the root process that restores the redirect after a firewall has removed it.
+
+The agent lacks the privileges for this. A table with nftables' `owner` flag would survive a flush, but a firewall that
+saves the whole ruleset could then no longer load it.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import math
+import os
+import select
+import socket
+import stat
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+
+from rostra.cli.command import Call, Command
+from rostra.cli.commands import migrate_redirect as network
+from rostra.cli.commands.migrate_drain import DRAIN_S, close_broken_connections, close_direct_connections
+from rostra.cli.errors import Failed, UsageError
+from rostra.cli.output import note
+from rostra.wire.front import PROTOCOLS, Port
+
+CHECK_EVERY_S = 3.0
+#: Limits the work on a host whose firewall changes all the time.
+PAUSE_S = 0.1
+# From linux/netlink.h and linux/netfilter/nfnetlink.h.
+_NETLINK_NETFILTER = 12
+_NFTABLES_GROUP = 1 << 6
+
+
+def _keep(call: Call) -> None:
+    ports = [_port(word) for word in call.args]
+    if not ports:
+        raise UsageError("name the ports to redirect, or let `rostra migrate front` start this command")
+    network.require_tools()
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER) as changes:
+        changes.bind((0, _NFTABLES_GROUP))
+        watched = [changes, *_control_sockets()]
+        redirect = _Redirect(ports)
+        while True:
+            try:
+                redirect.restore()
+            except Failed as error:
+                note(f"Error restoring the redirect; retrying: {error}")
+            time.sleep(PAUSE_S)
+            for ready in select.select(watched, [], [], CHECK_EVERY_S)[0]:
+                if ready is changes:
+                    with suppress(OSError):  # the queue is empty, or has overflowed
+                        while changes.recv(1, socket.MSG_DONTWAIT):
+                            pass
+                    continue
+                with ready.accept()[0] as caller:
+                    if network.is_own_user(caller):
+                        ready.close()
+                        return
+
+
+def _port(word: str) -> Port:
+    with suppress(ValueError):
+        protocol, host, of_consul, front = word.split(",")
+        port = Port(protocol, str(ipaddress.ip_address(host)), int(of_consul), int(front))
+        if protocol in PROTOCOLS and all(0 < number < 65536 for number in port[2:]):
+            return port
+    raise UsageError(f"{word!r} is not a redirect such as http,127.0.0.1,8500,28500")
+
+
+def _control_sockets() -> list[socket.socket]:
+    """Return the listener at `KEEPER_SOCKET`, which is the standard input on a host without systemd."""
+    return [socket.socket(fileno=0)] if stat.S_ISSOCK(os.fstat(0).st_mode) else []
+
+
+class _Redirect:
+    def __init__(self, ports: Sequence[Port]) -> None:
+        self._ports = ports
+        self._expected = _listed()
+        self._close_at = time.monotonic() + DRAIN_S  # `front` first closes connections between their requests
+
+    def restore(self) -> None:
+        """Restore the rules if they have changed, and close the connections that this affected. Raises Failed."""
+        if "dnat" not in self._expected or _listed() != self._expected:
+            network.run("nft", "-f", "-", stdin=network.rules(self._ports))
+            self._expected = _listed()
+            self._close_at = 0.0
+            note("The redirect of Consul's ports was removed or changed, and is restored.")
+        if time.monotonic() >= self._close_at:
+            if closed := close_direct_connections(self._ports, at_once=True) + close_broken_connections(self._ports):
+                note(f"Closed {closed} connections that did not reach Rostra's agent.")
+            self._close_at = math.inf
+
+
+def _listed() -> str:
+    """Return the table, or "". Its handles reveal a table that was deleted and loaded again."""
+    with suppress(Failed):
+        return network.run("nft", "--handle", f"list table {network.TABLE}")
+    return ""
+
+
+KEEP_REDIRECT = Command(
+    "migrate keep-redirect PROTOCOL,ADDRESS,FROM,TO...",
+    "Restore the redirect of Consul's ports whenever a firewall removes it",
+    _keep,
+    text="`migrate front` starts this as root. It also closes the connections that reached Consul meanwhile.",
+    example="rostra migrate keep-redirect http,127.0.0.1,8500,28500",
+)
