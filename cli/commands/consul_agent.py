@@ -37,6 +37,18 @@ _OF_SIDECAR = (
     "local_service_ports",
     "mesh_gateway",
 )
+#: Settings of a proxy into which Consul's agent merges configuration entries.
+_CENTRAL = (
+    "upstreams",
+    "config",
+    "mode",
+    "transparent_proxy",
+    "expose",
+    "mesh_gateway",
+    "envoy_extensions",
+    "access_logs",
+    "mutual_tls_mode",
+)
 #: Settings of checks that only Consul's agent can run, or receives updates for.
 _OF_CONSUL = ("ttl", "docker_container_id", "shell")
 
@@ -69,6 +81,10 @@ def definitions(
     known = defaults | _known_checks(host, schema)
     notes: list[str] = []
     unknown: list[str] = []
+    if host.debug_config.get("EnableCentralServiceConfig"):
+        for row in services.values():
+            if row.get("Kind"):
+                row["Proxy"] = _proxy_as_defined(host, row, schema, notes)
 
     def checks_of(service_id: str) -> list[Json]:
         own = sorted(key for key, state in states.items() if state["ServiceID"] == service_id and key != "serfHealth")
@@ -106,6 +122,28 @@ def definitions(
         if token := host.check_token(_MAINTENANCE[0] if is_mirror else check["id"]) or host.file_token:
             check["token"] = host.tokens.get("agent", token) if is_mirror else token
     return Taken({"services": found, "checks": checks}, notes, unknown, maintenance)
+
+
+def _proxy_as_defined(host: ConsulHost, row: Json, schema: Any, notes: list[str]) -> Json:
+    """Return a proxy's settings without those from configuration entries, which would override later entries."""
+    merged: Json = row.get("Proxy") or {}
+    parent_id = row["ID"].removesuffix(_SIDECAR)
+    if row["ID"] in host.stored_services:
+        defined = host.stored_services[row["ID"]]["Service"].get("Proxy")
+    elif row["ID"] in host.file_services:
+        defined = host.file_services[row["ID"]].get("proxy")
+    elif parent_id in host.file_services:
+        defined = sidecar_in(host.file_services[parent_id]).get("proxy")
+    else:
+        notes.append(f"{row['ID']} keeps the present values of configuration entries: give its file with -from-config")
+        return merged
+
+    def is_central(name: str) -> bool:
+        field = schema.PROXY.find(name)
+        return field is not None and field.name in _CENTRAL
+
+    kept = {name: value for name, value in merged.items() if not is_central(name)}
+    return kept | {name: value for name, value in (defined or {}).items() if is_central(name)}
 
 
 def _service(row: Json, sidecar: Json | None, schema: Any) -> Json:
