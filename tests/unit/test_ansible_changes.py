@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.processes import REPO
 
-changes = runpy.run_path(str(REPO / "deploy/ansible/plugins/filter/rostra_changes.py"))["changes"]
+changes = runpy.run_path(str(REPO / "deploy/ansible/plugins/module_utils/changes.py"))["changes"]
 
 
 def test_upstream_named_auth_is_shown():

@@ -183,7 +183,8 @@ def settle(module, before, after, write, result=None):
         when: {name: all_[name] for name in names if name in all_}
         for when, all_ in (("before", before), ("after", after))
     }
-    module.exit_json(changed=bool(names), names=names, diff=changes, **(result or {}))
+    outcome = {"changed": bool(names), "names": names, "diff": changes, **(result or {})}
+    module.exit_json(**outcome)
 
 
 def shown(found):

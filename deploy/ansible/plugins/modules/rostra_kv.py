@@ -27,6 +27,11 @@ options:
       - Makes O(values) the complete set for this owner. Keys that it wrote earlier and no longer lists are deleted.
       - A key with this name stores the list. Each key is also marked in its flags, and only marked keys are deleted.
     type: str
+  masked_diff:
+    description: Whether a diff hides the values that look like secrets, as P(rostra.rostra.rostra_changes#filter) does.
+    type: bool
+    default: false
+    version_added: 0.4.0
   state:
     description: Whether the key should exist.
     type: str
@@ -86,6 +91,7 @@ from ansible_collections.rostra.rostra.plugins.module_utils.api import (
     settle,
     text_of,
 )
+from ansible_collections.rostra.rostra.plugins.module_utils.changes import changes
 
 
 def read(api, key):
@@ -119,6 +125,7 @@ def main():
             "value": {"type": "raw"},
             "values": {"type": "dict"},
             "owner": {"type": "str"},
+            "masked_diff": {"type": "bool", "default": False},
             "state": PRESENT_OR_ABSENT,
         },
         required_one_of=[("key", "values")],
@@ -157,7 +164,8 @@ def main():
             else:
                 api.ask("PUT", path, value.encode(errors="surrogateescape"), query={"flags": mark})
 
-        settle(module, before, after, write)
+        masked = {"diff": {"prepared": "".join(f"{line}\n" for line in changes(before, after))}}
+        settle(module, before, after, write, masked if given["masked_diff"] else None)
 
 
 if __name__ == "__main__":

@@ -59,13 +59,7 @@
       rostra.rostra.rostra_kv:
         values: "{{ rostra_kv }}"
         owner: "{{ rostra_owner }}"
-      diff: false # it would show secrets
-      register: rostra_written_keys
-
-    - name: Show the changed keys # noqa: no-handler
-      ansible.builtin.debug:
-        msg: "{{ rostra_written_keys.diff.before | rostra.rostra.rostra_changes(rostra_written_keys.diff.after) }}"
-      when: ansible_diff_mode and rostra_written_keys is changed
+        masked_diff: true
 
 - name: Make and delete the peerings
   ansible.builtin.include_tasks: peering.yml
