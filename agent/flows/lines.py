@@ -62,12 +62,16 @@ class Lines:
     def calls(self, lines: bytes) -> Iterator[tuple[Flow, Counts]]:
         for line in lines.split(b"\n")[:-1]:
             try:
-                if line.startswith(b"{"):
-                    yield from self._handshake(line)
+                record = _record(line)
+                if "line" not in record:
+                    yield from self._handshake(record)
                     continue
-                when, took, tries, sent, received, rest = line.split(b"\t", 5)
+                when, took, tries, sent, received, rest = (
+                    str(record["line"]).encode("latin-1", "replace").split(b"\t", 5)
+                )
+                peer = str(record.get("peer") or "")[:_URI_CHARS_MAX]
                 head, _, path = rest.rpartition(b"\t")
-                flow = self._of_line(head, _VALUE.sub(b"/0", path) if len(path) < CHARS_MAX else b"")
+                flow = self._of_line(head, _VALUE.sub(b"/0", path) if len(path) < CHARS_MAX else b"", peer)
                 counts = 1, int(tries) or 1, int(sent), int(received), int(took) if took != b"-" else 0
             except ValueError:
                 self.unreadable += 1
@@ -75,24 +79,24 @@ class Lines:
             if flow and min(counts) >= 0:
                 yield flow, (0, 0, 0, 0, 0) if when.endswith(b"Periodic") else counts
 
-    def _handshake(self, line: bytes) -> Iterator[tuple[Flow, Counts]]:
+    def _handshake(self, record: Mapping[str, object]) -> Iterator[tuple[Flow, Counts]]:
         """Yield the denial, if any, in a handshake that was logged as JSON. Raises ValueError."""
         try:
-            record = json.loads(line.decode("latin-1"))
             service, peer, port, failure = (str(record[key]) for key in ("service", "peer", "port", "failure"))
-        except (KeyError, RecursionError):
+        except KeyError:
             raise ValueError("not a handshake") from None
         if _NOT_ACCEPTED.search(failure):
             uri = re.split(r"[,\t]", peer[:_URI_CHARS_MAX])[0]
             if flow := self._of_line("\t".join(("handshake", service, uri, port, "-", failure, "")).encode(), b""):
                 yield flow, (1, 1, 0, 0, 0)
 
-    def _flow(self, before: bytes, path: bytes) -> Flow | None:
+    def _flow(self, before: bytes, path: bytes, peer: str = "") -> Flow | None:
         *head, method, path = (before + b"\t" + path).split(b"\t", 7)
         if len(head) != 6:
             raise ValueError("too few fields")
+        head[2] = head[2] or peer.encode("latin-1", "replace")
         flow = self._of_head(*head)
-        # A linked site can forge lines. One flow that cannot be stored or read back would lose all the others.
+        # One flow that cannot be stored or read back would lose all the others.
         if flow is not None and (not 0 <= flow.port <= 65535 or len(head[1]) + len(flow.subset) > _NAMES_BYTES_MAX):
             raise ValueError("an impossible port or name")
         if flow is None or not method:
@@ -158,6 +162,15 @@ class Lines:
             return name
         whole = parsed.labels if (parsed := parse_server_name(name[1:])) else name[1:].rpartition(".default.")[0]
         return next((one for one in (whole, whole.partition(".")[2]) if one in self.services), "")
+
+
+def _record(line: bytes) -> Mapping[str, object]:
+    """Decode a line. An Envoy that an earlier release has configured writes only the fields. Raises ValueError."""
+    text = line.decode("latin-1")
+    try:
+        return json.loads(text) if text.startswith("{") else {"line": text}
+    except RecursionError:
+        raise ValueError("nested too deeply") from None
 
 
 def _service_of(uri: str) -> str:

@@ -1,13 +1,14 @@
 """Configure the Envoy access log from which the agent counts calls between services (`agent/flows/lines.py`).
 
-A line has these tab-separated fields. A client controls only the last two, and cannot put a line break in them. But a
-linked site's CA controls `peer`, which Envoy does not escape, so such a site can forge lines.
+A line is a JSON object with the keys `peer` and `line`. `peer` has the URIs of the other end's certificate, which a
+linked site chooses and which Envoy escapes only in JSON. `line` has these tab-separated fields, with `peer` left empty.
+A client controls only the last two.
 
     when  microseconds  tries  sent  received  |  kind  service  peer  port  status  detail  |  method  path
 
 A request or connection is counted when it ends. Until then, periodic lines show that it is still open. Envoy keeps
 running while its agent is upgraded, so the agent may read lines in an older format. A changed format therefore needs a
-new value of `kind`. With linked sites, handshakes are logged as JSON objects instead: see `of_handshakes`.
+new value of `kind`. With linked sites, handshakes have other keys: see `of_handshakes`.
 """
 
 from __future__ import annotations
@@ -21,8 +22,10 @@ from rostra.mesh.fields import Json
 from rostra.mesh.paths import CHARS_MAX
 
 _SIZES = "%BYTES_RECEIVED%\t%BYTES_SENT%"
-_FROM = "%DOWNSTREAM_PEER_URI_SAN%\t%DOWNSTREAM_LOCAL_PORT%"
-_TO = "%UPSTREAM_PEER_URI_SAN%\t0"
+_FROM = "\t%DOWNSTREAM_LOCAL_PORT%"
+_TO = "\t0"
+_CALLER = "%DOWNSTREAM_PEER_URI_SAN%"
+_CALLEE = "%UPSTREAM_PEER_URI_SAN%"
 _TARGET = "%CLUSTER_METADATA(rostra:target)%"
 _RULE = f"%DYNAMIC_METADATA({rbac.FILTER}:{rbac.RULE})%"
 #: `tcp_proxy` also logs a connection whose certificate was refused, which would count as allowed under that identity.
@@ -53,7 +56,8 @@ def of_requests(own: Own, protocol: str, into: str = "") -> Json:
         ("request", _name(into), _FROM, status, _RULE) if into else ("call", _name(own.service), _TO, status, _TARGET)
     )
     tries = "1" if into else "%UPSTREAM_REQUEST_ATTEMPT_COUNT%"
-    return _log(own, took, tries, _SIZES, *about, "%REQ(:METHOD):16%", f"%PATH(NQ:PATH):{CHARS_MAX}%") | _lives(own)
+    request = "%REQ(:METHOD):16%", f"%PATH(NQ:PATH):{CHARS_MAX}%"
+    return _log(own, _CALLER if into else _CALLEE, took, tries, _SIZES, *about, *request) | _lives(own)
 
 
 def of_connections(own: Own, into: str = "", *, is_plain: bool = False) -> Json:
@@ -62,7 +66,7 @@ def of_connections(own: Own, into: str = "", *, is_plain: bool = False) -> Json:
     kind = "plain" if is_plain else "connection"
     ended = "%CONNECTION_TERMINATION_DETAILS%"
     about = (kind, _name(into), _FROM, status, ended) if into else ("dial", _name(own.service), _TO, status, _TARGET)
-    settings = _log(own, "0", "1", _SIZES, *about, "", "")
+    settings = _log(own, _CALLER if into else _CALLEE, "0", "1", _SIZES, *about, "", "")
     if settings and into and not is_plain:
         settings["access_log"][0]["filter"] = _AFTER_HANDSHAKE
     return settings | _lives(own)
@@ -80,9 +84,9 @@ def of_handshakes(own: Own, into: str = "", *, has_sites: bool) -> Json:
     port = "%DOWNSTREAM_LOCAL_PORT%"
     failure = "%DOWNSTREAM_TRANSPORT_FAILURE_REASON%"
     if has_sites:
-        fields = {"service": name, "peer": "%DOWNSTREAM_PEER_URI_SAN%", "port": port, "failure": failure}
-        return _logger(own, {"json_format": fields})
-    return _log(own, "0\t1\t0\t0", "handshake", name, "-", port, "-", failure, "", "")
+        fields = {"service": name, "peer": _CALLER, "port": port, "failure": failure}
+        return _logger(own, fields)
+    return _log(own, "-", "0\t1\t0\t0", "handshake", name, "", port, "-", failure, "", "")
 
 
 def _lives(own: Own) -> Json:
@@ -93,10 +97,10 @@ def _name(service: str) -> str:
     return quote(service, "").replace("%", "%%")
 
 
-def _log(own: Own, *fields: str) -> Json:
-    return _logger(own, {"text_format_source": {"inline_string": "\t".join(("%ACCESS_LOG_TYPE%", *fields)) + "\n"}})
+def _log(own: Own, peer: str, *fields: str) -> Json:
+    return _logger(own, {"peer": peer, "line": "\t".join(("%ACCESS_LOG_TYPE%", *fields))})
 
 
-def _logger(own: Own, form: Json) -> Json:
-    file = typed("access_loggers.file.v3.FileAccessLog", path=own.flow_log, log_format=form)
+def _logger(own: Own, keys: Json) -> Json:
+    file = typed("access_loggers.file.v3.FileAccessLog", path=own.flow_log, log_format={"json_format": keys})
     return some(access_log=own.flow_log and [{"name": "rostra.flows", "typed_config": file}])

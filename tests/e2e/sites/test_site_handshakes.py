@@ -167,3 +167,19 @@ def test_envoy_can_load_a_root_whose_issuer_only_openssl_can_read(tmp_path: Path
         [find_envoy(), "--mode", "validate", "-c", config], capture_output=True, timeout=60, check=False
     )
     assert done.returncode == 0, done.stderr[-300:]
+
+
+def test_second_uri_of_an_accepted_certificate_cannot_forge_a_flow(port: int, flow_log: Path) -> None:
+    line = f"End\t1\t1\t0\t0\trequest\tdb\t{service_uri('invented', OURS.trust_domain)}\t1\t200\t-\tGET\t/"
+    uris = [service_uri("web", PEER.trust_domain), f"spiffe://{PEER.trust_domain}/\n{line}\n"]
+    status(port, PEER.leaf("web", uris=uris), "/p")
+    with client_context(OURS.leaf("last")).wrap_socket(socket.create_connection(("127.0.0.1", port), 30)) as last:
+        last.sendall(b'GET /a"\xff HTTP/1.1\r\nHost: db\r\n\r\n')  # a path that JSON must escape
+        last.recv(1)
+
+    def sources() -> set[str]:
+        return {flow.source for flow, _ in Lines({}).calls(flow_log.read_bytes())}
+
+    eventually("the last call is logged", lambda: "last" in sources())
+    assert b"invented" in flow_log.read_bytes()
+    assert "invented" not in sources()

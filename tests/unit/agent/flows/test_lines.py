@@ -45,7 +45,6 @@ def test_calls_to_services_of_the_same_name_at_different_sites_stay_apart() -> N
 
 
 def test_line_that_cannot_be_stored_is_skipped() -> None:
-    """A linked site can put a line of its own into the URI of a certificate."""
     parser = Lines({})
     flow_log = FlowLog(None, 1 << 20, print)
     ends = ("db", 1 << 70), ("x" * 50_000, 80), ("db", 80)
