@@ -22,7 +22,7 @@ OWNERSHIP = (
     Flag(
         "owner",
         "Owner name to mark these entries with. Default: the directory's name, if one directory is given."
-        " Without an owner, entries of any owner are overwritten, and keep their owner.",
+        " Without an owner, an entry keeps its owner, and a change to it gives a warning.",
     ),
     Flag("prune", "Delete this owner's entries that are no longer in the files.", "switch"),
     Flag(
@@ -182,6 +182,11 @@ def applied(call: Call, wanted: dict[EntryKey, Json], present: dict[EntryKey, Js
             if entry_owner
             else entry
         )
+        if entry_owner != owner and after[key] != present[key]:
+            note(
+                f'Warning: {title(entry)} belongs to "{entry_owner}", whose next apply may undo this change:'
+                " if that is you, give it as -owner"
+            )
     return after
 
 

@@ -6,7 +6,7 @@ The response to a write includes the warnings for that entry. `rostra intention 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from rostra.acl.intention import ANY, qualified, split_source
@@ -39,11 +39,14 @@ class LintWarning(NamedTuple):
         return f"{dotted(self.path)}: {self.message}" if self.path else self.message
 
 
-def remarks(entry: Json, find: Find, default_allow: bool | None = None) -> Iterator[LintWarning]:
+def remarks(
+    entry: Json, find: Find, default_allow: bool | None = None, datacenters: Container[str] = ()
+) -> Iterator[LintWarning]:
     """Yield the lint warnings for one configuration entry.
 
     `find` looks up other entries, and must be able to find those in the discovery chain of the entry's service.
-    `default_allow` is the cluster's default intention policy, or None if it is unknown.
+    `default_allow` is the cluster's default intention policy, or None if it is unknown. That policy also applies to
+    callers from the linked `datacenters`, but not to those from peers.
     """
     if entry["Kind"] in _OF_KIND:
         yield from _OF_KIND[entry["Kind"]](entry, find)
@@ -51,7 +54,7 @@ def remarks(entry: Json, find: Find, default_allow: bool | None = None) -> Itera
         is_essential = one.is_protective or entry["Kind"] == "fault-injection"
         yield LintWarning("not-http" if is_essential else _HARMLESS, one.reason, one.setting.path)
     if entry["Kind"] == INTENTIONS and default_allow is not False:
-        yield from _left_to_default(entry, find, is_known=default_allow is not None)
+        yield from _left_to_default(entry, find, datacenters, is_known=default_allow is not None)
 
 
 def entry_warnings(entry: Json, find: Find) -> list[LintWarning]:
@@ -119,7 +122,7 @@ def _match_of(permission: Json) -> Json:
     return {**permission["HTTP"], **({"JWT": permission["JWT"]} if "JWT" in permission else {})}
 
 
-def _left_to_default(entry: Json, find: Find, *, is_known: bool) -> Iterator[LintWarning]:
+def _left_to_default(entry: Json, find: Find, datacenters: Container[str], *, is_known: bool) -> Iterator[LintWarning]:
     """Warn about L7 intentions that probably let unmatched requests through by mistake.
 
     A request that matches no permission gets the default policy, not the next intention. Under default allow, that is
@@ -139,7 +142,7 @@ def _left_to_default(entry: Json, find: Find, *, is_known: bool) -> Iterator[Lin
         permissions = source.get("Permissions", ())
         if (
             not permissions
-            or "Peer" in source
+            or ("Peer" in source and source["Peer"] not in datacenters)
             or any(_Demands.of(_match_of(one)).covers(everything) for one in permissions)
         ):
             continue

@@ -18,7 +18,7 @@ from typing import Any
 import orjson
 
 from rostra.acl.authorizer import Authorizer
-from rostra.agent.api.site_warnings import site_warnings, unknown_peers
+from rostra.agent.api.site_warnings import federated_datacenters, site_warnings, unknown_peers
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.config.check_entries import errors_of_new_write, read_entry_in_turns
 from rostra.agent.context import Agent
@@ -312,13 +312,14 @@ async def _about(request: Request, agent: Agent, entry: Json) -> AsyncIterator[s
 
     asks_http = "JWT" in entry or any("Permissions" in source for source in entry.get("Sources", ()))
     needs_http = asks_http or bool(unapplied_for_tcp(entry))
-    legs = subsets_named(entry)
+    legs = subsets_named(entry, agent.datacenter)
     known = entries_in(await rows(ChainEntries(entry["Name"])) if needs_http or legs else {})
     default_allow = await agent.intentions_default_allow()
     if asks_http and default_allow:
         with suppress(RostraError):  # the writer may lack the permission to read them
             known |= entries_in(await rows(ConfigEntries(INTENTIONS, "*")))
-    for remark in remarks(entry, known.get, default_allow):
+    names_sites = any("Peer" in source for source in entry.get("Sources", ()))
+    for remark in remarks(entry, known.get, default_allow, await federated_datacenters(rows) if names_sites else ()):
         yield str(remark)
     if asks_http and not agent.is_remote and not agent.proxies.has_envoy:
         yield ONLY_TCP
@@ -350,7 +351,7 @@ async def _about(request: Request, agent: Agent, entry: Json) -> AsyncIterator[s
     subsets = [(f"Subsets.{name}", entry["Name"], subset) for name, subset in entry.get("Subsets", {}).items()]
     for service, name in legs:
         resolver = known.get(("service-resolver", service.lower()), {})
-        if name in resolver.get("Subsets", ()) and "Redirect" not in resolver:
+        if name in resolver.get("Subsets", ()) and "Redirect" not in resolver and key_of(resolver) != key_of(entry):
             subsets.append((f"the subset {name} of {service}", service, resolver["Subsets"][name]))
     instances = {service: await rows(ConnectInstances(service)) for service in {one[1] for one in subsets}}
     for label, service, subset in subsets:

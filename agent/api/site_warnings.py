@@ -45,6 +45,10 @@ async def unknown_peers(rows: Rows, entry: Json) -> list[str]:
     ]
 
 
+async def federated_datacenters(rows: Rows) -> set[str]:
+    return {link.name for link in await _links(rows) if link.is_datacenter}
+
+
 async def _links(rows: Rows) -> list[LinkRow]:
     try:
         return [read_row(LinkRow, row) for row in (await rows(Links())).values()]

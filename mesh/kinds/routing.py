@@ -111,9 +111,12 @@ def _splitter(entry: Json) -> Iterator[str]:
         yield f"the sum of all split weights must be 100, not {total / 100:f}"
 
 
-def subsets_named(entry: Json) -> list[tuple[str, str]]:
-    """Return the distinct (service, subset) pairs that a router or splitter refers to. Other kinds have none."""
-    legs = (*_routed_to(entry), *entry.get("Splits", ()))
+def subsets_named(entry: Json, datacenter: str) -> list[tuple[str, str]]:
+    """Return the distinct (service, subset) pairs in `datacenter` that a router, splitter or resolver refers to."""
+    legs = [*_routed_to(entry), *entry.get("Splits", ())]
+    for to in _resolved_to(entry):
+        if "Peer" not in to and datacenter in to.get("Datacenters", [to.get("Datacenter", datacenter)]):
+            legs.append(to)
     return sorted({(to.get("Service", entry["Name"]), to["ServiceSubset"]) for to in legs if "ServiceSubset" in to})
 
 

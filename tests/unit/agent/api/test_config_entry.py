@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+from types import SimpleNamespace
 
 import jsonschema
 import pytest
 
 from rostra.server.state.catalog import Register
 from rostra.server.state.config_entry import ChangeEntries
+from rostra.server.state.link import EXPORTS, GRANTS, LinkRow
 from tests.support.mesh_entries import all_http, entry
 
 SUBSETS = {name: {"Filter": f"Service.Meta.version == {name}"} for name in ("v1", "v2", "v3")}
@@ -40,3 +42,30 @@ async def test_a_leg_to_a_subset_without_instances_is_warned_of_once(api, monkey
     assert [text for text in json.loads(reply.headers["X-Rostra-Warnings"] or "[]") if "selects" in text] == [
         f"{kind}/{name}: the subset v2 of api: it selects none of the 1 instances that are in the mesh now"
     ]
+
+
+async def test_redirect_or_failover_to_an_empty_local_subset_is_warned_of(api, monkeypatch):
+    monkeypatch.setattr("rostra.agent.api.config_entry._WARNINGS_S", 60)
+    api.servers.apply(ChangeEntries((entry("service-resolver", "api", Subsets=SUBSETS),)))
+    for fields, count in (
+        ({"Redirect": TO_V2}, 1),
+        ({"Failover": {"*": TO_V2}}, 1),
+        ({"Failover": {"*": {"Targets": [TO_V2 | {"Datacenter": "dc1"}]}}}, 1),
+        ({"Redirect": TO_V2 | {"Datacenter": "dc2"}}, 0),
+    ):
+        reply = await api.put("/v1/config", {"Kind": "service-resolver", "Name": "web", **fields})
+        assert (reply.headers["X-Rostra-Warnings"] or "").count("the subset v2 of api") == count, fields
+
+
+@pytest.mark.parametrize(("grants", "is_warned"), [(GRANTS, True), ((EXPORTS,), False)])
+async def test_allow_list_without_effect_is_warned_of_for_a_datacenter_but_not_a_peer(
+    api, monkeypatch, grants, is_warned
+):
+    monkeypatch.setattr("rostra.agent.api.config_entry._WARNINGS_S", 60)
+    api.servers.apply(ChangeEntries((all_http(),)))
+    object.__setattr__(api.agent, "proxies", SimpleNamespace(has_envoy=True))
+    api.servers.store.tables.links.put("east", LinkRow("east", "active", "id", grants))
+    source = {"Name": "web", "Peer": "east", "Permissions": [{"Action": "allow", "HTTP": {"PathExact": "/a"}}]}
+    reply = await api.put("/v1/config", {"Kind": "service-intentions", "Name": "api", "Sources": [source]})
+    assert reply.json is True
+    assert ("matches no permission is allowed" in (reply.headers["X-Rostra-Warnings"] or "")) is is_warned
