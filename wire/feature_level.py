@@ -46,6 +46,7 @@ from typing import Any, NamedTuple
 #:    The verb "applied" between servers.
 #:    Progress chunks before the status of a read of another datacenter.
 #:    The query `catalog.counts`.
+#:    The `subject` of a login's token, which also follows the actor of the token's writes.
 LEVEL = 7
 #: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2

@@ -31,7 +31,7 @@ _OF_INSTANCES = {
 
 
 async def timeline(request: Request, agent: Agent) -> Response:
-    """Lists the changes of health, configuration entries, intentions, policies and keys that the caller may read, and
+    """Lists the changes of the catalog, configuration entries, intentions, ACLs and keys that the caller may read, and
     snapshot restores.
 
     `service` is the name of one service, and `kind` a comma-separated list. See [the timeline](history.md#timeline).
@@ -109,12 +109,14 @@ def _json(entry: Entry, token_description: str) -> dict[str, object]:
         "HeldBy": entry.held_by,
         "AccessorID": entry.accessor,
         "TokenDescription": token_description,
+        "Subject": entry.subject,
         "Summary": _summary(entry),
+        "Changes": [{"Field": field, "Old": old, "New": new} for field, old, new in entry.changes],
     }
 
 
 def _summary(entry: Entry) -> str:
-    if entry.kind == "instance":
+    if entry.kind in ("instance", "node"):
         return _OF_INSTANCES.get(entry.action, entry.action)
     if entry.kind != "check":
         action = {"added": "created", "removed": "deleted"}.get(entry.action, entry.action)

@@ -16,10 +16,9 @@ from rostra.agent.context import Agent
 from rostra.agent.http.parameters import parameters, read_parameters
 from rostra.agent.http.permissions import at_servers, row_by_row
 from rostra.agent.http.routing import JSON_TYPE, Request, Response, Route, dump_json, json_response
-from rostra.agent.views.api_json import Shape, api_names, as_array
+from rostra.agent.views.api_json import Shape, as_array
 from rostra.server.state.cluster import Members
 from rostra.server.state.health import AilingChecks
-from rostra.server.state.recent import Change
 from rostra.server.state.rows import NODE_MAINTENANCE, SERVICE_MAINTENANCE, CheckRow, MemberRow, flap_score, read_row
 from rostra.wire.methods.members import NodeName
 from rostra.wire.methods.status import UI_CERTIFICATE, UI_CHANGES, UI_DISKS, UI_SERVICES, SummaryRequest
@@ -112,7 +111,7 @@ async def changes(request: Request, agent: Agent) -> Response:
     caller may read.
     """
     found = await agent.servers.call(UI_CHANGES, {}, caller=request.caller)
-    return json_response([api_names(dict(zip(Change._fields, row))) for row in found])
+    return json_response([dict(zip(("AtMs", "What", "Kind", "Name", "Node", "Service"), row)) for row in found])
 
 
 async def disks(request: Request, agent: Agent) -> Response:

@@ -40,11 +40,15 @@ def _show(call: Call) -> None:
             say(as_json(one, ensure_ascii=True))
         return
     actors = _described_actors(call, {one["Actor"] for one in entries})
-    rows = [[one["At"], actors[one["Actor"]], one["Source"], one["Kind"], " ".join(one["On"])] for one in entries]
+    rows = [[one["At"], _author(one, actors), one["Source"], one["Kind"], " ".join(one["On"])] for one in entries]
     rows = [list(map(escape, row)) for row in rows]  # also in a pipe: the name of a key must not forge an entry
     say(columns([["At", "Actor", "From", "Kind", "On"], *rows]) if rows else "No entries match.")
     if any(one["Kind"].startswith("kv.rollback") for one in entries):
         note("A rollback is listed even if it was refused. `rostra history list` shows those that took effect.")
+
+
+def _author(entry: dict[str, str], described: dict[str, str]) -> str:
+    return f"{entry['Actor']} ({entry['Subject']})" if "Subject" in entry else described[entry["Actor"]]
 
 
 def _described_actors(call: Call, actors: set[str]) -> dict[str, str]:
@@ -121,7 +125,7 @@ def _verify_file(call: Call, name: str) -> int:
 
 
 _FILTERS = (
-    Flag("actor", "Only changes by an AccessorID or node that contains this text."),
+    Flag("actor", "Only changes by an AccessorID, login subject or node that contains this text."),
     Flag("kind", "Only changes whose kind contains this text, such as kv or acl.set."),
     Flag(
         "name",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any
 
@@ -61,7 +61,7 @@ def _seconds(time: str) -> str:
 
 def _health_cells(entry: Entry) -> list[str]:
     name = entry["Name"] if entry["Kind"] == "check" else f"(instance {entry['Name']})"
-    return [entry["Node"], name, entry["Summary"], entry["Output"].strip()]
+    return [entry["Node"], name, entry["Summary"], entry["Output"].strip() or "; ".join(_field_changes(entry))]
 
 
 def _health_history(call: Call) -> None:
@@ -72,14 +72,24 @@ def _health_history(call: Call) -> None:
 
 
 def _timeline_cells(entry: Entry) -> list[str]:
-    name = f"{entry['Name']} on {entry['Node']}" if entry["Node"] else entry["Name"]
-    description = entry["TokenDescription"]
+    name = f"{entry['Name']} on {entry['Node']}" if entry["Node"] and entry["Kind"] != "node" else entry["Name"]
+    description = entry.get("Subject") or entry["TokenDescription"]
     token = f"{description} ({entry['AccessorID'][:8]})" if description else entry["AccessorID"]
     output = entry["Output"].strip()
     if len(output) > _OUTPUT_CHARS_MAX:
         output = f"{output[:_OUTPUT_CHARS_MAX]}..."
-    change = f"{entry['Summary']}: {output}" if output else entry["Summary"]
+    details = "; ".join(filter(None, [output, *_field_changes(entry)]))
+    change = f"{entry['Summary']}: {details}" if details else entry["Summary"]
     return [str(entry["Index"] or "-"), entry["Kind"], name or "-", token or "-", change]
+
+
+def _field_changes(entry: Entry) -> Iterator[str]:
+    for change in entry.get("Changes", ()):
+        old, new = change["Old"], change["New"]
+        if entry["Action"] == "changed" and (old or new):
+            yield f"{change['Field']} {old or '(none)'} -> {new or '(none)'}"
+        else:
+            yield f"{change['Field']} {old or new}".strip()
 
 
 def _list(call: Call) -> None:
@@ -124,14 +134,15 @@ HEALTH_HISTORY = Command(
 )
 LIST = Command(
     "history list [options]",
-    "List changes of configuration, policies, keys and health in order",
+    "List changes of configuration, ACLs, keys and health in order",
     _list,
     (
         Flag("service", "Only the health, configuration entries and intentions of this service."),
         Flag(
             "kind",
-            "Only these kinds, separated by commas: health, check, instance, config, intention, policy, key or"
-            " snapshot.",
+            "Only these kinds, separated by commas: health, check, instance, node, config, inline-certificate,"
+            " intention, policy, role, token, auth-method, binding-rule, key or snapshot. With key alone, the values"
+            " of keys are shown.",
         ),
         *_FLAGS,
     ),

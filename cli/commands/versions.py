@@ -124,7 +124,7 @@ def _actor(version: Json) -> str:
     actor = version["Actor"]
     if actor is None:
         return "-"
-    token = actor["Description"] or actor["AccessorID"]
+    token = actor.get("Subject") or actor["Description"] or actor["AccessorID"]
     return escape(f"{token} at {actor['Node']}" if token else actor["Node"])
 
 

@@ -27,6 +27,7 @@ from rostra.runtime import log_queue
 from rostra.runtime.wall_clock import show_time
 from rostra.server.audit.trail import CHAIN, DAMAGED, UNFINISHED, digest, next_link, read_chain, segments_in
 from rostra.server.raft.persistence.journal_format import COMMIT, ENTRY, RESET, TRUNC_FROM, DamagedJournal, logged
+from rostra.server.state.actor import read_actor, without_subject
 from rostra.server.state.entry import Entry, UnknownEntry, decode_entry
 
 BATCH = b"\x00"
@@ -64,9 +65,9 @@ class Query:
 
     def select(self, index: int, entry: Entry) -> Line | None:
         """Return an entry's line if the entry matches."""
-        if not (
-            self.since_ms <= entry.at_ms <= self.until_ms and self.actor in entry.actor and self.kind in entry.kind
-        ):
+        if not self.since_ms <= entry.at_ms <= self.until_ms or self.kind not in entry.kind:
+            return None
+        if self.actor not in entry.actor and self.actor not in read_actor(entry.actor).subject:
             return None
         line = shown(index, entry)
         if self.name in " ".join(line["On"]) or self._changes_key(entry.kind, entry.args):
@@ -116,10 +117,12 @@ def _committed(waiting: dict[int, bytes], committed: int) -> Iterator[tuple[int,
 
 
 def shown(index: int, entry: Entry) -> Line:
+    subject = read_actor(entry.actor).subject
     return {
         "Index": index,
         "At": show_time(entry.at_ms / 1000),
-        "Actor": entry.actor,
+        "Actor": without_subject(entry.actor),
+        **({"Subject": subject} if subject else {}),
         "Source": entry.source,
         "Request": f"{entry.client_id}/{entry.sequence}" if entry.client_id else "",
         "Kind": entry.kind,
@@ -134,6 +137,8 @@ def _names(args: dict[str, Any]) -> Iterator[str]:
             yield f"{name}={str(value)[:_TEXT_CHARS_MAX]}"
         elif isinstance(value, dict):
             yield from (f"{name}.{one}" for one in _names(value))
+    for accessor in args.get("accessors", ()):
+        yield f"accessor={accessor[:_TEXT_CHARS_MAX]}"
     for entry in args.get("writes", ()):
         yield f"write={entry['Kind']}/{entry['Name']}"
     for title in args.get("deletes", ()):

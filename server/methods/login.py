@@ -31,6 +31,7 @@ from rostra.acl.auth_method import (
     is_name,
     read_settings,
 )
+from rostra.runtime.escape import escape
 from rostra.runtime.filter import ByName, Fields, Kind, Paths, compiled
 from rostra.runtime.http_client import Unreachable
 from rostra.runtime.log import RateLimited, get
@@ -41,6 +42,7 @@ from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import Arguments, acl_write, anyone, handle, method_table
 from rostra.server.state.acl import ANONYMOUS, LINKS_MAX, DeleteTokens, Identity, SetToken, begun
+from rostra.server.state.actor import SUBJECT_LEVEL
 from rostra.server.state.auth_method import BindingRow, MethodRow, token_name
 from rostra.server.state.primary_owned import is_own_token
 from rostra.wire.caller import Caller
@@ -69,6 +71,8 @@ T = TypeVar("T")
 
 BEARER_CHARS_MAX = 16_384
 META_MAX = 32
+#: A subject keeps this much of each claim. It is the limit of `sub` in OpenID Connect.
+CLAIM_CHARS_MAX = 255
 #: Logins of one auth method that may be pending.
 WAITING_MAX = 64
 #: The size of the thread pool that only logins use.
@@ -150,6 +154,7 @@ class Logins:
 
     async def _leave(self) -> None:
         await asyncio.sleep(TOGETHER_S)
+        self._node.set_audit_caller(None)  # the batch is not the work of the caller that started it
         leaving = tuple(self._leaving)
         if leaving:
             try:
@@ -299,9 +304,24 @@ class Logins:
         if name := token_name(method, bind_variables(settings, mapped["value"])):
             token["name"] = name
         secret = str(uuid.uuid4())
-        made = await self._node.own_write(SetToken(str(uuid.uuid4()), token, secret=secret, ttl_ms=method.max_ttl_ms))
-        log.info("login", method=method.name, accessor=made[0])
+        accessor = str(uuid.uuid4())
+        subject = _subject(method, settings, claims)
+        if subject and self._can_store_subject(method):
+            token["subject"] = subject
+        self._node.set_audit_login(accessor, subject if "subject" in token else "")
+        made = await self._node.own_write(SetToken(accessor, token, secret=secret, ttl_ms=method.max_ttl_ms))
+        log.info("login", method=method.name, accessor=accessor, subject=subject)
         return {"token": made, "secret": secret}
+
+    def _can_store_subject(self, method: MethodRow) -> bool:
+        """Return whether all servers that will store the token know its subject. An upgrade must not stop logins."""
+        if method.locality != "global":
+            return self._node.level.in_force >= SUBJECT_LEVEL
+        try:
+            self._node.level.check_replicated("the subject of a login", SUBJECT_LEVEL)
+        except Conflict:
+            return False
+        return True
 
     def _links(
         self, method: MethodRow, settings: Settings, mapped_claims: MappedClaims, unknown: Paths
@@ -334,6 +354,19 @@ class Logins:
         if len(policies) + len(roles) + len(identities) > LINKS_MAX:
             raise Denied(f"the binding rules of {method.name} give more than {LINKS_MAX} links")
         return {"policies": tuple(policies), "roles": tuple(roles), "identities": tuple(identities)}
+
+
+def _subject(method: MethodRow, settings: Settings, claims: Mapping[str, object]) -> str:
+    """Name the user of verified claims as `METHOD:SUB (EMAIL)`, or return "" if they have neither part.
+
+    The address is included only if the auth method maps it, and the provider does not call it unverified.
+    """
+    user = escape(str(claims.get("sub") or ""))[:CLAIM_CHARS_MAX]
+    email = claims.get("email")
+    is_mapped = "email" in settings.claims or "/email" in settings.claims
+    if email and is_mapped and claims.get("email_verified") not in (False, "false"):
+        user += f" ({escape(str(email))[:CLAIM_CHARS_MAX]})"
+    return f"{method.name}:{user}" if user else ""
 
 
 def _withheld(

@@ -1,11 +1,11 @@
-"""Handlers for the web UI: service summaries, recent changes, disk space and the expiry of node certificates."""
+"""Handlers for the web UI: service summaries, disk space and the expiry of node certificates."""
 
 from __future__ import annotations
 
 import asyncio
 import shutil
 import ssl
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
@@ -32,19 +32,16 @@ from rostra.wire.caller import Caller
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import BadRequest, Conflict, NotFound
 from rostra.wire.frames import pack
-from rostra.wire.methods import Done, NoArguments, RowFields
+from rostra.wire.methods import Done
 from rostra.wire.methods.members import NodeName
-from rostra.wire.methods.status import UI_CERTIFICATE, UI_CHANGES, UI_DISKS, UI_SERVICES, DisksRequest, SummaryRequest
+from rostra.wire.methods.status import UI_CERTIFICATE, UI_DISKS, UI_SERVICES, DisksRequest, SummaryRequest
 from rostra.wire.rpc import RpcClient, ServedBytes
 from rostra.wire.scheduler import get_scheduler
 
 T = TypeVar("T")
-HOUR_MS = 3_600_000
-CHANGES_MAX = 200
 ASK_S = 2.0
 DIALS_MAX = 4
 _AT_ONCE = 250
-_NAME_CHARS_MAX = 256
 TAGS_MAX = 32
 
 
@@ -85,7 +82,6 @@ class UiSummaries:
         self._dialling = asyncio.Semaphore(DIALS_MAX)
         self.table = method_table(
             handle(UI_CERTIFICATE, self.certificate, operator_read),
-            handle(UI_CHANGES, self.changes, checked_by_handler),
             handle_stream(UI_SERVICES, self.services, checked_by_handler),
             handle(UI_DISKS, self.disks, operator_read),
         )
@@ -148,16 +144,6 @@ class UiSummaries:
         for at in range(0, len(items), _AT_ONCE):
             await get_scheduler().wait_turn()
             yield items[at : at + _AT_ONCE]
-
-    async def changes(self, peer: Peer, args: NoArguments, caller: Caller | None) -> Sequence[RowFields]:
-        can = self._node.can(caller)
-        since_ms = self._node.wall_ms() - HOUR_MS
-        found: list[RowFields] = []
-        async for some in self._in_slices(reversed(self._node.store.recent)):
-            for change in some:
-                if len(found) < CHANGES_MAX and change.at_ms >= since_ms and change.is_visible(can):
-                    found.append((change.at_ms, *(text[:_NAME_CHARS_MAX] for text in change[1:])))
-        return found
 
     async def disks(self, peer: Peer, args: DisksRequest, caller: Caller | None) -> dict[str, tuple[int, int]]:
         found: dict[str, tuple[int, int]] = {}

@@ -79,7 +79,8 @@ class TokenAuthorizers:
         if known is None:
             began = time.perf_counter()
             row = self.token(caller)
-            known = Resolved(caller.token, row.accessor, row.expires_ms, self.authorizer(self._store().tables, row))
+            can = self.authorizer(self._store().tables, row)
+            known = Resolved(caller.token, row.accessor, row.expires_ms, can, row.subject)
             self.cache.add(known)
             self.resolving.add(time.perf_counter() - began)
         if known.expires_ms and self._wall() * 1000 >= known.expires_ms:
@@ -125,13 +126,13 @@ class TokenAuthorizers:
             return isinstance(e, TokenBlocked)
         return False
 
-    def accessor(self, caller: Caller) -> str:
-        """Return the AccessorID of the caller's token, or "" if the token is not in the cache.
+    def author(self, caller: Caller) -> tuple[str, str]:
+        """Return the AccessorID and the subject of the caller's token. Both are empty if it is not in the cache.
 
         Call this right after resolving the token, while it is still cached.
         """
         known = self.cache.get(caller.token)
-        return known.accessor if known is not None else ""
+        return (known.accessor, known.subject) if known is not None else ("", "")
 
     def who(self, caller: Caller) -> str:
         """Name the caller's token for a permission error."""

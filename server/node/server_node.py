@@ -38,6 +38,7 @@ from rostra.server.node.timers import TIMED, TimedOutcome, timers
 from rostra.server.node.watches import Watches
 from rostra.server.raft.log import RaftLog
 from rostra.server.state.acl import LARGE_RULES_LEVEL, NO_ACLS, SMALL_RULES_CHARS_MAX, SetPolicy, SetToken
+from rostra.server.state.actor import token_actor
 from rostra.server.state.catalog import Deregister
 from rostra.server.state.commands import COMMAND_VOCABULARY
 from rostra.server.state.dedup import Result
@@ -97,8 +98,8 @@ COUNTERS = (
 )
 
 
-#: The AccessorID of the caller that the current task works for. Log entries name it beside the writing server.
-_acting_for: ContextVar[str] = ContextVar("acting for", default="")
+#: The AccessorID and subject of the caller that the current task works for. Log entries name them beside the server.
+_acting_for: ContextVar[tuple[str, str]] = ContextVar("acting for", default=("", ""))
 #: Whether the current task has sent a command. An RPC method that has cannot simply run again.
 has_written: ContextVar[bool] = ContextVar("has written", default=False)
 #: Takes a write's origin, kind, fields and caller, and the datacenter that it came from ("" for this one). Returns None
@@ -379,7 +380,11 @@ class ServerNode:
         """Attribute the current task's later writes to `caller` in the audit log. Call this right after
         `can(caller)`.
         """
-        _acting_for.set(self.tokens.accessor(caller) if self.tokens and caller is not None else "")
+        _acting_for.set(self.tokens.author(caller) if self.tokens and caller is not None else ("", ""))
+
+    def set_audit_login(self, accessor: str, subject: str) -> None:
+        """Attribute the current task's later writes to the token that its login creates."""
+        _acting_for.set((accessor, subject))
 
     def check_query(self, query: Query[object], caller: Caller | None, agent: str | None = None) -> Authorizer:
         """Authorize a query and return the authorizer that filters its rows. See `can`."""
@@ -429,7 +434,8 @@ class ServerNode:
         sequence = self._sequence
         self._outstanding[sequence] = None
         kind, args = encode_value(command)
-        actor = f"{accessor} at {self.name}" if (accessor := _acting_for.get()) else "server"
+        accessor, subject = _acting_for.get()
+        actor = token_actor(accessor, self.name, subject) if accessor else "server"
         try:
             first = next(iter(self._outstanding))
             result: Result_co = await self.write(
@@ -472,8 +478,8 @@ class ServerNode:
         if can is not EVERYTHING and not command.allowed(can, store.tables):
             raise self.refused(caller, can, lambda can: command.allowed(can, store.tables), repr(args))
         if self.tokens is not None and caller is not None:
-            accessor = self.tokens.accessor(caller)
-            actor = f"{accessor} at {actor}"
+            accessor, subject = self.tokens.author(caller)
+            actor = token_actor(accessor, actor, subject)
             if kind in CAN_LOCK_OUT:
                 check_lockout(command, accessor, store.tables, self.tokens, self.wall_ms())
             if isinstance(command, SetToken):

@@ -31,6 +31,7 @@ class Resolved:
     accessor: str
     expires_ms: int
     can: PolicyAuthorizer
+    subject: str
     agents: set[str] = field(default_factory=set)  # the key hashes of the nodes that may have cached something for it
 
 

@@ -109,6 +109,7 @@ class TokenRow(NamedTuple):
     modify_index: int = 0
     method: str = ""  # the auth method of the login that made it
     name: Annotated[str, Since(4)] = ""  # a display name; need not be unique
+    subject: Annotated[str, Since(7)] = ""  # the user that the login verified
 
 
 _NO_TOKEN = TokenRow("")
@@ -371,6 +372,9 @@ class SetToken(AclCommand):
     cas: int | None = None
     sealed: Annotated[str, Since(4)] = ""
 
+    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+        return can.acl_write() and "subject" not in self.token  # only a server's login verifies a subject
+
     def check_secrets_stay_private(self, leader: Leader) -> None:
         """Refuse a new token whose secret is an existing AccessorID, or whose AccessorID is an existing secret.
 
@@ -406,6 +410,7 @@ class SetToken(AclCommand):
         row, old = _row(tx, tables.tokens, TokenRow, self.accessor, self.token, self.exists, "token")
         if old is not None:
             row = row._replace(hash=old.hash, created_ms=old.created_ms, expires_ms=old.expires_ms, method=old.method)
+            row = row._replace(subject=old.subject)
             if row.is_local != old.is_local:
                 raise BadRequest(f"cannot toggle local mode of {row.accessor}")
         else:

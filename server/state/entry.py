@@ -6,7 +6,7 @@ Each command is a msgpack array:
 
 (client_id, sequence) identifies one write for deduplication, however often the write is proposed. `first_outstanding`
 is the lowest sequence number that the client may still retry. `at_ms`, `actor` and `source` are for display only. The
-actor is the node's name, or `ACCESSOR at NODE` if ACLs are enabled.
+actor's format is in `actor.py`.
 
 Commands are batched: one Raft entry is a msgpack array of encoded commands, each as a byte string.
 """

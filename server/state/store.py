@@ -18,7 +18,7 @@ from zlib import crc32
 import msgpack
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
-from rostra.server.state import pacing, recent, snapshot
+from rostra.server.state import pacing, snapshot
 from rostra.server.state.cluster import StateHash
 from rostra.server.state.commands import COMMAND_VOCABULARY
 from rostra.server.state.dedup import Clients, Result
@@ -43,7 +43,7 @@ from rostra.server.state.primary_owned import OWNED_KINDS
 from rostra.server.state.protocols import Query
 from rostra.server.state.session import seen_index
 from rostra.server.state.tables import Tables
-from rostra.server.state.timeline import HEALTH_TABLES, PendingEntries
+from rostra.server.state.timeline import LISTED_TABLES, PendingEntries
 from rostra.server.state.transaction import Key, Tx, View
 from rostra.server.state.watch_keys import parent_directories, watch_key_hash
 from rostra.wire.codec import Unknown, Vocabulary
@@ -66,7 +66,6 @@ _RING_INVALIDATIONS = 16384
 _LOCAL_ERRORS = (MemoryError, RecursionError, OSError)
 #: Effects that only set timers. A large command reports them in steps, before its changes are visible.
 _TIMER_EFFECTS = (LockReleased, SessionCreated, SessionEnded, SessionRenewed)
-_LISTED_TABLES = recent.TABLES | HEALTH_TABLES
 
 R = TypeVar("R")
 
@@ -92,7 +91,6 @@ class Store:
         self._ring: deque[Invalidations] = deque()
         self._ring_size = 0
         self._ring_after = 1  # the ring has every invalidation after this index
-        self.recent: deque[recent.Change] = deque(maxlen=recent.KEPT_MAX)
         self.timeline = PendingEntries()
         self._checkpoints: dict[int, int] = {}
         #: A checksum of every change and result so far. Servers whose checksums differ have applied the log
@@ -314,11 +312,6 @@ class Store:
         except Exception as error:
             self._effects.append(Defect(part, self._tx.index, error))
 
-    def _note_recent(self, tx: Tx) -> None:
-        for table, _, old, row in tx.changes:
-            if table.name in recent.TABLES and (change := recent.change_of(tx.at_ms, old, row)):
-                self.recent.append(change)
-
     def _become(self, tables: Tables, index: int) -> None:
         """Switch to the tables of a restored snapshot. The state's index will be `index` after this command."""
         self._effects.append(StateReplaced(self.tables))
@@ -338,17 +331,13 @@ class Store:
     def _note_changes(self, changes: list[Any]) -> None:
         done = self._done
         is_listed = False
-        affects_health = False
         for table, key, _, row in changes:
-            if table.name in _LISTED_TABLES:
-                affects_health |= table.name in HEALTH_TABLES
+            if table.name in LISTED_TABLES:
                 is_listed = True
             width = table.width  # equal for all versions, whatever fields each of them knows
             done += (table.name, key, row if width is None or row is None else row[:width])
         if is_listed:
-            self._observe("recent changes", self._note_recent)
-        if affects_health:
-            self._observe("timeline", self.timeline.note_health)
+            self._observe("timeline", self.timeline.note_changes)
         if len(done) > _FOLD_ITEMS:
             self._fold()
         changes.clear()

@@ -1,4 +1,4 @@
-"""Derives timeline entries from the rows that a command changed: health, deleted key trees and restores.
+"""Derives timeline entries from the rows that a command changed: the catalog, ACLs, deleted key trees and restores.
 
 The entries are not part of the state. Every server derives the same ones, and `server/timeline/` moves them to disk.
 """
@@ -7,14 +7,23 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Iterator
+from functools import partial
 from typing import Any, NamedTuple
 
+from rostra.server.state.actor import read_actor
 from rostra.server.state.catalog import mesh_destination
+from rostra.server.state.field_changes import FieldChange, field_changes
 from rostra.server.state.health_guard_decision import LossRow
+from rostra.server.state.history.versions import SECRET_ENTRY
 from rostra.server.state.rows import FLAP_SCORE, CheckRow, ServiceRow, is_maintenance
 from rostra.server.state.transaction import Tables, Tx
 
-HEALTH_TABLES = frozenset(("checks", "services", "losses"))
+#: By table, the kinds of ACL objects that have no versions.
+ACL_KINDS = {"tokens": "token", "roles": "role", "auth_methods": "auth-method", "binding_rules": "binding-rule"}
+LISTED_TABLES = frozenset(("checks", "services", "losses", "nodes", "config-entries", "blocked-tokens", *ACL_KINDS))
+#: The fields of rows whose values no entry has. An auth method's `config` can contain a secret.
+_OMITTED = frozenset(("id", "accessor", "hash", "config", "subject", "created_ms", "expires_ms"))
+_INDEXES = {"create_index": 0, "modify_index": 0}
 #: The limit on entries that wait for the disk. The oldest are dropped.
 PENDING_MAX = 20_000
 #: A check of a node appears in the history of the services of this many of its instances.
@@ -24,14 +33,14 @@ OUTPUT_CHARS_MAX = 1024
 FLAP_DAMPING = "flap-damping"
 HEALTH_GUARD = "health-guard"
 HEALTH_KINDS = ("check", "instance")
-KINDS = (*HEALTH_KINDS, "config", "intention", "policy", "key", "snapshot")
+KINDS = (*HEALTH_KINDS, "config", "intention", "policy", "key", "snapshot", "node", SECRET_ENTRY, *ACL_KINDS.values())
 
 
 class Entry(NamedTuple):
     """One change. Entries are stored and sent as arrays, so add a new field at the end, with a default.
 
-    `action` is "added", "changed", "removed", "restored", "held" or "released". `state_index` is 0 for a change that
-    did not pass through the Raft log.
+    `action` is "added", "changed", "removed", "restored", "held", "released", "blocked" or "unblocked". `state_index`
+    is 0 for a change that did not pass through the Raft log. The `output` of a token is its subject or description.
     """
 
     at_ms: int
@@ -47,6 +56,13 @@ class Entry(NamedTuple):
     held_by: str = ""
     objects: int = 1  # how many keys the write changed; `name` is then their prefix
     accessor: str = ""
+    subject: str = ""  # of the login that created the token `accessor`
+    changes: tuple[FieldChange, ...] = ()
+
+    def by(self, actor: str) -> Entry:
+        """Return this entry with the actor of a Raft log entry as its author."""
+        accessor, _, subject = read_actor(actor)
+        return self._replace(accessor=accessor, subject=subject) if accessor else self
 
 
 #: An entry, and the services in whose history it appears.
@@ -59,17 +75,17 @@ class PendingEntries:
     def __init__(self) -> None:
         self.queue: deque[Filed] = deque(maxlen=PENDING_MAX)
 
-    def note_health(self, tx: Tx) -> None:
-        """Add the changes of health among `tx.changes`."""
-        self.queue.extend(_health_entries(tx))
+    def note_changes(self, tx: Tx) -> None:
+        """Add the entries for `tx.changes`."""
+        self.queue.extend(_entries(tx))
 
     def note_deleted_tree(self, tx: Tx, prefix: str, keys: int) -> None:
         """Add a recursive deletion."""
-        entry = Entry(tx.at_ms, tx.index, "key", "removed", prefix, accessor=accessor_of(tx.actor))
-        self.queue.append((entry._replace(objects=keys), ()))
+        entry = Entry(tx.at_ms, tx.index, "key", "removed", prefix, objects=keys)
+        self.queue.append((entry.by(tx.actor), ()))
 
     def note_restore(self, tx: Tx) -> None:
-        self.queue.append((Entry(tx.at_ms, tx.index, "snapshot", "restored", "", accessor=accessor_of(tx.actor)), ()))
+        self.queue.append((Entry(tx.at_ms, tx.index, "snapshot", "restored", "").by(tx.actor), ()))
 
 
 def affected_services(tables: Tables, check: CheckRow) -> tuple[str, ...]:
@@ -83,13 +99,7 @@ def _names(instances: Iterable[ServiceRow]) -> tuple[str, ...]:
     return tuple({name: None for row in instances for name in (row.name, mesh_destination(row)) if name})
 
 
-def accessor_of(actor: str) -> str:
-    """Return the AccessorID in the actor of a Raft log entry, or "" if no token made the change."""
-    accessor, separator, _ = actor.partition(" at ")
-    return accessor if separator else ""
-
-
-def _health_entries(tx: Tx) -> Iterator[Filed]:
+def _entries(tx: Tx) -> Iterator[Filed]:
     change: Any
     for change in tx.changes:
         table, key, old, new = change
@@ -97,15 +107,65 @@ def _health_entries(tx: Tx) -> Iterator[Filed]:
         if table is tx.tables.checks:
             if entry := _check_entry(tx, old, new):
                 yield entry, affected_services(tx.tables, row)
-        elif table is tx.tables.services:
-            if old is None or new is None:
-                action = "added" if old is None else "removed"
-                entry = Entry(tx.at_ms, tx.index, "instance", action, row.id, row.node, row.name)
-                yield entry._replace(accessor=accessor_of(tx.actor)), _names([row])
-        elif table is tx.tables.losses and (action := _guard_action(tx.tables, key, old, new)):
-            row = tx.tables.services.rows[key]
-            entry = Entry(tx.at_ms, tx.index, "instance", action, row.id, row.node, row.name, held_by=HEALTH_GUARD)
-            yield entry, _names([row])
+        elif table is tx.tables.losses:
+            if action := _guard_action(tx.tables, key, old, new):
+                row = tx.tables.services.rows[key]
+                entry = Entry(tx.at_ms, tx.index, "instance", action, row.id, row.node, row.name, held_by=HEALTH_GUARD)
+                yield entry, _names([row])
+        elif table is tx.tables.services and old and new and old.name != new.name:
+            # A reader of one service must not see the values of the other.
+            yield from _object_entries(tx, table.name, old, None)
+            yield from _object_entries(tx, table.name, None, new)
+        elif table.name in LISTED_TABLES:
+            yield from _object_entries(tx, table.name, old, new)
+
+
+def _object_entries(tx: Tx, table: str, old: Any, new: Any) -> Iterator[Filed]:
+    """Yield the entry of an object that has no versions, unless the write left it as it was."""
+    row = new or old
+    if table == "config-entries" and row.entry["Kind"] != SECRET_ENTRY:
+        return
+    action = "added" if new else "removed"
+    if old and new:
+        action = "changed"
+        if table == "blocked-tokens" or old._replace(**_INDEXES) == new._replace(**_INDEXES):
+            return
+    changes: tuple[FieldChange, ...] = ()
+    if table in ACL_KINDS or (action == "changed" and table in ("services", "nodes")):
+        changes = field_changes(_fields(tx.tables, old), _fields(tx.tables, new))
+    entry_of = partial(Entry, tx.at_ms, tx.index, changes=changes)
+    services: tuple[str, ...] = ()
+    if table == "services":
+        entry = entry_of("instance", action, row.id, row.node, row.name)
+        services = _names(filter(None, (old, new)))
+    elif table == "nodes":
+        entry = entry_of("node", action, row.name, row.name)
+        if changes:  # it affects the same services as a check of the node
+            services = affected_services(tx.tables, CheckRow(row.name, ""))
+    elif table == "config-entries":
+        entry = entry_of(SECRET_ENTRY, action, row.entry["Name"])
+    elif table == "blocked-tokens":
+        entry = entry_of("token", "blocked" if new else "unblocked", row.accessor)
+    elif table == "tokens":
+        entry = entry_of("token", action, row.accessor, output=(row.subject or row.description)[:OUTPUT_CHARS_MAX])
+    else:
+        entry = entry_of(ACL_KINDS[table], action, row.id if table == "binding_rules" else row.name)
+    if action != "changed" and changes:  # the entry already names the object
+        entry = entry._replace(changes=tuple(one for one in changes if one[0] not in ("Name", "Description")))
+    yield entry.by(tx.actor), services
+
+
+def _fields(tables: Tables, row: Any) -> dict[str, object]:
+    """Return the fields of a row that an entry may show, with policies, roles and identities by name."""
+    if row is None:
+        return {}
+    fields = {name: value for name, value in zip(row._fields, row) if name not in _OMITTED and name not in _INDEXES}
+    for name in fields.keys() & {"policies", "roles"}:
+        linked = getattr(tables, name).rows
+        fields[name] = ", ".join(linked[one].name if one in linked else one for one in fields[name])
+    if "identities" in fields:
+        fields["identities"] = ", ".join(" ".join((kind, name, *sites)) for kind, name, sites in row.identities)
+    return {name.removeprefix("is_").title().replace("_", ""): value for name, value in fields.items()}
 
 
 def _guard_action(tables: Tables, key: tuple[str, str], old: LossRow | None, new: LossRow | None) -> str:

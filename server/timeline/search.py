@@ -5,10 +5,11 @@ from __future__ import annotations
 from operator import methodcaller
 
 from rostra.acl.authorizer import Authorizer
+from rostra.mesh.entries import KINDS
 from rostra.server.node.server_node import ServerNode
-from rostra.server.state.history.versions import may_see_actors
+from rostra.server.state.history.versions import SECRET_ENTRY, may_see_actors
 from rostra.server.state.tables import Tables
-from rostra.server.state.timeline import HEALTH_KINDS, Entry
+from rostra.server.state.timeline import ACL_KINDS, HEALTH_KINDS, Entry
 from rostra.server.timeline.archive import BATCH_ROWS
 from rostra.server.timeline.recorder import Recorder
 from rostra.server.timeline.version_changes import version_changes
@@ -41,16 +42,22 @@ async def _archived(recorder: Recorder, query: TimelineQuery, can: Authorizer) -
 
 
 def _is_visible(entry: Entry, can: Authorizer) -> bool:
-    if entry.kind in HEALTH_KINDS:
+    if entry.kind in HEALTH_KINDS or entry.kind == "node":
         return can.node_read(entry.node) and (not entry.service or can.service_read(entry.service))
     if entry.kind == "key":
         return can.key_read_all(entry.name) and can.key_list(entry.name)
+    if entry.kind == "token":  # it can have the subject of a login
+        return may_see_actors(can)
+    if entry.kind in ACL_KINDS.values():
+        return can.acl_read()
+    if entry.kind == SECRET_ENTRY:
+        return KINDS[SECRET_ENTRY].may_read(can, entry.name)
     return entry.kind == "snapshot" and can.operator_read()
 
 
 def with_token(entry: Entry, tables: Tables, can: Authorizer) -> tuple[Entry, str]:
     """Return an entry and the description of its token. Both name the token only to a reader of the audit log."""
     if not may_see_actors(can):
-        return entry._replace(accessor=""), ""
+        return entry._replace(accessor="", subject=""), ""
     token = tables.tokens.get(entry.accessor)
     return entry, token.description[:_DESCRIPTION_CHARS_MAX] if token else ""

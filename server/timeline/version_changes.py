@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from os.path import commonprefix
+from typing import Any
 
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.intention import ANY
 from rostra.server.node.server_node import ServerNode
-from rostra.server.state.history.objects import action_of
+from rostra.server.state.field_changes import MORE, FieldChange, field_changes
+from rostra.server.state.history.objects import fields_of, versions_of
 from rostra.server.state.history.versions import CONFIG, INTENTION, KV, POLICY, VersionRow, label, may_read
-from rostra.server.state.timeline import Entry, accessor_of
+from rostra.server.state.timeline import Entry
 from rostra.wire.methods.timeline import TimelineQuery
 from rostra.wire.scheduler import get_scheduler
 
@@ -18,7 +20,9 @@ _ENTRY_KINDS = {CONFIG: "config", INTENTION: "intention", POLICY: "policy", KV: 
 _ACTIONS = {"created": "added", "deleted": "removed"}
 #: The configuration entries that apply to every service.
 _GLOBAL_ENTRIES = ("proxy-defaults/", "mesh/")
-_ROWS_AT_ONCE = 128
+_ROWS_AT_ONCE = 16
+#: The fields of larger versions are not compared.
+_COMPARED_BYTES_MAX = 4096
 
 
 async def version_changes(
@@ -49,19 +53,43 @@ async def _of_kind(
             await node.watches.until_fully_applied()
         if not _matches(kind, row, query, can) or (row.name, row.until_index) not in stored:  # pruned meanwhile
             continue
-        action = _ACTIONS.get(action_of(tables, kind, row), "changed")
+        after = next(one for one in versions_of(tables, kind, row.name) if one.since_index >= row.until_index)
+        action = _ACTIONS.get(after.action, "changed")
         if kind == KV and action == "removed" and row.name.startswith(trees.get(row.until_index, ())):
             continue
         if kind == KV and found and found[-1].state_index == row.until_index:
             found[-1] = _with_key(found[-1], row.name, action)
             continue
-        accessor = accessor_of(row.until_actor)
-        found.append(
-            Entry(row.until_ms, row.until_index, _ENTRY_KINDS[kind], action, label(kind, row), accessor=accessor)
-        )
+        entry = Entry(row.until_ms, row.until_index, _ENTRY_KINDS[kind], action, label(kind, row))
+        # Keys often hold secrets, so a list of all changes does not put their values on the screen.
+        if may_read(can, kind, after) and (kind != KV or len(query["kinds"]) == 1):
+            entry = entry._replace(changes=_changes(kind, row, after))
+        found.append(entry.by(row.until_actor))
         if len(found) > query["limit"]:
             break
     return found
+
+
+def _changes(kind: str, before: VersionRow, after: VersionRow) -> tuple[FieldChange, ...]:
+    if before.is_purged or after.is_purged or after.since_index != before.until_index:
+        return ()
+    if max(len(before.value or b""), len(after.value or b"")) > _COMPARED_BYTES_MAX:
+        return (MORE,)
+    return field_changes(_fields(kind, before), _fields(kind, after))
+
+
+def _fields(kind: str, row: VersionRow) -> dict[str, object]:
+    """Return the fields of a version, without those that identify its object."""
+    if row.value is None:
+        return {}
+    if kind == KV:
+        return {"Value": row.value.decode(errors="backslashreplace"), "Flags": row.flags}
+    fields: dict[str, Any] = fields_of(row.value)
+    if kind == POLICY:
+        return fields
+    if kind == INTENTION:
+        fields = fields.pop("Source", {}) | fields
+    return {name: value for name, value in fields.items() if name not in ("Kind", "Name", "Peer", "ID")}
 
 
 def _with_key(entry: Entry, key: str, action: str) -> Entry:
@@ -70,6 +98,7 @@ def _with_key(entry: Entry, key: str, action: str) -> Entry:
         name=commonprefix([entry.name, key]),  # noqa: RUF071 (a prefix of keys may end anywhere)
         action=action if action == entry.action else "changed",
         objects=entry.objects + 1,
+        changes=(),
     )
 
 
@@ -81,5 +110,6 @@ def _matches(kind: str, row: VersionRow, query: TimelineQuery, can: Authorizer) 
     service = query["service"].lower()
     if not service or row.title.lower() in (service, ANY):
         return True
-    # An intention's name is DESTINATION/PEER/SOURCE.
-    return row.name.startswith(_GLOBAL_ENTRIES) if kind == CONFIG else row.name.partition("/")[2] == f"/{service}"
+    if kind == CONFIG:
+        return row.name.startswith(_GLOBAL_ENTRIES)
+    return row.name.partition("/")[2] in (f"/{service}", f"/{ANY}")  # an intention's name is DESTINATION/PEER/SOURCE

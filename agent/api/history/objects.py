@@ -11,6 +11,7 @@ from rostra.mesh.fields import Json
 from rostra.mesh.kinds.parts import is_name
 from rostra.runtime.sliced import paced
 from rostra.server.state.acl import TokenRow, Tokens
+from rostra.server.state.actor import read_actor
 from rostra.server.state.history.objects import fields_of
 from rostra.server.state.history.points import Point, check_gaps, check_reach, not_enabled, not_recorded, version_at
 from rostra.server.state.history.queries import Actors, ActorsRow, Reach, ReachRow, Versions
@@ -173,14 +174,12 @@ async def add_actors(request: Request, selection: Selection, items: list[Json]) 
     actors: dict[int, str] = {}
     async for _, row in await request.reads.rows(Actors(*astuple(selection))):
         actors.update(read_row(ActorsRow, row).actors)
-    named = {
-        item["Index"]: actors[item["Index"]].rpartition(" at ")
-        async for item in paced(items)
-        if item["Index"] in actors
-    }
+    named = {item["Index"]: read_actor(actors[item["Index"]]) async for item in paced(items) if item["Index"] in actors}
     accessors = tuple(sorted({accessor async for accessor, _, _ in paced(named.values()) if accessor}))
     tokens = (await request.reads.rows(Tokens(only=accessors))).rows if accessors else {}
     async for item in paced(items):
-        accessor, _, node = named.get(item["Index"], ("", "", ""))
+        accessor, node, subject = named.get(item["Index"], ("", "", ""))
         description = read_row(TokenRow, tokens[accessor]).description if accessor in tokens else ""
         item["Actor"] = {"AccessorID": accessor, "Description": description, "Node": node} if node or accessor else None
+        if subject:
+            item["Actor"]["Subject"] = subject

@@ -10,8 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from rostra.server.state.actor import read_actor, token_actor
 from rostra.server.state.catalog import Deregister, Register
 from rostra.server.state.cluster import RaiseLevel
+from rostra.server.state.field_changes import MORE, field_changes
 from rostra.server.state.health_guard import ReleaseGuard
 from rostra.server.state.kv import DeleteTree, SetKey
 from rostra.server.state.timeline import Entry
@@ -47,14 +49,14 @@ def test_hold_and_release_of_the_health_guard_are_recorded(log: Log) -> None:
         ("instance", "held", "health-guard"),
     ]
     assert derived(log, ReleaseGuard(), *fields) == [("instance", "released", "health-guard")]
-    assert derived(log, Deregister("n3"), *fields) == [("instance", "removed", "")]
+    assert derived(log, Deregister("n3"), *fields) == [("instance", "removed", ""), ("node", "removed", "")]
 
 
 def test_only_the_first_output_of_a_check_that_never_passed_is_recorded(log: Log) -> None:
     def failing(output: str) -> Register:
         return Register("n", "10.0.0.1", checks=({"id": "disk", "status": "critical", "output": output},))
 
-    assert derived(log, failing(""), "action") == [("added",)]
+    assert derived(log, failing(""), "kind", "action") == [("node", "added"), ("check", "added")]
     assert derived(log, failing("x" * 4000), "output") == [("x" * 1024,)]
     assert derived(log, failing("other"), "output") == []
 
@@ -74,6 +76,35 @@ def test_large_deleted_tree_is_one_entry_and_a_failed_transaction_none(log: Log)
     assert derived(log, transact([DeleteTree("app/"), SetKey("other", b"", cas=7)]), "name") == []
     assert derived(log, DeleteTree("app/"), "name", "objects") == [("app/", 600)]
     assert derived(log, DeleteTree("app/"), "name") == []
+
+
+def test_redeployment_has_old_and_new_values_of_its_own_service_only(log: Log) -> None:
+    def deployed(name: str, port: int) -> Register:
+        return Register("n", "10.0.0.1", service={"id": "a", "name": name, "port": port, "meta": {"v": f"v{port}"}})
+
+    log.do(deployed("web", 1))
+    assert derived(log, deployed("web", 1), "action") == []
+    assert derived(log, deployed("web", 2), "changes") == [((("Port", "1", "2"), ("Meta.v", "v1", "v2")),)]
+    assert derived(log, deployed("db", 3), "action", "service", "changes") == [
+        ("removed", "web", ()),
+        ("added", "db", ()),
+    ]
+
+
+def test_changes_are_few_and_short_and_show_where_values_differ() -> None:
+    ((_, old, new),) = field_changes(*({"Rules": f"{'a' * 900} {verb} {'z' * 900}"} for verb in ("read", "write")))
+    assert " read " in old
+    assert " write " in new
+    assert len(new) < 90
+    assert field_changes({}, {str(n): "x" for n in range(20)})[6:] == (MORE,)
+    assert field_changes({"Splits": [{"Weight": 9}]}, {"Splits": [{"Weight": 0}]}) == (("Splits.0.Weight", "9", "0"),)
+
+
+def test_no_part_of_an_actor_can_pass_for_another() -> None:
+    actor = token_actor("a at b", "s1", "sso:x at %20y")
+    assert read_actor(actor) == ("a at b", "s1", "sso:x at %20y")
+    assert actor.rpartition(" at ")[0] == "a at b"  # as earlier releases read it
+    assert read_actor(token_actor("a\tsso:ann", "s1\tsso:ann", "")).subject == ""
 
 
 def opened(path: Path, now_ms: int = NOW_MS) -> closing[Archive]:

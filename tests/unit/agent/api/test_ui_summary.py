@@ -1,4 +1,4 @@
-"""The web UI's summary routes: problems, recent changes and intention simulations."""
+"""The web UI's summary routes: problems and intention simulations."""
 
 from __future__ import annotations
 
@@ -19,13 +19,6 @@ async def test_problem_wakes_blocking_queries_and_clears_when_its_check_passes(a
         waiting = asyncio.create_task(api.get(f"/v1/internal/page/problems?index={before.index}"))
         api.servers.apply(check(status, 1000 * "x"))
         assert [one["Output"] for one in (await waiting).json] == wanted
-
-
-async def test_status_change_is_listed_and_output_change_is_not(api):
-    for command in (check("passing"), check("passing", "more"), check("warning")):
-        api.servers.apply(command)
-    told = [(one.kind, one.what) for one in api.servers.store.recent if one.node == "n"]
-    assert told == [("node", "added"), ("check", "warning")]
 
 
 async def test_a_draft_is_explained_and_linted_among_stored_intentions_and_is_not_written(api):
