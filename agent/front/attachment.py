@@ -19,13 +19,14 @@ PORTS_MAX = 64
 @dataclass(repr=False)
 class Attachment:
     address: str  # the URL of Consul's agent
-    token: str = ""
+    token: str = ""  # the host token; in a request, a management token
     ca_pem: str = ""
     client_pem: str = ""  # a certificate and its key
     is_server: bool = False
     ports: list[Port] = field(default_factory=list)
+    #: The tokens of relayed registrations, until Consul's catalog has accepted them.
     service_tokens: dict[str, str] = field(default_factory=dict)
-    check_tokens: dict[str, str] = field(default_factory=dict)
+    check_tokens: dict[str, str] = field(default_factory=dict)  # only earlier releases use them
     #: IDs of the services whose sidecars this agent runs.
     sidecars: list[str] = field(default_factory=list)
     #: IDs of the services and checks that were copied. Only these are removed when Consul no longer has them.
@@ -42,7 +43,7 @@ class Attachment:
             found = cls(**given)
             found.ports = [Port(*port) for port in found.ports]
             texts = [found.address, found.token, found.ca_pem, found.client_pem, *found.service_tokens.values()]
-            texts += found.check_tokens.values()
+            found.check_tokens = {}
             if not all(isinstance(text, str) for text in texts + found.sidecars + found.services + found.checks):
                 raise TypeError("expected a string")
             if len(found.ports) > PORTS_MAX:

@@ -7,6 +7,7 @@ tokens cannot leave the host. Several are used, because Consul accepts only 200 
 from __future__ import annotations
 
 import asyncio
+import errno
 import ipaddress
 import itertools
 import socket
@@ -29,6 +30,7 @@ ASK_S = 5.0
 RESPONSE_BYTES_MAX = 256 << 20
 #: A request with this header is answered with its value if it arrives at a front port.
 PROBE_HEADER = "X-Rostra-Front-Probe"
+ATTACH_AGAIN = "If Consul's servers are available, run `rostra migrate attach` on this host to replace its token"
 _NOT_RELAYED = frozenset(
     [
         "accept-encoding",
@@ -71,7 +73,7 @@ class ConsulAgent:
 
     def configure(self, attachment: Attachment, context: ssl.SSLContext) -> None:
         self.address = attachment.address
-        self._token = attachment.token
+        self._attachment = attachment
         self._context = context
 
     async def close(self) -> None:
@@ -95,17 +97,33 @@ class ConsulAgent:
             return Response(reply.status, await anext(pieces), kept, pieces=pieces)
         return Response(reply.status, b"".join([piece async for piece in pieces]), kept)
 
-    async def ask(self, path: str, token: str) -> Response:
+    async def send(self, request: Request) -> Response:
+        """Relay a request with a time limit."""
         with self._errors():
             async with asyncio.timeout(ASK_S):
-                return await self.relay(Request("GET", path, {"X-Consul-Token": token}))
+                return await self.relay(request)
+
+    async def ask(self, path: str, token: str) -> Response:
+        return await self.send(Request("GET", path, {"X-Consul-Token": token}))
+
+    async def is_running(self) -> bool:
+        """Return False if Consul's agent refuses the connection or stays silent. This needs no token and no server."""
+        try:
+            async with asyncio.timeout(ASK_S), self._session.get(f"{self.address}/v1/", ssl=self._context) as reply:
+                await reply.content.read(1024)
+        except TimeoutError:
+            return False
+        except (aiohttp.ClientError, OSError) as error:  # a certificate error, for example, comes from a running agent
+            return not (isinstance(error, OSError) and error.errno == errno.ECONNREFUSED)
+        return True
 
     async def read(self, path: str) -> Any:
         """Return the JSON at `path`, as the migration's token sees it. Raises BadRequest if Consul refuses."""
-        response = await self.ask(path, self._token)
+        response = await self.ask(path, self._attachment.token)
         if response.status != 200:
             text = response.body[:200].decode(errors="replace")
-            raise BadRequest(f"Consul's agent responds to GET {path} with {response.status}: {text}")
+            remedy = ATTACH_AGAIN if response.status == 403 else "See its log"
+            raise BadRequest(f"Consul's agent responds to GET {path} with {response.status}: {text}. {remedy}")
         with self._errors():
             return orjson.loads(response.body)
 
@@ -165,6 +183,9 @@ class ConsulAgent:
     def _errors(self) -> Iterator[None]:
         try:
             yield
+        except aiohttp.ClientSSLError as error:
+            remedy = "run `rostra migrate attach` with its current certificates"
+            raise NoLeader(f"TLS with Consul's agent at {self.address} failed ({error.__cause__}): {remedy}") from None
         except aiohttp.ClientConnectorError as error:
             raise NoLeader(f"cannot reach Consul's agent at {self.address}: {error.__cause__ or error}") from None
         except (aiohttp.ClientError, OSError, EOFError, ValueError) as error:  # whose text may hold a token

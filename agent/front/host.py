@@ -12,7 +12,6 @@ from functools import partial
 from itertools import islice
 from pathlib import Path
 
-import orjson
 from dnslib import QTYPE, DNSError, DNSRecord
 
 from rostra.agent.context import Agent
@@ -22,9 +21,11 @@ from rostra.agent.front.comparison import dns_facts
 from rostra.agent.front.consul import ASK_S, ConsulAgent, tls_context
 from rostra.agent.front.home import Home
 from rostra.agent.front.http import FrontServer
+from rostra.agent.front.liveness import PROBE_EVERY_S, Liveness
 from rostra.agent.front.obstacles import check_sidecar, obstacles
 from rostra.agent.front.phase import Phases
 from rostra.agent.front.services import FollowedServices
+from rostra.agent.front.tokens import DefaultToken, HostToken, is_management
 from rostra.agent.http.routing import Route
 from rostra.dns.serve import DnsServer
 from rostra.mesh.fields import Json
@@ -34,6 +35,7 @@ from rostra.wire.errors import BadRequest, Conflict, NotFound, RostraError
 from rostra.wire.front import Port
 
 COPY_EVERY_S = 0.5
+DEFAULT_TOKEN_EVERY_S = 1.0
 COMPARE_EVERY_S = 2.0
 INSPECT_EVERY_S = 5.0
 #: Registrations wait at most this long while `rostra migrate retire` takes over the checks.
@@ -61,7 +63,11 @@ class Host:
         self._consul = ConsulAgent(attachment, context)
         self._home = Home(Phases(agent), self._tasks, self.status)
         self._services = FollowedServices(agent.local, self._consul, attachment, self._save)
-        self.server = FrontServer(agent, parts.routes, attachment, self._consul, self._home, self._services)
+        self._liveness = Liveness(agent.local, self._consul, self._services.copy)
+        self._default_token = DefaultToken(agent, self._consul, attachment, self._save)
+        self.server = FrontServer(
+            agent, parts.routes, attachment, self._consul, self._home, self._services, self._default_token
+        )
         self._listening: set[tuple[str, str, int]] = set()
         self._saving = asyncio.Lock()
         self._saved = b""
@@ -79,11 +85,13 @@ class Host:
         host._home.note_unknown_write()
         if attachment.is_retired:
             host._home.finish()
-        if attachment.default_token and not parts.agent.tokens.default:
+        if attachment.default_token not in ("", parts.agent.tokens.default):
             await parts.agent.tokens.give("default", attachment.default_token)
         for port in attachment.ports:
             await host._listen(port, port.front)
         host._start()
+        if parts.agent.authorize is not None:
+            host._tasks.start("replace a management token", host._replace_management_token())
         return host
 
     @classmethod
@@ -105,6 +113,11 @@ class Host:
         try:
             if found := await obstacles(parts.agent, consul, wanted.ports):
                 raise Conflict("; ".join(found))
+            if config.acl_enabled and not await is_management(consul):
+                raise Conflict("the Consul token cannot create this host's token: use one with global-management")
+            if not is_preview:
+                host_token = HostToken(parts.agent, present._attachment.token if present else "")
+                wanted.token = await host_token.obtain(consul, wanted.token)
         finally:
             await consul.close()
         if is_preview:
@@ -129,26 +142,42 @@ class Host:
         for name in ("address", "token", "ca_pem", "client_pem", "is_server"):
             setattr(attachment, name, getattr(wanted, name))
         attachment.ports = wanted.ports or attachment.ports
-        attachment.service_tokens |= wanted.service_tokens
-        attachment.check_tokens |= wanted.check_tokens
         self._consul.configure(attachment, context)
         if not await self._consul.accepts_stand_in(wanted.ports):
             raise Conflict("a client of -from cannot use this agent instead: check its certificates, and the firewall")
         await self._home.confirmed()
         await self._save()
         await self._services.copy()
+        await self._liveness.clear()
+        await self._default_token.settle()
         await self._inspect()
+
+    async def _replace_management_token(self) -> None:
+        """Give a host token to a host that an earlier release attached with a management token."""
+        attachment = self._attachment
+        stored = attachment.token
+        host_token = HostToken(self._agent, "")
+        while attachment.token == stored and not attachment.is_retired:
+            with suppress(RostraError):  # the stored token works meanwhile, or its failure is reported
+                if await is_management(self._consul):
+                    attachment.token = await host_token.obtain(self._consul, stored)
+                    await self._services.copy()
+                    await self._agent.local.forget_replaced_checks()
+                return
+            await asyncio.sleep(INSPECT_EVERY_S)
 
     def _start(self) -> None:
         self._home.start()
         for name, work, every_s in (
             ("follow Consul's agent", self._copy, COPY_EVERY_S),
+            ("probe Consul's agent", self._liveness.probe, PROBE_EVERY_S),
+            ("follow the default token", self._default_token.follow, DEFAULT_TOKEN_EVERY_S),
             ("compare with Consul", self._compare, COMPARE_EVERY_S),
             ("inspect the redirect", self._inspect, INSPECT_EVERY_S),
         ):
             self._tasks.supervise(name, partial(self._repeat, work, every_s))
 
-    async def _repeat(self, work: Callable[[], Awaitable[None]], every_s: float) -> None:
+    async def _repeat(self, work: Callable[[], Awaitable[object]], every_s: float) -> None:
         while True:
             if not self._attachment.is_retired:
                 await work()
@@ -182,7 +211,8 @@ class Host:
             "Sidecars": {
                 one: "rostra" if one in attachment.sidecars else "consul" for one in self._services.with_sidecar
             },
-            "Problems": self._obstacles + self._services.problems,
+            "Problems": self._liveness.problems
+            or self._obstacles + self._default_token.problems + self._services.problems,
             "Compared": self.server.comparison.compared,
             "Differences": self.server.comparison.differences,
         }
@@ -247,6 +277,7 @@ class Host:
         await self._leave()
         await self.stop()
         await self._services.remove_all()
+        await self._liveness.clear()
         if self._attachment.default_token:
             await self._agent.tokens.give("default", "")
         await self._remove_file()
@@ -290,6 +321,7 @@ class Host:
             await self._agent.local.deregister_check(check_id)
         await self._agent.local.forget_replaced_checks()
         self._attachment.is_retired = True
+        await self._liveness.clear()
         await self._save()
         self._resumed.set()
         self._home.wake_readers()
@@ -365,27 +397,11 @@ class Host:
             found.append("the redirect of Consul's ports was removed: run `rostra migrate front` again")
         try:
             found += await obstacles(self._agent, self._consul, attachment.ports)
-            found += await self._follow_default_token()
         except RostraError as error:
             found.append(error.message)
         if self._agent.sync is not None and (why := await self._agent.sync.settled("", *attachment.services)):
             found.append(f"Rostra's catalog lacks some of this host's services or checks: {why}")
         self._obstacles = found
-
-    async def _follow_default_token(self) -> list[str]:
-        """Adopt Consul's default token, which decides DNS queries and requests without a token."""
-        tokens = self._agent.tokens
-        if self._agent.authorize is None or (reply := await self._consul.ask("/v1/acl/token/self", "")).status != 200:
-            return []
-        secret = orjson.loads(reply.body)["SecretID"]
-        if secret in ("anonymous", tokens.default):
-            return []
-        if tokens.default not in ("", self._attachment.default_token):
-            return ["acl.tokens.default differs from that of Consul's agent: make them equal"]
-        self._attachment.default_token = secret
-        await self._save()
-        await tokens.give("default", secret)
-        return []
 
     async def _compare(self) -> None:
         dns = self._parts.dns

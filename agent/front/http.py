@@ -25,6 +25,7 @@ from rostra.agent.front.consul import PROBE_HEADER, ConsulAgent
 from rostra.agent.front.home import Home, Send
 from rostra.agent.front.indexes import without
 from rostra.agent.front.services import FollowedServices
+from rostra.agent.front.tokens import DefaultToken
 from rostra.agent.http.app import HttpServer
 from rostra.agent.http.connection import Connection
 from rostra.agent.http.consul_api import respond
@@ -37,6 +38,7 @@ from rostra.wire.front import RELAY_HEADER
 TOKEN_COPY_S = 3.0
 _OF_ROSTRA = ("/v1/agent/migration", "/v1/operator/migration", "/v1/internal/page/", "/v1/rostra/")
 _REGISTRATIONS = ("/v1/agent/service/", "/v1/agent/check/", "/v1/agent/maintenance")
+_SET_TOKENS = ("/v1/agent/token/", "/v1/agent/reload")
 #: Both clusters have these, so they need no confirmation of the home.
 _OF_CATALOG = ("/v1/health/", "/v1/catalog/", "/v1/status/", "/v1/coordinate/")
 _COMPARED = ("/v1/health/", "/v1/catalog/service", "/v1/catalog/connect/", "/v1/catalog/nodes")
@@ -51,12 +53,14 @@ class FrontServer(HttpServer):
         consul: ConsulAgent,
         home: Home,
         services: FollowedServices,
+        default_token: DefaultToken,
     ) -> None:
         super().__init__(agent, routes=routes)
         self._attachment = attachment
         self._consul = consul
         self._home = home
         self._services = services
+        self._default_token = default_token
         self.comparison = Comparison()
 
     def _measure(self) -> None:
@@ -81,7 +85,10 @@ class FrontServer(HttpServer):
             return await self._register(request, route) or await to_rostra(request)
         if self._stays_with_consul(request, route):
             if request.method != "GET":
-                return await to_consul(request)
+                relayed = await to_consul(request)
+                if relayed.status == 200 and route.path.startswith(_SET_TOKENS):
+                    await self._default_token.settle()
+                return relayed
             while self._stays_with_consul(request, route):
                 if response := await self._home.unless_moved(to_consul(request)):
                     return response

@@ -15,8 +15,6 @@ from rostra.server.state.rows import RootRow, read_row
 from rostra.wire.errors import Conflict, NotFound
 from rostra.wire.front import Port, is_consul, listeners_of
 
-_MANAGEMENT_POLICY = "00000000-0000-0000-0000-000000000001"
-
 
 async def obstacles(agent: Agent, consul: ConsulAgent, ports: list[Port]) -> list[str]:
     """Without `ports`, return only what prevents following Consul's services. Raises RostraError."""
@@ -36,10 +34,6 @@ async def obstacles(agent: Agent, consul: ConsulAgent, ports: list[Port]) -> lis
         for name, (of_consul, own) in equal.items()
         if of_consul != own
     ]
-    if settings["ACLsEnabled"]:
-        policies = (await consul.read("/v1/acl/token/self?stale")).get("Policies") or ()
-        if all(policy["ID"] != _MANAGEMENT_POLICY for policy in policies):
-            found.append("the Consul token may not see and register every service: use one with global-management")
     return found + (_of_ports(settings, config, ports) + _uncopied(about, config) if ports else [])
 
 

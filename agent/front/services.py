@@ -1,7 +1,9 @@
 """Copies the services and check results of this host's Consul agent to the local registry.
 
 Consul's agent runs every check until the host is retired. So both catalogs show the same health, and no script runs
-twice. Here each check is a TTL check, which fails if Consul's agent stays silent.
+twice. Here each check is a TTL check, which keeps its last result while Consul's agent cannot be read.
+
+The host token may register any service, so it is used only for those that Consul's catalog has accepted.
 """
 
 from __future__ import annotations
@@ -10,16 +12,17 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
+from urllib.parse import quote
 
 from rostra.agent.definitions.definition import SIDECAR_SUFFIX
 from rostra.agent.definitions.schema import SERVICE
 from rostra.agent.front.attachment import Attachment
-from rostra.agent.front.consul import ConsulAgent
+from rostra.agent.front.consul import ATTACH_AGAIN, ConsulAgent
 from rostra.agent.registration.local import LocalAgent
 from rostra.agent.registration.proxy_choice import NOMAD_PREFIX
 from rostra.mesh.fields import Json
 from rostra.server.state.rows import is_maintenance
-from rostra.wire.errors import NotFound, RostraError
+from rostra.wire.errors import BadRequest, NotFound, RostraError
 
 #: An unusual value, by which the copies are recognized.
 TTL_S = 307
@@ -42,6 +45,7 @@ class FollowedServices:
         #: IDs of the services whose sidecars this agent could run.
         self.with_sidecar: list[str] = []
         self._registered: dict[tuple[str, str], object] = {}  # the last definition of each service and check
+        self._accepted: dict[str, object] = {}  # the `_identity` of each service in Consul's catalog
         self._renewed_at = 0.0
         self._began_at = 0.0
         self._new_until = 0.0
@@ -58,11 +62,9 @@ class FollowedServices:
                 return
             self._began_at = time.monotonic()
             problems: list[str] = []
-            with _noting(problems, "cannot follow Consul's agent"):
-                # In this order, a new service cannot appear without its checks, and so look healthy.
-                services = await self._consul.read("/v1/agent/services")
-                checks = await self._consul.read("/v1/agent/checks")
-                await self._apply(services, checks, problems)
+            with _noting(problems, "cannot follow Consul's agent, so the checks keep their last results"):
+                await self._apply(*await self._read(), problems)
+            await self._renew()
             self.problems = problems
 
     async def remove_all(self) -> None:
@@ -78,7 +80,47 @@ class FollowedServices:
         """Register everything again in the next pass, because others may have changed the registry."""
         self._registered.clear()
 
+    async def _read(self) -> tuple[Json, Json]:
+        """Return Consul's services and checks. Its lists silently omit what ACLs hide, so removals are confirmed."""
+        consul = self._consul
+        token = self._attachment.token
+        # In this order, a new service cannot appear without its checks, and so look healthy.
+        services = await consul.read("/v1/agent/services")
+        checks = await consul.read("/v1/agent/checks")
+        for service_id in set(self._attachment.services) - services.keys():
+            status = (await consul.ask(f"/v1/agent/service/{quote(service_id, safe='')}", token)).status
+            if status == 200:
+                raise BadRequest(f"service {service_id} was registered during the copy, which is repeated")
+            if status in (403, 429) or status >= 500:
+                raise BadRequest(f"Consul hides service {service_id}. {ATTACH_AGAIN}")
+        if set(self._attachment.checks) - checks.keys():
+            await consul.read("/v1/agent/self")  # it is refused while Consul cannot resolve the token
+        return services, checks
+
+    async def _renew(self) -> None:
+        if time.monotonic() - self._renewed_at < TTL_S / 5:
+            return
+        self._renewed_at = time.monotonic()
+        for check_id in self._attachment.checks:
+            if (check := self._local.checks.get(check_id)) is not None and check.ttl is not None:
+                await self._local.set_ttl_status(check_id, check.row.status, check.row.output)
+
+    async def _read_catalog(self, services: Json) -> None:
+        """Learn which new or changed services Consul's catalog has accepted."""
+        if all(self._is_accepted(row) for row in services.values()):
+            return
+        node = await self._consul.read(f"/v1/catalog/node/{quote(self._local.node, safe='')}?stale") or {}
+        self._accepted = {key: _identity(row) for key, row in (node.get("Services") or {}).items()}
+
+    def _is_accepted(self, row: Json) -> bool:
+        return not self._local.has_acls or self._accepted.get(row["ID"]) == _identity(row)
+
     async def _apply(self, services: Json, checks: Json, problems: list[str]) -> None:
+        with _noting(problems, "cannot read Consul's catalog, so new services may be missing"):
+            await self._read_catalog(services)
+        for service_id, row in services.items():
+            if self._is_accepted(row):
+                self._attachment.service_tokens.pop(service_id, None)
         await self._remove_missing(services, checks)
         self.with_sidecar = sorted(
             one for one in services if one + SIDECAR_SUFFIX in services and not one.startswith(NOMAD_PREFIX)
@@ -91,13 +133,10 @@ class FollowedServices:
         for service_id in sorted(services.keys() - moved):
             with _noting(problems, f"service {service_id}"):
                 await self._put_service(service_id, services, checks_of, service_id + SIDECAR_SUFFIX in moved)
-        renews = time.monotonic() - self._renewed_at > TTL_S / 5
         for check_id, check in checks.items():
             if not check["ServiceID"] or check["ServiceID"] in self._local.services:
                 with _noting(problems, f"check {check_id}"):
-                    await self._put_check(check, renews)
-        if renews:
-            self._renewed_at = time.monotonic()
+                    await self._put_check(check)
         problems += [
             f"service {one} is missing from Consul's catalog: register it on Consul's port, or deregister it here"
             for one in sorted(self._local.services.keys() - services.keys())
@@ -109,11 +148,11 @@ class FollowedServices:
         local = self._local
         for service_id in set(attachment.services) - services.keys():
             attachment.service_tokens.pop(service_id, None)
+            self._accepted.pop(service_id, None)
             self._registered.pop(("service", service_id), None)
             if service_id in local.services and not local.services[service_id].from_file:
                 await local.deregister_service(service_id)
         for check_id in set(attachment.checks) - checks.keys():
-            attachment.check_tokens.pop(check_id, None)
             self._registered.pop(("check", check_id), None)
             if check_id in local.checks and not local.checks[check_id].from_file:
                 await local.deregister_check(check_id)
@@ -127,17 +166,20 @@ class FollowedServices:
         present = self._local.services.get(service_id)
         if present is not None and present.from_file:
             return
+        sidecar_id = service_id + SIDECAR_SUFFIX
+        token = self._token_of(services[service_id])
+        sidecar_token = self._token_of(services[sidecar_id]) if runs_sidecar else ""
+        if token is None or sidecar_token is None:
+            return
         if present is not None and present.sidecar_of:  # it has moved back to Consul's proxy
             await self._local.deregister_service(service_id)
             present = None
-        sidecar_id = service_id + SIDECAR_SUFFIX
-        token = self._token_of(service_id)
-        wanted = (services[service_id], runs_sidecar and services[sidecar_id], token)
+        wanted = (services[service_id], runs_sidecar and services[sidecar_id], token, sidecar_token)
         if present is not None and self._registered.get(("service", service_id)) == wanted:
             return
         definition = _service(services[service_id], checks_of)
         if runs_sidecar:
-            sidecar = _service(services[sidecar_id], checks_of) | {"Token": self._token_of(sidecar_id)}
+            sidecar = _service(services[sidecar_id], checks_of) | {"Token": sidecar_token}
             if "Address" not in sidecar:  # Consul's proxy then listens on all addresses, and its check uses loopback
                 config = {"bind_address": "0.0.0.0"} | (sidecar["Proxy"].get("Config") or {})
                 sidecar["Proxy"] = sidecar["Proxy"] | {"Config": config}
@@ -146,11 +188,11 @@ class FollowedServices:
         self._registered["service", service_id] = wanted
         self._new_until = time.monotonic() + NEW_SERVICE_S
 
-    async def _put_check(self, check: Json, renews: bool) -> None:
+    async def _put_check(self, check: Json) -> None:
         local = self._local
         check_id = check["CheckID"]
         service_id = check["ServiceID"]
-        token = self._token_of(service_id)
+        token = self._attachment.token
         present = local.checks.get(check_id)
         if is_maintenance(check_id):
             if service_id:
@@ -162,29 +204,30 @@ class FollowedServices:
             if present.ttl is not None:  # its updates still go to Consul
                 await local.set_ttl_status(check_id, check["Status"], check["Output"])
             return
-        if not service_id:  # with more permissions, a check that Consul's catalog refuses would appear in Rostra's
-            token = self._attachment.check_tokens.get(check_id) or token
-            if present is not None and present.token != token:
-                present = None
+        if not service_id and present is not None and present.token != token:
+            present = None
         wanted = (check["Name"] or check_id, check["Notes"], service_id)
         row = present.row if present is not None and present.ttl is not None else None
         if row is None or (row.name, row.notes, row.service_id) != wanted:
             await local.register_check(_check(check) | {"ServiceID": service_id}, token=token)
         result = (check["Status"], check["Output"])
-        if (
-            renews
-            or row is None
-            or row.status != check["Status"]
-            or self._registered.get(("check", check_id)) != result
-        ):
+        if row is None or row.status != check["Status"] or self._registered.get(("check", check_id)) != result:
             with suppress(NotFound):
                 await local.set_ttl_status(check_id, *result)
             self._registered["check", check_id] = result
 
-    def _token_of(self, service_id: str) -> str:
-        """Return the service's own token if it is known, and otherwise the migration's."""
+    def _token_of(self, row: Json) -> str | None:
+        """Return the token that registers a service, or None if the service must wait for Consul's catalog."""
+        if self._is_accepted(row):
+            return self._attachment.token
         tokens = self._attachment.service_tokens
-        return tokens.get(service_id) or tokens.get(service_id.removesuffix(SIDECAR_SUFFIX)) or self._attachment.token
+        return tokens.get(row["ID"], tokens.get(row["ID"].removesuffix(SIDECAR_SUFFIX)))
+
+
+def _identity(row: Json) -> object:
+    """Return the fields of a service that decide whose traffic goes where."""
+    destination = (row.get("Proxy") or {}).get("DestinationServiceName")
+    return [value or None for value in (*map(row.get, ("Service", "Kind", "Address", "Port")), destination)]
 
 
 def _service(row: Json, checks_of: dict[str, list[Json]]) -> Json:

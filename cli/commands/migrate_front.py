@@ -32,19 +32,6 @@ from rostra.wire.front import REDIRECTED, Port, listeners_of
 HAS_PROBLEMS = 2  # exit status
 
 
-def _service_tokens(host: ConsulHost) -> dict[str, str]:
-    """Return the token of each service, which Consul's API hides."""
-    tokens = {f"{one}-sidecar-proxy": host.sidecar_token(one) for one in host.file_services}
-    tokens |= {one: host.service_token(one) for one in host.file_services.keys() | host.stored_services.keys()}
-    return {service_id: token for service_id, token in tokens.items() if token}
-
-
-def _check_tokens(host: ConsulHost) -> dict[str, str]:
-    return {
-        one: host.check_token(one) or host.file_token for one in host.file_checks.keys() | host.stored_checks.keys()
-    }
-
-
 def _copy_settings(call: Call, host: ConsulHost) -> None:
     notes: list[str] = []
     if write(call["out"], settings_only(host, call["out"], notes), is_preview=call["preview"]):
@@ -72,9 +59,7 @@ def _attach_agent(call: Call, source: Client, ports: list[Port]) -> Json:
         if call["out"] and not status.get("Final"):  # `retire` adds the services to that file
             _copy_settings(call, host)
         name = "preview" if call["preview"] else "attach"
-        return run_step(
-            call, name, **access, ports=ports, service_tokens=_service_tokens(host), check_tokens=_check_tokens(host)
-        )
+        return run_step(call, name, **access, ports=ports)
 
 
 def _attach(call: Call) -> int:
@@ -253,8 +238,8 @@ HOST_COMMANDS = {
         ),
         http_flags="agent",
         max_args=0,
-        text="Consul's agent keeps running all checks. Rostra's agent stores the Consul token in its data directory"
-        " until the host is retired. Exit status: 0 attached, 2 attached with a problem, such as a service that"
+        text="Consul's agent keeps running all checks. Rostra's agent uses the Consul token to create a narrower"
+        " one, and stores only that. Exit status: 0 attached, 2 attached with a problem, such as a service that"
         " cannot be followed, 1 error." + AS_ROOT,
         example="rostra migrate attach -from=127.0.0.1:8500 -from-token-file=consul.token",
     ),

@@ -11,6 +11,7 @@ from rostra.runtime.log import RateLimited, get
 from rostra.server.migration.consul import MARKER, Consul
 from rostra.server.migration.copier import delete_token
 from rostra.server.migration.fence import Fence
+from rostra.server.migration.host_tokens import delete_host_tokens
 from rostra.server.migration.hosts import Hosts
 from rostra.server.migration.key_import import KeyImport
 from rostra.server.migration.write_behind import WriteBehind
@@ -147,6 +148,7 @@ class Coordinator:
     async def end(self) -> None:
         for name in sorted(set(self.writer.row.agents) - self.hosts.members()):
             await self.node.deregister(name, "")  # a copied node, whose checks nobody would update
+        await delete_host_tokens(self.node, None if self.phase.phase == FINAL else self.consul)
         await delete_token(self.node)
         await self.enter(SetPhase(self.writer.claim, ""))
 

@@ -172,11 +172,7 @@ def test_host_is_fronted_cut_over_moved_back_and_retired(namespace: None, proces
 def _front_and_undo(host: Host) -> None:
     assert "lacks Consul's node_meta" in host.attempt("front", *host.source).err
     host.migrate("attach", *host.source, *host.files)
-    stored = [json.loads(file.read_text()) for file in (host.processes.directory / "o").glob("**/services/*")]
-    assert [one["token"] for one in stored if one["service"]["id"] == "cache"] == [OF_CACHE]
-    assert any(
-        OF_CACHE in file.read_text() for file in (host.processes.directory / "o").glob("**/checks/*") if file.is_file()
-    )
+    assert MANAGEMENT not in (host.processes.directory / "o/consul-agent.json").read_text()
     assert "would be redirected" in host.migrate("front", *host.source, "-preview")
     assert not is_fronted()
     with socket.create_connection((HOST, 8500), timeout=20) as older:
