@@ -344,9 +344,10 @@ class Loading(LoadState):
     def keep_running(self, running: Config) -> tuple[str, ...]:
         """Keep the running values of the settings that need a restart. Return the names of those that changed."""
         kept = {name: getattr(running, name) for name, setting in SETTINGS.items() if not setting.reloadable}
-        changed = tuple(
-            self.origin(name)[1] or SETTINGS[name].name for name, value in kept.items() if self.values[name] != value
-        )
+        # These have done their job once the agent runs, so they may be removed.
+        spent = [name for name in ("bootstrap", "join_token", "start_join") if not self.values[name]]
+        differing = (name for name, value in kept.items() if self.values[name] != value and name not in spent)
+        changed = tuple(self.origin(name)[1] or SETTINGS[name].name for name in differing)
         kept["implied_ipv4"] = running.implied_ipv4
         if not changed and self.values["implied_ipv4"] != running.implied_ipv4:
             changed = ("client_addr",)  # consul_api has changed the meaning of its `::`

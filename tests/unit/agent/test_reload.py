@@ -184,3 +184,9 @@ async def test_definitions_loaded_at_startup_follow_the_files_too(running: Runni
     running.write('service { name = "b" }')
     await running.reload()
     assert set(running.local.services) == {"b"}
+
+
+def test_removing_a_setting_of_the_first_start_needs_no_restart(tmp_path: Path) -> None:
+    flags = ["-server", "-bind=127.0.0.1", f"-data-dir={tmp_path}"]
+    assert load(flags, running=load([*flags, "-bootstrap"])).needs_restart == ()
+    assert load([*flags, "-bootstrap"], running=load(flags)).needs_restart != ()

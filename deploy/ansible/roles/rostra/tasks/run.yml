@@ -22,7 +22,7 @@
   ansible.builtin.debug:
     msg: "{{ inventory_hostname }} needs a restart to apply {{ rostra_pending | join(', ') }}. Run the play rostra.rostra.restart"
   vars:
-    rostra_pending: "{{ rostra_reloaded.stderr | default('') | regex_findall('([^ ]+) [(]needs a restart[)]') }}"
+    rostra_pending: "{{ rostra_reloaded.stderr | default('') | regex_findall('[^ ]+(?= [(]needs a restart)|and [0-9]+ more') }}"
   when: rostra_pending | length > 0
 
 - name: Remove the first-start configuration
