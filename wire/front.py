@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 #: Connections from these addresses are not redirected. Rostra's agent relays from them.
 RELAY_NETWORK = "127.250.85.0/24"
 #: A request with this header is relayed to Consul in every phase, and is never held.
 RELAY_HEADER = "X-Rostra-Relay"
-#: The protocols that are redirected. Consul's agent keeps its gRPC ports until it is retired.
+#: The protocols that `front` redirects. The gRPC ports move in a step of their own.
 REDIRECTED = ("http", "https", "dns")
 PROTOCOLS = (*REDIRECTED, "grpc", "grpc_tls")
+MOVE_PROXIES = "run `rostra migrate sidecar`, or `rostra migrate grpc` for Nomad and gateways"
 
 
 class Port(NamedTuple):
@@ -21,6 +22,21 @@ class Port(NamedTuple):
     host: str
     of_consul: int
     front: int
+
+    @property
+    def is_grpc(self) -> bool:
+        return self.protocol.startswith("grpc")
+
+
+def is_grpc_moved(ports: Sequence[Port]) -> bool:
+    return any(port.is_grpc and port.front for port in ports)
+
+
+def with_grpc(ports: Sequence[Port], *, is_moved: bool) -> list[Port]:
+    """Return these ports with or without front ports for gRPC, which follow those of the other protocols."""
+    first = next((port.front - PROTOCOLS.index(port.protocol) for port in ports if port.front), 0)
+    fronts = {name: first + at if first and is_moved else 0 for at, name in enumerate(PROTOCOLS)}
+    return [port._replace(front=fronts[port.protocol]) if port.is_grpc else port for port in ports]
 
 
 def is_consul(settings: Mapping[str, Any]) -> bool:

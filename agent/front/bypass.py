@@ -13,8 +13,8 @@ _ESTABLISHED = "01"
 
 
 def has_direct_connections(ports: Sequence[Port]) -> bool:
-    """Return whether a client other than this agent is connected to Consul's HTTP API. Blocks."""
-    listeners = {(port.host, port.of_consul) for port in ports if port.protocol.startswith("http")}
+    """Return whether a client other than this agent is connected to Consul on a redirected port. Blocks."""
+    listeners = {(port.host, port.of_consul) for port in ports if port.front and port.protocol != "dns"}
     relay = ipaddress.ip_network(RELAY_NETWORK)
     for table in ("tcp", "tcp6"):
         with suppress(FileNotFoundError), open(f"/proc/thread-self/net/{table}", encoding="ascii") as lines:

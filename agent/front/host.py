@@ -19,6 +19,7 @@ from rostra.agent.front.attachment import Attachment, store
 from rostra.agent.front.bypass import has_direct_connections
 from rostra.agent.front.comparison import dns_facts
 from rostra.agent.front.consul import ASK_S, ConsulAgent, tls_context
+from rostra.agent.front.grpc_ports import GrpcPorts
 from rostra.agent.front.home import Home
 from rostra.agent.front.http import FrontServer
 from rostra.agent.front.liveness import PROBE_EVERY_S, Liveness
@@ -32,7 +33,7 @@ from rostra.mesh.fields import Json
 from rostra.runtime.tasks import Tasks, wait_at_most
 from rostra.server.state.migration import FINAL, NOT_MIGRATING, BeginMigration
 from rostra.wire.errors import BadRequest, Conflict, NotFound, RostraError
-from rostra.wire.front import Port
+from rostra.wire.front import Port, is_grpc_moved, with_grpc
 
 COPY_EVERY_S = 0.5
 DEFAULT_TOKEN_EVERY_S = 1.0
@@ -68,6 +69,7 @@ class Host:
         self.server = FrontServer(
             agent, parts.routes, attachment, self._consul, self._home, self._services, self._default_token
         )
+        self._grpc = GrpcPorts(agent, self._consul, attachment)
         self._listening: set[tuple[str, str, int]] = set()
         self._saving = asyncio.Lock()
         self._saved = b""
@@ -211,6 +213,7 @@ class Host:
             "Sidecars": {
                 one: "rostra" if one in attachment.sidecars else "consul" for one in self._services.with_sidecar
             },
+            "ConsulGRPCUsers": self._grpc.dependents(),
             "Problems": self._liveness.problems
             or self._obstacles + self._default_token.problems + self._services.problems,
             "Compared": self.server.comparison.compared,
@@ -228,6 +231,10 @@ class Host:
             "check-sidecar": partial(check_sidecar, self._agent, self._consul, service_id),
             "run-sidecar": partial(self._move_sidecar, service_id, to_rostra=True),
             "return-sidecar": partial(self._move_sidecar, service_id, to_rostra=False),
+            "check-grpc": self._grpc.check,
+            "open-grpc": self._open_grpc,
+            "move-grpc": partial(self._move_grpc, to_rostra=True),
+            "return-grpc": partial(self._move_grpc, to_rostra=False),
             "pause": self._pause,
             "resume": self._resume,
             "retire": self._retire,
@@ -252,6 +259,8 @@ class Host:
     async def _unfront(self) -> None:
         """Withdraw from any cut-over, before the redirect is removed."""
         await self._home.require_consul()
+        if is_grpc_moved(self._attachment.ports):
+            raise Conflict("Rostra serves this host's Envoys: run `rostra migrate grpc -undo` first")
         was_fronted = self._attachment.is_fronted
         self._attachment.is_fronted = False
         try:
@@ -288,6 +297,15 @@ class Host:
         others = [one for one in self._attachment.sidecars if one != service_id]
         self._attachment.sidecars = [*others, service_id] if to_rostra else others
         await self._services.copy()
+
+    async def _open_grpc(self) -> None:
+        for port in with_grpc(self._attachment.ports, is_moved=True):
+            await self._listen(port, port.front)
+
+    async def _move_grpc(self, *, to_rostra: bool) -> None:
+        self._attachment.ports = with_grpc(self._attachment.ports, is_moved=to_rostra)
+        await self._save()
+        await self._home.report()
 
     async def _pause(self) -> None:
         """Hold registrations and stop copying, so that the checks can be taken over from a stable state."""
@@ -371,7 +389,7 @@ class Host:
         if not number or (port.protocol, port.host, number) in self._listening:
             return
         try:
-            if port.protocol.startswith("grpc"):
+            if port.is_grpc:
                 await self._parts.listen_grpc(port.protocol, port.host, number)
             elif port.protocol != "dns":
                 tls = await self._parts.https_context() if port.protocol == "https" else None
@@ -397,6 +415,7 @@ class Host:
             found.append("the redirect of Consul's ports was removed: run `rostra migrate front` again")
         try:
             found += await obstacles(self._agent, self._consul, attachment.ports)
+            await self._grpc.inspect()
         except RostraError as error:
             found.append(error.message)
         if self._agent.sync is not None and (why := await self._agent.sync.settled("", *attachment.services)):

@@ -15,6 +15,8 @@ from rostra.server.state.rows import RootRow, read_row
 from rostra.wire.errors import Conflict, NotFound
 from rostra.wire.front import Port, is_consul, listeners_of
 
+DIFFERENT_ROOTS = "the clusters have different mesh roots: run `rostra migrate share-root` first"
+
 
 async def obstacles(agent: Agent, consul: ConsulAgent, ports: list[Port]) -> list[str]:
     """Without `ports`, return only what prevents following Consul's services. Raises RostraError."""
@@ -49,11 +51,16 @@ async def check_sidecar(agent: Agent, consul: ConsulAgent, service_id: str) -> N
                 f"{service_id} calls {upstream['destination_name']} at {site}, which Rostra's proxy cannot reach"
                 " through Consul's gateways: keep Consul's proxy until Rostra is linked to that site"
             )
+    if not await has_shared_root(agent, consul):
+        raise Conflict(DIFFERENT_ROOTS)
+
+
+async def has_shared_root(agent: Agent, consul: ConsulAgent) -> bool:
+    """Return whether Rostra trusts Consul's active mesh root. Raises RostraError."""
     of_consul = await consul.read("/v1/agent/connect/ca/roots")
     roots = (await agent.results.fetch(Roots())).rows
     own = {read_row(RootRow, row).cert_pem.strip() for key, row in roots.items() if key}
-    if not any(root["Active"] and root["RootCert"].strip() in own for root in of_consul["Roots"]):
-        raise Conflict("the clusters have different mesh roots: run `rostra migrate share-root` first")
+    return any(root["Active"] and root["RootCert"].strip() in own for root in of_consul["Roots"] or ())
 
 
 def _uncopied(about: Json, config: Config) -> list[str]:

@@ -34,6 +34,7 @@ class Phases:
                 await asyncio.sleep(0.5)
 
     async def report(self, status: Json, acknowledged_epoch: int) -> None:
+        sidecars = [name for name, runner in status["Sidecars"].items() if runner == "consul"]
         report: HostReport = {
             "attached": status["Attached"],
             "fronted": status["Attached"] and status["Fronted"],
@@ -41,6 +42,6 @@ class Phases:
             "problems": status["Problems"][:LINES_MAX],
             "compared": status["Compared"],
             "differences": status["Differences"][:LINES_MAX],
-            "consul_sidecars": [name for name, runner in status["Sidecars"].items() if runner == "consul"][:LINES_MAX],
+            "consul_sidecars": (sidecars + status["ConsulGRPCUsers"])[:LINES_MAX],
         }
         await self._agent.servers.call(MIGRATION_REPORT, report)

@@ -38,11 +38,11 @@ _SILENCE = struct.Struct("44xI4xI")  # of tcp_info: milliseconds since data was 
 
 
 def direct_connections(ports: Sequence[Port]) -> list[list[str]]:
-    """Return Consul's address and the client's, for each HTTP connection that bypasses the redirect."""
+    """Return Consul's address and the client's, for each HTTP or gRPC connection that bypasses the redirect."""
     listeners = " or ".join(
         f"sport = :{port}" if ipaddress.ip_address(host).is_unspecified else f"src [{host}]:{port}"
-        for protocol, host, port, _ in ports
-        if protocol.startswith("http")
+        for protocol, host, port, front in ports
+        if front and protocol != "dns"
     )
     listed = run("ss", "-Htn", "state", "established", f"( {listeners} ) and not dst {RELAY_NETWORK}")
     return [line.split()[2:4] for line in listed.splitlines()]

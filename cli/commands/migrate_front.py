@@ -11,6 +11,7 @@ from rostra.cli.commands import migrate_redirect as network
 from rostra.cli.commands.consul_agent import write
 from rostra.cli.commands.consul_host import ConsulHost, Json
 from rostra.cli.commands.migrate_drain import close_direct_connections, direct_connections
+from rostra.cli.commands.migrate_grpc import GRPC
 from rostra.cli.commands.migrate_host import settings_only
 from rostra.cli.commands.migrate_source import FROM_CONFIG, FROM_FLAGS, source_client
 from rostra.cli.commands.migrate_steps import (
@@ -27,7 +28,7 @@ from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import columns, note, say
 from rostra.runtime.inputs import read_text
 from rostra.wire.address import host_port
-from rostra.wire.front import REDIRECTED, Port, listeners_of
+from rostra.wire.front import REDIRECTED, Port, is_grpc_moved, listeners_of, with_grpc
 
 HAS_PROBLEMS = 2  # exit status
 
@@ -102,6 +103,7 @@ def _front(call: Call) -> int:
     before = host_status(call)
     source = source_client(call)
     ports = _ports(consul_settings(source), call["first-port"])
+    ports = with_grpc(ports, is_moved=is_grpc_moved([Port(*port) for port in before.get("Ports", ())]))
     status = _attach_agent(call, source, ports)
     if not call["preview"] and not status["Redirected"] and _show_problems(status):
         raise Failed("this host was not fronted: fix these problems, and run the command again")
@@ -198,6 +200,7 @@ def _host(call: Call) -> int:
         ["Fronted:", "yes" if status["Fronted"] else "no"],
         ["Services:", str(status["Services"])],
         *([f"Sidecar of {name}:", runner.capitalize()] for name, runner in status["Sidecars"].items()),
+        *(["Needs `migrate grpc`:", name] for name in status.get("ConsulGRPCUsers", ())),
         ["Responses compared:", str(status["Compared"])],
     ]
     say(columns(rows), *(f"Difference: {one}" for one in status["Differences"]))
@@ -285,6 +288,7 @@ HOST_COMMANDS = {
         f" sidecar end. New ones wait for the new proxy, for up to {network.HOLD_S} s. Needs nft and ss." + AS_ROOT,
         example="rostra migrate sidecar -stop='systemctl disable --now web-sidecar' web",
     ),
+    "grpc": GRPC,
     "host": Command(
         "migrate host [options]",
         "Show this host's part in the migration, and how Rostra's responses differ from Consul's",

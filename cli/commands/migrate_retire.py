@@ -10,6 +10,7 @@ from rostra.cli.commands import migrate_redirect as network
 from rostra.cli.commands.consul_agent import write
 from rostra.cli.commands.consul_host import Json
 from rostra.cli.commands.consul_registrations import register
+from rostra.cli.commands.migrate_grpc import require_moved_proxies
 from rostra.cli.commands.migrate_host import HostPlan, plan_host
 from rostra.cli.commands.migrate_source import FROM_CONFIG, FROM_FLAGS, source_client
 from rostra.cli.commands.migrate_steps import (
@@ -85,6 +86,7 @@ def _rehearse(call: Call, source: Client, status: Json) -> None:
             raise Failed(f"the token of {one.what} no longer exists. {_REGISTER_AGAIN}")
     if left := [name for name, runner in status["Sidecars"].items() if runner == "consul"]:
         raise Failed(f"Consul's proxy still serves {', '.join(left)}: move each with `rostra migrate sidecar`")
+    require_moved_proxies(call)
 
 
 def _take_over(call: Call, source: Client) -> None:
@@ -136,7 +138,7 @@ RETIRE = Command(
     ),
     http_flags="agent",
     max_args=0,
-    text="The host must be fronted, and its sidecars moved."
+    text="The host must be fronted, and the sidecars of all hosts moved."
     " The migration must be final, except with -preview. Retire Consul's clients first, and its servers last. If"
     f" the command is interrupted, run it again. It writes Consul's ports to {PORTS_FILE}, next to -out." + AS_ROOT,
     example="rostra migrate retire -from=127.0.0.1:8500 -out=/etc/rostra.d/from-consul.json",

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from rostra.mesh.fields import Json
 from rostra.server.migration.writer import Writer
 from rostra.server.state.migration import FINAL, SetHost, phase_of
+from rostra.wire.front import MOVE_PROXIES
 from rostra.wire.methods.migration import HostReport
 
 SILENT_AFTER_S = 5.0
@@ -74,7 +75,7 @@ class Hosts:
     def sidecars_left(self) -> Iterator[str]:
         for host in self.shown():
             for service in host["ConsulSidecars"]:
-                yield f"host {host['Node']}: the sidecar of {service} still uses Consul: run `rostra migrate sidecar`"
+                yield f"host {host['Node']}: {service} still uses Consul's mesh: {MOVE_PROXIES}"
 
     def shown(self) -> Iterator[Json]:
         attached = self._node.tables.attached_hosts.rows

@@ -52,5 +52,5 @@ def _next_step(coordinator: Coordinator) -> str:
             return "Run `rostra migrate front` on each host that is left."
         return "Run `rostra migrate cut-over`."
     if any(coordinator.hosts.sidecars_left()):
-        return "Move the remaining sidecars with `rostra migrate sidecar`, or return with `rostra migrate go-back`."
+        return "Move the remaining sidecars with `rostra migrate sidecar` or `grpc`, or return with `go-back`."
     return "Run `rostra migrate finalize`, or return with `rostra migrate go-back`."

@@ -76,27 +76,8 @@ class Nomad:
     def _start_client(self, token: str) -> Process:
         """Start a client that is given no server address: it must find the server in the catalog."""
         site = self._site
-        config = self._config("client", token)
-        config["data_dir"] = "/run/nomad"  # short, because it holds Unix sockets
-        config["plugin"] = {"raw_exec": {"config": {"enabled": True}}}
-        config["client"] = {
-            "enabled": True,
-            "network_interface": "host0",
-            "cni_path": CNI_PLUGINS,
-            "cpu_total_compute": 10_000,
-            "memory_total_mb": 10_000,
-            "min_dynamic_port": 12_000,  # below the range of `free_port`
-            "max_dynamic_port": 19_000,
-            "options": {
-                "driver.allowlist": "raw_exec",
-                "fingerprint.denylist": "env_aws,env_azure,env_digitalocean,env_gce,vault",
-            },
-        }
-        commands = site.directory / "commands"
-        commands.mkdir()
-        (commands / "consul").symlink_to(Path(sys.executable).with_name("rostra"))
-        (commands / "iptables").symlink_to(IPTABLES)
-        (commands / "ip6tables").symlink_to(IPTABLES.replace("iptables", "ip6tables"))
+        config = self._config("client", token) | client_config("host0")
+        commands = client_commands(site.directory)
         argv = [*CONTAINED, PREPARE, "sh", NOMAD, "agent", f"-config={site.write('nomad-client.json', config)}"]
         return site.start(argv, env={"PATH": f"{commands}:{site.processes.env['PATH']}"})
 
@@ -132,6 +113,36 @@ class Nomad:
     @property
     def _client_root(self) -> Path:
         return Path(f"/proc/{self._client.pid}/root")
+
+
+def client_config(interface: str) -> dict[str, Any]:
+    """Return the settings of a client that runs with `CONTAINED`."""
+    config: dict[str, Any] = {"data_dir": "/run/nomad"}  # short, because it holds Unix sockets
+    config["plugin"] = {"raw_exec": {"config": {"enabled": True}}}
+    config["client"] = {
+        "enabled": True,
+        "network_interface": interface,
+        "cni_path": CNI_PLUGINS,
+        "cpu_total_compute": 10_000,
+        "memory_total_mb": 10_000,
+        "min_dynamic_port": 12_000,  # below the range of `free_port`
+        "max_dynamic_port": 19_000,
+        "options": {
+            "driver.allowlist": "raw_exec",
+            "fingerprint.denylist": "env_aws,env_azure,env_digitalocean,env_gce,vault",
+        },
+    }
+    return config
+
+
+def client_commands(directory: Path) -> Path:
+    """Create a directory for a client's PATH, with iptables and with Rostra as `consul`."""
+    commands = directory / "commands"
+    commands.mkdir()
+    (commands / "consul").symlink_to(Path(sys.executable).with_name("rostra"))
+    (commands / "iptables").symlink_to(IPTABLES)
+    (commands / "ip6tables").symlink_to(IPTABLES.replace("iptables", "ip6tables"))
+    return commands
 
 
 def task(*argv: str, **more: Any) -> dict[str, Any]:
