@@ -42,13 +42,17 @@ class FollowedServices:
         #: Held while a registration is relayed or copied.
         self.changing = asyncio.Lock()
         self.problems = ["the services of Consul's agent have not been read yet"]
-        #: IDs of the services whose sidecars this agent could run.
-        self.with_sidecar: list[str] = []
         self._registered: dict[tuple[str, str], object] = {}  # the last definition of each service and check
         self._accepted: dict[str, object] = {}  # the `_identity` of each service in Consul's catalog
         self._renewed_at = 0.0
         self._began_at = 0.0
         self._new_until = 0.0
+
+    @property
+    def with_sidecar(self) -> list[str]:
+        """IDs of the services whose sidecars this agent could run. They are known even while Consul is unreadable."""
+        ids = set(self._attachment.services)
+        return sorted(one for one in ids if one + SIDECAR_SUFFIX in ids and not one.startswith(NOMAD_PREFIX))
 
     @property
     def has_new_service(self) -> bool:
@@ -122,9 +126,6 @@ class FollowedServices:
             if self._is_accepted(row):
                 self._attachment.service_tokens.pop(service_id, None)
         await self._remove_missing(services, checks)
-        self.with_sidecar = sorted(
-            one for one in services if one + SIDECAR_SUFFIX in services and not one.startswith(NOMAD_PREFIX)
-        )
         checks_of: dict[str, list[Json]] = {}
         for check in checks.values():
             if not is_maintenance(check["CheckID"]):
