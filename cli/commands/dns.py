@@ -13,6 +13,7 @@ import re
 import subprocess
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -35,12 +36,14 @@ class Resolver(NamedTuple):
 
     `file` is the path of the configuration file to write. The file starts with the template in the field `once`. The
     template in the field `each` is then repeated for every domain. `check` is the command that validates the file.
+    `unit` is set if the file is a systemd unit of that name.
     """
 
     file: str
     once: str
     each: str
     check: tuple[str, ...] = ()
+    unit: str = ""
 
 
 #: By systemd unit. The first one that is running is chosen; systemd-resolved is last, as it often runs unused.
@@ -62,6 +65,34 @@ RESOLVERS = {
     ),
     RESOLVED: Resolver("/etc/systemd/resolved.conf.d/rostra.conf", "[Resolve]\nDNS={address}\n", "Domains=~{domain}\n"),
 }
+#: For a systemd-resolved with other global DNS servers, to which it would also send the cluster's names. Only a network
+#: link can have its own servers, and it needs an address whose scope is wider than the link.
+RESOLVED_LINK = Resolver(
+    "/etc/systemd/system/rostra-dns.service",
+    """[Unit]
+Description=Network link that sends queries for {domains} to the Rostra agent
+After=systemd-resolved.service
+PartOf=systemd-resolved.service
+
+[Service]
+Type=oneshot
+RemainAfterExit=yes
+ExecStart=ip link add rostra-dns up type veth peer name rostra-dns-peer
+ExecStart=ip link set rostra-dns-peer up
+ExecStart=ip address add 169.254.86.0/32 dev rostra-dns scope site
+ExecStart=resolvectl domain rostra-dns {domains}
+ExecStart=resolvectl dnssec rostra-dns no
+ExecStart=resolvectl dnsovertls rostra-dns no
+ExecStart=resolvectl llmnr rostra-dns no
+ExecStart=resolvectl dns rostra-dns {address}
+ExecStopPost=-ip link delete rostra-dns
+
+[Install]
+WantedBy=systemd-resolved.service
+""",
+    "",
+    unit="rostra-dns.service",
+)
 
 
 class Target(NamedTuple):
@@ -75,9 +106,10 @@ class Target(NamedTuple):
     def address(self) -> str:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
-    def text_for(self, resolver: str) -> str:
-        told = RESOLVERS[resolver]
+    def text_for(self, resolver: str | Resolver) -> str:
+        told = RESOLVERS[resolver] if isinstance(resolver, str) else resolver
         values = {"host": self.host, "port": self.port, "address": self.address}
+        values["domains"] = " ".join(f"~{one}" for one in self.domains)
         parts = [told.once.format(**values), *(told.each.format(domain=one, **values) for one in self.domains)]
         return "# Written by rostra dns setup.\n" + "".join(parts)
 
@@ -140,8 +172,9 @@ def _setup(call: Call) -> None:
         raise UsageError("-root needs -resolver, because the resolver of an image cannot be detected")
     with failing("Error setting up DNS"):
         name = call["resolver"] or choose(host)
-        file = RESOLVERS[name].file
-        text = target.text_for(name)
+        recipe = RESOLVERS[name] if call["root"] else _recipe(host, name, target)
+        file = recipe.file
+        text = target.text_for(recipe)
         is_changed = host.read(file) != text
         if call["apply"] and call["root"]:
             host.write(file, text)
@@ -214,13 +247,12 @@ def _runs(host: Host, name: str) -> bool:
 
 def apply(host: Host, name: str, target: Target, *, within_s: float = PROOF_S) -> bool:
     """Configure, restart and test a resolver. Return whether anything changed. On failure, restore its file."""
-    resolver = RESOLVERS[name]
+    resolver = _recipe(host, name, target)
     before = host.read(resolver.file)
-    text = target.text_for(name)
+    text = target.text_for(resolver)
+    replaced = host.read(RESOLVERS[name].file) if resolver.unit else None
     if not _runs(host, name):
         raise Failed(f"{name} is not running: start it, and point /etc/resolv.conf at it")
-    if name == RESOLVED:
-        _refuse_mixing(host, target, before or "")
     if before == text and not any(map(host.misses, target.domains)):
         return False
     host.write(resolver.file, text)
@@ -228,12 +260,25 @@ def apply(host: Host, name: str, target: Target, *, within_s: float = PROOF_S) -
     try:
         if resolver.check:
             host.run(*resolver.check, str(host.root / resolver.file[1:]))
+        if replaced is not None:
+            host.write(RESOLVERS[name].file, None)
+        if resolver.unit:
+            host.run("systemctl", "enable", resolver.unit)
         is_restarted = True
         host.run("systemctl", "restart", name)
+        if resolver.unit:
+            host.run("systemctl", "start", resolver.unit)  # waits for it, and reports its failure
         _prove(host, name, target.domains, time.monotonic() + within_s)
     except BaseException as first:
+        if resolver.unit and before is None:
+            with suppress(Failed):  # enabling it may be what has failed
+                host.run("systemctl", "disable", "--now", resolver.unit)
         host.write(resolver.file, before)
+        if replaced is not None:
+            host.write(RESOLVERS[name].file, replaced)
         try:
+            if resolver.unit:
+                host.run("systemctl", "daemon-reload")
             if is_restarted and before != text:
                 host.run("systemctl", "restart", name)
         except Failed as e:
@@ -242,19 +287,15 @@ def apply(host: Host, name: str, target: Target, *, within_s: float = PROOF_S) -
     return True
 
 
-def _refuse_mixing(host: Host, target: Target, before: str) -> None:
-    """Fail if systemd-resolved has global DNS servers other than the agent.
-
-    systemd-resolved could send queries for the cluster's domain to any of those servers.
-    """
+def _recipe(host: Host, name: str, target: Target) -> Resolver:
+    """Return the recipe for a resolver. A systemd-resolved that has needed RESOLVED_LINK once keeps it."""
+    if name != RESOLVED or not _runs(host, name):
+        return RESOLVERS[name]
+    before = host.read(RESOLVERS[name].file) or ""
     listed = re.search(r"^Global:(.*)$", host.run("resolvectl", "dns"), re.MULTILINE)
     ours = {one.removesuffix(":53").strip("[]") for one in (target.address, *re.findall(r"(?m)^DNS=(\S+)", before))}
-    if others := [one for one in (listed[1].split() if listed else ()) if one.strip("[]") not in ours]:
-        raise Failed(
-            f"{RESOLVED} would also query {', '.join(others)} for {target.domains[0]}, because they are in its"
-            " DNS= setting or in /etc/resolv.conf: set them on the network link instead, or use dnsmasq or"
-            " unbound"
-        )
+    has_others = any(one.strip("[]") not in ours for one in (listed[1].split() if listed else ()))
+    return RESOLVED_LINK if has_others or host.read(RESOLVED_LINK.file) else RESOLVERS[name]
 
 
 def _prove(host: Host, name: str, domains: Sequence[str], deadline: float) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from rostra.cli.commands.dns import RESOLVED, RESOLVERS, Host, Target, apply, choose
+from rostra.cli.commands.dns import RESOLVED, RESOLVED_LINK, RESOLVERS, Host, Target, apply, choose
 from rostra.cli.errors import Failed
 
 TARGET = Target("127.0.0.1", 8600, ["consul"])
@@ -32,7 +32,7 @@ class Booted(Host):
         if argv[0] == self.refuses or (argv[1] == "is-active" and argv[2] not in self.running):
             raise Failed(f"{argv[0]}: no")
         if argv[1] == "restart":
-            self.restarted_with.append(self.read(RESOLVERS[argv[2]].file))
+            self.restarted_with.append(self.read(RESOLVERS[argv[2]].file) or self.read(RESOLVED_LINK.file))
         return f"Global: {self.servers}\nLink 2 (eth0): 192.0.2.53\n"
 
     def misses(self, domain: str) -> str:
@@ -149,14 +149,25 @@ def test_symlink_cannot_escape_the_root(rostra_cli: Any, tmp_path: Path) -> None
     assert not list(outside.iterdir())
 
 
-def test_resolved_with_other_global_servers_is_refused(tmp_path: Path) -> None:
+def test_resolved_gets_a_link_once_it_has_other_global_servers(tmp_path: Path) -> None:
     host = Booted(tmp_path, RESOLVED)
-    host.servers = "9.9.9.9"
-    with pytest.raises(Failed, match=r"would also query 9\.9\.9\.9 for consul"):
-        apply(host, RESOLVED, TARGET)
+    file = RESOLVERS[RESOLVED].file
     host.servers = "127.0.0.1:18600"  # our own, of before
-    host.write(RESOLVERS[RESOLVED].file, TARGET._replace(port=18600).text_for(RESOLVED))
+    host.write(file, TARGET._replace(port=18600).text_for(RESOLVED))
     assert apply(host, RESOLVED, TARGET)
+
+    host.servers = "127.0.0.1:8600 192.0.2.9"
+    host.is_asked = False
+    with pytest.raises(Failed, match="was undone"):
+        apply(host, RESOLVED, TARGET, within_s=0)
+    assert host.read(RESOLVED_LINK.file) is None
+    assert host.read(file) == TARGET.text_for(RESOLVED)
+
+    host.is_asked = True
+    assert apply(host, RESOLVED, TARGET)
+    assert "resolvectl domain rostra-dns ~consul" in str(host.read(RESOLVED_LINK.file))
+    assert host.read(file) is None
+    assert not apply(host, RESOLVED, TARGET)
 
 
 def test_the_role_removes_the_files_that_the_command_writes() -> None:

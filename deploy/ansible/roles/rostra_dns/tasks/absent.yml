@@ -1,4 +1,10 @@
 ---
+- name: Remove the network link for systemd-resolved
+  ansible.builtin.shell:
+    cmd: systemctl disable --now rostra-dns.service && rm /etc/systemd/system/rostra-dns.service
+    removes: /etc/systemd/system/rostra-dns.service
+  when: rostra_dns_other.key == 'systemd-resolved'
+
 - name: Remove the forwarding configuration of {{ rostra_dns_other.key }}
   ansible.builtin.file:
     path: "{{ rostra_dns_other.value }}"
