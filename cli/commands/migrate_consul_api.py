@@ -15,7 +15,9 @@ def closest_to(agent: Client) -> str | None:
     """Return the `consul_api` value closest to the agent's version, or None if the token may not read the version."""
     try:
         return consul_api_for(str(agent.get(path("agent", "self")).get("Config", {}).get("Version", "")))
-    except ApiError:
+    except ApiError as e:
+        if e.code not in (403, 404):
+            raise
         return None
 
 

@@ -24,4 +24,7 @@ def continue_index(source: Client, target: Client, *, is_preview: bool) -> str:
 
 
 def _index_of(client: Client, route: str) -> int:
-    return int(client.request("GET", f"/v1/{route}").headers.get("X-Consul-Index", 1))
+    reply = client.request("GET", f"/v1/{route}")
+    if reply.status not in (200, 403, 404):  # a token that cannot read everything has its own warning
+        raise ApiError(reply.status, f"cannot read the index of /v1/{route} at {client.address}: {reply.text}")
+    return int(reply.headers.get("X-Consul-Index", 1))

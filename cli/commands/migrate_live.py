@@ -14,6 +14,7 @@ from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import columns, note, progress, say
 from rostra.runtime.client_settings import read_token_file
 from rostra.runtime.inputs import read_pem
+from rostra.wire.methods.migration import HOLD_S, HOLD_S_MAX
 
 BLOCKED = 2  # exit status
 _ROUTE = path("operator", "migration")
@@ -25,9 +26,9 @@ _EFFECTS = {
     "follow": "This only reads from Consul. Rostra becomes its copy, and refuses other writes until the cut-over.",
     "abandon": "This does not write to Consul. Rostra keeps the copy, and accepts writes again.",
     "cut-over": "This writes to Consul: its policies stop allowing writes of keys, and later changes are copied to it."
-    " Clients' writes wait for up to 3 s.",
+    " Clients' writes wait for up to {hold:g} s.",
     "go-back": "This writes to Consul: it gets the last changes and its original policies. Clients' writes wait for up"
-    " to 3 s. ModifyIndex and LockIndex return to Consul's lower values.",
+    " to {hold:g} s. ModifyIndex and LockIndex return to Consul's lower values.",
     "finalize": "This cannot be undone: first run `rostra migrate retire -preview` on each host. It writes to Consul"
     " to delete the migration's key, stops copying keys there, and rotates a shared mesh root.",
 }
@@ -38,7 +39,11 @@ def _step(name: str, call: Call) -> int:
     body["Discard"] = any(call.flags.get(flag) for flag in ("force", "prune", "discard-bypassed", "fence-afterwards"))
     if name in ("share-root", "follow"):
         body |= _consul_access(call)
-    note(_EFFECTS[name])
+    if call.flags.get("discard-refused"):  # older agents refuse these two fields
+        body["DiscardRefused"] = True
+    if (hold_s := call.flags.get("hold", HOLD_S)) != HOLD_S:
+        body["Hold"] = f"{hold_s:f}s"
+    note(_EFFECTS[name].format(hold=hold_s))
     try:
         outcome = call.client.decoded(call.client.put(f"{_ROUTE}/{name}", body))
     except Failed as error:
@@ -142,6 +147,10 @@ _PREVIEW = Flag("preview", "Name the obstacles without changing anything.", "swi
 _DISCARD = Flag(
     "discard-bypassed", "Give up the changes that were made directly in Consul since the cut-over.", "switch"
 )
+_DISCARD_REFUSED = Flag(
+    "discard-refused", "Give up the changes of objects that Consul cannot store. Rostra loses them too.", "switch"
+)
+_HOLD = Flag("hold", f"How long clients' writes may wait, up to {HOLD_S_MAX:g}s.", "duration", HOLD_S)
 _EXIT = " Exit status: 0 done, 2 there are obstacles, 1 error."
 _command = partial(Command, http_flags="agent", max_args=0)
 
@@ -195,10 +204,11 @@ LIVE_COMMANDS = {
                 " then, a write that bypasses Rostra is reported instead of refused.",
                 "switch",
             ),
+            _HOLD,
             _PREVIEW,
             FORMAT,
         ),
-        text="Sessions keep their IDs, and locks their holders. If the cut-over cannot finish in 3 s, it undoes"
+        text="Sessions keep their IDs, and locks their holders. If the cut-over cannot finish within -hold, it undoes"
         " itself. Consul must not be federated, or have peerings." + _EXIT,
         example="rostra migrate cut-over -preview",
     ),
@@ -206,7 +216,7 @@ LIVE_COMMANDS = {
         "migrate go-back [options]",
         "Make Consul the home again after a cut-over",
         partial(_step, "go-back"),
-        (_DISCARD, _PREVIEW, FORMAT),
+        (_DISCARD, _DISCARD_REFUSED, _HOLD, _PREVIEW, FORMAT),
         text="Sessions from before the cut-over keep their locks. Newer sessions end, and their locks become free when"
         " Consul expires them: within twice their TTL, or 20 s without one, plus the lock-delay." + _EXIT,
         example="rostra migrate go-back -preview",

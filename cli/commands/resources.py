@@ -36,6 +36,7 @@ BATCH_BYTES = 256 * 1024
 BUILT_IN = "00000000-0000-0000-0000-00000000000"
 HIDDEN = "<hidden>"
 _OF_A_CLUSTER = ("CreateIndex", "ModifyIndex", "Hash")
+_LACKS_FEATURE = ("ACL support disabled", "invalid config entry kind", "must be enabled")
 
 
 class Resource(Generic[Listed, Value]):
@@ -456,7 +457,7 @@ class Intentions(_AllowsCalls):
 
     def listed(self, client: Client) -> dict[str, Json]:
         self._require_jwt[client] = set(JwtRequirements(self.source, self.target).listed(client))
-        rows = [row for row in client.get(path("connect", "intentions")) or () if not _is_foreign(row)]
+        rows = [row for row in _list(client, "connect", "intentions") if not _is_foreign(row)]
         return {f"{row['SourceName']} => {row['DestinationName']}": row for row in rows}
 
     def load(self, client: Client, some: Mapping[str, Json]) -> dict[str, Json]:
@@ -664,15 +665,19 @@ def may_miss(source: Client) -> bool:
     try:
         links = source.get(path("acl", "token", "self")).get("Policies") or ()
     except ApiError as e:
+        if e.code == 429 or e.code >= 500:
+            raise
         return "ACL support disabled" not in e.text
     return all(link["Name"] != "global-management" for link in links)
 
 
 def _list(client: Client, *parts: str) -> list[Json]:
-    """Return a list from the API; an empty one if this Consul lacks the endpoint or has ACLs disabled."""
+    """Return a list from the API, which is empty if this Consul lacks the feature. Raises ApiError otherwise."""
     try:
-        return list(client.find(path(*parts)) or ())
-    except ApiError:
+        return list(client.get(path(*parts)) or ())
+    except ApiError as e:
+        if not any(text in e.text for text in _LACKS_FEATURE):
+            raise
         return []
 
 

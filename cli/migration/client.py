@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import ssl
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -17,6 +18,9 @@ from rostra.wire.front import RELAY_HEADER
 CONNECT_S = 1.5
 RESPONSE_S = 10.0
 NODES_MAX = 20_000
+_NO_SERVER = re.compile(
+    "No cluster leader|No known Consul servers|leadership lost|rpc error getting client|i/o timeout"
+)
 
 
 class KeptClient(Client):
@@ -46,10 +50,15 @@ class KeptClient(Client):
                 connection = self._kept = self._kept or self._connection()
                 connection.request(method, f"{path}?{urlencode(query)}" if query else path, body, self.headers)
                 connection.sock.settimeout(RESPONSE_S)
-                return read_response(connection.getresponse())
+                reply = read_response(connection.getresponse())
             except (OSError, HTTPException, ValueError) as error:
                 problem = f"cannot reach the agent at {self.address}: {error}"
                 self.move_on()
+                continue
+            # Not an ApiError, which would count as the refusal of one object.
+            if reply.status in (429, 502, 503, 504) or (reply.status == 500 and _NO_SERVER.search(reply.text)):
+                raise Failed(f"the agent at {self.address} responds with {reply.status}: {reply.text[:300]}")
+            return reply
         raise Failed(problem)
 
     def move_on(self) -> None:

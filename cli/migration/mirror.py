@@ -10,7 +10,7 @@ from rostra.cli.commands.copier import Lists, compare, lists_of
 from rostra.cli.commands.resources import Resource, may_miss, unsupported
 from rostra.cli.errors import Failed, failing
 from rostra.cli.migration.client import KeptClient
-from rostra.cli.migration.resources import ACLS, LIVE_RESOURCES, Nodes, Tokens
+from rostra.cli.migration.resources import ACLS, AGENT_TOKEN, LIVE_RESOURCES, Nodes, Tokens, UnattachedHosts
 from rostra.wire.methods.migration import DELETED, CopyJob, CopyResult
 
 DIFFERENCES_MAX = 1000
@@ -26,26 +26,32 @@ class Mirror:
         self._equal: dict[str, dict[str, tuple[object, object]]] = defaultdict(dict)
         #: By kind and name: the value that Consul is known to have. A kind is absent before its first pass.
         self._in_consul: dict[str, dict[str, object]] = {}
+        #: The tokens of logins at Rostra. Their copies have no auth method, so Consul refuses their logout.
+        self._logins: set[str] = set()
 
     def run(self, job: CopyJob) -> CopyResult:
         self._job = job
-        self._is_to_consul = job["direction"] == "to-consul"
-        self._result = CopyResult(error="", differences=[], bypassed=[], agents=[], shared=[], own={}, pruned=[])
+        self._result = CopyResult(
+            error="", differences=[], refused={}, logins=[], bypassed=[], agents=[], shared=[], own={}, pruned=[]
+        )
         try:
             self._run()
         except Failed as error:
             self._result["error"] = str(error.message)
             self._consul.move_on()
         del self._result["differences"][DIFFERENCES_MAX:]
+        self._result["refused"] = dict(sorted(self._result["refused"].items())[:DIFFERENCES_MAX])
+        self._result["logins"] = sorted(self._logins)[:DIFFERENCES_MAX]
         return self._result
 
+    @property
+    def _is_to_consul(self) -> bool:
+        return self._job["direction"] == "to-consul"
+
     def _run(self) -> None:
-        sides = (self._rostra, self._consul) if self._is_to_consul else (self._consul, self._rostra)
         later = []
         for kind in LIVE_RESOURCES:
-            resource: Any = kind(*sides)
-            resource.job = self._job
-            resource.can_prune = True
+            resource = self._resource(kind)
             with failing(f"cannot copy {resource.name}"):
                 lists = self._lists(resource)
                 if self._job["direction"] == "survey":
@@ -55,12 +61,44 @@ class Mirror:
             if resource.is_linked and lists.here.keys() - lists.there.keys():
                 later.append(resource)
             if kind is Nodes:
-                self._result["agents"] = sorted(resource.with_agent[self._consul])
+                self._follow_agents(resource)
         for resource in reversed(later):  # by now nothing links to them
             with failing(f"cannot delete {resource.name}"):
                 self._copy(resource, self._lists(resource), deletes=True)
         if self._job["direction"] == "to-rostra":
             self._result["differences"] += [f"Rostra cannot take over {line}" for line in unsupported(self._consul)]
+
+    def _resource(self, kind: Any) -> Any:
+        resource = kind(self._rostra, self._consul) if self._is_to_consul else kind(self._consul, self._rostra)
+        resource.job = self._job
+        resource.can_prune = True
+        return resource
+
+    def _follow_agents(self, nodes: Nodes) -> None:
+        """Report Consul's agents. After the cut-over, also copy the hosts that are not attached."""
+        job = self._job
+        # A host may have been rebuilt without Consul. Its Rostra agent then decides which services it has.
+        rebuilt = nodes.failed.intersection(job["members"]).difference(job["attached"])
+        agents = nodes.with_agent[self._consul] - rebuilt
+        self._result["agents"] = sorted(agents)
+        copied = nodes.with_agent[self._rostra].difference(job["members"])
+        if self._is_to_consul and copied.union(job["agents"]).difference(job["attached"]):
+            self._job = job | {"direction": "to-rostra", "agents": sorted(set(job["agents"]) - rebuilt)}
+            hosts = self._resource(UnattachedHosts)
+            with failing("cannot copy the hosts that are not attached"):
+                self._copy(hosts, self._lists(hosts), deletes=True)
+            self._job = job
+
+    def _follow_logouts(self, in_consul: dict[str, Any], in_rostra: dict[str, Any]) -> None:
+        """After the way back, delete the copy of a token that has logged out at Rostra, instead of restoring it."""
+        if self._job["direction"] == "to-rostra":
+            for name in (self._logins & in_consul.keys()) - in_rostra.keys():
+                Tokens(self._rostra, self._consul).delete(name, in_consul.pop(name))
+        self._logins = {
+            name
+            for name, row in in_rostra.items()
+            if row.get("AuthMethod") and not in_consul.get(name, {}).get("AuthMethod")
+        }
 
     def _survey(self, resource: Resource[Any, Any], lists: Lists[Any]) -> None:
         for name in sorted(lists.here.keys() - lists.there.keys()):
@@ -77,10 +115,14 @@ class Mirror:
         prefix = f"{resource.name}: "
         own = {name.removeprefix(prefix) for name in self._job["own"] if name.startswith(prefix)}
         self._result["shared"] += [prefix + name for name in own & there.keys() & here.keys()]
+        if isinstance(resource, Tokens) and self._job["direction"] != "survey":
+            in_rostra, in_consul = (there, here) if self._is_to_consul else (here, there)
+            self._follow_logouts(in_consul, in_rostra)
+            own |= {name for name, row in in_rostra.items() if AGENT_TOKEN.match(row["Description"])}
         if not self._is_to_consul:
             return _without(Lists(there, here), own - there.keys())
         skipped = {name.removeprefix(prefix) for name in self._job["bypassed"] if name.startswith(prefix)}
-        if isinstance(resource, Tokens):  # Rostra has only the hashes of their secrets
+        if isinstance(resource, Tokens):  # Consul does not need them, and Rostra may lack their secrets
             skipped |= own - here.keys()
         return _without(Lists(there, here), skipped)
 
@@ -91,7 +133,7 @@ class Mirror:
             del equal[name]
         names = {name for name in (listed if deletes else lists.there) if equal.get(name) != self._rows(lists, name)}
         if names and may_miss(self._consul):
-            raise Failed("the Consul token lacks the policy global-management, or Consul is unavailable")
+            raise Failed("the Consul token lacks the policy global-management")
         names -= self._bypassed(resource, _only(lists, names))
         if resource.name not in self._in_consul:
             self._in_consul[resource.name] = dict.fromkeys(listed, _UNKNOWN)
@@ -115,10 +157,12 @@ class Mirror:
             if any(now.there.get(name) != lists.there.get(name) for name in differ):  # it changed during the pass
                 self._copy(resource, now, deletes=deletes, retries=retries - 1)
                 return
-        to = "Consul" if self._is_to_consul else "Rostra"
-        self._result["differences"] += [
-            f"{resource.name}: {name} cannot be copied to {to}: {why[:400]}" for name, why in differ.items()
-        ]
+        for name, why in differ.items():
+            what = f"{resource.name}: {name}"
+            if self._is_to_consul:
+                self._result["refused"][what] = f"{what} cannot be copied to Consul: {why[:400]}"
+            else:
+                self._result["differences"].append(f"{what} cannot be copied to Rostra: {why[:400]}")
 
     def _rows(self, lists: Lists[Any], name: str) -> tuple[object, object]:
         rows = lists.there.get(name), lists.here.get(name)

@@ -6,6 +6,7 @@ object does, so that a pass can skip the others.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -17,6 +18,10 @@ from rostra.wire.methods.migration import COPIED_ID, COPIED_METHOD, COPIER_ACCES
 from rostra.wire.policy_fence import fenced, unfenced
 
 _SERF_HEALTH = "serfHealth"
+#: Consul's agents give their nodes this metadata key. They may register before the leader has added `serfHealth`.
+_OF_AN_AGENT = "consul-network-segment"
+#: The descriptions that a join and the Ansible role give to the token of a Rostra agent.
+AGENT_TOKEN = re.compile(r"agent of \S+, (by join token|created again on) ")
 
 
 class _Live(Resource[Any, Any]):
@@ -126,6 +131,12 @@ class Nodes(_Live, resources.ExternalNodes):
 
     name = "nodes"
 
+    def __init__(self, source: Client, target: Client) -> None:
+        super().__init__(source, target)
+        #: After the cut-over: the nodes whose Consul agent has failed.
+        self.failed: set[str] = set()
+        self._in_source: set[str] = set()
+
     def listed(self, client: Client) -> dict[str, Json]:
         _, headers = client.get_with_headers(path("catalog", "services"))
         checks: dict[str, list[Json]] = {}
@@ -141,7 +152,13 @@ class Nodes(_Live, resources.ExternalNodes):
                 self.job["attached"]
             )
         else:
-            skipped = members | agents | self.with_agent[self.source]
+            skipped = members.union(agents, self.with_agent[self.source], self.job["agents"])
+        if self.is_to_consul and client is self.target:
+            self.failed = {name for name in agents if any(map(_is_agent_failure, checks[name]))}
+            joining = {node["Node"].lower() for node in nodes if _OF_AN_AGENT in (node.get("Meta") or ())}
+            skipped |= joining - self._in_source
+        if client is self.source:
+            self._in_source = {node["Node"].lower() for node in nodes}
         # Consul's list of services has a new index after any change to a service. Rostra's follows only their names.
         is_rostra = (client is self.source) == self.is_to_consul
         return {
@@ -196,6 +213,23 @@ class Nodes(_Live, resources.ExternalNodes):
         # A node with an ID and `serfHealth` is an agent that has joined since the job began.
         if not (there["Node"].get("ID") and name in self.with_agent[self.target]):
             super().delete(there["Node"]["Node"], there)
+
+
+class UnattachedHosts(Nodes):
+    """The nodes of Consul's agents that are not attached. After the cut-over, only these are still copied to Rostra."""
+
+    name = "hosts"
+
+    def listed(self, client: Client) -> dict[str, Json]:
+        rows = super().listed(client)
+        hosts = self.with_agent[self.source].intersection(self.job["agents"])
+        if client is self.target:
+            hosts |= self.with_agent[client].union(self.job["agents"])  # with those that have left Consul
+        return {name: row for name, row in rows.items() if name in hosts}
+
+
+def _is_agent_failure(check: Json) -> bool:
+    return (check["CheckID"], check["Status"]) == (_SERF_HEALTH, "critical")
 
 
 def _services(client: Any, name: str, row: Json) -> Json:

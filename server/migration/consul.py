@@ -55,7 +55,8 @@ class Consul:
         """Send `body`: bytes unchanged, anything else as JSON. The status must be 200, or one of `accepts`."""
         data = body if body is None or isinstance(body, bytes) else orjson.dumps(body)
         reply = await self._send(method, f"/v1/{path}", data)
-        if reply.status != 200 and reply.status not in accepts:
+        is_from_proxy = reply.status == 401 and "ACL support disabled" not in reply.text
+        if is_from_proxy or reply.status not in (200, *accepts):
             hint = "; give a global-management token with `rostra migrate follow`" if reply.status == 403 else ""
             raise Unavailable(f"Consul responds to {method} /v1/{path[:100]} with {reply.status}: {reply.text}{hint}")
         self.highest_index = max(self.highest_index, reply.consul_index)
@@ -83,6 +84,14 @@ class Consul:
                 " give such a token with -from-token-file"
             )
         return True
+
+    async def peers(self) -> list[str]:
+        reply = await self.request("GET", "peerings", accepts=(400, 404, 500))
+        if reply.status == 200:
+            return [one["Name"] for one in reply.json() or ()]
+        if reply.status != 404 and "must be enabled" not in reply.text:
+            raise Unavailable(f"cannot read Consul's peerings: {reply.text}")
+        return []
 
     async def keys_index(self) -> int:
         """Return the index of the last change to any key, which Consul reports for a missing key."""

@@ -27,7 +27,7 @@ from rostra.server.settings import ServerSettings
 from rostra.server.state.migration import BeginMigration, MigrationRow, current_migration, phase_of
 from rostra.server.state.restore import INDEX_MARGIN
 from rostra.wire.errors import BadRequest, Conflict, NoLeader, RostraError
-from rostra.wire.methods.migration import ConsulAccess, CopyJob, StepRequest
+from rostra.wire.methods.migration import HOLD_S, ConsulAccess, CopyJob, StepRequest
 
 log = get("migration")
 
@@ -119,7 +119,13 @@ class MigrationService:
                 elif name in ("abandon", "finalize") and not self._node.tables.migration.rows:
                     outcome = Outcome()
                 else:
-                    step = Step(self.coordinator(), is_preview=request["is_preview"], discards=request["discards"])
+                    step = Step(
+                        self.coordinator(),
+                        is_preview=request["is_preview"],
+                        discards=request["discards"],
+                        discards_refused=request.get("discards_refused", False),
+                        hold_s=request.get("hold_s", HOLD_S),
+                    )
                     outcome = await step.run(name)
             except Conflict as error:
                 outcome = Outcome([error.message])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -20,11 +20,10 @@ from rostra.server.state.migration import (
     SetPhase,
 )
 from rostra.wire.errors import Conflict, RostraError
-from rostra.wire.methods.migration import DELETED, STEP_S
+from rostra.wire.methods.migration import DELETED, HOLD_S, STEP_S
 
-#: The time for a hold, including the lifting of the fence after an abort. The rest of the promised 3 s is for
-#: committing the next phase, and for the held writes themselves.
-HOLD_S = 2.4
+#: The part of a hold that is left for committing the next phase, and for the held writes themselves.
+_RESERVE_S = 0.6
 #: How long a step waits for the first reports to a new leader.
 _REPORTS_S = 2.0
 
@@ -52,19 +51,31 @@ class Step:
     """One run of a step.
 
     With `discards`, the operator accepts that writes which bypass Rostra are lost: they do not stop the way back or the
-    end, and the cut-over leaves the fence until after the hold.
+    end, and the cut-over leaves the fence until after the hold. With `discards_refused`, the way back gives up the
+    objects that Consul refuses when the step begins.
     """
 
-    def __init__(self, coordinator: Coordinator, *, is_preview: bool = False, discards: bool = False) -> None:
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        *,
+        is_preview: bool = False,
+        discards: bool = False,
+        discards_refused: bool = False,
+        hold_s: float = HOLD_S,
+    ) -> None:
         self._coordinator = coordinator
         self._writer = coordinator.writer
         self._hosts = coordinator.hosts
         self._is_preview = is_preview
         self._discards = discards
+        self._discards_refused = discards_refused
+        self._given_up: set[str] = set()
+        self._hold_s = hold_s
         self._outcome = Outcome()
         self._doing = ""
         self._may_be_fenced = False
-        self._latest_start = coordinator.node.clock() + STEP_S - 2 * HOLD_S
+        self._latest_end = coordinator.node.clock() + STEP_S - HOLD_S  # leaves time to undo a hold, and to reply
 
     async def run(self, name: str) -> Outcome:
         before, after, work = {
@@ -89,7 +100,7 @@ class Step:
 
     def _may_proceed(self, *obstacles: str) -> bool:
         self._outcome.obstacles += obstacles
-        if self._coordinator.node.clock() > self._latest_start:  # the operator's request is about to time out
+        if self._coordinator.node.clock() + HOLD_S > self._latest_end:  # the operator's request is about to time out
             self._outcome.obstacles.append("the copy is too far behind: try again when the lag is small")
         return not self._outcome.obstacles and not self._is_preview
 
@@ -99,7 +110,7 @@ class Step:
         before = coordinator.phase.phase
         began = coordinator.node.clock()
         try:
-            async with asyncio.timeout(HOLD_S) as limit:
+            async with asyncio.timeout(min(self._hold_s, self._latest_end - began) - _RESERVE_S) as limit:
                 await coordinator.enter(SetPhase(self._writer.claim, phase))
                 await self._hosts.until_acknowledged()
                 completion = await work(limit)
@@ -107,6 +118,8 @@ class Step:
         except (TimeoutError, RostraError) as error:
             doing = self._doing or f"waiting for {', '.join(self._hosts.unacknowledged()[:10]) or 'the servers'}"
             why = error.message if isinstance(error, RostraError) else f"it ran out of time while {doing}"
+            if not isinstance(error, RostraError) and self._hold_s == HOLD_S:
+                self._outcome.notes.append("If clients' writes can wait longer, allow that with -hold.")
             try:
                 await coordinator.recover(may_be_fenced=self._may_be_fenced)
             except Conflict as other:
@@ -125,8 +138,7 @@ class Step:
                 f"Consul is federated ({', '.join(datacenters)}), and its other datacenters would keep using the old"
                 " keys and policies: separate this datacenter first, or move it with `rostra migrate cluster`"
             )
-        peerings = await coordinator.consul.request("GET", "peerings", accepts=(400, 404, 500))
-        if peerings.status == 200 and (peers := [one["Name"] for one in peerings.json() or ()]):
+        if peers := await coordinator.consul.peers():
             raise Conflict(f"Rostra cannot take over Consul's peerings ({', '.join(peers)}): delete them first")
         root = await shared_root(coordinator.node, coordinator.consul)
         await coordinator.copy_objects()
@@ -187,16 +199,36 @@ class Step:
         await self._coordinator.copy_keys(is_thorough=True, overwrites=overwrites)
 
     def _losses(self) -> list[str]:
-        return bypass_problems(self._writer.row.bypassed) + self._coordinator.differences()
+        return bypass_problems(self._writer.row.bypassed) + self._refusals()
+
+    def _refusals(self) -> list[str]:
+        objects = [
+            f"{why}: change or delete it, or use -discard-refused"
+            for name, why in self._coordinator.refused.items()
+            if name not in self._given_up
+        ]
+        return objects + self._coordinator.behind.refused
+
+    def _effects_of_going_back(self) -> Iterator[str]:
+        coordinator = self._coordinator
+        if newer := coordinator.behind.sessions.newer():
+            yield f"Sessions that Consul does not have end: {newer}. Their locks stay taken until their TTL has passed."
+        for name in sorted(self._given_up):
+            yield f"Given up: {coordinator.refused[name]}"
+        with_consul = {*self._writer.row.agents, *coordinator.node.tables.attached_hosts.rows}
+        for member in coordinator.node.tables.members.rows.values():
+            if (member.role, member.status) == ("client", "alive") and member.name.lower() not in with_consul:
+                yield f"Host {member.name} has no Consul agent: its writes will fail, and Consul lacks its services."
+        for accessor in coordinator.logins:
+            yield f"Token {accessor} is from a login, and can log out only on a fronted host."
 
     async def _go_back(self) -> None:
         await self._compare()
         sessions = self._coordinator.behind.sessions
-        if newer := sessions.newer():
-            self._outcome.notes.append(
-                f"Sessions that Consul does not have end: {newer}. Their locks stay taken until their TTL has passed."
-            )
-        obstacles = self._coordinator.differences() if self._discards else self._losses()
+        if self._discards_refused:
+            self._given_up = set(self._coordinator.refused)
+        self._outcome.notes += self._effects_of_going_back()
+        obstacles = self._refusals() if self._discards else self._losses()
         if not self._may_proceed(*self._hosts.silent(), *obstacles):
             return
         if self._discards:

@@ -6,7 +6,7 @@ from typing import Any
 
 from rostra.server.state.acl import SetToken
 from rostra.server.state.catalog import Deregister, Register
-from rostra.server.state.migration import current_migration, phase_of
+from rostra.server.state.migration import FINAL, current_migration, phase_of
 from rostra.server.state.tables import Tables
 from rostra.wire.errors import Conflict
 
@@ -22,23 +22,31 @@ def check_home(tables: Tables, command: Any, *, is_of_client: bool, is_of_copier
     if command.kind in _REPLACE_THE_STATE:
         raise Conflict("a live migration from Consul is in progress: finalize it or undo it first")
     if is_of_copier:
-        if not is_consul_home:
+        if not is_consul_home and not _is_of_copied_node(tables, command):
             raise Conflict("Consul is no longer the home")
         return
+    if is_of_client and isinstance(command, Deregister) and row.phase != FINAL:
+        name = command.node.lower()
+        if name in row.agents and name not in tables.attached_hosts.rows:
+            raise Conflict(f"the services of {name} are copied from Consul until `rostra migrate attach` has run there")
     is_login = isinstance(command, SetToken) and bool(command.token.get("method"))
     if not (is_of_client or is_login) or not (is_consul_home or row.is_frozen):
         return
     if isinstance(command, Register | Deregister):
-        name = command.node.lower()
-        if name in tables.attached_hosts.rows:
-            return
-        if name in row.agents and isinstance(command, Deregister):
-            raise Conflict(f"the services of {name} are copied from Consul until `rostra migrate attach` has run there")
-        if command.node in tables.members.rows:
+        if command.node.lower() in tables.attached_hosts.rows or command.node in tables.members.rows:
             return
     elif not command.kind.startswith(_OF_THE_HOME):
         return
     raise Conflict(
         "this cluster follows Consul, which is the home of this data: send the write to Consul's port."
         " See `rostra migrate status`"
+    )
+
+
+def _is_of_copied_node(tables: Tables, command: Any) -> bool:
+    """Return whether the command is about a host that is not attached, whose services Consul has in every phase."""
+    if not isinstance(command, Register | Deregister) or command.node.lower() in tables.attached_hosts.rows:
+        return False
+    return (
+        command.node.lower() in current_migration(tables).agents or (command.node, "serfHealth") in tables.checks.rows
     )

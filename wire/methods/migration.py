@@ -7,8 +7,11 @@ from typing import Any, NotRequired, TypedDict
 from rostra.wire.errors import BadRequest
 from rostra.wire.methods import Done, Method, NoArguments, ReadMethod
 
-#: The longest that a step may take. Writes are held for only a small part of it.
+#: The longest that a step may take. Writes are held for only a part of it.
 STEP_S = 28.0
+#: How long a step may hold writes: by default, and at most. Agents refuse a write that has waited for 20 s.
+HOLD_S = 3.0
+HOLD_S_MAX = 15.0
 STEPS = ("share-root", "follow", "abandon", "cut-over", "go-back", "finalize")
 ADDRESSES_MAX = 8
 #: Precedes the name of a key or an object that was deleted directly in Consul.
@@ -48,6 +51,8 @@ class StepRequest(TypedDict):
     discards: bool  # the operator accepts the loss of data: see each step
     old_acls: str  # for "follow": "keep" or "delete" what may be left from an earlier copy, or "" to stop at it
     consul: ConsulAccess  # for "share-root" and "follow"
+    hold_s: NotRequired[float]  # for "cut-over" and "go-back"
+    discards_refused: NotRequired[bool]  # for "go-back": give up the objects that Consul cannot store
 
 
 def check_step(request: StepRequest) -> None:
@@ -59,6 +64,8 @@ def check_step(request: StepRequest) -> None:
         raise BadRequest(f"give between 1 and {ADDRESSES_MAX} addresses of Consul agents")
     if request["old_acls"] not in ("", "keep", "delete"):
         raise BadRequest("OldACLs must be keep or delete")
+    if not HOLD_S <= request.get("hold_s", HOLD_S) <= HOLD_S_MAX:
+        raise BadRequest(f"the hold must be between {HOLD_S:g}s and {HOLD_S_MAX:g}s")
     for address in consul["addresses"]:
         if not re.fullmatch(r"https?://([\w.-]{1,253}|\[[0-9a-fA-F:.]{2,45}\])(:\d{1,5})?", address, re.ASCII):
             raise BadRequest(f"{address[:100]!r} is not http://HOST:PORT or https://HOST:PORT")
@@ -88,7 +95,9 @@ class CopyJob(TypedDict):
 
 class CopyResult(TypedDict):
     error: str  # why the pass is incomplete
-    differences: list[str]
+    differences: list[str]  # the objects that cannot be copied to Rostra
+    refused: dict[str, str]  # the objects that cannot be copied to Consul, each with the reason
+    logins: list[str]  # the tokens of logins whose copies in Consul cannot log out
     bypassed: list[str]
     agents: list[str]  # the nodes that run a Consul agent
     shared: list[str]  # those of the job's `own` that Consul has by now

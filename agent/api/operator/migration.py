@@ -9,12 +9,14 @@ from rostra.agent.http.parameters import parameters, read_body
 from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.routing import Request, Response, Route, json_response, not_forwarded
 from rostra.mesh.fields import Table
+from rostra.wire.durations import SECOND
 from rostra.wire.errors import BadRequest, NotFound
-from rostra.wire.methods.migration import MIGRATION_STATUS, MIGRATION_STEP, STEP_S, StepRequest
+from rostra.wire.methods.migration import HOLD_S, MIGRATION_STATUS, MIGRATION_STEP, STEP_S, StepRequest
 from rostra.wire.reasons import Reason
 
 _STEP = Table(
-    fields(types.SWITCH, "preview discard")
+    fields(types.SWITCH, "preview discard discard_refused")
+    + fields(types.DURATION, "hold")
     + fields(types.TEXTS, "addresses")
     + fields(types.TEXT, "token ca_pem cert_pem key_pem old_acls")
 )
@@ -36,14 +38,17 @@ async def status(request: Request, agent: Agent) -> Response:
 async def step(request: Request, agent: Agent) -> Response:
     """Runs `share-root`, `follow`, `abandon`, `cut-over`, `go-back` or `finalize`, unless it returns `Obstacles`.
 
-    The body may have `Preview` and `Discard`. The first two steps need Consul's `Addresses`, and take its `Token`,
-    `CAPem`, `CertPem` and `KeyPem`. `follow` also takes `OldACLs`. It needs `operator:write` and `acl:write`.
+    The body may have `Preview`, `Hold`, `Discard` and `DiscardRefused`. The first two steps need Consul's `Addresses`,
+    and take its `Token`, `CAPem`, `CertPem` and `KeyPem`. `follow` also takes `OldACLs`.
+    It needs `operator:write` and `acl:write`.
     """
     body = read_body(request, _STEP)
     asked: StepRequest = {
         "step": request.params["step"],
         "is_preview": bool(body["preview"]),
         "discards": bool(body["discard"]),
+        "discards_refused": bool(body["discard_refused"]),
+        "hold_s": HOLD_S if body["hold"] is None else body["hold"] / SECOND,
         "old_acls": body["old_acls"] or "",
         "consul": {
             "addresses": body["addresses"] or (),

@@ -23,6 +23,7 @@ from cryptography.hazmat.primitives.asymmetric import padding, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from rostra.server.migration.consul import MARKER
+from rostra.server.state.join_token import of_agent
 from rostra.server.state.migration import CurrentPhase
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import RostraError
@@ -31,7 +32,7 @@ from rostra.wire.rpc import RpcClient, check_hello, hello
 from tests.e2e.migration.test_migrate import ACLS, FIRST, Ask, asking, secret
 from tests.e2e.security.test_acl import CLOSED, MANAGEMENT
 from tests.support.processes import Agent, Done, Processes, eventually
-from tests.support.real_consul import Asked, needs_consul, running_consul
+from tests.support.real_consul import CONSUL, Asked, free_ports, needs_consul, running_consul
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_consul, pytest.mark.timeout(300)]
 
@@ -276,6 +277,9 @@ def test_cut_over_undoes_itself_without_an_acknowledgement(pair: Pair) -> None:
     assert "host o is attached" in pair.obstacles("abandon")
     assert pair.obstacles("cut-over") == "the step was undone: it ran out of time while waiting for o"
     assert pair.status()["Phase"] == "following"
+    assert pair.rostra("PUT", "/v1/operator/migration/cut-over", {"Hold": "4s"})["HeldSeconds"] > 3
+    with pytest.raises(AssertionError, match=r"400 .*between 3s and 15s"):
+        pair.obstacles("cut-over", Hold="16s")
     pair.host.acknowledges_holds = True
 
 
@@ -313,11 +317,34 @@ def test_changes_are_written_behind(pair: Pair) -> None:
     assert pair.consul("GET", "/v1/catalog/node/new")["Node"]["Meta"] == {"a": "b", "empty": ""}
 
 
+def test_host_from_the_old_image_is_copied_until_it_leaves(pair: Pair, module_processes: Processes) -> None:
+    http, lan = free_ports(2)
+    server = pair.consul("GET", "/v1/agent/self")["Member"]
+    flags = f"-node=late -bind=127.0.0.1 -http-port={http} -serf-lan-port={lan} -dns-port=-1"
+    flags += f" -join=127.0.0.1:{server['Port']} -data-dir={pair.directory / 'late'}"
+    settings = f'-hcl=disable_update_check = true acl {{ enabled = true tokens {{ agent = "{FIRST}" }} }}'
+    module_processes.start([CONSUL, "agent", *flags.split(), settings])
+    late = asking("127.0.0.1", http, FIRST)
+    shop = {"Name": "shop", "Check": {"TTL": "1h", "Status": "passing"}}
+    eventually("the registration", lambda: late("PUT", "/v1/agent/service/register", shop) or True, 30)
+    eventually("the service", lambda: pair.rostra("GET", "/v1/health/service/shop?passing"), 30)
+    late("PUT", "/v1/agent/check/fail/service:shop")
+    eventually("its failure", lambda: not pair.rostra("GET", "/v1/health/service/shop?passing"), 30)
+    late("PUT", "/v1/agent/leave")
+    eventually("the host is removed", lambda: not pair.rostra("GET", "/v1/catalog/node/late"), 30)
+    assert pair.status()["Bypassed"] == []
+
+
+def test_token_of_a_new_agent_does_not_stop_the_way_back(pair: Pair) -> None:
+    token = {"Description": of_agent("new", "1"), "TemplatedPolicies": [{"TemplateName": "builtin/dns"}]}
+    pair.rostra("PUT", "/v1/acl/token", token)
+    eventually("no obstacle", lambda: pair.obstacles("go-back", Preview=True) == "")
+
+
 def test_entry_that_consul_cannot_hold_stops_the_way_back(pair: Pair) -> None:
     pair.rostra("PUT", "/v1/config", {"Kind": "mesh"})
-    obstacles = pair.obstacles("go-back", Preview=True)
-    pair.rostra("DELETE", "/v1/config/mesh/mesh")
-    assert "mesh cannot be copied to Consul" in obstacles
+    assert "mesh cannot be copied to Consul" in pair.obstacles("go-back", Preview=True)
+    assert "Given up: configuration entries: mesh/mesh" in pair.migrate("go-back", "-discard-refused", "-preview").out
 
 
 def test_bypassing_writes_are_named_even_across_a_restart(pair: Pair) -> None:
@@ -344,7 +371,7 @@ def test_go_back_keeps_every_lock_taken(pair: Pair) -> None:
     holder = row(pair.rostra, "leader")["Session"]
     expected = values(pair.rostra)
     pair.rostra("GET", f"/v1/kv/counter?wait=50ms&index={row(pair.rostra, 'counter')['ModifyIndex']}")  # opens a watch
-    pair.move("go-back", Discard=True)
+    pair.move("go-back", Discard=True, DiscardRefused=True, Hold="15s")
     assert values(pair.consul) == expected
     assert pair.rules_in_consul() == RULES
     assert pair.consul("GET", "/v1/config/service-defaults/new")
@@ -358,6 +385,7 @@ def test_own_role_can_be_deleted_in_consul_after_the_way_back(pair: Pair) -> Non
     pair.consul("DELETE", f"/v1/acl/role/{pair.consul('GET', '/v1/acl/role/name/of-rostra')['ID']}")
     pair.obstacles("cut-over", Preview=True)
     assert "of-rostra" not in str(pair.rostra("GET", "/v1/acl/roles"))
+    assert of_agent("new") in str(pair.rostra("GET", "/v1/acl/tokens"))
 
 
 def test_second_cut_over_may_fence_afterwards(pair: Pair) -> None:

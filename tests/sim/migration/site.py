@@ -105,7 +105,9 @@ class MigratingServer(Server):
 
 async def _copy_objects(job: CopyJob) -> CopyResult:
     await asyncio.sleep(0.02)
-    return CopyResult(error="", differences=[], bypassed=[], agents=list(HOSTS), shared=[], own={}, pruned=[])
+    return CopyResult(
+        error="", differences=[], refused={}, logins=[], bypassed=[], agents=list(HOSTS), shared=[], own={}, pruned=[]
+    )
 
 
 async def _keep_root(root_id: str) -> None:

@@ -1,0 +1,79 @@
+"""Hosts and logins come and go during a live migration from a real Consul, in a network namespace of its own."""
+
+from __future__ import annotations
+
+import json
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.e2e.migration.test_front import HOST, MANAGEMENT, OF_CACHE, OF_ROSTRA, Host, ask, ask_consul
+from tests.e2e.migration.test_front import namespace as namespace  # noqa: PLC0414
+from tests.e2e.migration.test_migrate_live import log_in
+from tests.support.processes import Processes, eventually
+from tests.support.real_consul import CONSUL, Asked, needs_consul
+
+pytestmark = [pytest.mark.long, pytest.mark.e2e, needs_consul, pytest.mark.timeout(600)]
+
+NEW_HOST = "127.0.0.2"
+NEW_PORT = 8510
+
+
+def as_client(method: str, path: str, token: str = "", body: Any = None) -> tuple[int, Any]:
+    with closing(Asked(HOST, 8500)) as connection:
+        return connection(method, path, body, **{"X-Consul-Token": token})
+
+
+def move(host: Host, step: str) -> str:
+    return eventually(step, lambda: host.migrate(step, "-hold=15s"), 30, 0.5)
+
+
+def test_way_back_stays_open_while_hosts_join_and_tasks_log_in(
+    namespace: None, processes: Processes, tmp_path: Path
+) -> None:
+    host = Host(processes, tmp_path)
+    ask("PUT", "/v1/acl/token", {"SecretID": OF_CACHE, "Policies": [{"Name": "global-management"}]})
+    ask("PUT", "/v1/agent/check/pass/disk?note=synced")
+    login = {"AuthMethod": "ci", "BearerToken": log_in(ask)}
+    host.migrate("follow", *host.source)
+    eventually("the host is fronted", lambda: host.migrate("front", *host.source, *host.files), 30, 0.5)
+    move(host, "cut-over")
+
+    token = as_client("POST", "/v1/acl/login", body=login)[1]
+    assert as_client("GET", "/v1/agent/connect/ca/leaf/task", token["SecretID"])[0] == 200
+    _add_host(host)
+
+    assert f"Token {token['AccessorID']} is from a login" in move(host, "go-back")
+    assert as_client("POST", "/v1/acl/logout", OF_CACHE)[0] == 403
+    assert as_client("POST", "/v1/acl/logout", token["SecretID"]) == (200, True)
+    assert token["AccessorID"] not in str(ask_consul("/v1/acl/tokens"))
+    assert "agent of new" in str(host.ask("/v1/acl/tokens"))
+    assert "agent of new" not in str(ask_consul("/v1/acl/tokens"))
+
+
+def _add_host(host: Host) -> None:
+    """Start a host from the old image. Then give it a Rostra agent, and attach it."""
+    acl = {"enabled": True, "default_policy": "deny", "enable_token_persistence": True}
+    config = {
+        "acl": acl | {"tokens": {"agent": MANAGEMENT}},
+        "data_dir": str(host.directory / "new"),
+        "disable_update_check": True,
+        "ports": {"http": NEW_PORT, "dns": -1},
+        "services": [{"name": "shop", "token": MANAGEMENT, "check": {"ttl": "1h", "status": "passing"}}],
+    }
+    file = host.directory / "new.json"
+    file.write_text(json.dumps(config))
+    host.processes.start([CONSUL, "agent", "-node=new", f"-bind={NEW_HOST}", f"-join={HOST}", f"-config-file={file}"])
+    created = eventually("the service is copied", lambda: ask("GET", "/v1/catalog/service/shop"), 30)[0]["CreateIndex"]
+
+    join_token = host.agent.rostra("join-token", "create", f"-token={OF_ROSTRA}").out.strip()
+    own = host.directory / "new-rostra.json"
+    own.write_text(json.dumps({"acl": acl, "join_token": join_token}))
+    agent = host.processes.client("new", f"-config-file={own}", host=NEW_HOST, wait=False)
+    eventually("the agent may not remove the copy", lambda: "are copied from Consul" in agent.process.log, 60)
+    flags = [f"-from={HOST}:{NEW_PORT}", host.source[1], f"-from-config={file}", f"-token={OF_ROSTRA}"]
+    done = agent.rostra("migrate", "attach", *flags)
+    assert done.status == 0, done
+    assert ask("GET", "/v1/catalog/service/shop")[0]["CreateIndex"] == created
