@@ -14,24 +14,30 @@ from rostra.acl.rules import Grant, read_rules
 
 _READS_ALL = {"service_prefix": {"": {"policy": "read"}}, "node_prefix": {"": {"policy": "read"}}}
 _DNS = _READS_ALL | {"query_prefix": {"": {"policy": "read"}}}
-_NOMAD_SERVER = {
-    "acl": "write",
+_NOMAD = {
     "agent_prefix": {"": {"policy": "read"}},
     "node_prefix": {"": {"policy": "read"}},
     "service_prefix": {"": {"policy": "write"}},
 }
 NAME = re.compile(r"[a-z0-9]([a-z0-9_-]{0,254}[a-z0-9])?")
-#: The templates that take no name.
-NAMELESS: dict[str, Mapping[str, object]] = {"builtin/dns": _DNS, "builtin/nomad-server": _NOMAD_SERVER}
-WITH_NAME = ("builtin/service", "builtin/node", "builtin/api-gateway", "builtin/nomad-client")
+#: Consul's template takes no name. With one, it has the rules for one node that it had before `NOMAD_CLIENT_LEVEL`.
+NOMAD_CLIENT = "builtin/nomad-client"
+NOMAD_CLIENT_LEVEL = 7
+#: The templates that need no name.
+NAMELESS: dict[str, Mapping[str, object]] = {
+    "builtin/dns": _DNS,
+    "builtin/nomad-server": {"acl": "write", **_NOMAD},
+    NOMAD_CLIENT: _NOMAD | {"key_prefix": {"": {"policy": "read"}}},
+}
+WITH_NAME = ("builtin/service", "builtin/node", "builtin/api-gateway", NOMAD_CLIENT)
 #: The template that defines each type of identity.
 IDENTITIES = {"service": "builtin/service", "node": "builtin/node"}
-TEMPLATES = (*WITH_NAME, *NAMELESS)
+TEMPLATES = tuple(dict.fromkeys((*WITH_NAME, *NAMELESS)))
 DESCRIPTIONS = {
     "builtin/service": "Register a service and its sidecar, and discover all services.",
     "builtin/node": "Register a node, and read all services.",
     "builtin/api-gateway": "Run an API gateway.",
-    "builtin/nomad-client": "Run a Nomad client on a node.",
+    NOMAD_CLIENT: "Run a Nomad client.",
     "builtin/dns": "Answer DNS queries for all nodes, services and prepared queries.",
     "builtin/nomad-server": "Run a Nomad server.",
 }
@@ -41,7 +47,7 @@ def rules_of(template: str, name: str = "") -> Mapping[str, object]:
     """Return the rules of an identity or templated policy, in the form of a parsed policy."""
     template = IDENTITIES.get(template, template)
     write = {"policy": "write"}
-    if template in NAMELESS:
+    if template in NAMELESS and not (name and template in WITH_NAME):
         return NAMELESS[template]
     if template == "builtin/service":
         return {"service": {name: write, f"{name}-sidecar-proxy": write}, **_READS_ALL}
@@ -49,7 +55,7 @@ def rules_of(template: str, name: str = "") -> Mapping[str, object]:
         return {"node": {name: write}, "service_prefix": {"": {"policy": "read"}}}
     if template == "builtin/api-gateway":
         return {"mesh": "read", "service": {name: write}, **_READS_ALL}
-    if template == "builtin/nomad-client":
+    if template == NOMAD_CLIENT:
         return {"agent": {name: {"policy": "read"}}, "node": {name: write}, "service_prefix": {"": write}}
     return {}  # a newer version's template, during a rolling upgrade
 
@@ -65,7 +71,7 @@ def may_name(identity_name: str, resource_name: str) -> bool:
 
 def problem(template: str, name: str) -> str:
     """Return why the template or its name is invalid, or ""."""
-    if template in NAMELESS:
+    if template in NAMELESS and not (name and template in WITH_NAME):
         return f"{template} takes no name" if name else ""
     if template not in WITH_NAME and template not in IDENTITIES:
         return f'no such ACL templated policy with Name "{template[:64]}"; there are {", ".join(TEMPLATES)}'

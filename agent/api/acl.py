@@ -20,7 +20,7 @@ from functools import wraps
 from hashlib import blake2b
 
 from rostra.acl.rules import RESOURCES, BadRule, read_rules
-from rostra.acl.templates import DESCRIPTIONS, IDENTITIES, TEMPLATES, problem, rules_of
+from rostra.acl.templates import DESCRIPTIONS, IDENTITIES, NAMELESS, TEMPLATES, problem, rules_of
 from rostra.agent.api.copied import login_fields, new_id
 from rostra.agent.cluster.interface import Key, Mode, Row
 from rostra.agent.cluster.replication import replication_status
@@ -902,7 +902,7 @@ async def preview_template(request: Request, agent: Agent) -> Response:
 
 
 def _template_json(name: str) -> Json:
-    rules = dump_json(rules_of(name, "${name}")).decode()
+    rules = dump_json(rules_of(name, "" if name in NAMELESS else "${name}")).decode()
     return {"TemplateName": name, "Schema": "", "Template": rules, "Description": DESCRIPTIONS[name]}
 
 

@@ -228,7 +228,6 @@ async def datacenters(request: Request, agent: Agent) -> Response:
 
 
 #: The proxy fields, and below them the check definition fields, that Consul's catalog stores.
-_PROXY = Table(tuple(field for name, field in PROXY.by_name.items() if name != "mode"), has_snake=True)
 _DEFINITION = Table(
     CHECK.only(
         "http method body tcp grpc alias_node alias_service docker_container_id shell tls_skip_verify grpc_use_tls "
@@ -247,7 +246,7 @@ SERVICE_IN_CATALOG = Table(
     SERVICE.only("ports socket_path locality"),
     fields(types.UNREAD, "datacenter"),  # clients may send back what `/v1/agent/services` returned
     TENANCY,
-    fields(_PROXY, "proxy"),
+    fields(PROXY, "proxy"),
     fields(Table(fields(types.SWITCH, "native"), is_strict=False), "connect"),
     INDEXES,
 )
@@ -354,7 +353,9 @@ def service_map(given: dict[str, Any]) -> dict[str, object]:
         row["weight_passing"] = weights["passing"]
         row["weight_warning"] = weights["warning"]
     if given["proxy"] is not None:
-        row["proxy"] = stored(given["proxy"], _PROXY)
+        if given["proxy"]["mode"] not in ("", "direct", "transparent"):
+            raise BadRequest('Request decode failed: Proxy.Mode must be "direct" or "transparent"')
+        row["proxy"] = stored(given["proxy"], PROXY)
     if given["connect"] and given["connect"]["native"]:
         row["native"] = True
     if given["kind"]:

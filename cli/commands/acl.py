@@ -189,16 +189,17 @@ def _links(call: Call, prefix: str = "") -> dict[str, list[Json]]:
 
 def _templated_policies(templates: list[str], variables: list[str]) -> list[Json]:
     """Build the API's list of templated policies. The -var values go, in order, to the templates that take a name."""
-    from rostra.acl.templates import problem
+    from rostra.acl.templates import NAMELESS, NOMAD_CLIENT
 
     names = [_variable(one) for one in variables]
     found = []
     if len(templates) == 1 and len(names) > 1:
         note(f"Warning: -var is repeated for one templated policy; name:{names[-1]} applies")
         del names[:-1]
+    has_spare = len(names) > sum(one.partition(":")[0] not in NAMELESS for one in templates)
     for template in templates:
         name, _, datacenters = template.partition(":")
-        takes_name = bool(problem(name, ""))
+        takes_name = name not in NAMELESS or (name == NOMAD_CLIENT and has_spare)
         value = names.pop(0) if takes_name and names else ""
         where = {"Datacenters": datacenters.split(",")} if datacenters else {}
         found.append({"TemplateName": name, "TemplateVariables": {"Name": value}, **where})
@@ -442,7 +443,7 @@ def _templates(call: Call, kind: str) -> None:
 
 def _template(call: Call, kind: str) -> None:
     """Show a templated policy. For `preview`, substitute the name from -var or -file."""
-    from rostra.acl.templates import problem
+    from rostra.acl.templates import problem, rules_of
 
     template = call["name"]
     name = _variable(call["var"][-1]) if call.flags.get("var") else ""
@@ -461,7 +462,7 @@ def _template(call: Call, kind: str) -> None:
     if "var" in call.flags:
         if wrong := problem(template, name):
             raise UsageError(wrong if name else f"{template} needs -var=name:VALUE")
-        found["Template"] = found["Template"].replace("${name}", name)
+        found["Template"] = json.dumps(rules_of(template, name), separators=(",", ":"))
     if not call.print_if_json(found):
         say(tabbed_json(json.loads(found["Template"])))
         if call.flags.get("meta") and found.get("Schema"):

@@ -22,7 +22,8 @@ _ROUTE = path("operator", "migration")
 _FAILING_S = 15.0
 _SHOWN_MAX = 20
 _EFFECTS = {
-    "share-root": "This writes to Consul: it replaces the mesh root there and in Rostra with one new root.",
+    "share-root": "This writes to Consul: it replaces the mesh root there and in Rostra with one new root."
+    " If Consul's root is in Vault, only Rostra changes.",
     "follow": "This only reads from Consul. Rostra becomes its copy, and refuses other writes until the cut-over.",
     "abandon": "This does not write to Consul. Rostra keeps the copy, and accepts writes again.",
     "cut-over": "This writes to Consul: its policies stop allowing writes of keys, and later changes are copied to it."
@@ -30,7 +31,7 @@ _EFFECTS = {
     "go-back": "This writes to Consul: it gets the last changes and its original policies. Clients' writes wait for up"
     " to {hold:g} s. ModifyIndex and LockIndex return to Consul's lower values.",
     "finalize": "This cannot be undone: first run `rostra migrate retire -preview` on each host. It writes to Consul"
-    " to delete the migration's key, stops copying keys there, and rotates a shared mesh root.",
+    " to delete the migration's key, stops copying keys there, and rotates a generated mesh root.",
 }
 
 
@@ -161,8 +162,7 @@ LIVE_COMMANDS = {
         partial(_step, "share-root"),
         (*_FROM, Flag("force", "Replace Rostra's root although its catalog has proxies.", "switch"), _PREVIEW, FORMAT),
         text="Run this before `migrate follow`. Consul must not be federated."
-        " Both clusters must use their built-in CA. Rostra adopts Consul's trust"
-        " domain." + _EXIT,
+        " It must use its built-in CA or Vault. Rostra adopts Consul's trust domain." + _EXIT,
         example="rostra migrate share-root -from=10.0.0.5:8500 -from-token-file=consul.token -preview",
     ),
     "follow": _command(

@@ -15,6 +15,7 @@ from itertools import zip_longest
 from typing import Any, Generic, TypeVar
 
 from rostra.acl.auth_method import SECRETS, TYPES
+from rostra.acl.templates import NAMELESS
 from rostra.cli.api import ApiError, Client, path
 from rostra.cli.commands.kv_keys import delete_keys, read_keys, write_key
 from rostra.cli.errors import Failed
@@ -133,12 +134,21 @@ def _links(row: Json) -> Json:
     found = {name: row.get(name) for name in ("Description", "ServiceIdentities", "NodeIdentities")}
     for name in ("Policies", "Roles"):
         found[name] = sorted(({"Name": link["Name"]} for link in row.get(name) or ()), key=str)
-    templates = row.get("TemplatedPolicies") or ()
-    fields = ("TemplateName", "TemplateVariables", "Datacenters")
-    found["TemplatedPolicies"] = sorted(
-        (normalized({name: one.get(name) for name in fields}) for one in templates), key=str
-    )
+    found["TemplatedPolicies"] = sorted(map(templated_policy, row.get("TemplatedPolicies") or ()), key=str)
     return dict(normalized(found))
+
+
+def templated_policy(link: Json) -> Json:
+    name = link["TemplateName"]
+    variables = _variables(name, link.get("TemplateVariables"))
+    return dict(
+        normalized({"TemplateName": name, "TemplateVariables": variables, "Datacenters": link.get("Datacenters")})
+    )
+
+
+def _variables(template: str, given: Json | None) -> Json:
+    """Normalize a template's variables. Consul shows them in lower case, and ignores those of a nameless template."""
+    return {} if template in NAMELESS else {key.capitalize(): one for key, one in (given or {}).items() if one}
 
 
 class Roles(Resource[Json, Json]):
@@ -233,9 +243,8 @@ class BindingRules(Resource[list[Json], list[Json]]):
         found: dict[str, list[Json]] = {}
         for row in client.get(path("acl", "binding-rules")) or ():
             if row["AuthMethod"] in methods:
-                variables = "".join(
-                    f" {key}={one}" for key, one in sorted(normalized(row.get("BindVars") or {}).items())
-                )
+                row["BindVars"] = _variables(row["BindName"], row.get("BindVars"))
+                variables = "".join(f" {key}={one}" for key, one in sorted(row["BindVars"].items()))
                 found.setdefault(f"{row['AuthMethod']}: {row['BindType']} {row['BindName']}{variables}", []).append(row)
         return found
 
@@ -457,7 +466,7 @@ class Intentions(_AllowsCalls):
 
     def listed(self, client: Client) -> dict[str, Json]:
         self._require_jwt[client] = set(JwtRequirements(self.source, self.target).listed(client))
-        rows = [row for row in _list(client, "connect", "intentions") if not _is_foreign(row)]
+        rows = [row for row in read_list(client, "connect", "intentions") if not _is_foreign(row)]
         return {f"{row['SourceName']} => {row['DestinationName']}": row for row in rows}
 
     def load(self, client: Client, some: Mapping[str, Json]) -> dict[str, Json]:
@@ -639,21 +648,21 @@ def left_behind(source: Client, target: Client, locked: set[str]) -> Iterator[st
     for entry in entries.values():
         yield from (f"{title(entry)}: {warning}" for warning in entry_warnings(entry, entries.get))
     yield from unsupported(source)
-    if logins := sum(bool(row.get("AuthMethod")) for row in _list(source, "acl", "tokens")):
+    if logins := sum(bool(row.get("AuthMethod")) for row in read_list(source, "acl", "tokens")):
         yield f"{logins} tokens of logins: their owners must log in again"
 
 
 def unsupported(source: Client) -> Iterator[str]:
     """Yield one line for each kind of object in Consul that Rostra cannot represent."""
-    if others := [title(one) for kind in _OTHER_KINDS for one in _list(source, "config", kind)]:
+    if others := [title(one) for kind in _OTHER_KINDS for one in read_list(source, "config", kind)]:
         yield f"{len(others)} configuration entries of kinds that Rostra cannot apply: {some_of(others)}"
-    foreign = [row for row in _list(source, "connect", "intentions") if _is_foreign(row)]
+    foreign = [row for row in read_list(source, "connect", "intentions") if _is_foreign(row)]
     if pairs := [f"{row['SourceName']} => {row['DestinationName']}" for row in foreign]:
         yield f"{len(pairs)} intentions whose source is in a peer or a sameness group: {some_of(pairs)}"
-    methods = [one for one in _list(source, "acl", "auth-methods") if one["Type"] not in TYPES]
+    methods = [one for one in read_list(source, "acl", "auth-methods") if one["Type"] not in TYPES]
     if names := [f"{one['Name']} ({one['Type']})" for one in methods]:
         yield f"{len(names)} auth methods with their binding rules; replace them with jwt methods: {some_of(names)}"
-    if legacy := [row["AccessorID"] for row in _list(source, "acl", "tokens") if row.get("Legacy")]:
+    if legacy := [row["AccessorID"] for row in read_list(source, "acl", "tokens") if row.get("Legacy")]:
         yield f"{len(legacy)} legacy tokens from before Consul 1.4: create new ones for {some_of(legacy)}"
 
 
@@ -671,7 +680,7 @@ def may_miss(source: Client) -> bool:
     return all(link["Name"] != "global-management" for link in links)
 
 
-def _list(client: Client, *parts: str) -> list[Json]:
+def read_list(client: Client, *parts: str) -> list[Json]:
     """Return a list from the API, which is empty if this Consul lacks the feature. Raises ApiError otherwise."""
     try:
         return list(client.get(path(*parts)) or ())

@@ -33,6 +33,7 @@ from rostra.server.ca.settings import (
     provider_config,
     read_config,
     settings_of,
+    vault_credential,
     with_cluster_id,
 )
 from rostra.server.ca.status import Alarm, alarms_of, health_of, status_of, warnings_of
@@ -413,6 +414,31 @@ class MeshCa:
             new = rotation.with_root(Authority(config=config, index=ca.index), root, secrets)
             formers = {previous.id: FormerRow(previous.id, config, "", self._node.wall_ms(), until_ms)}
             new = replace(rotation.with_root(new, previous, {}), formers=formers)
+            await self._write("replaced the mesh CA with a shared root", new)
+
+    async def adopt_vault(self, trust_domain: str, theirs: object, roots_pem: str, caller: Caller) -> None:
+        """Replace all roots at once with Vault's, which must be in `roots_pem`, and adopt another trust domain.
+
+        `theirs` is another cluster's CA configuration. It applies unless this cluster already uses Vault.
+        """
+        async with self._changing:
+            ca = await self._to_change()
+            rotation.refuse_during_rotation(ca)
+            if settings_of(ca.config).provider == "vault":
+                config = ca.config
+                provider = await self._provider(ca)
+            else:
+                config, supplied = read_config(theirs)
+                await self._check_vault(ca.config, config, supplied, caller)
+                provider = provider_of(
+                    config, "", {PROVIDER_TOKEN: vault_credential(config, supplied)}, self._token_dirs
+                )
+            config = with_cluster_id(config, trust_domain.removesuffix(".consul"))
+            root, key_pem = await call_provider(self._intermediate, provider, config, trust_domain, "")
+            if root.cert_pem.strip() not in roots_pem:
+                raise BadRequest("the chain in RootPKIPath ends at another root")
+            secrets = await self._sealed(root, provider, key_pem)
+            new = rotation.with_root(Authority(config=config, index=ca.index), root, secrets)
             await self._write("replaced the mesh CA with a shared root", new)
 
     async def rotate_away_from(self, root_id: str) -> None:

@@ -26,6 +26,7 @@ from rostra.server.node.server_node import ServerNode
 from rostra.server.settings import ServerSettings
 from rostra.server.state.migration import BeginMigration, MigrationRow, current_migration, phase_of
 from rostra.server.state.restore import INDEX_MARGIN
+from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Conflict, NoLeader, RostraError
 from rostra.wire.methods.migration import HOLD_S, ConsulAccess, CopyJob, StepRequest
 
@@ -152,7 +153,7 @@ class MigrationService:
         async with _connected(access) as consul:
             if request["step"] == "follow":
                 return await self._follow(consul, request, token)
-            return await self._share_root(consul, request)
+            return await self._share_root(consul, request, token)
 
     async def _check_consul(self, consul: Consul, address: str) -> None:
         """Raise Conflict unless this cluster can take the place of that Consul."""
@@ -170,7 +171,7 @@ class MigrationService:
         if is_known and (policy == "allow") != self._settings.acl_default_allow:
             raise Conflict(f'acl.default_policy must be "{policy}" on Rostra\'s servers, as it is in Consul')
 
-    async def _share_root(self, consul: Consul, request: StepRequest) -> Outcome:
+    async def _share_root(self, consul: Consul, request: StepRequest, token: str) -> Outcome:
         if await mesh_root.shared_root(self._node, consul):
             return Outcome()
         phase = phase_of(self._node.tables)
@@ -179,8 +180,7 @@ class MigrationService:
         obstacles = await mesh_root.obstacles_to_sharing(self._node, consul, discards=request["discards"])
         if obstacles or request["is_preview"]:
             return Outcome(obstacles)
-        await mesh_root.share_root(self._node, consul, self._mesh_ca)
-        return Outcome([], ["Consul now reissues its certificates. Rostra trusts its previous root for an hour."], True)
+        return Outcome([], [await mesh_root.share_root(self._node, consul, self._mesh_ca, Caller(token))], True)
 
     async def _follow(self, consul: Consul, request: StepRequest, token: str) -> Outcome:
         access = request["consul"]

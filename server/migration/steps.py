@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from rostra.runtime.tasks import wait_at_most
 from rostra.server.migration.coordinator import Coordinator
-from rostra.server.migration.mesh_root import shared_root
+from rostra.server.migration.mesh_root import provider_of_rostra, shared_root
 from rostra.server.state.migration import (
     CUTTING_OVER,
     FINAL,
@@ -181,7 +181,12 @@ class Step:
         hosts = self._hosts
         if not self._discards:
             await self._compare()
-        if self._writer.row.shared_root:
+        if self._writer.row.shared_root and provider_of_rostra(coordinator.node) == "vault":
+            self._outcome.notes.append(
+                "Consul's intermediate CA stays valid. Once all hosts are retired, disable its IntermediatePKIPath in"
+                " Vault."
+            )
+        elif self._writer.row.shared_root:
             self._outcome.notes.append(
                 "Consul has the key of the shared mesh root, which stays trusted until its leaves expire. To end that"
                 " sooner, run `rostra connect ca rotate -finish` once all hosts are retired."

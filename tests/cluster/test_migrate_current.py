@@ -7,18 +7,24 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+from rostra.cli.api import ApiError, Client
 from rostra.cli.commands import migrate
+from rostra.cli.commands.migrate_survey import survey
+from rostra.cli.commands.resources import unsupported
 from rostra.cli.main import main
 from rostra.mesh.entries import KINDS
-from tests.support.acl_cluster import MANAGEMENT_TOKEN, acl_cluster, manage
+from rostra.server.state.link import SetLink
+from tests.support.acl_cluster import MANAGEMENT_TOKEN, acl_cluster, call, manage
 from tests.support.current_consul import current_consul
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
 ID = "11111111-2222-3333-4444-555555555555"
 ADDED = {"Hash": 123, "CreateIndex": 5, "ModifyIndex": 6}
 TEMPLATES = [
-    {"TemplateName": "builtin/service", "TemplateID": ID, "TemplateVariables": {"Name": "web"}},
+    {"TemplateName": "builtin/service", "TemplateID": ID, "TemplateVariables": {"name": "web"}},
+    {"TemplateName": "builtin/nomad-client"},
     {"TemplateName": "builtin/dns", "Datacenters": ["dc1"]},
 ]
 JWT = {"Providers": [{"Name": "idp"}]}
@@ -55,11 +61,11 @@ ENTRIES = [
     },
 ]
 RULE = {"ID": ID, "AuthMethod": "ci", "BindType": "templated-policy", "BindName": "builtin/service", "Description": ""}
-RULE |= {"BindVars": {"Name": "${value.name}"}, "Selector": ""}
+RULE |= {"BindVars": {"name": "${value.name}"}, "Selector": ""}
 
 
 def list_entries(consul, entries):
-    for kind in (*KINDS, "sameness-group"):
+    for kind in (*KINDS, "sameness-group", "control-plane-request-limit"):
         consul.on("GET", f"/v1/config/{kind}", [one | ADDED for one in entries if one["Kind"] == kind])
 
 
@@ -83,6 +89,8 @@ def consul(monkeypatch):
             {"SourceName": "admin", "SourcePeer": "other", "DestinationName": "api", "Action": "allow"},
         ],
         "catalog/services": {},
+        "catalog/datacenters": ["dc1"],
+        "connect/ca/configuration": {"Provider": "consul"},
         **dict.fromkeys(("acl/policies", "catalog/nodes", "health/state/any", "query", "session/list"), ()),
     }
     monkeypatch.setattr(migrate, "check_sides", lambda *_: None)  # the in-process agent has no /v1/agent/version
@@ -112,7 +120,8 @@ def having(told, what):
 
 @pytest.mark.smoke
 async def test_current_objects_arrive_and_follow_changes(tmp_path, consul, copy):
-    async with acl_cluster(tmp_path) as (_, (api,)):
+    async with acl_cluster(tmp_path) as (server, (api,)):
+        await eventually(lambda: server.node.level.in_force >= 7)
         told = await copy(api)
         assert having(told, "Differ") == {}
         assert having(told, "Written") == {
@@ -123,7 +132,9 @@ async def test_current_objects_arrive_and_follow_changes(tmp_path, consul, copy)
             assert any(line.endswith(text) for line in told["LeftBehind"]), text
         token = await manage(api, "GET", f"acl/token/{ID}")
         assert token["Name"] == "deploy"
-        assert len(token["TemplatedPolicies"]) == 2
+        assert len(token["TemplatedPolicies"]) == 3
+        assert (await call(api, ID.replace("1", "a"), "GET", "kv/readable")).status == 404
+        assert (await manage(api, "GET", "acl/binding-rules"))[0]["BindVars"] == {"Name": "${value.name}"}
         entry = await manage(api, "GET", "config/service-intentions/api")
         assert entry["JWT"] == JWT
         assert [one["Name"] for one in entry["Sources"]] == ["web"]
@@ -166,3 +177,48 @@ async def test_refused_entry_is_a_difference_and_withholds_intentions(tmp_path, 
         list_entries(consul, [protected])
         assert "service-defaults/api protects" in having(await copy(api), "Differ")["intentions"]["web => api"]
         assert await manage(api, "GET", "connect/intentions") == []
+
+
+@pytest.mark.parametrize("status", [403, 404, 429, 500, 503])
+@pytest.mark.parametrize("route", ["config/sameness-group", "connect/intentions", "acl/auth-methods", "acl/tokens"])
+def test_error_is_not_taken_for_an_empty_list(consul, route, status):
+    consul.on("GET", f"/v1/{route}", b"try again later", status)
+    with pytest.raises(ApiError):
+        list(unsupported(Client(f"http://{consul.address}")))
+
+
+def test_rehearsal_names_what_cannot_be_carried_over(consul):
+    source = Client(f"http://{consul.address}")
+    assert [len(lines) for lines in survey(source)] == [3, 0]
+    list_entries(consul, [ENTRIES[0] | {"EnvoyExtensions": [{"Name": "builtin/wasm", "Required": True}]}])
+    consul.on("GET", "/v1/acl/roles", [{"Name": "r", "TemplatedPolicies": [{"TemplateName": "builtin/later"}]}])
+    consul.on("GET", "/v1/acl/tokens", [{"AccessorID": ID, "SecretID": "short"}])
+    consul.on("GET", "/v1/acl/policies", [{"ID": ID, "Name": "p"}])
+    consul.on("GET", f"/v1/acl/policy/{ID}", {"ID": ID, "Rules": 'acl = "later"'})
+    consul.on("GET", "/v1/acl/auth-method/ci", {"Type": "jwt", "Config": {"Later": 1}})
+    consul.on("GET", "/v1/kv/", ["good", "bad\ufffd"])
+    consul.on("GET", "/v1/peerings", [{"Name": "partner"}])
+    consul.on("GET", "/v1/connect/ca/configuration", {"Provider": "aws-pca"})
+    refused, notes = map(str, survey(source))
+    for text in (
+        "service-defaults/api",
+        "builtin/later",
+        f"token {ID}",
+        "policy p",
+        "auth method ci",
+        "key bad",
+        "k8s",
+    ):
+        assert text in refused
+    assert "partner" in notes
+    assert "aws-pca" in notes
+
+
+async def test_nomad_client_needs_a_name_while_a_secondary_could_not_replicate_it(tmp_path):
+    async with acl_cluster(tmp_path) as (server, (api,)):
+        await eventually(lambda: server.node.level.in_force >= 7)
+        await server.node.own_write(SetLink("dc2", {"cluster_id": "other", "primary": "dc1", "level": 6}))
+        role = {"Name": "nomad", "TemplatedPolicies": [{"TemplateName": "builtin/nomad-client"}]}
+        assert "dc2 is at 6" in (await call(api, MANAGEMENT_TOKEN, "PUT", "acl/role", role)).text
+        role["TemplatedPolicies"][0]["TemplateVariables"] = {"Name": "n1"}
+        await manage(api, "PUT", "acl/role", role)

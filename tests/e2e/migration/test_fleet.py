@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.e2e.migration.test_front import HOST, MANAGEMENT, OF_CACHE, OF_ROSTRA, Host, ask, ask_consul
-from tests.e2e.migration.test_front import namespace as namespace  # noqa: PLC0414
+from tests.e2e.migration.test_front import namespace as namespace
 from tests.e2e.migration.test_migrate_live import log_in
 from tests.support.processes import Processes, eventually
 from tests.support.real_consul import CONSUL, Asked, needs_consul
@@ -71,7 +71,7 @@ def _add_host(host: Host) -> None:
     join_token = host.agent.rostra("join-token", "create", f"-token={OF_ROSTRA}").out.strip()
     own = host.directory / "new-rostra.json"
     own.write_text(json.dumps({"acl": acl, "join_token": join_token}))
-    agent = host.processes.client("new", f"-config-file={own}", host=NEW_HOST, wait=False)
+    agent = host.processes.agent("new", f"-config-file={own}", host=NEW_HOST, data_dir=host.processes.directory / "new")
     eventually("the agent may not remove the copy", lambda: "are copied from Consul" in agent.process.log, 60)
     flags = [f"-from={HOST}:{NEW_PORT}", host.source[1], f"-from-config={file}", f"-token={OF_ROSTRA}"]
     done = agent.rostra("migrate", "attach", *flags)
