@@ -10,8 +10,6 @@ The agent's access rules and size limits apply first. There is no fast path, bec
 
 from __future__ import annotations
 
-import asyncio
-import time
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
@@ -24,6 +22,7 @@ from rostra.agent.front.comparison import BODY_BYTES_MAX, Comparison, http_facts
 from rostra.agent.front.consul import PROBE_HEADER, ConsulAgent
 from rostra.agent.front.home import Home, Send
 from rostra.agent.front.indexes import without
+from rostra.agent.front.logins import TOKEN_ROUTES, await_token, settle_token
 from rostra.agent.front.services import FollowedServices
 from rostra.agent.front.tokens import DefaultToken
 from rostra.agent.http.app import HttpServer
@@ -31,11 +30,9 @@ from rostra.agent.http.connection import Connection
 from rostra.agent.http.consul_api import respond
 from rostra.agent.http.errors import HttpError, error_response
 from rostra.agent.http.routing import Request, Response, Route
-from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError
+from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader
 from rostra.wire.front import RELAY_HEADER
 
-#: How long a registration waits for its new token to be copied to Consul.
-TOKEN_COPY_S = 3.0
 _OF_ROSTRA = ("/v1/agent/migration", "/v1/operator/migration", "/v1/internal/page/", "/v1/rostra/")
 _REGISTRATIONS = ("/v1/agent/service/", "/v1/agent/check/", "/v1/agent/maintenance")
 _SET_TOKENS = ("/v1/agent/token/", "/v1/agent/reload")
@@ -106,7 +103,10 @@ class FrontServer(HttpServer):
 
     async def _at_home(self, request: Request, route: Route, to_consul: Send, to_rostra: Send) -> Response:
         if request.method != "GET" and not route.path.startswith("/v1/session/renew/"):
-            return await self._home.write(request, to_consul, to_rostra)
+            response = await self._home.write(request, to_consul, to_rostra)
+            if route.path in TOKEN_ROUTES and not self._attachment.is_retired:
+                return await settle_token(self._consul, self._home, route.path, request, response, to_rostra)
+            return response
         may_be_stale = request.method == "GET" and (request.query.has("stale") or route.path.startswith(_OF_CATALOG))
         response = await self._home.read(request, to_consul, to_rostra, confirms=not may_be_stale)
         if route.path.startswith(_COMPARED) and response.status == 200 and len(response.body) <= BODY_BYTES_MAX:
@@ -126,8 +126,9 @@ class FrontServer(HttpServer):
         if request.query.has("create-token") and not self._attachment.is_retired:
             raise BadRequest("Consul's agent has this host's services until it is retired, and cannot create tokens")
         is_service = route.path == "/v1/agent/service/register"
-        if route.path.endswith("/register") and not self._attachment.is_retired:
-            await self._await_token(request.own_token)
+        may_be_new = request.own_token and not self._home.is_consul and self._agent.authorize is not None
+        if may_be_new and route.path.endswith("/register") and not self._attachment.is_retired:
+            await await_token(self._consul, request.own_token)
         async with self._services.changing:
             if self._attachment.is_retired:
                 return None
@@ -150,15 +151,6 @@ class FrontServer(HttpServer):
             self._attachment.service_tokens.pop(service_id + SIDECAR_SUFFIX, None)
             return service_id
         return ""
-
-    async def _await_token(self, token: str) -> None:
-        """Wait until Consul has a token that may be new in Rostra. Its agent would cache the token as unknown."""
-        if not token or self._home.is_consul or self._agent.authorize is None:
-            return
-        until = time.monotonic() + TOKEN_COPY_S
-        with suppress(RostraError):
-            while (await self._consul.ask("/v1/acl/token/self", token)).status == 403 and time.monotonic() < until:
-                await asyncio.sleep(0.2)
 
     async def _sample(self, original: Request, route: Route) -> tuple[set[str], set[str]]:
         request = without(original, "index", "wait", "cached", "dc")

@@ -19,6 +19,7 @@ from rostra.cli.commands.migrate_keep_redirect import KEEP_REDIRECT
 from rostra.cli.commands.migrate_live import LIVE_COMMANDS
 from rostra.cli.commands.migrate_retire import RETIRE
 from rostra.cli.commands.migrate_source import FROM_CONFIG, FROM_FLAGS, source_client
+from rostra.cli.commands.migrate_survey import survey
 from rostra.cli.commands.migration_record import Record
 from rostra.cli.commands.resources import (
     RESOURCES,
@@ -162,7 +163,9 @@ def _rehearse(call: Call) -> int:
         )
     source = source_client(call)
     plan = plan_host(source, call["from-config"], call["out"], takes_over=True)
-    differences = list(plan.differences)
+    with failing("Error checking the objects of Consul's cluster"):
+        cluster = survey(source)
+    differences = [*plan.differences, *cluster.refused]
     try:
         write(call["out"], plan.content, is_preview=True)
     except Failed as e:
@@ -171,7 +174,7 @@ def _rehearse(call: Call) -> int:
     carried += [f"check {one['id']}" for one in plan.content["checks"]]
     carried += [one.what for one in plan.registrations]
     carried += [f"setting {key}" for key in plan.content if key not in ("services", "checks")]
-    notes = list(plan.notes)
+    notes = [*plan.notes, *cluster.notes]
     for session in source.get(path("session", "node", plan.node)) if plan.node else ():
         notes.append(f"session {session['Name'] or session['ID']} is not copied: only a live migration keeps its locks")
     if not call.print_if_json({"Carried": carried, "Notes": notes, "Differences": differences}):
@@ -221,7 +224,8 @@ COMMANDS = {
         (*FROM_FLAGS, FROM_CONFIG, Flag("out", "File that `migrate agent` would write. Required."), FORMAT),
         max_args=0,
         text="Run this as root on the agent's host. It changes nothing, and needs Rostra's configuration but no running"
-        " Rostra agent. Exit status: 0 the host is ready, 2 something differs, 1 error.",
+        " Rostra agent. With a management token, it also names the cluster's objects that cannot be copied."
+        " Exit status: 0 the host is ready, 2 something differs, 1 error.",
         example="rostra migrate rehearse -from=127.0.0.1:8500 -out=/etc/rostra.d/from-consul.json",
     ),
     **LIVE_COMMANDS,

@@ -38,6 +38,7 @@ KEYS_EVERY_S = 0.25
 OBJECTS_EVERY_S = 1.0
 #: The pause after a pass is twice its duration, to leave time for the clients, but at most this long.
 PAUSE_S_MAX = 5.0
+_ACLS = "table:acl"
 
 
 class Coordinator:
@@ -62,6 +63,10 @@ class Coordinator:
         self._copying_keys = asyncio.Lock()
         self._copying_objects = asyncio.Lock()
         self._differences: list[str] = []
+        #: The objects that Consul cannot store, each with the reason.
+        self.refused: dict[str, str] = {}
+        self.logins: list[str] = []
+        self._acl_index = 0  # at the start of the last pass over the objects
         self._copied_at: dict[str, float] = {}
         self._may_have_marker = True
         self._warnings = RateLimited(log, 30.0)
@@ -78,7 +83,9 @@ class Coordinator:
 
     def differences(self) -> list[str]:
         """Name what the last passes could not copy."""
-        return self._differences + (self.imports if self.phase.is_consul_home else self.behind).refused
+        if self.phase.is_consul_home:
+            return self._differences + self.imports.refused
+        return [*self._differences, *self.refused.values(), *self.behind.refused]
 
     async def run(self) -> None:
         """Run until cancelled. During a large command, only the sessions in Consul are renewed."""
@@ -112,7 +119,14 @@ class Coordinator:
             except Exception as error:  # the migration's status must show it
                 self.errors[name] = f"unexpected error: see the process log of server {self.node.name}"
                 conditions.report_defect(f"migration of {name}", error)
-            await asyncio.sleep(pause_s)
+            await (self._pause_objects(pause_s) if name == "objects" else asyncio.sleep(pause_s))
+
+    async def _pause_objects(self, pause_s: float) -> None:
+        """End the pause early after a change of Rostra's ACLs, because a login waits until Consul has its token."""
+        for _ in range(round(pause_s / KEYS_EVERY_S)):
+            await asyncio.sleep(KEYS_EVERY_S)
+            if not self.phase.is_consul_home and self.node.tables.watch_keys.get(_ACLS, 0) != self._acl_index:
+                return
 
     # -- the phase ------------------------------------------------------------------------------------------------
 
@@ -185,10 +199,11 @@ class Coordinator:
 
     async def copy_objects(self, *, overwrites: bool = False, sets_fence: bool = True) -> None:
         began = self.node.clock()
+        self._acl_index = self.node.tables.watch_keys.get(_ACLS, 0)
         if self.phase.phase == FINAL:
             # Consul's remaining agents need new tokens for registrations, but its servers may already be gone.
             with suppress(RostraError):
-                await self._run_job(self._job(overwrites=False))
+                await self._note_agents(await self._run_job(self._job(overwrites=False)))
             return
         if sets_fence and not self.phase.holds_writes:
             await self.writer.confirm()
@@ -198,15 +213,25 @@ class Coordinator:
         if shared := set(result["shared"]):  # from now on, deleting them in Consul deletes them here
             own = tuple(name for name in self.writer.row.own if name not in shared)
             await self.writer.write(NoteMigration(self.writer.claim, own=own))
-        if (agents := tuple(result["agents"])) != self.writer.row.agents:
-            await self.writer.write(NoteMigration(self.writer.claim, agents=agents))
-            if self.phase.is_consul_home:  # only now are copied services safe from the new nodes' Rostra agents
-                result = await self._run_job(self._job(overwrites=False))
+        if await self._note_agents(result):  # only now are copied services safe from the new nodes' Rostra agents
+            result = await self._run_job(self._job(overwrites=overwrites))
+            await self.writer.note_bypassed(result["bypassed"])
+        self.refused = result["refused"]
+        self.logins = result["logins"]
         self._differences = result["differences"]
         self._copied_at["objects"] = began
         self.errors.pop("objects", None)
 
+    async def _note_agents(self, result: CopyResult) -> bool:
+        """Record which nodes run a Consul agent. Return whether that has changed."""
+        agents = tuple(result["agents"])
+        if agents == self.writer.row.agents:
+            return False
+        await self.writer.write(NoteMigration(self.writer.claim, agents=agents))
+        return True
+
     def _job(self, *, overwrites: bool) -> CopyJob:
+        maybe_retired = self.hosts.members() if self.phase.phase == FINAL else ()
         tables = self.node.tables
         copied = (name for name in tables.nodes.rows if name.lower() not in tables.attached_hosts.rows)
         return {
@@ -215,11 +240,11 @@ class Coordinator:
             "bypassed": self.writer.bypassed_names,
             "overwrites": overwrites,
             "members": sorted(self.hosts.members()),
-            "agents": self.writer.row.agents,
+            "agents": [name for name in self.writer.row.agents if name not in maybe_retired],
             "attached": sorted(tables.attached_hosts.rows),
             "node_indexes": {name: self.node.store.evaluate(NodeServices(name)).index for name in copied},
         }
 
     async def _renew_sessions(self) -> None:
-        if self.phase.phase == WRITING_BEHIND:
+        if self.phase.phase in (WRITING_BEHIND, GOING_BACK):  # a long hold could outlast them
             await self.behind.sessions.renew()

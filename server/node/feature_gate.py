@@ -15,10 +15,18 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, Protocol
 
 from rostra import __version__
+from rostra.acl.templates import NOMAD_CLIENT, NOMAD_CLIENT_LEVEL
 from rostra.runtime import conditions
 from rostra.runtime.log import get
 from rostra.server.raft.log import RaftLog
-from rostra.server.state.acl import LARGE_RULES_LEVEL, SetPolicy
+from rostra.server.state.acl import (
+    LARGE_RULES_LEVEL,
+    SMALL_RULES_CHARS_MAX,
+    SetPolicy,
+    SetRole,
+    SetToken,
+    identities_in,
+)
 from rostra.server.state.cluster import RaiseLevel
 from rostra.server.state.protocols import Command, Result_co
 from rostra.server.state.required_level import NEEDS
@@ -34,7 +42,11 @@ log = get("level")
 HOLD_PART = "max_feature_level"
 REPORT_EVERY_S = 1.0
 #: The features that depend on a field's value, so that `NEEDS` does not have them.
-_BY_VALUE = {SetPolicy.kind: {"large_rules": LARGE_RULES_LEVEL}}
+BY_VALUE = {
+    SetPolicy.kind: {"large_rules": LARGE_RULES_LEVEL},
+    SetRole.kind: {"nomad_client": NOMAD_CLIENT_LEVEL},
+    SetToken.kind: {"nomad_client": NOMAD_CLIENT_LEVEL},
+}
 
 
 class Announced(NamedTuple):
@@ -131,6 +143,15 @@ class ClusterLevel:
         if needed > allowed:
             raise self.too_early(kind, needed)
 
+    def check_values(self, command: object) -> None:
+        """Raise Conflict if the command uses a feature of `BY_VALUE` too early."""
+        if isinstance(command, SetPolicy) and command.is_large():
+            self.check_replicated(f"a policy of more than {SMALL_RULES_CHARS_MAX} characters", LARGE_RULES_LEVEL)
+        elif isinstance(command, SetRole | SetToken):
+            given = command.role if isinstance(command, SetRole) else command.token
+            if (NOMAD_CLIENT, "") in identities_in(given):
+                self.check_replicated(f"{NOMAD_CLIENT} without a name", NOMAD_CLIENT_LEVEL)
+
     def check_replicated(self, feature: str, needed: int) -> None:
         """Raise Conflict unless this cluster and its secondary datacenters have a feature level.
 
@@ -220,7 +241,7 @@ class ClusterLevel:
                 "in_force": needed <= in_force,
                 "reason": "" if needed <= in_force else self._obstacles(needed),
             }
-            for kind, parts in (*NEEDS.newer.items(), *_BY_VALUE.items())
+            for kind, parts in (*NEEDS.newer.items(), *BY_VALUE.items())
             for part, needed in parts.items()
         ]
         servers = [

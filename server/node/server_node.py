@@ -26,7 +26,7 @@ from rostra.runtime.tasks import wait_at_most
 from rostra.runtime.trusted_clock import TrustedClock
 from rostra.server.node.authorizers import TokenAuthorizers, stored_hash
 from rostra.server.node.early_barriers import EarlyBarriers
-from rostra.server.node.feature_gate import ClusterLevel
+from rostra.server.node.feature_gate import BY_VALUE, ClusterLevel
 from rostra.server.node.forwarding import HOLD_S, AwaitedWrite, Forwarder, Origin, Spawn
 from rostra.server.node.heavy_clients import HeavyClients
 from rostra.server.node.home import check_home
@@ -37,7 +37,7 @@ from rostra.server.node.spans import Spans
 from rostra.server.node.timers import TIMED, TimedOutcome, timers
 from rostra.server.node.watches import Watches
 from rostra.server.raft.log import RaftLog
-from rostra.server.state.acl import LARGE_RULES_LEVEL, NO_ACLS, SMALL_RULES_CHARS_MAX, SetPolicy, SetToken
+from rostra.server.state.acl import NO_ACLS, SetToken
 from rostra.server.state.actor import token_actor
 from rostra.server.state.catalog import Deregister
 from rostra.server.state.commands import COMMAND_VOCABULARY
@@ -496,8 +496,8 @@ class ServerNode:
                 raise NoLeader
             is_of_copier = caller is not None and caller.token == self.copier_secret
             check_home(store.tables, command, is_of_client=caller is not None, is_of_copier=is_of_copier)
-        if isinstance(command, SetPolicy) and command.is_large():
-            self.level.check_replicated(f"a policy of more than {SMALL_RULES_CHARS_MAX} characters", LARGE_RULES_LEVEL)
+        if kind in BY_VALUE:
+            self.level.check_values(command)
         if kind in NEEDS:
             self.level.check(kind, args)
         if (before_log := getattr(command, "before_log", None)) is not None:

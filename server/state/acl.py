@@ -788,14 +788,19 @@ def _row(
     return decode_row(of, given, what, **fields), old
 
 
+def identities_in(given: Mapping[str, object]) -> list[tuple[str, str]]:
+    """Return the template and name of each identity in the fields of a token or role. Raises BadRequest."""
+    row = decode_row(RoleRow, {"identities": given.get("identities", ())}, "role", id="", name="")
+    return [(template, name) for template, name, _ in row.identities]
+
+
 def _check_identities(given: Mapping[str, object]) -> None:
     """Validate the identities and templated policies of a token or role. Raises BadRequest.
 
     This runs on the leader and not in `apply`, because later versions may know more templates, and `apply` must behave
     the same in every version.
     """
-    identities = decode_row(RoleRow, {"identities": given.get("identities", ())}, "role", id="", name="").identities
-    for template, name, _ in identities:
+    for template, name in identities_in(given):
         if problem := templates.problem(template, name):
             raise BadRequest(problem)
 
