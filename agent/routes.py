@@ -31,7 +31,7 @@ from rostra.agent.api import (
 from rostra.agent.api.agent import conditions, dns, info, members, metrics, monitor, offline, reload, services
 from rostra.agent.api.agent import migration as host_migration
 from rostra.agent.api.connect import ca, connections, envoy, flows, intention_check, intentions, leaf, source_sites
-from rostra.agent.api.history import retention, versions
+from rostra.agent.api.history import retention, undo, versions
 from rostra.agent.api.operator import (
     audit,
     cluster_ca,
@@ -103,6 +103,7 @@ _MODULES = (
     ui,
     ui_summary,
     usage,
+    undo,
     versions,
     retention,
 )

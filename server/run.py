@@ -78,6 +78,7 @@ from rostra.server.methods.acl import Acls, reset_index
 from rostra.server.methods.audit import Audit
 from rostra.server.methods.connections import Connections
 from rostra.server.methods.flows import Flows
+from rostra.server.methods.history import HistoryMethods
 from rostra.server.methods.join import Joining
 from rostra.server.methods.kv_changes import KeyChanges
 from rostra.server.methods.login import Logins
@@ -432,6 +433,7 @@ class Server:
                 **joining.table,
                 **clones.table,
                 **self._audit.table,
+                **HistoryMethods(node).table,
                 **TimelineMethods(node, self._recorder).table,
                 **RecoveryKeys(node).table,
                 **KeyChanges(node).table,

@@ -21,14 +21,30 @@ from rostra.agent.http.routing import Route
 from rostra.agent.registration.local import LocalAgent
 from rostra.mesh.entries import KINDS
 from rostra.server.state.history.selection import Selection
-from rostra.wire.methods import Method, StreamMethod, ca, kv, mesh, migration, primary, sessions, status, timeline
+from rostra.wire.methods import (
+    Method,
+    StreamMethod,
+    ca,
+    history,
+    kv,
+    mesh,
+    migration,
+    primary,
+    sessions,
+    status,
+    timeline,
+)
 
 _QUESTIONS = frozenset(name for name in vars(Authorizer) if not name.startswith("_"))
 _OF_KINDS = ("may_read", "may_write")
 _OF_CATALOG = "node:read service:read"
+_OF_VERSIONS = "acl:write intention:write key:write mesh:write service:write"
 #: The permissions that the handler of an RPC method checks itself, beyond the check that it is registered with.
 _CHECKED_BY_HANDLER: dict[str, str] = {
     ca.CA_CONFIGURE: "acl:write",
+    history.HISTORY_PREVIEW_PURGE: _OF_VERSIONS,
+    history.HISTORY_PREVIEW_UNDO: f"{_OF_VERSIONS} service:read",
+    history.HISTORY_UNDO: f"{_OF_VERSIONS} service:read",
     kv.KV_CHANGES: "key:read",
     mesh.FLOWS_GATHER: f"{_OF_CATALOG} intention:read",
     migration.MIGRATION_STATUS: "operator:read",

@@ -14,6 +14,7 @@ from rostra.server.state.acl import (
     TokenRow,
 )
 from rostra.server.state.config_entry import ONLY, ChangeEntries
+from rostra.server.state.history.undo import UndoWrite
 from rostra.server.state.intention import DeleteIntention, SetIntention
 from rostra.server.state.primary import followed, has_reached_primary, is_site_entry
 from rostra.server.state.transaction import Tables
@@ -22,7 +23,7 @@ from rostra.wire.errors import BadRequest, Conflict, NoLeader
 _ALWAYS = (SetPolicy, DeletePolicy, SetRole, DeleteRole, SetIntention, DeleteIntention)
 #: The kinds of commands that may write what the primary owns.
 OWNED_KINDS = frozenset(
-    command.kind for command in (*_ALWAYS, BootstrapAcls, SetToken, DeleteToken, DeleteTokens, ChangeEntries)
+    command.kind for command in (*_ALWAYS, BootstrapAcls, SetToken, DeleteToken, DeleteTokens, ChangeEntries, UndoWrite)
 )
 
 
@@ -56,6 +57,8 @@ def is_for_primary(command: object, tables: Tables) -> bool:
             return not all(map(is_site_entry, kinds)) and (is_copy or bool(command.writes))
         case DeletePolicy() | DeleteRole() | DeleteIntention():
             return is_copy
+        case UndoWrite():
+            return command.is_replicated
         case _:
             return isinstance(command, _ALWAYS)
 

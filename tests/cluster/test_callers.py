@@ -28,6 +28,8 @@ OPEN_METHODS = {"ping", "status.leader", "status.peers", "replication.behind", S
 FILTERED_METHODS = {"connections.gather", "flows.gather", "glance.changes", "glance.services", "txn.read", "txn.denied"}
 FILTERED_METHODS |= {"refusals.list", "override.offered", "replication.status", "timeline.read"}
 FILTERED_METHODS |= {"migration.status"}
+#: Authorized for each object; see `test_undo.py`.
+FILTERED_METHODS |= {"history.undo", "history.preview-undo", "history.check-rollback", "history.preview-purge"}
 #: What one act or another takes.
 ARGUMENTS: dict[str, Any] = {
     "name": "s1",

@@ -32,6 +32,7 @@ WIRE_NAMES = """
     snapshot.restore snapshot.save status.leader status.peers status.time
     traffic.figures traffic.report txn.denied txn.read status.defaults
     link.site-state migration.report migration.status migration.step
+    history.undo history.preview-undo history.check-rollback history.preview-purge
     timeline.copy timeline.read timeline.report audit.read-range
     peering.delete peering.establish peering.streams peering.token
 """

@@ -27,7 +27,7 @@ from rostra.wire.durations import format_time
 from rostra.wire.errors import BadRequest, Conflict, RostraError
 from rostra.wire.reasons import Reason
 
-_NUMBER = re.compile("[0-9]{1,18}")
+NUMBER = re.compile("[0-9]{1,18}")
 #: How far a time may be ahead of this agent's clock. The leader's clock dates the versions.
 _CLOCK_SKEW_MS = 60_000
 
@@ -128,14 +128,14 @@ def number(request: Request, name: str) -> int | None:
     """Return a parameter that is a whole number, or None if it is not given. Raises BadRequest."""
     if not request.query.has(name):
         return None
-    if not _NUMBER.fullmatch(request.query.get(name)):
+    if not NUMBER.fullmatch(request.query.get(name)):
         raise BadRequest(f"{name} must be a whole number of at most 18 digits")
     return int(request.query.get(name))
 
 
 def _point(request: Request, name: str) -> Point:
     text = request.query.get(name)
-    if _NUMBER.fullmatch(text):
+    if NUMBER.fullmatch(text):
         return Point(int(text))
     now_ms = int(time.time() * 1000)
     try:

@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
-from typing import ClassVar
+from typing import Annotated, ClassVar
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.history.selection import Selection
-from rostra.server.state.history.versions import ALWAYS_RECORDED, KV, WATCH_KEY, LimitsRow, ScopeRow, version_key
-from rostra.server.state.transaction import PART_ROWS, OperatorCommand, ServerCommand, Tables, Tx
+from rostra.server.state.history.versions import (
+    ALWAYS_RECORDED,
+    KV,
+    UNDO_LEVEL,
+    WATCH_KEY,
+    LimitsRow,
+    ScopeRow,
+    VersionRow,
+    version_key,
+)
+from rostra.server.state.transaction import PART_ROWS, Leader, OperatorCommand, ServerCommand, Tables, Tx
 from rostra.wire.errors import BadRequest, Conflict, NotFound
+from rostra.wire.feature_level import Since
 
 PREFIXES_MAX = 64
 PREFIX_CHARS_MAX = 512
@@ -136,17 +146,29 @@ class PruneHistory(ServerCommand):
 
 @dataclass(frozen=True, slots=True)
 class PurgeVersions(Selection):
-    """Erase the values of the selected objects' earlier versions, or only of those at the index `version`.
+    """Erase the values of the selected objects' earlier versions, or only of those written at the index `version`.
 
-    The rows stay, so that the history still shows the changes, and a rollback to such a version is refused.
+    The rows stay, so that the history still shows the changes, and a rollback to such a version is refused. Without
+    `is_exact`, as older releases log it, `version` also selects versions that were written before and replaced later.
     """
 
     kind: ClassVar[str] = "history.purge"
     since: ClassVar[int] = 6
     version: int | None = None
+    is_exact: Annotated[bool, Since(7)] = False
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         return self.may_write(can)
+
+    def before_log(self, leader: Leader) -> PurgeVersions:
+        return replace(self, is_exact=True) if leader.tables.level >= UNDO_LEVEL else self
+
+    def erases(self, row: VersionRow) -> bool:
+        if row.value is None or row.is_purged or not row.until_index:
+            return False
+        if self.version is None:
+            return True
+        return row.since_index == self.version if self.is_exact else row.since_index <= self.version < row.until_index
 
     def apply(self, tx: Tx) -> int:
         """Return the number of purged versions."""
@@ -156,8 +178,7 @@ class PurgeVersions(Selection):
             log = tx.tables.versions[self.of_kind]
             for row in list(log.of_name.get(names.pop(), ())):
                 examined += 1
-                is_selected = self.version is None or row.since_index <= self.version < row.until_index
-                if is_selected and row.value is not None and not row.is_purged:
+                if self.erases(row):
                     tx.put(log.table, version_key(row), row._replace(value=b"", flags=0, is_purged=True))
                     purged += 1
         tx.invalidate(WATCH_KEY)

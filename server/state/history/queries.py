@@ -113,7 +113,8 @@ class Versions(_SelectionQuery):
         index = int(key[1])
         stored = view.tables.versions[self.of_kind].of_name.get(key[0])
         rows = stored if stored and index < stored[-1].until_index else self._versions(view, key[0])
-        return next((row._replace(actor="", until_actor="") for row in rows if row.since_index == index), None)
+        row = next((row for row in rows if row.since_index == index), None)
+        return row._replace(actor="", until_actor="", write_objects=0, write_prefix_chars=0) if row else None
 
     def visible(self, can: Authorizer, key: tuple[str, str], row: VersionRow) -> bool:
         return may_read(can, self.of_kind, row)

@@ -6,7 +6,8 @@ expiring sessions and replication need no code of their own, and a command adds 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
+from os.path import commonprefix
 from typing import Any
 
 from rostra.mesh.entries import INTENTIONS
@@ -17,6 +18,8 @@ from rostra.server.state.history.versions import (
     INTENTION,
     KV,
     POLICY,
+    SECRET_ENTRY,
+    UNDO_LEVEL,
     WATCH_KEY,
     VersionRow,
     intention_name,
@@ -38,15 +41,31 @@ def record_keys(tx: Tx) -> None:
     before: dict[str, Any] = {}
     key: Any
     for table, key, old, _ in paced(tx.changes):
-        if table is kv and key.startswith(prefixes):
+        if table is kv:
             before.setdefault(key, old)
+    changed: dict[str, Content] = {}
     for key, row in paced(before.items()):
         new = kv.get(key)
         if row is None:
             if new is not None:
-                _store(tx, KV, key, (key, None, 0), tx.actor)
+                changed[key] = (key, None, 0)
         elif new is None or new.value != row.value or new.flags != row.flags:
-            _store(tx, KV, key, (key, row.value, row.flags), tx.actor)
+            changed[key] = (key, row.value, row.flags)
+    extent = _extent(tx, changed)
+    for key, content in paced(changed.items()):
+        if key.startswith(prefixes):
+            _store(tx, KV, key, content, tx.actor, extent)
+
+
+def _extent(tx: Tx, keys: Collection[str]) -> tuple[int, int]:
+    """Return `write_objects` and `write_prefix_chars` for these keys, and those of the command's earlier parts."""
+    count = len(keys)
+    if tx.versioned_index == tx.index and (stored := tx.tables.versions[KV].by_age):
+        last = next(reversed(stored.values()))
+        count += max(last.write_objects, 1) if last.until_index == tx.index else 0
+    if count < 2 or not keys or tx.tables.level < UNDO_LEVEL:
+        return 0, 0
+    return count, len(commonprefix([min(keys), max(keys)]))  # noqa: RUF071 (keys are not paths)
 
 
 def record_objects(tx: Tx, command_kind: str) -> None:
@@ -63,11 +82,17 @@ def record_objects(tx: Tx, command_kind: str) -> None:
         if before.get((kind, name), ABSENT) == ABSENT:  # an intention that is spelled differently now has two rows
             before[kind, name] = content
     actor = f"datacenter {followed(tables)}" if command_kind == ApplyReplicated.kind else tx.actor
+    changed = []
+    count = 0
     for (kind, name), content in paced(before.items(), 4):
         current = objects.current_content(tables, kind, name)
         if content != current:
-            _store(tx, kind, name, (content[0] or current[0], content[1], 0), actor)
-            tx.invalidate(WATCH_KEY)
+            changed.append((kind, name, (content[0] or current[0], content[1], 0)))
+        count += content != current or (kind == CONFIG and name.startswith(f"{SECRET_ENTRY}/"))
+    extent = (count if count > 1 and tables.level >= UNDO_LEVEL else 0, 0)
+    for kind, name, content in changed:
+        _store(tx, kind, name, content, actor, extent)
+        tx.invalidate(WATCH_KEY)
 
 
 def _previous_contents(tables: Tables, rows: dict[tuple[str, Any], Any]) -> Iterator[tuple[str, str, Content]]:
@@ -100,9 +125,9 @@ def _previous_peer_sources(
             yield INTENTION, intention_name(destination, *source), objects.peer_content(old, before.get(source))
 
 
-def _store(tx: Tx, kind: str, name: str, content: Content, actor: str) -> None:
+def _store(tx: Tx, kind: str, name: str, content: Content, actor: str, extent: tuple[int, int]) -> None:
     """Store a replaced version. It bypasses `tx.put`, since the command can no longer fail."""
     tables = tx.tables
-    fields = (name, *content, *beginning(tables, kind, name, content[1]), tx.index, tx.at_ms, actor, False)
+    fields = (name, *content, *beginning(tables, kind, name, content[1]), tx.index, tx.at_ms, actor, False, *extent)
     tx.versioned_index = tx.index
     tables.versions[kind].append(tuple.__new__(VersionRow, fields), tables.history_limits.versions)

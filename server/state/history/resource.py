@@ -20,6 +20,7 @@ from rostra.server.state.history.queries import (
     Versions,
 )
 from rostra.server.state.history.rollback import RollbackKey, RollbackTree
+from rostra.server.state.history.undo import UndoWrite
 from rostra.server.state.history.versions import CONFIG, INTENTION, KV, POLICY, GapRow, LimitsRow, ScopeRow, VersionLog
 from rostra.server.state.resource import Pair, Resource, Table
 
@@ -35,6 +36,7 @@ class HistoryResource(
         PurgeVersions,
         RollbackKey,
         RollbackTree,
+        UndoWrite,
     ),
     queries=(Reach, Versions, Actors, TreeChanges, TreeAt, EnabledPrefixes, HistoryUsage),
 ):

@@ -8,6 +8,7 @@ from rostra.server.state.history.versions import (
     INTENTION,
     KV,
     POLICY,
+    UNDO_LEVEL,
     GapRow,
     LimitsRow,
     ScopeRow,
@@ -54,7 +55,7 @@ def adapt_history(new: Tables, old: Tables, index: int, at_ms: int, *, keeps_rep
     """Make the history of the restored tables match the rows that the restore keeps. Call this before `take_over`.
 
     Policies that are kept also keep their history. At a secondary datacenter, entries and intentions are partly kept
-    and partly restored, so their history begins again.
+    and partly restored, so their history begins again. Enabled prefixes stay enabled.
     """
     had_history = old.has_history
     if keeps_replicated or not any(table.rows for table in new.all if table.part == "acl"):
@@ -69,6 +70,9 @@ def adapt_history(new: Tables, old: Tables, index: int, at_ms: int, *, keeps_rep
     for kind in ALWAYS_RECORDED:
         if (had_history or new.history_scopes.rows) and new.scope_of(kind, "") is None:
             new.history_scopes.put((kind, ""), ScopeRow(kind, "", index, at_ms))
+    for prefix in old.history_prefixes if old.level >= UNDO_LEVEL else ():
+        scope = new.scope_of(KV, prefix) or ScopeRow(KV, prefix, index, at_ms)
+        new.history_scopes.put((KV, prefix), scope._replace(prefix=prefix))
 
 
 def _replace(tables: Tables, log: VersionLog) -> None:

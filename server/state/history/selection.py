@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.intention import split_source
 from rostra.mesh.entries import KINDS
+from rostra.server.state.cursors import scan_prefix
 from rostra.server.state.history.versions import CONFIG, INTENTION, KV, POLICY, intention_name, intentions_name
 from rostra.server.state.pacing import paced
 from rostra.server.state.peer_intention import peer_keys
@@ -49,7 +50,7 @@ class Selection:
     def names(self, tables: Tables) -> list[str]:
         """Return the sorted names of the selected objects. Of a tree, return only the keys with earlier versions."""
         if self.of_kind == KV:
-            return list(paced(tables.versions[KV].names_under(self.name))) if self.is_prefix else [self.name]
+            return list(paced(scan_prefix(tables.versions[KV].names, self.name))) if self.is_prefix else [self.name]
         if self.of_kind == CONFIG:
             return [self.name.lower()]
         if self.of_kind == INTENTION:
@@ -69,5 +70,5 @@ class Selection:
         log = tables.versions[POLICY]
         if self.name in tables.policies.rows or self.name in log.of_name:
             return [self.name]
-        ids = {row.name for row in paced(log.table.rows.values()) if row.title == self.name}
+        ids = {row.name for row in paced(list(log.table.rows.values())) if row.title == self.name}
         return sorted(filter(None, {*ids, tables.policy_ids.get(self.name)}))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 from sortedcontainers import SortedList
 
@@ -14,8 +14,10 @@ from rostra.acl.intention import qualified
 from rostra.mesh.entries import INTENTIONS, KINDS
 from rostra.server.state.resource import Table
 from rostra.server.state.watch_keys import after_prefix
+from rostra.wire.feature_level import Since
 
 HISTORY_LEVEL = 6
+UNDO_LEVEL = 7
 #: The start of the name of each table of the history.
 TABLE_PREFIX = "history-"
 #: Invalidated by every change of the history, except by a key's new version, which the key's own watch keys cover.
@@ -54,6 +56,10 @@ class VersionRow(NamedTuple):
     until_ms: int = 0
     until_actor: str = ""
     is_purged: bool = False
+    #: If the write at `until_index` changed several objects: their number, and the length of the keys' common prefix.
+    #: Both include objects without history, so an undo can tell what it lacks.
+    write_objects: Annotated[int, Since(7)] = 0
+    write_prefix_chars: Annotated[int, Since(7)] = 0
 
 
 class ScopeRow(NamedTuple):

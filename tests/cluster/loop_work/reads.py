@@ -64,6 +64,7 @@ EXAMPLES = [
     *large("app/tree/", "kv/app/tree/?recurse", "kv/app/tree/?keys", "kv/app/tree/?keys&separator=/"),
     *large("app/tree/", "rostra/history/kv/app/tree/?recurse", "rostra/history/kv/app/tree/?recurse&at={old}"),
     *large("app/tree/", "rostra/rollback/kv/app/tree/?recurse&to={old}"),
+    *small("app/tree/", "rostra/undo/{old}"),
     *small("app/tree/", "rostra/changes/kv/app/tree/?limit=50"),
     *small("app/tree/", "kv/app/?keys&separator=/", "kv/app/tree/0/key", "rostra/history/kv/app/tree/0/key"),
     *small(FIRST, "kv/app/locks/0?why", f"session/info/{FIRST}", f"query/{FIRST}", "query/query-0/explain"),

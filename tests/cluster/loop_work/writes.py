@@ -19,6 +19,7 @@ from rostra.server.state import (
     session,
     txn,
 )
+from rostra.server.state.config_entry import ChangeEntries
 from rostra.server.state.history import commands as history
 from rostra.server.state.history.rollback import RollbackTree
 from rostra.server.state.imported import PurgeImports
@@ -63,6 +64,22 @@ class Write:
 
 
 @dataclass
+class Undo:
+    """Undoes the last command of `given(size)` through its route, which previews it first."""
+
+    name: str
+    given: Callable
+
+    async def prepare(self, site):
+        site.load(self.given(site.size))
+        self._index = site.node.store.index
+
+    async def run(self, site):
+        reply = await site.request("PUT", f"rostra/undo/{self._index}?partial")
+        assert sum(reply.json["Counts"].values()) >= site.size
+
+
+@dataclass
 class Deletion:
     """Deletes an ACL object through its route, which also names the object's users."""
 
@@ -94,6 +111,20 @@ class Restore:
 
 def _tree(size):
     return (kv.SetKey(f"doomed/{n}", b"") for n in range(size))
+
+
+def _recorded_tree(size):
+    yield history.EnableHistory("undone/kept/")
+    yield from (kv.SetKey(f"undone/{folder}/{n}", b"") for n in range(size) for folder in ("kept", "lost"))
+    yield kv.DeleteTree("undone/")
+
+
+def _many_entries(size):
+    entries = [{"Kind": "service-defaults", "Name": f"undone-{n}"} for n in range(size)]
+    sources = ({"Name": "a", "Action": "deny"},)
+    entries += [{"Kind": "service-intentions", "Name": f"undone-{n}", "Sources": sources} for n in range(size)]
+    yield ChangeEntries(tuple(entries))
+    yield ChangeEntries(deletes=tuple(f"{one['Kind']}/{one['Name']}" for one in entries))
 
 
 def _tombstones(size):
@@ -157,6 +188,8 @@ EXAMPLES = [
     Write("config.change of the protocol", entry("proxy-defaults", "global", Config={"protocol": "http2"})),
     Write("config.change of a gateway", entry("terminating-gateway", "egress", Services=({"Name": "web"},))),
     Write("kv.rollback-tree", lambda site: RollbackTree("app/tree/", site.old_index), "kv"),
+    Undo("history.undo of keys", _recorded_tree),
+    Undo("history.undo of entries", _many_entries),
     Write("history.purge", history.PurgeVersions("kv", "app/tree/", is_prefix=True), "history-kv"),
     Write("history.disable", history.DisableHistory("app/tree/"), "history-kv"),
     Write("history.prune", history.PruneHistory("intention", 1 << 60, 0), "history-intention"),

@@ -72,7 +72,7 @@ def saved(log: Log) -> bytes:
 
 
 def restore(log: Log, snapshot: bytes, keep: tuple[str, ...] = (), at_ms: int = 0) -> None:
-    chunks = list(DumpReader(6, keep).feed(snapshot))
+    chunks = list(DumpReader(log.store.tables.level, keep).feed(snapshot))
     for number, chunk in enumerate(chunks):
         assert log.do(StageState("upload", number, chunk))
     log.do(ReplaceState("upload", len(chunks)), at_ms=at_ms)

@@ -1,0 +1,190 @@
+"""Handlers that undo a write, and that preview an undo, a rollback or a purge. An undo begins with its own preview."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TypeVar
+
+from rostra.server.node.compiled_policies import Compiling
+
+from rostra.acl.authorizer import DENIED, EVERYTHING, Authorizer
+from rostra.server.node.home import check_home
+from rostra.server.node.lockout import check_lockout
+from rostra.server.node.server_node import ServerNode
+from rostra.server.rpc.arguments import Peer
+from rostra.server.rpc.method import checked_by_handler, handle, method_table
+from rostra.server.state import pacing
+from rostra.server.state.acl import LARGE_RULES_LEVEL, SetPolicy
+from rostra.server.state.history import previews
+from rostra.server.state.history.commands import PurgeVersions
+from rostra.server.state.history.points import Point, not_recorded
+from rostra.server.state.history.selection import Selection
+from rostra.server.state.history.steps import Step, policy_command
+from rostra.server.state.history.undo import UndoPlan, UndoWrite, plan_undo
+from rostra.server.state.history.versions import POLICY
+from rostra.server.state.pacing import paced
+from rostra.wire.bounds import check_arguments
+from rostra.wire.caller import Caller
+from rostra.wire.codec import decode_fields
+from rostra.wire.errors import BadRequest, Conflict, Denied
+from rostra.wire.methods.history import (
+    HISTORY_CHECK_ROLLBACK,
+    HISTORY_PREVIEW_PURGE,
+    HISTORY_PREVIEW_UNDO,
+    HISTORY_UNDO,
+    PurgeReport,
+    PurgeRequest,
+    RollbackCheck,
+    RollbackRequest,
+    UndoReport,
+    UndoRequest,
+)
+from rostra.wire.scheduler import get_scheduler
+
+T = TypeVar("T")
+
+PREVIEWS_MAX = 4
+
+
+class HistoryMethods:
+    def __init__(self, node: ServerNode) -> None:
+        self._node = node
+        self._previews = asyncio.Semaphore(PREVIEWS_MAX)
+        self.table = method_table(
+            handle(HISTORY_UNDO, self.undo, checked_by_handler),
+            handle(HISTORY_PREVIEW_UNDO, self.preview_undo, checked_by_handler),
+            handle(HISTORY_CHECK_ROLLBACK, self.check_rollback, checked_by_handler),
+            handle(HISTORY_PREVIEW_PURGE, self.preview_purge, checked_by_handler),
+        )
+
+    async def preview_undo(self, peer: Peer, request: UndoRequest, caller: Caller | None) -> UndoReport:
+        _, report = await self._read(request["mode"], caller, partial(self._prepare, request, caller))
+        return report
+
+    async def undo(self, peer: Peer, request: UndoRequest, caller: Caller | None) -> UndoReport:
+        """Undo a write. If the preview finds an error or a conflict that may not be skipped, return only that."""
+        command, report = await self._read("default", caller, partial(self._prepare, request, caller))
+        if report["error"] or not any(report["counts"]) or (report["skipped"] and not command.is_partial):
+            return report
+        index, counts = await self._node.own_write(command)
+        report["skipped"] += sum(report["counts"]) - sum(counts)  # keys that were written since the preview
+        report["counts"] = counts
+        report["undo_index"] = index if any(counts) else 0
+        return report
+
+    async def check_rollback(self, peer: Peer, request: RollbackRequest, caller: Caller | None) -> RollbackCheck:
+        check_arguments(request)
+        selection = Selection(**decode_fields(Selection, request["selection"], "selection"))
+        point = Point(*request["point"])
+
+        def check(can: Authorizer) -> RollbackCheck:
+            self._require(caller, can, selection.may_read, selection.name)
+            self._check_past(point.at_index)
+            steps, at_ms = previews.plan_rollback(self._node.tables, selection, point, can)
+            try:
+                self._require(caller, can, selection.may_write, selection.name)
+                self._authorize(steps, caller, can)
+            except Denied as e:
+                return {"at_ms": at_ms, "error": e.message}
+            return {"at_ms": at_ms, "error": self._error_of(steps, caller)}
+
+        return await self._read(request["mode"], caller, check)
+
+    async def preview_purge(self, peer: Peer, request: PurgeRequest, caller: Caller | None) -> PurgeReport:
+        check_arguments(request)
+        command = PurgeVersions(**decode_fields(PurgeVersions, request["command"], "command"))
+
+        def describe(can: Authorizer) -> PurgeReport:
+            self._require(caller, can, command.may_write, command.name)
+            self._check_past(command.version or 0)
+            report = previews.describe_purge(self._node.tables, command, can)
+            if report["count"] and report["needs_exact"]:
+                self._node.level.check(command.kind, {"is_exact": True})
+            return report
+
+        return await self._read(request["mode"], caller, describe)
+
+    async def _read(self, mode: str, caller: Caller | None, read: Callable[[Authorizer], T]) -> T:
+        """Return `read(can)`, which may pause like a command. Each of its steps runs between commands."""
+        node = self._node
+        await node.barrier(mode)
+        results: list[T] = []
+        async with self._previews:
+            while not results:
+                resume: pacing.Resume | None = partial(pacing.start, lambda: results.append(read(node.can(caller))))
+                try:
+                    while resume is not None:
+                        await get_scheduler().wait_turn()
+                        await node.watches.until_fully_applied()
+                        resume = resume()
+                except Compiling as compiling:
+                    await asyncio.shield(compiling.done)
+        return results[0]
+
+    def _prepare(self, request: UndoRequest, caller: Caller | None, can: Authorizer) -> tuple[UndoWrite, UndoReport]:
+        """Plan, authorize and validate an undo. Raises RostraError."""
+        node = self._node
+        tables = node.tables
+        checked_at = node.store.index
+        index = request["index"]
+        node.level.check(UndoWrite.kind, {})
+        self._check_past(index)
+        plan = plan_undo(tables, index)
+        _check_visible(plan, index, can)
+        self._authorize(plan.objects, caller, can)
+        is_replicated = any(step.is_replicated(tables) for step in paced(plan.steps))
+        if is_replicated and node.followed and not node.is_unconnected:
+            raise Conflict(
+                "this write was replicated from the primary datacenter, so undo it there."
+                f" To find its index: rostra history list -datacenter={node.followed}"
+            )
+        command = UndoWrite(index, checked_at, request["is_partial"] is True, is_replicated, previews.key_prefix(plan))
+        if tables.migration.rows:
+            check_home(tables, command, is_of_client=True, is_of_copier=False)
+        report = previews.describe_undo(tables, plan, can)
+        report["error"] = self._error_of(plan.steps, caller)
+        return command, report
+
+    def _check_past(self, index: int) -> None:
+        if type(index) is not int:
+            raise BadRequest("an index must be a whole number")
+        if index > self._node.store.index:
+            raise BadRequest(f"index {index} is in the future")
+
+    def _require(
+        self, caller: Caller | None, can: Authorizer, allowed: Callable[[Authorizer], bool], name: str
+    ) -> None:
+        if can is not EVERYTHING and not allowed(can):
+            raise self._node.refused(caller, can, allowed, name)
+
+    def _authorize(self, steps: Sequence[Step], caller: Caller | None, can: Authorizer) -> None:
+        for step in paced(steps, 2):
+            self._require(caller, can, partial(previews.may_take, step), step.wanted.title)
+
+    def _error_of(self, steps: Sequence[Step], caller: Caller | None) -> str:
+        """Return the reason why ordinary writes could not make these changes, or ""."""
+        node = self._node
+        try:
+            previews.validate(node.tables, steps)
+            for command in (policy_command(step) for step in paced(steps) if step.kind == POLICY):
+                if node.tokens is not None and caller is not None:
+                    check_lockout(command, node.tokens.accessor(caller), node.tables, node.tokens, node.wall_ms())
+                if isinstance(command, SetPolicy) and command.is_large():
+                    node.level.check_replicated("a policy of this size", LARGE_RULES_LEVEL)
+        except (BadRequest, Conflict) as e:
+            return e.message
+        return ""
+
+
+def _check_visible(plan: UndoPlan, index: int, can: Authorizer) -> None:
+    """Raise unless the caller may read all objects. A write that is entirely hidden looks like no write at all."""
+    visible = [previews.may_see(step, can) for step in paced(plan.objects, 2)]
+    if not any(visible):
+        raise not_recorded(
+            f"the history has no write at index {index} that this token may read. Either the write is too old, or it"
+            " changed no configuration entry, intention, policy or key with history"
+        )
+    if not all(visible):
+        raise Denied(f"{DENIED}: the write at index {index} also changed objects that this token may not read")
