@@ -165,6 +165,12 @@ class PolicyAuthorizer:
         allowed = self.default_allow if covers is None else verb in _ALLOWS[covers.level]
         return allowed and all(verb in _ALLOWS[grant.level] for grant in _below(policies, prefix))
 
+    def obstacle(self, verb: str, resource: str, prefix: str) -> Grant | None:
+        """Return a rule that refuses `verb` below `prefix`, and that no added rule for `prefix` would override."""
+        refusing = (one for one in _below(self._of.get(resource, ()), prefix) if verb not in _ALLOWS[one.level])
+        found = (one for one in refusing if one.level == "deny" or (one.name, one.is_prefix) != (prefix, True))
+        return min(found, key=lambda one: one.name, default=None)
+
     key_read = _may("read", "key")
     key_write = _may("write", "key")
     key_read_all = _may_all("read", "key")

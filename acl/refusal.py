@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from rostra.acl.authorizer import DENIED, Authorizer
+from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.required_permissions import RecordingAuthorizer
 from rostra.acl.rules import SINGLE, Grant
 
@@ -24,5 +25,8 @@ def refusal(who: str, can: Authorizer, allowed: Callable[[Authorizer], bool], as
     resource, verb, *all_below = question.split("_")
     is_told = name in asked
     on = f' on "{name}"' if is_told and resource not in SINGLE else ""
+    lacks = f"{DENIED}: {who} lacks permission '{resource}:{verb}'{on}"
+    if all_below and is_told and isinstance(can, PolicyAuthorizer) and (grant := can.obstacle(verb, resource, name)):
+        return f"{lacks}, because of its rule {grant.rule}"
     rule = Grant(resource, name if is_told else "…", bool(all_below), verb).rule
-    return f"{DENIED}: {who} lacks permission '{resource}:{verb}'{on}, which a policy with {rule} grants"
+    return f"{lacks}, which a policy with {rule} grants"

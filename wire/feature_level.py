@@ -47,6 +47,8 @@ from typing import Any, NamedTuple
 #:    Progress chunks before the status of a read of another datacenter.
 #:    The query `catalog.counts`.
 #:    The `subject` of a login's token, which also follows the actor of the token's writes.
+#:    The command `history.undo`, the RPC methods of the history, and the extent of a write in its versions.
+#:    `is_exact` of `history.purge`. A restore keeps the prefixes that have history.
 LEVEL = 7
 #: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.timeline import LIST
+from rostra.cli.commands.undo import UNDO
 from rostra.cli.commands.versions import quoted, request
 from rostra.cli.errors import UsageError
 from rostra.cli.output import columns, say
@@ -66,6 +67,7 @@ def _limits(call: Call) -> None:
 
 COMMANDS = {
     "list": LIST,
+    "undo": UNDO,
     "enable": Command(
         "history enable [options] PREFIX",
         "Keep the earlier versions of keys with a prefix",

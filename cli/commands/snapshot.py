@@ -99,6 +99,7 @@ def _preview(call: Call, file: IO[bytes]) -> None:
     import tempfile
 
     from rostra.server.backup.verify import changes, look
+    from rostra.server.state.history.restoring import losses
     from rostra.server.state.resource import parts
 
     where = Path(tempfile.gettempdir())
@@ -120,6 +121,8 @@ def _preview(call: Call, file: IO[bytes]) -> None:
         say(f"Unchanged: {', '.join(same)}")
     for line in describe(compared.get("Sites", ())):
         say(line)
+    for line in losses(now.tables, saved.tables, keeps_replicated=bool(compared.get("KeepsDataOf"))):
+        note(line)
     if primary := compared.get("KeepsDataOf"):
         note(f"This datacenter keeps its current copy of the ACLs, entries and intentions of {primary}.")
     if compared.get("NeedsForce"):

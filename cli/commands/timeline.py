@@ -8,13 +8,14 @@ from typing import Any
 
 from rostra.cli.api import ApiError, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
+from rostra.cli.commands.versions import command_line, time_of
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import columns, note, say
 from rostra.runtime.escape import escape
 
 Entry = dict[str, Any]
 TIME_RANGE = (
-    Flag("since", "Only changes since this time: a duration before now, such as 1h or 7d, or an RFC 3339 time."),
+    Flag("since", "Only changes since this time: a duration such as 1h, a local time such as 21:10, or RFC 3339."),
     Flag("until", "Only changes up to this time, in the same forms as -since."),
 )
 _FLAGS = (*TIME_RANGE, Flag("n", "Show this many of the latest changes, at most 5000.", "whole", 200), FORMAT)
@@ -35,18 +36,22 @@ def check_time_range(call: Call) -> None:
             _get(call, path("rostra", "timeline"), {"since": "0", "stale": "1"})
 
 
+def time_range(call: Call) -> dict[str, str]:
+    return {flag: time_of(call, flag) for flag in ("since", "until") if call[flag]}
+
+
 def _show(
     call: Call, route: str, titles: list[str], cells: Callable[[Entry], list[str]], **filters: str
 ) -> list[Entry]:
     """Print the entries of a route. Return those that were printed as a table."""
-    query = {"since": call["since"], "until": call["until"], "limit": str(call["n"]), **filters}
+    query = {**time_range(call), "limit": str(call["n"]), **filters}
     with failing("Error reading the history"):
         found = _get(call, route, {name: value for name, value in query.items() if value})
     if call.print_if_json(found):
         return []
     entries: list[Entry] = found["Entries"]
     # Escape in a pipe too, because a check's output must not forge an entry.
-    rows = [[_seconds(entry["Time"]), *map(escape, cells(entry))] for entry in entries]
+    rows = [[entry["Time"], *map(escape, cells(entry))] for entry in entries]
     say(columns([["Time", *titles], *rows]) if rows else "No changes match, among those that your token may read.")
     if found["More"]:
         note(f"These are the latest {len(rows)} changes. For earlier ones, raise -n or use -until={entries[0]['Time']}")
@@ -97,29 +102,9 @@ def _list(call: Call) -> None:
     entries = _show(
         call, path("rostra", "timeline"), titles, _timeline_cells, service=call["service"], kind=call["kind"]
     )
-    if versioned := [entry for entry in entries if entry["Kind"] in _VERSIONED]:
-        note(f"To undo the change at {versioned[-1]['Index']}, begin with: {_preview_command(call, versioned[-1])}")
-
-
-def _preview_command(call: Call, entry: Entry) -> str:
-    """Return the command that previews the rollback of an entry. Its index is valid only in the same datacenter."""
-    import shlex
-
-    name = entry["Name"]
-    noun = {"key": "kv", "policy": "acl policy"}.get(entry["Kind"], "intention" if " => " in name else "config")
-    words = [f"-datacenter={call['datacenter']}"] if call["datacenter"] else []
-    words += ["-preview", f"-to={entry['Index'] - 1}"]
-    if noun == "kv":
-        is_tree = entry["Count"] > 1 or not name or name.endswith("/")
-        words += ["-recurse"] * is_tree + ["--"] * name.startswith("-") + [name]
-    elif noun == "intention":
-        words += ["--"] * name.startswith("-") + name.split(" => ", 1)
-    elif noun == "config":
-        kind, _, name = name.partition("/")
-        words += [f"-kind={kind}", f"-name={name}"]
-    else:
-        words.append(f"-name={name}")
-    return escape(f"rostra {noun} rollback {shlex.join(words)}")
+    if any(entry["Kind"] in _VERSIONED for entry in entries):
+        line = command_line(call, "history undo", "-preview", "INDEX")
+        note(f"To undo a change of keys, entries, intentions or a policy: {line}")
 
 
 HEALTH_HISTORY = Command(

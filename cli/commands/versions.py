@@ -6,7 +6,8 @@ import binascii
 import json
 import os
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 from urllib.parse import quote
@@ -23,6 +24,19 @@ _CHANGES_MAX = 100
 _VALUE_CHARS_MAX = 40
 #: An index that no cluster reaches, so the state at it is the current one.
 _NOW = "9" * 18
+#: The actions in the order in which they are shown, each with its past tense.
+_ACTIONS = {"delete": "deleted", "change": "changed", "create": "created", "skip": "skipped"}
+#: A longer list of changes is shown without diffs.
+_DIFFS_MAX = 5
+
+
+class Refused(Failed):
+    """The agent has refused a request with this HTTP status."""
+
+    def __init__(self, text: str, http_status: int) -> None:
+        super().__init__(joined(f"Error: {text}".split("\n")))
+        self.text = text
+        self.http_status = http_status
 
 
 class _Target(NamedTuple):
@@ -44,6 +58,10 @@ class _Noun(NamedTuple):
     max_args: int
     target: Callable[[Call], _Target]
 
+    @property
+    def diff(self) -> str:
+        return "compare" if self.command == "config" else "diff"  # `config diff` compares files with the cluster
+
 
 def quoted(name: str) -> str:
     return quote(os.fsencode(name), safe="/~")
@@ -55,8 +73,9 @@ def request(call: Call, method: str, path: str, query: Json | None = None) -> An
         raise UsageError("-stale applies only to reads")
     reply = call.client.request(method, f"/v1/rostra/{path}", query, None if method == "GET" else b"")
     if reply.status in (400, 409, 410):
-        raise Failed(joined(f"Error: {reply.text}".split("\n")))
-    if reply.status == 404 and call.client.find("/v1/rostra/history/status") is None:
+        raise Refused(reply.text, reply.status)
+    is_newer_route = path.startswith(("undo/", "purge/"))  # these never respond with 404 themselves
+    if reply.status == 404 and (is_newer_route or call.client.find("/v1/rostra/history/status") is None):
         raise Failed("Error: the agent is too old for this: upgrade it, or give another one with -http-addr")
     return call.client.decoded(reply)
 
@@ -90,11 +109,22 @@ def _policy(call: Call) -> _Target:
     return _Target(f"policy/{quoted(call[flag])}", {}, [f"-{flag}={call[flag]}"])
 
 
-def _rollback_line(noun: _Noun, call: Call, *flags: str) -> str:
+def command_line(call: Call, command: str, *words: str) -> str:
+    """Return a command for a hint. It names the same datacenter, because an index is valid only there."""
     import shlex
 
     datacenter = [f"-datacenter={call['datacenter']}"] if call["datacenter"] else []
-    return f"rostra {noun.command} rollback {shlex.join([*datacenter, *flags, *noun.target(call).words])}"
+    return escape(f"rostra {command} {shlex.join([*datacenter, *words])}")
+
+
+def time_of(call: Call, flag: str) -> str:
+    from rostra.cli.times import api_time
+
+    return api_time(flag, call[flag] or "")
+
+
+def _rollback_line(noun: _Noun, call: Call, *flags: str) -> str:
+    return command_line(call, f"{noun.command} rollback", *flags, *noun.target(call).words)
 
 
 def _history(noun: _Noun, call: Call) -> None:
@@ -110,8 +140,15 @@ def _history(noun: _Noun, call: Call) -> None:
         note(f"Changes up to index {found['Since']['Index']} are only partly kept, so their counts may be too low.")
     note(f"The history reaches back to index {found['Since']['Index']} ({found['Since']['Time']}).")
     if versions and versions[0]["Index"] > found["Since"]["Index"]:
-        flags = (f"-to={versions[0]['Index'] - 1}", f"-cas={versions[0]['Index']}")
-        note(f"To undo the last change: {_rollback_line(noun, call, *flags)}")
+        note(f"To undo the last change: {_undo_line(noun, call, versions[0]['Index'])}")
+
+
+def _undo_line(noun: _Noun, call: Call, index: int) -> str:
+    """Return the command that undoes a write. It is a rollback if undo is unavailable, as at a secondary."""
+    with suppress(Failed):
+        request(call, "GET", f"undo/{index}")
+        return command_line(call, "history undo", "-preview", str(index))
+    return _rollback_line(noun, call, f"-to={index - 1}", f"-cas={index}")
 
 
 def _no_versions(noun: _Noun, call: Call) -> str:
@@ -174,17 +211,23 @@ def _say_diff(lines: Iterable[str]) -> None:
 def _diff(noun: _Noun, call: Call) -> None:
     target = noun.target(call)
     path = f"history/{target.path}"
-    start = call["from"]
+    start = time_of(call, "from")
+    until = time_of(call, "to")
     if not start:
         if call["to"]:
             raise UsageError("-to needs -from")
         found = request(call, "GET", path, target.query)
         start = str(max([found["Since"]["Index"], *(one["Index"] - 1 for one in found["Versions"])]))
-    old, new = (
-        {item["Name"]: item for item in request(call, "GET", path, target.query | {"at": point})}
-        for point in (start, call["to"] or _NOW)
-    )
-    end = f"at {call['to']}" if call["to"] else "now"
+    try:
+        old, new = (
+            {item["Name"]: item for item in request(call, "GET", path, target.query | {"at": point})}
+            for point in (start, until or _NOW)
+        )
+    except Refused as e:
+        raise _with_hints(noun, call, e, noun.diff, "-from={}") from None
+    if old == new and call["from"]:
+        request(call, "GET", f"rollback/{target.path}", target.query | {"to": start})  # refuses a future index
+    end = f"at {until}" if until else "now"
     diffs = {
         name: list(_unified(old.get(name), new.get(name), f"{name} at {start}", f"{name} {end}"))
         for name in sorted(old | new)
@@ -199,83 +242,139 @@ def _rollback(noun: _Noun, call: Call) -> None:
     if not call["to"]:
         raise UsageError(f"-to is required; `rostra {noun.command} history` lists the indexes and times")
     path = f"rollback/{target.path}"
-    query = {**target.query, "to": call["to"]}
-    result = (
-        request(call, "GET", path, query)
-        if call["preview"]
-        else request(call, "PUT", path, query | {"cas": call["cas"]})
-    )
+    try:
+        result = preview = request(call, "GET", path, target.query | {"to": time_of(call, "to")})
+        if not call["preview"]:
+            result = request(call, "PUT", path, {**target.query, "to": preview["To"], "cas": call["cas"]})
+    except Refused as e:
+        raise _with_hints(noun, call, e, "rollback", "-preview", "-to={}") from None
     is_unchanged = not result.get("Changes") and not result.get("Changed")
     if is_unchanged and not request(call, "GET", f"history/{target.path}", target.query)["Versions"]:
         raise Failed(f"Nothing was rolled back. {_no_versions(noun, call)}")
     if call.print_if_json(result):
         return
+    point = preview["To"]
+    if point.isdigit():
+        point = f"index {point} (as of {preview['Time']})" if preview.get("Time") else f"index {point}"
+    counts = Counter(change["Action"] for change in preview["Changes"])
     if is_unchanged:
-        say(f"Nothing to roll back: nothing differs from the state at {call['to']}.")
+        say(f"Nothing to roll back: nothing differs from the state at {point}.")
     elif call["preview"]:
-        _show_changes(result["Changes"], call["to"])
-        flags = (f"-to={result['To']}", f"-cas={result['CAS']}")
-        say(f"Nothing was changed. To apply this: {_rollback_line(noun, call, *flags)}")
+        say(f"Rollback to {point}: {counted(counts, is_done=False)}.")
+        _show_preview(noun, call, preview)
     else:
         undo = f"-to={result['UndoIndex']}"
         # Only for keys is the index of the rollback itself known.
         guard = f"-cas={result['UndoIndex'] + 1}" if noun.command == "kv" else "-preview"
         what = f"{result['Changed']} keys" if result["Changed"] > 1 else f"1 {noun.what}"
-        say(f"Rolled back {what}.", f"To undo this: {_rollback_line(noun, call, undo, guard)}")
+        meanwhile = "" if result["Changed"] == counts.total() else ", apart from keys that were written meanwhile"
+        say(f"Rolled back {what}.", f"Back at {point}: {counted(counts, is_done=True)}{meanwhile}.")
+        say(f"To undo this: {_rollback_line(noun, call, undo, guard)}")
 
 
-def _show_changes(changes: list[Json], point: str) -> None:
-    """Print a preview. Raises Failed if a lock would prevent the rollback."""
-    deletions_first = sorted(changes, key=lambda change: ("delete", "change", "create").index(change["Action"]))
-    for change in deletions_first[:_CHANGES_MAX]:
-        say(f"{change['Action']}  {escape(change['Name'])}")
-        if "To" in change:
-            _say_diff(_unified({"Value": change["From"]}, {"Value": change["To"]}, "now", f"at {point}"))
-    if len(changes) > _CHANGES_MAX:
-        say(f"... and {len(changes) - _CHANGES_MAX} more; -format=json lists all")
-    if len(changes) > 1:
-        counts = Counter(change["Action"] for change in deletions_first)
-        say("In total: " + ", ".join(f"{count} to {action}" for action, count in counts.items()))
+def _with_hints(noun: _Noun, call: Call, error: Refused, verb: str, *flags: str) -> Failed:
+    """Add the commands that get around a refusal. In `flags`, `{}` stands for the oldest index that is kept."""
+    target = noun.target(call)
+    lines = [error.text]
+    if error.http_status == 410:
+        with suppress(Failed):
+            oldest = request(call, "GET", f"history/{target.path}", target.query)["Since"]["Index"]
+            request(call, "GET", f"rollback/{target.path}", {**target.query, "to": oldest})
+            line = command_line(call, f"{noun.command} {verb}", *(flag.format(oldest) for flag in flags), *target.words)
+            lines.append(f"For the oldest state that is kept: {line}")
+    if verb == "rollback" and error.http_status != 400 and (noun.command == "config" or "recurse" in target.query):
+        lines.append(_undo_instead(call))
+    return Refused("\n".join(lines), error.http_status)
+
+
+def _undo_instead(call: Call) -> str:
+    return f"To undo exactly one write instead, begin with: {command_line(call, 'history list').strip()}"
+
+
+def _show_preview(noun: _Noun, call: Call, preview: Json) -> None:
+    """Print the changes of a rollback, and how to apply them. Raises Failed if a lock would prevent the rollback."""
+    changes = sorted(preview["Changes"], key=lambda change: list(_ACTIONS).index(change["Action"]))
+    show_changes(changes, len(changes), f"at {preview['To']}")
     if locked := [change["Name"] for change in changes if change["Locked"]]:
-        raise Failed(f"The rollback would be refused, because these keys are locked: {', '.join(locked[:10])}")
+        refusal = f"The rollback would be refused, because these keys are locked: {', '.join(locked[:10])}"
+        raise Failed(joined([refusal, _undo_instead(call)]))
+    if preview.get("Error"):  # no failure, because a token that may only read may preview
+        say(*f"The rollback would be refused: {preview['Error']}".split("\n"), _undo_instead(call))
+    else:
+        flags = (f"-to={preview['To']}", f"-cas={preview['CAS']}")
+        say(f"Nothing was changed. To apply this: {_rollback_line(noun, call, *flags)}")
+
+
+def counted(counts: Mapping[str, int], *, is_done: bool) -> str:
+    """Return the numbers of objects by action, beginning with the deletions."""
+    words = _ACTIONS if is_done else {action: f"to {action}" for action in _ACTIONS}
+    return ", ".join(f"{counts[action]} {word}" for action, word in words.items() if counts.get(action))
+
+
+def show_changes(changes: list[Json], total: int, point: str) -> None:
+    for change in changes[:_CHANGES_MAX]:
+        say(f"{change['Action']}  {escape(change['Name'])}")
+        if "To" in change and total <= _DIFFS_MAX:
+            _say_diff(_unified({"Value": change["From"]}, {"Value": change["To"]}, "now", point))
+    if total > _CHANGES_MAX:
+        say(f"... and {total - _CHANGES_MAX} more; -format=json lists {len(changes)}")
 
 
 def _purge(noun: _Noun, call: Call) -> None:
     target = noun.target(call)
     if call["all"] == (call["version"] is not None):
         raise UsageError("give either -version=INDEX or -all")
-    count = request(call, "DELETE", f"history/{target.path}", {**target.query, "version": call["version"]})["Purged"]
-    if not count:
-        raise Failed("Error: no earlier version matches. To purge the current value, overwrite or delete it first")
-    say(f"Purged {count} version{'s' * (count > 1)} in this datacenter.")
-    note(
-        "The servers' Raft and audit log files, saved snapshots and other datacenters may still hold the value."
-        " If it is a secret, replace it."
-    )
+    method, route = ("GET", "purge") if call["preview"] else ("DELETE", "history")
+    report = request(call, method, f"{route}/{target.path}", {**target.query, "version": call["version"]})
+    if not (count := report["Purged"]):
+        raise Failed(
+            "Error: no earlier version matches. To purge the current value, overwrite or delete it first."
+            f" To list the exact indexes: {command_line(call, f'{noun.command} history', *target.words)}"
+        )
+    say(f"{'Would purge' if call['preview'] else 'Purged'} {count} version{'s' * (count > 1)} in this datacenter.")
+    _show_versions(report.get("Versions", []), count)
+    if report.get("Copies"):
+        say("The same value remains in:")
+        _show_versions(report["Copies"], report["Remaining"])
+    if call["preview"]:
+        flag = "-all" if call["all"] else f"-version={call['version']}"
+        say(f"Nothing was changed. To apply this: {command_line(call, f'{noun.command} purge', flag, *target.words)}")
+    else:
+        note(
+            "The servers' Raft and audit log files, saved snapshots and other datacenters may still hold the value."
+            " If it is a secret, replace it."
+        )
 
 
-_POINT = "an index, a time such as 2026-03-01T03:00:00Z, or a duration before now such as 90m"
+def _show_versions(versions: list[Json], total: int) -> None:
+    for one in versions[:_CHANGES_MAX]:
+        say(f"  version {one['Index']} of {escape(one['Name'])} ({'current' if one['Current'] else one['Time']})")
+    if len(versions) > _CHANGES_MAX:
+        say(f"  ... and {total - _CHANGES_MAX} more")
+
+
+_POINT = "an index, a duration before now such as 90m, or a time such as 21:10 or 2026-03-01T03:00:00Z"
 _DIFF_FLAGS = (
     Flag("from", f"The earlier state: {_POINT}. Default: before the last change."),
     Flag("to", "The later state, in the same forms. Needs -from. Default: now."),
 )
 _ROLLBACK_FLAGS = (
-    Flag("to", f"The state to restore: {_POINT}. To undo the change at index N, give N minus 1. Required."),
+    Flag("to", f"The state to restore: {_POINT}. Required."),
     Flag("preview", "Show what would change, and change nothing.", "switch"),
     Flag("cas", "Refuse to undo a change that was made after this index. -preview prints it.", "whole"),
 )
 _PURGE_FLAGS = (
-    Flag("version", "Index of the version to purge.", "whole"),
+    Flag("version", "Exact index at which the version was written.", "whole"),
+    Flag("preview", "List the versions, and erase nothing.", "switch"),
     Flag("all", "Purge all earlier versions.", "switch"),
 )
 
 
 def _commands(noun: _Noun) -> dict[str, Command]:
     one = f"{'an' if noun.what[0] in 'aeiou' else 'a'} {noun.what}"
-    diff = "compare" if noun.command == "config" else "diff"  # `config diff` compares files with the cluster
     table = (
         ("history", f"List the versions of {one}, and who wrote them", _history, (FORMAT,), ""),
-        (diff, f"Compare two versions of {one}", _diff, (*_DIFF_FLAGS, FORMAT), " -from=1h"),
+        (noun.diff, f"Compare two versions of {one}", _diff, (*_DIFF_FLAGS, FORMAT), " -from=1h"),
         ("rollback", f"Restore an earlier version of {one}", _rollback, (*_ROLLBACK_FLAGS, FORMAT), " -to=1h -preview"),
         ("purge", f"Erase earlier versions of {one}", _purge, _PURGE_FLAGS, " -version=812"),
     )

@@ -81,7 +81,7 @@ class Query:
     def _changes_key(self, kind: str, args: dict[str, Any]) -> bool:
         """Return whether a command affects the key in `name`, or a key that begins with it."""
         field, equals, _ = self.name.partition("=")
-        if not kind.startswith("kv.") or (equals and field != "key"):
+        if not kind.startswith(("kv.", "history.undo")) or (equals and field != "key"):
             return False
         key = self.name.removeprefix("key=")
         if isinstance(prefix := args.get("prefix"), str):
@@ -139,6 +139,8 @@ def _names(args: dict[str, Any]) -> Iterator[str]:
             yield from (f"{name}.{one}" for one in _names(value))
     for accessor in args.get("accessors", ()):
         yield f"accessor={accessor[:_TEXT_CHARS_MAX]}"
+    if "write_index" in args:
+        yield f"index={args['write_index']}"
     for entry in args.get("writes", ()):
         yield f"write={entry['Kind']}/{entry['Name']}"
     for title in args.get("deletes", ()):

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from dataclasses import astuple
 from functools import partial
 from typing import TypeVar
-
-from rostra.server.node.compiled_policies import Compiling
 
 from rostra.acl.authorizer import DENIED, EVERYTHING, Authorizer
 from rostra.server.node.home import check_home
 from rostra.server.node.lockout import check_lockout
+from rostra.server.node.policies import Compiling
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import checked_by_handler, handle, method_table
@@ -27,7 +27,6 @@ from rostra.server.state.history.versions import POLICY
 from rostra.server.state.pacing import paced
 from rostra.wire.bounds import check_arguments
 from rostra.wire.caller import Caller
-from rostra.wire.codec import decode_fields
 from rostra.wire.errors import BadRequest, Conflict, Denied
 from rostra.wire.methods.history import (
     HISTORY_CHECK_ROLLBACK,
@@ -76,7 +75,7 @@ class HistoryMethods:
 
     async def check_rollback(self, peer: Peer, request: RollbackRequest, caller: Caller | None) -> RollbackCheck:
         check_arguments(request)
-        selection = Selection(**decode_fields(Selection, request["selection"], "selection"))
+        selection = _selection(request["selection"])
         point = Point(*request["point"])
 
         def check(can: Authorizer) -> RollbackCheck:
@@ -94,7 +93,7 @@ class HistoryMethods:
 
     async def preview_purge(self, peer: Peer, request: PurgeRequest, caller: Caller | None) -> PurgeReport:
         check_arguments(request)
-        command = PurgeVersions(**decode_fields(PurgeVersions, request["command"], "command"))
+        command = PurgeVersions(*astuple(_selection(request["selection"])), version=request["version"])
 
         def describe(can: Authorizer) -> PurgeReport:
             self._require(caller, can, command.may_write, command.name)
@@ -170,12 +169,20 @@ class HistoryMethods:
             previews.validate(node.tables, steps)
             for command in (policy_command(step) for step in paced(steps) if step.kind == POLICY):
                 if node.tokens is not None and caller is not None:
-                    check_lockout(command, node.tokens.accessor(caller), node.tables, node.tokens, node.wall_ms())
+                    accessor, _ = node.tokens.author(caller)
+                    check_lockout(command, accessor, node.tables, node.tokens, node.wall_ms())
                 if isinstance(command, SetPolicy) and command.is_large():
                     node.level.check_replicated("a policy of this size", LARGE_RULES_LEVEL)
         except (BadRequest, Conflict) as e:
             return e.message
         return ""
+
+
+def _selection(fields: Sequence[object]) -> Selection:
+    match fields:
+        case (str(kind), str(name), str(source), bool(is_prefix)):
+            return Selection(kind, name, source, is_prefix)
+    raise BadRequest("a selection has a kind, a name, a source and a switch")
 
 
 def _check_visible(plan: UndoPlan, index: int, can: Authorizer) -> None:

@@ -38,9 +38,9 @@ DB = {"Kind": "service-intentions", "Name": "db"}
 def cli(capsys: pytest.CaptureFixture[str]) -> Cli:
     """Runs a command line, checks its exit status, and returns its output."""
 
-    async def run(api: Api, line: str, status: int = 0) -> str:
+    async def run(api: Api, line: str, status: int = 0, token: str = MANAGEMENT_TOKEN) -> str:
         capsys.readouterr()
-        words = [*shlex.split(line), f"-http-addr={api.host}:{api.port}", f"-token={MANAGEMENT_TOKEN}"]
+        words = [*shlex.split(line), f"-http-addr={api.host}:{api.port}", f"-token={token}"]
         found = await asyncio.to_thread(main, words)
         output = "".join(capsys.readouterr())
         assert found == status, output
@@ -50,7 +50,13 @@ def cli(capsys: pytest.CaptureFixture[str]) -> Cli:
 
 
 def suggested(output: str) -> str:
-    return str(re.findall(r": rostra (.* rollback .*)", output)[0])
+    return str(re.findall(r": rostra (.* (?:rollback|undo) .*)", output)[0])
+
+
+def rollback_of(history: str, output: str) -> str:
+    """Return the rollback of the newest version in the output of the command `history`."""
+    index = int(output.splitlines()[1].split()[0])
+    return history.replace("history", f"rollback -to={index - 1} -cas={index}")
 
 
 async def call(api: Api, method: str, path: str, token: str = MANAGEMENT_TOKEN) -> Any:
@@ -78,12 +84,14 @@ async def test_deleted_tree_is_explained_and_undone(tmp_path: Path, cli: Cli) ->
         assert re.search(r"deleted +deploy token at \S+ +2 keys under 'app/'", listed)
         assert "one\\x1b[2J" in await cli(api, "kv history app/a")
         assert "-two\n-(flags: 3)" in await cli(api, "kv diff -recurse app/")
-        preview = await cli(api, suggested(listed) + " -preview")
+        assert "2 to create" in await cli(api, suggested(listed))
+        rollback = rollback_of("kv history -recurse app/", listed)
+        preview = await cli(api, rollback + " -preview")
         assert "2 to create" in preview
         await manage(api, "PUT", "kv/app/later", b"")
         assert "'app/later' was changed again" in await cli(api, suggested(preview), 1)
-        assert "'app/later' was changed again" in await cli(api, suggested(listed), 1)
-        unconditional = re.sub(r"-cas=\d+", "", suggested(listed))
+        assert "'app/later' was changed again" in await cli(api, rollback, 1)
+        unconditional = re.sub(r"-cas=\d+", "", rollback)
         done = await cli(api, unconditional)
         assert await cli(api, "kv export") == before
         await cli(api, suggested(done))
@@ -95,7 +103,7 @@ async def test_deleted_tree_is_explained_and_undone(tmp_path: Path, cli: Cli) ->
             "kv rollback -to=7d app/a": "reaches back only to index",
             "kv rollback -to=999999 app/a": "in the future",
             "kv rollback -to=2999-01-01T00:00:00Z app/a": "in the future",
-            "kv rollback -to=yesterday app/a": "give an index",
+            "kv rollback -to=someday app/a": "is not a time",
             "kv rollback -recurse -to=1s ap": "not enabled",
             "kv purge -version=1 app/a": "no earlier version",
             "history limits -versions=0": "between 1 and 1000",
@@ -113,7 +121,7 @@ async def test_entries_intentions_and_policies_are_rolled_back_like_other_writes
     async with acl_cluster(tmp_path) as (_, (api,)):
 
         async def undo(history: str, status: int = 0) -> str:
-            return await cli(api, suggested(await cli(api, history)), status)
+            return await cli(api, rollback_of(history, await cli(api, history)), status)
 
         await manage(
             api,
@@ -191,9 +199,10 @@ async def test_permissions_and_ownership_across_a_link(tmp_path: Path, cli: Cli)
                     route.method == "GET" and "app/" not in reply.text and re.search("recurse|status", url)
                 ), url
                 reply = await call(api, route.method, url, reader)
-                changes_nothing = route.method == "GET" or "rollback/policy" in url
+                changes_nothing = (route.method == "GET" and "purge" not in url) or "rollback/policy" in url
                 assert reply.status == (200 if changes_nothing else 403), (url, reply.text)
-                assert not re.search('hidden/?"|AccessorID":|MaxBytes', reply.text), url
+                without_own_rule = re.sub("its rule .*?}", "", reply.text)
+                assert not re.search('hidden/?"|AccessorID":|MaxBytes', without_own_rule), url
         created = (await manage(dc2, "GET", "rostra/history/policy/reader?dc=dc1"))["Versions"][0]
         assert created["Actor"]["Description"]
         assert (
@@ -204,6 +213,14 @@ async def test_permissions_and_ownership_across_a_link(tmp_path: Path, cli: Cli)
 
         listed = await cli(dc2, "intention history web db")
         assert "datacenter dc1" in listed
+        refused = await cli(dc2, f"history undo {listed.splitlines()[1].split()[0]}", 1)
+        at_primary = await cli(dc2, refused.partition(": rostra ")[2])
+        index = re.findall(r"(\d+) +intention", at_primary)[-1]
+        done = await cli(dc2, suggested(await cli(dc2, suggested(at_primary).replace("INDEX", index))))
+        assert (await manage(dc1, "GET", EXACT))["Action"] == "allow"
+        await cli(dc2, suggested(done))
+        await sites.converged("dc2")
+        listed = await cli(dc2, "intention history web db")
         await cli(dc2, suggested(listed))
         assert (await manage(dc1, "GET", EXACT))["Action"] == "allow"
         await cli(dc2, suggested(await cli(dc2, "config history -kind=service-intentions -name=db")))

@@ -26,15 +26,14 @@ HISTORY_PREVIEW_UNDO = ReadMethod[UndoRequest, UndoReport]("history.preview-undo
 HISTORY_UNDO = Method[UndoRequest, UndoReport]("history.undo")
 
 #: `selection` has the fields of a `Selection`, and `point` those of a `Point`.
-RollbackRequest = TypedDict("RollbackRequest", {"selection": dict[str, object], "point": Sequence[int], "mode": str})
+RollbackRequest = TypedDict("RollbackRequest", {"selection": RowFields, "point": Sequence[int], "mode": str})
 #: `at_ms` is the time of the objects' last change up to the point. `error` says why the rollback would be refused.
 RollbackCheck = TypedDict("RollbackCheck", {"at_ms": int, "error": str})
 HISTORY_CHECK_ROLLBACK = ReadMethod[RollbackRequest, RollbackCheck]("history.check-rollback")
 
 #: An object's name, a version's index and time, and whether it is the current version.
 Version = tuple[str, int, int, bool]
-#: `command` has the fields of `PurgeVersions`.
-PurgeRequest = TypedDict("PurgeRequest", {"command": dict[str, object], "mode": str})
+PurgeRequest = TypedDict("PurgeRequest", {"selection": RowFields, "version": int | None, "mode": str})
 
 
 class PurgeReport(TypedDict):

@@ -74,7 +74,7 @@ class ObjectHistory:
             return {"Value": entry and show(entry), "Flags": 0}
         if not rows or rows[0].is_purged:
             return {"Value": None, "Flags": 0}
-        return {"Value": _value(self.selection.of_kind, rows[0]), "Flags": rows[0].flags}
+        return {"Value": shown_value(self.selection.of_kind, rows[0]), "Flags": rows[0].flags}
 
     async def listed(self) -> list[Json]:
         """Return the versions for the API, newest first and without actors."""
@@ -121,7 +121,7 @@ def intentions_entry(rows: list[VersionRow]) -> Json | None:
     return entry | {"Sources": tuple(sources)} if sources else None
 
 
-def _value(kind: str, row: VersionRow) -> object:
+def shown_value(kind: str, row: VersionRow) -> object:
     if row.value is None:
         return None
     if kind == KV:
@@ -131,6 +131,8 @@ def _value(kind: str, row: VersionRow) -> object:
         return show(fields)
     if kind == POLICY:
         return {"ID": row.name, **fields}
+    if "Source" not in fields:  # the fields that the sources share
+        return fields
     source = dict(fields["Source"])
     names = {"SourceName": source.pop("Name"), "SourcePeer": source.pop("Peer", ""), "DestinationName": row.title}
     return {name: value for name, value in (names | source | {"Meta": fields.get("Meta")}).items() if value}

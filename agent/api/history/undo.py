@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rostra.agent.api.history.objects import shown_value
-from rostra.agent.api.history.versions import NUMBER, route
+from rostra.agent.api.history.versions import NUMBER, TIMEOUT_S, route
 from rostra.agent.context import Agent
 from rostra.agent.http.read_options import read_options
 from rostra.agent.http.revocations import SOME_ACCESS
@@ -23,7 +23,7 @@ _NAMED_MAX = 10
 async def preview(request: Request, agent: Agent) -> Response:
     """Lists what an [undo](history.md#undo) would change and skip. It is authorized and validated like the undo."""
     asked = UndoRequest(index=_index(request), is_partial=False, mode=read_options(request, agent).mode)
-    report = await agent.servers.call(HISTORY_PREVIEW_UNDO, asked, caller=request.caller)
+    report = await agent.servers.call(HISTORY_PREVIEW_UNDO, asked, caller=request.caller, timeout_s=TIMEOUT_S)
     return json_response(await _shown(asked, report))
 
 
@@ -33,7 +33,7 @@ async def undo(request: Request, agent: Agent) -> Response:
         raise BadRequest("partial must be true or false")
     is_partial = request.query.has("partial") and request.query.get("partial") != "false"
     asked = UndoRequest(index=_index(request), is_partial=is_partial, mode="default")
-    report = await agent.servers.call(HISTORY_UNDO, asked, caller=request.caller)
+    report = await agent.servers.call(HISTORY_UNDO, asked, caller=request.caller, timeout_s=TIMEOUT_S, once=True)
     if report["error"]:
         raise Conflict(f"nothing was undone: {report['error']}")
     if report["skipped"] and not report["undo_index"]:

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import re
 import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import astuple
 from functools import wraps
 
 from rostra.agent.api.history import trees
@@ -13,9 +16,12 @@ from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.parameters import MODES, parameters
 from rostra.agent.http.permissions import at_servers
+from rostra.agent.http.read_options import read_options
 from rostra.agent.http.routing import Handler, Request, Response, Route, json_response
 from rostra.agent.http.time_range import time_ms
 from rostra.mesh.entries import INTENTIONS, kind_named
+from rostra.mesh.fields import Json
+from rostra.runtime.sliced import paced
 from rostra.server.state.history.commands import PurgeVersions
 from rostra.server.state.history.points import Point
 from rostra.server.state.history.rollback import RollbackKey, RollbackTree
@@ -25,11 +31,20 @@ from rostra.server.state.kv import GetKey
 from rostra.server.state.rows import KVRow, read_row
 from rostra.wire.durations import format_time
 from rostra.wire.errors import BadRequest, Conflict, RostraError
+from rostra.wire.methods.history import (
+    HISTORY_CHECK_ROLLBACK,
+    HISTORY_PREVIEW_PURGE,
+    PurgeRequest,
+    RollbackRequest,
+    Version,
+)
 from rostra.wire.reasons import Reason
 
 NUMBER = re.compile("[0-9]{1,18}")
 #: How far a time may be ahead of this agent's clock. The leader's clock dates the versions.
 _CLOCK_SKEW_MS = 60_000
+#: The time limit of a preview or an undo, which a server interleaves with its other work.
+TIMEOUT_S = 60.0
 
 
 async def read(request: Request, agent: Agent) -> Response:
@@ -59,7 +74,62 @@ async def purge(request: Request, agent: Agent) -> Response:
     command = PurgeVersions(
         selection.of_kind, selection.name, selection.source, selection.is_prefix, number(request, "version")
     )
-    return json_response({"Purged": await agent.servers.write(command, caller=request.caller)})
+    report: Json = {}
+    with _unless_older_server():
+        report = await _purge_report(request, agent, "default")
+    if report.get("Purged") != 0:
+        report["Purged"] = await agent.servers.write(command, caller=request.caller)
+    return json_response(report)
+
+
+async def preview_purge(request: Request, agent: Agent) -> Response:
+    """Lists the versions that a purge would erase, and the equal values that would remain."""
+    return json_response(await _purge_report(request, agent, read_options(request, agent).mode))
+
+
+async def _purge_report(request: Request, agent: Agent, mode: str) -> Json:
+    asked = PurgeRequest(selection=astuple(_selection(request, agent)), version=number(request, "version"), mode=mode)
+    report = await agent.servers.call(HISTORY_PREVIEW_PURGE, asked, caller=request.caller, timeout_s=TIMEOUT_S)
+    return {
+        "Purged": report["count"],
+        "Versions": await _listed(report["versions"]),
+        "Remaining": report["copy_count"],
+        "Copies": await _listed(report["copies"]),
+    }
+
+
+async def _listed(versions: Sequence[Version]) -> list[Json]:
+    return [
+        {"Name": name, "Index": index, "Time": format_time(at_ms), "Current": is_current}
+        async for name, index, at_ms, is_current in paced(versions)
+    ]
+
+
+async def _check_rollback(request: Request, agent: Agent, point: Point, mode: str) -> Json:
+    """Return the `Time` and `Error` of a rollback's preview. Raises BadRequest for an index in the future."""
+    asked = RollbackRequest(selection=astuple(_selection(request, agent)), point=tuple(point), mode=mode)
+    at_ms = point.at_ms
+    error = ""
+    with _unless_older_server():
+        found = await agent.servers.call(HISTORY_CHECK_ROLLBACK, asked, caller=request.caller, timeout_s=TIMEOUT_S)
+        at_ms = at_ms or found["at_ms"]
+        error = found["error"]
+    return {"Time": format_time(at_ms) if at_ms else None, "Error": error}
+
+
+@contextmanager
+def _unless_older_server() -> Iterator[None]:
+    """Skip the rest of the block if a server does not know its RPC method."""
+    try:
+        yield
+    except RostraError as e:
+        if not _is_unknown(e):
+            raise
+
+
+def _is_unknown(error: RostraError) -> bool:
+    # Older servers give no reason when they refuse to pass an unknown method over a link.
+    return error.reason in (Reason.UNKNOWN_REQUEST, Reason.UNKNOWN_AT_SITE) or "cannot cross a link" in error.message
 
 
 async def preview(request: Request, agent: Agent) -> Response:
@@ -67,8 +137,12 @@ async def preview(request: Request, agent: Agent) -> Response:
     selection = _selection(request, agent)
     point = _point(request, "to")
     fixed = {"To": format_time(point.at_ms) if point.at_ms else str(point.at_index)}  # a duration would move on
-    if selection.is_tree:
-        return json_response(fixed | await trees.preview(request, selection, point))
+    changes = await (trees.preview if selection.is_tree else _preview_object)(request, selection, point)
+    checked = await _check_rollback(request, agent, point, read_options(request, agent).mode)
+    return json_response(fixed | changes | checked)
+
+
+async def _preview_object(request: Request, selection: Selection, point: Point) -> Json:
     history = await read_history(request, selection)
     wanted = history.shown(history.at(point))
     current = history.shown(history.current)
@@ -86,7 +160,7 @@ async def preview(request: Request, agent: Agent) -> Response:
         "From": current["Value"],
         "To": wanted["Value"],
     }
-    return json_response({**fixed, "CAS": history.last_change, "Changes": [] if wanted == current else [change]})
+    return {"CAS": history.last_change, "Changes": [] if wanted == current else [change]}
 
 
 async def rollback(request: Request, agent: Agent) -> Response:
@@ -98,6 +172,7 @@ async def rollback(request: Request, agent: Agent) -> Response:
         command = (RollbackTree if selection.is_tree else RollbackKey)(selection.name, *point, cas)
         changed, undo_index = await agent.servers.write(command, caller=request.caller)
     else:
+        await _check_rollback(request, agent, point, "default")
         changed, undo_index = await roll_back(request, agent, selection, point, cas)
     return json_response({"Changed": changed, "UndoIndex": undo_index})
 
@@ -162,7 +237,7 @@ def route(method: str, path: str, handler: Handler, names: str = "") -> Route:
         except RostraError as e:
             if e.reason is Reason.NOT_IN_HISTORY:
                 raise HttpError(410, e.message) from None
-            if e.reason in (Reason.UNKNOWN_REQUEST, Reason.UNKNOWN_AT_SITE):
+            if _is_unknown(e):
                 raise Conflict(f"history needs a newer version on all servers: upgrade them ({e.message})") from None
             raise
         if any(result.rows.hides for result in request.reads.results):
@@ -180,6 +255,7 @@ ROUTES = tuple(
     for method, action, handler, of_action in (
         ("GET", "history", read, "at"),
         ("DELETE", "history", purge, "version"),
+        ("GET", "purge", preview_purge, "version"),
         ("GET", "rollback", preview, "to"),
         ("PUT", "rollback", rollback, "to cas"),
     )

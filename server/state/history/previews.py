@@ -11,7 +11,8 @@ from itertools import islice
 from os.path import commonprefix
 
 from rostra.acl.authorizer import Authorizer
-from rostra.mesh.entries import INTENTIONS, errors_of_new_write, lines, may_write
+from rostra.mesh.entries import INTENTIONS, lines, may_write
+from rostra.mesh.unapplied import never_applied, refusals
 from rostra.server.state.config_entry import checked, whole_entry_row
 from rostra.server.state.cursors import scan_prefix
 from rostra.server.state.history.commands import PurgeVersions
@@ -78,8 +79,8 @@ def validate(tables: Tables, steps: Sequence[Step]) -> None:
     apply_steps(Tx(copy), steps)
     for key, old in paced(before.items(), _ENTRY_WORK):
         row = whole_entry_row(copy, key)
-        if row and (errors := errors_of_new_write(checked(row.entry), old.entry if old else None)):
-            raise BadRequest(lines(errors))
+        if row and (refused := refusals(never_applied(checked(row.entry)), never_applied(old.entry) if old else ())):
+            raise BadRequest(lines(one.refusal for one in refused))
 
 
 def key_prefix(plan: UndoPlan) -> str | None:

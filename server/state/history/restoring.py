@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from rostra.server.state.history.versions import (
     ALWAYS_RECORDED,
     CONFIG,
@@ -58,7 +60,7 @@ def adapt_history(new: Tables, old: Tables, index: int, at_ms: int, *, keeps_rep
     and partly restored, so their history begins again. Enabled prefixes stay enabled.
     """
     had_history = old.has_history
-    if keeps_replicated or not any(table.rows for table in new.all if table.part == "acl"):
+    if keeps_replicated or not _has_acls(new):
         _replace(new, old.versions[POLICY])
         if scope := old.scope_of(POLICY, ""):
             new.history_scopes.put((POLICY, ""), scope)
@@ -73,6 +75,29 @@ def adapt_history(new: Tables, old: Tables, index: int, at_ms: int, *, keeps_rep
     for prefix in old.history_prefixes if old.level >= UNDO_LEVEL else ():
         scope = new.scope_of(KV, prefix) or ScopeRow(KV, prefix, index, at_ms)
         new.history_scopes.put((KV, prefix), scope._replace(prefix=prefix))
+
+
+def losses(old: Tables, new: Tables, *, keeps_replicated: bool) -> Iterator[str]:
+    """Describe what a restore of the tables `new` does to the history, for its preview."""
+    lost = set()
+    for kind, log in old.versions.items():
+        if kind != POLICY or (_has_acls(new) and not keeps_replicated):
+            kept = new.versions[kind].by_age if kind == KV or not keeps_replicated else ()
+            lost |= {index for name, index in log.by_age if (name, index) not in kept}
+    if lost:
+        yield (
+            f"The history would lose {len(lost)} of its writes, which could then be neither listed nor undone."
+            " To keep their record, save the output of: rostra history list -n=5000 -format=json"
+        )
+    if prefixes := [repr(prefix) for prefix in old.history_prefixes if new.scope_of(KV, prefix) is None]:
+        yield (
+            f"The snapshot has no history for {', '.join(prefixes)}."
+            f" It stays enabled if the cluster has feature level {UNDO_LEVEL}, and begins again."
+        )
+
+
+def _has_acls(tables: Tables) -> bool:
+    return any(table.rows for table in tables.all if table.part == "acl")
 
 
 def _replace(tables: Tables, log: VersionLog) -> None:
