@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.versions import Json, Refused, command_line, counted, request, show_changes
-from rostra.cli.errors import Failed, UsageError
+from rostra.cli.errors import Failed
 from rostra.cli.output import joined, say
 from rostra.runtime.escape import escape
 
 
 def _undo(call: Call) -> None:
     if not call.args or not (call.args[0].isascii() and call.args[0].isdigit()):
-        raise UsageError("give the INDEX of a write. To list the writes: rostra history list")
+        raise Failed("Error: give the INDEX of a write. To list the writes: rostra history list")
     index = call.args[0]
     path = f"undo/{index}"
     if call["preview"]:

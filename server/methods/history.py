@@ -86,7 +86,7 @@ class HistoryMethods:
                 self._require(caller, can, selection.may_write, selection.name)
                 self._authorize(steps, caller, can)
             except Denied as e:
-                return {"at_ms": at_ms, "error": e.message}
+                return {"at_ms": at_ms, "error": e.message if steps else ""}
             return {"at_ms": at_ms, "error": self._error_of(steps, caller)}
 
         return await self._read(request["mode"], caller, check)

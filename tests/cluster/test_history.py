@@ -152,8 +152,9 @@ async def test_entries_intentions_and_policies_are_rolled_back_like_other_writes
             DB | {"JWT": {"Providers": [{"Name": "idp"}]}, "Sources": [{"Name": "web", "Action": "allow"}]},
         )
         await manage(api, "DELETE", EXACT)
-        assert "required a JWT" in await undo("intention history web db", 1)
-        await undo("config history -kind=service-intentions -name=db")
+        rollback = rollback_of("intention history web db", await cli(api, "intention history web db"))
+        assert "required a JWT" in await cli(api, f"{rollback} -preview")
+        await cli(api, suggested(await cli(api, rollback, 1)))
         assert "JWT" in await manage(api, "GET", "config/service-intentions/db")
 
         reader = await token_with(api, "reader", 'key "k" { policy = "read" }')

@@ -6,6 +6,7 @@ conditional on the object's ModifyIndex, which is read before the history, so it
 
 from __future__ import annotations
 
+import shlex
 from dataclasses import replace
 
 from rostra.acl.intention import split_source
@@ -27,6 +28,7 @@ from rostra.server.state.peer_intention import DeletePeerIntention, PeerIntentio
 from rostra.server.state.primary import is_site_entry
 from rostra.server.state.protocols import Command
 from rostra.server.state.rows import ConfigEntryRow, IntentionRow, read_row
+from rostra.wire.durations import format_time
 from rostra.wire.errors import BadRequest, Conflict
 
 
@@ -46,7 +48,7 @@ async def roll_back(
         command = _policy_command(rows[0], modify_index)
     elif selection.source:
         if rows[0].value is not None:
-            await _check_jwt(request, selection, point)
+            await check_jwt(request, selection, point)
         command = await _intention_command(request, rows[0], history.current[0], modify_index)
     else:
         command = await _entry_command(request, history, rows, modify_index)
@@ -122,15 +124,18 @@ async def _intention_command(request: Request, version: VersionRow, current: Ver
     )
 
 
-async def _check_jwt(request: Request, selection: Selection, point: Point) -> None:
+async def check_jwt(request: Request, selection: Selection, point: Point) -> None:
     """Refuse to restore one intention without the `JWT` that its entry required: it would allow more than it did."""
     for versions in (await read_history(request, replace(selection, source=""))).parts:
         if versions[0].name == intentions_name(selection.name):
             then = versions[0] if len(versions) == 1 else version_at(INTENTION, versions, point)
             if _has_jwt(then) and not _has_jwt(versions[-1]):
+                flags = [f"-datacenter={site}"] if (site := request.query.get("dc")) else []
+                flags += [f"-to={format_time(point.at_ms) if point.at_ms else point.at_index}"]
+                flags += [f"-kind={INTENTIONS}", f"-name={selection.name}"]
                 raise Conflict(
-                    f"{INTENTIONS}/{selection.name} required a JWT then, and does not now, so nothing was rolled back:"
-                    f" use `rostra config rollback -kind={INTENTIONS} -name={selection.name}`"
+                    f"{INTENTIONS}/{selection.name} required a JWT then, and does not now, so nothing was rolled back."
+                    f" To restore the whole entry: rostra config rollback {shlex.join(flags)}"
                 )
 
 

@@ -11,7 +11,7 @@ from functools import wraps
 
 from rostra.agent.api.history import trees
 from rostra.agent.api.history.objects import add_actors, read_history, read_reach
-from rostra.agent.api.history.rollback import roll_back
+from rostra.agent.api.history.rollback import check_jwt, roll_back
 from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.parameters import MODES, parameters
@@ -30,7 +30,7 @@ from rostra.server.state.history.versions import CONFIG, INTENTION, KV, POLICY, 
 from rostra.server.state.kv import GetKey
 from rostra.server.state.rows import KVRow, read_row
 from rostra.wire.durations import format_time
-from rostra.wire.errors import BadRequest, Conflict, RostraError
+from rostra.wire.errors import BadRequest, Conflict, Denied, RostraError
 from rostra.wire.methods.history import (
     HISTORY_CHECK_ROLLBACK,
     HISTORY_PREVIEW_PURGE,
@@ -139,6 +139,11 @@ async def preview(request: Request, agent: Agent) -> Response:
     fixed = {"To": format_time(point.at_ms) if point.at_ms else str(point.at_index)}  # a duration would move on
     changes = await (trees.preview if selection.is_tree else _preview_object)(request, selection, point)
     checked = await _check_rollback(request, agent, point, read_options(request, agent).mode)
+    if selection.source and any(change["To"] for change in changes["Changes"]):
+        try:
+            await check_jwt(request, selection, point)
+        except (Conflict, Denied) as e:
+            checked["Error"] = checked["Error"] or e.message
     return json_response(fixed | changes | checked)
 
 
