@@ -43,6 +43,8 @@ class ConsulHost:
         try:
             self.about = source.get(path("agent", "self"))
         except ApiError as e:
+            if e.code == 429 or e.code >= 500:
+                raise
             self.problems.append(f"cannot read the settings of Consul's agent: use a token with agent:read ({e.text})")
         self.debug_config: Json = self.about.get("DebugConfig") or {}
         self.data_dir: str = self.debug_config.get("DataDir") or ""
@@ -112,7 +114,7 @@ class ConsulHost:
                 default = self.source.with_token("").get(path("acl", "token", "self"))
                 tokens["default"] = "" if default["AccessorID"] == _ANONYMOUS else default["SecretID"]
             except ApiError as e:
-                if e.code >= 500:
+                if e.code == 429 or e.code >= 500:
                     self.problems.append(f"cannot ask Consul's agent for its default token: {e.text}")
         return {name: secret for name, secret in tokens.items() if secret}
 

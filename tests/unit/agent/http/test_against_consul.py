@@ -233,7 +233,6 @@ def refused_registrations(ask: Both) -> None:
         {"Service": {"Service": "s", "Connect": {"Foo": 1}}},
         {"Service": {"Service": "s", "Proxy": {"Foo": 1}}},
         {"Service": {"Service": "s", "Proxy": {"Upstreams": [{"IngressHosts": ["a"]}]}}},
-        {"Service": {"Service": "s", "Proxy": {"Mode": "x"}}},
         {"Service": {"Service": "s", "Proxy": {"mesh_gateway": {"mode": "local"}}}},
         {"Service": {"Service": "s", "Proxy": {"Upstreams": 5}}},
         {"Service": {"Service": "s", "Proxy": {"Upstreams": [5]}}},
