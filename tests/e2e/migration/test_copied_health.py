@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.migration.test_front import HOST, MANAGEMENT, Host, ask, ask_consul
+from tests.e2e.migration.test_front import HOST, MANAGEMENT, OF_CONSUL, UPSTREAM_PORT, Host, ask, ask_consul, mesh_call
 from tests.e2e.migration.test_front import namespace as namespace
 from tests.support.processes import Processes, dig_short, eventually
 from tests.support.real_consul import needs_consul
@@ -40,6 +40,38 @@ def test_health_depends_on_no_copied_token(namespace: None, processes: Processes
         for step in ("front", "attach", "follow"):
             host.migrate(step, "-undo")
         assert "rostra-migration" not in _acl_objects(host)
+
+
+def test_moved_sidecar_outlives_its_token_and_follows_central_settings(
+    namespace: None, processes: Processes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def expect_central(config: dict[str, int]) -> None:
+        def timeout_ms() -> object:
+            (row,) = host.ask("/v1/catalog/connect/web?merge-central-config")
+            return row["ServiceProxy"].get("Config", {}).get("local_connect_timeout_ms")
+
+        ask("PUT", "/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": config})
+        eventually("the entry applies", lambda: timeout_ms() == config.get("local_connect_timeout_ms"), 20)
+
+    monkeypatch.setitem(OF_CONSUL, "enable_central_service_config", True)
+    host = Host(processes, tmp_path)
+    token = ask("PUT", "/v1/acl/token", {"ServiceIdentities": [{"ServiceName": "web"}]})
+    proxy = {"Upstreams": [{"DestinationName": "web", "LocalBindPort": UPSTREAM_PORT}]}
+    sidecar = {"Proxy": proxy, "Check": {"TTL": "1h", "Status": "passing"}}
+    web = {"Name": "web", "Port": 8500, "Connect": {"SidecarService": sidecar}}
+    ask("PUT", f"/v1/agent/service/register?token={token['SecretID']}", web)
+    ask("PUT", "/v1/agent/service/register", {"Name": "gateway", "Kind": "mesh-gateway", "Port": 8443})
+    ask("POST", "/v1/connect/intentions", {"SourceName": "web", "DestinationName": "web", "Action": "allow"})
+    host.migrate("follow", *host.source)
+    host.migrate("attach", *host.source, *host.files)
+    assert host.ask("/v1/catalog/service/gateway")
+    expect_central({"local_connect_timeout_ms": 1234})
+    host.migrate("sidecar", "web")
+    expect_central({"local_connect_timeout_ms": 9999})
+    expect_central({})
+    ask("DELETE", f"/v1/acl/token/{token['AccessorID']}")
+    eventually("both clusters have deleted it", lambda: token["AccessorID"] not in _acl_objects(host))
+    eventually("the sidecar works", mesh_call)
 
 
 def _new_tokens(host: Host) -> list[Any]:

@@ -1,0 +1,74 @@
+"""Copied checks keep their results while Consul's agent cannot be read, and a stopped agent drains the host."""
+
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+
+from rostra.agent.front import liveness, services
+from rostra.agent.front.attachment import Attachment
+from rostra.agent.front.consul import ConsulAgent, tls_context
+from rostra.agent.registration.local import LocalAgent
+from tests.support.ports import kept_port
+
+WEB = {"ID": "web", "Service": "web", "Port": 80}
+CHECK = {"CheckID": "up", "ServiceID": "web", "Name": "up", "Notes": "", "Status": "passing", "Output": ""}
+
+
+@pytest.fixture
+async def host():
+    """Provide an attached host. Its Consul agent refuses every path that is not in `responses`."""
+    responses = {
+        "/v1/agent/services": {"web": WEB},
+        "/v1/agent/checks": {"up": CHECK},
+        "/v1/catalog/node/n": {"Services": {"web": WEB}},
+    }
+
+    async def respond(request):
+        return web.json_response(responses.get(request.path), status=200 if request.path in responses else 403)
+
+    local = LocalAgent(node="n", has_acls=True)
+    await local.start()
+    async with RawTestServer(respond) as server:
+        attachment = Attachment(f"http://127.0.0.1:{server.port}", "of-host")
+        consul = ConsulAgent(attachment, tls_context(attachment))
+        followed = services.FollowedServices(local, consul, attachment, AsyncMock())
+        await followed.copy()
+        yield SimpleNamespace(local=local, consul=consul, followed=followed, responses=responses)
+        await consul.close()
+    await local.stop()
+
+
+@pytest.mark.parametrize("left", [{}, {"/v1/agent/services": {}, "/v1/agent/checks": {}}], ids=["refused", "hidden"])
+async def test_checks_are_renewed_while_consul_cannot_be_read(host, monkeypatch, left):
+    renew = AsyncMock(wraps=host.local.set_ttl_status)
+    monkeypatch.setattr(host.local, "set_ttl_status", renew)
+    monkeypatch.setattr(services, "TTL_S", 0)
+    host.responses.clear()
+    host.responses.update(left)
+
+    await host.followed.copy()
+
+    renew.assert_awaited_once_with("up", "passing", "")
+    assert "rostra migrate attach" in host.followed.problems[0]
+
+
+async def test_host_token_registers_only_what_consuls_catalog_has_accepted(host):
+    host.responses["/v1/agent/services"] = {"web": WEB | {"Port": 81}, "db": {"ID": "db", "Service": "db"}}
+
+    await host.followed.copy()
+
+    assert [(one.row.id, one.row.port, one.token) for one in host.local.services.values()] == [("web", 80, "of-host")]
+
+
+async def test_only_a_stopped_agent_drains_the_host(host):
+    probes = liveness.Liveness(host.local, host.consul, host.followed.copy)
+    running = host.consul.address
+    host.responses.clear()
+    for address in (running, f"http://127.0.0.1:{kept_port()}", running):
+        host.consul.address = address
+        for _ in range(liveness.FAILED_PROBES_MAX + 1):
+            await probes.probe()
+        assert [check.row.status for check in host.local.checks_of("")] == ([] if address == running else ["critical"])
