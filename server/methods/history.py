@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from dataclasses import astuple
+from dataclasses import asdict
 from functools import partial
 from typing import TypeVar
 
@@ -17,7 +17,6 @@ from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import checked_by_handler, handle, method_table
 from rostra.server.state import pacing
 from rostra.server.state.acl import LARGE_RULES_LEVEL, SetPolicy
-from rostra.server.state.history import previews
 from rostra.server.state.history.commands import PurgeVersions
 from rostra.server.state.history.points import Point, not_recorded
 from rostra.server.state.history.selection import Selection
@@ -25,6 +24,7 @@ from rostra.server.state.history.steps import Step, policy_command
 from rostra.server.state.history.undo import UndoPlan, UndoWrite, plan_undo
 from rostra.server.state.history.versions import POLICY
 from rostra.server.state.pacing import paced
+from rostra.server.timeline import previews
 from rostra.wire.bounds import check_arguments
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Conflict, Denied
@@ -68,7 +68,8 @@ class HistoryMethods:
         if report["error"] or not any(report["counts"]) or (report["skipped"] and not command.is_partial):
             return report
         index, counts = await self._node.own_write(command)
-        report["skipped"] += sum(report["counts"]) - sum(counts)  # keys that were written since the preview
+        written_meanwhile = sum(report["counts"]) - sum(counts)
+        report["skipped"] = max(0, report["skipped"] + written_meanwhile)
         report["counts"] = counts
         report["undo_index"] = index if any(counts) else 0
         return report
@@ -93,7 +94,7 @@ class HistoryMethods:
 
     async def preview_purge(self, peer: Peer, request: PurgeRequest, caller: Caller | None) -> PurgeReport:
         check_arguments(request)
-        command = PurgeVersions(*astuple(_selection(request["selection"])), version=request["version"])
+        command = PurgeVersions(**asdict(_selection(request["selection"])), version=request["version"])
 
         def describe(can: Authorizer) -> PurgeReport:
             self._require(caller, can, command.may_write, command.name)

@@ -6,11 +6,12 @@ from typing import Any
 
 from rostra.server.state.acl import SetToken
 from rostra.server.state.catalog import Deregister, Register
+from rostra.server.state.history.undo import UndoWrite
 from rostra.server.state.migration import FINAL, current_migration, phase_of
 from rostra.server.state.tables import Tables
 from rostra.wire.errors import Conflict
 
-_OF_THE_HOME = ("kv.", "txn.", "session.", "acl.", "config.", "intention.", "query.")
+_OF_THE_HOME = ("kv.", "txn.", "session.", "acl.", "config.", "intention.", "query.", UndoWrite.kind)
 #: These would give the state a second source.
 _REPLACE_THE_STATE = ("link.admit", "link-token.set", "state.stage", "state.replace", "state.raise-index")
 
@@ -30,7 +31,7 @@ def check_home(tables: Tables, command: Any, *, is_of_client: bool, is_of_copier
         if name in row.agents and name not in tables.attached_hosts.rows:
             raise Conflict(f"the services of {name} are copied from Consul until `rostra migrate attach` has run there")
     is_login = isinstance(command, SetToken) and bool(command.token.get("method"))
-    if not (is_of_client or is_login) or not (is_consul_home or row.is_frozen):
+    if not (is_of_client or is_login or isinstance(command, UndoWrite)) or not (is_consul_home or row.is_frozen):
         return
     if isinstance(command, Register | Deregister):
         if command.node.lower() in tables.attached_hosts.rows or command.node in tables.members.rows:

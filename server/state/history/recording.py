@@ -7,7 +7,6 @@ expiring sessions and replication need no code of their own, and a command adds 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from os.path import commonprefix
 from typing import Any
 
 from rostra.mesh.entries import INTENTIONS
@@ -65,7 +64,9 @@ def _extent(tx: Tx, keys: Collection[str]) -> tuple[int, int]:
         count += max(last.write_objects, 1) if last.until_index == tx.index else 0
     if count < 2 or not keys or tx.tables.level < UNDO_LEVEL:
         return 0, 0
-    return count, len(commonprefix([min(keys), max(keys)]))  # noqa: RUF071 (keys are not paths)
+    first = min(keys)
+    differences = (at for at, (one, other) in enumerate(zip(first, max(keys))) if one != other)
+    return count, next(differences, len(first))
 
 
 def record_objects(tx: Tx, command_kind: str) -> None:

@@ -63,7 +63,7 @@ class UndoWrite(ServerCommand):
     def apply(self, tx: Tx) -> tuple[int, tuple[int, ...]]:
         """Return this write's index, and the counts of its actions. Raises BadRequest or Conflict."""
         plan = plan_undo(tx.tables, self.write_index)
-        is_outdated = not plan.objects or tx.tables.replaced.rows.get("", 0) > self.checked_at
+        is_outdated = tx.tables.replaced.rows.get("", 0) > self.checked_at
         for step in paced(plan.steps):  # the server has validated other objects than keys only as they were then
             if step.kind != KV and last_change(tx.tables, step) > self.checked_at:
                 is_outdated = True

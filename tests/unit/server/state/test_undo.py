@@ -13,13 +13,13 @@ from rostra.server.state.cluster import RaiseLevel
 from rostra.server.state.config_entry import ALSO, ChangeEntries, all_entries, checked
 from rostra.server.state.history import rollback
 from rostra.server.state.history.commands import BeginHistory, EnableHistory, PurgeVersions, SetHistoryLimits
-from rostra.server.state.history.previews import validate
 from rostra.server.state.history.undo import ENTRY_CHANGED, UndoWrite, plan_undo
 from rostra.server.state.history.versions import KV
 from rostra.server.state.intention import DeleteIntention, SetIntention
 from rostra.server.state.kv import DeleteTree, SetKey
 from rostra.server.state.peer_intention import SetPeerIntention
 from rostra.server.state.txn import transact
+from rostra.server.timeline.previews import validate
 from rostra.wire.errors import BadRequest, Conflict
 from tests.unit.server.state.conftest import Log, loaded
 from tests.unit.server.state.test_history import KEYS, restore, saved, some_write
