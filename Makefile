@@ -65,7 +65,7 @@ test-programs: venv-full  ## Test with real Nomad, Vault, Terraform and others; 
 
 test-migration: compiled  ## Migrate a real Consul cluster under load and faults; needs root and ROSTRA_CONSUL_BIN
 	@sh tests/programs/install.sh
-	@$(VENV)/bin/pytest -s -m "programs and long" tests/programs/test_migration.py
+	@$(VENV)/bin/pytest -s -m "programs and long" tests/programs/test_migration.py tests/programs/test_nomad_migration.py
 
 test-combinations: compiled  ## Run the mesh's main scenario under every pair of features; needs root
 	@$(VENV)/bin/pytest -v -n 2 -m "long or not long" tests/e2e/mesh/test_combinations.py
