@@ -10,6 +10,7 @@ import asyncio
 import sys
 from functools import partial
 
+from rostra.agent.cluster.tokens import Tokens
 from rostra.agent.config import Config
 from rostra.runtime import log as logging
 from rostra.runtime.lifeline import LifelineClosed, child_process
@@ -24,7 +25,8 @@ STOP_WITHIN_S = 1.0
 class Handlers:
     """Supervisor of the child process. `http_addr` is this agent's URL, such as `http://127.0.0.1:8500`."""
 
-    def __init__(self, http_addr: str) -> None:
+    def __init__(self, http_addr: str, tokens: Tokens) -> None:
+        self._tokens = tokens
         self._http_addr = http_addr
         self._tasks = Tasks("agent.handlers")
         self._running: asyncio.Task[None] | None = None
@@ -37,8 +39,10 @@ class Handlers:
             "node": config.node_name,
             "watches": [definition.value for definition in config.watches],
             "remote_exec": not config.disable_remote_exec,
+            # A blocking query keeps its token, so one that began without a token would miss jobs for a minute.
+            "exec_has_token": not config.disable_remote_exec and bool(self._tokens.default),
         }
-        if settings == self._settings:
+        if settings == self._settings or self._tasks.stopped:
             return
         self._settings = settings
         if self._running is not None:

@@ -198,7 +198,8 @@ class RunningAgent:
         dns_port = config.dns_port if dns is None else dns.port
         ads_ports = await self._serve_mesh(agent, reload, own_url)
         await self._serve_front(agent, reload, dns, ads_ports)
-        handlers = Handlers(http_url or own_url)
+        handlers = Handlers(http_url or own_url, agent.tokens)
+        agent.tokens.on_change.append(lambda: handlers.follow(agent.config))
         handlers.follow(config)
         self._stop_steps.append(("handlers", handlers.stop))
         reload.parts.append(handlers.follow)

@@ -204,3 +204,19 @@ def test_a_handler_ends_with_the_agent(processes: Processes) -> None:
     (pid,) = eventually("it runs", lambda: running(agent, "sleep 4322"))
     assert agent.process.stop() == 0
     assert not is_alive(pid)
+
+
+def test_jobs_are_taken_as_soon_as_the_default_token_is_set(processes: Processes, tmp_path: Path) -> None:
+    acl = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": "root"}}
+    started = tmp_path / "started"
+    watches = [{"type": "event", "name": "none", "args": ["touch", str(started)]}]
+    file = tmp_path / "agent.json"
+    file.write_text(json.dumps({"acl": acl, "watches": watches, "disable_remote_exec": False}))
+    agent = processes.agent("w2", "-dev", f"-config-file={file}")
+    eventually("the handlers' queries have begun", started.exists)
+    started.unlink()
+
+    eventually("the token is set", lambda: agent.said("acl", "set-agent-token", "-token=root", "default", "root"))
+
+    eventually("the queries have begun again", started.exists)
+    wait_until_it_takes_jobs(agent)
