@@ -192,7 +192,12 @@ def _join(config: Config) -> bool:
     """
     token = config.join_token.reveal()
     directory = data_dir(config)
-    if not token or not directory:
+    if not directory:
+        return True
+    from rostra.agent.cluster.configured_join_token import remember, replaces_cluster_ca
+
+    if not token:
+        remember(config)
         return True
     from rostra.agent.cluster.first_join import join_unless_stopped
     from rostra.runtime.files import exclusive
@@ -203,9 +208,19 @@ def _join(config: Config) -> bool:
     with exclusive(Path(directory)):  # a server has two units; the second finds the join done
         if lapse := lapse_message(config):
             log.warn("joining again with the configured join token", if_refused=lapse)
-        elif has_certificate(directory) and not is_of_newer_ca(directory, parsed.ca_pem):
-            return True
-        return event_loop.run(join_unless_stopped(config, parsed, (signal.SIGINT, signal.SIGTERM, RESTART_SIGNAL)))
+        is_member = not lapse and has_certificate(directory)
+        if not is_member or replaces_cluster_ca(directory, token):
+            try:
+                signals = signal.SIGINT, signal.SIGTERM, RESTART_SIGNAL
+                if not event_loop.run(join_unless_stopped(config, parsed, signals)):
+                    return False
+            except RostraError as e:
+                if not is_member or is_of_newer_ca(directory, parsed.ca_pem):
+                    raise
+                log.warn("cannot join with the new join token; keeping the node's certificate", reason=e.message)
+                return True
+        remember(config)
+        return True
 
 
 def _raise_fd_limit() -> None:

@@ -37,6 +37,7 @@ FILES = (
     DataFile("tls/node.pem"),
     DataFile("tls/anchors.pem"),
     DataFile("tls/joining.pem"),
+    DataFile("tls/join-token.sha256"),
     DataFile("services", is_essential=True, kind="directory"),
     DataFile("services/*.json", caveat="the service must be registered again"),
     DataFile("checks", is_essential=True, kind="directory"),

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rostra import __version__
+from rostra.agent.cluster.configured_join_token import replaces_cluster_ca
 from rostra.agent.cluster.discovery import LookupFailed, look_up
 from rostra.agent.cluster.first_join import server_addresses
 from rostra.agent.cluster.join import discover, parse_address
@@ -29,7 +30,7 @@ from rostra.agent.doctor.host import config_files, owner, read_small
 from rostra.agent.startup_checks import lapse_message
 from rostra.runtime import event_loop
 from rostra.runtime.tls.contexts import explain, peer_node
-from rostra.runtime.tls.identity import NodeIdentity, has_certificate, is_of_newer_ca
+from rostra.runtime.tls.identity import NodeIdentity, has_certificate
 from rostra.runtime.tls.join_token import JoinToken, parse_join_token
 from rostra.runtime.tls.secret import is_loopback, local_secret_path, parse_secrets
 from rostra.wire.address import host_port
@@ -100,7 +101,7 @@ def _needs_token(config: Config) -> bool:
     if not text or not has_certificate(config.data_dir) or lapse_message(config):
         return bool(text)
     try:
-        return is_of_newer_ca(config.data_dir, parse_join_token(text).ca_pem)
+        return replaces_cluster_ca(config.data_dir, text)
     except BadRequest:
         return False
 

@@ -487,8 +487,8 @@ def describe_lapse(node_name: str, expires_at: float, *, is_server: bool) -> tup
     return problem, remedy
 
 
-def is_of_newer_ca(data_dir: str | os.PathLike[str], ca_pem: str) -> bool:
-    """Return whether `ca_pem` is newer than every CA that this node trusts.
+def is_of_newer_ca(data_dir: str | os.PathLike[str], ca_pem: str, *, or_older: bool = False) -> bool:
+    """Return whether `ca_pem` is newer than every CA that this node trusts. With `or_older`, any other CA counts.
 
     If so, the node has missed a rotation of the cluster CA, and its own certificate is no longer accepted. A
     backdated copy of a CA has the same key, and counts as the same CA.
@@ -503,7 +503,7 @@ def is_of_newer_ca(data_dir: str | os.PathLike[str], ca_pem: str) -> bool:
     if not known or any(one.public_key() == offered.public_key() for one in known):
         return False
     newest = max(one.not_valid_before_utc for one in known)
-    return newest < offered.not_valid_before_utc
+    return or_older or newest < offered.not_valid_before_utc
 
 
 def _node_id(path: Path, configured: str, key: ec.EllipticCurvePrivateKey) -> str:
