@@ -400,6 +400,7 @@ class Server:
             others=self._peers.clients,
             has_acls=s.acl_enabled,
             key_hash=self._identity.key_hash,
+            create_dns_token=self._federation.dns_token.create,
         )
         clones = Clones(
             node,

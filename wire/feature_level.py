@@ -46,6 +46,7 @@ from typing import Any, NamedTuple
 #:    The verb "applied" between servers.
 #:    Progress chunks before the status of a read of another datacenter.
 #:    The query `catalog.counts`.
+#:    The command `acl.localize-tokens`.
 #:    The `subject` of a login's token, which also follows the actor of the token's writes.
 #:    The command `history.undo`, the RPC methods of the history, and the extent of a write in its versions.
 #:    `is_exact` of `history.purge`. A restore keeps the prefixes that have history.

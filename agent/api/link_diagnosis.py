@@ -19,7 +19,7 @@ from rostra.server.state.primary import Primary, PrimaryRow
 from rostra.server.state.rows import read_row
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, RostraError
-from rostra.wire.methods.link_diagnosis import LINK_SITE_STATE
+from rostra.wire.methods.link_diagnosis import LINK_SITE_STATE, SiteState
 
 #: The time limit of the concurrent requests to other sites and to the leader. `rostra doctor` waits 2 s in all.
 ASK_S = 1.4
@@ -40,7 +40,6 @@ async def diagnosis(request: Request, agent: Agent) -> Response:
         _replication_of_followers(agent, request.caller, links),
         _import_problems(agent),
     )
-    withheld = state.get("withheld", {})
     return json_response(
         {
             "Datacenter": agent.datacenter,
@@ -53,12 +52,12 @@ async def diagnosis(request: Request, agent: Agent) -> Response:
             "LocalDenies": state["local_denies"],
             "OutdatedNodes": [name if request.can.node_read(name) else "" for name in state.get("outdated_nodes", ())],
             "Gateways": state.get("gateways", {}),
-            "Links": [_link(row, withheld.get(row.name, 0), import_problems.get(row.name, "")) for row in links],
+            "Links": [_link(row, state, import_problems.get(row.name, "")) for row in links],
         }
     )
 
 
-def _link(row: LinkRow, withheld: int, import_problem: str) -> dict[str, object]:
+def _link(row: LinkRow, state: SiteState, import_problem: str) -> dict[str, object]:
     return {
         "Name": row.name,
         "State": row.state,
@@ -66,7 +65,8 @@ def _link(row: LinkRow, withheld: int, import_problem: str) -> dict[str, object]
         "SinceMs": row.since_ms,
         "FeatureLevel": row.level,
         "IsPeer": row.is_peer,
-        "Withheld": withheld,
+        "Withheld": state.get("withheld", {}).get(row.name, 0),
+        **({"IsOptional": True} if row.name in state.get("optional_links", ()) else {}),
         "ImportProblem": import_problem if row.state == ACTIVE else "",
     }
 

@@ -103,6 +103,7 @@ class LinkStatus(NamedTuple):
     is_peer: bool = False
     withheld: int = 0  # the services whose import is incomplete because of the quota
     import_problem: str = ""  # why the imports across an active link are incomplete or not current
+    is_optional: bool = False  # the primary has introduced it, and it has never been connected
 
 
 class Replication(NamedTuple):

@@ -46,7 +46,7 @@ def is_federated(site: SiteStatus, config: Config) -> bool:
 
 def link_problems(site: SiteStatus, config: Config) -> Found:
     for link in site.links:
-        if link.state in _STATES:
+        if link.state in _STATES and not link.is_optional:
             description, fix = _STATES[link.state]
             fix = _PEER_AGAIN if link.is_peer and link.state == TERMINATED else fix
             reason = f": {link.reason}" if link.reason else ""
@@ -62,6 +62,11 @@ def link_notes(site: SiteStatus) -> Iterator[str]:
             yield f"the peering token for {link.name} is unused: run `rostra peering establish` with it at that peer"
         elif link.state == PENDING:
             yield f"the link token for {link.name} is unused: run `rostra link establish` with it in {link.name}"
+        elif link.is_optional:
+            yield (
+                f"this site and {link.name} have never reached each other, so requests between the two fail; unless"
+                f" both are outbound-only, {_CONNECT.format(name=link.name)}"
+            )
     for name in site.followers or ():
         if name != site.datacenter and _link(site, name) is None:
             yield (

@@ -24,6 +24,7 @@ from rostra.server.state.catalog import mesh_destination
 from rostra.server.state.rows import read_row
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, NotFound
+from rostra.wire.local_accessor import local_accessor
 from rostra.wire.methods.acl import ACL_EXPLAIN, ACL_TOKEN, Permission
 
 #: Never change it: instances would get a second token.
@@ -61,7 +62,7 @@ class ServiceToken:
 
     @property
     def local_accessor(self) -> str:
-        return str(uuid.uuid5(uuid.UUID(self.accessor), "local"))
+        return local_accessor(self.accessor)
 
     async def present_secret(self, local: LocalAgent, servers: Servers) -> str:
         """Return the secret with which the instance is registered, if it can be reused, or else "".

@@ -321,7 +321,10 @@ def _site_status(client: Client) -> SiteStatus:
         found["Datacenter"],
         found["FeatureLevel"],
         found["Primary"],
-        tuple(LinkStatus._make([*map(one.get, fields), one.get("ImportProblem", "")]) for one in found["Links"]),
+        tuple(
+            LinkStatus._make([*map(one.get, fields), one.get("ImportProblem", ""), "IsOptional" in one])
+            for one in found["Links"]
+        ),
         None if found["Followers"] is None else tuple(found["Followers"]),
         _replication(status) if status else None,
         found["BlockedTokens"],

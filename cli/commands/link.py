@@ -112,7 +112,9 @@ def _status(call: Call) -> int:
             sections.append(columns(_replication_rows(replication)))
         say(joined(sections, "\n\n"))
     is_failing = replication["Enabled"] and not replication.get("Healthy", replication["Running"]) and not call.args
-    are_links_healthy = not import_problems and all(one["State"] == "active" and not one["Reason"] for one in found)
+    optional = {one["Name"] for one in diagnosed if one.get("IsOptional") and not call.args}
+    needed = [one for one in found if one["Name"] not in optional]
+    are_links_healthy = not import_problems and all(one["State"] == "active" and not one["Reason"] for one in needed)
     return 0 if are_links_healthy and not is_failing and all(one["Healthy"] for one in followers.values()) else 2
 
 
@@ -236,7 +238,7 @@ COMMANDS = {
         max_args=1,
         text="The exit status is 2 if a link is not active, if its trust bundle is refused or its imports fail, or if a"
         " secondary does not replicate or is over 60 s behind. This site's own replication affects the exit status"
-        " only without DATACENTER.",
+        " only without DATACENTER, and an introduced link that has never been connected only with it.",
         example="rostra link status\nrostra link status -format=json dc2",
     ),
     "remove": Command(

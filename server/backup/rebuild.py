@@ -45,6 +45,7 @@ from rostra.server.state.rows import MemberRow
 from rostra.server.state.snapshot import Loader
 from rostra.server.state.store import Store
 from rostra.server.state.tables import Tables
+from rostra.server.state.workload_tokens import agent_node
 from rostra.wire.address import host_port
 from rostra.wire.codec import encode_value
 from rostra.wire.errors import Conflict, Internal
@@ -170,7 +171,10 @@ class Rebuild:
         own = ("node", name.lower(), (self._origin.datacenter,))
         token: dict[str, tuple[object, ...]] = {"identities": (own, ("builtin/dns", "", ()))}
         previous = [
-            row for row in self.tables.tokens.rows.values() if row.description.split(",")[0] == f"agent of {name}"
+            row
+            for row in self.tables.tokens.rows.values()
+            if row.description.split(",")[0] == f"agent of {name}"
+            or agent_node(row, self._origin.datacenter) == name.lower()
         ]
         if last := max(previous, key=lambda row: row.created_ms, default=None):
             token["identities"] = tuple(dict.fromkeys((*last.identities, *token["identities"])))

@@ -12,6 +12,7 @@ from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import MethodHandler, by_node_key, handle, method_table
 from rostra.server.state.imported import ImportedGateways
 from rostra.server.state.link import ACTIVE
+from rostra.server.state.link_withdrawal import is_optional
 from rostra.server.state.mesh_gateway import MeshGateways
 from rostra.server.state.outdated_nodes import is_outdated, mesh_instances_on
 from rostra.server.state.transaction import Tables, View
@@ -36,6 +37,7 @@ def diagnosis_methods(node: ServerNode) -> dict[str, MethodHandler]:
             "blocked_tokens": len(tables.blocks.rows),
             "local_denies": len(tables.denies.rows),
             "outdated_nodes": outdated,
+            "optional_links": [row.name for row in tables.links.rows.values() if is_optional(tables, row)],
             "gateways": gateway_counts(tables),
             "withheld": {site: status.withheld for site, status in tables.import_status.rows.items()},
         }

@@ -25,6 +25,7 @@ from rostra.server.federation.reads.mirror import MirrorContext
 from rostra.server.federation.reads.outbound_reads import OutboundReads
 from rostra.server.federation.reads.outbound_watches import OutboundWatches
 from rostra.server.federation.reads.remote_query import RemoteQueries
+from rostra.server.federation.reads.site_dns_token import SiteDnsToken
 from rostra.server.federation.replication.parts import Replication
 from rostra.server.federation.replication.protocol import VERB as REPLICATE
 from rostra.server.federation.requests.inbound import Inbound
@@ -142,7 +143,8 @@ class Federation:
         spawn: Spawn,
         directory: Path | None,
     ) -> None:
-        queries = RemoteQueries(self.router, authorizers)
+        self.dns_token = SiteDnsToken(node, self.outbound, authorizers)
+        queries = RemoteQueries(self.router, authorizers, self.dns_token)
         self.last_known = LastKnown(node, directory)
         reads = OutboundReads(node, self.router, queries, self.last_known, peers.clients, spawn)
         context = MirrorContext(node, self.router, queries, self.last_known, reads.recall, spawn)

@@ -26,6 +26,7 @@ from rostra.server.state.local_override import BlockToken
 from rostra.server.state.primary_owned import is_own_token
 from rostra.server.state.revoked import RevokeKey
 from rostra.server.state.rows import MemberRow
+from rostra.server.state.workload_tokens import agent_node
 from rostra.wire.errors import Conflict, NoLeader, NotFound, RostraError, Timeout
 from rostra.wire.methods.members import REPORT_AGENTS, ConnectedAgents
 
@@ -190,7 +191,7 @@ class NodeHealth:
 
     def _is_agent_token(self, token: TokenRow, name: str) -> bool:
         """Return whether a join, `rostra init`, a rebuild or Ansible created this token for the agent of `name`."""
-        if token.description.startswith(of_agent(name)):
+        if token.description.startswith(of_agent(name)) or agent_node(token, self._node.datacenter) == name.lower():
             return True
         identity = ("node", name.lower(), (self._node.datacenter,))
         return token.description.partition(",")[0] == f"agent of {name}" and identity in token.identities

@@ -10,7 +10,7 @@ import secrets
 import time
 import uuid
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 
 from rostra.acl.templates import NAME
 from rostra.runtime.log import RateLimited, get
@@ -71,7 +71,9 @@ class Joining:
         others: Callable[[], Iterable[tuple[str, RpcClient]]],
         has_acls: bool,
         key_hash: str,
+        create_dns_token: Callable[[Caller], Awaitable[None]],
     ) -> None:
+        self._create_dns_token = create_dns_token
         self._node = node
         self._enrolment = enrolment
         self._certificates = certificates
@@ -103,6 +105,8 @@ class Joining:
         given = {name: value for name in ("role", "node", "uses") if (value := args.get(name))}
         token = {"ca_pem": pem(certificate), "expires_ms": expires_ms, **given}
         await self._node.own_write(SetJoinToken(token_id, token))
+        if caller is not None:
+            await self._create_dns_token(caller)
         servers = [(host_port(one["host"], one["port"]), one["key_hash"]) for one in self._servers()][:SERVERS_MAX]
         text = str(JoinToken(secret, cluster.ca_cert_pem, tuple(servers)))
         return {"id": token_id, "token": text, "expires_ms": expires_ms}

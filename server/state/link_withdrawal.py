@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
-from rostra.server.state.link import ACCEPTED, TERMINATED, WAITING, DeleteLink, LinkRow, put_link
+from rostra.server.state.link import ACCEPTED, ESTABLISHING, TERMINATED, WAITING, DeleteLink, LinkRow, put_link
 from rostra.server.state.primary import followed
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.transaction import ServerCommand, Tables, Tx
@@ -38,6 +38,15 @@ def is_introduced(tables: Tables, name: str) -> bool:
     if row is None or origin is None or row.is_peer or row.state not in (*ACCEPTED, WAITING):
         return False
     return bool(origin.introducer) and origin.cluster_id == row.cluster_id
+
+
+def is_optional(tables: Tables, row: LinkRow) -> bool:
+    """Return whether this is an introduced link between two secondaries that has never been connected.
+
+    No operator has asked for it, and it cannot connect if both sites are outbound-only, so it is not a failure.
+    """
+    is_secondary = row.primary == followed(tables) and row.primary not in ("", row.name)
+    return is_secondary and row.state == ESTABLISHING and is_introduced(tables, row.name)
 
 
 def sponsor_for(tables: Tables, row: LinkRow, introducer: str) -> str:

@@ -22,6 +22,7 @@ from rostra.server.state.lineage import (
 from rostra.server.state.primary import PrimaryRow, followed, put_primary
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.transaction import ServerCommand, Tables, Tx
+from rostra.server.state.workload_tokens import LocalizeTokens
 from rostra.wire.errors import Conflict, NoLeader
 from rostra.wire.feature_level import Since
 
@@ -136,6 +137,6 @@ def _change(tx: Tx, primary: PrimaryRow, discarded: tuple[Span, ...] = ()) -> No
     put_primary(tx, primary)
 
 
-class PromotionResource(Resource, commands=(ChangePrimary, SuspendWrites, ResumeWrites, HandOver)):
+class PromotionResource(Resource, commands=(ChangePrimary, SuspendWrites, ResumeWrites, HandOver, LocalizeTokens)):
     def declare(self) -> None:
         self.handover: Table[str, HandoverRow] = Table("handover", HandoverRow, key=lambda _: "", stays=True)  # one row

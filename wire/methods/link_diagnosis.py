@@ -16,6 +16,8 @@ class SiteState(TypedDict):
     withheld: NotRequired[dict[str, int]]
     #: The nodes with instances in the mesh whose agents are too old for calls from other sites.
     outdated_nodes: NotRequired[list[str]]
+    #: The introduced links to other secondaries that have never been connected.
+    optional_links: NotRequired[list[str]]
 
 
 LINK_SITE_STATE = ReadMethod[NoArguments, SiteState]("link.site-state")

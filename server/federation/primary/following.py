@@ -4,24 +4,30 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from dataclasses import replace
 
 from rostra.runtime.log import get
 from rostra.server.federation.link.connections import LinkConnections
 from rostra.server.federation.primary.succession import Succession
+from rostra.server.federation.replication.comparison import Difference
 from rostra.server.federation.replication.other_copy import OtherCopy, OwnCopy
 from rostra.server.federation.replication.parts import Replication
+from rostra.server.leader.slices import in_slices
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.server_pool import Peers
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import handle, method_table, operator_and_acl_write, text_in
+from rostra.server.state.acl import TokenRow
 from rostra.server.state.lineage import AcceptPosition, stored_lineage
 from rostra.server.state.link import ACCEPTED
 from rostra.server.state.primary import followed, followers, has_reached_primary
 from rostra.server.state.promotion import ChangePrimary
 from rostra.server.state.transaction import watch_key_index
+from rostra.server.state.workload_tokens import LocalizeTokens, is_workload_token
 from rostra.wire.bounds import DATACENTER_CHARS_MAX
 from rostra.wire.caller import ANONYMOUS, Caller
 from rostra.wire.errors import BadRequest, Conflict, NoLeader, NotFound
+from rostra.wire.local_accessor import local_accessor
 from rostra.wire.methods.primary import PRIMARY_FOLLOW, Following, FollowRequest
 
 log = get("link")
@@ -75,8 +81,14 @@ class Follows:
                 f" must not follow {name}; to go back, run `rostra link follow {name}` in {newer.datacenter}"
             )
         needs_force = self._needs_force(other)
+        kept, remaining = await self._kept_tokens(other, own_followers)
         if needs_force and not force:
-            return await _reply(other, own_followers, is_done=False)
+            return await _reply(replace(other, differences=remaining), own_followers, is_done=False)
+        if kept:
+            async for part in in_slices(kept):
+                await node.own_write(LocalizeTokens(tuple((one, local_accessor(one)) for one in part)))
+            await node.barrier("default")
+            other = await self._compare(name)
         await self._accept(other)
         if primary != recorded:
             change = ChangePrimary(tuple(recorded), *primary)
@@ -96,6 +108,28 @@ class Follows:
                 return await self._replication.compare(name)
         except TimeoutError:
             raise NoLeader(f"the comparison with {name} took more than {COMPARE_S:g} s; try again") from None
+
+    async def _kept_tokens(self, other: OtherCopy, own_followers: list[str]) -> tuple[list[str], list[Difference]]:
+        """Return the tokens of agents and services that become local, and the differences that then remain.
+
+        None is kept if other sites have had this site's tokens, because a missing one may have been revoked there.
+        """
+        tables = self._node.tables
+        is_known_there = any(other.batch.changes.get(("hash_keys", row.key)) for row in tables.acl.rows.values())
+        if own_followers or tables.hash_keys.rows or is_known_there or self._node.level.in_force < LocalizeTokens.since:
+            return [], other.differences
+        blocked = set(tables.blocks.rows)
+        kept = []
+        remaining: list[Difference] = []
+        async for part in in_slices(other.differences):
+            for old, new in part:
+                is_wanted = isinstance(old, TokenRow) and is_workload_token(old) and old.accessor not in blocked
+                if is_wanted and (new is None or local_accessor(old.accessor) != old.accessor):
+                    kept.append(old.accessor)
+                    remaining += [(None, new)] if new else []
+                else:
+                    remaining.append((old, new))
+        return kept, remaining
 
     def _needs_force(self, other: OtherCopy) -> bool:
         """Return True if following would lose an object, or could bring back one that was deleted here."""

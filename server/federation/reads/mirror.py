@@ -136,6 +136,11 @@ class Mirror:
         try:
             queries.check(subscriber.caller, was_known)
             is_known = subscriber.was_known or queries.knows(subscriber.caller)
+            asked = self.asked
+            if subscriber.caller.token != asked.caller.token:  # a local token, for which the site's DNS token may stand
+                wanted = queries.dns_token.secret_for(subscriber.caller, asked.datacenter, asked.query.kind)
+                if wanted != asked.caller.token:
+                    raise NoLeader(_RESUME)
         except (Denied, NoLeader) as e:  # NoLeader: no token can be checked at the moment, so the subscriber retries
             self._unsubscribe(subscriber, e)
             return False

@@ -81,12 +81,17 @@ class OutboundWatches:
 
     async def run(self) -> None:
         """Review the mirrors whenever a connection changes, and regularly while there are any."""
+        had_dns_token = False
         try:
             while True:
                 await self._has_mirrors.wait()
                 await wait_at_most(REVIEW_S, self._routes_changed())
                 for link in list(self._mirrors):
                     await self._review(link)
+                await self._node.watches.until_fully_applied()
+                if had_dns_token != self._context.queries.dns_token.exists:  # a new token raises no effect
+                    had_dns_token = not had_dns_token
+                    self._start_check()
                 if not self._mirrors:
                     self._has_mirrors.clear()
         finally:
@@ -118,10 +123,13 @@ class OutboundWatches:
 
     def _on_effects(self, effects: Effects) -> None:
         if self._mirrors and has_any(effects, {PermissionsChanged, SnapshotAdopted, StateReplaced}):
-            self._needs_check = True
-            if self._checking is None or self._checking.done():
-                with suppress(NoLeader):  # this server is stopping
-                    self._checking = on_failure(self._context.spawn(self._check_tokens()), self._close_all)
+            self._start_check()
+
+    def _start_check(self) -> None:
+        self._needs_check = True
+        if self._checking is None or self._checking.done():
+            with suppress(NoLeader):  # this server is stopping
+                self._checking = on_failure(self._context.spawn(self._check_tokens()), self._close_all)
 
     async def _check_tokens(self) -> None:
         while self._needs_check:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from hashlib import sha256
 
 from rostra.runtime import conditions
+from rostra.server.federation.reads.site_dns_token import SiteDnsToken
 from rostra.server.federation.requests.inbound import QUERIES, check_allowed
 from rostra.server.federation.requests.router import Router
 from rostra.server.node.authorizers import TokenAuthorizers
@@ -67,16 +68,24 @@ class RemoteResult:
 class RemoteQueries:
     """Builds `RemoteQuery` objects, and checks their tokens at this site. `authorizers` is None without ACLs."""
 
-    def __init__(self, router: Router, authorizers: TokenAuthorizers | None) -> None:
+    def __init__(self, router: Router, authorizers: TokenAuthorizers | None, dns_token: SiteDnsToken) -> None:
+        self.dns_token = dns_token
         self._router = router
         self._authorizers = authorizers
 
     async def make(self, datacenter: str, query: Query[object], caller: Caller) -> RemoteQuery:
         """Raises NoLeader if there is no such link, and Denied if the token is blocked."""
         link = self._router.link(datacenter)
-        sent = Caller((await self._router.caller_for(caller)).token)
+        sent = await self.caller_for(datacenter, query, caller)
         key = sha256(pack((link.cluster_id, *encode_value(query), sent.token))).hexdigest()
         return RemoteQuery((datacenter, link.cluster_id), query, sent, key, self.knows(sent))
+
+    async def caller_for(self, datacenter: str, query: Query[object], caller: Caller) -> Caller:
+        """Return the caller that the other site is told of. Raises Denied if the token is blocked."""
+        token = (await self._router.caller_for(caller)).token
+        if caller.token and not token:
+            token = self.dns_token.secret_for(caller, datacenter, query.kind)
+        return Caller(token)
 
     def knows(self, caller: Caller) -> bool:
         """Return True if the caller has a token that is valid at this site."""

@@ -250,5 +250,5 @@ WITHOUT_EXAMPLE = """
     override.unblock-token override.undeny peer-intention.delete peer-intention.set peering.establish peering.set-token
     peering.use-token primary.change primary.forget primary.hand-over primary.resume-writes primary.set
     primary.suspend-writes query.delete query.set recovery-key.set replication.confirm replication.stage session.renewed
-    site-trust.node site-trust.report site-trust.set state.raise-index state.unstage
+    site-trust.node site-trust.report site-trust.set state.raise-index state.unstage acl.localize-tokens
 """

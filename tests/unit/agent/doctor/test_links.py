@@ -110,3 +110,9 @@ def test_link_tests_are_skipped_if_the_links_cannot_be_read() -> None:
 def test_site_with_only_a_peer_has_no_findings_about_a_primary() -> None:
     found = findings("", primary="", links=(PEER,), followers=None, replication=None)
     assert {(one.status, one.found) for one in found} == {(HEALTHY, "")}
+
+
+def test_introduced_link_that_has_never_connected_is_only_a_note() -> None:
+    found = findings(links=(PRIMARY, LinkStatus("dc3", "establishing", level=5, is_optional=True)))
+    assert FAULT not in {one.status for one in found}
+    assert "have never reached each other" in str(found)

@@ -47,6 +47,7 @@ from rostra.server.state import (
     session,
     site_trust,
     txn,
+    workload_tokens,
 )
 from rostra.server.state.commands import COMMAND_VOCABULARY, COMMANDS
 from rostra.server.state.entry import UnknownEntry, decode_entry
@@ -214,6 +215,7 @@ SAMPLES = {
         lineage.AcceptPosition((("dc9", CLUSTER, 1), 7), b"12345678"),
         lineage.MarkForked((("dc9", CLUSTER, 1), 7)),
         replication.ConfirmCopy(("dc9", CLUSTER, 1), 7, 1000),
+        workload_tokens.LocalizeTokens((("a1", "a2"),)),
         restore.StageState("upload-1", 0, b"\x94\xa5state\x01\x05\x00"),
         restore.ReplaceState("upload-1", 1),
         restore.RaiseIndex(390),
