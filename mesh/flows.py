@@ -101,7 +101,10 @@ _BY_PATH = {"method", "route"}
 
 
 class FlowQuery(NamedTuple):
-    """A query for flows. `service` matches either end. `is_live` asks for the latest single calls instead of sums."""
+    """A query for flows. `service` matches either end. `is_live` asks for the latest single calls instead of sums.
+
+    `since_s` and `until_s` count back from now. Earlier releases ignore `until_s`.
+    """
 
     since_s: int = 300
     by: tuple[str, ...] = (SOURCE, DESTINATION)
@@ -110,6 +113,7 @@ class FlowQuery(NamedTuple):
     service: str = ""
     only_denied: bool = False
     is_live: bool = False
+    until_s: int = 0
 
     @classmethod
     def read(cls, fields: Sequence[Any]) -> FlowQuery:
@@ -119,6 +123,8 @@ class FlowQuery(NamedTuple):
             raise BadRequest(f"a service name in a flow query may have at most {NAME_CHARS_MAX} characters")
         if not 0 < found.since_s <= KEPT_S[DAY]:
             raise BadRequest("since must be from 1s to 14d: older flows are not kept")
+        if not 0 <= found.until_s <= found.since_s or (found.until_s and found.is_live):
+            raise BadRequest("until must be later than since, and cannot be used with live")
         if len(found.by) > len(DIMENSIONS) or not all(word in DIMENSIONS for word in found.by):
             raise BadRequest(f"by must be a comma-separated list of: {', '.join(DIMENSIONS)}")
         return found
@@ -126,9 +132,9 @@ class FlowQuery(NamedTuple):
     @property
     def span_s(self) -> int:
         """Return the length of the time slots that serve this query."""
-        if "time" in self.by:
+        if "time" in self.by and not self.until_s:
             return MINUTE if self.since_s <= KEPT_S[MINUTE] else DAY
-        if self.since_s <= 2 * HOUR:
+        if self.since_s <= KEPT_S[MINUTE] and ("time" in self.by or self.since_s - self.until_s <= 2 * HOUR):
             return MINUTE
         if self.since_s <= KEPT_S[HOUR]:
             return HOUR
@@ -139,6 +145,13 @@ class FlowQuery(NamedTuple):
         included, even if the requested period starts partway through it.
         """
         return int(now_s - self.since_s) // self.span_s * self.span_s
+
+    def last_slot(self, now_s: float) -> int:
+        """Return the start of the latest time slot that the query covers, in Unix seconds."""
+        return int(now_s - self.until_s) // self.span_s * self.span_s
+
+    def ends(self, now_s: float) -> float:
+        return min(now_s, self.last_slot(now_s) + self.span_s)
 
     def reduced(self, flow: Flow) -> Flow | None:
         """Return the flow without the dimensions that the query does not group by, or None if it is filtered out."""
@@ -297,7 +310,7 @@ def flow_stats(tallies: Tallies, question: FlowQuery, now_s: float) -> Iterator[
         )
     for key in sorted(rows):
         named = {DIMENSIONS[word][1]: value for word, value in zip(question.by, key)}
-        seconds = now_s - question.begins(now_s)
+        seconds = question.ends(now_s) - question.begins(now_s)
         if "Time" in named:
             seconds = min(question.span_s, now_s - named["Time"] / 1000)
         is_blocked = all(_pair_of(flow) in blocked for flow in rows[key].flows)

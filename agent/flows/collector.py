@@ -200,7 +200,7 @@ class FlowCollector:
         with suppress(RostraError):
             told = await self._run(packed, await self.answer(FlowQuery.read(fields)))
             await self._servers.call(
-                FLOWS_RESPOND, HostFlows(**told, id=number, now_ms=int(time.time() * 1000)), once=True
+                FLOWS_RESPOND, HostFlows(**told, id=number, knows_until=True, now_ms=int(time.time() * 1000)), once=True
             )
 
     async def _asked(self, work: Callable[[], T]) -> T:

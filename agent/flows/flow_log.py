@@ -128,8 +128,9 @@ class FlowLog:
                     flow = Flow(*flow[:-1], begin_s * 1000) if by_time else flow
                     found[flow] = joined(tally, found.get(flow))
 
-        begins = range(question.begins(now_s), int(now_s) + 1, span_s)
-        take(begins[-1], self._present.items())
+        begins = range(question.begins(now_s), question.last_slot(now_s) + 1, span_s)
+        if now_s < begins[-1] + span_s:
+            take(begins[-1], self._present.items())
         for begin_s in reversed(begins):
             if len(found) > FLOWS_MAX or is_late():
                 return Answer(found, True)

@@ -19,6 +19,7 @@ from rostra.cli.commands.intention_check import default_allows, federated_origin
 from rostra.cli.entry_files import in_cluster, read_cluster, read_files
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import as_json, clear_screen, columns, flush, joined, note, say
+from rostra.cli.times import api_time
 from rostra.mesh import replay
 from rostra.mesh.entries import GLOBAL, INTENTIONS, decode, lines, show
 from rostra.mesh.fields import Json
@@ -83,8 +84,11 @@ _TABLES = {
 def _show(name: str, call: Call) -> None:
     by = call["by"] or _TABLES[name][1]
     headings = list(dict.fromkeys([*by.upper().split(","), *_TABLES[name][2].split()]))
+    times = {flag: api_time(flag, call[flag]) for flag in ("since", "until") if call[flag]}
     while True:
-        answer = _ask(call, by=by, since=call["since"])
+        answer = _ask(call, by=by, **times)
+        if call["until"] and "Since" not in answer:
+            raise Failed("the agent is too old for -until: upgrade it, or give another one with -http-addr")
         if name == "top":
             answer["Flows"] = sorted(answer["Flows"], key=lambda row: -row["Requests"])[:_TOP_ROWS]
         if call["follow"]:
@@ -286,6 +290,7 @@ _WHICH = (
 )
 _OF_TABLES = (
     _since("5m"),
+    Flag("until", "End of the time range. Like -since, it is a duration before now, or a time such as 03:20."),
     Flag("by", "Comma-separated fields to group by: source, destination, site, subset, node, class, rule, time …"),
     Flag("explain", "Explain how each number was computed. Ignored with -format=json.", "switch"),
     *_WHICH,

@@ -73,6 +73,8 @@ class _Merged:
         """
         tallies = self.tallies
         question = self.question
+        if question.until_s and not reply.get("knows_until"):
+            raise ValueError("the response covers another time range")
         node = host if "node" in question.by and self.can.node_read(host) else ""
         unit_ms = 1 if question.is_live else question.span_s * 1000
         self.is_partial |= reply["is_partial"] is True
@@ -145,7 +147,12 @@ class Flows:
         if peer.role == "server":
             await self._ask_hosts(merged)
             own = await merged.packed()
-            return {"blocks": own["blocks"], "is_partial": own["is_partial"], "hosts": merged.hosts}
+            return {
+                "blocks": own["blocks"],
+                "is_partial": own["is_partial"],
+                "hosts": merged.hosts,
+                "knows_until": True,
+            }
         async with self._turn():
             expected, sees_any = await self._hosts_of_the_mesh(can, merged.question)
             if sees_any:  # otherwise anybody could make all hosts read their files
@@ -158,7 +165,13 @@ class Flows:
             now_ms = self._node.wall_ms()
             answered = len(merged.hosts)
             return GatheredFlows(
-                **await merged.packed(), hosts=skews, answered=answered, silent=named, now_ms=now_ms, hides=hides
+                **await merged.packed(),
+                hosts=skews,
+                answered=answered,
+                silent=named,
+                now_ms=now_ms,
+                hides=hides,
+                knows_until=True,
             )
 
     @asynccontextmanager

@@ -20,7 +20,8 @@ _ENTRY_KINDS = {CONFIG: "config", INTENTION: "intention", POLICY: "policy", KV: 
 _ACTIONS = {"created": "added", "deleted": "removed"}
 #: The configuration entries that apply to every service.
 _GLOBAL_ENTRIES = ("proxy-defaults/", "mesh/")
-_ROWS_AT_ONCE = 16
+_ROWS_AT_ONCE = 128
+_ENTRIES_AT_ONCE = 8
 #: The fields of larger versions are not compared.
 _COMPARED_BYTES_MAX = 4096
 
@@ -67,6 +68,9 @@ async def _of_kind(
         found.append(entry.by(row.until_actor))
         if len(found) > query["limit"]:
             break
+        if len(found) % _ENTRIES_AT_ONCE == 0:
+            await get_scheduler().wait_turn()
+            await node.watches.until_fully_applied()
     return found
 
 

@@ -1,7 +1,7 @@
 """RPC methods that collect data from agents: open connections, flows, canary stats and refused registrations."""
 
 from collections.abc import Sequence
-from typing import Required, TypedDict
+from typing import NotRequired, Required, TypedDict
 
 from rostra.wire.methods import Done, Method, NoArguments, ReadMethod, RowFields, StreamMethod
 from rostra.wire.methods.members import CallingNode
@@ -27,13 +27,14 @@ FlowBlocks = TypedDict("FlowBlocks", {"blocks": Sequence[bytes], "is_partial": b
 class HostFlows(FlowBlocks):
     id: int
     now_ms: int
+    knows_until: NotRequired[bool]  # earlier releases count up to the present, whatever the query says
 
 
 class GatheredFlows(FlowBlocks, total=False):
     """The flow log records that were gathered from several hosts and merged.
 
-    If the caller is another server, the reply covers only the agents of the called server, and adds only `hosts` to the
-    fields of `FlowBlocks`.
+    If the caller is another server, the reply covers only the agents of the called server, and adds only `hosts` and
+    `knows_until` to the fields of `FlowBlocks`.
     """
 
     hosts: Required[dict[str, int]]  # clock skew in milliseconds, by node
@@ -41,6 +42,7 @@ class GatheredFlows(FlowBlocks, total=False):
     answered: int
     silent: Sequence[str]
     now_ms: int
+    knows_until: bool
 
 
 #: Receive (ID, question) of each query of this host's flow log.

@@ -22,6 +22,7 @@ from rostra.agent.http.parameters import parameters
 from rostra.agent.http.permissions import holds_key_of_proxy, row_by_row
 from rostra.agent.http.read_headers import acl_filtered_header
 from rostra.agent.http.routing import JSON_TYPE, Request, Response, Route, dump_json
+from rostra.agent.http.time_range import time_range
 from rostra.agent.proxycfg.upstreams import entries_in
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.agent.views.api_json import rfc3339
@@ -67,7 +68,8 @@ async def read(request: Request, agent: Agent) -> Response:
         raise BadRequest(f"?local reads this host's flows: send it to an agent of {agent.datacenter}")
     by = tuple(dict.fromkeys(query.get("by", "source,destination").split(",")))
     names = (query.get(name) for name in ("source", "destination", "service"))
-    question = FlowQuery.read((_since_s(request, "5m"), by, *names, query.flag("denied"), query.flag("live")))
+    since_s, until_s = _range_s(request)
+    question = FlowQuery.read((since_s, by, *names, query.flag("denied"), query.flag("live"), until_s))
     # Fetch all flows: deduplicating a denied request needs the source's flow, which records no decision.
     asked = question if question.is_live else question._replace(only_denied=False)
     # The site is part of the names, and older hosts do not know it as a dimension.
@@ -144,6 +146,35 @@ def _call(own: str, row: Row) -> tuple[Flow, Counts]:
     raise BadRequest("a row of Flows is [[peer, decision, rule, subset, port], outcome, [five counts]]")
 
 
+def _range_s(request: Request) -> tuple[int, int]:
+    """Return how many seconds ago the requested range begins and ends.
+
+    Each host subtracts these from its own clock, a little later. A fixed time therefore becomes the middle of its
+    minute, so that all hosts choose the same minutes.
+    """
+    since = request.query.get("since")
+    if not request.query.get("until") and ":" not in since:
+        return _since_s(request, "5m"), 0
+    if not since:
+        raise BadRequest("until needs since")
+    since_ms, until_ms = time_range(request)
+    now_s = int(time.time())
+    if since_ms // 1000 > now_s + flows.MINUTE:
+        raise BadRequest("since is in the future")
+    first, last = (now_s - (at_ms // 60_000 * 60 + 30) for at_ms in (since_ms, max(since_ms, until_ms - 1000)))
+    return max(1, first), max(0, last)
+
+
+def _period(question: FlowQuery, now_s: float) -> Json:
+    """Return the fields of a response that say which time slots were counted."""
+    begins_s = question.begins(now_s)
+    return {
+        "Seconds": round(question.ends(now_s) - begins_s),
+        "Since": rfc3339(begins_s * 1000),
+        "Interval": question.span_s,
+    }
+
+
 def _since_s(request: Request, usual: str) -> int:
     text = request.query.get("since")[:32] or usual
     try:
@@ -163,11 +194,13 @@ async def _of_all_hosts(request: Request, agent: Agent, question: FlowQuery) -> 
         raise BadRequest(
             "this agent's server is too old to gather flows: upgrade it, or query this host alone with ?local"
         ) from None
+    if question.until_s and not told.get("knows_until"):
+        raise BadRequest(f"the servers of {agent.datacenter} are too old for a time range in the past: upgrade them")
     tallies = await asyncio.to_thread(dict, (flows.read_row(row) for block in told["blocks"] for row in rows_in(block)))
     now_s = told["now_ms"] / 1000
     skews = {node: skew_ms / 1000 for node, skew_ms in told["hosts"].items()}
     about = {"Hosts": told["answered"], "Silent": told["silent"], "Skew": skews, "Truncated": told["is_partial"]}
-    return _Gathered(tallies, now_s, {"Seconds": round(now_s - question.begins(now_s))} | about, told["hides"])
+    return _Gathered(tallies, now_s, _period(question, now_s) | about, told["hides"])
 
 
 async def _add_remote_denials(request: Request, agent: Agent, question: FlowQuery, tallies: Tallies) -> None:
@@ -207,7 +240,7 @@ async def _of_this_host(request: Request, agent: Agent, question: FlowQuery) -> 
     node = agent.node_name * can.node_read(agent.node_name)
     seen = ((flow._replace(node=node), t) for flow, t in answer.tallies.items() if flows.may_see(can, *flow[1:3]))
     tallies = await asyncio.to_thread(dict, seen)
-    about: Json = {"Seconds": round(now_s - question.begins(now_s)), "Hosts": int(sees_any), "Silent": (), "Skew": {}}
+    about: Json = _period(question, now_s) | {"Hosts": int(sees_any), "Silent": (), "Skew": {}}
     return _Gathered(tallies, now_s, about | {"Truncated": answer.is_partial}, not flows.sees_all(can, question))
 
 
@@ -231,7 +264,7 @@ async def _answer(request: Request, found: _Gathered, name: str, rows: Iterable[
     return Response(200, await asyncio.to_thread(body), headers)
 
 
-_OF_FLOWS = parameters("since source destination service denied local live by")
+_OF_FLOWS = parameters("since until source destination service denied local live by")
 ROUTES = (
     Route("GET", "/v1/connect/flows", read, row_by_row, query=_OF_FLOWS),
     Route("POST", "/v1/connect/flows/simulate", simulate, row_by_row, query=parameters("since"), forwards=False),

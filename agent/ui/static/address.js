@@ -9,7 +9,16 @@ export function withQuery(path, parameters = {}) {
 export const asked = () => Object.fromEntries(new URLSearchParams(location.search));
 /** The datacenter in the URL, or "". Choosing another one reloads the page, so no data of two sites is ever mixed. */
 export const site = asked().dc ?? "";
-export const to = (view, parameters) => withQuery(`/ui/${view}`, { ...parameters, dc: site });
+
+const RANGED_VIEWS = ["services", "nodes", "topology", "flows", "history", "audit"];
+
+/** A link keeps a time range that has an end, so that an investigation stays at the time of its incident. */
+export function to(view, parameters) {
+  const { since, until } = asked();
+  const range = until && RANGED_VIEWS.includes(view) && { since, until };
+  return withQuery(`/ui/${view}`, { ...parameters, ...range, dc: site });
+}
+
 export const here = (changed) => withQuery(location.pathname, { ...asked(), ...changed });
 
 export function go(address, { replace = false } = {}) {

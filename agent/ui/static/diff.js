@@ -66,3 +66,21 @@ export function Diff({ before, after }) {
     </pre>
     ${rest > 0 && html`<p class="note warn">Not shown: ${counted(rest, "more line")}.</p>`}`;
 }
+
+function keyText(base64) {
+  const bytes = Uint8Array.from(atob(base64), (char) => char.charCodeAt(0));
+  try {
+    return new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytes);
+  } catch {
+    return `(binary, in base64)\n${base64.replace(/.{64}/g, "$&\n")}`;
+  }
+}
+
+/** The `Value` of a version, as the text to compare. */
+export function asText(value) {
+  if (value == null) return null;
+  if (typeof value === "string") return keyText(value);
+  const { Rules, ...fields } = value;
+  const isPolicy = typeof Rules === "string";
+  return isPolicy ? `${JSON.stringify(fields, null, 2)}\n${Rules}` : JSON.stringify(value, null, 2);
+}

@@ -1,7 +1,7 @@
 // The flows of the linked datacenters, under the names that the shown datacenter has for their services.
 
 import { useEffect, useMemo, useState } from "./vendor/hooks.js";
-import { site, withQuery } from "./address.js";
+import { asked, site, withQuery } from "./address.js";
 import { nameOf, sourceOf } from "./decisions.js";
 import { cut, html } from "./parts.js";
 import { inSite, sites } from "./sites.js";
@@ -22,7 +22,9 @@ function SiteFlows({ dc, since, report }) {
     ...flow,
     Source: renamed(flow.Source, dc),
     Destination: renamed(flow.Destination, dc),
-    address: withQuery(inSite(dc, "topology"), { source: flow.Source, destination: flow.Destination, since }),
+    address: withQuery(inSite(dc, "topology"), {
+      source: flow.Source, destination: flow.Destination, since, until: asked().until,
+    }),
   }))), [data, error]);
   if (error) return html`<p class="note warn">The traffic of ${dc} is missing: ${cut(error.message, 300)}</p>`;
   return html`

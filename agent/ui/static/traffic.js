@@ -1,20 +1,20 @@
 // Flows as all views show them. If nothing was counted, there is a word or a dash, never NaN.
 
-import { amend, to, withQuery } from "./address.js";
+import { asked, to, withQuery } from "./address.js";
 import { usePolled } from "./api.js";
-import { Field, badge, html, number, serviceLink, text } from "./parts.js";
+import { badge, html, number, serviceLink, text, time } from "./parts.js";
 
-export const PERIODS = new Map([
-  ["1m", "Last minute"], ["5m", "Last 5 minutes"], ["30m", "Last 30 minutes"], ["1h", "Last hour"],
-  ["6h", "Last 6 hours"], ["24h", "Last 24 hours"], ["14d", "Last 14 days"],
-]);
 /** The error rate above which a flow is marked. */
 const ERRORS_MAX = 0.01;
 
-/** Every host is asked each time, so long periods are asked for less often. */
-export function useFlows({ since = "5m", by = "source,destination", isWanted = true, ...rest } = {}) {
-  const everyMs = ["1m", "5m"].includes(since) ? 2000 : 15_000;
-  const found = usePolled(isWanted && withQuery("connect/flows", { since, by, ...rest }), everyMs);
+/**
+ * With `since`, the flows of the page's time range; otherwise those of the last five minutes.
+ * Every host is asked each time, so long periods are asked for less often.
+ */
+export function useFlows({ since, by = "source,destination", isWanted = true, ...rest } = {}) {
+  const range = since ? { since, until: asked().until } : { since: "5m" };
+  const everyMs = ["1m", "5m"].includes(range.since) ? 2000 : 15_000;
+  const found = usePolled(isWanted && withQuery("connect/flows", { ...range, by, ...rest }), everyMs);
   return { ...found, rows: found.data?.Flows };
 }
 
@@ -40,12 +40,12 @@ export const SIGNALS = [
   ["Security", security, badge],
 ];
 
-export const Period = ({ since }) => html`
-  <${Field} label="Time range" value=${since} options=${[...PERIODS]} set=${(since) => amend({ since })} />`;
-
 /** Warnings about what a response of the flow log lacks. */
 export function Gaps({ of }) {
   const said = [
+    asked().until && of?.Interval > 60 && html`
+      This time range is rounded to whole ${of.Interval > 3600 ? "days" : "hours"}:
+      ${" "}traffic is counted from ${time(of.Since)} to ${time(Date.parse(of.Since) + 1000 * of.Seconds)}.`,
     of?.Silent?.length && `No response from ${of.Silent.slice(0, 10).join(", ")}. Traffic may be missing.`,
     of?.Truncated && "Some flows are missing: a host dropped them, or the response is too large. Narrow the query.",
     ...Object.entries(of?.Skew ?? {}).slice(0, 5).map(([node, s]) => `The clock of ${node} is off by ${number(s)} s.`),

@@ -11,6 +11,7 @@ import json
 import os
 import re
 import shlex
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from functools import partial
@@ -44,7 +45,7 @@ VIEWS = {
     "services?name=mail": ("connection refused", "excluded", "relay", "team=post"),
     "services?name=api&tab=routing": ("subset v2", "Save weights"),
     "services?name=api&tab=traffic": ("mobile", "mTLS", "api v2", "p99 latency"),
-    "services?name=mail&tab=history": ("Health history", "passing → critical", "connection refused", "Timeline"),
+    "services?name=mail&tab=history": ("passing → critical", "connection refused", "registered"),
     "services?name=edge&tab=routing": ("shop.example.com", "CN=shop", "Bound"),
     "topology": ("reports", "2/2 passing", "mTLS"),
     "topology?service=billing&source=reports&destination=billing": ("Decisiondenied", "Error rate"),
@@ -253,7 +254,7 @@ def test_the_pictures_of_the_readme_show_real_traffic(tab: Visit, shop: Shop) ->
         )
         tab.open("topology?since=1m", *VIEWS["topology"])
         shoot(tab, "topology", directory)
-        tab.open("services?name=api&tab=traffic&since=1m&range=5m", *VIEWS["services?name=api&tab=traffic"])
+        tab.open("services?name=api&tab=traffic&since=5m", *VIEWS["services?name=api&tab=traffic"])
         shoot(tab, "canary", directory)
         tab.page.emulate_media(color_scheme="dark")
         tab.open("topology?since=1m&source=reports&destination=billing", "Decisiondenied")
@@ -466,11 +467,66 @@ def test_timeline_leads_to_the_rollback_of_a_deletion(tab: Visit, shop: Shop, na
     assert shop.api.get(where).status == 200
 
 
+def test_list_of_changes_leads_to_an_undo_that_counts_deletions_first(tab: Visit, shop: Shop) -> None:
+    shop.api.done("/v1/rostra/history/prefix/cart/")
+    shop.api.done("/v1/kv/cart/a", b"kept")
+    writes = [{"KV": {"Verb": "set", "Key": f"cart/{name}"}} for name in "abcde"]
+    shop.api.done("/v1/txn", writes)
+    shop.api.done("/v1/kv/cart/b", b"<img src=x>")
+    tab.open("history?kind=key&changes=cart/", "Value: (none) → <img src=x>")
+    tab.page.locator("tr", has_text="5 keys").get_by_role("link", name="Undo").click()
+    tab.sees("delete 3, change 1 and create 0", "Cannot be restored", within="dialog")
+    shoot(tab, "undo-partial")
+    assert tab.violations() == []
+    tab.press("Undo, and skip 1 object")
+    tab.page.locator("dialog").wait_for(state="detached")
+    assert shop.api.get("/v1/kv/cart/?keys").json() == ["cart/a", "cart/b"]
+
+    intention = "/v1/connect/intentions/exact?source=*&destination=cart"
+    for action in ("deny", "allow"):
+        shop.api.done(intention, {"Action": action})
+    tab.open("services?name=web&tab=history")
+    tab.page.locator("tr", has_text="Action: deny → allow").first.get_by_role("link", name="Undo").click()
+    command = tab.command("Undo")
+    shoot(tab, "undo")
+    shop.shell(command)
+    assert shop.api.get(intention).json()["Action"] == "deny"
+
+
+def choose_range(tab: Visit, since: str, until: str) -> None:
+    tab.field("Time range").select_option("custom")
+    tab.field("From").fill(since)
+    tab.field("To").fill(until)
+    tab.press("Apply")
+
+
+def test_failing_instance_is_named_and_a_past_range_applies_to_every_tab(tab: Visit, shop: Shop) -> None:
+    port = shop.local.get("/v1/agent/service/api-2-sidecar-proxy").json()["Port"]
+    rows = [[["batch", "allowed", "", "", port], "failed", [41, 41, 0, 0, 0]]]
+    shop.local.done("/v1/agent/connect/flows/api-2-sidecar-proxy", {"Flows": rows})
+    tab.open("services?name=api&tab=traffic&since=5m")
+    tab.sees("api-2", within='[aria-label="Traffic by instance"] tbody tr:first-child:has(.bad)')
+    tab.page.get_by_role("table", name="Traffic by instance").scroll_into_view_if_needed()
+    shoot(tab, "instances")
+    choose_range(tab, *(time.strftime("%Y-%m-%dT%H:%M", time.localtime(time.time() - 3600 * ago)) for ago in (9, 7)))
+    tab.page.reload()
+    tab.sees("No traffic in this time range", "Error rate", "api-2")
+    shoot(tab, "past")
+    tab.page.get_by_role("link", name="history", exact=True).click()
+    tab.sees("No changes in this time range")
+    tab.page.get_by_role("link", name="Flows", exact=True).click()
+    tab.sees("No matching traffic")
+    tab.press("Copy as CLI")
+    tab.sees("-until=", within="pre")
+    shop.shell(tab.page.inner_text("pre"))
+    tab.page.set_viewport_size({"width": 375, "height": 760})
+    shoot(tab, "phone-past")
+    assert not tab.is_wider_than_the_window()
+
+
 def test_audit_has_a_time_range(tab: Visit) -> None:
     tab.open("audit?kind=kv&since=1d", "key=shop/leader")
-    tab.field("Since").fill("")
-    tab.field("Until").fill("2020-01-31 15:00")
-    tab.press("Search")
+    choose_range(tab, "2020-01-31T14:00", "2020-01-31T15:00")
     tab.sees("No matching entries")
 
 
@@ -638,7 +694,7 @@ def test_subsets_show_their_traffic_beside_their_weights_and_in_charts(tab: Visi
         tab.sees("v2", within=f'figure[aria-label="{title}"] .legend')
         tab.sees(unit, within=f'figure[aria-label="{title}"] .values')
     tab.sees(":", within="figure .times")
-    tab.field("Chart range").select_option("14d")
+    tab.field("Time range").select_option("14d")
     tab.sees("-", within="figure .times")
     tab.open("topology?service=api", "subset of api")
 
@@ -648,7 +704,7 @@ def test_denials_are_not_shown_as_errors(tab: Visit, shop: Shop) -> None:
     denied = ["reports", "denied", "default", "", 1]
     rows = [[allowed, "ok", [10, 10, 9, 9, 900]], [denied, "failed", [7, 7, 0, 0, 0]]]
     shop.local.done("/v1/agent/connect/flows/mobile-sidecar-proxy", {"Flows": rows})
-    tab.open("services?name=mobile&tab=traffic&range=5m")
+    tab.open("services?name=mobile&tab=traffic&since=5m")
     tab.sees("Errors0%0 failed", "Denied7", within=".tiles")
     tab.sees("denied", within='figure[aria-label="Connection rate"] .legend')
 

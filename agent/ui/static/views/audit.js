@@ -4,6 +4,7 @@ import { useState } from "../vendor/hooks.js";
 import { amend, withQuery } from "../address.js";
 import { refresh, useLive, usePolled } from "../api.js";
 import { Field, Heading, Tabs, badge, html, tags, time } from "../parts.js";
+import { MONTH, TimeRange } from "../range.js";
 import { Table } from "../table.js";
 
 /** The newest first, and without the signed end. */
@@ -37,7 +38,7 @@ function zoned(text = "") {
 }
 
 function Entries({ query: { actor, kind, on, since, until, limit = "200" }, me }) {
-  const [form, setForm] = useState({ actor, kind, on, since, until, limit });
+  const [form, setForm] = useState({ actor, kind, on, limit });
   const bound = (name) => ({ value: form[name], set: (value) => setForm({ ...form, [name]: value }) });
   const operation = /^(snapshot )?restore$/.test(kind) ? "state." : kind;
   const trail = useTrail({ actor, kind: operation, name: on, since: zoned(since), until: zoned(until), limit });
@@ -45,11 +46,11 @@ function Entries({ query: { actor, kind, on, since, until, limit = "200" }, me }
   const names = new Map(tokens?.map((token) => [token.AccessorID, token.Description]));
   const columns = [
     ["Time", "At", time],
-    ["Index"],
     ["Operation", "Kind"],
     ["Target", "On", tags],
+    ["By", (line) => line.Subject ?? names.get(line.Actor.match(/[\da-f-]{36}/)?.[0])],
     ["Actor"],
-    ["Token", (line) => names.get(line.Actor.match(/[\da-f-]{36}/)?.[0])],
+    ["Raft index", "Index"],
     ["Source"],
   ];
   function search(event) {
@@ -60,11 +61,9 @@ function Entries({ query: { actor, kind, on, since, until, limit = "200" }, me }
   }
   return html`
     <form class="fields" onSubmit=${search}>
-      <${Field} label="Actor" placeholder="accessor or node" ...${bound("actor")} />
+      <${Field} label="Actor" placeholder="user, accessor or node" ...${bound("actor")} />
       <${Field} label="Operation" placeholder="for example kv" ...${bound("kind")} />
       <${Field} label="Target" placeholder="part of a name" ...${bound("on")} />
-      <${Field} label="Since" placeholder="2h, or a time" ...${bound("since")} />
-      <${Field} label="Until" placeholder="2026-01-31 15:00" ...${bound("until")} />
       <${Field} label="Limit" options=${["200", "1000", "10000"]} ...${bound("limit")} />
       <button class="primary">Search</button>
     </form>
@@ -82,6 +81,8 @@ function Integrity() {
 }
 
 export default ({ query, me }) => html`
-  <${Heading} title="Audit log" />
+  <${Heading} title="Audit log">
+    ${query.tab !== "integrity" && html`<${TimeRange} since=${query.since ?? ""} longer=${[...MONTH, ["", "All"]]} />`}
+  <//>
   <${Tabs} names=${["entries", "integrity"]} chosen=${query.tab ?? "entries"} />
   <${query.tab === "integrity" ? Integrity : Entries} query=${query} me=${me} />`;

@@ -2,18 +2,23 @@
 
 import { amend } from "../address.js";
 import { Field, Heading, html } from "../parts.js";
-import { PastRange, Timeline } from "./timeline.js";
+import { MONTH, TimeRange, sinceOr } from "../range.js";
+import { Changes } from "./timeline.js";
 import { Versions, objectIn } from "./versions.js";
 
-const KINDS = [["", "any"], "config", "health", "intention", "key", "policy", "snapshot"];
+const KINDS = [
+  ["", "any"], "config", "health", "instance", "node", "intention", "key", "policy", "role",
+  "token", "auth-method", "binding-rule", "inline-certificate", "snapshot",
+];
 
 export default function History({ query }) {
   const object = objectIn(query);
   if (object) return html`<${Versions} key=${object.path} object=${object} query=${query} />`;
+  const since = sinceOr("24h");
   return html`
     <${Heading} title="History">
       <${Field} label="Kind" value=${query.kind} options=${KINDS} set=${(kind) => amend({ kind })} />
-      <${PastRange} />
+      <${TimeRange} since=${since} longer=${MONTH} />
     <//>
-    <${Timeline} kind=${query.kind} />`;
+    <${Changes} since=${since} kind=${query.kind} />`;
 }

@@ -1,30 +1,31 @@
 // The traffic of a service or an edge over time, and the Traffic tab of a service.
 
-import { amend, asked } from "../address.js";
+import { part, usePolled } from "../api.js";
 import { Chart } from "../chart.js";
-import { Card, Field, Loaded, html, link, toneOf } from "../parts.js";
+import { Card, Loaded, html, link, nodeLink, toneOf } from "../parts.js";
 import { Table } from "../table.js";
-import { ENDS, Gaps, PERIODS, SIGNALS, edgeAddress, errorShare, latency, percent, useFlows } from "../traffic.js";
+import { ENDS, Gaps, SIGNALS, edgeAddress, errorShare, latency, percent, useFlows } from "../traffic.js";
 import { Subsets } from "./subsets.js";
 import { statusOf, useEntries } from "./timeline.js";
 
-const [MINUTE, DAY] = [60_000, 86_400_000];
-/** For each range, the length and number of its intervals. The flow log keeps minutes for one day, then days. */
-const RANGES = new Map([
-  ["5m", [MINUTE, 5]], ["30m", [MINUTE, 30]], ["1h", [MINUTE, 60]], ["6h", [MINUTE, 360]], ["24h", [MINUTE, 1440]],
-  ["14d", [DAY, 14]],
-]);
 const SETTLING_MS = 10_000;
 const SUBSETS_MAX = 6;
 const perSecond = (value) => (value == null ? "–" : `${Number(value.toPrecision(3))}/s`);
 
-function charts(totals, bySubset, [step, count], marks) {
-  // The reader's clock may be behind the cluster's.
-  const newest = totals.reduce((at, row) => Math.max(at, Date.parse(row.Time)), Math.floor(Date.now() / step) * step);
+/** The start of each interval that a response covers. */
+function intervals({ Since, Seconds, Interval, Flows }) {
+  const [first, step] = [Date.parse(Since), 1000 * Interval];
+  const times = Array.from({ length: Math.ceil(Seconds / Interval) }, (_, i) => first + i * step);
   // An interval that has just begun is left out: its counts are still arriving, and would look like an outage.
-  const hasJustBegun = Date.now() - newest < SETTLING_MS && totals.some((row) => Date.parse(row.Time) < newest);
-  const last = hasJustBegun ? newest - step : newest;
-  const times = Array.from({ length: count + 1 }, (_, i) => last - (count - i) * step);
+  const hasJustBegun = first + 1000 * Seconds - times.at(-1) < SETTLING_MS;
+  const hasEarlier = times.length > 2 && Flows.some((row) => Date.parse(row.Time) < times.at(-1));
+  return hasJustBegun && hasEarlier ? times.slice(0, -1) : times;
+}
+
+function charts(response, bySubset, marks) {
+  const totals = response.Flows;
+  const times = intervals(response);
+  if (times.length < 2) return html`<p class="empty">This time range has only one data point. Choose a longer one.</p>`;
   function series(name, rows, valueOf, tone) {
     const byTime = new Map(rows.map((row) => [Date.parse(row.Time), row]));
     return { name, tone, values: times.map((at) => valueOf(byTime.get(at))) };
@@ -57,21 +58,42 @@ const markOf = (entry) => ({
 });
 
 /** The props `source` and `destination` choose the flows. */
-export function History(ends) {
-  const range = RANGES.has(asked().range) ? asked().range : "30m";
-  const totals = useFlows({ ...ends, since: range, by: "time" });
+export function History({ since, ...ends }) {
+  const totals = useFlows({ ...ends, since, by: "time" });
   const isWanted = Boolean(ends.destination);
-  const bySubset = useFlows({ ...ends, since: range, by: "time,subset", isWanted });
+  const bySubset = useFlows({ ...ends, since, by: "time,subset", isWanted });
   const isLocal = ends.destination && !ends.destination.startsWith("peer:");
-  const changes = useEntries("timeline", { service: isLocal ? ends.destination : ends.source, since: range });
+  const changes = useEntries("timeline", { service: isLocal ? ends.destination : ends.source, since });
   const marks = changes.rows?.map(markOf);
-  const tools = html`
-    <${Field} label="Chart range" value=${range} options=${[...PERIODS].filter(([one]) => RANGES.has(one))}
-      set=${(range) => amend({ range })} />`;
   return html`
-    <${Card} title="Charts" tools=${tools}><div class="stack">
-      <${Loaded} of=${totals}>${() => charts(totals.rows, bySubset.rows ?? [], RANGES.get(range), marks)}<//>
+    <${Card} title="Charts"><div class="stack">
+      <${Loaded} of=${totals}>${(response) => charts(response, bySubset.rows ?? [], marks)}<//>
     </div><//>`;
+}
+
+const INSTANCES = [
+  ["Instance"], ["Node", "Node", nodeLink], ["Proxy port", "Port", String], ["Requests"], ["Failed"],
+  ...SIGNALS.slice(0, -1),
+];
+
+/** The flow log knows an instance by the node and port of its proxy. Those with the most failures come first. */
+function Instances({ name, since }) {
+  const flows = useFlows({ destination: name, since, by: "node,port" });
+  const proxies = usePolled(`catalog/connect/${part(name)}`, 15_000);
+  const registered = (proxies.data ?? []).filter((one) => one.ServiceKind).map((one) => ({
+    Instance: one.ServiceProxy?.DestinationServiceID || one.ServiceID,
+    Node: one.Node,
+    Port: one.ServiceProxy?.Config?.bind_port ?? one.ServicePort,
+  }));
+  const counted = flows.rows?.filter((flow) => flow.CountedBy === "destination") ?? [];
+  const rows = [...Map.groupBy([...registered, ...counted], (one) => `${one.Node}:${one.Port}`).values()]
+    .map((parts) => Object.assign({ Requests: 0, Failed: 0 }, ...parts))
+    .sort((a, b) => b.Failed - a.Failed);
+  return html`
+    <${Table} title="Traffic by instance" of=${[flows, proxies]} rows=${rows} columns=${INSTANCES} size=${10}
+      empty="No instance has a proxy.">
+      <p class="pages">Each instance's proxy counts the requests that reach it, including retries.</p>
+    <//>`;
 }
 
 /** `end`: "destination", or "source" for a gateway. */
@@ -80,7 +102,8 @@ export function Traffic({ name, end, since }) {
   return html`
     <${Gaps} of=${flows.data} />
     <${Subsets} name=${name} since=${since} />
-    <${History} ...${{ [end]: name }} />
+    <${History} since=${since} ...${{ [end]: name }} />
+    ${end === "destination" && html`<${Instances} name=${name} since=${since} />`}
     <${Table} title="Callers and upstreams" of=${flows} rows=${flows.rows} columns=${[...ENDS, ...SIGNALS]}
       actions=${(flow) => link(edgeAddress(flow, since), "Why?")} empty="No traffic in this time range." />`;
 }

@@ -5,9 +5,11 @@ import { to } from "../address.js";
 import { part, useLive, usePolled } from "../api.js";
 import { CHECKS, overall, parseChecks, useProblems, worst, worstFirst } from "../catalog.js";
 import {
-  Card, Facts, Heading, Lazy, Loaded, badge, code, html, link, nodeLink, pairs, serviceLink, tags, text, time,
+  Card, Facts, Heading, Loaded, badge, code, html, link, nodeLink, pairs, serviceLink, tags, text, time,
 } from "../parts.js";
+import { TimeRange, sinceOr } from "../range.js";
 import { Table } from "../table.js";
+import { Changes } from "./timeline.js";
 import { latency } from "../traffic.js";
 
 export default ({ query: { name }, me }) => h(name ? Node : Nodes, { name, me });
@@ -96,7 +98,7 @@ function Node({ name, me }) {
       columns=${[["To", 0, nodeLink], ["Estimate", 1, latency]]} empty="No estimates yet." />`;
   const nothing = html`<p class="empty">Node not found.</p>`;
   return html`
-    <${Heading} title=${name} above=${link(to("nodes"), "Nodes")} />
+    <${Heading} title=${name} above=${link(to("nodes"), "Nodes")}><${TimeRange} since=${sinceOr("24h")} /><//>
     <${Loaded} of=${node}>${(found) => (found ? shown(found) : nothing)}<//>
-    <${Lazy} load=${() => import("./timeline.js")} part="HealthHistory" of="node" name=${name} />`;
+    <${Changes} node=${name} since=${sinceOr("24h")} />`;
 }

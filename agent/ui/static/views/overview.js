@@ -9,15 +9,8 @@ import { seesAll } from "../session.js";
 import { isRemote } from "../sites.js";
 import { Table } from "../table.js";
 import { ENDS, Gaps, edgeAddress, errorShare, errors, isFailing, rate, useFlows } from "../traffic.js";
+import { Changes } from "./timeline.js";
 
-const CHANGES = [
-  ["Time", (change) => new Date(change.AtMs).toISOString(), time],
-  ["Change", "What", badge],
-  ["Kind"],
-  ["Name"],
-  ["Service"],
-  ["Node", "Node", nodeLink],
-];
 const withCode = (text) => text.split("`").map((part, at) => (at % 2 ? html`<code>${part}</code>` : part));
 const CONDITIONS = [
   ["Status", "Status", badge], ["Node", "Node", nodeLink], ["Process"], ["Part"],
@@ -65,7 +58,6 @@ function ServersTile() {
 export default function Overview({ me }) {
   const [services, problems] = useHealth("internal/page/totals?details");
   const nodes = usePolled("catalog/nodes", 10_000);
-  const changes = usePolled("internal/page/changes");
   const ca = usePolled(me.may("read", "operator") && "connect/ca/status", 30_000);
   const migration = usePolled(me.may("read", "operator") && !isRemote() && "operator/migration", 5000);
   const conditions = usePolled(me.may("read", "operator") && !isRemote() && "agent/conditions", 5000).data?.Conditions;
@@ -111,6 +103,5 @@ export default function Overview({ me }) {
     ${calls?.length > 0 && html`
       <${Table} title="Denied and failing calls" rows=${calls} columns=${CALLS} size=${10}
         actions=${(flow) => link(edgeAddress(flow), "Why?")} />`}
-    <${Table} title="Changes in the last hour" of=${changes} rows=${changes.data} columns=${CHANGES} size=${10}
-      empty=${seesAll("service", "node", "intention") ? "No changes." : "No changes are visible to you."} />`;
+    <${Changes} title="Changes in the last hour" since="1h" limit=${200} size=${10} />`;
 }

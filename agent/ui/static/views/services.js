@@ -1,7 +1,7 @@
 // All services, and one with its instances, checks and traffic.
 
 import { h } from "../vendor/preact.js";
-import { amend, to } from "../address.js";
+import { amend, asked, to } from "../address.js";
 import { part, useLive } from "../api.js";
 import {
   CHECKS, health, isPartial, isProxyProblem, overall, useServices, withMaintenance, worst, worstFirst,
@@ -10,9 +10,11 @@ import {
   Field, Heading, Lazy, Tabs, Tile, badge, counted, html, lines, link, nodeLink, number, pairs, serviceLink, tags,
   toned,
 } from "../parts.js";
+import { MONTH, TimeRange, sinceOr } from "../range.js";
 import { Refused, useRefused } from "../refused.js";
 import { Table } from "../table.js";
-import { Period, errorShare, errors, latency, percent, rate, useFlows } from "../traffic.js";
+import { errorShare, errors, latency, percent, rate, useFlows } from "../traffic.js";
+import { Changes } from "./timeline.js";
 
 /** A gateway receives its requests from outside the mesh, so they are counted as its outbound traffic. */
 const isEntrance = (kind) => ["api-gateway", "ingress-gateway"].includes(kind);
@@ -21,6 +23,7 @@ const isComplete = ({ data }) => data && !data.FilteredByACLs && !data.Silent?.l
 /** A mesh gateway relays encrypted bytes, so it reports no calls. */
 const idleNote = (kind) => (kind === "mesh-gateway" ? "counted at the services" : "no inbound traffic");
 
+const USUAL_RANGES = new Map([["traffic", "30m"], ["history", "24h"]]);
 const HEALTHS = [["", "any"], "critical", "warning", "maintenance", "passing"];
 const KINDS = new Map([
   ["in the mesh", (mesh) => ["sidecar", "native"].includes(mesh)],
@@ -34,8 +37,8 @@ const matches = (service, { health, kind, source }) =>
   (!source || service.Sources.includes(source));
 
 export default function View({ query }) {
-  const { name, tab, since } = query;
-  return name ? h(Service, { name, tab, since }) : h(Services, { query });
+  const { name, tab } = query;
+  return name ? h(Service, { name, tab }) : h(Services, { query });
 }
 
 function share(passing, { Instances, Maintenance }) {
@@ -80,7 +83,8 @@ function Services({ query }) {
       columns=${columns} empty=${services.data?.length ? "No services match the filters." : "No services found."} />`;
 }
 
-function Service({ name, tab = "instances", since = "5m" }) {
+function Service({ name, tab = "instances" }) {
+  const since = sinceOr(USUAL_RANGES.get(tab) ?? "5m");
   const instances = useLive(`health/service/${part(name)}`);
   const kind = instances.data?.find((one) => one.Service.Kind?.endsWith("-gateway"))?.Service.Kind;
   const end = isEntrance(kind) ? "source" : "destination";
@@ -97,13 +101,12 @@ function Service({ name, tab = "instances", since = "5m" }) {
       <${Lazy} key="traffic" load=${() => import("./metrics.js")} part="Traffic" ...${{ name, end, since }} />`],
     ["routing", () => html`
       <${Lazy} key="routing" load=${() => import("./chain.js")} part="Routing" ...${{ name, kind, since }} />`],
-    ["history", () => html`
-      <${Lazy} key="history" load=${() => import("./timeline.js")} part="ServiceHistory" name=${name} />`],
+    ["history", () => html`<${Changes} service=${name} since=${since} />`],
   ]);
   const chosen = tabs.has(tab) ? tab : "instances";
   return html`
     <${Heading} title=${name} above=${kind ? link(to("gateways"), "Gateways") : link(to("services"), "Services")}>
-      <${Period} since=${since} />
+      <${TimeRange} since=${since} longer=${chosen === "history" ? MONTH : []} />
       <a class="button" href=${to("topology", { service: name })}>Topology</a>
       <a class="button" href=${to("intentions", { intentions: name })}>Intentions</a>
     <//>
@@ -114,7 +117,8 @@ function Service({ name, tab = "instances", since = "5m" }) {
       <p class="note warn"><b>Proxy problem on ${check.Node}:</b> ${check.Output}</p>`)}
     <${Refused} rows=${refused} />
     <div class="tiles">
-      <${Tile} label="Passing" value=${passing} note="of ${counted(instances.data?.length ?? 0, "instance")}" />
+      <${Tile} label=${asked().until ? "Passing now" : "Passing"} value=${passing}
+        note="of ${counted(instances.data?.length ?? 0, "instance")}" />
       <${Tile} label="Rate" value=${flow ? rate(flow.Rate) : "–"}
         note=${flow ? counted(flow.Requests, unit) : isComplete(flows) && idleNote(kind)} />
       <${Tile} label="Errors" value=${percent(errorShare(flow))} note=${flow && `${number(flow.Failed)} failed`} />

@@ -1,23 +1,18 @@
-// What has changed in the cluster, a service or a node, and why its checks failed.
+// The list of changes: of the cluster, a service or a node.
 
-import { amend, asked, to, withQuery } from "../address.js";
+import { asked, here, to, withQuery } from "../address.js";
 import { part, usePolled } from "../api.js";
 import { isMaintenance } from "../catalog.js";
-import { Field, badge, code, html, link, nodeLink, serviceLink, text, time, toned } from "../parts.js";
+import { Lazy, badge, code, html, link, nodeLink, serviceLink, text, time, toned } from "../parts.js";
+import { seesAll } from "../session.js";
 import { Table } from "../table.js";
 
 const ENTRIES_MAX = 1000;
-const RANGES = [
-  ["1h", "Last hour"], ["6h", "Last 6 hours"], ["24h", "Last 24 hours"], ["7d", "Last 7 days"], ["30d", "Last 30 days"],
-];
-
-const chosenRange = () => asked().past ?? "24h";
-export const PastRange = () => html`
-  <${Field} label="History range" value=${chosenRange()} options=${RANGES} set=${(past) => amend({ past })} />`;
+const UNDOABLE = ["config", "intention", "key", "policy"];
 
 /** `rows` has the newest entry first. */
 export function useEntries(path, parameters) {
-  const query = { since: chosenRange(), limit: ENTRIES_MAX, ...parameters };
+  const query = { until: asked().until, limit: ENTRIES_MAX, ...parameters };
   const found = usePolled(withQuery(`rostra/${path}`, query), 10_000);
   return { ...found, rows: found.data?.Entries.toReversed() };
 }
@@ -32,52 +27,54 @@ function versionsOf({ Kind, Name, Count }) {
   return Name && { key, intention, config: { entry: Name }, policy: { policy: Name } }[Kind];
 }
 
-const Reach = ({ of }) => of && html`
-  <p class="pages">
-    ${of.More && `Only the last ${ENTRIES_MAX} entries are shown. `}
-    The health history begins at ${time(of.HealthBegins)}.
-  </p>`;
+function summary(entry) {
+  const { Kind, Summary, Action, PreviousStatus, Status, HeldBy } = entry;
+  if (Kind !== "check") return text(Summary);
+  if (Action === "added") return html`added as ${badge(statusOf(entry))}`;
+  if (!["changed", "held"].includes(Action) || !PreviousStatus || PreviousStatus === Status) return text(Summary);
+  return html`${badge(PreviousStatus)} → ${badge(Status)} ${HeldBy && toned("warn", `held back: ${HeldBy}`)}`;
+}
 
-const TIMELINE = [
+/** A value must not forge a further line, or reverse the text beside it. */
+const oneLine = (line) => line.replace(/\s+/g, " ").replace(/\p{C}/gu, "\ufffd");
+
+/** The lines below the summary: the output of a check, and old and new values. */
+function details({ Action, Output, Changes }) {
+  const values = ({ Old, New }) =>
+    Action === "changed" && (Old || New) ? `${Old || "(none)"} → ${New || "(none)"}` : Old || New;
+  const fields = Changes.map((one) => [one.Field, values(one)].filter(Boolean).join(": "));
+  return [Output, ...fields.map(oneLine)].filter(Boolean);
+}
+
+const COLUMNS = [
   ["Time", "Time", time],
   ["Kind"],
   ["Name", "Name", (name, entry) => (versionsOf(entry) ? link(to("history", versionsOf(entry)), name) : text(name))],
   ["Service", "Service", serviceLink],
   ["Node", "Node", nodeLink],
-  ["Change", (entry) => `${entry.Summary} ${entry.Output}`.trim(),
-    (_, entry) => html`${text(entry.Summary)}${entry.Output && code(entry.Output)}`],
-  ["By", (entry) => entry.TokenDescription || entry.AccessorID],
+  ["Change", (entry) => [entry.Summary, ...details(entry)], (_, entry) => [summary(entry), details(entry).map(code)]],
+  ["By", (entry) => entry.Subject || entry.TokenDescription || entry.AccessorID],
 ];
 
-export function Timeline({ service, kind }) {
-  const found = useEntries("timeline", { service, kind });
+export const undoLink = ({ Index }) => html`<a class="button" href=${here({ undo: Index })}>Undo…</a>`;
+
+/** The drawer that an `undoLink` opens. */
+export const UndoDrawer = () => asked().undo && html`
+  <${Lazy} key=${asked().undo} load=${() => import("./undo.js")} part="Undo" index=${asked().undo} />`;
+
+export function Changes({ title = "Changes", since, service, node, kind, limit = ENTRIES_MAX, size }) {
+  const found = useEntries(node ? `health-history/node/${part(node)}` : "timeline", { since, service, kind, limit });
+  const columns = COLUMNS.filter(([name]) => !{ Service: service, Node: node }[name]);
+  const empty =
+    seesAll("service", "node", "intention") ? "No changes in this time range." : "No changes are visible to you.";
   return html`
-    <${Table} title="Timeline" of=${found} rows=${found.rows} columns=${service ? TIMELINE.toSpliced(3, 1) : TIMELINE}
-      size=${service ? 10 : 25} empty="No changes in this time range."><${Reach} of=${found.data} /><//>`;
+    <${Table} title=${title} of=${found} rows=${found.rows} columns=${columns} size=${size} empty=${empty}
+      actions=${(entry) => UNDOABLE.includes(entry.Kind) && undoLink(entry)}>
+      ${found.data && html`
+        <p class="pages">
+          ${found.data.More && `Only the last ${limit} changes are shown. `}
+          The health history begins at ${time(found.data.HealthBegins)}.
+        </p>`}
+    <//>
+    <${UndoDrawer} />`;
 }
-
-function transition(summary, entry) {
-  const { Action, PreviousStatus, Status, HeldBy } = entry;
-  if (Action === "added") return html`added as ${badge(statusOf(entry))}`;
-  if (!["changed", "held"].includes(Action) || !PreviousStatus || PreviousStatus === Status) return text(summary);
-  return html`${badge(PreviousStatus)} → ${badge(Status)} ${HeldBy && toned("warn", `held back: ${HeldBy}`)}`;
-}
-
-/** `of`: "service" or "node". */
-export function HealthHistory({ of, name }) {
-  const found = useEntries(`health-history/${of}/${part(name)}`);
-  const columns = [
-    ["Time", "Time", time],
-    ["Check", "Name"],
-    of === "node" ? ["Service", "Service", serviceLink] : ["Node", "Node", nodeLink],
-    ["Change", "Summary", transition],
-    ["Output", "Output", code],
-  ];
-  return html`
-    <div class="heading"><${PastRange} /></div>
-    <${Table} title="Health history" of=${found} rows=${found.rows?.filter((entry) => entry.Kind === "check")}
-      size=${10} columns=${columns} empty="No check changed in this time range."><${Reach} of=${found.data} /><//>`;
-}
-
-export const ServiceHistory = ({ name }) => html`
-  <${HealthHistory} of="service" name=${name} /><${Timeline} service=${name} />`;

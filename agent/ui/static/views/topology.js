@@ -11,9 +11,10 @@ import {
   Drawer, Facts, Field, Heading, Loaded, Switch, badge, bytes, counted, html, link, number, tags, time, toneOf, toned,
 } from "../parts.js";
 import { sites } from "../sites.js";
+import { TimeRange } from "../range.js";
 import { Table } from "../table.js";
 import {
-  ENDS, Gaps, Period, SIGNALS, errorShare, isFailing, latency, percent, rate, security, useFlows,
+  ENDS, Gaps, SIGNALS, errorShare, isFailing, latency, percent, rate, security, useFlows,
 } from "../traffic.js";
 import { Explanation, IntentionEditor } from "./intention.js";
 import { History } from "./metrics.js";
@@ -126,7 +127,7 @@ export default function Topology({ query }) {
       ${sites.names?.length > 1 && html`
         <${Switch} label="All datacenters" on=${everywhere} set=${(everywhere) => amend({ everywhere })} />`}
       <${Field} label="Service" placeholder="all" value=${service} set=${(service) => amend({ service })} />
-      <${Period} since=${since} />
+      <${TimeRange} since=${since} />
     <//>
     <${Gaps} of=${flows.data} />
     ${otherSites}
@@ -179,6 +180,6 @@ function Call({ source, destination, since, flow }) {
           done=${() => setEditing(false)} />` : html`
         ${flow ? html`<${Facts} of=${flowMetrics(flow)} />` : html`<p class="empty">No traffic in this time range.</p>`}
         ${source === "(unknown)" ? html`<p class="note">This caller presented no mesh identity.</p>` : decision}
-        <${History} source=${source} destination=${destination} />`}
+        <${History} since=${since} source=${source} destination=${destination} />`}
     <//>`;
 }

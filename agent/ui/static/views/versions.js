@@ -2,28 +2,15 @@
 
 import { go, here, to, withQuery } from "../address.js";
 import { call, cli, part, usePolled } from "../api.js";
-import { Diff } from "../diff.js";
-import { Action, Drawer, Facts, Heading, Loaded, badge, counted, html, link, text, time, toned } from "../parts.js";
+import { Diff, asText } from "../diff.js";
+import {
+  Action, Drawer, Facts, Heading, Loaded, Problem, badge, counted, html, link, text, time, toned,
+} from "../parts.js";
 import { Table } from "../table.js";
+import { UndoDrawer, undoLink } from "./timeline.js";
+import { Counts, Diffs, actionBadge } from "./undo.js";
 
 const close = () => go(here({ version: "", restore: "" }));
-
-function keyText(base64) {
-  const bytes = Uint8Array.from(atob(base64), (char) => char.charCodeAt(0));
-  try {
-    return new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytes);
-  } catch {
-    return `(binary, in base64)\n${base64.replace(/.{64}/g, "$&\n")}`;
-  }
-}
-
-function asText(value) {
-  if (value == null) return null;
-  if (typeof value === "string") return keyText(value);
-  const { Rules, ...fields } = value;
-  const isPolicy = typeof Rules === "string";
-  return isPolicy ? `${JSON.stringify(fields, null, 2)}\n${Rules}` : JSON.stringify(value, null, 2);
-}
 
 /** The object that the URL names: its path in the API, its noun and arguments in the CLI, and its own view. */
 export function objectIn({ key, prefix, entry, source, destination, policy }) {
@@ -50,7 +37,7 @@ export function objectIn({ key, prefix, entry, source, destination, policy }) {
   return { path: `policy/${part(policy)}`, noun: "acl policy", words, home: to("acl", { tab: "policies", id }) };
 }
 
-const actorOf = ({ Actor }) => Actor && (Actor.Description || Actor.AccessorID || Actor.Node);
+const actorOf = ({ Actor }) => Actor && (Actor.Subject || Actor.Description || Actor.AccessorID || Actor.Node);
 
 function Change({ versions, index }) {
   const at = versions.findIndex((one) => String(one.Index) === index);
@@ -72,21 +59,28 @@ function Change({ versions, index }) {
       : html`<${Diff} before=${asText(previous?.Value)} after=${asText(version.Value)} />`}`;
 }
 
-const AFFECTED = [["Key", "Name"], ["Action", "Action", badge], ["Locked", (one) => (one.Locked ? "yes" : "")]];
+const AFFECTED = [["Key", "Name"], ["Action", "Action", actionBadge], ["Locked", (one) => (one.Locked ? "yes" : "")]];
+
+function Affected({ changes, isTree }) {
+  const { delete: deleted = [], change = [], create = [] } = Object.groupBy(changes, (one) => one.Action);
+  const rows = [...deleted, ...change, ...create];
+  return html`
+    <${Counts} Delete=${deleted.length} Change=${change.length} Create=${create.length} />
+    ${isTree
+      ? html`<${Table} title="Affected keys" rows=${rows} columns=${AFFECTED} size=${10} />`
+      : html`<${Diffs} changes=${rows} />`}`;
+}
 
 /** The rollback has the index of its preview, so it does what is shown or nothing. */
 function Rollback({ object, index }) {
   const path = withQuery(`rostra/rollback/${object.path}`, { to: index });
   const preview = usePolled(path, Infinity);
-  const shown = ({ CAS, Changes }) => html`
-    ${object.isTree
-      ? html`<${Table} title="Affected keys" rows=${Changes} columns=${AFFECTED} size=${10} />`
-      : Changes.map((one) => html`
-        <p>This will ${one.Action} <b>${text(one.Name)}</b>${one.Locked && ", which is locked"}:</p>
-        <${Diff} before=${asText(one.From)} after=${asText(one.To)} />`)}
+  const shown = ({ CAS, Changes, Error: message }) => html`
+    <${Problem} error=${message && { message }} />
+    <${Affected} changes=${Changes} isTree=${object.isTree} />
     <p class="faint">A rollback adds a new version, so you can undo it.</p>
     <${Action} label=${object.isTree ? `Roll back ${counted(Changes.length, "key")}` : "Roll back"} done=${close}
-      run=${() => call("PUT", withQuery(path, { cas: CAS }))}
+      disabled=${Boolean(message)} run=${() => call("PUT", withQuery(path, { cas: CAS }))}
       command=${cli(`${object.noun} rollback`, `-to=${index}`, `-cas=${CAS}`, ...object.words)} />`;
   const nothing = html`<p class="empty">Nothing differs from that version.</p>`;
   return html`<${Loaded} of=${preview}>${(found) => (found?.Changes.length ? shown(found) : nothing)}<//>`;
@@ -108,8 +102,8 @@ export function Versions({ object, query }) {
   const actions = (one) => html`
     <div class="row">${object.isTree ? rollback(one.Index - 1, "Roll back to before…") : html`
       <a class="button" href=${here({ version: one.Index })}>Diff</a>
-      ${!one.Current && !one.Purged && rollback(one.Index, "Roll back to this…")}
-      ${one.Current && one.Action === "created" && rollback(one.Index - 1, "Undo…")}`}
+      ${!one.Current && !one.Purged && rollback(one.Index, "Roll back to this…")}`}
+      ${one.Action !== "existing" && undoLink(one)}
     </div>`;
   const isDisabled = found.error?.status === 410;
   return html`
@@ -120,6 +114,7 @@ export function Versions({ object, query }) {
       rows=${versions} columns=${columns} actions=${actions} empty="No versions found.">
       ${Since && html`<p class="pages">The history reaches back to index ${Since.Index} (${time(Since.Time)}).</p>`}
     <//>
+    <${UndoDrawer} />
     ${query.version && versions && html`
       <${Drawer} title="Version ${query.version}" close=${close}>
         <${Change} versions=${versions} index=${query.version} />

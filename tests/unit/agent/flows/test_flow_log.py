@@ -9,7 +9,7 @@ from typing import Any
 from rostra.agent.flows import flow_log as module
 from rostra.agent.flows.collector import packed
 from rostra.agent.flows.flow_log import FlowLog
-from rostra.mesh.flows import COUNT, DAY, HOUR, OTHERS, Flow, FlowQuery, read_row
+from rostra.mesh.flows import COUNT, DAY, HOUR, OTHERS, Flow, FlowQuery, flow_stats, read_row
 from rostra.runtime.trusted_clock import TrustedClock
 from rostra.wire.blocks import rows_in
 
@@ -43,6 +43,15 @@ def test_a_crash_loses_only_the_present_minute(tmp_path: Path) -> None:
         assert total(flow_log, since_s, NOON + 540) == (10, False)
         assert total(opened(tmp_path)[0], since_s, NOON + 540) == (9, False)
     assert {file.stat().st_mode & 0o777 for file in tmp_path.iterdir()} == {0o600}
+
+
+def test_range_in_the_past_counts_only_its_own_slots() -> None:
+    flow_log, _ = filled(None)
+    for later_s, calls, seconds in ((550, 3, 180), (9 * HOUR, 3, 180), (30 * HOUR, 10, HOUR), (5 * DAY, 10, DAY)):
+        question = FlowQuery(later_s - 90, until_s=later_s - 210)
+        (row,) = flow_stats(flow_log.answer(question, NOON + later_s).tallies, question, NOON + later_s)
+        assert row["Requests"] == calls
+        assert row["Rate"] == calls / seconds
 
 
 def test_minutes_expire_after_a_day_and_days_after_fourteen(tmp_path: Path) -> None:
