@@ -29,7 +29,7 @@ _TOLD_APART = EVERYWHERE | MODES | BLOCKING | {"cached", "hash", "ns"}
 #: docstring says so.
 MEANINGS = {
     "acquire": "ID of the session that acquires the lock on the key",
-    "actor": "only entries whose writer's AccessorID or node name contains this text",
+    "actor": "only entries whose writer's AccessorID, login subject or node name contains this text",
     "address": "address of the server, with its port",
     "at": "the state to read: an index, an RFC 3339 time, or a duration before now",
     "to": "the state to restore, in the same forms as `at`",

@@ -107,8 +107,3 @@ def versions_of(tables: Tables, kind: str, name: str) -> list[VersionRow]:
     if not earlier and (value is None or tables.scope_of(kind, name) is None):
         return []
     return [*earlier, VersionRow(name, title or earlier[-1].title, value, flags, *beginning(tables, kind, name, value))]
-
-
-def action_of(tables: Tables, kind: str, row: VersionRow) -> str:
-    """Return the action of the change that replaced a stored version."""
-    return next(one.action for one in versions_of(tables, kind, row.name) if one.since_index >= row.until_index)

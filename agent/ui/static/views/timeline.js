@@ -48,6 +48,7 @@ function details({ Action, Output, Changes }) {
 
 const COLUMNS = [
   ["Time", "Time", time],
+  ["Index", (entry) => String(entry.Index || "")],
   ["Kind"],
   ["Name", "Name", (name, entry) => (versionsOf(entry) ? link(to("history", versionsOf(entry)), name) : text(name))],
   ["Service", "Service", serviceLink],
