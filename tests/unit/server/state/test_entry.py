@@ -226,7 +226,7 @@ SAMPLES = {
         history.PurgeVersions("kv", "app/", is_prefix=True, version=7),
         rollback.RollbackKey("app/port", to_ms=1_700_000_000_123, cas=9),
         rollback.RollbackTree("app/", to_ms=1_700_000_000_123, cas=9),
-        undo.UndoWrite(7, 9, is_partial=True, prefix="app/"),
+        undo.UndoWrite(7, 1 << 40, is_partial=True, prefix="app/"),
         history.DisableHistory("app/"),
         restore.DropStagedState("upload-1"),
         migration.BeginMigration(("http://10.0.0.5:8500",), "sealed", ("policies: agent",), 390),
@@ -280,7 +280,6 @@ def test_each_command_kind_applies_and_stores_rows_under_their_keys():
         results[kind] = apply(store, data).result
         for table in store.tables.all:
             assert table.key is None or all(table.key(row) == key for key, row in table.rows.items()), table.name
-    assert results.pop("history.undo")[1] == "conflict"  # its golden index is of no recorded write
     assert {kind: result for kind, result in results.items() if result[0] != "ok"} == {}
 
 
