@@ -68,7 +68,8 @@ async def test_only_a_stopped_agent_drains_the_host(host):
     running = host.consul.address
     host.responses.clear()
     for address in (running, f"http://127.0.0.1:{kept_port()}", running):
-        host.consul.address = address
+        attachment = Attachment(address)
+        host.consul.configure(attachment, tls_context(attachment))
         for _ in range(liveness.FAILED_PROBES_MAX + 1):
             await probes.probe()
         assert [check.row.status for check in host.local.checks_of("")] == ([] if address == running else ["critical"])
