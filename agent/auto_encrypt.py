@@ -60,6 +60,8 @@ class AutoEncrypt:
         self._current: _Issued | None = None
         self._renewal: Renewal[_Issued] = Renewal()
         self.on_change: list[Callable[[], None]] = []
+        #: Set when the first TLS port opens, which a live migration does long after the start.
+        self.is_needed = asyncio.Event()
         stored = read_expendable(self._path, _parse)
         if stored is not None and stored.validity.end_s > wall.now():
             self._current = stored
@@ -69,7 +71,8 @@ class AutoEncrypt:
         return self._current.pem if self._current else ""
 
     async def keep(self, servers: Servers, results: Results) -> None:
-        """Request a certificate now, and renew it until cancelled."""
+        """Request a certificate once it is needed, and renew it until cancelled."""
+        await self.is_needed.wait()
         roots = results.live(Roots())
         changed = asyncio.Event()
         roots.on_change(changed.set)

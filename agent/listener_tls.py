@@ -33,6 +33,7 @@ class ListenerTls:
         self._automatic = automatic
         self._config = config
         if automatic is not None:
+            automatic.is_needed.set()
             automatic.on_change.append(lambda: self.follow(self._config))
         try:
             self.context = HttpsContext(self._made_of(config))

@@ -207,7 +207,7 @@ class RunningAgent:
             self._tasks.supervise("tell the server process where to join", self._feed_join_addresses)
         if is_server:
             self._tasks.supervise("link with other datacenters", self._configured_links(agent).run)
-        if self._auto_encrypt is not None and max(config.https_port, config.grpc_tls_port) >= 0:
+        if self._auto_encrypt is not None:
             self._tasks.supervise("auto_encrypt", partial(self._auto_encrypt.keep, link, agent.results))
         if agent.offline is not None:
             self._stop_steps.append(("last write of the offline state", agent.offline.stop))

@@ -153,6 +153,12 @@ class DnsServer:
             _close_all(pairs)
         return port
 
+    def stop_listening(self, host: str, port: int) -> None:
+        """Close the UDP and TCP listeners on one address."""
+        at = [udp.get_extra_info("sockname")[:2] for udp in self._udp].index((host, port))
+        self._udp.pop(at).close()
+        self._tcp.pop(at).close()
+
     async def _serve_udp(self, udp: socket.socket) -> asyncio.BaseTransport:
         host = udp.getsockname()[0]
         protocol = _OpenUdpProtocol if self.untrusted.can_reach(host) else _UdpProtocol

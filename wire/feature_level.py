@@ -51,6 +51,7 @@ from typing import Any, NamedTuple
 #:    The command `history.undo`, the RPC methods of the history, and the extent of a write in its versions.
 #:    `is_exact` of `history.purge`. A restore keeps the prefixes that have history.
 #:    The templated policy `builtin/nomad-client` without a name.
+#:    `owns_ports` and `moved_ports` in an attached host's `consul-agent.json`.
 LEVEL = 7
 #: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2

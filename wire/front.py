@@ -24,6 +24,11 @@ class Port(NamedTuple):
     front: int
 
     @property
+    def moved(self) -> int:
+        """The port to which `rostra migrate own-ports` moves Consul's listener."""
+        return self.front + 10
+
+    @property
     def is_grpc(self) -> bool:
         return self.protocol.startswith("grpc")
 

@@ -14,6 +14,8 @@ from rostra.wire.errors import BadRequest, Internal
 from rostra.wire.front import PROTOCOLS, Port
 
 PORTS_MAX = 64
+#: Stored only if set, because earlier releases refuse unknown fields.
+_OF_LEVEL_7 = ("owns_ports", "moved_ports")
 
 
 @dataclass(repr=False)
@@ -35,6 +37,9 @@ class Attachment:
     default_token: str = ""  # Consul's, if this agent has adopted it
     is_fronted: bool = False
     is_retired: bool = False
+    owns_ports: bool = False  # whether this agent takes the ports that Consul's agent leaves
+    #: The ports on which Consul's agent now listens, by its usual ones.
+    moved_ports: dict[str, int] = field(default_factory=dict)
 
     @classmethod
     def of(cls, given: dict[str, Any]) -> Attachment:
@@ -46,6 +51,8 @@ class Attachment:
             found.check_tokens = {}
             if not all(isinstance(text, str) for text in texts + found.sidecars + found.services + found.checks):
                 raise TypeError("expected a string")
+            if any(number not in range(65536) for number in found.moved_ports.values()):
+                raise ValueError("invalid moved port")
             if len(found.ports) > PORTS_MAX:
                 raise ValueError(f"more than {PORTS_MAX} ports")
             for port in found.ports:
@@ -65,7 +72,8 @@ class Attachment:
         return found
 
     def encoded(self) -> bytes:
-        return json.dumps(asdict(self)).encode()
+        fields = {name: value for name, value in asdict(self).items() if value or name not in _OF_LEVEL_7}
+        return json.dumps(fields).encode()
 
 
 def store(file: Path, encoded: bytes) -> None:

@@ -12,6 +12,7 @@ import ipaddress
 import itertools
 import socket
 import ssl
+import time
 from collections.abc import AsyncGenerator, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -72,9 +73,27 @@ class ConsulAgent:
         )
 
     def configure(self, attachment: Attachment, context: ssl.SSLContext) -> None:
-        self.address = attachment.address
         self._attachment = attachment
         self._context = context
+
+    @property
+    def address(self) -> str:
+        """The URL at which Consul's agent now listens."""
+        origin, _, usual = self._attachment.address.rpartition(":")
+        return f"{origin}:{self._attachment.moved_ports.get(usual, usual)}"
+
+    async def is_listening(self, number: int) -> bool:
+        """Return False if this port of Consul's address refuses connections that bypass the redirect."""
+        try:
+            async with asyncio.timeout(ASK_S):
+                source = (next(self._sources), 0)
+                _, writer = await asyncio.open_connection(
+                    URL(self.address).host, number, local_addr=source, family=socket.AF_INET
+                )
+        except OSError as error:
+            return not isinstance(error, ConnectionRefusedError)
+        writer.close()
+        return True
 
     async def close(self) -> None:
         await self._session.close()
@@ -133,7 +152,8 @@ class ConsulAgent:
         with self._errors():
             async with asyncio.timeout(ASK_S):
                 source = (next(self._sources), 0)
-                reader, writer = await asyncio.open_connection(host, port.of_consul, local_addr=source)
+                number = self._attachment.moved_ports.get(str(port.of_consul), port.of_consul)
+                reader, writer = await asyncio.open_connection(host, number, local_addr=source)
                 try:
                     writer.write(len(query).to_bytes(2) + query)
                     return await reader.readexactly(int.from_bytes(await reader.readexactly(2)))
@@ -142,13 +162,18 @@ class ConsulAgent:
 
     async def is_redirected(self) -> bool | None:
         """Return whether an ordinary client of Consul's address reaches a front port, or None if nothing responds."""
-        return await self._probe(URL(self.address))
+        return await self._probe(URL(self._attachment.address))
 
     async def accepts_stand_in(self, ports: list[Port]) -> bool:
         """Return whether a client with the same TLS settings could use the front port, if there is one."""
-        url = URL(self.address)
+        url = URL(self._attachment.address)
         fronts = [port.front for port in ports if port.of_consul == url.port]
-        return not fronts or bool(await self._probe(url.with_port(fronts[0])))
+        until = time.monotonic() + ASK_S  # the first certificate of auto_encrypt is requested only now
+        while fronts and not await self._probe(url.with_port(fronts[0])):
+            if time.monotonic() > until:
+                return False
+            await asyncio.sleep(0.5)
+        return True
 
     async def _probe(self, origin: URL) -> bool | None:
         url = origin.with_path("/v1/agent/version")

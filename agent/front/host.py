@@ -24,7 +24,9 @@ from rostra.agent.front.home import Home
 from rostra.agent.front.http import FrontServer
 from rostra.agent.front.liveness import PROBE_EVERY_S, Liveness
 from rostra.agent.front.obstacles import check_sidecar, obstacles
+from rostra.agent.front.own_ports import OwnPorts
 from rostra.agent.front.phase import Phases
+from rostra.agent.front.probes import Probes
 from rostra.agent.front.services import FollowedServices
 from rostra.agent.front.tokens import DefaultToken, HostToken, is_management
 from rostra.agent.http.routing import Route
@@ -70,6 +72,8 @@ class Host:
             agent, parts.routes, attachment, self._consul, self._home, self._services, self._default_token
         )
         self._grpc = GrpcPorts(agent, self._consul, attachment)
+        self._probes = Probes(agent, self._consul, attachment)
+        self._own_ports = OwnPorts(self._consul, attachment, self._save, self._listen, self._stop_listening)
         self._listening: set[tuple[str, str, int]] = set()
         self._saving = asyncio.Lock()
         self._saved = b""
@@ -91,6 +95,7 @@ class Host:
             await parts.agent.tokens.give("default", attachment.default_token)
         for port in attachment.ports:
             await host._listen(port, port.front)
+        await host._own_ports.follow()
         host._start()
         if parts.agent.authorize is not None:
             host._tasks.start("replace a management token", host._replace_management_token())
@@ -111,9 +116,13 @@ class Host:
             raise Conflict(NOT_MIGRATING)
         if present is not None and present._attachment.is_retired:
             raise Conflict("this host is being retired: run `rostra migrate retire` again")
+        if present is not None:
+            wanted.moved_ports = present._attachment.moved_ports
+            wanted.sidecars = present._attachment.sidecars
+            wanted.is_fronted = present._attachment.is_fronted
         consul = ConsulAgent(wanted, context)
         try:
-            if found := await obstacles(parts.agent, consul, wanted.ports):
+            if found := await obstacles(parts.agent, consul, wanted):
                 raise Conflict("; ".join(found))
             if config.acl_enabled and not await is_management(consul):
                 raise Conflict("the Consul token cannot create this host's token: use one with global-management")
@@ -146,7 +155,10 @@ class Host:
         attachment.ports = wanted.ports or attachment.ports
         self._consul.configure(attachment, context)
         if not await self._consul.accepts_stand_in(wanted.ports):
-            raise Conflict("a client of -from cannot use this agent instead: check its certificates, and the firewall")
+            raise Conflict(
+                "a client of -from cannot use this agent instead: check its certificates, and the firewall."
+                " With auto_encrypt, Rostra's servers need auto_encrypt.allow_tls"
+            )
         await self._home.confirmed()
         await self._save()
         await self._services.copy()
@@ -174,6 +186,7 @@ class Host:
             ("follow Consul's agent", self._copy, COPY_EVERY_S),
             ("probe Consul's agent", self._liveness.probe, PROBE_EVERY_S),
             ("follow the default token", self._default_token.follow, DEFAULT_TOKEN_EVERY_S),
+            ("follow Consul's ports", self._own_ports.follow, COPY_EVERY_S),
             ("compare with Consul", self._compare, COMPARE_EVERY_S),
             ("inspect the redirect", self._inspect, INSPECT_EVERY_S),
         ):
@@ -207,6 +220,9 @@ class Host:
             "Fronted": attachment.is_fronted and not self._lost_redirect,
             "Redirected": attachment.is_fronted,
             "HasPorts": any(map(self._has_port, attachment.ports)),
+            "WantsPorts": attachment.owns_ports,
+            "OwnsPorts": self._own_ports.is_listening,
+            "MovedPorts": sorted(attachment.moved_ports.values()),
             "Retired": attachment.is_retired,
             "Ports": [list(port) for port in attachment.ports],
             "Services": len(attachment.services),
@@ -226,9 +242,13 @@ class Host:
         steps: dict[str, Callable[[], Awaitable[None]]] = {
             "front": self._front,
             "unfront": self._unfront,
+            "probe-before": partial(self._probes.before, service_id),
+            "probe-after": partial(self._probes.after, service_id),
+            "own-ports": partial(self._own_ports.enable, self._agent.config),
+            "disown-ports": self._own_ports.disable,
             "release": self._release,
             "detach": self._detach,
-            "check-sidecar": partial(check_sidecar, self._agent, self._consul, service_id),
+            "check-sidecar": partial(check_sidecar, self._agent, self._consul, self._attachment, service_id),
             "run-sidecar": partial(self._move_sidecar, service_id, to_rostra=True),
             "return-sidecar": partial(self._move_sidecar, service_id, to_rostra=False),
             "check-grpc": self._grpc.check,
@@ -261,6 +281,8 @@ class Host:
         await self._home.require_consul()
         if is_grpc_moved(self._attachment.ports):
             raise Conflict("Rostra serves this host's Envoys: run `rostra migrate grpc -undo` first")
+        if self._attachment.owns_ports or self._attachment.moved_ports:
+            raise Conflict("Consul's agent needs its ports: run `rostra migrate own-ports -undo`, and restart it")
         was_fronted = self._attachment.is_fronted
         self._attachment.is_fronted = False
         try:
@@ -402,6 +424,12 @@ class Host:
             raise Conflict(f"cannot listen for {port.protocol} on {port.host}:{number}: {error.strerror}") from None
         self._listening.add((port.protocol, port.host, number))
 
+    def _stop_listening(self, port: Port) -> None:
+        listener = self._parts.dns if port.protocol == "dns" else self.server
+        if listener is not None and port[:3] in self._listening:
+            listener.stop_listening(port.host, port.of_consul)
+            self._listening.remove(port[:3])
+
     async def _inspect(self) -> None:
         """Check the redirect and Consul's settings, which a restart of the host or of a firewall may have changed."""
         attachment = self._attachment
@@ -409,12 +437,13 @@ class Host:
         if is_redirected is False:
             self._lost_redirect = True
         elif is_redirected and self._lost_redirect:
-            self._lost_redirect = await asyncio.to_thread(has_direct_connections, attachment.ports)
-        found = []
+            of_consul = [port for port in attachment.ports if not self._has_port(port)]
+            self._lost_redirect = await asyncio.to_thread(has_direct_connections, of_consul)
+        found = list(self._own_ports.problems)
         if attachment.is_fronted and self._lost_redirect:
             found.append("the redirect of Consul's ports was removed: run `rostra migrate front` again")
         try:
-            found += await obstacles(self._agent, self._consul, attachment.ports)
+            found += await obstacles(self._agent, self._consul, attachment)
             await self._grpc.inspect()
         except RostraError as error:
             found.append(error.message)

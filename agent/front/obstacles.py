@@ -6,20 +6,24 @@ import orjson
 
 from rostra.agent.context import Agent
 from rostra.agent.definitions.definition import SIDECAR_SUFFIX
+from rostra.agent.front.attachment import Attachment
 from rostra.agent.front.consul import ConsulAgent
 from rostra.agent.proxycfg.upstreams import upstreams_of
 from rostra.agent.settings.table import Config
 from rostra.mesh.fields import Json
 from rostra.server.state.ca import Roots
 from rostra.server.state.rows import RootRow, read_row
-from rostra.wire.errors import Conflict, NotFound
-from rostra.wire.front import Port, is_consul, listeners_of
+from rostra.wire import front_obstacles
+from rostra.wire.caller import Caller
+from rostra.wire.errors import Conflict, Denied, NotFound
+from rostra.wire.front import Port, is_consul, is_grpc_moved, listeners_of
+from rostra.wire.methods.acl import ACL_TOKEN
 
 DIFFERENT_ROOTS = "the clusters have different mesh roots: run `rostra migrate share-root` first"
 
 
-async def obstacles(agent: Agent, consul: ConsulAgent, ports: list[Port]) -> list[str]:
-    """Without `ports`, return only what prevents following Consul's services. Raises RostraError."""
+async def obstacles(agent: Agent, consul: ConsulAgent, attachment: Attachment) -> list[str]:
+    """For an attachment without ports, return only what prevents following Consul's services. Raises RostraError."""
     about = await consul.read("/v1/agent/self")
     settings = about.get("DebugConfig") or {}
     config = agent.config
@@ -36,14 +40,50 @@ async def obstacles(agent: Agent, consul: ConsulAgent, ports: list[Port]) -> lis
         for name, (of_consul, own) in equal.items()
         if of_consul != own
     ]
-    return found + (_of_ports(settings, config, ports) + _uncopied(about, config) if ports else [])
+    if not attachment.ports:
+        return found + (list(front_obstacles.of_relay(settings)) if settings["ACLsEnabled"] else [])
+    found += front_obstacles.of_settings(settings)
+    found += _of_ports(settings, config, attachment.ports) + _uncopied(about, config)
+    found += await _of_mesh(agent, consul, attachment, settings)
+    if config.acl_enabled and (token := config.token_dns.reveal()) and token == agent.tokens.dns:
+        try:
+            await agent.servers.call(ACL_TOKEN, {}, caller=Caller(token))
+        except Denied:
+            found.append("acl.tokens.dns no longer exists: copy the new one with `rostra migrate attach` and -out")
+    return found
 
 
-async def check_sidecar(agent: Agent, consul: ConsulAgent, service_id: str) -> None:
+async def _of_mesh(agent: Agent, consul: ConsulAgent, attachment: Attachment, settings: Json) -> list[str]:
+    found = []
+    policy = settings.get("DefaultIntentionPolicy")
+    if policy and (policy == "allow") != await agent.intentions_default_allow():
+        found.append(f'set default_intention_policy to "{policy}" on all nodes, as in Consul')
+    if (
+        _needs_auto_encrypt(settings, agent.config)
+        and not attachment.is_fronted
+        and not await has_shared_root(agent, consul)
+    ):
+        found.append(DIFFERENT_ROOTS)
+    if not is_grpc_moved(attachment.ports):
+        moved = {one + SIDECAR_SUFFIX for one in attachment.sidecars}
+        services = await consul.read("/v1/agent/services")
+        found += front_obstacles.of_proxies({one: services[one] for one in services.keys() - moved})
+    return found
+
+
+def _needs_auto_encrypt(settings: Json, config: Config) -> bool:
+    return bool(settings["HTTPSAddrs"] and settings.get("AutoEncryptTLS") and not config.https_cert_file)
+
+
+async def check_sidecar(agent: Agent, consul: ConsulAgent, attachment: Attachment, service_id: str) -> None:
     """Raise Conflict if calls would fail once Rostra's proxy serves this service."""
     sidecar = agent.local.services.get(service_id + SIDECAR_SUFFIX)
     if sidecar is None:
         raise NotFound(f"this agent has no sidecar of {service_id!r}: see `rostra migrate host`")
+    if not attachment.is_fronted:
+        services = await consul.read("/v1/agent/services")
+        if found := list(front_obstacles.of_proxies({sidecar.row.id: services.get(sidecar.row.id, {})})):
+            raise Conflict(found[0])
     for upstream in upstreams_of(sidecar.row.proxy or {}):
         site = upstream.get("destination_peer") or upstream.get("datacenter")
         if site and site != agent.datacenter and site not in agent.datacenters.names():
@@ -85,18 +125,20 @@ def _of_ports(settings: Json, config: Config, ports: list[Port]) -> list[str]:
     has_dns = bool(settings["DNSAddrs"])
     of_https = (settings.get("TLS") or {}).get("HTTPS") or settings
     verifies = of_https.get("VerifyIncoming") or of_https.get("VerifyIncomingHTTPS")
+    is_automatic = _needs_auto_encrypt(settings, config) and not of_https.get("CertFile")
     is_missing = {
-        "cert_file and key_file": has_https and not config.https_cert_file,
+        "cert_file and key_file": has_https and not (config.https_cert_file or is_automatic),
+        "auto_encrypt.tls": is_automatic and not config.auto_encrypt,
+        "auto_encrypt.dns_san": is_automatic
+        and {*(settings.get("AutoEncryptDNSSAN") or ())} - {*config.auto_encrypt_dns_san},
+        # Consul reports each address as a list of bytes or as text, so only their number is compared.
+        "auto_encrypt.ip_san": is_automatic
+        and len(settings.get("AutoEncryptIPSAN") or ()) > len(config.auto_encrypt_ip_san),
         "verify_incoming": has_https and verifies and not config.https_verify,
     }
     found = [f"set {name} as in Consul's agent" for name, missing in is_missing.items() if missing]
     if has_dns and config.dns_port < 0:
         found.append("this agent must answer DNS in Consul's place: set ports.dns to a free port")
-    found += [
-        f"Consul listens on {address}, which cannot be redirected: move its clients to TCP, and remove it"
-        for address in settings["HTTPAddrs"] + settings["HTTPSAddrs"]
-        if address.startswith("unix:")
-    ]
-    if set(listeners_of(settings)) - {port[:3] for port in ports}:
+    if set(listeners_of(settings)) - {(*port[:2], number) for port in ports for number in (port.of_consul, port.moved)}:
         found.append("Consul listens on ports that are not redirected: run `rostra migrate front` again")
     return found

@@ -13,7 +13,7 @@ import shutil
 import ssl
 import stat
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -117,6 +117,7 @@ class HttpServer:
         )
         self._new_connection = partial(Connection, parts)
         self._listeners: list[asyncio.Server] = []
+        self._closers: dict[tuple[str, int], Callable[[], object]] = {}
         self._tls_ports = Tasks("http")
         self._unix_paths: list[str] = []
         self._measure()
@@ -178,12 +179,18 @@ class HttpServer:
                 f"HTTPS on {host}:{port}", lambda: tls_port.serve(sock, tls, self._new_connection, handshake_s)
             )
             serving.add_done_callback(lambda _: sock.close())
+            self._closers[host, port] = serving.cancel
             bound: tuple[str, int] = sock.getsockname()[:2]
             return bound
         listener = await loop.create_server(self._new_connection, sock=sock, backlog=BACKLOG)
         self._listeners.append(listener)
+        self._closers[host, port] = listener.close
         bound = listener.sockets[0].getsockname()
         return bound[0], bound[1]
+
+    def stop_listening(self, host: str, port: int) -> None:
+        """Close a listener of `listen_tcp`. Its connections stay open."""
+        self._closers.pop((host, port))()
 
     async def listen_unix(self, path: str, *, mode: int = 0o660, owner: tuple[str, str] = ("", "")) -> None:
         """Listen on a Unix socket. A stale socket at `path` is replaced; any other file is not.

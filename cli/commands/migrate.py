@@ -13,10 +13,11 @@ from rostra.cli.commands.consul_registrations import register
 from rostra.cli.commands.copier import Pass, compare
 from rostra.cli.commands.migrate_consul_api import advice
 from rostra.cli.commands.migrate_front import HOST_COMMANDS
-from rostra.cli.commands.migrate_host import HostPlan, plan_host
+from rostra.cli.commands.migrate_host import HostPlan, live_obstacles, plan_host
 from rostra.cli.commands.migrate_index import continue_index
 from rostra.cli.commands.migrate_keep_redirect import KEEP_REDIRECT
 from rostra.cli.commands.migrate_live import LIVE_COMMANDS
+from rostra.cli.commands.migrate_own_ports import OWN_PORTS
 from rostra.cli.commands.migrate_retire import RETIRE
 from rostra.cli.commands.migrate_source import FROM_CONFIG, FROM_FLAGS, source_client
 from rostra.cli.commands.migrate_survey import survey
@@ -177,11 +178,15 @@ def _rehearse(call: Call) -> int:
     notes = [*plan.notes, *cluster.notes]
     for session in source.get(path("session", "node", plan.node)) if plan.node else ():
         notes.append(f"session {session['Name'] or session['ID']} is not copied: only a live migration keeps its locks")
-    if not call.print_if_json({"Carried": carried, "Notes": notes, "Differences": differences}):
+    report = {"Carried": carried, "Notes": notes, "Differences": differences}
+    if obstacles := live_obstacles(source):
+        report["LiveObstacles"] = obstacles
+    if not call.print_if_json(report):
         say(f"Nothing was changed. This host is {'not ready' if differences else 'ready'} for -take-over.")
         _show_some("Carried over", carried)
         _show_some("Clients may notice", notes)
         _show_some("Differences", differences)
+        _show_some("Obstacles to a live migration", obstacles)
     return DIFFERS if differences else 0
 
 
@@ -230,6 +235,7 @@ COMMANDS = {
     ),
     **LIVE_COMMANDS,
     **HOST_COMMANDS,
+    "own-ports": OWN_PORTS,
     "keep-redirect": KEEP_REDIRECT,
     "retire": RETIRE,
     "cluster": Command(

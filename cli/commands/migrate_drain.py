@@ -44,6 +44,8 @@ def direct_connections(ports: Sequence[Port]) -> list[list[str]]:
         for protocol, host, port, front in ports
         if front and protocol != "dns"
     )
+    if not listeners:
+        return []
     listed = run("ss", "-Htn", "state", "established", f"( {listeners} ) and not dst {RELAY_NETWORK}")
     return [line.split()[2:4] for line in listed.splitlines()]
 

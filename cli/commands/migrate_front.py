@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import socket
+from functools import partial
 
 from rostra.cli.api import Client, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
@@ -21,7 +22,10 @@ from rostra.cli.commands.migrate_steps import (
     UNCHANGED,
     consul_settings,
     host_status,
+    needing_redirect,
+    probe_before,
     run_step,
+    same_results,
     wait_until,
 )
 from rostra.cli.errors import Failed, UsageError, failing
@@ -104,6 +108,8 @@ def _front(call: Call) -> int:
     source = source_client(call)
     ports = _ports(consul_settings(source), call["first-port"])
     ports = with_grpc(ports, is_moved=is_grpc_moved([Port(*port) for port in before.get("Ports", ())]))
+    if before.get("WantsPorts") or before.get("MovedPorts"):  # Consul's configuration depends on them
+        ports = [Port(*port) for port in before["Ports"]]
     status = _attach_agent(call, source, ports)
     if not call["preview"] and not status["Redirected"] and _show_problems(status):
         raise Failed("this host was not fronted: fix these problems, and run the command again")
@@ -111,11 +117,16 @@ def _front(call: Call) -> int:
     say(columns([["Protocol", "Consul's address", "Rostra's port"], *rows]), "")
     if any(port.front and not ipaddress.ip_address(port.host).is_loopback for port in ports):
         note("Note: this host's firewall sees Rostra's ports instead of Consul's, so it needs the same rules for both")
+    ports = needing_redirect(status, ports)
     if call["preview"]:
         count = len(direct_connections(ports))
         say(f"These ports would be redirected, and {count} open connections to Consul closed. {UNCHANGED}")
         return 0
-    network.redirect(ports)
+    if status["Redirected"]:  # a repair, which must never return clients to Consul
+        network.redirect(ports)
+    else:
+        with same_results(call, partial(_remove_redirect, call)):
+            network.redirect(ports)
     closed = close_direct_connections(ports)
     with failing("The ports are redirected, but this host does not count as fronted yet; run the command again"):
         status = run_step(call, "front")
@@ -123,9 +134,14 @@ def _front(call: Call) -> int:
         say(f"This host is already fronted. {UNCHANGED}")
     else:
         say(f"Fronted: Rostra's agent answers on these ports. Closed {closed} older connections to Consul.")
-    if not network.has_systemd():
+    if ports and not network.has_systemd():
         note("Note: this host has no systemd, so run this command after each boot, before Consul's clients start")
     return _show_problems(status)
+
+
+def _remove_redirect(call: Call) -> None:
+    network.redirect([])
+    run_step(call, "release")
 
 
 def _unfront(call: Call, status: Json) -> int:
@@ -160,31 +176,67 @@ def _sidecar(call: Call) -> None:
     proxy = call.client.get(path("agent", "service", f"{service_id}-sidecar-proxy"))
     public = int((proxy["Proxy"].get("Config") or {}).get("bind_port") or proxy["Port"])
     ports = {public, *filter(None, (one.get("LocalBindPort") for one in proxy["Proxy"].get("Upstreams") or ()))}
-    shown = ", ".join(map(str, sorted(ports)))
+    shown = _shown(ports)
     network.require_tools()
     if not call["undo"]:
         run_step(call, "check-sidecar", service=service_id)
     if call["preview"]:
+        if not call["undo"]:
+            probe_before(call, service_id)
         say(f"{runner}'s proxy would serve {service_id} on the ports {shown}. {UNCHANGED}")
         return
     if not call["undo"] and not call["stop"] and network.listening(ports):
         raise Failed(f"Consul's proxy listens on the ports {shown}: give the command that stops it with -stop")
-    with network.holding_connections(ports):
-        if call["undo"]:
-            run_step(call, "return-sidecar", service=service_id)
-        elif call["stop"]:
-            network.run("sh", "-c", call["stop"])
-        wait_until(lambda: not network.listening(ports), network.HOLD_S, f"a proxy still listens on the ports {shown}")
-        if not call["undo"]:
-            run_step(call, "run-sidecar", service=service_id)
-        elif call["start"]:
-            network.run("sh", "-c", call["start"])
-        else:
+    if not call["undo"]:
+        with same_results(call, partial(_undo_failed_move, call, service_id, ports), service_id):
+            _run_sidecar(call, service_id, ports)
+    else:
+        _return_sidecar(call, service_id, ports)
+        if not call["start"]:
             say(f"Stopped Rostra's proxy of {service_id}. Start Consul's proxy now.")
             return
-        failure = f"{runner}'s proxy does not listen on the ports {shown}: see its log and `rostra migrate host`"
-        wait_until(lambda: network.listening(ports) == ports, STOP_S, failure)
     say(f"Moved: {runner}'s proxy serves {service_id} on the ports {shown}.")
+
+
+def _run_sidecar(call: Call, service_id: str, ports: set[int]) -> None:
+    with network.holding_connections(ports):
+        if call["stop"]:
+            network.run("sh", "-c", call["stop"])
+        _await_free(ports)
+        run_step(call, "run-sidecar", service=service_id)
+        _await_proxy("Rostra", ports)
+
+
+def _return_sidecar(call: Call, service_id: str, ports: set[int]) -> None:
+    with network.holding_connections(ports):
+        run_step(call, "return-sidecar", service=service_id)
+        _await_free(ports)
+        if call["start"]:
+            network.run("sh", "-c", call["start"])
+            _await_proxy("Consul", ports)
+
+
+def _undo_failed_move(call: Call, service_id: str, ports: set[int]) -> None:
+    if host_status(call)["Sidecars"].get(service_id) == "consul" and network.listening(ports):
+        return  # Consul's proxy never stopped
+    if call["stop"] and not call["start"]:  # the service would have no proxy at all
+        raise Failed("-start is missing: run this command with -undo, and start Consul's proxy")
+    _return_sidecar(call, service_id, ports)
+
+
+def _await_free(ports: set[int]) -> None:
+    wait_until(
+        lambda: not network.listening(ports), network.HOLD_S, f"a proxy still listens on the ports {_shown(ports)}"
+    )
+
+
+def _await_proxy(runner: str, ports: set[int]) -> None:
+    failure = f"{runner}'s proxy does not listen on the ports {_shown(ports)}: see its log and `rostra migrate host`"
+    wait_until(lambda: network.listening(ports) == ports, STOP_S, failure)
+
+
+def _shown(ports: set[int]) -> str:
+    return ", ".join(map(str, sorted(ports)))
 
 
 def _host(call: Call) -> int:
@@ -280,7 +332,9 @@ HOST_COMMANDS = {
             Flag("stop", "Shell command that stops Consul's proxy for good."),
             PREVIEW,
             Flag("undo", "Stop Rostra's proxy, so that Consul's can run again.", "switch"),
-            Flag("start", "With -undo: shell command that starts Consul's proxy in the background."),
+            Flag(
+                "start", "Shell command that starts Consul's proxy in the background: for -undo, or if the move fails."
+            ),
         ),
         http_flags="agent",
         max_args=1,

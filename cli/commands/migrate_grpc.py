@@ -11,7 +11,7 @@ from rostra.cli.api import path
 from rostra.cli.command import Call, Command, Flag
 from rostra.cli.commands import migrate_redirect as network
 from rostra.cli.commands.migrate_drain import close_direct_connections
-from rostra.cli.commands.migrate_steps import AS_ROOT, PREVIEW, UNCHANGED, host_status, run_step
+from rostra.cli.commands.migrate_steps import AS_ROOT, PREVIEW, UNCHANGED, host_status, needing_redirect, run_step
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import note, say
 from rostra.wire.front import MOVE_PROXIES, Port, is_grpc_moved, with_grpc
@@ -81,13 +81,13 @@ def _require_no_envoy(numbers: set[int], owner: str) -> None:
 def _move(call: Call, ports: list[Port]) -> None:
     """Change the redirect. If this is interrupted, the host reports that it uses Consul, which blocks `finalize`."""
     if is_grpc_moved(ports):
-        run_step(call, "open-grpc")
-        network.redirect(ports)
+        status = run_step(call, "open-grpc")
+        network.redirect(needing_redirect(status, ports))
         close_direct_connections([port for port in ports if port.is_grpc])
         run_step(call, "move-grpc")
     else:
-        run_step(call, "return-grpc")
-        network.redirect(ports)
+        status = run_step(call, "return-grpc")
+        network.redirect(needing_redirect(status, ports))
 
 
 GRPC = Command(

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from copy import deepcopy
 from typing import TYPE_CHECKING, NamedTuple
 
-from rostra.cli.api import Client
+from rostra.cli.api import ApiError, Client, path
 from rostra.cli.commands import consul_settings
 from rostra.cli.commands.consul_agent import Taken, defined_besides, definitions
 from rostra.cli.commands.consul_host import CONFIG_DIR, ConsulHost, Json
 from rostra.cli.commands.consul_registrations import Registration, take_registrations
 from rostra.cli.commands.migrate_consul_api import setting_for
 from rostra.cli.errors import failing
+from rostra.wire.front import is_consul
+from rostra.wire.front_obstacles import of_proxies, of_settings
 
 if TYPE_CHECKING:
     from rostra.agent.config.as_written import ConfigFiles
@@ -86,8 +89,19 @@ def plan_host(
 def settings_only(host: ConsulHost, file: str, notes: list[str]) -> Json:
     """Return the content of `file` for an attached host, whose agent follows Consul's services and token by itself."""
     settings = consul_settings.carried(host, _files_beside(file), notes, takes_over=False)
-    settings.get("acl", {}).pop("tokens", None)
+    tokens = settings.get("acl", {}).pop("tokens", {})
+    if "dns" in tokens:  # Consul's API does not reveal it
+        settings["acl"]["tokens"] = {"dns": tokens["dns"]}
     return {"services": [], **settings, **setting_for(host.source, file)}
+
+
+def live_obstacles(source: Client) -> list[str]:
+    """Return the obstacles that stop only a live migration. `plan_host` reports a Consul that cannot be read."""
+    with suppress(ApiError):
+        settings = source.get(path("agent", "self")).get("DebugConfig") or {}
+        if is_consul(settings):
+            return [*of_settings(settings), *of_proxies(source.get(path("agent", "services")))]
+    return []
 
 
 def _files_beside(file: str) -> ConfigFiles:

@@ -76,7 +76,7 @@ class _Redirect:
     def __init__(self, ports: Sequence[Port]) -> None:
         self._ports = ports
         self._expected = _listed()
-        self._close_at = time.monotonic() + DRAIN_S  # `front` first closes connections between their requests
+        self._close_at = time.monotonic() + 2 * DRAIN_S  # `front` first probes, and closes silent connections
 
     def restore(self) -> None:
         """Restore the rules if they have changed, and close the connections that this affected. Raises Failed."""

@@ -54,7 +54,11 @@ def _retire(call: Call) -> None:
         return
     if not status["Retired"]:
         _take_over(call, source)
-    if not status["HasPorts"]:
+    if status.get("MovedPorts"):
+        _stop_consul(call, source, set(status["MovedPorts"]))
+        of_grpc = {port.of_consul for port in ports if port.is_grpc and not status["Retired"]}
+        wait_until(lambda: not network.listening(of_grpc), STOP_S, "Consul's agent still runs: stop it")
+    elif not status["HasPorts"]:
         _stop_consul(call, source, {port.of_consul for port in ports})
     run_step(call, "take-ports")
     write(ports_file, _as_settings(ports))

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
-from rostra.cli.api import Client, path
+from rostra.cli.api import ApiError, Client, path
 from rostra.cli.command import Call, Flag
 from rostra.cli.commands.consul_host import Json
 from rostra.cli.errors import Failed, failing
-from rostra.wire.front import is_consul
+from rostra.wire.front import Port, is_consul
 
 STOP_S = 60.0
 UNCHANGED = "Nothing was changed."
@@ -25,6 +26,33 @@ def host_status(call: Call) -> Json:
 def run_step(call: Call, name: str, **given: object) -> Json:
     """Make Rostra's agent run a step of `agent/front/host.py`, and return the host's new status."""
     return dict(call.client.decoded(call.client.put(path("agent", "migration", name), given)))
+
+
+def probe_before(call: Call, service_id: str = "") -> None:
+    """Record what clients get from Consul. Raise Failed if Rostra would give them something else."""
+    with failing("Error comparing Rostra with Consul, so this step was not taken"):
+        run_step(call, "probe-before", service=service_id)
+
+
+@contextmanager
+def same_results(call: Call, undo: Callable[[], None], service_id: str = "") -> Iterator[None]:
+    """Probe before and after a change (`agent/front/probes.py`). Undo it if it fails, or if a result differs."""
+    probe_before(call, service_id)
+    try:
+        yield
+        run_step(call, "probe-after", service=service_id)
+    except Failed as error:
+        reason = error.text if isinstance(error, ApiError) else error
+        try:
+            undo()
+        except Failed as second:
+            raise Failed(f"this step failed ({reason}), and was not undone: {second}") from None
+        raise Failed(f"this step was undone: {reason}") from None
+
+
+def needing_redirect(status: Json, ports: list[Port]) -> list[Port]:
+    """Return the ports without those on which Rostra's agent listens itself."""
+    return [port for port in ports if port.front and (port.is_grpc or not status.get("OwnsPorts"))]
 
 
 def consul_settings(source: Client) -> Json:

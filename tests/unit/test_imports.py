@@ -59,6 +59,7 @@ ALLOWED = {
         "wire.durations",
         "wire.errors",
         "wire.front",
+        "wire.front_obstacles",
         "wire.reasons",
         "wire.methods.migration",
         "wire.policy_fence",
@@ -77,8 +78,8 @@ COMPOSITION = {
 #: Libraries, and the parts that may import them; any other may be imported anywhere outside of the pure parts. One
 #: module makes loggers, and the rest asks it. The proxy has a small one of its own, which needs neither library.
 LIBRARIES = {
-    "aiohttp": ("agent.front.consul", "agent.telemetry.outbox", "runtime.http_client", "server.migration.transport"),
-    "yarl": ("agent.front.consul", "runtime.http_client", "server.migration.transport"),
+    "aiohttp": ("agent.front", "agent.telemetry.outbox", "runtime.http_client", "server.migration.transport"),
+    "yarl": ("agent.front", "runtime.http_client", "server.migration.transport"),
     "dnslib": ("agent.front", "dns"),
     "azure": ("agent.cluster.clouds",),
     "boto3": ("agent.cluster.clouds",),

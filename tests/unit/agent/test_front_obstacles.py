@@ -1,0 +1,28 @@
+"""The obstacles that `rehearse` and `front` share, and the attachment's format."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from rostra.agent.front.attachment import Attachment
+from rostra.wire.front_obstacles import of_proxies, of_settings
+
+
+@pytest.mark.parametrize(
+    ("allowed", "count"), [([], 0), (["::1/128", "127.0.0.0/8"], 0), (["127.0.0.1/32"], 1), (["127.250.85.0/25"], 1)]
+)
+def test_consul_must_allow_writes_from_every_relay_address(allowed: list[str], count: int) -> None:
+    assert len(list(of_settings({"AllowWriteHTTPFrom": allowed}))) == count
+
+
+def test_only_transparent_proxies_depend_on_virtual_addresses() -> None:
+    (found,) = of_proxies({"a": {}, "b": {"Proxy": {"Mode": ""}}, "c": {"Proxy": {"Mode": "transparent"}}})
+
+    assert "proxy c needs" in found
+
+
+def test_attachment_stays_readable_for_earlier_releases_until_ports_are_owned() -> None:
+    assert not {"owns_ports", "moved_ports"} & json.loads(Attachment("").encoded()).keys()
+    assert Attachment.of(json.loads(Attachment("", owns_ports=True).encoded())).owns_ports
