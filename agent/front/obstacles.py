@@ -100,7 +100,7 @@ async def has_shared_root(agent: Agent, consul: ConsulAgent) -> bool:
     of_consul = await consul.read("/v1/agent/connect/ca/roots")
     roots = (await agent.results.fetch(Roots())).rows
     own = {read_row(RootRow, row).cert_pem.strip() for key, row in roots.items() if key}
-    return any(root["Active"] and root["RootCert"].strip() in own for root in of_consul["Roots"] or ())
+    return any(root["Active"] and pem in root["RootCert"] for root in of_consul["Roots"] or () for pem in own)
 
 
 def _uncopied(about: Json, config: Config) -> list[str]:
