@@ -175,14 +175,17 @@ class ChangeEntries:
             row = self._row(tables, _key(title))
             if index != (row.modify_index if row else 0):
                 return False
-        wanted = dict.fromkeys(map(_key, self.deletes)) | {key_of(entry): canonical(entry) for entry in self.writes}
+        wanted = dict.fromkeys(map(_key, paced(self.deletes)))
+        wanted |= {key_of(entry): canonical(entry) for entry in paced(self.writes)}
         changes = []
         for key, entry in wanted.items():
             old = self._row(tables, key)
             if (before := old.entry if old else None) != entry:
                 changes.append((before, entry))
                 self._store(tx, key, entry)
-        found = contradictions(changes, partial(find_entry, tables), partial(_users, tables), _datacenter(tables))
+        found = contradictions(
+            paced(changes), partial(find_entry, tables), partial(_users, tables), _datacenter(tables)
+        )
         if problems := lines(islice(found, ERRORS_MAX)):
             raise BadRequest(problems)
         return True

@@ -92,7 +92,7 @@ def policy_command(step: Step) -> SetPolicy | DeletePolicy:
 def apply_steps(tx: Tx, steps: Sequence[Step]) -> None:
     """Make the changes. Raises BadRequest if their result is invalid."""
     groups = by_destination(steps)
-    shared = {name: shared_after(tx.tables, name, group) for name, group in groups.items()}
+    shared = {name: shared_after(tx.tables, name, group) for name, group in paced(groups.items())}
     writes = []
     deletes = []
     for step in paced(steps):
