@@ -1,4 +1,4 @@
-"""The play `migrate_live` moves booted hosts from Consul to Rostra, and the redirect survives a reboot."""
+"""The play `migrate_live` runs every step forwards and backwards on booted hosts, whose redirect survives a reboot."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import json
 import pytest
 
 from tests.lab.conftest import Ansible
+from tests.lab.test_migrate import TOKEN
 from tests.lab.test_migrate import ansible as ansible
 from tests.support.processes import eventually
 from tests.support.real_consul import needs_consul
@@ -15,6 +16,7 @@ pytestmark = [pytest.mark.lab, pytest.mark.long, needs_consul, pytest.mark.timeo
 
 TOKEN_FILE = "-token-file=/etc/consul-token"
 OWN_PORT = "-http-addr=127.0.0.1:18500"
+LONG_HOLD = ("-e", "rostra_migration_flags=-hold=10s")
 SIDECAR_UNIT = f"""[Service]
 ExecStart=/usr/local/bin/consul connect proxy -sidecar-for=api {TOKEN_FILE}
 [Install]
@@ -22,59 +24,121 @@ WantedBy=multi-user.target
 """
 
 
-def test_each_step_runs_behind_a_health_gate(ansible: Ansible) -> None:
-    server, client = ansible.lab.hosts.values()
-    ansible.inventory["all"]["vars"] |= {"rostra_upgrade_hold": 1, "rostra_upgrade_timeout": 20}
-    of_client = ansible.inventory["all"]["children"]["rostra_agents"]["hosts"][client.name]
-    of_client["rostra_consul_sidecar_units"] = {"api": "api-sidecar"}
+class Migration:
+    def __init__(self, ansible: Ansible) -> None:
+        self.ansible = ansible
+        self.hosts = list(ansible.lab.hosts.values())
+        self.server, self.client = self.hosts
 
-    def step(name: str, *words: str, succeeds: bool = True) -> str:
-        done = ansible.play("migrate_live", "-e", f"rostra_migration_step={name}", *words)
+    def step(self, name: str, *words: str, succeeds: bool = True) -> str:
+        print("step", name, *words, flush=True)
+        done = self.ansible.play("migrate_live", "-e", f"rostra_migration_step={name}", *words)
         assert (done.returncode == 0) == succeeds, done.stdout + done.stderr
+        assert TOKEN not in done.stdout
+        for host in self.hosts:
+            assert host.call("test", "-e", "/run/rostra-consul-token").returncode
         return done.stdout
 
-    def redirected() -> list[bool]:
-        return ["dnat" in host.said("nft", "list", "ruleset") for host in (client, server)]
+    def redirected(self, port: int = 8500) -> list[bool]:
+        """Return whether the server and the client redirect a port."""
+        rules = [host.said("nft", "list", "ruleset").splitlines() for host in self.hosts]
+        return [any("dnat" in line and f" {port} " in line for line in lines) for lines in rules]
 
-    def reboot_and_read() -> None:
-        client.said("sync")
-        client.cut_power()
-        client.boot()
-        eventually("the key is read", lambda: client.said("consul", "kv", "get", TOKEN_FILE, "a") == "kept\n", 60, 1)
+    def write(self, value: str) -> None:
+        eventually("the key is written", lambda: self.client.said("consul", "kv", "put", TOKEN_FILE, "a", value), 60, 1)
 
-    eventually("Consul works", lambda: client.said("consul", "kv", "put", TOKEN_FILE, "a", "kept"), 60, 1)
-    api = {"service": {"name": "api", "port": 22, "connect": {"sidecar_service": {}}}}
+    def expect(self, value: str) -> None:
+        """Wait until the key has this value, and the sidecar is healthy."""
+        read = ("consul", "kv", "get", TOKEN_FILE, "a")
+        eventually("the key is read", lambda: self.client.said(*read).strip() == value, 60, 1)
+        lookup = ("dig", "+short", "@127.0.0.1", "-p", "8600", "api.connect.consul")
+        eventually("the sidecar is healthy", lambda: self.server.said(*lookup).strip() == self.client.address, 30, 1)
+
+    def reboot(self) -> None:
+        self.client.said("sync")
+        self.client.cut_power()
+        self.client.boot()
+
+
+def test_every_step_runs_forwards_and_backwards(ansible: Ansible) -> None:
+    migration = Migration(ansible)
+    _install(migration)
+    _forwards(migration)
+    _backwards(migration)
+    _to_the_end(migration)
+
+
+def _install(migration: Migration) -> None:
+    client = migration.client
+    inventory = migration.ansible.inventory["all"]
+    del inventory["vars"]["rostra_consul_token_file"]
+    inventory["vars"] |= {"rostra_consul_token": TOKEN, "rostra_upgrade_hold": 1, "rostra_upgrade_timeout": 20}
+    inventory["children"]["rostra_agents"]["hosts"][client.name]["rostra_consul_sidecar_units"] = {"api": "api-sidecar"}
+    api = {"service": {"name": "api", "port": 22, "connect": {"sidecar_service": {}}}, "ports": {"grpc": 8502}}
     (client.directory / "root/etc/consul.d/api.json").write_text(json.dumps(api))
     (client.directory / "root/etc/systemd/system/api-sidecar.service").write_text(SIDECAR_UNIT)
-    client.said("consul", "reload", TOKEN_FILE)
+    client.said("systemctl", "restart", "consul")
+    migration.write("in Consul")
     client.said("systemctl", "enable", "--now", "api-sidecar")
-    done = ansible.play("site")
+    done = migration.ansible.play("site")
     assert done.returncode == 0, done.stdout + done.stderr
-    for name in ("share-root", "follow", "abandon", "follow", "sidecars"):
-        step(name)
+
+
+def _forwards(migration: Migration) -> None:
+    client = migration.client
+    for name in ("share-root", "follow", "sidecars"):
+        migration.step(name)
     assert client.call("systemctl", "is-enabled", "api-sidecar").stdout == "disabled\n"
-
-    step("front", "--check")
+    migration.step("front", "--check")
     client.said("rostra", "services", "register", OWN_PORT, TOKEN_FILE, "-name=stray")
-    assert "service stray is missing from Consul's catalog" in step("front", succeeds=False)
-    assert redirected() == [False, False]
+    assert "service stray is missing from Consul's catalog" in migration.step("front", succeeds=False)
+    assert migration.redirected() == [False, False]
     client.said("rostra", "services", "deregister", OWN_PORT, TOKEN_FILE, "-id=stray")
-    step("front")
-    reboot_and_read()
-    assert redirected() == [True, True]
-    for action in ("restart", "reload"):
-        client.said("systemctl", action, "nftables")
-        eventually("the redirect is restored", lambda: all(redirected()))
+    migration.step("front")
+    migration.step("grpc", "--limit", client.name)
+    migration.reboot()
+    migration.expect("in Consul")
+    assert migration.redirected() == [True, True]
+    assert migration.redirected(8502) == [False, True]
+    for command in ("systemctl restart nftables", "systemctl reload nftables", "nft flush ruleset"):
+        client.said(*command.split())
+        eventually("the redirect is restored", lambda: all(migration.redirected()))
+    migration.step("own-ports", "--limit", client.name)
+    client.said("systemctl", "restart", "consul")
+    migration.expect("in Consul")
+    migration.step("own-ports", "--limit", client.name)
+    assert migration.redirected() == [True, False]
+    migration.step("cut-over", *LONG_HOLD)
+    migration.write("in Rostra")
 
-    step("front")
-    step("cut-over")
-    step("finalize")
-    reboot_and_read()
-    assert redirected() == [False, False]
-    for host in (client, server):
+
+def _backwards(migration: Migration) -> None:
+    client = migration.client
+    migration.step("go-back", *LONG_HOLD)
+    migration.step("undo-own-ports", "--limit", client.name)
+    client.said("systemctl", "restart", "consul")
+    migration.expect("in Rostra")
+    migration.step("undo-grpc", "--limit", client.name)
+    assert migration.redirected(8502) == [False, False]
+    for name in ("undo-front", "undo-sidecars", "abandon"):
+        migration.step(name)
+    assert migration.redirected() == [False, False]
+    assert client.said("systemctl", "is-active", "api-sidecar") == "active\n"
+    assert "rostra-migration" not in client.said("consul", "acl", "policy", "list", TOKEN_FILE)
+    migration.expect("in Rostra")
+
+
+def _to_the_end(migration: Migration) -> None:
+    for name in ("follow", "sidecars", "front"):
+        migration.step(name)
+    migration.step("cut-over", *LONG_HOLD)
+    migration.step("finalize")
+    migration.reboot()
+    migration.expect("in Rostra")
+    assert migration.redirected() == [False, False]
+    for host in migration.hosts:
         assert host.call("systemctl", "is-active", "consul").stdout == "inactive\n"
         assert not host.said(
             "find", "/etc", "/var/lib/rostra", "-name", "rostra-front*", "-o", "-name", "consul-agent*"
         )
-    lookup = ("dig", "+short", "@127.0.0.1", "-p", "8600", "api.connect.consul")
-    eventually("the sidecar is healthy", lambda: server.said(*lookup).strip() == client.address, 30, 1)
+    assert "rostra-migration" not in migration.client.said("consul", "acl", "policy", "list", TOKEN_FILE)

@@ -9,7 +9,9 @@
     - name: Check every host, and run the cluster's command
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
-        tasks_from: live_prepare.yml
+        tasks_from: live_token.yml
+      vars:
+        rostra_live_tasks: live_prepare.yml
 
 - name: Change the hosts of Consul's clients, in batches
   hosts: rostra_consul_clients
@@ -21,7 +23,9 @@
     - name: Change the host
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
-        tasks_from: live_host.yml
+        tasks_from: live_token.yml
+      vars:
+        rostra_live_tasks: live_host.yml
 
 - name: Change the hosts of Consul's servers, one at a time
   hosts: rostra_consul_servers
@@ -33,7 +37,9 @@
     - name: Change the host
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
-        tasks_from: live_host.yml
+        tasks_from: live_token.yml
+      vars:
+        rostra_live_tasks: live_host.yml
 
 - name: Finish the step
   hosts: rostra_servers:rostra_agents

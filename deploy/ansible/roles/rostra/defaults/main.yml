@@ -91,7 +91,7 @@ rostra_max_feature_level: 0
 # For migrate_from_consul.yml: this host's Consul agent, its unit, and a file on this host with a Consul ACL token.
 rostra_consul_address: http://127.0.0.1:8500
 rostra_consul_unit: consul.service
-rostra_consul_token_file: ""
+rostra_consul_token_file: "{{ rostra_live_token_file if rostra_consul_token else '' }}"
 # For an https:// address: files on this host.
 rostra_consul_ca_file: ""
 rostra_consul_client_cert: ""
@@ -102,8 +102,12 @@ rostra_consul_config: []
 rostra_accepts_differences: false
 # Whether to stop Consul and move Rostra to Consul's ports.
 rostra_takes_over: false
-# For migrate_live.yml: share-root, follow, sidecars, front, cut-over or finalize. The way back: go-back, undo-front, undo-sidecars, abandon.
+# For migrate_live.yml: one of the steps in docs/get-started/migrate.md.
 rostra_migration_step: ""
+# Further flags of the command that changes the phase, such as -hold=10s.
+rostra_migration_flags: ""
+# Instead of rostra_consul_token_file: a Consul management token, which the hosts have only during a step.
+rostra_consul_token: ""
 # Addresses of Consul's HTTP API that every Rostra server can reach.
 rostra_consul_cluster_addresses: ["{{ rostra_consul_address }}"]
 # The systemd units of this host's Consul sidecars, {service ID: unit}.

@@ -221,6 +221,12 @@ argument_specs:
       rostra_migration_step:
         type: str
         description: The step that the play C(migrate_live) runs.
+      rostra_migration_flags:
+        type: str
+        description: Further flags of the command with which C(migrate_live) changes the phase, separated by spaces.
+      rostra_consul_token:
+        type: str
+        description: Consul management token for C(migrate_live), which the hosts have only during a step.
       rostra_consul_cluster_addresses:
         type: list
         elements: str

@@ -14,7 +14,7 @@
         argv: "{{ rostra_live_command + rostra_live_preview }}"
       when: "'sidecars' not in rostra_migration_step"
       register: rostra_live_done
-      changed_when: rostra_live_done.stdout is not search('[Aa]lready|not attached|not fronted')
+      changed_when: rostra_live_done.stdout is not search('[Aa]lready|not attached|not fronted|no gRPC port')
       failed_when: rostra_live_done.rc not in [0, 2] # the health gate waits for problems to end
       check_mode: false
 
@@ -35,7 +35,7 @@
       when: rostra_live_done is changed
 
     - name: Pass the health gate # the way back has none, because it must work on an unhealthy host
-      when: rostra_migration_step in ['follow', 'sidecars', 'front', 'finalize'] and not ansible_check_mode
+      when: rostra_migration_step in ['follow', 'sidecars', 'front', 'grpc', 'own-ports', 'finalize'] and not ansible_check_mode
       block:
         - name: Verify that the checks still pass
           rostra.rostra.rostra_health_info:

@@ -10,7 +10,7 @@
     quiet: true
     fail_msg: "set -e rostra_migration_step to one of: {{ rostra_steps | join(', ') }}"
   vars:
-    rostra_steps: [share-root, follow, sidecars, front, cut-over, finalize, go-back, undo-front, undo-sidecars, abandon]
+    rostra_steps: "{{ ['share-root', 'cut-over', 'go-back'] + rostra_live_commands | list }}"
 
 - name: Check whether Consul runs, or the host is still attached to it
   ansible.builtin.command:
@@ -23,7 +23,7 @@
 - name: Require that every host is ready before any is changed
   ansible.builtin.command:
     argv: "{{ rostra_live_command + ['-preview'] }}"
-  when: rostra_consul.rc == 0 and rostra_migration_step in ['front', 'finalize']
+  when: rostra_consul.rc == 0 and rostra_migration_step in ['front', 'grpc', 'own-ports', 'finalize']
   changed_when: false
   check_mode: false
 
@@ -32,7 +32,7 @@
   vars:
     rostra_live_words: >-
       {{ [rostra_migration_step] + (['-from=' ~ rostra_consul_cluster_addresses | join(',')] + rostra_consul_access
-      if rostra_migration_step in ['share-root', 'follow'] else []) }}
+      if rostra_migration_step in ['share-root', 'follow'] else []) + rostra_migration_flags.split() }}
   when: rostra_migration_step in ['share-root', 'follow', 'cut-over', 'go-back', 'finalize']
 
 - name: Choose the hosts to change

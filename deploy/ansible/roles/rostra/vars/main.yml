@@ -37,15 +37,21 @@ rostra_migrate_cluster: >-
 # A live migration copies Consul's management token, so each host can use it for Rostra's agent too.
 rostra_live_host_flags: ["-http-addr={{ rostra_api }}", "-token-file={{ rostra_consul_token_file }}"]
 rostra_live_cluster_flags: ["-http-addr={{ rostra_api }}", "-token-file={{ rostra_token_file }}"]
+rostra_live_token_file: /run/rostra-consul-token
+rostra_live_consul_dir: "{{ rostra_consul_config | last | default('/etc/consul.d') }}"
 rostra_live_preview: "{{ ['-preview'] if ansible_check_mode else [] }}"
 # The subcommand of `rostra migrate` that each step runs on every host.
 rostra_live_commands:
   follow: "{{ ['attach'] + rostra_of_consul_host }}"
   sidecars: [sidecar]
   front: "{{ ['front'] + rostra_of_consul_host }}"
+  grpc: [grpc]
+  own-ports: [own-ports, "-from-config={{ rostra_live_consul_dir }}"]
   finalize: >-
     {{ ['retire', '-stop=systemctl disable --now ' ~ rostra_consul_unit | quote] + rostra_of_consul_host
     + (['-force'] if rostra_accepts_differences | bool else []) }}
+  undo-own-ports: [own-ports, -undo, "-from-config={{ rostra_live_consul_dir }}"]
+  undo-grpc: [grpc, -undo]
   undo-front: [front, -undo]
   undo-sidecars: [sidecar, -undo]
   abandon: [attach, -undo]
