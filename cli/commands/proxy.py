@@ -157,6 +157,7 @@ def _log_level(call: Call) -> None:
 
 
 def _run_on_host(command: Command, call: Call) -> int | None:
+    assert command.run is not None
     return command.run(with_own_token(call, call.args[0] if call.args else ""))
 
 
