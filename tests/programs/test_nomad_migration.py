@@ -16,6 +16,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -73,7 +74,7 @@ FROM_AGENT = (
 )
 
 
-@pytest.mark.parametrize("form", ["redirect"])
+@pytest.mark.parametrize("form", ["redirect", "own-ports"])
 def test_job_on_a_moved_host_calls_and_is_called_by_a_host_that_has_not_moved(form):
     done = subprocess.run([sys.executable, "-m", MODULE, form], cwd=REPO, check=False)
 
@@ -87,6 +88,10 @@ def call_upstream(network: str) -> str:
         connection.sendall(b"\n")
         return lines.readline().strip()
     return ""
+
+
+def require_response(network: str, upstream: str) -> None:
+    assert call_upstream(network) == upstream
 
 
 class NomadNode:
@@ -239,12 +244,18 @@ class Migration:
 
     def _finalize(self) -> None:
         allocation = self._nomad.allocation()
+        for network, upstream in ((self._nomad.network(), "stock"), (self._other.name, "shop")):
+            self._record.repeat(f"call {upstream}", self._host, 0.1, partial(require_response, network, upstream))
         self._operator.finalize()
         wait_until("the host knows the phase", lambda: self._rostra.ask("GET", "agent/migration")["Final"])
         assert "is final" in self._migrate(self._host, "grpc", "-undo", status=1)
         for host in (self._host, self._other):
             self._operator.retire(host)
-            self._check_intentions(f"after retiring {host.name}")
+            self._record.await_progress()
+        self._record.stop()
+        print(self._record.table())
+        assert not self._record.failures()
+        self._check_intentions("after retiring both hosts")
         assert self._nomad.allocation() == allocation
         with self._nomad.drained():
             wait_until("the job is deregistered", lambda: not self._rostra.ask("GET", "catalog/connect/shop"))
