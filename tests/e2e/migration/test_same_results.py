@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import json
 import ssl
 import urllib.request
@@ -44,7 +43,6 @@ def restart_consul(host: Host, **settings: Any) -> None:
 
 def refusal(host: Host, *words: str) -> str:
     done = host.attempt(*words)
-    print(done.err)
     assert done.status == 1, done
     return done.err
 
@@ -163,7 +161,7 @@ def test_auto_encrypt_client_keeps_serving_https(namespace: None, processes: Pro
     run([*request.split(), "-addext", "subjectAltName=DNS:server.dc1.consul", "-out", cert, "-keyout", key])
     of_server = {"server": True, "bootstrap": True, "connect": {"enabled": True}, "performance": {"raft_multiplier": 1}}
     start_consul("s", other, cert_file=cert, key_file=key, auto_encrypt={"allow_tls": True}, **of_server)
-    secret = f"-encrypt={base64.b64encode(bytes(range(32))).decode()}"
+    secret = f"-encrypt={processes.rostra('keygen').out.strip()}"
     server = processes.server("s", secret, "-hcl=auto_encrypt { allow_tls = true }", host=other)
     eventually("the root is shared", lambda: server.said("migrate", "share-root", f"-from={other}:8500"), 30, 1)
     automatic = {"tls": True, "ip_san": ["10.0.0.7"]}
@@ -175,7 +173,6 @@ def test_auto_encrypt_client_keeps_serving_https(namespace: None, processes: Pro
     ]
     client = processes.agent("c", *flags, host=HOST, ports=Ports.free(HOST), data_dir=processes.directory / "c")
     eventually("both clients have joined", lambda: client.is_registered() and ask("GET", "/v1/health/node/c"), 60)
-    print(ask("GET", "/v1/agent/self")["DebugConfig"]["AutoEncryptIPSAN"])
     roots = tmp_path / "roots.pem"
     roots.write_text("\n".join(root["RootCert"] for root in ask("GET", "/v1/connect/ca/roots")["Roots"]))
     server.said("migrate", "follow", f"-from={other}:8500")
