@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from docs.generate.permissions import permissions_of
-from rostra.agent.http.parameters import BLOCKING, EVERYWHERE, MODES
+from rostra.agent.http.parameters import EVERYWHERE
 from rostra.agent.http.routing import Route
 from rostra.agent.routes import all_routes
 
@@ -22,8 +22,6 @@ PAGE = Path(__file__).parents[2] / "docs/reference/api.md"
 #: What stands above it in the page is written by hand.
 BEGIN = "<!-- Below this line `make docs` writes, from the routes. -->\n"
 
-#: Those that have a column of their own, or none.
-_TOLD_APART = EVERYWHERE | MODES | BLOCKING | {"cached", "hash", "ns"}
 
 #: What parameters mean, for docs/reference/api.md. Where a route means something else by a name, its handler's
 #: docstring says so.
@@ -147,29 +145,44 @@ def tables(routes: Iterable[Route]) -> str:
     return "\n\n".join(parts) + "\n"
 
 
-_HEAD = ("Route", "Description", "Parameters", "Blocks on", "Modes", "Permissions", "Compared with Consul")
+_HEAD = ("Route", "Description", "Parameters", "Permissions")
+#: The parameters that the tables call "blocking".
+_BLOCKING_READ = frozenset({"index", "consistent", "stale"})
+_SECTIONS = {"links": "link", "peerings": "peering", "exported-services": "peering", "imported-services": "peering"}
 
 
 def _resource(route: Route) -> str:
-    return route.path.split("/")[2]
+    name = route.path.split("/")[2]
+    return _SECTIONS.get(name, name)
 
 
 def _rows(routes: list[Route]) -> list[tuple[str, ...]]:
-    """One for each route, or for all that say the same of themselves."""
-    rows: dict[tuple[str, ...], list[str]] = {}
+    """Return one row for all routes that have the same description and permissions."""
+    groups: dict[tuple[str, str], list[Route]] = {}
     for route in routes:
         text, better = told(route.handler)
-        names = route.query or frozenset()
-        row = (
-            text,
-            _listed(names - _TOLD_APART),
-            _listed(names & {"index", "hash"}),
-            _listed(names & (MODES | {"cached"})),
-            _listed(permissions_of(route)),
-            better,
-        )
-        rows.setdefault(row, []).append(f"`{route.method} {route.path}`")
-    return [("<br>".join(names), *row) for row, names in rows.items()]
+        if better:
+            text += f" {better}" if "Consul" in better.replace("X-Consul", "") else f" Beyond Consul: {better}"
+        groups.setdefault((text, _listed(permissions_of(route))), []).append(route)
+    rows = []
+    for (text, permissions), group in groups.items():
+        common = frozenset.intersection(*map(_parameters, group))
+        names = "<br>".join(_named(route, _parameters(route) - common) for route in group)
+        if common >= _BLOCKING_READ:
+            parameters = f"[blocking](#reads) {_listed(common - _BLOCKING_READ)}".strip()
+        else:
+            parameters = _listed(common)
+        rows.append((names, text, parameters, permissions))
+    return rows
+
+
+def _parameters(route: Route) -> frozenset[str]:
+    return frozenset(route.query or ()) - EVERYWHERE - {"wait", "ns"}
+
+
+def _named(route: Route, own_parameters: frozenset[str]) -> str:
+    name = f"`{route.method} {route.path}`"
+    return f"{name} (also {_listed(own_parameters)})" if own_parameters else name
 
 
 def _listed(names: Iterable[str]) -> str:

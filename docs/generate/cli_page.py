@@ -20,9 +20,14 @@ _INTRODUCTION = """# CLI reference
 This page lists every `rostra` command. `rostra COMMAND -h` prints the same information. The
 [CLI conventions](cli-conventions.md) describe flag placement, JSON output, exit statuses and input files.
 
-Options that many commands share are described once. A command takes those that its line "Also" links to."""
+Shared options are described once. A command takes those that its group names, and those that its line "Also" links to.
+A command without a usage line takes no arguments other than options."""
 _HTTP = "[HTTP options](#http-options)"
-_SHARED = {"agent": [_HTTP], "server": [_HTTP, "[query options](#query-options)"]}
+_QUERY = "[query options](#query-options)"
+_SHARED = {"agent": [_HTTP], "server": [_HTTP, _QUERY]}
+_AGENT_PROGRAMS = ("agent", "server", "connect proxies")
+#: A description of so many words is not repeated: later commands link to it.
+_LINKED_WORDS_MIN = 10
 #: A flag that so many subcommands of one command have is described once, above them.
 _SHARED_BY_MIN = 3
 
@@ -35,25 +40,47 @@ def page() -> str:
     parts += ["## HTTP options", _flags(AGENT_FLAGS)]
     parts += ["## Query options", _flags(SERVER_FLAGS)]
     parts += ["## Output format", _flags([FORMAT])]
+    anchors = {FORMAT: "output-format"}
     for nouns in GROUPS.values():
-        for noun, summary in nouns.items():
-            parts += _noun(noun, summary)
+        for noun in nouns:
+            parts += _noun(noun, anchors)
     return "\n\n".join(parts) + "\n"
 
 
-def _noun(noun: str, summary: str) -> Iterator[str]:
-    commands = commands_of(noun)
+def _noun(noun: str, anchors: dict[Flag, str]) -> Iterator[str]:
+    """Yield the section of a group of commands, and add its long flags to `anchors`."""
+    commands = dict(sorted(commands_of(noun).items()))
     yield f"## {noun}"
-    anchors = {FORMAT: "output-format"}
+    group_options = []
+    shared = []
     if "" not in commands:
-        yield _prose(f"{summary}.")
+        for exceptions, links in _group_options(commands).items():
+            yield f"All subcommands take the {' and the '.join(links)}{exceptions}."
+            group_options += links
         if shared := _shared_flags(commands.values()):
             yield from ("Several subcommands take these options:", _flags(shared))
-            anchors |= dict.fromkeys(shared, noun)
-    for name, command in sorted(commands.items()):
-        if name:
-            yield f"### {noun} {name}"
-        yield from _command(command, anchors)
+    for verb, command in commands.items():
+        name = f"{noun} {verb}".strip()
+        if verb:
+            yield f"### {name}"
+        yield from _command(name, command, anchors | dict.fromkeys(shared, noun), group_options)
+        for flag in command.flags:
+            if len(description(flag).split()) >= _LINKED_WORDS_MIN:
+                anchors.setdefault(flag, noun if flag in shared else name.replace(" ", "-"))
+
+
+def _options(command: Command) -> list[str]:
+    return _SHARED[command.http_flags] if command.http_flags else []
+
+
+def _group_options(commands: dict[str, Command]) -> dict[str, list[str]]:
+    """Return the links to the options that most of the commands take, by the clause that names the exceptions."""
+    links: dict[str, list[str]] = {}
+    for link in (_HTTP, _QUERY):
+        others = [f"`{verb}`" for verb, command in commands.items() if link not in _options(command)]
+        if len(commands) > 2 * len(others) + 1:
+            links.setdefault(f", except {', '.join(others)}" if others else "", []).append(link)
+    return links
 
 
 def _shared_flags(commands: Iterable[Command]) -> list[Flag]:
@@ -66,29 +93,32 @@ def _shared_flags(commands: Iterable[Command]) -> list[Flag]:
     return list(by_name.values())
 
 
-def _command(command: Command, anchors: dict[Flag, str]) -> Iterator[str]:
+def _command(name: str, command: Command, anchors: dict[Flag, str], group_options: list[str]) -> Iterator[str]:
     """Yield a command's paragraphs. The flags in `anchors` become links to the sections that describe them."""
     yield _prose(command.summary.removesuffix(".") + ".")
-    if command.program_help is None:
-        yield _code(f"rostra {command.usage}")
-    elif command.usage.startswith(("server ", "connect proxies ")):
-        yield from (_code(f"rostra {command.usage}"), "Takes the options of [agent](#agent).")
-    else:
+    if name in _AGENT_PROGRAMS:
+        yield "Takes the flags of the [agent configuration](configuration.md)."
+    elif command.program_help is not None:
         yield _code(command.program_help().strip())
+    elif command.usage.removesuffix(" [options]") != name:
+        yield f"Usage: `rostra {command.usage}`"
     yield from (_code(text) if "\n" in text else _prose(text) for text in paragraphs(command))
     if own := [flag for flag in command.flags if flag not in anchors]:
         yield _flags(own)
     links = [f"[`-{flag.name}`](#{anchors[flag]})" for flag in in_order(command.flags) if flag in anchors]
-    if command.http_flags:
-        links += _SHARED[command.http_flags]
+    links += [link for link in _options(command) if link not in group_options]
     if links:
         yield f"Also: {', '.join(links)}."
-    if command.example:
-        yield from ("Example:", _code("\n".join(example_lines(command))))
+    if command.example and (example := "\n".join(example_lines(command))) != f"rostra {name}":
+        yield _code(example) if "\n" in example else f"Example: `{example}`"
 
 
 def _flags(flags: Sequence[Flag]) -> str:
-    return "\n".join(f"- `{synopsis(flag)}`: {_escaped(description(flag))}" for flag in in_order(flags))
+    """Return a list with one item for all flags that have the same description."""
+    names: dict[str, list[str]] = {}
+    for flag in in_order(flags):
+        names.setdefault(_escaped(description(flag)), []).append(f"`{synopsis(flag)}`")
+    return "\n".join(f"- {', '.join(group)}: {text}" for text, group in names.items())
 
 
 def _table(head: tuple[str, str], rows: list[tuple[str, str]]) -> str:
