@@ -9,6 +9,7 @@ import sys
 
 import pytest
 
+from tests.programs.migration.events import PHASES
 from tests.programs.site import needs
 from tests.support.patroni import PATRONI, POSTGRES
 from tests.support.processes import REPO
@@ -33,3 +34,14 @@ def test_cluster_moves_back_and_forth_without_losing_a_lock_or_a_write(form):
     done = subprocess.run([sys.executable, "-m", "tests.programs.migration.run", form], cwd=REPO, check=False)
 
     assert done.returncode == 0, f"see the output, and the process logs in build/migration/{form}"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("phase", PHASES)
+def test_routine_events_break_neither_locks_nor_dns_nor_the_way_back(phase):
+    logs = f"build/migration/events-{phase}"
+    argv = [sys.executable, "-m", "tests.programs.migration.run", "events", f"--phases={phase}", f"--logs={logs}"]
+
+    done = subprocess.run(argv, cwd=REPO, check=False)
+
+    assert done.returncode == 0, f"see the seed in the output, and the process logs in {logs}"

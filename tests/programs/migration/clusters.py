@@ -26,28 +26,35 @@ class ConsulCluster:
         self._hosts = hosts
         self.management_token = str(uuid4())
         self._gossip_key = base64.b64encode(os.urandom(32)).decode()
-        self._agent_tokens = {"agent": str(uuid4()), "default": str(uuid4())}
+        self.migration_token = self.management_token
+        self.agent_tokens = {"agent": str(uuid4()), "default": str(uuid4())}
         for host in hosts.all:
-            host.write("consul.d/consul.json", self._config(host))
-            host.write("consul.token", self.management_token)
+            self.configure(host)
         for host in hosts.servers:
             self.start(host)
 
     def start_clients(self) -> None:
         """Create the agents' tokens, then start the clients."""
         wait_until("Consul has ACLs", lambda: self.ask("GET", "acl/tokens"))
-        self.token(self._agent_tokens["agent"], node_prefix=grant("write"), service_prefix=grant("read"))
-        self.token(self._agent_tokens["default"], node_prefix=grant("read"), service_prefix=grant("read"))
+        self.token(self.agent_tokens["agent"], node_prefix=grant("write"), service_prefix=grant("read"))
+        self.token(self.agent_tokens["default"], node_prefix=grant("read"), service_prefix=grant("read"))
         for host in self._hosts.clients:
             self.start(host)
         for host in self._hosts.all:
-            wait_until(f"{host.name} is in Consul", lambda host=host: self._has_joined(host))
+            self.await_member(host)
+
+    def await_member(self, host: Host) -> None:
+        wait_until(f"{host.name} is in Consul", lambda: self._has_joined(host))
 
     def _has_joined(self, host: Host) -> bool:
         host.ask(self.management_token, "GET", "acl/token/self")
         members = self.ask("GET", "agent/members")
         has_acls = any(one["Name"] == host.name and one["Tags"].get("acls", "1") == "1" for one in members)
         return has_acls and bool(self.ask("GET", f"health/node/{host.name}"))
+
+    def configure(self, host: Host) -> None:
+        host.write("consul.d/consul.json", self._config(host))
+        host.write("consul.token", self.migration_token)
 
     def _config(self, host: Host) -> dict[str, Any]:
         servers = self._hosts.servers
@@ -61,7 +68,7 @@ class ConsulCluster:
             "disable_update_check": True,
             "ports": {"https": HTTPS_PORT},
             "connect": {"enabled": True},
-            "acl": {"enabled": True, "default_policy": "deny", "tokens": dict(self._agent_tokens)},
+            "acl": {"enabled": True, "default_policy": "deny", "tokens": dict(self.agent_tokens)},
             "verify_outgoing": True,
             "verify_server_hostname": True,
             **self._hosts.tls_files,
@@ -111,9 +118,9 @@ class RostraCluster:
         self.management_token = (first.directory / "rostra.token").read_text().strip()
         wait_until("Rostra has a leader", lambda: self.ask("GET", "health/state/passing", host=first))
         with ThreadPoolExecutor(2) as pool:
-            list(pool.map(self._join, others))
+            list(pool.map(self.join, others))
 
-    def _join(self, host: Host) -> None:
+    def join(self, host: Host) -> None:
         role = "server" if host in self._hosts.servers else "client"
         created = self.attempt(self._hosts.all[0], "join-token", "create", f"-role={role}", "-format=json")
         assert created.status == 0, created.err

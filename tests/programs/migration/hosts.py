@@ -104,14 +104,17 @@ class Host:
 class Hosts:
     """Servers and clients on a bridge with no route out, and one TLS certificate that is valid for all of them."""
 
-    def __init__(self, processes: Processes, servers: int, clients: int) -> None:
+    def __init__(self, processes: Processes, servers: int, clients: int, spares: int = 0) -> None:
         # The programs see none of the caller's credentials, proxies or settings.
         processes.env = {name: processes.env[name] for name in ("PATH", "TMPDIR", "XDG_STATE_HOME", "PYTHONUNBUFFERED")}
         processes.env |= {"HOME": str(processes.directory), "CHECKPOINT_DISABLE": "1", "LC_ALL": "C.UTF-8"}
-        self.network = Network([*_numbered("s", servers), *_numbered("c", clients)])
-        self.all = [Host(processes, name, address) for name, address in self.network.addresses.items()]
-        self.servers = self.all[:servers]
-        self.clients = self.all[servers:]
+        self.network = Network([*_numbered("s", servers), *_numbered("c", clients + spares)])
+        hosts = [Host(processes, name, address) for name, address in self.network.addresses.items()]
+        self.servers = hosts[:servers]
+        self.clients = hosts[servers : servers + clients]
+        self.all = self.servers + self.clients
+        #: Hosts on which nothing runs at first.
+        self.spares = hosts[servers + clients :]
         self.tls_files = _create_certificates(self.servers)
 
     def at(self, address: str) -> Host:

@@ -30,6 +30,8 @@ class Operator:
         self._from_agent = [f"-from=127.0.0.1:{HTTP_PORT}", token, *files]
         #: How long each change of the home held writes.
         self.holds_s: list[float] = []
+        #: Hosts with only Consul. The status may say that they are not fronted.
+        self.old_hosts: list[Host] = []
 
     def _attempt(self, host: Host, *words: str) -> tuple[bool, str]:
         """Run `rostra migrate`, which may be blocked but must not fail. Return whether it is done, and its output."""
@@ -56,7 +58,8 @@ class Operator:
     def await_readiness(self) -> None:
         def has_no_problems() -> bool:
             status = self.status()
-            assert not status["Problems"], status["Problems"]
+            expected = tuple(f"host {host.name} is not fronted" for host in self.old_hosts)
+            assert all(problem.startswith(expected) for problem in status["Problems"]), status["Problems"]
             return status["Phase"] not in [holding for holding, _ in MOVES.values()]
 
         wait_until("the migration has no problems", has_no_problems)
@@ -75,6 +78,9 @@ class Operator:
         writers = [one for one in self._record.activities if one.is_write and one.host is host]
         with self._record.outage(writers):
             self._run(host, "front", *self._from_agent)
+
+    def own_ports(self, host: Host) -> None:
+        self._run(host, "own-ports", "-from-config=consul.d")
 
     def undo_front(self, host: Host) -> None:
         self._run(host, "front", "-undo")
@@ -97,6 +103,9 @@ class Operator:
         if result["Changed"]:
             self.holds_s.append(result["HeldSeconds"])
             self._record.say(f"    {command} held writes for {result['HeldSeconds']:.2f} s")
+
+    def check_way_back(self) -> None:
+        self._run(self._desk, "go-back", "-preview")
 
     def finalize(self) -> None:
         for host in self._hosts.all:

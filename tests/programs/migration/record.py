@@ -34,6 +34,7 @@ class Activity:
     is_write: bool
     calls: list[Call] = field(default_factory=list)
     may_fail: bool = False
+    has_ended: bool = False
     #: The periods in which calls may fail.
     outages: list[tuple[float, float]] = field(default_factory=list)
 
@@ -82,23 +83,26 @@ class Record:
 
     def _repeat(self, activity: Activity, every_s: float, function: Callable[[], object]) -> None:
         error = ""
-        while not self._stopped.wait(max(every_s, 0.2 if error else 0)):
+        while not self._stopped.wait(max(every_s, 0.2 if error else 0)) and not activity.has_ended:
             began = time.monotonic()
             try:
                 function()
                 error = ""
             except (AssertionError, OSError, http.client.HTTPException) as failure:
-                if not (error or activity.may_fail or self._stopped.is_set()):
+                if not (error or activity.may_fail or activity.has_ended or self._stopped.is_set()):
                     self.say(f"    {activity.name} failed: {failure!r:.300}")
                 error = repr(failure)
-            if not self._stopped.is_set():
+            if not (activity.has_ended or self._stopped.is_set()):
                 activity.calls.append(Call(self.step, began, time.monotonic(), error))
 
     def await_progress(self) -> None:
         """Wait until each activity has made a new call that succeeded."""
         now = time.monotonic()
         for activity in self.activities:
-            wait_until(activity.name, lambda activity=activity: activity.has_succeeded_since(now))
+            wait_until(activity.name, lambda one=activity: one.has_ended or one.has_succeeded_since(now))
+
+    def on(self, *hosts: Host) -> list[Activity]:
+        return [activity for activity in self.activities if activity.host in hosts]
 
     @contextmanager
     def outage(self, activities: list[Activity]) -> Iterator[None]:

@@ -1,6 +1,7 @@
 """Migrate a real Consul cluster to Rostra, back, and to Rostra again, while real programs use it.
 
     python -m tests.programs.migration.run short|full|faults [--logs DIRECTORY]
+    python -m tests.programs.migration.run events [--seed N] [--servers 1] [--phases NAME...] [--events NAME...]
 
 Needs root and ROSTRA_CONSUL_BIN. Everything runs in private namespaces with no route out. Exits with 1 if a guarantee
 was broken.
@@ -9,6 +10,7 @@ was broken.
 from __future__ import annotations
 
 import argparse
+import random
 import shutil
 import signal
 import sys
@@ -19,6 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.programs.migration.clusters import ConsulCluster, RostraCluster
+from tests.programs.migration.events import EVENTS, PHASES, EventfulMigration
 from tests.programs.migration.faults import Faults
 from tests.programs.migration.hosts import Hosts, wait_until
 from tests.programs.migration.procedure import Operator
@@ -173,14 +176,22 @@ def _end(processes: Processes, logs: Path) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.split("\n\n")[0])
-    parser.add_argument("form", choices=FORMS)
+    parser.add_argument("form", choices=[*FORMS, "events"])
     parser.add_argument("--logs", type=Path, help="directory for the process logs (default build/migration/FORM)")
+    events = parser.add_argument_group("options of the form `events`")
+    events.add_argument("--seed", type=int, default=random.randrange(1_000_000))
+    events.add_argument("--servers", type=int, choices=(1, 3), default=3)
+    events.add_argument("--phases", nargs="+", choices=PHASES, default=PHASES)
+    events.add_argument("--events", nargs="+", choices=EVENTS, default=list(EVENTS))
     arguments = parser.parse_args()
     require_namespaces("tests.programs.migration.run")
     processes = Processes()
     record = Record()
     try:
-        migration = Migration(FORMS[arguments.form], processes, record)
+        if arguments.form == "events":
+            migration = EventfulMigration(arguments, processes, record)
+        else:
+            migration = Migration(FORMS[arguments.form], processes, record)
         try:
             migration.run()
         finally:
