@@ -61,7 +61,9 @@ class Hosts:
         return sorted(name for name in {*self._writer.row.agents, *attached} if not attached.get(name))
 
     def not_fronted(self) -> Iterator[str]:
-        for name in self.left():
+        row = self._writer.row
+        # Once the migration is final, a member that is not attached may be retired.
+        for name in sorted(set(row.agents) - self.members()) if row.phase == FINAL else self.left():
             yield f"host {name} is not fronted: run `rostra migrate front` there, or remove it from Consul"
 
     def silent(self) -> Iterator[str]:

@@ -21,7 +21,7 @@ def status_of(coordinator: Coordinator) -> Json:
     problems = [*coordinator.errors.values(), *hosts.silent()]
     if row.phase != FINAL:
         problems += [*hosts.problems(), *coordinator.differences(), *bypass_problems(row.bypassed)]
-    if row.phase == WRITING_BEHIND:
+    if row.phase in (WRITING_BEHIND, FINAL):
         problems += hosts.not_fronted()
     lag_s = coordinator.lag_s
     return {
