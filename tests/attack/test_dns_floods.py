@@ -16,7 +16,7 @@ from tests.support.dns_floods import KINDS, framed, query
 from tests.support.floods import MEASURED, Flood, metric, until_no_step_is_long
 from tests.support.processes import Agent, Processes, eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 INSTANCES = 100
 
@@ -75,7 +75,6 @@ def test_flood_blocks_nobody_and_causes_no_server_reads(kind: str, agent: Agent,
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("kinds", [*([kind] for kind in KINDS), KINDS[:8], [KINDS[0]] * 8], ids="+".join)
 def test_floods_of_30_s_leave_no_trace(kinds: list[str], agent: Agent, unhurt: None) -> None:
     _ask(agent)

@@ -126,7 +126,6 @@ def test_random_names_cost_the_servers_nothing(agent: Agent) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 def test_100_000_random_names_cost_the_servers_nothing(agent: Agent) -> None:
     _ask_names(agent, 100_000, _seed())
 

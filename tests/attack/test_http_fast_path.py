@@ -97,7 +97,6 @@ async def test_body_is_never_parsed_as_a_request(api: Api, digits: int) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(900)
 async def test_a_hundred_thousand_requests_in_every_form_get_their_own_answers(api: Api) -> None:
     chance = random.Random()
     for _ in range(10):

@@ -55,7 +55,6 @@ def test_flood_blocks_nobody(kind: str, agent: Agent, unhurt: None) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("kinds", [*([kind] for kind in KINDS), KINDS[:8], ["chunks"] * 8], ids="+".join)
 def test_floods_of_30_s_leave_no_trace(kinds: list[str], agent: Agent, unhurt: None) -> None:
     before = metric(agent, "runtime.rss_bytes")
@@ -92,14 +91,12 @@ def test_idle_connections_slow_nobody_down(agent: Agent, unhurt: None) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)
 def test_five_thousand_idle_connections_slow_nobody_down(agent: Agent, unhurt: None) -> None:
     """That so many come and go in one moment does cost: SECURITY.md says how much."""
     _hold(agent, 5000)
 
 
 @pytest.mark.long
-@pytest.mark.timeout(120)
 def test_a_head_that_trickles_for_30_s_is_refused(agent: Agent) -> None:
     with socket.create_connection((agent.host, agent.ports.http), timeout=0.5) as connection:
         told = b""

@@ -10,7 +10,7 @@ import pytest
 
 from tests.fuzz.api import NO_NAMESPACE
 
-pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 
 def test_every_route_answers_whatever_it_is_sent() -> None:

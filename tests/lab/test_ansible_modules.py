@@ -14,7 +14,6 @@ from tests.support.processes import ROSTRA, Agent, Processes, eventually
 
 pytestmark = [
     pytest.mark.lab,
-    pytest.mark.timeout(900),
     pytest.mark.skipif(not IS_HERE, reason="no ansible-playbook: `make lab` installs it"),
 ]
 

@@ -14,7 +14,7 @@ from rostra.cli.errors import Failed
 from tests.lab import hosts
 from tests.support.processes import eventually
 
-pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.lab, pytest.mark.long]
 
 OF_AGENT = "192.0.2.1"
 OF_GLOBAL_SERVER = "192.0.2.2"

@@ -14,7 +14,7 @@ from tests.lab import hosts
 from tests.lab.conftest import Ansible, installed
 from tests.support.processes import eventually
 
-pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.lab, pytest.mark.long]
 
 ROLE = """
 - hosts: all

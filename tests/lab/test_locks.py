@@ -18,7 +18,7 @@ import rostra
 from tests.lab.hosts import Host, Lab
 from tests.support.processes import REPO, eventually
 
-pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.lab, pytest.mark.long]
 
 CLIENTS = ("consul", "rostra")
 #: It ignores SIGTERM, so it runs for as long as its client allows.

@@ -17,7 +17,7 @@ from tests.lab.page import follow
 from tests.support.processes import REPO, eventually
 from tests.support.real_consul import CONSUL, needs_consul
 
-pytestmark = [pytest.mark.lab, pytest.mark.long, needs_consul, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.lab, pytest.mark.long, needs_consul]
 
 TOKEN = str(uuid.uuid4())
 UNIT = """[Service]

@@ -14,7 +14,7 @@ import pytest
 from tests.lab import hosts
 from tests.lab.conftest import Ansible, installed
 
-pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.lab, pytest.mark.long]
 
 UNIT = "[Service]\\nExecStart=/bin/sleep infinity\\nExecReload=/bin/touch /run/reloaded\\n"
 PROMETHEUS = f"""

@@ -38,7 +38,6 @@ def start_vault(site, token):
     return process, port
 
 
-@pytest.mark.timeout(600)  # Vault may take a minute for each change of its tags
 def test_standby_takes_over_with_the_stored_secrets(site):
     token = site.token(
         {

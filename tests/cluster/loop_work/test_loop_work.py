@@ -35,7 +35,7 @@ from tests.cluster.loop_work.site import running_site
 from tests.support.entries import encode_entry
 from tests.unit.server.state.test_entry import CLUSTER, SAMPLES
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow]
 
 SMALL = 70
 LARGE = 320

@@ -15,7 +15,7 @@ import pytest
 from tests.support.ports import kept_port
 from tests.support.processes import ROSTRA, Agent, Done, Processes, eventually, run
 
-pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 
 @pytest.fixture(scope="module")

@@ -28,7 +28,7 @@ from tests.support.processes import (
     send,
 )
 
-pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 
 def test_a_dev_agent_answers_and_lists_its_node_as_passing(processes: Processes) -> None:

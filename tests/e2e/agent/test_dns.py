@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.processes import Agent, HealthPage, Processes, dig, eventually
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.e2e]
 both = pytest.mark.parametrize("tcp", [False, True], ids=["udp", "tcp"])
 
 

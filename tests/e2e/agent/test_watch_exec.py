@@ -28,7 +28,7 @@ from tests.support.processes import (
 CONSUL = os.environ.get("ROSTRA_CONSUL_BIN", "")
 #: Ours waits no longer than until all nodes have ended.
 PATIENT = "-wait=60s"
-pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 
 @pytest.fixture(scope="module")

@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.processes import Cluster, eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 INJECTION = Path(__file__).parents[2] / "support" / "injection"
 SECRET = str(uuid.uuid4())

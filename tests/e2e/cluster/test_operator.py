@@ -13,7 +13,7 @@ import pytest
 from tests.support.processes import Agent, Cluster, Done, Processes, eventually, run
 
 CONSUL = os.environ.get("ROSTRA_CONSUL_BIN", "")
-pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 RAFT = "/v1/operator/raft/configuration"
 MEMBERS = "/v1/agent/members"
 

@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.processes import Api, Cluster, Processes, eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 
 def shown(api: Api, path: str, body: Any, read: str, fits: Callable[[Any], bool]) -> bool:

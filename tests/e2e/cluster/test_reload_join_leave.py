@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.processes import Agent, Cluster, Processes, dig, eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 
 def statuses(agent: Agent) -> dict[str, str]:

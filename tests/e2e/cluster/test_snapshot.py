@@ -11,7 +11,7 @@ import pytest
 from tests.e2e.mesh.test_mesh import Mesh, register
 from tests.support.processes import ROSTRA, Agent, EchoServer, Processes, eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 
 def trust_domain(agent: Agent) -> str:

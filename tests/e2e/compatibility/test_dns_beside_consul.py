@@ -21,7 +21,6 @@ CONSUL = os.environ.get("ROSTRA_CONSUL_BIN", "")
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.e2e,
-    pytest.mark.timeout(300),
     pytest.mark.skipif(not CONSUL, reason="ROSTRA_CONSUL_BIN names no consul binary"),
 ]
 

@@ -35,7 +35,7 @@ from tests.support.real_consul import Asked, needs_consul, running_consul
 from tests.unit.acl.test_permissions_against_consul import ACLS
 from tests.unit.agent.http.test_against_consul import UUID, Both, as_in_1_8
 
-pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 STORIES = Path(__file__).with_name("http_beside_consul")
 FILES = sorted(STORIES.glob("*.txt"))

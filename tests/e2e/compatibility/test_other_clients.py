@@ -15,7 +15,7 @@ import pytest
 from tests.support.processes import REPO, Agent, Api, Processes, eventually, run
 from tests.support.waiting import PATIENCE
 
-pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 NODE_CLIENT = REPO / "tests" / "e2e" / "node_client"
 

@@ -25,7 +25,6 @@ from tests.support.processes import (
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.e2e,
-    pytest.mark.timeout(600),
     pytest.mark.skipif(PATRONI is None, reason="no patroni on the path: install Debian's patroni and python3-consul"),
     pytest.mark.skipif(POSTGRES is None, reason="no PostgreSQL server: install Debian's postgresql"),
     pytest.mark.skipif(

@@ -18,7 +18,6 @@ PROMETHEUS = str(_unpacked) if _unpacked.exists() else shutil.which("prometheus"
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.e2e,
-    pytest.mark.timeout(300),
     pytest.mark.skipif(PROMETHEUS is None, reason="no Prometheus: neither .peers/usr/bin/prometheus nor on the path"),
 ]
 

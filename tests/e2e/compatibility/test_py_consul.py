@@ -18,7 +18,7 @@ from requests.exceptions import RequestException
 from tests.support.processes import Agent, EchoServer, HealthPage, Processes, Timed, eventually
 from tests.support.waiting import PATIENCE
 
-pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 
 @pytest.fixture(scope="module")

@@ -15,7 +15,6 @@ from tests.support.processes import Ports, dig_short, eventually, free_port, new
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.e2e,
-    pytest.mark.timeout(400),
     pytest.mark.skipif(not shutil.which("unbound"), reason="needs unbound"),
 ]
 

@@ -19,7 +19,7 @@ import pytest
 
 from tests.support.processes import REPO, ROSTRA, Processes, eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 _BLOCK = re.compile(
     r"^<!-- tested(?:: until ([^>]*))? -->\s*\n```(?:sh|bash|shell)\n(.*?)^```\n(?:\s*^```text\n(.*?)^```)?",

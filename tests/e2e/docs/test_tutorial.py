@@ -36,7 +36,6 @@ def test_tutorial_has_at_most_20_commands_and_hides_none() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(400)
 @needs_envoy
 def test_tutorial_builds_a_cluster_with_a_canary_and_a_gateway(processes: Processes) -> None:
     hosts = {

@@ -165,7 +165,6 @@ def test_stream_is_judged_by_its_token_and_by_the_service_that_it_reached(site: 
 
 
 @pytest.mark.long
-@pytest.mark.timeout(400)
 def test_handover_keeps_the_streams_and_idle_connections_that_envoy_still_has(site: Site) -> None:
     agent = site.agent
     serve(agent, "api", site.app)

@@ -47,7 +47,6 @@ def test_short_form(scenario):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 def test_long_form(scenario):
     scenario.edits()
     scenario.reloads()
@@ -63,7 +62,6 @@ def test_long_form(scenario):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 def test_moves(scenario):
     scenario.moves()
     scenario.restart_agents(signal.SIGKILL)

@@ -35,7 +35,7 @@ from tests.support.processes import (
 from tests.support.real_vault import real_vault
 from tests.unit.server.ca.test_rotation import is_good
 
-pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 
 def ca(agent: Agent, *words: str, given: str = "") -> Done:

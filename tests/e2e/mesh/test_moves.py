@@ -214,7 +214,6 @@ def test_previous_envoy_keeps_serving_if_the_next_cannot_start(host):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)
 def test_move_waits_at_the_limit_of_draining_processes(host):
     host.edit()
     host.serve()

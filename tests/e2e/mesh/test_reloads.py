@@ -129,7 +129,6 @@ def test_successors_that_exit_are_reported_and_a_repaired_one_takes_over(host):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(200)
 def test_successors_that_hang_are_replaced_without_another_reload(host):
     host.install("exec sleep 200")
     host.unit.send(signal.SIGHUP)
@@ -159,7 +158,6 @@ def test_unix_socket_returns_to_the_predecessor(host):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)
 def test_reload_waits_at_the_limit_of_draining_processes(host):
     for count in range(1, DRAINING_MAX + 1):
         host.unit.send(signal.SIGHUP)

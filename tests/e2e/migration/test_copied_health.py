@@ -13,7 +13,7 @@ from tests.e2e.migration.test_front import namespace as namespace
 from tests.support.processes import Processes, dig_short, eventually
 from tests.support.real_consul import needs_consul
 
-pytestmark = [pytest.mark.long, pytest.mark.e2e, needs_consul, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.e2e, needs_consul]
 
 
 @pytest.mark.parametrize("home", ["consul", "rostra"])

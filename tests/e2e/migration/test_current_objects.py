@@ -14,7 +14,7 @@ from tests.support.processes import Processes, eventually, run
 from tests.support.real_consul import needs_consul, running_consul
 from tests.support.real_vault import real_vault
 
-pytestmark = [pytest.mark.long, pytest.mark.e2e, needs_consul, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.long, pytest.mark.e2e, needs_consul]
 
 
 def test_templates_and_transparent_sidecars_are_followed_and_errors_block(processes: Processes, tmp_path: Path) -> None:

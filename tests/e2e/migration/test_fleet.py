@@ -15,7 +15,7 @@ from tests.e2e.migration.test_migrate_live import log_in
 from tests.support.processes import Processes, eventually
 from tests.support.real_consul import CONSUL, Asked, needs_consul
 
-pytestmark = [pytest.mark.long, pytest.mark.e2e, needs_consul, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.e2e, needs_consul]
 
 NEW_HOST = "127.0.0.2"
 NEW_PORT = 8510

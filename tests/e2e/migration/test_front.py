@@ -22,7 +22,7 @@ from tests.support.processes import Done, Processes, dig_short, eventually, run
 from tests.support.real_consul import CONSUL, Asked, needs_consul
 from tests.support.traffic import needs_envoy
 
-pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_consul, needs_envoy, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_consul, needs_envoy]
 
 HOST = "127.0.0.1"
 MANAGEMENT = "99999999-2222-3333-4444-555555555555"

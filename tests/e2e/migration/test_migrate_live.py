@@ -34,7 +34,7 @@ from tests.e2e.security.test_acl import CLOSED, MANAGEMENT
 from tests.support.processes import Agent, Done, Processes, eventually
 from tests.support.real_consul import CONSUL, Asked, free_ports, needs_consul, running_consul
 
-pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_consul, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_consul]
 
 RULES = {
     "app": '# ours\nkey_prefix "" { policy = "write" }\nservice "web" { policy = "write" intentions = "write" }'

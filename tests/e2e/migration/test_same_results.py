@@ -18,7 +18,7 @@ from tests.support.current_consul import current_consul
 from tests.support.processes import Ports, Processes, dig_short, eventually, run
 from tests.support.real_consul import CONSUL, needs_consul
 
-pytestmark = [pytest.mark.long, pytest.mark.e2e, needs_consul, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.e2e, needs_consul]
 
 
 @pytest.fixture

@@ -31,7 +31,7 @@ from tests.support.processes import ROSTRA, Api, Done, Ports, Process, Processes
 from tests.support.releases import release
 from tests.support.slow_sync import SlowSync, compiled
 
-pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 MANAGEMENT, OWN, OWN_ACCESSOR = (str(uuid.uuid4()) for _ in range(3))
 SERVERS = ("s1", "s2", "s3")

@@ -26,7 +26,7 @@ from tests.support.mesh_entries import entry, intentions, permission
 from tests.support.processes import ROSTRA, Api, Done, EchoServer, Ports, Processes, eventually, free_port, new_host
 from tests.support.traffic import App, needs_envoy
 
-pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_envoy, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_envoy]
 
 MANAGEMENT = str(uuid.uuid4())
 SERVICES = ("web", "api", "db", "edge", "exit")

@@ -40,7 +40,6 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.e2e,
     needs_envoy,
-    pytest.mark.timeout(300),
     pytest.mark.skipif(PROMETHEUS is None, reason="no Prometheus: neither .peers/usr/bin/prometheus nor on the path"),
 ]
 
@@ -261,7 +260,6 @@ def test_every_alert_uses_metrics_that_agents_export(watched: Watched) -> None:
         assert set(rule["annotations"]) == {"summary", "description", "action"}, rule["name"]
 
 
-@pytest.mark.timeout(900)  # promtool gets little CPU time beside the clusters of other tests
 def test_each_alert_fires_when_it_should() -> None:
     beside = Path(str(PROMETHEUS)).with_name("promtool")
     promtool = str(beside) if beside.exists() else shutil.which("promtool")

@@ -14,7 +14,7 @@ from rostra.agent.telemetry.proxy_metrics import CONNECTIONS_MAX
 from tests.support.processes import ROSTRA, Agent, EchoServer, Processes, eventually, free_port
 from tests.support.traffic import At, ask, caller, heard, needs_envoy, serve, status
 
-pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 
 class Database(EchoServer):

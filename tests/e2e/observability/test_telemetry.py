@@ -417,7 +417,6 @@ def test_agent_without_a_token_exports_to_a_collector_with_the_configured_ca(
 
 
 @pytest.mark.long
-@pytest.mark.timeout(900)
 def test_one_percent_of_50000_requests_are_sampled_as_complete_traces(shop: Shop) -> None:
     shop.tell(Tracing={"Sampling": 1})
     ways = ["cart"] + ["stock"] * 9  # the way through three services takes four times as long

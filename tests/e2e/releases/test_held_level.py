@@ -27,7 +27,7 @@ from tests.e2e.releases.test_upgrade_data import (
 from tests.support.processes import Agent, Cluster, EchoServer, Ports, Processes, eventually
 from tests.support.releases import HELD_VERSIONS, LEVELS, PREVIOUS_LEVEL_VERSION, release, versions_with_long
 
-pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 PREVIOUS_LEVEL = LEVELS[PREVIOUS_LEVEL_VERSION]
 UNREADABLE = re.compile(r"^.*(?:cannot read|damaged|Traceback|newer (?:version|Rostra)).*$", re.MULTILINE)

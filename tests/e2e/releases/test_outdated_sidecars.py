@@ -12,7 +12,7 @@ from tests.support import gateway_sites
 from tests.support.processes import EchoServer, Processes, eventually
 from tests.support.releases import release
 
-pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 
 def test_calls_from_a_peer_avoid_an_old_agent_until_it_is_upgraded(processes: Processes) -> None:

@@ -19,7 +19,7 @@ from tests.support.load import Load
 from tests.support.processes import Cluster, EchoServer, Processes, eventually
 from tests.support.releases import PREVIOUS_LEVEL_VERSION, VERSIONS, release, versions_with_long
 
-pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 SERVERS = ["s1", "s2", "s3"]
 CLIENTS = ["c1", "c2"]

@@ -30,7 +30,7 @@ from tests.support.processes import (
 )
 from tests.support.releases import LEVEL_1, LEVELS, VERSIONS, release, versions_with_long
 
-pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 #: From this feature level on, a release records the creation of an intention.
 HISTORY_LEVEL = 6

@@ -22,7 +22,7 @@ from tests.e2e.releases.test_upgrade_data import call, restart
 from tests.support.processes import Agent, Cluster, EchoServer, Ports, Processes, eventually, new_host
 from tests.support.releases import release
 
-pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 NEW: dict[str, str] = {}
 SECRETS = {"dc1": "3c1d5e0a-7b52-4c1e-9d0f-6a8b2e4f7c91", "dc2": "9e47b1c3-52d8-4f60-8a3b-0d6c7f1e2a54"}

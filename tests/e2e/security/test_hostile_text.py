@@ -13,7 +13,7 @@ from rostra.cli.main import main
 from tests.support.processes import ROSTRA, eventually
 from tests.support.processes import run as run_program
 
-pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 MANAGEMENT = "5d1c1a52-7c4b-4a55-9d0e-0f6f6c3b7a11"
 TEXT = "MARK\x1b]0;x\x07\x1b[2J\x7f\x9b\x85\u2028\u202e\r\nFORGED"

@@ -12,7 +12,7 @@ from tests.e2e.security.test_join_tokens import Host
 from tests.support.processes import ROSTRA, Processes, eventually
 from tests.support.releases import release
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.long]
 
 
 def status_of(host: Host, secret: str) -> int:

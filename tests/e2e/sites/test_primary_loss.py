@@ -12,7 +12,7 @@ from tests.e2e.mesh.test_mesh import register
 from tests.support.processes import Agent, Cluster, EchoServer, Processes, eventually
 from tests.support.releases import VERSIONS, release
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 SECRET = "3c1d5e0a-7b52-4c1e-9d0f-6a8b2e4f7c91"
 

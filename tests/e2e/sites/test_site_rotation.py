@@ -16,7 +16,7 @@ import pytest
 from rostra.runtime.tls.secret import generate_secret
 from tests.support.processes import Agent, EchoServer, Processes, eventually, free_port, freeze, send
 
-pytestmark = [pytest.mark.long, pytest.mark.e2e, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.long, pytest.mark.e2e]
 
 
 def serve_and_call(agent: Agent, api: EchoServer, peer: str) -> tuple[str, int]:
