@@ -65,6 +65,10 @@ async def _entries(
     query = TimelineQuery(
         since_ms=since_ms, until_ms=until_ms, kinds=kinds, service=service, node=node, limit=int(limit), mode=mode
     )
+    if request.query.get("deleted") not in ("", "true", "false"):
+        raise BadRequest("deleted must be true or false")
+    if request.query.has("deleted"):
+        query["only_deleted"] = request.query.get("deleted") != "false"
     try:
         return Response(200, await _download(request, agent, query), {"Content-Type": JSON_TYPE})
     except BadRequest as e:
@@ -136,7 +140,7 @@ def _summary(entry: Entry) -> str:
 
 _RANGE = "since until limit stale consistent"
 ROUTES = (
-    Route("GET", "/v1/rostra/timeline", timeline, at_servers, query=parameters(f"{_RANGE} service kind")),
+    Route("GET", "/v1/rostra/timeline", timeline, at_servers, query=parameters(f"{_RANGE} service kind deleted")),
     Route("GET", "/v1/rostra/health-history/service/{service}", service_history, at_servers, query=parameters(_RANGE)),
     Route("GET", "/v1/rostra/health-history/node/{node}", node_history, at_servers, query=parameters(_RANGE)),
 )

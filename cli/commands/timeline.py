@@ -47,6 +47,8 @@ def _show(
     query = {**time_range(call), "limit": str(call["n"]), **filters}
     with failing("Error reading the history"):
         found = _get(call, route, {name: value for name, value in query.items() if value})
+    if filters.get("deleted") and any(entry["Action"] != "removed" for entry in found["Entries"]):
+        raise Failed("Error: the agent or its server is too old for -deleted: upgrade it, or omit the flag")
     if call.print_if_json(found):
         return []
     entries: list[Entry] = found["Entries"]
@@ -55,6 +57,8 @@ def _show(
     say(columns([["Time", *titles], *rows]) if rows else "No changes match, among those that your token may read.")
     if found["More"]:
         note(f"These are the latest {len(rows)} changes. For earlier ones, raise -n or use -until={entries[0]['Time']}")
+        if filters.get("deleted") == "":
+            note("To list fewer changes, add -deleted, -kind or -service.")
     else:
         note(f"The health history reaches back to {_seconds(found['HealthBegins'])}.")
     return entries
@@ -99,9 +103,8 @@ def _field_changes(entry: Entry) -> Iterator[str]:
 
 def _list(call: Call) -> None:
     titles = ["Index", "Kind", "Name", "Token", "Change"]
-    entries = _show(
-        call, path("rostra", "timeline"), titles, _timeline_cells, service=call["service"], kind=call["kind"]
-    )
+    filters = {"service": call["service"], "kind": call["kind"], "deleted": "true" if call["deleted"] else ""}
+    entries = _show(call, path("rostra", "timeline"), titles, _timeline_cells, **filters)
     if any(entry["Kind"] in _VERSIONED for entry in entries):
         line = command_line(call, "history undo", "-preview", "INDEX")
         note(f"To undo a change of keys, entries, intentions or a policy: {line}")
@@ -129,6 +132,7 @@ LIST = Command(
             " intention, policy, role, token, auth-method, binding-rule, key or snapshot. With key alone, the values"
             " of keys are shown.",
         ),
+        Flag("deleted", "Only deletions and deregistrations.", "switch"),
         *_FLAGS,
     ),
     http_flags="server",

@@ -8,20 +8,24 @@ from rostra.cli.errors import Failed
 from rostra.cli.output import joined, say
 from rostra.runtime.escape import escape
 
+_USE_BACKUP = "A backup can restore objects that have no history; see `rostra snapshot restore -h`."
+
 
 def _undo(call: Call) -> None:
     if not call.args or not (call.args[0].isascii() and call.args[0].isdigit()):
         raise Failed("Error: give the INDEX of a write. To list the writes: rostra history list")
     index = call.args[0]
     path = f"undo/{index}"
-    if call["preview"]:
-        report = request(call, "GET", path)
-    else:
-        try:
+    try:
+        if call["preview"]:
+            report = request(call, "GET", path)
+        else:
             report = request(call, "PUT", path, {"partial": "true"} if call["partial"] else {})
-        except Refused as e:
-            if e.http_status != 409 or not _refusal(call, report := request(call, "GET", path)):
-                raise
+    except Refused as e:
+        if e.http_status == 410:
+            raise Refused(f"{e.text}\n{_USE_BACKUP}", e.http_status) from None
+        if e.http_status != 409 or not _refusal(call, report := request(call, "GET", path)):
+            raise
     is_json = call.print_if_json(report)
     if not is_json:
         _show(report)
@@ -49,6 +53,8 @@ def _show(report: Json) -> None:
         show_changes(report["Changes"], sum(counts.values()), f"before {report['Index']}")
     for conflict in report["Conflicts"]:
         say(f"skip    {escape(conflict['Name'] or '-')}: {conflict['Detail']}")
+    if any(conflict["Reason"] == "no-history" for conflict in report["Conflicts"]):
+        say(_USE_BACKUP)
 
 
 def _refusal(call: Call, report: Json) -> list[str]:

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
-from rostra.cli.command import FORMAT, Call, Command, Flag
+from rostra.cli.command import AGENT_FLAGS, FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import columns, diff_line, joined, note, say
 from rostra.runtime.escape import escape
@@ -28,6 +28,8 @@ _NOW = "9" * 18
 _ACTIONS = {"delete": "deleted", "change": "changed", "create": "created", "skip": "skipped"}
 #: A longer list of changes is shown without diffs.
 _DIFFS_MAX = 5
+#: The flags that a hint repeats. `-token` is a secret, so it is never printed.
+_REPEATED_FLAGS = (*(flag.name for flag in AGENT_FLAGS if flag.name not in ("token", "partition")), "datacenter")
 
 
 class Refused(Failed):
@@ -110,11 +112,11 @@ def _policy(call: Call) -> _Target:
 
 
 def command_line(call: Call, command: str, *words: str) -> str:
-    """Return a command for a hint. It names the same datacenter, because an index is valid only there."""
+    """Return a command for a hint. It names the same agent and datacenter, because an index is valid only there."""
     import shlex
 
-    datacenter = [f"-datacenter={call['datacenter']}"] if call["datacenter"] else []
-    return escape(f"rostra {command} {shlex.join([*datacenter, *words])}")
+    flags = [f"-{name}={call[name]}" for name in _REPEATED_FLAGS if call[name]]
+    return escape(f"rostra {command} {shlex.join([*flags, *words])}")
 
 
 def time_of(call: Call, flag: str) -> str:

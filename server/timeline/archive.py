@@ -64,6 +64,7 @@ _FIND = """
         SELECT at_ms, position, entry FROM entries
         WHERE at_ms BETWEEN :since_ms AND :at_ms AND (at_ms < :at_ms OR position < :position)
             AND instr(:kinds, '"' || kind || '"') AND :node IN ('""', node)
+            AND (NOT :only_deleted OR json_extract(entry, '$[3]') = 'removed')
             AND (:service = '""' OR instr(services, :service))
         ORDER BY at_ms DESC, position DESC LIMIT :rows
     )
@@ -229,6 +230,7 @@ class Archive:
             "kinds": json.dumps(query["kinds"]),
             "node": _term(query["node"]),
             "service": _term(query["service"]),
+            "only_deleted": bool(query.get("only_deleted")),
             "rows": BATCH_ROWS,
         }
         rows = sorted(json.loads(self._database.execute(_FIND, arguments).fetchone()[0]), reverse=True)

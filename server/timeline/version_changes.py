@@ -8,6 +8,7 @@ from typing import Any
 
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.intention import ANY
+from rostra.mesh.entries import KINDS, show
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.field_changes import MORE, FieldChange, field_changes
 from rostra.server.state.history.objects import fields_of, versions_of
@@ -56,6 +57,8 @@ async def _of_kind(
             continue
         after = next(one for one in versions_of(tables, kind, row.name) if one.since_index >= row.until_index)
         action = _ACTIONS.get(after.action, "changed")
+        if query.get("only_deleted") and action != "removed":
+            continue
         if kind == KV and action == "removed" and row.name.startswith(trees.get(row.until_index, ())):
             continue
         if kind == KV and found and found[-1].state_index == row.until_index:
@@ -91,6 +94,8 @@ def _fields(kind: str, row: VersionRow) -> dict[str, object]:
     fields: dict[str, Any] = fields_of(row.value)
     if kind == POLICY:
         return fields
+    if kind == CONFIG and fields["Kind"] in KINDS:
+        fields = {name: value for name, value in show(fields).items() if name in fields}
     if kind == INTENTION:
         fields = fields.pop("Source", {}) | fields
     return {name: value for name, value in fields.items() if name not in ("Kind", "Name", "Peer", "ID")}

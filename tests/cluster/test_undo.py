@@ -65,6 +65,7 @@ async def test_deletion_that_was_too_wide_is_undone_around_later_work(tmp_path: 
             "app/beat: its history reaches back only",
             "app/edited: changed again",
             "app/leader: locked",
+            "A backup can restore",
             "app/secret: its earlier version was purged",
         ):
             assert text in preview
@@ -78,6 +79,32 @@ async def test_deletion_that_was_too_wide_is_undone_around_later_work(tmp_path: 
         assert "already have" in await run(hint(done))
         assert await run("kv export") == before
         assert f"index={index}" in await run("audit search -name=key=app/b")
+
+
+async def test_deletions_are_found_behind_later_writes(tmp_path: Path, cli: Cli) -> None:
+    async with cluster(tmp_path, cli) as (api, run):
+        for key in ("app/a", "other/a"):
+            await manage(api, "PUT", f"kv/{key}", b"old")
+        indexes = [await write(api, "DELETE", path) for path in ("kv/app/a", "kv/other/?recurse")]
+        for number in range(3):
+            await manage(api, "PUT", "kv/app/beat", b"%d" % number)
+            await manage(api, "PUT", "acl/token", {})
+        assert "add -deleted" in await run("history list -n=2")
+        found = json.loads(await run("history list -n=2 -deleted -kind=key,token -format=json"))
+        assert [entry["Index"] for entry in found["Entries"]] == indexes
+        assert (await call(api, "GET", "rostra/timeline?deleted=x")).status == 400
+        refusal = await run(f"history undo {indexes[1]}", 1)
+        assert "-prefix" in await run(re.findall("`rostra (.*)`", refusal)[0])
+
+
+async def test_change_is_listed_as_written_and_its_hint_names_the_same_agent(tmp_path: Path, cli: Cli) -> None:
+    async with cluster(tmp_path, cli) as (api, run):
+        await write(api, "PUT", "config", {"Kind": "service-resolver", "Name": "web", "ConnectTimeout": "1s"})
+        (tmp_path / "token").touch()
+        listed = await run(f"history list -service=web -token-file={tmp_path}/token")
+        assert "created: ConnectTimeout 1s\n" in listed
+        flags = f"-http-addr={api.host}:{api.port} -token-file={tmp_path}/token"
+        assert hint(listed) == f"history undo {flags} -preview INDEX"
 
 
 async def test_entries_and_intentions_are_undone_together_and_previews_validate(tmp_path: Path, cli: Cli) -> None:

@@ -1,7 +1,7 @@
 """RPC methods for the timeline, of which the health history is a part."""
 
 from collections.abc import Sequence
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 
 from rostra.wire.methods import Done, Method, StreamMethod
 
@@ -13,7 +13,16 @@ HELD_CHANGES_MAX = 64
 #: An empty `service` or `node` selects all. Both ends of the time range are included. `mode` is a consistency mode.
 TimelineQuery = TypedDict(
     "TimelineQuery",
-    {"since_ms": int, "until_ms": int, "kinds": Sequence[str], "service": str, "node": str, "limit": int, "mode": str},
+    {
+        "since_ms": int,
+        "until_ms": int,
+        "kinds": Sequence[str],
+        "service": str,
+        "node": str,
+        "limit": int,
+        "mode": str,
+        "only_deleted": NotRequired[bool],
+    },
 )
 #: Stream a packed map {"more", "begins_ms"}, and then packed lists of (entry, its token's description), oldest first.
 TIMELINE_READ = StreamMethod[TimelineQuery, Done]("timeline.read")

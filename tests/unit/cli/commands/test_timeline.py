@@ -10,3 +10,10 @@ def test_older_agent_causes_an_error_instead_of_unfiltered_results(agent, rostra
     assert done.status == 1
     assert done.out == ""
     assert "the agent is too old" in done.err
+
+
+def test_ignored_filter_for_deletions_is_an_error(agent, rostra_cli):
+    agent.on("GET", "/v1/rostra/timeline", b'{"Entries": [{"Action": "added"}]}')
+    done = rostra_cli("history", "list", "-deleted", "-format=json")
+    assert (done.status, done.out) == (1, "")
+    assert "too old for -deleted" in done.err
