@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Sequence
 
 from rostra.mesh.entries import INTENTIONS
+from rostra.runtime.sliced import paced
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import by_node_key, checked_by_handler, handle, handle_stream, method_table
@@ -85,7 +86,7 @@ class TimelineMethods:
         async with self._readers:
             await self._recorder.catch_up()
             found = await newest_entries(self._node, self._recorder, query, self._node.can(caller))
-        return [row for entry in reversed(found[-_RECENT_MAX:]) if (row := self._recent_row(entry))]
+        return [row async for entry in paced(found[::-1][:_RECENT_MAX]) if (row := self._recent_row(entry))]
 
     def _recent_row(self, entry: Entry) -> RowFields | None:
         what, kind, name, service = entry.action, entry.kind, entry.name, entry.service

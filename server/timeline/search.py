@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from operator import methodcaller
+from operator import itemgetter, methodcaller
 
 from rostra.acl.authorizer import Authorizer
 from rostra.mesh.entries import KINDS
+from rostra.runtime.sliced import paced
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.history.versions import SECRET_ENTRY, may_see_actors
 from rostra.server.state.tables import Tables
@@ -25,7 +26,8 @@ async def newest_entries(node: ServerNode, recorder: Recorder, query: TimelineQu
         return []  # even a node's check would tell where the service runs
     found = await _archived(recorder, query, can)
     found += await version_changes(node, query, can, found)
-    return sorted(reversed(found), key=lambda entry: (entry.at_ms, entry.state_index or float("inf")))
+    keyed = [((entry.at_ms, entry.state_index or float("inf")), entry) async for entry in paced(found[::-1])]
+    return list(map(itemgetter(1), sorted(keyed, key=itemgetter(0))))
 
 
 async def _archived(recorder: Recorder, query: TimelineQuery, can: Authorizer) -> list[Entry]:
