@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import ipaddress
+from collections.abc import Iterable
+
 import orjson
 
 from rostra.agent.context import Agent
@@ -131,9 +134,8 @@ def _of_ports(settings: Json, config: Config, ports: list[Port]) -> list[str]:
         "auto_encrypt.tls": is_automatic and not config.auto_encrypt,
         "auto_encrypt.dns_san": is_automatic
         and {*(settings.get("AutoEncryptDNSSAN") or ())} - {*config.auto_encrypt_dns_san},
-        # Consul reports each address as a list of bytes or as text, so only their number is compared.
         "auto_encrypt.ip_san": is_automatic
-        and len(settings.get("AutoEncryptIPSAN") or ()) > len(config.auto_encrypt_ip_san),
+        and _ips(settings.get("AutoEncryptIPSAN") or ()) - _ips(config.auto_encrypt_ip_san),
         "verify_incoming": has_https and verifies and not config.https_verify,
     }
     found = [f"set {name} as in Consul's agent" for name, missing in is_missing.items() if missing]
@@ -142,3 +144,9 @@ def _of_ports(settings: Json, config: Config, ports: list[Port]) -> list[str]:
     if set(listeners_of(settings)) - {(*port[:2], number) for port in ports for number in (port.of_consul, port.moved)}:
         found.append("Consul listens on ports that are not redirected: run `rostra migrate front` again")
     return found
+
+
+def _ips(given: Iterable[str | list[int]]) -> set[str]:
+    """Normalize IP addresses. Consul reports each as a list of 16 bytes."""
+    addresses = (ipaddress.ip_address(one if isinstance(one, str) else bytes(one)) for one in given)
+    return {str(getattr(one, "ipv4_mapped", None) or one) for one in addresses}
