@@ -38,6 +38,9 @@ class Flaps:
     def is_held(self, now: float) -> bool:
         return now < self.held_until
 
+    def release(self) -> None:
+        self.held_until = -math.inf
+
     def observe(self, status: str, now: float) -> str:
         """Record a check result and return the status to report.
 

@@ -76,7 +76,9 @@ class LocalCheck:
             self.changes += 1
             self.critical_since = time.monotonic() if status == CRITICAL else None
         worst = flaps.observe(status, now)
-        if not (may_hold and flaps.is_held(now) and self.is_damped):
+        if not (may_hold and self.is_damped):
+            flaps.release()  # otherwise, enabling damping would bring back an earlier failure
+        if not flaps.is_held(now):
             is_same = status == row.status and output == row.output and not row.definition
             return row if is_same else row._replace(status=status, output=output, definition={})
         if worst == row.status and row.definition:

@@ -655,6 +655,12 @@ def _commands() -> dict[str, Command]:
         ("preview", "Show the rules that a templated policy produces for a name", _template, template, _VAR, file),
     ):
         found[f"templated-policy {verb}"] = _command(f"templated-policy {verb}", summary, run, *its)
+    return found
+
+
+def _object_commands() -> dict[str, Command]:
+    """Return the commands that manage policies, roles and tokens."""
+    found: dict[str, Command] = {}
     for kind, flags in (("policy", _RULES), ("role", _LINKS), ("token", (*_LINKS, *_ROLES))):
         ids = (
             Flag("id", f"{_IDS[kind]} of the {kind}, or a unique prefix of it."),
@@ -688,4 +694,4 @@ def _commands() -> dict[str, Command]:
     return found | {"token clone": clone}
 
 
-COMMANDS = _commands() | auth_method.COMMANDS | versions.OF_POLICY
+COMMANDS = _commands() | _object_commands() | auth_method.COMMANDS | versions.OF_POLICY

@@ -1,4 +1,4 @@
-"""Which proxies of an attached host block `finalize`, and when its gRPC ports may move."""
+"""The proxies of an attached host that block `finalize`, and the conditions for moving its gRPC ports."""
 
 from __future__ import annotations
 

@@ -579,6 +579,15 @@ async def test_disabling_flap_damping_ends_hold() -> None:
         assert local.checks["c"].hold_timer is None
 
 
+async def test_enabling_flap_damping_leaves_a_passing_check_passing() -> None:
+    async with agent() as local:
+        await local.register_check({"Name": "c", "TTL": "1h", "DisableFlapDamping": True})
+        await flap(local, "c")
+        await local.register_check({"Name": "c", "TTL": "1h"})
+        await local.set_ttl_status("c", "passing")
+        assert statuses(local) == {"c": "passing"}
+
+
 async def test_a_hold_ends_without_another_result(monkeypatch: pytest.MonkeyPatch) -> None:
     async with agent() as local:
         await local.register_check({"Name": "c", "TTL": "1h"})
