@@ -1,4 +1,4 @@
-"""The obstacles to `front` that Consul's agent alone reveals. Both `rehearse` and Rostra's agent report them."""
+"""The obstacles to fronting a host and to undoing that. Rostra's agent shares them with `rehearse` and the previews."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import ipaddress
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from rostra.wire.front import RELAY_NETWORK
+from rostra.wire.front import RELAY_NETWORK, Port, is_grpc_moved
 
 
 def of_settings(settings: Mapping[str, Any]) -> Iterator[str]:
@@ -36,3 +36,21 @@ def of_proxies(services: Mapping[str, Any]) -> Iterator[str]:
                 f"the transparent proxy {service_id} needs Consul's virtual addresses, and Rostra's DNS returns others:"
                 " deregister it until the host is fronted, and then move it with `rostra migrate sidecar` or `grpc`"
             )
+
+
+def to_unfronting(status: Mapping[str, Any]) -> str:
+    """Return the first obstacle to `front -undo` in a host's status, or ""."""
+    if is_grpc_moved([Port(*port) for port in status.get("Ports", ())]):
+        return "Rostra serves this host's Envoys: run `rostra migrate grpc -undo` first"
+    if status.get("WantsPorts") or status.get("MovedPorts"):
+        return "Consul's agent needs its ports: run `rostra migrate own-ports -undo`, and restart it"
+    return ""
+
+
+def to_detaching(status: Mapping[str, Any]) -> str:
+    """Return the first obstacle to `attach -undo` in an attached host's status, or ""."""
+    if status["Redirected"]:
+        return "this host is fronted: run `rostra migrate front -undo` first"
+    if moved := [name for name, runner in status["Sidecars"].items() if runner == "rostra"]:
+        return f"Rostra runs the sidecar of {min(moved)}: run `rostra migrate sidecar -undo` first"
+    return ""

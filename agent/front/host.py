@@ -35,7 +35,8 @@ from rostra.mesh.fields import Json
 from rostra.runtime.tasks import Tasks, wait_at_most
 from rostra.server.state.migration import FINAL, NOT_MIGRATING, BeginMigration
 from rostra.wire.errors import BadRequest, Conflict, NotFound, RostraError
-from rostra.wire.front import Port, is_grpc_moved, with_grpc
+from rostra.wire.front import Port, with_grpc
+from rostra.wire.front_obstacles import to_detaching, to_unfronting
 
 COPY_EVERY_S = 0.5
 DEFAULT_TOKEN_EVERY_S = 1.0
@@ -213,7 +214,7 @@ class Host:
         attachment = self._attachment
         return {
             "Attached": not self.has_ended,
-            "Consul": attachment.address,
+            "Consul": self._consul.address,
             "Home": self._home.name,
             "ConsulServer": attachment.is_server,
             "Final": self._home.is_final,
@@ -279,10 +280,8 @@ class Host:
     async def _unfront(self) -> None:
         """Withdraw from any cut-over, before the redirect is removed."""
         await self._home.require_consul()
-        if is_grpc_moved(self._attachment.ports):
-            raise Conflict("Rostra serves this host's Envoys: run `rostra migrate grpc -undo` first")
-        if self._attachment.owns_ports or self._attachment.moved_ports:
-            raise Conflict("Consul's agent needs its ports: run `rostra migrate own-ports -undo`, and restart it")
+        if obstacle := to_unfronting(self.status()):
+            raise Conflict(obstacle)
         was_fronted = self._attachment.is_fronted
         self._attachment.is_fronted = False
         try:
@@ -300,13 +299,15 @@ class Host:
         self._home.wake_readers()
 
     async def _detach(self) -> None:
-        if self._attachment.is_fronted or await self._consul.is_redirected():
-            raise Conflict("this host is fronted: run `rostra migrate front -undo` first")
-        if moved := set(self._attachment.sidecars) & set(self._services.with_sidecar):
-            raise Conflict(f"Rostra runs the sidecar of {min(moved)}: run `rostra migrate sidecar -undo` first")
+        is_redirected = self._attachment.is_fronted or await self._consul.is_redirected()
+        if obstacle := to_detaching(self.status() | {"Redirected": is_redirected}):
+            raise Conflict(obstacle)
         await self._home.require_consul()
         await self._leave()
         await self.stop()
+        for protocol, host, number in list(self._listening):
+            if protocol == "dns":  # the agent's DNS server outlives this object
+                self._stop_listening(Port(protocol, host, number, 0))
         await self._services.remove_all()
         await self._liveness.clear()
         if self._attachment.default_token:

@@ -163,7 +163,7 @@ def _rehearse(call: Call) -> int:
             "-out is missing: name the file that `migrate agent` writes, such as /etc/rostra.d/from-consul.json"
         )
     source = source_client(call)
-    plan = plan_host(source, call["from-config"], call["out"], takes_over=True)
+    plan = plan_host(source, call["from-config"], call["out"], takes_over=True, keeps_ports=call["live"])
     with failing("Error checking the objects of Consul's cluster"):
         cluster = survey(source)
     differences = [*plan.differences, *cluster.refused]
@@ -176,18 +176,20 @@ def _rehearse(call: Call) -> int:
     carried += [one.what for one in plan.registrations]
     carried += [f"setting {key}" for key in plan.content if key not in ("services", "checks")]
     notes = [*plan.notes, *cluster.notes]
-    for session in source.get(path("session", "node", plan.node)) if plan.node else ():
+    for session in source.get(path("session", "node", plan.node)) if plan.node and not call["live"] else ():
         notes.append(f"session {session['Name'] or session['ID']} is not copied: only a live migration keeps its locks")
     report = {"Carried": carried, "Notes": notes, "Differences": differences}
     if obstacles := live_obstacles(source):
         report["LiveObstacles"] = obstacles
+    is_ready = not differences and not (call["live"] and obstacles)
     if not call.print_if_json(report):
-        say(f"Nothing was changed. This host is {'not ready' if differences else 'ready'} for -take-over.")
+        goal = "a live migration" if call["live"] else "-take-over"
+        say(f"Nothing was changed. This host is {'ready' if is_ready else 'not ready'} for {goal}.")
         _show_some("Carried over", carried)
         _show_some("Clients may notice", notes)
         _show_some("Differences", differences)
         _show_some("Obstacles to a live migration", obstacles)
-    return DIFFERS if differences else 0
+    return 0 if is_ready else DIFFERS
 
 
 def _check(call: Call) -> int:
@@ -226,7 +228,13 @@ COMMANDS = {
         "migrate rehearse -from=ADDRESS -out=FILE [options]",
         "Show what this host's clients would notice if Rostra's agent took over from Consul's",
         _rehearse,
-        (*FROM_FLAGS, FROM_CONFIG, Flag("out", "File that `migrate agent` would write. Required."), FORMAT),
+        (
+            *FROM_FLAGS,
+            FROM_CONFIG,
+            Flag("out", "File that `migrate agent` would write. Required."),
+            Flag("live", "Rehearse a live migration, which keeps Consul's addresses and sessions.", "switch"),
+            FORMAT,
+        ),
         max_args=0,
         text="Run this as root on the agent's host. It changes nothing, and needs Rostra's configuration but no running"
         " Rostra agent. With a management token, it also names the cluster's objects that cannot be copied."

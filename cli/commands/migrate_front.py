@@ -14,6 +14,7 @@ from rostra.cli.commands.consul_host import ConsulHost, Json
 from rostra.cli.commands.migrate_drain import close_direct_connections, direct_connections
 from rostra.cli.commands.migrate_grpc import GRPC
 from rostra.cli.commands.migrate_host import settings_only
+from rostra.cli.commands.migrate_own_ports import require_usual_ports
 from rostra.cli.commands.migrate_source import FROM_CONFIG, FROM_FLAGS, source_client
 from rostra.cli.commands.migrate_steps import (
     AS_ROOT,
@@ -33,6 +34,7 @@ from rostra.cli.output import columns, note, say
 from rostra.runtime.inputs import read_text
 from rostra.wire.address import host_port
 from rostra.wire.front import REDIRECTED, Port, is_grpc_moved, listeners_of, with_grpc
+from rostra.wire.front_obstacles import to_detaching, to_unfronting
 
 HAS_PROBLEMS = 2  # exit status
 
@@ -72,6 +74,8 @@ def _attach(call: Call) -> int:
     if call["undo"]:
         if not status["Attached"]:
             say(f"This host is not attached. {UNCHANGED}")
+        elif obstacle := to_detaching(status):
+            raise Failed(obstacle)
         elif call["preview"]:
             say(f"Rostra's agent would remove its copies of {status['Services']} services. {UNCHANGED}")
         else:
@@ -147,6 +151,10 @@ def _remove_redirect(call: Call) -> None:
 def _unfront(call: Call, status: Json) -> int:
     if status.get("Home") == "rostra":
         raise Failed("Rostra is the home, so clients must not reach Consul: run `rostra migrate go-back` first")
+    if obstacle := to_unfronting(status):
+        raise Failed(obstacle)
+    if call["force"]:
+        require_usual_ports(call["from-config"])
     if call["preview"]:
         say(f"Clients would reach Consul's agent directly again. {UNCHANGED}")
         return 0

@@ -21,11 +21,12 @@ _ROUTE = path("operator", "migration")
 #: How long `follow` waits for a first copy that keeps failing.
 _FAILING_S = 15.0
 _SHOWN_MAX = 20
+_NEW_ACCESS = "This replaces the addresses and credentials with which the servers reach Consul. The phase stays."
 _EFFECTS = {
     "share-root": "This writes to Consul: it replaces the mesh root there and in Rostra with one new root."
     " If Consul's root is in Vault, only Rostra changes.",
     "follow": "This only reads from Consul. Rostra becomes its copy, and refuses other writes until the cut-over.",
-    "abandon": "This does not write to Consul. Rostra keeps the copy, and accepts writes again.",
+    "abandon": "This deletes the hosts' tokens, also in Consul. Rostra keeps the copy, and accepts writes again.",
     "cut-over": "This writes to Consul: its policies stop allowing writes of keys, and later changes are copied to it."
     " Clients' writes wait for up to {hold:g} s.",
     "go-back": "This writes to Consul: it gets the last changes and its original policies. Clients' writes wait for up"
@@ -44,7 +45,8 @@ def _step(name: str, call: Call) -> int:
         body["DiscardRefused"] = True
     if (hold_s := call.flags.get("hold", HOLD_S)) != HOLD_S:
         body["Hold"] = f"{hold_s:f}s"
-    note(_EFFECTS[name].format(hold=hold_s))
+    is_repeated = name == "follow" and _read_status(call)["Phase"] != "none"
+    note(_NEW_ACCESS if is_repeated else _EFFECTS[name].format(hold=hold_s))
     try:
         outcome = call.client.decoded(call.client.put(f"{_ROUTE}/{name}", body))
     except Failed as error:
@@ -89,7 +91,9 @@ def _await_first_copy(call: Call) -> list[str]:
     """Return the problems after the first copy. Raises Failed if it keeps failing."""
     healthy_at = time.monotonic()
     for status in call.client.poll(_ROUTE, "See `rostra migrate status`"):
-        if status["LagSeconds"] is not None or status["Phase"] != "following":
+        if status["Phase"] != "following":
+            return []  # no copy was awaited, so the problems may be those of the previous token
+        if status["LagSeconds"] is not None:
             break
         if not status["Problems"]:
             healthy_at = time.monotonic()

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+from collections.abc import Sequence
 from pathlib import Path
 
 from rostra.cli.command import Call, Command, Flag
@@ -15,6 +17,16 @@ from rostra.wire.front import REDIRECTED, Port
 
 #: Consul reads its files in the order of their names, and later ports replace earlier ones.
 FILE_NAME = "zz-rostra-ports.json"
+
+
+def require_usual_ports(consul_paths: Sequence[str]) -> None:
+    """Raise Failed if Consul's configuration moves its ports, so that its clients need Rostra's agent."""
+    for directory in consul_paths or (CONFIG_DIR,):
+        if os.path.exists(file := Path(directory, FILE_NAME)):
+            raise Failed(
+                f"{file} moves Consul's agent to other ports: stop Rostra's agent, delete that file, restart Consul's"
+                " agent, and run this again"
+            )
 
 
 def _own_ports(call: Call) -> None:

@@ -160,7 +160,7 @@ class Mirror:
         for name, why in differ.items():
             what = f"{resource.name}: {name}"
             if self._is_to_consul:
-                self._result["refused"][what] = f"{what} cannot be copied to Consul: {why[:400]}"
+                self._result["refused"][what] = refusal(what, why)
             else:
                 self._result["differences"].append(f"{what} cannot be copied to Rostra: {why[:400]}")
 
@@ -184,6 +184,16 @@ class Mirror:
         }
         self._result["bypassed"] += [f"{'' if name in present else DELETED}{resource.name}: {name}" for name in found]
         return found
+
+
+def refusal(what: str, why: str) -> str:
+    """Describe a change that Consul refuses, with the remedy if it is known."""
+    if "Deletion of the request's authorization token" in why:
+        return (
+            f"{what} was deleted, but stays valid in Consul because the servers use it there:"
+            " give them another global-management token with `rostra migrate follow`"
+        )
+    return f"{what} cannot be copied to Consul: {why[:400]}"
 
 
 def _ends_by_itself(row: object) -> bool:

@@ -208,7 +208,7 @@ class Step:
 
     def _refusals(self) -> list[str]:
         objects = [
-            f"{why}: change or delete it, or use -discard-refused"
+            f"{why}. Resolve this, or give up the change with -discard-refused"
             for name, why in self._coordinator.refused.items()
             if name not in self._given_up
         ]

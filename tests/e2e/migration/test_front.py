@@ -195,6 +195,7 @@ def _front_and_undo(host: Host) -> None:
         watcher.result()
     host.migrate("attach", "-undo")
     assert not run(["nft", "list", "ruleset"]).out
+    assert not run(["ss", "-Hltun", "sport >= :28500 and sport <= :28502"]).out
     assert not host.ask("/v1/agent/services")
     host.migrate("front", *host.source)
     assert "already fronted" in host.migrate("front", *host.source)

@@ -55,6 +55,7 @@ def test_rostra_owns_the_ports_after_consuls_restart_and_gives_them_back(host: H
         assert "next restart" in own_ports()
         restart_consul(host)
         assert "need no redirect" in own_ports()
+        assert f"https://{HOST}:28511" in host.attempt("host").out
 
     host.migrate("front", *host.source, *host.files)
     take()

@@ -2,6 +2,7 @@
 
 import json
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -108,3 +109,22 @@ def test_another_advertise_address_than_consuls_is_reported(rostra_cli, consul, 
     )
     done = rostra_cli("migrate", "agent", source, f"-out={tmp_path}/services.json")
     assert ('set advertise_addr = "10.0.0.5"' in done.err) == (address != "10.0.0.5")
+
+
+@pytest.mark.parametrize(
+    ("config", "settings", "with_pause", "live"),
+    [('client_addr = "0.0.0.0"', {}, 2, 0), ("", {"AllowWriteHTTPFrom": ["127.0.0.1/32"]}, 0, 2)],
+)
+def test_rehearsal_judges_the_chosen_kind_of_migration(
+    rostra_cli, consul, monkeypatch, tmp_path, config, settings, with_pause, live
+) -> None:
+    monkeypatch.setattr("rostra.cli.commands.migrate.survey", lambda _: SimpleNamespace(refused=[], notes=[]))
+    (tmp_path / "consul").mkdir()
+    (tmp_path / "consul/agent.hcl").write_text(config)
+    (tmp_path / "agent.json").write_text(json.dumps({"data_dir": str(tmp_path), "bind_addr": "127.0.0.1"}))
+    source = consul([], [], ConsulRaftElectionTimeout="5s", **settings)
+    words = ["migrate", "rehearse", source, f"-from-config={tmp_path}/consul", f"-out={tmp_path}/out.json"]
+    assert rostra_cli(*words).status == with_pause
+    done = rostra_cli(*words, "-live")
+    assert done.status == live
+    assert f"is {'not ready' if live else 'ready'} for a live migration" in done.out
