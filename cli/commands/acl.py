@@ -443,7 +443,7 @@ def _templates(call: Call, kind: str) -> None:
 
 def _template(call: Call, kind: str) -> None:
     """Show a templated policy. For `preview`, substitute the name from -var or -file."""
-    from rostra.acl.templates import problem, rules_of
+    from rostra.acl.templates import NOMAD_CLIENT, problem, rules_of
 
     template = call["name"]
     name = _variable(call["var"][-1]) if call.flags.get("var") else ""
@@ -462,7 +462,10 @@ def _template(call: Call, kind: str) -> None:
     if "var" in call.flags:
         if wrong := problem(template, name):
             raise UsageError(wrong if name else f"{template} needs -var=name:VALUE")
-        found["Template"] = json.dumps(rules_of(template, name), separators=(",", ":"))
+        if template == NOMAD_CLIENT:  # its rules differ with and without a name
+            found["Template"] = json.dumps(rules_of(template, name), separators=(",", ":"))
+        else:
+            found["Template"] = found["Template"].replace("${name}", name)
     if not call.print_if_json(found):
         say(tabbed_json(json.loads(found["Template"])))
         if call.flags.get("meta") and found.get("Schema"):

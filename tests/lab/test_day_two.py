@@ -3,6 +3,7 @@
 import pytest
 
 from tests.lab.conftest import Ansible, installed
+from tests.lab.page import follow
 from tests.lab.test_site import APPLICATION, TOKEN
 from tests.support.processes import eventually
 
@@ -77,6 +78,6 @@ def test_pending_setting_is_shown_and_applied_and_a_failed_restart_is_repaired(a
     assert ansible.changed(failed)["c1"] == (0, 0)
 
     del of_server["rostra_http_port"]
-    play(ansible, "restart")
+    list(follow(ansible, "Restart"))
     assert client.said("dig", "+short", "@127.0.0.1", "-p", "8653", "c1.node.consul").strip() == client.address
     assert set(ansible.changed(play(ansible, "restart")).values()) == {(0, 0)}
