@@ -54,6 +54,7 @@ ADDRESSES = "192.0.2."
 SESSION = "5f0b9a1e-0000-4000-8000-00000000009f"
 #: What stands for each placeholder of a path.
 PARAMETERS = {
+    "index": "8",  # a digit that is neither in MARK nor in ADDRESSES
     "key": f"{MARK}/key",
     "service": f"{MARK}-web",
     "node": f"{MARK}-node",
@@ -243,7 +244,7 @@ async def test_no_route_leaks_data_to_denied_caller(tmp_path: Path) -> None:
                     said = said.replace(f"{MARK}-node".encode(), b"")
                 assert MARK.encode() not in said, (route.method, target, reply.body)
                 assert ADDRESSES.encode() not in said
-                assert reply.status in (200, 400, 401, 403, 404, 500), (route.method, target, reply)
+                assert reply.status in (200, 400, 401, 403, 404, 410, 500), (route.method, target, reply)
         for what, definition in (("service", {"Name": "x"}), ("check", {"Name": "x", "TTL": "1m"})):
             assert (await api.put(f"/v1/agent/{what}/register", definition)).status == 403
         assert world.stored() == before
