@@ -310,7 +310,7 @@ def _retire(host: Host) -> None:
     host.agent.argv = [word for word in host.agent.argv if not word.startswith(("-http-port", "-dns-port"))]
     host.processes.restart(host.agent)
     eventually("DNS answers on Consul's port", lambda: dig_short(HOST, 8600, "web.service.consul") == [HOST], 10)
-    assert ask("GET", "/v1/kv/watched?raw") == "cut-over"
+    assert eventually("the server is back", lambda: ask("GET", "/v1/kv/watched?raw"), 30) == "cut-over"
     assert ask("GET", "/v1/agent/service/web-sidecar-proxy")["Port"] == 19000
     kinds = {check_id: check["Type"] for check_id, check in ask("GET", "/v1/agent/checks").items()}
     assert kinds == {"disk": "ttl", "service:web": "ttl", "service:web-sidecar-proxy": "tcp"}
