@@ -11,7 +11,7 @@ PYTHON ?= $(firstword $(wildcard $(VENV)/bin/python $(FULL_VENV)/bin/python) pyt
 PIP_FLAGS := --quiet --disable-pip-version-check -c constraints.txt
 PYTEST_FLAGS := -q --dist loadfile --no-loadscope-reorder
 QUICK_TESTS := (smoke or not slow) and not (long or lab or programs)
-SLOW_TESTS := slow and not (smoke or long or lab or programs)
+SLOW_TESTS := slow and not (smoke or long or lab or programs$(if $(WITHOUT), or $(WITHOUT)))
 SKIPPED_TESTS := build/skipped-tests.txt
 
 # Tests start many processes. Without cached bytecode, each would compile all that it imports.
@@ -53,9 +53,9 @@ test-skipped: venv-full  ## Run the tests that the last `make test` skipped, and
 	@test -s $(SKIPPED_TESTS) || { echo '$(SKIPPED_TESTS) lists no tests: run `make test` first' >&2; exit 1; }
 	@$(FULL_VENV)/bin/pytest $(PYTEST_FLAGS) -n 2 -m "$(QUICK_TESTS)" @$(SKIPPED_TESTS)
 
-# These tests often wait for elections and timeouts, so they get more workers.
+# These tests often wait for elections and timeouts, so they get more workers than cores. WITHOUT=marker omits some.
 test-slow: $(FULL_VENV)/.collected  ## Run the exhaustive tests that `make test` leaves out
-	@$(FULL_VENV)/bin/pytest $(PYTEST_FLAGS) -n 6 -m "$(SLOW_TESTS)"
+	@$(FULL_VENV)/bin/pytest $(PYTEST_FLAGS) -n 4 -m "$(SLOW_TESTS)"
 
 test-all: test test-skipped test-slow  ## Run test, test-skipped and test-slow
 

@@ -4,6 +4,8 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "47 1 * * *"
 
 permissions:
   contents: read
@@ -20,13 +22,14 @@ jobs:
       matrix:
         stages: [check, demo test skipped, slow, programs, conda, lab]
     runs-on: ubuntu-24.04
-    timeout-minutes: 45
+    timeout-minutes: 90
     container:
       image: buildpack-deps:bookworm
       # Tests create namespaces, cgroups and overlay mounts. An overlay cannot be written on the container's own.
       options: --privileged --init --cgroupns=host --volume /tmp --sysctl net.ipv6.conf.all.disable_ipv6=0
     env:
       DEBIAN_11_MIRROR: ${{ vars.DEBIAN_11_MIRROR }}
+      NIGHTLY: ${{ github.event_name == 'schedule' && '1' || '' }}
     steps:
       - uses: actions/checkout@v5
         with:

@@ -73,6 +73,7 @@ MODULES: dict[str, tuple[dict[str, Any], dict[str, Any], dict[str, Any], str]] =
 
 
 @pytest.mark.parametrize("module", MODULES)
+@pytest.mark.nightly
 def test_module_creates_supports_check_mode_is_idempotent_and_removes(
     ansible: Ansible, closed: Agent, module: str
 ) -> None:
@@ -202,6 +203,7 @@ def test_the_secret_of_a_token_stays_in_its_file_on_the_host(ansible: Ansible, c
     assert "does not hold its secret" in lost["msg"]
 
 
+@pytest.mark.nightly
 def test_snapshot_is_saved_only_after_a_change_and_restore_is_previewed(ansible: Ansible, closed: Agent) -> None:
     file = ansible.directory / "state.snap"
     options = {"path": str(file), "program": ROSTRA[0]}

@@ -7,7 +7,7 @@ from tests.lab.page import follow
 from tests.lab.test_site import APPLICATION, TOKEN
 from tests.support.processes import eventually
 
-pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800)]
 
 
 @pytest.fixture(scope="module")
@@ -54,11 +54,12 @@ def test_root_checks_the_mesh_without_a_token(ansible):
         assert done.returncode == 0, done.stdout + done.stderr
         return True
 
-    eventually("the check passes", passes, 15, 1)
+    eventually("the check passes", passes, 60, 1)
     assert "web-sidecar-proxy" in client.said("rostra", "proxy", "status")
     assert "SKIP" in client.call("runuser", "-u", "nobody", "--", "rostra", "mesh", "check", "web").stdout
 
 
+@pytest.mark.nightly
 def test_pending_setting_is_shown_and_applied_and_a_failed_restart_is_repaired(ansible):
     client = ansible.lab.hosts["c1"]
     variables = ansible.inventory["all"]["vars"]

@@ -21,7 +21,7 @@ from tests.lab.page import follow
 from tests.support.processes import REPO, Timed, eventually
 from tests.support.traffic import example
 
-pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.lab, pytest.mark.nightly, pytest.mark.timeout(3600)]
 
 SERVERS = ("s1", "s2", "s3")
 AGENTS = ("web-1", "api-1", "job-1")

@@ -109,6 +109,7 @@ def test_units_and_configuration_in_the_operator_docs_are_complete(processes: Pr
     assert checked.stderr == ""
 
 
+@pytest.mark.nightly
 def test_the_demo_plays_to_its_end_and_leaves_no_process(processes: Processes) -> None:
     if shutil.which("dig") is None:
         pytest.skip("the demo needs dig")

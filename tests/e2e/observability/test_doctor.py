@@ -525,6 +525,7 @@ CONSEQUENCES = {"an_agent_that_may_not_register_its_service": ("proxy-tokens",)}
 
 
 @pytest.mark.parametrize("made", FAULTS)
+@pytest.mark.nightly
 def test_only_the_injected_fault_is_reported(hosts: Hosts, made: str) -> None:
     name, found, seed = FAULTS[made]
 
@@ -567,5 +568,6 @@ def test_agent_on_other_ports_does_not_fail_without_its_configuration(processes:
             assert "-config-dir" in findings[name]["Found"]
 
 
+@pytest.mark.nightly
 def test_no_fault_remains(hosts: Hosts) -> None:
     eventually("no fault is named", lambda: hosts.faults(Look()) == [], 30)

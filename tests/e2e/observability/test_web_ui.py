@@ -221,6 +221,7 @@ def shoot(tab: Visit, name: str, directory: str = "build/page") -> None:
 
 
 @pytest.mark.parametrize("view", [pytest.param(view, marks=[pytest.mark.long] * (view in LESSER)) for view in VIEWS])
+@pytest.mark.nightly
 def test_view_shows_the_cluster_and_passes_axe(tab: Visit, view: str) -> None:
     tab.open(view, *VIEWS[view])
     shoot(tab, view)
