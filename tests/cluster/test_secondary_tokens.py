@@ -108,7 +108,7 @@ async def test_introduced_link_is_optional_until_it_has_connected(tmp_path: Path
             }
 
         await eventually(lambda: is_reported(True))
-        assert [one.datacenter for one in links.metrics() if one.name == "link.up"] == ["dc1"]
+        assert {one.datacenter for one in links.metrics() if one.name == "link.up"} == {"dc1", "dc3"}
 
         sites.heal("dc2", "dc3")
         await eventually(lambda: is_reported(False))

@@ -43,7 +43,6 @@ from rostra.server.state.effects import (
 )
 from rostra.server.state.link import ACCEPTED, CONFLICT, PENDING, WAITING, LinkRow
 from rostra.server.state.link_admission import REMOVED
-from rostra.server.state.link_withdrawal import is_optional
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied, NotFound, RostraError
 from rostra.wire.frames import pack
@@ -175,7 +174,7 @@ class LinkConnections:
 
     def metrics(self) -> Iterator[Sample]:
         for name, row in self._node.tables.links.rows.items():
-            if row.state == PENDING or is_optional(self._node.tables, row):
+            if row.state == PENDING:
                 continue
             link = self._links.get(name)
             yield Sample("link.up", int(link is not None and link.down_since is None), name)
