@@ -61,9 +61,14 @@ def unpack(name: str, prefix: Path) -> Path:
             output(["dpkg-deb", "--extract", str(package), str(prefix / "root")])
     if (program := next(prefix.glob(f"root/usr/*bin/{name}"), None)) is None:
         raise Failure(f"the package {name} has no program of that name")
-    libraries = os.pathsep.join(map(str, [*prefix.glob("root/usr/lib/*-linux-*"), *prefix.glob("root/lib/*-linux-*")]))
+    libraries = [*prefix.glob("root/usr/lib/*-linux-*"), *prefix.glob("root/lib/*-linux-*")]
+    # The paths are relative to the script, so that it still works after the checkout has moved.
+    library_path = os.pathsep.join(f"$prefix/{library.relative_to(prefix)}" for library in libraries)
     script = prefix / "bin" / name
-    script.write_text(f'#!/bin/sh\nLD_LIBRARY_PATH={shlex.quote(libraries)} exec {shlex.quote(str(program))} "$@"\n')
+    script.write_text(
+        '#!/bin/sh\nprefix=$(dirname "$0")/..\n'
+        f'LD_LIBRARY_PATH="{library_path}" exec "$prefix/{program.relative_to(prefix)}" "$@"\n'
+    )
     script.chmod(0o755)
     return script
 
