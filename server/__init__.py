@@ -11,6 +11,8 @@ members/     bootstrap, enrolment of nodes, membership changes and autopilot
 ca/          the cluster CA and the mesh CA
 recovery/    offline recovery from quorum loss
 backup/      saved snapshots, and rebuilding a cluster from one
+federation/  links to other sites: requests, replication and imports
+migration/   the leader's side of a live migration from Consul
 methods/     the RPC methods that agents call
 run.py       wires these together
 """
