@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 import textwrap
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
+from itertools import groupby
 from pathlib import Path
 
 from rostra.cli.command import AGENT_FLAGS, FORMAT, SERVER_FLAGS, Command, Flag
@@ -17,18 +18,19 @@ _INTRODUCTION = """# CLI reference
 
 <!-- `make docs` generates this page from the commands in cli/. Edit their help texts, not this file. -->
 
-This page lists every `rostra` command. `rostra COMMAND -h` prints the same information. The
+This page lists every `rostra` command. `rostra COMMAND -h` prints the same information, and an example. The
 [CLI conventions](cli-conventions.md) describe flag placement, JSON output, exit statuses and input files.
 
-Shared options are described once. A command takes those that its group names, and those that its line "Also" links to.
+Shared options are described once. A command takes the [HTTP options](#http-options) unless that section excludes it,
+those that its group names, and those that its line "Also" links to.
 A command without a usage line takes no arguments other than options."""
-_HTTP = "[HTTP options](#http-options)"
 _QUERY = "[query options](#query-options)"
-_SHARED = {"agent": [_HTTP], "server": [_HTTP, _QUERY]}
 _AGENT_PROGRAMS = ("agent", "server", "connect proxies")
 #: A description of so many words is not repeated: later commands link to it.
 _LINKED_WORDS_MIN = 10
-#: A flag that so many subcommands of one command have is described once, above them.
+#: A shorter sentence stays with each command that has it.
+_NOTE_WORDS_MIN = 7
+#: A flag or note that so many subcommands of one command have is described once, above them.
 _SHARED_BY_MIN = 3
 
 
@@ -37,7 +39,7 @@ def page() -> str:
     parts = [_INTRODUCTION, "## Commands"]
     for heading, nouns in GROUPS.items():
         parts.append(_table((heading, "Purpose"), [(f"[{noun}](#{noun})", text) for noun, text in nouns.items()]))
-    parts += ["## HTTP options", _flags(AGENT_FLAGS)]
+    parts += ["## HTTP options", _http_exceptions(), _flags(AGENT_FLAGS)]
     parts += ["## Query options", _flags(SERVER_FLAGS)]
     parts += ["## Output format", _flags([FORMAT])]
     anchors = {FORMAT: "output-format"}
@@ -47,40 +49,57 @@ def page() -> str:
     return "\n\n".join(parts) + "\n"
 
 
+def _http_exceptions() -> str:
+    names = [
+        f"{noun} {verb}".strip()
+        for nouns in GROUPS.values()
+        for noun in nouns
+        for verb, command in sorted(commands_of(noun).items())
+        if not command.http_flags
+    ]
+    return f"All commands take these options, except {_listed(names)}."
+
+
 def _noun(noun: str, anchors: dict[Flag, str]) -> Iterator[str]:
     """Yield the section of a group of commands, and add its long flags to `anchors`."""
     commands = dict(sorted(commands_of(noun).items()))
     yield f"## {noun}"
-    group_options = []
-    shared = []
-    if "" not in commands:
-        for exceptions, links in _group_options(commands).items():
-            yield f"All subcommands take the {' and the '.join(links)}{exceptions}."
-            group_options += links
-        if shared := _shared_flags(commands.values()):
-            yield from ("Several subcommands take these options:", _flags(shared))
+    exceptions = [verb for verb, command in commands.items() if command.http_flags != "server"]
+    group_queries = "" not in commands and len(commands) > 2 * len(exceptions) + 1
+    if group_queries:
+        yield f"All subcommands take the {_QUERY}" + (f", except {_listed(exceptions)}." if exceptions else ".")
+    notes = _shared_notes(commands)
+    for verbs, sentences in groupby(notes, notes.__getitem__):
+        yield _prose(f"The following applies to {_listed(verbs)}. {' '.join(sentences)}")
+    shared = [] if "" in commands else _shared_flags(commands.values())
+    if shared:
+        yield from ("Several subcommands take these options:", _flags(shared))
     for verb, command in commands.items():
         name = f"{noun} {verb}".strip()
         if verb:
             yield f"### {name}"
-        yield from _command(name, command, anchors | dict.fromkeys(shared, noun), group_options)
+        yield from _command(name, command, anchors | dict.fromkeys(shared, noun), notes, group_queries)
         for flag in command.flags:
             if len(description(flag).split()) >= _LINKED_WORDS_MIN:
                 anchors.setdefault(flag, noun if flag in shared else name.replace(" ", "-"))
 
 
-def _options(command: Command) -> list[str]:
-    return _SHARED[command.http_flags] if command.http_flags else []
+def _listed(names: Iterable[str]) -> str:
+    return ", ".join(f"`{name}`" for name in names)
 
 
-def _group_options(commands: dict[str, Command]) -> dict[str, list[str]]:
-    """Return the links to the options that most of the commands take, by the clause that names the exceptions."""
-    links: dict[str, list[str]] = {}
-    for link in (_HTTP, _QUERY):
-        others = [f"`{verb}`" for verb, command in commands.items() if link not in _options(command)]
-        if len(commands) > 2 * len(others) + 1:
-            links.setdefault(f", except {', '.join(others)}" if others else "", []).append(link)
-    return links
+def _sentences(text: str) -> list[str]:
+    return re.split(r"(?<=\.) ", text)
+
+
+def _shared_notes(commands: dict[str, Command]) -> dict[str, list[str]]:
+    """Return the long sentences that many of the commands have, each with the names of those commands."""
+    users: dict[str, list[str]] = {}
+    for verb, command in commands.items():
+        for sentence in _sentences(" ".join(paragraphs(command))):
+            if len(sentence.split()) >= _NOTE_WORDS_MIN:
+                users.setdefault(sentence, []).append(verb)
+    return {sentence: verbs for sentence, verbs in users.items() if len(verbs) >= _SHARED_BY_MIN}
 
 
 def _shared_flags(commands: Iterable[Command]) -> list[Flag]:
@@ -93,8 +112,13 @@ def _shared_flags(commands: Iterable[Command]) -> list[Flag]:
     return list(by_name.values())
 
 
-def _command(name: str, command: Command, anchors: dict[Flag, str], group_options: list[str]) -> Iterator[str]:
-    """Yield a command's paragraphs. The flags in `anchors` become links to the sections that describe them."""
+def _command(
+    name: str, command: Command, anchors: dict[Flag, str], notes: Container[str], group_queries: bool
+) -> Iterator[str]:
+    """Yield a command's paragraphs, without the `notes` and query options that its group has.
+
+    The flags in `anchors` become links to the sections that describe them.
+    """
     yield _prose(command.summary.removesuffix(".") + ".")
     if name in _AGENT_PROGRAMS:
         yield "Takes the flags of the [agent configuration](configuration.md)."
@@ -102,15 +126,31 @@ def _command(name: str, command: Command, anchors: dict[Flag, str], group_option
         yield _code(command.program_help().strip())
     elif command.usage.removesuffix(" [options]") != name:
         yield f"Usage: `rostra {command.usage}`"
-    yield from (_code(text) if "\n" in text else _prose(text) for text in paragraphs(command))
+    for paragraph in paragraphs(command):
+        if text := " ".join(sentence for sentence in _sentences(paragraph) if sentence not in notes):
+            yield _code(text) if "\n" in text else _prose(text)
     if own := [flag for flag in command.flags if flag not in anchors]:
         yield _flags(own)
     links = [f"[`-{flag.name}`](#{anchors[flag]})" for flag in in_order(command.flags) if flag in anchors]
-    links += [link for link in _options(command) if link not in group_options]
+    if command.http_flags == "server" and not group_queries:
+        links.append(_QUERY)
     if links:
         yield f"Also: {', '.join(links)}."
-    if command.example and (example := "\n".join(example_lines(command))) != f"rostra {name}":
-        yield _code(example) if "\n" in example else f"Example: `{example}`"
+    example = "\n".join(example_lines(command))
+    if "\n" in example:
+        yield _code(example)
+    elif not _repeats_usage(example, name, command):
+        yield f"Example: `{example}`"
+
+
+def _repeats_usage(example: str, name: str, command: Command) -> bool:
+    """Return whether an example only fills in the usage line, or only names one of the listed options."""
+    if re.search(r"[<>|]", example):
+        return False
+    words = example.removeprefix(f"rostra {name}").split()
+    if len(words) == 1 and not command.program:
+        return True
+    return all(word.partition("=")[0] in command.usage for word in words if word.startswith("-"))
 
 
 def _flags(flags: Sequence[Flag]) -> str:

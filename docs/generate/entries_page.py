@@ -16,7 +16,7 @@ PAGE = Path(__file__).parents[2] / "docs/reference/config-entries.md"
 BEGIN = "<!-- Below this line `make docs` writes, from the tables in mesh/kinds. -->\n"
 Row = tuple[str, ...]
 Rows = tuple[Row, ...]
-_HEAD = ("Field", "Type", "Default", "Since", "Description")
+_HEAD = ("Field", "Type", "Description")
 _NAMES: dict[type, str] = {
     fields.Pattern: "regex",
     fields.Text: "string",
@@ -57,7 +57,7 @@ class _Page:
         for place, group in groupby(_documented(block), lambda field: self._places.get(_all_rows(field))):
             series = list(group)
             if place and sum(len(_all_rows(field)) for field in series) > 1:
-                yield ", ".join(f"`{prefix}{_name(field)}`" for field in series), "", "", "", f"As in {place}."
+                yield ", ".join(f"`{prefix}{_name(field)}`" for field in series), "", f"As in {place}."
                 continue
             for field in series:
                 self._places.setdefault(_all_rows(field), here)
@@ -90,10 +90,15 @@ def _name(field: Field) -> str:
 
 
 def _row(field: Field, prefix: str) -> Row:
-    default = "" if field.default is None else f"`{field.default}`"
+    kind = _named(_item_type(field))
+    sentences = [_description(field)]
     if field.required:
-        default = "required"
-    return f"`{prefix}{_name(field)}`", _named(_item_type(field)), default, field.since, _description(field)
+        kind += ", required"
+    elif field.default is not None:
+        kind += f", default `{field.default}`"
+    if field.since:
+        sentences.append("Only in Rostra." if field.since == "Rostra" else f"Since {field.since}.")
+    return f"`{prefix}{_name(field)}`", kind, " ".join(sentences)
 
 
 def _all_rows(field: Field, prefix: str = "") -> Rows:

@@ -17,7 +17,7 @@ Rows = Iterator[list[str]]
 
 def doctor_tests() -> Rows:
     for test in TESTS:
-        yield [f"`{test.name}`", test.holds, test.fix]
+        yield [f"`{test.name}`", test.holds]
 
 
 def merged_headers() -> Rows:
@@ -34,15 +34,14 @@ def alerts() -> Rows:
     for group in yaml.safe_load((REPO / "deploy/monitoring/rules.yml").read_text())["groups"]:
         for rule in group["rules"]:
             summary = with_placeholders(rule["annotations"]["summary"])
-            action = with_placeholders(rule["annotations"]["action"])
-            yield [f"`{rule['alert']}`", summary, rule.get("for", "0s"), action]
+            yield [f"`{rule['alert']}`", summary, rule.get("for", "0s")]
 
 
 #: By page: the first line of the table, and the function that yields its rows.
 TABLES = {
-    "diagnostics.md": ("| Name | Passes if | Fix |", doctor_tests),
+    "diagnostics.md": ("| Name | Passes if |", doctor_tests),
     "intentions.md": ("| Headers whose lines Envoy merges |", merged_headers),
-    "metrics.md": ("| Alert | Condition | After | What to do |", alerts),
+    "metrics.md": ("| Alert | Condition | After |", alerts),
 }
 
 

@@ -46,7 +46,7 @@ def _fields(schema: Table) -> Fields:
     fields = []
     for field, support in declarations(schema):
         if not support.is_central:
-            cells = (*(_cell(support, proxies) for proxies in _COLUMNS.values()), support.instead)
+            cells = tuple(_cell(support, proxies) for proxies in _COLUMNS.values())
             fields.append((f"**`{field}`**" if support.protects else f"`{field}`", cells))
     return fields
 
@@ -62,7 +62,9 @@ def _table(fields: Fields) -> str:
     for name, cells in fields:
         names.setdefault(cells, []).append(name)
     rows = [(", ".join(group), *cells) for cells, group in names.items()]
-    columns = [column for column in zip(("Fields", *_COLUMNS, "If not applied"), *rows) if set(column[1:]) != {"no"}]
+    columns = [column for column in zip(("Fields", *_COLUMNS), *rows) if set(column[1:]) != {"no"}]
+    if len(columns) == 1:
+        return f"No proxy applies these fields: {rows[0][0]}."
     head, *body = zip(*columns)
     return table(head, body)
 

@@ -770,13 +770,14 @@ DOCS = Path(__file__).parents[3] / "docs/reference/configuration.md"
 
 
 def rows_of_the_page() -> list[tuple[list[str], list[str], list[str]]]:
-    """Keys, flags and defaults of each row; a dash, or prose, is no key and no flag."""
+    """Keys, flags and defaults of each row."""
     rows = []
     for line in DOCS.read_text().split("## Reload")[0].splitlines():
         cells = [cell.strip() for cell in line.split("|")[1:-1]]
-        if len(cells) == 4 and cells[0] not in ("Key", "---"):
-            keys, flags = (re.findall(r"`-?([^`=]+)[^`]*`", cell) for cell in cells[:2])
-            rows.append((keys, flags, [part.strip("`") for part in re.split(r",\s*", cells[2])]))
+        if len(cells) == 3 and cells[0] not in ("Key and flag", "---"):
+            keys = re.findall(r"`(\w[^`]*)`", cells[0])
+            flags = re.findall(r"`-([^`=]+)", cells[0])
+            rows.append((keys, flags, [part.strip("`") for part in re.split(r",\s*", cells[1])]))
     return rows
 
 
