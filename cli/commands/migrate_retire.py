@@ -23,7 +23,7 @@ from rostra.cli.commands.migrate_steps import (
     run_step,
     wait_until,
 )
-from rostra.cli.errors import Failed, UsageError
+from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import note, say
 from rostra.wire.front import Port
 
@@ -80,9 +80,10 @@ def _rehearse(call: Call, source: Client, status: Json) -> None:
     """Raise Failed if the host cannot be retired without a loss."""
     consul_settings(source)
     plan = _plan(call, source)
-    for line in (*plan.notes, *(f"Difference: {one}" for one in plan.differences)):
+    differences = [*plan.differences, *(_consul_only_hosts(call) if status["Final"] else ())]
+    for line in (*plan.notes, *(f"Difference: {one}" for one in differences)):
         note(line)
-    if plan.differences and not call["force"]:
+    if differences and not call["force"]:
         raise Failed("nothing was changed: resolve the differences above, or accept them with -force")
     write(call["out"], plan.content, is_preview=True)
     for one in plan.registrations:
@@ -91,6 +92,20 @@ def _rehearse(call: Call, source: Client, status: Json) -> None:
     if left := [name for name, runner in status["Sidecars"].items() if runner == "consul"]:
         raise Failed(f"Consul's proxy still serves {', '.join(left)}: move each with `rostra migrate sidecar`")
     require_moved_proxies(call)
+
+
+def _consul_only_hosts(call: Call) -> list[str]:
+    """Describe the hosts that joined Consul after `finalize`.
+
+    They count as differences, which -force accepts, because the list goes stale once Consul no longer responds.
+    """
+    with failing("Error asking the servers which hosts still use Consul"):
+        names = call.client.get(path("operator", "migration")).get("ConsulOnlyHosts") or ()
+    return [
+        f"host {name} has only Consul, and would lose this host: start a Rostra agent and run `rostra migrate front`"
+        " there, or remove it from Consul"
+        for name in names
+    ]
 
 
 def _take_over(call: Call, source: Client) -> None:

@@ -60,10 +60,13 @@ class Hosts:
             return sorted(attached)
         return sorted(name for name in {*self._writer.row.agents, *attached} if not attached.get(name))
 
+    def consul_only(self) -> list[str]:
+        """Return the hosts that have no Rostra agent, as of the last successful read from Consul."""
+        return sorted(set(self._writer.row.agents) - self.members())
+
     def not_fronted(self) -> Iterator[str]:
-        row = self._writer.row
         # Once the migration is final, a member that is not attached may be retired.
-        for name in sorted(set(row.agents) - self.members()) if row.phase == FINAL else self.left():
+        for name in self.consul_only() if self._writer.row.phase == FINAL else self.left():
             yield f"host {name} is not fronted: run `rostra migrate front` there, or remove it from Consul"
 
     def silent(self) -> Iterator[str]:

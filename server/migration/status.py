@@ -33,6 +33,7 @@ def status_of(coordinator: Coordinator) -> Json:
         "Sessions": len(coordinator.node.tables.sessions.rows),
         "Hosts": list(hosts.shown()),
         "HostsLeft": hosts.left(),
+        "ConsulOnlyHosts": hosts.consul_only(),
         "Problems": shortened(problems),
         "Bypassed": row.bypassed,
         "NextStep": "Resolve the problems." if problems else _next_step(coordinator),

@@ -19,6 +19,7 @@ pytestmark = [pytest.mark.long, pytest.mark.e2e, needs_consul]
 
 NEW_HOST = "127.0.0.2"
 NEW_PORT = 8510
+ACL = {"enabled": True, "default_policy": "deny", "enable_token_persistence": True}
 
 
 def as_client(method: str, path: str, token: str = "", body: Any = None) -> tuple[int, Any]:
@@ -53,11 +54,31 @@ def test_way_back_stays_open_while_hosts_join_and_tasks_log_in(
     assert "agent of new" not in str(ask_consul("/v1/acl/tokens"))
 
 
-def _add_host(host: Host) -> None:
-    """Start a host from the old image. Then give it a Rostra agent, and attach it."""
-    acl = {"enabled": True, "default_policy": "deny", "enable_token_persistence": True}
+def test_host_with_only_consul_blocks_retire(namespace: None, processes: Processes, tmp_path: Path) -> None:
+    host = Host(processes, tmp_path)
+    flags = [*host.source, *host.files]
+    ask("PUT", "/v1/acl/token", {"SecretID": OF_CACHE, "Policies": [{"Name": "global-management"}]})
+    ask("PUT", "/v1/agent/check/pass/disk?note=synced")
+    host.migrate("follow", *host.source)
+    eventually("the host is fronted", lambda: host.migrate("front", *flags), 30, 0.5)
+    move(host, "cut-over")
+    eventually("the migration is final", lambda: host.migrate("finalize"), 30, 0.5)
+    _start_old_image(host)
+    eventually("the host is noticed", lambda: "new is not fronted" in str(host.ask("/v1/operator/migration")), 30)
+
+    refused = host.attempt("retire", *flags)
+
+    assert refused.status == 1
+    assert "host new has only Consul" in refused.err
+    host.migrate("retire", *flags, "-force", "-preview")
+    ask("PUT", "/v1/agent/leave", port=NEW_PORT)
+    eventually("nothing blocks it", lambda: host.migrate("retire", *flags, "-preview"), 30, 0.5)
+
+
+def _start_old_image(host: Host) -> Path:
+    """Start a host with only Consul, and return its configuration file."""
     config = {
-        "acl": acl | {"tokens": {"agent": MANAGEMENT}},
+        "acl": ACL | {"tokens": {"agent": MANAGEMENT}},
         "data_dir": str(host.directory / "new"),
         "disable_update_check": True,
         "ports": {"http": NEW_PORT, "dns": -1},
@@ -66,11 +87,17 @@ def _add_host(host: Host) -> None:
     file = host.directory / "new.json"
     file.write_text(json.dumps(config))
     host.processes.start([CONSUL, "agent", "-node=new", f"-bind={NEW_HOST}", f"-join={HOST}", f"-config-file={file}"])
+    return file
+
+
+def _add_host(host: Host) -> None:
+    """Start a host from the old image. Then give it a Rostra agent, and attach it."""
+    file = _start_old_image(host)
     created = eventually("the service is copied", lambda: ask("GET", "/v1/catalog/service/shop"), 30)[0]["CreateIndex"]
 
     join_token = host.agent.rostra("join-token", "create", f"-token={OF_ROSTRA}").out.strip()
     own = host.directory / "new-rostra.json"
-    own.write_text(json.dumps({"acl": acl, "join_token": join_token}))
+    own.write_text(json.dumps({"acl": ACL, "join_token": join_token}))
     agent = host.processes.agent("new", f"-config-file={own}", host=NEW_HOST, data_dir=host.processes.directory / "new")
     eventually("the agent may not remove the copy", lambda: "are copied from Consul" in agent.process.log, 60)
     flags = [f"-from={HOST}:{NEW_PORT}", host.source[1], f"-from-config={file}", f"-token={OF_ROSTRA}"]
