@@ -66,12 +66,14 @@ def _rebuild(call: Call) -> None:
         own = ""
         token_file = call["management-token-file"]
         files = {}
+        still_valid = []
         if rebuild.tables.acl.rows:
             management = _management_secret(call)
             rebuild.add_management_token(management)
             if keeps_tokens(config):
                 own = rebuild.add_agent_token(name)
                 files[tokens.FILE_NAME] = json.dumps({"agent": own}).encode()
+                still_valid = rebuild.delete_lost_agent_tokens()
         others = 0 if call["no-join-token"] else len(rebuild.lost) - 1
         invitation = rebuild.add_join_token(others) if others > 0 else b""
     with failing("Error rebuilding the server"), _reported():
@@ -95,6 +97,9 @@ def _rebuild(call: Call) -> None:
     if not call["start"]:
         say("", "Start the server, or its systemd units:", "")
         say(f"    rostra agent -config-dir={shlex.quote(call['config-dir'])}")
+    if still_valid:
+        say("", "The primary still has agent tokens of the lost servers. Delete them there:", "")
+        say(*(f"    rostra acl token delete -accessor-id={accessor}" for accessor in still_valid))
     if invitation:
         say("", f"Within an hour, run `rostra init -join=-` on each other server ({others}), and paste this:", "")
         say(f"    {rebuild.join_token(invitation, server)}")

@@ -28,7 +28,7 @@ from rostra.server.members import bootstrap_file
 from rostra.server.node.authorizers import stored_hash
 from rostra.server.raft.persistence.disk import DirectoryDisk
 from rostra.server.raft.persistence.snapshots import SnapshotWriter
-from rostra.server.state.acl import MANAGEMENT, TOKEN_KEY, SetToken
+from rostra.server.state.acl import MANAGEMENT, TOKEN_KEY, DeleteTokens, SetToken
 from rostra.server.state.catalog import Deregister
 from rostra.server.state.cluster import CLUSTER_CA_KEY, BindNode, ForgetNode, RaiseLevel, SetVoter
 from rostra.server.state.cluster_ca import trust_of
@@ -39,6 +39,7 @@ from rostra.server.state.join_token import SetJoinToken
 from rostra.server.state.lineage import LINEAGE_LEVEL, lineage_of, new_span
 from rostra.server.state.link import PENDING, DeleteLink
 from rostra.server.state.primary import followed
+from rostra.server.state.primary_owned import is_own_token
 from rostra.server.state.protocols import Command
 from rostra.server.state.revoked import RevokeKey
 from rostra.server.state.rows import MemberRow
@@ -117,6 +118,7 @@ class Rebuild:
         self._now_ms = int(time.time() * 1000)
         self.tables = tables = saved.tables
         self.lost = lost_servers(tables)
+        self._new_accessors: set[str] = set()
         age_ms = max(0, self._now_ms - saved.origin.saved_at_ms)
         loaded = Loader(tables)
         # Clients have seen indexes that the snapshot lacks. Every response must be newer than those.
@@ -184,6 +186,24 @@ class Rebuild:
         self._add_token(secret, {"description": f"agent of {name}, from a rebuild", **token})
         return secret
 
+    def delete_lost_agent_tokens(self) -> list[str]:
+        """Delete the tokens that a join, `rostra init`, a rebuild or Ansible created for the lost servers' agents.
+
+        Their secrets were on the lost disks. An operator's own tokens stay, because a configuration may still use them.
+        Return the AccessorIDs of those that only the primary can delete. Call `add_agent_token` first, which copies
+        their permissions.
+        """
+        agents = {(f"agent of {server.name}", server.name.lower()) for server in self.lost}
+        lost = [
+            row
+            for row in self.tables.tokens.rows.values()
+            if (row.description.partition(",")[0], agent_node(row, self._origin.datacenter)) in agents
+            and row.accessor not in self._new_accessors
+        ]
+        if own := tuple(row.accessor for row in lost if is_own_token(self.tables, row)):
+            self._apply(DeleteTokens(own))
+        return sorted(row.accessor for row in lost if row.accessor not in own)
+
     def add_join_token(self, uses: int) -> bytes:
         """Create a join token that admits up to `uses` servers, and return the token's raw secret.
 
@@ -238,6 +258,7 @@ class Rebuild:
 
     def _add_token(self, secret: str, token: dict[str, object]) -> None:
         accessor = str(uuid.uuid4())
+        self._new_accessors.add(accessor)
         sealed = ""
         if (key := next(iter(self.tables.token_keys.rows.values()), None)) is not None:
             sealed = f"{key.id}:{seal(Secret(key.sealed.encode()), accessor, secret)}"  # the key is still in the clear

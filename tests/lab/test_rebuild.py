@@ -39,7 +39,10 @@ def untouched(host: hosts.Host) -> list[str]:
 
 
 def tokens(host: hosts.Host) -> set[str]:
-    return {one["AccessorID"] for one in json.loads(host.said("rostra", "acl", "token", "list", "-format=json", TOKEN))}
+    """Return the AccessorIDs, except for the servers' agent tokens, which a rebuild replaces."""
+    listed = json.loads(host.said("rostra", "acl", "token", "list", "-format=json", TOKEN))
+    of_servers = tuple(f"agent of {name}," for name in SERVERS)
+    return {one["AccessorID"] for one in listed if not one["Description"].startswith(of_servers)}
 
 
 def test_the_play_rebuilds_three_destroyed_servers(lab: hosts.Lab, wheelhouse: Path) -> None:

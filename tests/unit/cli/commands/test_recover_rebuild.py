@@ -20,14 +20,18 @@ from rostra.server.backup.rebuild import Rebuild
 from rostra.server.backup.recovery_data import with_recovery_data
 from rostra.server.backup.verify import open_with_key
 from rostra.server.ca.issue import create_cluster_ca
-from rostra.server.state.acl import AddTokenKey, BeginAcls
+from rostra.server.federation.rebuilding import Findings
+from rostra.server.state.acl import AddTokenKey, BeginAcls, SetToken
 from rostra.server.state.cluster import BindNode, Bootstrap, RaiseLevel
 from rostra.server.state.kv import SetKey
 from rostra.server.state.link_admission import BY_WAN, AdmitLink, SetLinkToken
 from rostra.server.state.link_identity import LINK_CA_KEY, SetLinkCa
+from rostra.server.state.primary import PrimaryRow
 from rostra.server.state.recovery_key import SetRecoveryKey
+from rostra.server.state.replication import ReplicationRow
 from rostra.server.state.snapshot import Dump, dump
 from rostra.server.state.store import Store
+from rostra.server.state.workload_tokens import DNS_IDENTITY
 from rostra.wire.archive import ArchiveWriter, Origin
 from rostra.wire.feature_level import LEVEL
 from rostra.wire.frames import pack
@@ -36,6 +40,15 @@ from tests.support.entries import encode_entry
 CLUSTER = "c0ffee00-0000-4000-8000-000000000000"
 SERVER_ID = "aaaaaaaa-0000-4000-8000-000000000001"
 KEY = RecoveryKey.generate(CLUSTER)
+OF_S1 = (("node", "s1", ("dc1",)), DNS_IDENTITY)
+#: (description, identities)
+LOST_TOKENS = [("agent of s1", OF_S1), ("agent of s1, by join token 1", (*OF_S1, ("service", "web", ())))]
+OTHER_TOKENS = [
+    ("agent of s1", OF_S1[:1]),
+    ("in a configuration file", OF_S1),
+    ("agent of s1", (("node", "s1", ("dc2",)), DNS_IDENTITY)),
+    ("agent of c1", (("node", "c1", ("dc1",)), DNS_IDENTITY)),
+]
 
 
 @dataclass
@@ -87,6 +100,10 @@ def site(tmp_path: Path, rostra_cli: Any) -> Iterator[Site]:
             BindNode("s1", "ab" * 32, "server", "127.0.0.1", SERVER_ID, serf_port=closed.getsockname()[1]),
             BindNode("c1", "cd" * 32, "client", "127.0.0.1"),
             BeginAcls("00" * 32),
+            *(
+                SetToken(f"{CLUSTER[:-1]}{n}", {"description": text, "identities": identities, "hash": f"e{n}" * 32})
+                for n, (text, identities) in enumerate(LOST_TOKENS + OTHER_TOKENS)
+            ),
             AddTokenKey("0a1b2c3d", "11" * 32),
             SetKey("price", b"100 euros"),
             SetLinkCa(*create_link_ca(), "cluster CA"),
@@ -218,3 +235,32 @@ def test_a_rebuild_keeps_links_but_revokes_link_tokens(site: Site) -> None:
     assert tables.link_tokens.rows == {}
     assert tables.link_ca.rows
     assert "PRIVATE KEY" in tables.secrets.rows[LINK_CA_KEY]
+
+
+@pytest.mark.parametrize("follows", [False, True])
+def test_a_rebuild_revokes_only_the_tokens_that_rostra_gave_to_the_lost_servers(
+    site: Site, monkeypatch: pytest.MonkeyPatch, follows: bool
+) -> None:
+    compared = []
+
+    async def reconcile(tables: Any, index: int, now_ms: int) -> Findings:
+        compared.append((tables, set(tables.tokens.rows.values())))
+        if follows:
+            primary = PrimaryRow("dc2", CLUSTER, 2)
+            tables.primary.put("", primary)
+            tables.replication.put("", ReplicationRow("", primary, index, now_ms))
+        return Findings()
+
+    monkeypatch.setattr("rostra.server.federation.rebuilding.reconcile", reconcile)
+
+    done = site.rebuild()
+
+    assert done.status == 0, done.err
+    [(tables, before)] = compared
+    after = set(tables.tokens.rows.values())
+    lost = {row for row in before if (row.description, row.identities) in LOST_TOKENS}
+    named = {row for row in after if f"rostra acl token delete -accessor-id={row.accessor}" in done.out}
+    assert len(lost) == len(LOST_TOKENS)
+    assert before - after == (set() if follows else lost)
+    assert named == (lost if follows else set())
+    assert "agent of s1, from a rebuild" in {row.description for row in after}
