@@ -1,4 +1,4 @@
-"""Earlier releases, to run beside this version. Their wheels are in `tests/releases/`.
+"""Earlier releases, to run beside this version. Each comes from its commit, or from a wheel in `tests/releases/`.
 
 See docs/contributing/releasing.md.
 """
@@ -6,6 +6,7 @@ See docs/contributing/releasing.md.
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -22,10 +23,14 @@ RELEASES = Path(__file__).resolve().parents[1] / "releases"
 #: All tests share one copy of each release, because compiling its modules takes seconds.
 UNPACKED = RELEASES.parents[1] / "build/kept-releases"
 #: The releases that run in one cluster with this version, oldest first, each with its feature level.
-LEVELS = {"0.1.0": 2, "0.2.0.dev0": 3, "0.2.0": 4, "0.3.0.dev0": 5, "0.3.0": 6}
+LEVELS = {"0.1.0": 2, "0.2.0.dev0": 3, "0.2.0": 4, "0.3.0.dev0": 5, "0.3.0": 6, "0.4.0.dev0": 6}
+#: The commits of the releases that have no wheel here. Tests that run one skip if the checkout lacks its commit.
+COMMITS = {
+    "0.4.0.dev0": "454b349206b7d74b55f4927ae866e1573be35d6e",
+}
 VERSIONS = list(LEVELS)
-#: The newest release with a lower feature level than this version. `VERSIONS[-1]` may have the same level.
-PREVIOUS_LEVEL_VERSION = [version for version, level in LEVELS.items() if level < LEVEL][-1]
+#: The first release of the feature level before this version's. `VERSIONS[-1]` may have this version's level.
+PREVIOUS_LEVEL_VERSION = next(version for version, level in LEVELS.items() if level == LEVEL - 1)
 #: The releases to which a cluster with `max_feature_level` can return.
 HELD_VERSIONS = [version for version, level in LEVELS.items() if level >= HELD_LEVEL_MIN]
 #: The build with feature level 1. It also calls itself 0.1.0, so its wheel is in a directory of this name.
@@ -58,12 +63,32 @@ def run_in(environment: dict[str, str], script: str, stdin: bytes = b"") -> byte
 
 
 def _unpacked(version: str) -> Path:
-    directory = UNPACKED / version
+    directory = UNPACKED / COMMITS.get(version, version)
     if not directory.exists():
-        (wheel,) = RELEASES.glob(f"{LEVEL_1}/*.whl" if version == LEVEL_1 else f"rostra-{version}-*.whl")
         UNPACKED.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=UNPACKED) as staging, zipfile.ZipFile(wheel) as packed:
-            packed.extractall(Path(staging, version))
+        with tempfile.TemporaryDirectory(dir=UNPACKED) as staging:
+            staged = Path(staging, version)
+            if version in COMMITS:
+                _extract_commit(COMMITS[version], staged)
+            else:
+                _extract_wheel(version, staged)
             with suppress(OSError):  # a parallel test has unpacked it meanwhile
-                Path(staging, version).rename(directory)
+                staged.rename(directory)
     return directory.resolve(strict=True)
+
+
+def _extract_commit(commit: str, into: Path) -> None:
+    """Copy a commit's package as its wheel would have it, with directories in place of the symlinks."""
+    git = ["git", f"--git-dir={RELEASES.parents[1] / '.git'}"]
+    if not shutil.which("git") or subprocess.run([*git, "cat-file", "-e", commit], capture_output=True).returncode:
+        pytest.skip("this release is built from its commit, which needs git and a clone with the full history")
+    archive = subprocess.check_output([*git, "archive", commit])
+    with tempfile.TemporaryDirectory() as source:
+        subprocess.run(["tar", "-xf", "-", "-C", source], input=archive, check=True)
+        shutil.copytree(Path(source, "src/rostra"), into / "rostra")
+
+
+def _extract_wheel(version: str, into: Path) -> None:
+    (wheel,) = RELEASES.glob(f"{LEVEL_1}/*.whl" if version == LEVEL_1 else f"rostra-{version}-*.whl")
+    with zipfile.ZipFile(wheel) as packed:
+        packed.extractall(into)

@@ -112,7 +112,7 @@ def test_new_cluster_is_held_until_the_setting_is_removed(processes: Processes) 
     cluster = Cluster(processes, SERVERS)
     cluster.start("s1")
     cluster.start("s2", flags=[flag])
-    cluster.start("s3", env=release(HELD_VERSIONS[-1], processes.directory))
+    cluster.start("s3", env=release(PREVIOUS_LEVEL_VERSION, processes.directory))
     cluster.wait_until_healthy()
     s1 = cluster.agents["s1"]
 

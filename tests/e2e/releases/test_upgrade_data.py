@@ -28,7 +28,7 @@ from tests.support.processes import (
     new_host,
     run,
 )
-from tests.support.releases import LEVEL_1, LEVELS, VERSIONS, release, versions_with_long
+from tests.support.releases import LEVEL_1, LEVELS, PREVIOUS_LEVEL_VERSION, VERSIONS, release, versions_with_long
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
@@ -242,9 +242,10 @@ def test_servers_of_level_1_must_be_upgraded_together_and_the_log_says_so(proces
     eventually("the new level", lambda: call(s1, "GET", "operator/features")["Level"] == LEVEL)
 
 
-def test_metrics_of_the_two_newest_releases_keep_their_names(processes: Processes) -> None:
-    def start(name: str, version: Mapping[str, str]) -> Agent:
-        agent = processes.agent(name, "-dev", env=version)
+@pytest.mark.parametrize("version", versions_with_long(PREVIOUS_LEVEL_VERSION, VERSIONS[-1], among=VERSIONS[3:]))
+def test_released_metrics_keep_their_names(processes: Processes, version: str) -> None:
+    def start(name: str, environment: Mapping[str, str]) -> Agent:
+        agent = processes.agent(name, "-dev", env=environment)
         eventually("the agent is ready", agent.is_registered, 15)
         agent.api.write_key("a", "1")
         return agent
@@ -253,13 +254,11 @@ def test_metrics_of_the_two_newest_releases_keep_their_names(processes: Processe
         metrics = call(agent, "GET", "agent/metrics")
         return {metric["Name"] for kind in ("Gauges", "Counters", "Samples") for metric in metrics[kind]}
 
+    old = start("old", release(version, processes.directory))
     new = start("new", {})
-    old = [start(f"old{n}", release(version, processes.directory)) for n, version in enumerate(VERSIONS[-2:])]
     # Some gauges are set periodically. The capacity gauges have the longest interval, so they appear last.
-    eventually(
-        "both report their capacity", lambda: all("consul.server.bounds.memory" in names(one) for one in old), 60
-    )
-    released = {name for agent in old for name in names(agent)}
+    eventually("the release reports its capacity", lambda: "consul.server.bounds.memory" in names(old), 60)
+    released = names(old) - {"consul.part.status"}  # it exists only while a part has a problem
 
     def none_is_missing() -> bool:
         assert released - names(new) == set()
