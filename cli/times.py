@@ -41,6 +41,14 @@ def api_time(flag: str, text: str, now: datetime | None = None) -> str:
     return utc
 
 
+def period(since: str, until: str) -> str:
+    """Describe the range of the flags -since and -until, as in "in the last 5m"."""
+    start, end = (f"{text} ago" if re.fullmatch(f"(?:{_AMOUNT})+", text) else text for text in (since, until or ""))
+    if end:
+        return f"between {start} and {end}"
+    return f"since {since}" if start == since else f"in the last {since}"
+
+
 def _moment(text: str, now: datetime) -> datetime | None:
     """Return None if the API understands the text. Units are case-sensitive, because `1M` may mean a month."""
     if len(text) > _TEXT_CHARS_MAX:

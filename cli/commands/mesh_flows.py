@@ -19,7 +19,7 @@ from rostra.cli.commands.intention_check import default_allows, federated_origin
 from rostra.cli.entry_files import in_cluster, read_cluster, read_files
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import as_json, clear_screen, columns, flush, joined, note, say
-from rostra.cli.times import api_time
+from rostra.cli.times import api_time, period
 from rostra.mesh import replay
 from rostra.mesh.entries import GLOBAL, INTENTIONS, decode, lines, show
 from rostra.mesh.fields import Json
@@ -98,7 +98,7 @@ def _show(name: str, call: Call) -> None:
             is_wide = call.flags.get("wide")
             rows = _with_identities(call, rows) if is_wide else rows
             if not rows:
-                say(f"no {'denied ' * call['denied']}traffic in the last {call['since']}")
+                say(f"no {'denied ' * call['denied']}traffic {period(call['since'], call['until'])}")
             elif call["explain"]:
                 say(joined(line for row in rows for line in _explained(row, by, answer)))
             else:

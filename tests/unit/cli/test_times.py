@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 import pytest
 
 from rostra.cli.errors import UsageError
-from rostra.cli.times import api_time
+from rostra.cli.times import api_time, period
 
 NOW = datetime(2026, 12, 29, 20, 30, tzinfo=UTC)
 
@@ -54,3 +54,17 @@ def test_forms_of_the_api_are_passed_on(text):
 def test_ambiguous_or_impossible_time_is_refused(text):
     with pytest.raises(UsageError):
         api_time("to", text, NOW)
+
+
+@pytest.mark.parametrize(
+    ("since", "until", "expected"),
+    [
+        ("1h30m", "", "in the last 1h30m"),
+        ("03:20", "", "since 03:20"),
+        ("2 days ago", "", "since 2 days ago"),
+        ("10m", "5m", "between 10m ago and 5m ago"),
+        ("03:00", "03:20", "between 03:00 and 03:20"),
+    ],
+)
+def test_period_names_both_ends_of_a_range(since, until, expected):
+    assert period(since, until) == expected
