@@ -81,6 +81,7 @@ _NO_CONFIG = NotRun("the configuration cannot be read")
 _UNKNOWN_CONFIG = NotRun("it needs the agent's configuration: give -config-dir or -config-file on the agent's host")
 _NO_AGENT = NotRun("the agent is not running")
 _NO_LISTENERS = NotRun("the open ports of this host could not be listed")
+_NO_IDENTITY = NotRun("this node has no usable identity")
 _NO_SERVER = NotRun("no server responded")
 _NO_DATA = _not_applicable("there is no data directory")
 
@@ -166,6 +167,8 @@ def _no_servers(facts: Facts) -> NotRun:
     """
     if facts.config is not None and facts.config.dev:
         return _not_applicable("a development agent has no other servers")
+    if facts.no_identity:
+        return _NO_IDENTITY
     if any(one.name and not one.refusal for one in facts.servers or ()):
         return NotRun("the servers run an older version that does not report this")
     return _NO_SERVER if facts.servers else NotRun("this node knows no server to ask")
@@ -571,13 +574,14 @@ def _joins(facts: Facts) -> Verdict:
         facts.joins or (config and (config.retry_join or config.start_join or config.join_sources))
     ):
         if facts.no_identity:
-            return NotRun("it depends on trust, which failed")
+            return _NO_IDENTITY
         return _not_applicable("this node does not join through `retry_join`")
     message = {one.address.rpartition(":")[0] for one in facts.servers or () if one.unreachable or one.distrust}
     faults = [Problem(f"{where}: {why}") for where, why in facts.joins.items() if not _is_of(where, message)]
     if facts.joins and not faults:  # another test reports these hosts
-        cause = "server-ports" if any(one.unreachable for one in facts.servers or ()) else "trust"
-        return NotRun(f"it depends on {cause}, which failed")
+        if any(one.unreachable for one in facts.servers or ()):
+            return NotRun("a server is unreachable")
+        return NotRun("it depends on trust, which failed")
     return faults
 
 

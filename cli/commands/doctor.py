@@ -162,10 +162,11 @@ def _client(config: Config, flags: Mapping[str, Any]) -> Client | None:
     """Return a client for the agent that `config` describes, or None if the agent's address is unknown.
 
     The client uses the agent's Unix socket if possible. Only -http-addr overrides the socket. CONSUL_HTTP_ADDR does
-    not, because that variable often points to a remote server for use by other commands.
+    not, because that variable often points to a remote server for use by other commands. For the same reason, the
+    variable is not used while the agent is stopped.
     """
     from rostra.agent.cluster.node_settings import api_socket
-    from rostra.agent.doctor.host import http_address, listens
+    from rostra.agent.doctor.host import holder, http_address, listens
 
     own = dict(flags)
     socket = api_socket(config.data_dir)
@@ -176,6 +177,8 @@ def _client(config: Config, flags: Mapping[str, Any]) -> Client | None:
         own["http-addr"] = http_address(config)
         if not own["http-addr"]:
             return None
+    elif not given and not config.dev and holder(Path(config.data_dir) / "agent.lock") is None:
+        return None
     client = client_for(own)
     client.timeout_s = ANSWER_S
     client.notes_filtering = False  # a test that ACLs hinder is reported as skipped

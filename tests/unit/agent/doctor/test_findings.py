@@ -250,3 +250,19 @@ def test_unreachable_servers_do_not_pass_as_join_addresses(down: int) -> None:
     found = {one.name: one for one in examine(replace(WELL, servers=(*lost, *(S1, S2, S3)[down:]), joins=joins))}
     assert found["join-addresses"].status == UNKNOWN
     assert ("docs/operate/disaster-recovery.md" in found["server-ports"].fix) == (down == 3)
+
+
+def skip_reasons(facts: Facts) -> dict[str, str]:
+    return {one.name: one.not_run.reason for one in examine(facts) if one.not_run}
+
+
+def test_unusable_identity_is_the_reason_why_no_server_is_tested() -> None:
+    reasons = skip_reasons(replace(WELL, servers=None, joins=None, no_identity="node.key: damaged"))
+    assert reasons["server-ports"] == reasons["join-addresses"] == "this node has no usable identity"
+
+
+def test_own_stopped_server_is_not_blamed_on_a_test_that_passed() -> None:
+    own = ServerStatus(S1.address, unreachable="refused", is_here=True)
+    facts = replace(WELL, server_process=None, servers=(own, S2, S3), joins={"10.0.0.1": "refused"})
+    assert "server-ports" not in faults(facts)
+    assert skip_reasons(facts)["join-addresses"] == "a server is unreachable"

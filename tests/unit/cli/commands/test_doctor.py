@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from rostra.agent.doctor import examine, host
+from rostra.agent.doctor.facts import Process
 from rostra.cli.commands import doctor
 from rostra.runtime.tls.secret import generate_secret
 from tests.support.ports import kept_port
@@ -76,6 +77,7 @@ def test_no_token_is_sent_to_another_program_on_the_agents_port(
     (tmp_path / "data" / "acl-tokens.json").write_text('{"agent": "of-the-agent"}')
     settings = {
         "data_dir": f"{tmp_path}/data",
+        "bind_addr": "127.0.0.1",
         "ports": {"http": port, "dns": -1},
         "acl": {"enabled": True, "enable_token_persistence": True, "tokens": {"default": "by-default"}},
         "services": [{"name": "web", "port": 80, "token": "of-a-service"}],
@@ -153,6 +155,7 @@ def test_no_token_is_sent_to_another_programs_unix_socket(rostra_cli, tmp_path, 
         "acl": {"enabled": True, "tokens": {"agent": "of-the-agent"}},
     }
     (tmp_path / "agent.json").write_text(json.dumps(settings))
+    monkeypatch.setattr(host, "holder", lambda _: Process(1, 65536))  # the agent runs without its socket
     monkeypatch.setenv("CONSUL_HTTP_ADDR", f"unix://{tmp_path}/a.sock")
     with ThreadingUnixStreamServer(f"{tmp_path}/a.sock", Handler) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
@@ -160,3 +163,14 @@ def test_no_token_is_sent_to_another_programs_unix_socket(rostra_cli, tmp_path, 
         server.shutdown()
     assert headers
     assert "of-the-agent" not in "".join(headers)
+
+
+def test_another_agent_is_not_tested_in_place_of_a_stopped_one(rostra_cli, agent, tmp_path, monkeypatch):
+    monkeypatch.setenv("CONSUL_HTTP_ADDR", agent.address)
+    agent.answers["GET", "/v1/agent/version"] = (200, {"Rostra": "0.2.0"})
+    settings = {"data_dir": f"{tmp_path}/data", "bind_addr": "127.0.0.1", "ports": {"http": kept_port(), "dns": -1}}
+    (tmp_path / "agent.json").write_text(json.dumps(settings))
+    done = rostra_cli("doctor", f"-config-dir={tmp_path}")
+    assert not agent.asked
+    assert "FAIL  agent " in done.out
+    assert "SKIP  offline-start      the agent is not running\n" in done.out
