@@ -139,8 +139,9 @@ def test_normal_restart_fails_no_request_and_keeps_locks(lab: Lab, tree: Path) -
         lock(host, client, client)
     eventually("both hold their lock", lambda: all(ran(host, client) for client in CLIENTS), 30)
     host.said("systemd-run", "sh", "-c", "while /opt/rostra/bin/consul kv put a b; do date +%s >> /opt/put.log; done")
-    for _ in range(3):
-        host.said("systemctl", "restart", "rostra")
+    # The restarts outlast the time limit of the first one, which must not hit a later one.
+    restarts = "while ((SECONDS < 30)); do systemctl restart rostra; systemctl reset-failed rostra; done"
+    host.said("bash", "-ec", restarts)
     pid = host.said("systemctl", "show", "-P", "MainPID", "rostra")
     after_limits = time.time() + 25
     eventually("all still run", lambda: all(ran(host, key)[-1] > after_limits for key in (*CLIENTS, "put")), 30)
