@@ -297,7 +297,8 @@ class Faults(Injector):
             logs = len(host.logs) - 1
             host.disk.slow(0, errno.EIO)
             try:
-                await asyncio.to_thread(self._ended, host, pid, 15.0)
+                # The server writes nothing to its journal while another fault keeps it from a leader.
+                await asyncio.to_thread(self._ended, host, pid, 90.0)
             finally:
                 host.disk.normal()
             await asyncio.to_thread(host.wait_up)
