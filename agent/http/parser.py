@@ -23,6 +23,7 @@ HEAD_BYTES_MAX = 256 << 10
 HEADERS_MAX = 2000
 
 _NOT_ASCII = re.compile(rb"[\x80-\xff]")
+_EMPTY_LINES = re.compile(rb"(?:\r?\n)+")
 _METHOD_AND_PATH = re.compile(rb"[\w-]+ /")
 
 
@@ -85,6 +86,8 @@ class RequestParser:
     def feed_head(self, data: bytes, at: int) -> tuple[RequestHead | None, int]:
         """Also return the head, if this piece completes it."""
         end = _next_possible_end(data, at)
+        if self.framing_bytes and not self.in_message and (lines := _EMPTY_LINES.match(data, at, at + PIECE_BYTES)):
+            end = lines.end()  # no head can end among them, and a piece for each would make a flood expensive
         piece = raw = data[at:end]
         if not self._has_request_line and not piece.isascii():
             piece = _escape_request_line(piece)

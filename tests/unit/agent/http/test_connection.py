@@ -420,3 +420,15 @@ async def test_empty_line_after_a_body_does_not_begin_a_request(api, monkeypatch
 @pytest.mark.parametrize(("method", "status"), [(b"LIST", b"501"), (b"L\x01ST", b"400")])
 async def test_unknown_method_is_not_a_syntax_error(api, method, status):
     assert (await api.raw(GET.replace(b"GET", method))).split()[1] == status
+
+
+def test_empty_lines_before_a_request_are_skipped_in_large_pieces() -> None:
+    data = b"\r\n" * 10_000 + b"GET /a HTTP/1.1\r\nHost: x\r\n\r\n"
+    parser = RequestParser()
+    head = None
+    at = pieces = 0
+    while head is None:
+        head, at = parser.feed_head(data, at)
+        pieces += 1
+    assert (head.target, at) == ("/a", len(data))
+    assert pieces < 100
