@@ -145,15 +145,18 @@ def descendants(root: int) -> list[int]:
     return found
 
 
-def reap() -> int:
-    """Reap adopted processes that have exited. Return the number still alive."""
+def reap() -> bool:
+    """Reap the processes that have exited, and return whether any remain.
+
+    `descendants` cannot decide that, because it misses a process whose parent is just exiting.
+    """
     while True:
         try:
             pid, _ = os.waitpid(-1, os.WNOHANG)
         except ChildProcessError:
-            return 0
+            return False
         if pid == 0:
-            return len(descendants(os.getpid()))
+            return True
 
 
 def send(pid: int, number: int) -> None:
