@@ -98,7 +98,7 @@ def _rebuild(call: Call) -> None:
         say("", "Start the server, or its systemd units:", "")
         say(f"    rostra agent -config-dir={shlex.quote(call['config-dir'])}")
     if still_valid:
-        say("", "The primary still has agent tokens of the lost servers. Delete them there:", "")
+        say("", "These agent tokens of the lost servers are still valid. Delete each once no agent uses it:", "")
         say(*(f"    rostra acl token delete -accessor-id={accessor}" for accessor in still_valid))
     if invitation:
         say("", f"Within an hour, run `rostra init -join=-` on each other server ({others}), and paste this:", "")

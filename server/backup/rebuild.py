@@ -190,17 +190,18 @@ class Rebuild:
         """Delete the tokens that a join, `rostra init`, a rebuild or Ansible created for the lost servers' agents.
 
         Their secrets were on the lost disks. An operator's own tokens stay, because a configuration may still use them.
-        Return the AccessorIDs of those that only the primary can delete. Call `add_agent_token` first, which copies
-        their permissions.
+        Return the AccessorIDs of all tokens that still have such an agent's identities, including those that only the
+        primary can delete. Call `add_agent_token` first, which copies their permissions.
         """
-        agents = {(f"agent of {server.name}", server.name.lower()) for server in self.lost}
-        lost = [
-            row
+        descriptions = {server.name.lower(): f"agent of {server.name}" for server in self.lost}
+        lost = {
+            row: descriptions[node]
             for row in self.tables.tokens.rows.values()
-            if (row.description.partition(",")[0], agent_node(row, self._origin.datacenter)) in agents
+            if (node := agent_node(row, self._origin.datacenter)) in descriptions
             and row.accessor not in self._new_accessors
-        ]
-        if own := tuple(row.accessor for row in lost if is_own_token(self.tables, row)):
+        }
+        generated = [row for row, description in lost.items() if row.description.partition(",")[0] == description]
+        if own := tuple(row.accessor for row in generated if is_own_token(self.tables, row)):
             self._apply(DeleteTokens(own))
         return sorted(row.accessor for row in lost if row.accessor not in own)
 

@@ -262,5 +262,6 @@ def test_a_rebuild_revokes_only_the_tokens_that_rostra_gave_to_the_lost_servers(
     named = {row for row in after if f"rostra acl token delete -accessor-id={row.accessor}" in done.out}
     assert len(lost) == len(LOST_TOKENS)
     assert before - after == (set() if follows else lost)
-    assert named == (lost if follows else set())
+    of_operator = {row for row in before if row.description == "in a configuration file"}
+    assert named == of_operator | (lost if follows else set())
     assert "agent of s1, from a rebuild" in {row.description for row in after}
