@@ -7,7 +7,7 @@ import { token } from "./api.js";
 import { fromConsul } from "./consul.js";
 import { Heading, Problem, cut, html } from "./parts.js";
 import { askOtherTabs, identify, logOut, me, needsLogin, seesAll } from "./session.js";
-import { LocalOnly, SiteSwitch, Unreachable, findLinks, findSites, isRemote, sites } from "./sites.js";
+import { LocalOnly, SiteSwitch, Unreachable, findLinks, findSites, isRemote, sites, useCurrentSites } from "./sites.js";
 import * as overview from "./views/overview.js";
 import * as services from "./views/services.js";
 
@@ -65,6 +65,7 @@ function switchTheme() {
 const loginAddress = () => to("login", { back: asked().back ?? location.pathname + location.search });
 
 function Menu({ view }) {
+  useCurrentSites();
   const shown = VIEWS.filter(([, , , ...needs]) => needs.every((what) => me.may("read", what)))
     .filter(([name]) => name !== "links" || sites.hasLinks);
   const name = token() ? me.self?.Description || me.self?.AccessorID : "Not logged in";

@@ -10,10 +10,17 @@ export const sites = { local: undefined, names: undefined, hasLinks: false };
 
 export const isRemote = () => Boolean(site) && site !== sites.local;
 
-export async function findSites() {
-  const names = await call("GET", "catalog/datacenters").catch(() => []);
+function setSites(names) {
   Object.assign(sites, { local: names[0], names });
   sites.hasLinks ||= names.length > 1;
+}
+
+export const findSites = () => call("GET", "catalog/datacenters").catch(() => []).then(setSites);
+
+/** Keeps `sites` current after `findSites`, and renders the calling component again when they change. */
+export function useCurrentSites() {
+  const { data } = usePolled(sites.names && "catalog/datacenters", 10_000);
+  if (data) setSites(data);
 }
 
 /** A link that waits to be accepted is not a datacenter yet, but operators need its status. */

@@ -75,6 +75,21 @@ def test_both_sites_show_the_replication_without_acls(pair: Pair) -> None:
     assert re.search(r"Replication: +running, from dc1", pair.follower.said("link", "status"))
 
 
+def test_web_ui_shows_a_new_datacenter_without_a_reload(pair: Pair) -> None:
+    with chromium() as browser:
+        tab = Visit(browser, pair.follower.api.address)
+        tab.page.route("**/v1/catalog/datacenters", lambda route: route.fulfill(json=["dc2"]))
+        tab.open("services", "search")
+        tab.sees("dc2", within=".brand")
+        assert tab.field("Datacenter").count() == 0
+
+        tab.page.unroute("**/v1/catalog/datacenters")
+
+        tab.field("Datacenter").select_option("dc1")
+        tab.sees("billing")
+        assert tab.faults == []
+
+
 def test_web_ui_switches_sites_and_keeps_the_last_known_data(pair: Pair) -> None:
     with chromium() as browser:
         at_primary = Visit(browser, pair.primary.api.address)
