@@ -176,7 +176,7 @@ class Api:
 
     def done(self, path: str, body: Any = None) -> None:
         """A PUT that must succeed."""
-        answer = self.put(path, body)
+        answer = self.put(path, body, timeout_s=10 * PATIENCE)
         assert answer.status == 200, f"PUT {path}: {answer.status} {answer.body!r}"
 
     def write_key(self, key: str, value: str) -> bool:

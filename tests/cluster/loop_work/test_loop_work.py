@@ -175,5 +175,5 @@ def growth(meter, small, large):
     found = {}
     for case, most in large.items():
         if functions := [name for name, lines in most.items() if lines - small[case][name] >= GROWTH_LINES]:
-            found[case] = sorted(functions, key=meter.depths.get)
+            found[case] = sorted(functions, key=lambda name: meter.depths[name])
     return found

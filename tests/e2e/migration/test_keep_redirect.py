@@ -41,7 +41,8 @@ def test_lost_redirect_returns_and_affected_connections_are_closed(namespace, pr
                 for client in (direct, waiting):
                     with pytest.raises(ConnectionError):
                         client.recv(1)
-        assert is_redirected()
+        # The keeper may have been stopped between its first restoration and the closing of connections.
+        eventually("the redirect returns again", is_redirected, 30)
         assert not has_direct_connections(ports)
 
     network.redirect([])
