@@ -147,11 +147,11 @@ class Fleet:
             wait_until(f"{host.name} has left", partial(self._has_left, cluster, host, is_graceful))
 
     def _has_left(self, cluster: ConsulCluster | RostraCluster, host: Host, is_graceful: bool) -> bool:
-        if not cluster.ask("GET", f"catalog/node/{host.name}"):
-            return True
-        if not is_graceful and (cluster is self.rostra or self.has_failed(cluster, host)):
+        node = cluster.ask("GET", f"catalog/node/{host.name}")
+        if node and not is_graceful and (cluster is self.rostra or self.has_failed(cluster, host)):
             cluster.ask("PUT", f"agent/force-leave/{host.name}")
-        return False
+        assert not node, f"{type(cluster).__name__} still has {node}"
+        return True
 
     def has_failed(self, cluster: ConsulCluster | RostraCluster, host: Host) -> bool:
         checks = cluster.ask("GET", f"health/node/{host.name}", host=self.hosts.servers[0])
