@@ -27,6 +27,8 @@ def wheels(tmp_path_factory: pytest.TempPathFactory) -> Path:
         for part in (ROOT / "src/rostra").iterdir():
             for file in part.rglob("*.py") if part.is_dir() else [part]:
                 wheel.write(file, file.relative_to(ROOT / "src"))
+        wheel.writestr("rostra.data/", "")
+        wheel.writestr("rostra.data/headers/unused.h", "")  # as in greenlet's wheel
     return directory
 
 
@@ -55,6 +57,10 @@ def test_consul_command_is_a_package_of_its_own(package: Path, tmp_path: Path) -
     assert "\nConflicts: consul," in (tmp_path / "root/DEBIAN/control").read_text()
     subprocess.run(["dpkg-deb", "--extract", package, tmp_path / "root"], check=True)
     assert (tmp_path / "root/usr/bin/consul").resolve() == tmp_path / "root/usr/lib/rostra/bin/rostra"
+
+
+def test_c_headers_are_left_out(package: Path) -> None:
+    assert b"rostra.data" not in subprocess.check_output(["dpkg-deb", "--contents", package])
 
 
 def test_a_package_says_which_python_it_is_for(package: Path) -> None:
