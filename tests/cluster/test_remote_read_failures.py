@@ -26,7 +26,7 @@ from rostra.server.state.local_override import BlockToken
 from rostra.server.state.prepared_query import SetQuery
 from rostra.wire.caller import ANONYMOUS
 from rostra.wire.codec import encode_value
-from rostra.wire.errors import Denied, NoLeader
+from rostra.wire.errors import Denied, NoLeader, Timeout
 from tests.cluster.test_http_datacenters import FAR, cut, linked
 from tests.cluster.test_remote_dns import ask
 from tests.cluster.test_remote_reads import RULES, WEB, Federated, _short_waits, federated, get, ready  # noqa: F401
@@ -133,6 +133,40 @@ async def test_blocking_query_never_returns_older_rows_from_a_lagging_watch(tmp_
         _, headers, body = await get(port, f"{path}&index={new}&wait=100ms")
         assert headers["X-Consul-Index"] == new
         assert len(json.loads(body)) == 2
+
+
+@pytest.mark.parametrize("failure", [NoLeader, Timeout])
+async def test_watch_accepts_an_older_state_only_if_a_leader_confirms_it(tmp_path, monkeypatch, failure):
+    async with federated(tmp_path) as both:
+        await both.register("a")
+        live = await ready(await both.agent())
+        (mirror,) = both.near._federation.watches._all()
+        far = both.far.node
+        barrier = far.barrier
+        at_least = far.at_least
+        asked = []
+
+        async def without_leader(mode, **options):
+            if mode != "stale":
+                raise failure("no leader responds")
+            return await barrier(mode, **options)
+
+        async def at_least_briefly(index):
+            asked.append(index)
+            await at_least(index, timeout_s=1.1)  # a shorter attempt is never repeated silently
+
+        monkeypatch.setattr(far, "barrier", without_leader)
+        monkeypatch.setattr(far, "at_least", at_least_briefly)
+        mirror._seen = newer = far.store.index + 1000  # as if another server had sent that index
+        far.watches.end_streams()
+
+        await eventually(lambda: len(asked) >= 2)
+        assert set(asked) == {newer}
+        await eventually(lambda: not live.is_current)
+
+        monkeypatch.setattr(far, "barrier", barrier)
+        await eventually(lambda: live.is_current)
+        assert asked[-1] == 0
 
 
 async def test_first_cached_request_gets_the_last_known_result(tmp_path: Path) -> None:

@@ -29,7 +29,7 @@ from rostra.server.state.protocols import Query
 from rostra.server.state.transaction import watch_key_index
 from rostra.wire.caller import Caller, read_caller
 from rostra.wire.codec import encode_value
-from rostra.wire.errors import MESH_DISABLED, BadRequest, Denied, NoLeader, RostraError, TooLarge
+from rostra.wire.errors import MESH_DISABLED, BadRequest, Denied, NoLeader, RostraError, Timeout, TooLarge
 from rostra.wire.frames import pack
 from rostra.wire.remote_reads import MODES, UNCHANGED, VALIDATOR_BYTES, Status
 from rostra.wire.rpc import CHUNK_BYTES, DONE, END, FULL, HIDES, Served, ServedStream, pack_rows
@@ -119,11 +119,27 @@ class InboundReads:
     async def _watch(
         self, stream: ServedStream, query: Query[object], caller: Caller, min_index: int, offer: Offer | None
     ) -> None:
-        await self._node.at_least(min_index)
+        await self._catch_up(min_index)
         await self._node.barrier("stale")  # refuses until the Raft log has started
         can = await self._authorize(query, caller)
         self._widen(stream)
         self._node.watches.subscribe(query, stream, can, caller=caller, offer=offer)
+
+    async def _catch_up(self, min_index: int) -> None:
+        """Wait for an index that the other site has seen.
+
+        Timeout makes that site accept an older state, as it must after a recovery. So it is raised only if a leader
+        confirms this state. A server that merely lags raises NoLeader.
+        """
+        try:
+            await self._node.at_least(min_index)
+        except Timeout:
+            try:
+                confirmed_index = await self._node.barrier("default")
+            except Timeout as e:
+                raise NoLeader(e.message) from None
+            if confirmed_index < min_index:
+                raise
 
     async def _authorize(self, query: Query[object], caller: Caller) -> Authorizer:
         node = self._node

@@ -240,7 +240,8 @@ class Mirror:
     def _forward_index(self, subscriber: Subscriber) -> None:
         """Subscribe upstream again with the index that a subscriber has seen, because the upstream server may lag.
 
-        That server responds once it has caught up. Only if it does not is the subscriber told to forget its index.
+        That server responds once it has caught up. The subscriber is told to forget its index only if the other site
+        confirms an older state.
         """
         subscriber.is_index_forwarded = True
         subscriber.since = self._node.clock() + SILENT_S
@@ -305,9 +306,10 @@ class Mirror:
             offer = await self._held.offer()
             stream = self.asked.send(client, "watch", self._seen, offer)
             began = self._node.clock()
+            previous_result = self._result
             try:
                 await self._receive(stream)
-            except Timeout as e:  # it does not catch up; its history may differ, as after a recovery
+            except Timeout as e:  # the other site has confirmed an older state, as after a recovery
                 self._seen = 0
                 problem = e.message
             except TimeoutError:
@@ -318,7 +320,8 @@ class Mirror:
                 problem = e.message
             finally:
                 stream.close()
-            if self._is_current and self._node.clock() - began > 1.0 and self._route() is not None:
+            was_working = self._result is not previous_result and self._node.clock() - began > 1.0
+            if self._is_current and was_working and self._route() is not None:
                 delays.reset()  # such as a change of permissions: try once before anyone is told
                 continue
             await self._lose(problem, client.silent_s)
