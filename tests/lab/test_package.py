@@ -14,7 +14,7 @@ from tests.lab import hosts
 from tests.lab.conftest import Ansible, installed, wheels_of
 from tests.support.processes import REPO, eventually
 
-pytestmark = [pytest.mark.lab, pytest.mark.long]
+pytestmark = [pytest.mark.lab, pytest.mark.nightly]
 
 UNITS = ("rostra-server.service", "rostra.service")
 TOKEN = "-token-file=/srv/token"
