@@ -62,6 +62,8 @@ LOCAL_PING_TIMEOUT_S = 5.0
 LEADERLESS_S = 3.0
 RECONNECT_MIN_S = 0.05
 RECONNECT_MAX_S = 5.0
+#: The same for this host's server process. Requests wait for it to restart, and a longer delay would use up their time.
+LOCAL_RECONNECT_MAX_S = 0.1
 #: How long to wait at most before the join addresses are asked again, while none of them knows a server.
 DISCOVER_MAX_S = 1.0
 #: The retry interval after a rejection, which lasts until an operator acts or another node is declared dead.
@@ -299,7 +301,8 @@ class ServerLink(ServerRequests):
             tried: list[str] = []
             refused: dict[str, Reason] = {}
             held = False
-            for address in sorted(await self._addresses(bool(self.last_error)), key=lambda a: a == self._left):
+            addresses = await self._addresses(bool(self.last_error))
+            for address in sorted(addresses, key=lambda a: a == self._left):
                 try:
                     connection, server = await self._dial(address)
                 except (Conflict, Denied) as e:
@@ -324,7 +327,10 @@ class ServerLink(ServerRequests):
                     self._next = None
                     await self._hold(*moved)
                 break
-            delay = backoff.next_s(RECONNECT_MAX_S if tried or held else DISCOVER_MAX_S)
+            if any(address.path for address in addresses):
+                delay = backoff.next_s(LOCAL_RECONNECT_MAX_S)
+            else:
+                delay = backoff.next_s(RECONNECT_MAX_S if tried or held else DISCOVER_MAX_S)
             if refused:
                 self.last_error = reason = "; ".join(refused)
                 refusals.err("the servers refuse this node; retrying", key=reason, reason=reason)

@@ -252,6 +252,25 @@ async def test_reconnects_spread_further_in_a_larger_fleet(fleet: int, most_s: f
     assert drawn == [pytest.approx(most_s)]
 
 
+async def test_a_starting_server_process_is_retried_without_backoff(tmp_path: Path) -> None:
+    longest_delays: list[float] = []
+
+    async def own_server(has_failed: bool) -> list[ServerAddress]:
+        return [ServerAddress(path=str(tmp_path / "absent.sock"))]
+
+    def jitter(low: float, high: float) -> float:
+        longest_delays.append(high)
+        if len(longest_delays) == 20:
+            raise asyncio.CancelledError
+        return 0.0
+
+    unused: Any = None
+    link = ServerLink(addresses=own_server, context=unused, about=unused, key_of=unused, spawn=unused, jitter=jitter)
+    with pytest.raises(asyncio.CancelledError):
+        await link.run()
+    assert max(longest_delays) <= 0.1
+
+
 async def test_server_is_kept_while_its_ping_reply_is_queued_behind_other_frames(
     start: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
