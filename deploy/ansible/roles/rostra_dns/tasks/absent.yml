@@ -1,5 +1,5 @@
 ---
-- name: Remove the network link for systemd-resolved
+- name: Remove the network link for systemd-resolved # noqa: command-instead-of-module
   ansible.builtin.shell:
     cmd: systemctl disable --now rostra-dns.service && rm /etc/systemd/system/rostra-dns.service
     removes: /etc/systemd/system/rostra-dns.service
