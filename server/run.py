@@ -641,6 +641,7 @@ class Server:
             self._exit(EXIT_CANNOT)
             return
         self._raft = self.node.raft = raft
+        self.node.replayed.set()
         self._follow_servers()
         self._tasks.supervise("compare clocks", lambda: self._clock_monitor.keep_comparing(raft))
         self._tasks.supervise("save the time", self._clock_monitor.keep_saving)

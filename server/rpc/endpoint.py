@@ -31,7 +31,7 @@ from rostra.runtime import conditions
 from rostra.runtime.accept import accept
 from rostra.runtime.log import RateLimited, get
 from rostra.runtime.networks import OUTSIDE, OUTSIDE_WAN, Networks
-from rostra.runtime.tasks import retry
+from rostra.runtime.tasks import retry, wait_at_most
 from rostra.runtime.tls.contexts import (
     HANDSHAKE_S,
     OF_AGENTS,
@@ -81,6 +81,9 @@ HELLO_BYTES_MAX = 16 << 10
 SILENT_S = 15.0
 #: How long the connection of a removed server stays open.
 FAREWELL_S = 2.0
+#: How long the handshake with this host's agent waits for the Raft log to be replayed. The agent holds its requests
+#: meanwhile, which a replaying server would refuse. After that it connects anyway, so that operators can see why.
+REPLAY_WAIT_S = 7.0
 #: The limit on connections per node. It needs its current one, perhaps a stale one, and a few for bootstrap.
 CONNECTIONS_OF_A_NODE_MAX = 8
 #: Prefixes of the reasons for which `FrameConnection` and `Served` close a misbehaving peer's connection.
@@ -532,6 +535,8 @@ class Endpoint:
         connection.close()
 
     async def _serve_agent(self, connection: FrameConnection, peer: Peer, message: dict[str, object]) -> None:
+        if peer.local and self._node.cluster_id and self._node.raft is None:
+            await wait_at_most(REPLAY_WAIT_S, self._node.replayed.wait())
         peer.about = message
         self.dispatcher.returning.connecting(peer)
         await self._enrol(peer)

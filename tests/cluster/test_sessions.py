@@ -20,6 +20,7 @@ from rostra.agent.cluster.server_link import ServerAddress
 from rostra.runtime import log
 from rostra.server.node.server_pool import dial
 from rostra.server.raft.log import RaftLog
+from rostra.server.rpc import endpoint
 from rostra.server.run import Server
 from rostra.server.state.kv import GetKey, KeyNames, SetKey
 from rostra.wire.errors import Denied, NoLeader, RostraError, TooLarge
@@ -118,7 +119,9 @@ async def test_an_agent_stays_where_it_is_while_no_server_has_a_leader(tmp_path:
         assert connected_at[1] - connected_at[0] >= server_link.LEADERLESS_S
 
 
-async def test_replaying_server_does_not_serve_empty_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+async def replaying(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """A cluster whose restarted server has the key "k" in its log, and the event that lets it read that log."""
     async with Cluster(tmp_path, 1) as cluster:
         await cluster.session(cluster.servers["s1"]).write(SetKey("k", b"1"))
         await cluster.stop("s1")
@@ -130,15 +133,35 @@ async def test_replaying_server_does_not_serve_empty_state(tmp_path: Path, monke
             await start(log)
 
         monkeypatch.setattr(RaftLog, "start", start_later)
-        session = cluster.session(await cluster.start("s1"))
-        await eventually(lambda: session.connected)
-        with pytest.raises(NoLeader):
-            await session.read(GetKey("k"))
-        live = Results(session).live(GetKey("k"))
-        assert not await live.ready(0.5)
-        opened.set()
-        assert await live.ready(5.0)
-        assert live.rows["k"][1] == b"1"
+        await cluster.start("s1")
+        yield cluster, opened
+
+
+@pytest.mark.parametrize("mode", ["default", "stale"])
+async def test_reads_wait_for_a_replaying_server(replaying: Any, mode: str) -> None:
+    cluster, opened = replaying
+    session = cluster.session(cluster.servers["s1"])
+    barrier = session.barrier(mode)
+    done, _ = await asyncio.wait([barrier], timeout=0.5)
+    assert not done
+    opened.set()
+    await barrier
+    answer = await session.read(GetKey("k"), min_index=(await session.barrier("default")).index)
+    assert dict(answer.rows)["k"][1] == b"1"
+
+
+async def test_replaying_server_does_not_serve_empty_state(replaying: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(endpoint, "REPLAY_WAIT_S", 0.01)
+    cluster, opened = replaying
+    session = cluster.session(cluster.servers["s1"])
+    await eventually(lambda: session.connected)
+    with pytest.raises(NoLeader):
+        await session.read(GetKey("k"))
+    live = Results(session).live(GetKey("k"))
+    assert not await live.ready(0.5)
+    opened.set()
+    assert await live.ready(5.0)
+    assert live.rows["k"][1] == b"1"
 
 
 async def test_invalid_address_does_not_end_server_search(tmp_path: Path) -> None:

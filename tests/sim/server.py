@@ -268,6 +268,7 @@ class Server:
         except (OSError, RostraError) as e:  # the program ends with a message
             self.fail_stop(f"cannot start: {e}")
         self.raft = self.node.raft = raft
+        self.node.replayed.set()
         self._follow_servers()
         self.is_up = True
         self.world.note(self.host, f"is up at {raft.applied_index}, term {raft.term}")
