@@ -35,6 +35,9 @@ NEVER_SUCCEED = {
         *(f"rostra migrate {step}" for step in ("share-root", "front", "sidecar", "cut-over", "go-back")),
         "PUT /v1/agent/migration/{step}",
     ],
+    "it needs a real Consul; see test_same_results.py": ["rostra migrate own-ports"],
+    "it needs a real Consul; see test_nomad_migration.py": ["rostra migrate grpc"],
+    "it needs root and nftables; see test_keep_redirect.py": ["rostra migrate keep-redirect"],
     "its exit status depends on the host, so only its JSON is recorded": ["rostra doctor"],
 }
 
