@@ -62,7 +62,7 @@ LOCAL_PING_TIMEOUT_S = 5.0
 LEADERLESS_S = 3.0
 RECONNECT_MIN_S = 0.05
 RECONNECT_MAX_S = 5.0
-#: The same for this host's server process. Requests wait for it to restart, and a longer delay would use up their time.
+#: The longest delay between attempts to reach this host's server process. It is short because requests are waiting.
 LOCAL_RECONNECT_MAX_S = 0.1
 #: How long to wait at most before the join addresses are asked again, while none of them knows a server.
 DISCOVER_MAX_S = 1.0

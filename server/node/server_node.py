@@ -156,7 +156,8 @@ class ServerNode:
         if tokens is not None:
             self.watches.changed_tokens = tokens.cache.dropped_since
         self.raft: RaftLog | None = None
-        self.replayed = asyncio.Event()  # set when `raft` is
+        #: Set once the Raft log has been replayed and `raft` is available.
+        self.replayed = asyncio.Event()
         #: Returns the client to the server with an id, or None while that server is down.
         self.peer: Callable[[str], RpcClient | None] = lambda server_id: None
         #: Set while this site follows a primary, to which some writes are sent instead of the Raft log.

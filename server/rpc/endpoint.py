@@ -81,8 +81,9 @@ HELLO_BYTES_MAX = 16 << 10
 SILENT_S = 15.0
 #: How long the connection of a removed server stays open.
 FAREWELL_S = 2.0
-#: How long the handshake with this host's agent waits for the Raft log to be replayed. The agent holds its requests
-#: meanwhile, which a replaying server would refuse. After that it connects anyway, so that operators can see why.
+#: How long the handshake with this host's agent waits for the Raft log to be replayed. A replaying server refuses
+#: reads, whereas an agent that is still connecting holds them. This must be less than the agent's dial timeout, so
+#: that the agent can connect during a long replay and show the server's log.
 REPLAY_WAIT_S = 7.0
 #: The limit on connections per node. It needs its current one, perhaps a stale one, and a few for bootstrap.
 CONNECTIONS_OF_A_NODE_MAX = 8
