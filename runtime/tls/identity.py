@@ -64,7 +64,10 @@ if TYPE_CHECKING:
 
 log = _log.get("identity")
 
-_ENROLL = "start with `encrypt` or a new `join_token`, so that this node enrolls again"
+_ENROLL = (
+    "start with `encrypt` or a new `join_token` in the configuration, so that this node enrolls again."
+    " `rostra join-token create` prints such a token"
+)
 _NEW_IDENTITY = f"remove it, run `rostra force-leave -prune NODE` on another node, and {_ENROLL}"
 
 

@@ -50,6 +50,7 @@ from rostra.server.members.bootstrap_protocol import (
     Call,
     Remark,
 )
+from rostra.server.members.incarnation import recovery_hint
 from rostra.server.raft.configuration import LEARNER, REPLICA
 from rostra.wire.errors import BadRequest, Conflict, Internal, RostraError
 
@@ -117,9 +118,7 @@ class Bootstrap:
             raise Conflict(
                 f"{self._path}: this server took part in cluster {stored.committed.cluster_id} as {me.name}"
                 f" ({me.node_id}), but its log in {self._path.parent / 'raft'} is gone, and without it it must never"
-                " vote again. If the log was only moved away, put it back (never an older copy of it). Else replace the"
-                f" server: on another one run `rostra operator raft remove-peer -id={me.node_id}`, empty the data"
-                f" directory here, start it again, and admit it with `rostra operator raft add-peer {me.name}`"
+                f" vote again. {recovery_hint(me.node_id, me.name, self._path.parent.parent)}"
             )
         effective_expect = 0 if suffrage == REPLICA else expect
         self._protocol = BootstrapProtocol(

@@ -203,9 +203,11 @@ def _advice(record: IncarnationRecord | None, directory: Path) -> str:
 def recovery_hint(node_id: str, name: str, directory: Path) -> str:
     """Return advice for an operator whose server has lost part of its data directory."""
     return (
-        "Put back what is missing, never an older copy; or replace this server: on another one run `rostra operator"
-        f" raft remove-peer -id={node_id}`, empty {directory} completely, start it again, and admit it with `rostra"
-        f" operator raft add-peer {name}`"
+        "Put back what is missing, never an older copy. Otherwise replace this server: run `rostra operator raft"
+        f" remove-peer -id={node_id}` on another server, and empty {directory} completely. If `rostra init` set up this"
+        " host, delete its rostra.hcl, create a token with `rostra join-token create -role=server`, and pass it to"
+        " `rostra init -join=-`. With a shared secret, start the server again, and admit it with `rostra operator raft"
+        f" add-peer {name}`. See docs/operate/nodes.md"
     )
 
 

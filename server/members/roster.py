@@ -332,8 +332,8 @@ class Roster:
             others = ", ".join(w.name for w in self.waiting()) or "none"
             raise NotFound(
                 f"no server {name or node_id!r} is waiting to be admitted (waiting: {others}):"
-                " start it with the address of a"
-                " server in retry_join, and look at its log"
+                " start it with the address of a server in retry_join, and look at its log."
+                " Without a shared secret, it needs a token from `rostra join-token create -role=server` instead"
             )
         if len(found) > 1:
             ids = ", ".join(f"{w.node_id} at {w.address}" for w in found)

@@ -187,8 +187,7 @@ class Snapshots:
         except ValueError as e:
             raise DamagedJournal(
                 f"{disk.path}/{found.name} cannot be read by this release: {e}. Nothing was changed. Start the release"
-                " that wrote it, or replace this server: remove it from the cluster and start it again with an empty"
-                " data directory"
+                " that wrote it"
             ) from None
         if not len(journal) or journal.term_at(found.index) != found.term:
             # H3: discard the log only if it is shorter than the snapshot, or conflicts with it.
@@ -741,7 +740,6 @@ def require_snapshot(disk: Disk, first: int, found: Snapshot | None, problems: l
     if first > 1:
         raise DamagedJournal(
             f"{disk.path}: the log begins at entry {first} and the snapshot before it is missing or damaged"
-            f"{': ' + '; '.join(problems) if problems else ''}. Nothing was changed. Restore the directory, or"
-            " replace this server: remove it from the cluster and start it again with an empty data directory"
+            f"{': ' + '; '.join(problems) if problems else ''}. Nothing was changed"
         )
     return None

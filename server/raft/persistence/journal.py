@@ -18,7 +18,6 @@ from pysyncobj.journal import Journal as SyncObjJournal
 
 from rostra.server.raft.persistence.disk import JOURNAL, Disk
 from rostra.server.raft.persistence.journal_format import (
-    ADVICE,
     BASE,
     COMMIT,
     COMMIT_STRUCT,
@@ -35,6 +34,7 @@ from rostra.server.raft.persistence.journal_format import (
     SEGMENT_NAME,
     START_POSITION,
     TRUNC_FROM,
+    UNCHANGED,
     DamagedJournal,
     Entry,
     Header,
@@ -485,6 +485,6 @@ def read_journal(disk: Disk, cluster_id: str, node_id: str, reached: Position) -
         raise DamagedJournal(
             f"{disk.path}: the journal ends at byte {found.position[1]} of {segment_name(found.position[0])},"
             f" and this server's had reached byte {reached[1]} of {segment_name(reached[0])}: it is an older copy,"
-            f" or its end is lost, and it lacks entries that this server acknowledged. {ADVICE}"
+            f" or its end is lost, and it lacks entries that this server acknowledged. {UNCHANGED}"
         )
     return found

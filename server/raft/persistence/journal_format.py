@@ -62,10 +62,8 @@ _FRAME_CANDIDATE = re.compile(rb"(?=.{3}\x00.{4}[\x01-\x06])", re.DOTALL)
 #: The records that open each segment since format 2, so that older segments can be deleted.
 OPENING_RECORDS = (META, COMMIT, BASE)
 
-ADVICE = (
-    "Nothing was changed. Restore the file, or replace this server: remove it from the cluster and start it again with "
-    "an empty data directory"
-)
+#: Ends the message of a `DamagedJournal`. The caller adds the remedy, because it knows the server's ID.
+UNCHANGED = "Nothing was changed"
 
 
 class DamagedJournal(Internal):
@@ -128,7 +126,7 @@ class Header:
 def decode_header(path: str, data: bytes, number: int) -> Header:
     """Decode the header of segment `number`. Raises DamagedJournal or NewerFormat."""
     if len(data) < HEADER_BYTES or data[: len(MAGIC)] != MAGIC:
-        raise DamagedJournal(f"{path} is not a journal of this program: it is damaged at byte 0. {ADVICE}")
+        raise DamagedJournal(f"{path} is not a journal of this program: it is damaged at byte 0. {UNCHANGED}")
     _, version, cluster_bytes, node_bytes = HEADER_STRUCT.unpack_from(data, 0)
     if version > FORMAT:
         raise NewerFormat(
@@ -137,7 +135,7 @@ def decode_header(path: str, data: bytes, number: int) -> Header:
         )
     head = data[: HEADER_BYTES - _U32.size]
     if zlib.crc32(head) != _U32.unpack_from(data, HEADER_BYTES - _U32.size)[0]:
-        raise DamagedJournal(f"{path}: the checksum of the header (byte 0) is wrong. {ADVICE}")
+        raise DamagedJournal(f"{path}: the checksum of the header (byte 0) is wrong. {UNCHANGED}")
     at = HEADER_STRUCT.size
     found = 1
     previous_end = 0
@@ -145,7 +143,7 @@ def decode_header(path: str, data: bytes, number: int) -> Header:
         found, previous_end = _POSITION.unpack_from(head, at)
         at += _POSITION.size
     if found != number:
-        raise DamagedJournal(f"{path} says at byte {HEADER_STRUCT.size} that it is segment {found}. {ADVICE}")
+        raise DamagedJournal(f"{path} says at byte {HEADER_STRUCT.size} that it is segment {found}. {UNCHANGED}")
     cluster = head[at : at + cluster_bytes].decode()
     node = head[at + cluster_bytes :][:node_bytes].decode()
     return Header(cluster, node, found, previous_end, version)

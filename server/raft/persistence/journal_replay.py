@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 from rostra.server.raft.configuration import MEMBERSHIP, Members, decode_members
 from rostra.server.raft.persistence.disk import Disk
 from rostra.server.raft.persistence.journal_format import (
-    ADVICE,
     BASE,
     COMMIT,
     COMMIT_STRUCT,
@@ -24,6 +23,7 @@ from rostra.server.raft.persistence.journal_format import (
     RESET_STRUCT,
     START_POSITION,
     TRUNC_FROM,
+    UNCHANGED,
     DamagedJournal,
     Entry,
     Header,
@@ -97,7 +97,7 @@ class Replay:
                 raise DamagedJournal(
                     f"{disk.path}/{segment_name(number - 1)} is damaged at byte {self.segments[-1].end}: "
                     f"{segment_name(number)} proves that it was once intact up to byte {header.previous_end}."
-                    f" {ADVICE}"
+                    f" {UNCHANGED}"
                 )
             self.header = header
             self._segment(path, data, header, is_last=number == numbers[-1])
@@ -106,7 +106,7 @@ class Replay:
             raise DamagedJournal(
                 f"{missing} is missing: the log has to begin with entry {self._needed}, and the first one in "
                 f"{segment_name(self.segments[0].number)} (byte {HEADER_BYTES}) is "
-                f"{self.entries[0][1] if self.entries else 'not there'}. {ADVICE}"
+                f"{self.entries[0][1] if self.entries else 'not there'}. {UNCHANGED}"
             )
 
     def _segment(self, path: str, data: bytes, header: Header, *, is_last: bool) -> None:
@@ -119,7 +119,7 @@ class Replay:
             kind = body[0]
             if frame_count < len(OPENING_RECORDS) and header.format > 1:
                 if kind != OPENING_RECORDS[frame_count]:
-                    raise DamagedJournal(f"{path} does not begin as a segment does, at byte {at}. {ADVICE}")
+                    raise DamagedJournal(f"{path} does not begin as a segment does, at byte {at}. {UNCHANGED}")
                 confirmed = at + FRAME_STRUCT.size + len(body)
             elif kind == COMMIT:
                 confirmed = max(confirmed, COMMIT_STRUCT.unpack_from(body)[2])
@@ -132,7 +132,9 @@ class Replay:
         witness = synced_beyond(data, segment.end, segment.end + len(junk), header.salt) if junk else None
         if witness is not None or (header.format > 1 and frame_count < len(OPENING_RECORDS)):
             proof = f"the record at {witness} proves" if witness is not None else "the file format implies"
-            raise DamagedJournal(f"{path} is damaged at byte {segment.end}: {proof} that it was once intact. {ADVICE}")
+            raise DamagedJournal(
+                f"{path} is damaged at byte {segment.end}: {proof} that it was once intact. {UNCHANGED}"
+            )
         self.torn_bytes = len(junk)
         self.unconfirmed = data[confirmed : segment.end]
 
@@ -144,7 +146,7 @@ class Replay:
             if not entries:
                 self._rebase(index)
             elif index != entries[-1][1] + 1:
-                raise DamagedJournal(f"{path}: at byte {at} entry {index} follows entry {entries[-1][1]}. {ADVICE}")
+                raise DamagedJournal(f"{path}: at byte {at} entry {index} follows entry {entries[-1][1]}. {UNCHANGED}")
             entries.append((body[ENTRY_STRUCT.size :], index, term))
         elif kind == TRUNC_FROM:
             first = INDEX_STRUCT.unpack_from(body)[1]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import os
+import re
+import shutil
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -12,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from rostra.agent.config import load
+from rostra.agent.doctor import startup
 from rostra.runtime.tls.secret import local_secret, local_secret_path
 from tests.support.processes import ROSTRA, Api, Done, Ports, Processes, eventually, is_alive, new_host, run, send
 
@@ -112,6 +115,38 @@ def test_logs_of_a_new_cluster_give_no_wrong_advice(machine: Machine) -> None:
     assert logs.count("agent is running") == 2
     assert [text for text in ("anonymous", "acl bootstrap", "skipped") if text in logs] == [], logs
     assert all("admitted automatically" in line for line in logs.splitlines() if "add-peer" in line), logs
+
+
+def test_printed_remedy_replaces_a_server_with_a_damaged_raft_log(machine: Machine) -> None:
+    def rostra(*words: str) -> Done:
+        host, ports = machine.nodes["s1"]
+        target = {"CONSUL_HTTP_ADDR": f"{host}:{ports.http}", "CONSUL_HTTP_TOKEN_FILE": str(machine.token_file)}
+        return run([*ROSTRA, *words], env=machine.processes.env | target, timeout_s=120)
+
+    directory = machine.root / "s3"
+    assert machine.init("s3", "-start", f"-join={machine.join_token(Role='server')}").status == 0
+    eventually("it is a Raft peer", lambda: "s3" in rostra("operator", "raft", "list-peers").out, 20)
+    journal = eventually("it has a Raft log", lambda: next(directory.glob("data/server/raft/journal-*"), None), 20)
+    pid = int((directory / "data/agent.pid").read_text())
+    send(pid, signal.SIGTERM)
+    eventually("it has stopped", lambda: not is_alive(pid), 20)
+    with journal.open("r+b") as file:
+        file.write(b"damaged")
+
+    remedy = startup.files_problem(load([f"-config-dir={directory}"]))
+
+    assert remedy.count("replace this server") == 1
+    assert "delete its rostra.hcl" in remedy
+    remove, create_token, join = re.findall("`rostra ((?:operator raft remove|join-token|init -join)[^`]*)`", remedy)
+    assert rostra(*remove.split()).status == 0
+    shutil.rmtree(directory / "data")
+    (directory / "rostra.hcl").unlink()
+    token = rostra(*create_token.split()).out
+    command = [*ROSTRA, *join.split(), "-start", *machine.prepare("s3")]
+    joined = run(command, env=machine.processes.env, stdin=token.encode(), timeout_s=120)
+    assert joined.status == 0, joined.err
+    node_id = (directory / "data/node-id").read_text().strip()
+    eventually("its replacement is a Raft peer", lambda: node_id in rostra("operator", "raft", "list-peers").out, 20)
 
 
 def test_management_token_file_is_private_and_never_overwritten(machine: Machine, tmp_path: Path) -> None:
