@@ -1018,7 +1018,7 @@ TESTS = (
         "no server outage has outlasted this host's stored state or leaf certificates",
         "bring the servers back; docs/operate/outage.md says how to outlast a longer outage",
         _offline_start,
-        ("admission",),
+        ("trust", "admission"),
         notes=_offline_notes,
     ),
     Test(

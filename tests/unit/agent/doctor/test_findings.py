@@ -117,6 +117,12 @@ def test_storing_the_mesh_is_only_suggested_and_only_on_a_host_with_proxies() ->
     assert "mesh" not in str(offline_notes(with_mesh(is_stored=False, remaining_s=None)))
 
 
+def test_servers_that_distrust_this_node_are_not_reported_as_an_outage() -> None:
+    expired = with_mesh(is_stored=True, remaining_s=0, is_offline=True)
+    servers = tuple(server._replace(distrust="another cluster") for server in (S1, S2))
+    assert list(faults(replace(WELL, api=expired, servers=servers))) == ["trust"]
+
+
 HIDDEN = File("/etc/rostra.d/b.hcl", 0, 0, FILE | 0o640)
 CASES: list[tuple[str, str, dict[str, Any]]] = [
     ("settings", "nothing is denied", {"config": replace(CONFIG, exposures=("nothing is denied",))}),
