@@ -30,7 +30,7 @@ def _service(call: Call) -> int:
             raise Failed(_why_none(call, name))
     if not call.print_if_json(response | {"Refused": refused} if refused else response):
         _show_candidates(response)
-        _show_refused(refused)
+        _show_refused(refused, response["Candidates"])
     return 0 if response["Candidates"] else 1
 
 
@@ -44,16 +44,18 @@ def _refused(call: Call, name: str) -> list[dict[str, str]]:
     return [one for each in names for one in call.client.find(where, {"name": each}) or ()]
 
 
-def _show_refused(refused: list[dict[str, str]]) -> None:
+def _show_refused(refused: list[dict[str, str]], candidates: list[dict[str, Any]]) -> None:
+    listed = {(one["Node"], one["ServiceID"]) for one in candidates}
     for one in refused:
         say(f"The servers refuse to register {one['ServiceID']} on node {one['Node']}: {one['Reason']}")
+        if (one["Node"], one["ServiceID"]) in listed:
+            say("Its status above is outdated: the catalog keeps the last accepted one, even if the instance stops.")
     if any("Permission denied" in one["Reason"] or "ACL not found" in one["Reason"] for one in refused):
         say(
-            "To fix it, give the service a token with service:write. On its node, do one of these:",
-            "  - Move its file out of the configuration directory, and run"
-            " `rostra services register -create-token FILE`.",
-            f"  - Run `rostra acl token create -service-identity={refused[0]['ServiceName']}`, set `token` in the"
-            " definition, and run `rostra reload`.",
+            "To fix it, give the service a token with service:write. On its node:",
+            "  - If it was registered with the CLI or the API, run `rostra services register -create-token FILE`.",
+            "  - If its file is in the configuration directory, run `rostra acl token create"
+            f" -service-identity={refused[0]['ServiceName']}`, set `token` in that file, and run `rostra reload`.",
         )
 
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from typing import Any
 
+import pytest
+
 FRESH = {"Mode": "leader", "Stale": False, "Text": "as current as the leader was at the time of the request"}
 
 
@@ -28,6 +30,17 @@ def test_a_service_is_explained_as_most_clients_ask_for_it(rostra_cli: Any, agen
     done = rostra_cli("explain", "service", "-format=json", "-passing=false", "-tag=a", "-node-meta=b=c", "web")
     assert json.loads(done.out) == told
     assert agent.asked[-2].query == {"explain": "1", "tag": "a", "node-meta": "b:c"}
+
+
+@pytest.mark.parametrize(("node", "is_outdated"), [("n1", True), ("n2", False)])
+def test_listed_instance_with_refused_updates_is_called_outdated(
+    rostra_cli: Any, agent: Any, node: str, is_outdated: bool
+) -> None:
+    agent.on("GET", "/v1/health/service/web", {"Source": FRESH, "Candidates": [candidate("n1", True)]})
+    refusal = {"Node": node, "ServiceID": "web-n1", "ServiceName": "web", "Reason": "ACL not found"}
+    agent.on("GET", "/v1/internal/refused-registrations", [refusal])
+    done = rostra_cli("explain", "service", "web")
+    assert ("status above is outdated" in done.out) == is_outdated
 
 
 def test_unknown_service_gets_a_suggestion(rostra_cli: Any, agent: Any) -> None:
