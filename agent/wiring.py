@@ -38,6 +38,7 @@ from rostra.agent.cluster.indirect_probe import serve_indirect_probes
 from rostra.agent.cluster.join import AgentInfo, JoinListener, ServerHint, discover
 from rostra.agent.cluster.known_servers import EVERY_AT_SERVER_S, EVERY_S, FILE_NAME, KnownServers
 from rostra.agent.cluster.node_settings import api_socket, data_dir, keeps_tokens, secrets
+from rostra.agent.cluster.server_fallback import ServerFallback
 from rostra.agent.cluster.server_link import ServerAddress, ServerLink
 from rostra.agent.cluster.server_order import go_to_replicas, in_order
 from rostra.agent.cluster.server_process import ServerProcess
@@ -143,6 +144,7 @@ class RunningAgent:
         self._process_id = os.urandom(8).hex()  # tells this agent from its clones
         self._sync: AntiEntropy | None = None
         self._offline: OfflineState | None = None
+        self._fallback: ServerFallback | None = None  # only on a server
         self._joined: tuple[str, ...] = ()  # addresses from `rostra join` since startup
         self.status = 0  # the process's exit status, once it stops
         self._joining_since: float | None = None
@@ -240,6 +242,7 @@ class RunningAgent:
                 "version": __version__,
                 "process": self._process_id,
                 "is_new": not self._link.reconnects,
+                "has_server_process": self._server_process is not None,
             },
             key_of=peer_key_hash,
             spawn=self._spawn,
@@ -451,8 +454,11 @@ class RunningAgent:
 
     def _connect_to_cluster(self, tokens: Tokens) -> None:
         link = self._link
-        if self._server_process is not None:
-            self._tasks.supervise("server process", self._server_process.live)
+        if (server_process := self._server_process) is not None:
+            server_process.is_connected = lambda: link.connected and not link.uses_fallback
+            self._fallback = ServerFallback(link, lambda: server_process.socket_path, self._other_servers)
+            self._tasks.supervise("server process", server_process.live)
+            self._tasks.supervise("return to this host's server", self._fallback.keep_returning)
         self._tasks.supervise("session with a server", link.run)
         link.on_connected.append(self._connected)
         self._tasks.supervise("follow the servers", partial(self._known.keep, link))
@@ -598,8 +604,8 @@ class RunningAgent:
         return self._identity.client_context()
 
     async def _addresses(self, has_failed: bool) -> list[ServerAddress]:
-        if self._server_process is not None:
-            return [ServerAddress(path=self._server_process.socket_path)] if self._server_process.socket_path else []
+        if self._fallback is not None:
+            return self._fallback.addresses()
         known = in_order(self._known.remembered(), self.config.node_name)
         pause_s = search_pause_s(self._known.fleet) * random.uniform(0.5, 1.5)  # noqa: S311
         if known and not has_failed:
@@ -614,6 +620,12 @@ class RunningAgent:
         seen = {(k.host, k.port, key) for k in known for key in (k.key_hash, "")}
         addresses = [ServerAddress(host=s.host, port=s.port, key_hash=s.key_hash) for s in self._found]
         return known + [a for a in addresses if (a.host, a.port, a.key_hash) not in seen]
+
+    def _other_servers(self) -> list[ServerAddress]:
+        if self.config.dev or self._identity is None:
+            return []
+        own_key = self._identity.key_hash
+        return [server for server in in_order(self._known.now, self.config.node_name) if server.key_hash != own_key]
 
     async def _search(self) -> list[ServerHint]:
         config = self.config
@@ -862,7 +874,7 @@ class RunningAgent:
         for part in (link, *parts):
             part.measure(metrics)
         if (server_process := self._server_process) is not None:
-            metrics.gauge("core.up", lambda: int(link.connected if server_process.attached else server_process.is_up))
+            metrics.gauge("core.up", lambda: int(server_process.is_running))
         for name in ("runtime.rss_bytes", "runtime.alloc_bytes", "runtime.sys_bytes"):  # the last two are Consul's
             metrics.gauge(name, tuning.resident_bytes)
         metrics.gauge("runtime.heap_objects", sys.getallocatedblocks)

@@ -13,4 +13,5 @@ token_join.py       joins with a join token; `enrolment.py` obtains and renews t
 indirect_probe.py   probes unreachable nodes for the leader
 tokens.py           the agent's own ACL tokens; `authorizers.py` resolves the token of a request
 server_process.py   the server process of a server agent, as its child or beside it
+server_fallback.py  uses the other servers while that process restarts
 """

@@ -39,6 +39,11 @@ from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraErr
 from rostra.wire.fetch import FETCH_LEVEL
 from rostra.wire.frames import ANSWER_FRAME_BYTES_MAX
 from rostra.wire.jitter import KEEPALIVE_NODES_MIN, patience_s, respite_s, spread_s
+from rostra.wire.methods.backup import RECOVERY_KEY_SET
+from rostra.wire.methods.links import LINK_ESTABLISH_CONFIGURED, LINK_JOIN_CONFIGURED
+from rostra.wire.methods.members import JOIN_FOUND, JOIN_TOKEN_CREATE
+from rostra.wire.methods.raft import RAFT_ADD_PEER
+from rostra.wire.methods.status import LOG_CONFIGURE, SERVER_LOG, SERVER_METRICS, SERVER_TELEMETRY
 from rostra.wire.outcome import Outcome
 from rostra.wire.progress import next_chunk
 from rostra.wire.reasons import Reason
@@ -56,7 +61,7 @@ PING_EVERY_S = 0.5
 PING_TIMEOUT_S = 0.75
 #: Grace period after a ping timeout: a busy loop runs its timers before it reads a response that has arrived.
 LAST_LOOK_S = 0.005
-#: A server agent has no other server. Leaving a slow server process would only break streams and calls.
+#: A server's agent stays with a slow server process. Leaving it would only break streams and calls.
 LOCAL_PING_TIMEOUT_S = 5.0
 #: A server that has known no leader for so long may be cut off from the others while we are not.
 LEADERLESS_S = 3.0
@@ -74,6 +79,22 @@ REFUSED_TELL_S = 60.0
 INDEX_EVERY_S = 0.25
 #: A longer time without a leader is an outage, and not an ordinary election.
 OUTAGE_S = 10.0
+#: The methods that concern this host's server process, or that a server accepts only from its own agent. They wait for
+#: that process while the agent uses another server.
+_OWN_SERVER_METHODS = frozenset[str](
+    (
+        JOIN_FOUND,
+        JOIN_TOKEN_CREATE,
+        LINK_ESTABLISH_CONFIGURED,
+        LINK_JOIN_CONFIGURED,
+        LOG_CONFIGURE,
+        RAFT_ADD_PEER,
+        RECOVERY_KEY_SET,
+        SERVER_LOG,
+        SERVER_METRICS,
+        SERVER_TELEMETRY,
+    )
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,12 +158,24 @@ class ServerLink(ServerRequests):
         self._leader_known_at = -math.inf  # when the latest response to a ping reported a leader
         self._leader_contact_at = self._loop.time()
         self._outage_ended_at = -math.inf
+        #: When this host's server process last closed its connection (monotonic seconds). See `server_fallback.py`.
+        self.own_server_closed_at = -math.inf
+        #: Set when `uses_fallback` becomes true.
+        self.fallback_began = asyncio.Event()
 
     # -- the port ---------------------------------------------------------------------------------------------
 
     @property
     def connected(self) -> bool:
         return self._client is not None and self._client.open
+
+    @property
+    def uses_fallback(self) -> bool:
+        """True if this is a server's agent, and it is connected to another host's server."""
+        return self._address is not None and self._is_fallback(self._address)
+
+    def _is_fallback(self, address: ServerAddress) -> bool:
+        return not address.path and self.own_server_closed_at > -math.inf
 
     @property
     def has_leader(self) -> bool:
@@ -270,7 +303,12 @@ class ServerLink(ServerRequests):
     def suspend(self, reason: str) -> None:
         """Stay disconnected, so that the node fails, until this is called with an empty `reason`."""
         self._suspended_for = reason
-        if reason and self._connection is not None:
+        if reason:
+            self.disconnect(reason)
+
+    def disconnect(self, reason: str) -> None:
+        """Close the current connection, if there is one. `run` then chooses a server again."""
+        if self._connection is not None:
             self._connection.abort(reason)
 
     def _may_move(self) -> bool:
@@ -287,6 +325,15 @@ class ServerLink(ServerRequests):
             left = min(deadline, time.monotonic() + HOLD_S) - time.monotonic()
             if left <= 0 or not await wait_at_most(left, self._changed.wait()):
                 raise NoLeader
+
+    async def _connected_to_serve(self, kind: str, deadline: float) -> RpcClient:
+        client = await self.connected_by(deadline)
+        while self.uses_fallback and kind in _OWN_SERVER_METHODS:
+            self._changed.clear()
+            if not await wait_at_most(max(0.0, deadline - time.monotonic()), self._changed.wait()):
+                raise NoLeader("No cluster leader: this request needs this host's server process, which is not running")
+            client = await self.connected_by(deadline)
+        return client
 
     async def run(self) -> None:
         """Stay connected to a server until cancelled."""
@@ -306,6 +353,9 @@ class ServerLink(ServerRequests):
                 try:
                     connection, server = await self._dial(address)
                 except (Conflict, Denied) as e:
+                    if self._is_fallback(address):  # a refusal must not delay the next attempt at the own server
+                        tried.append(f"{address}: {e.message}")
+                        continue
                     refused[e.message] = e.reason
                     if e.reason is Reason.CLONE:
                         conditions.record(OWN_PART, problem_in(e.message), REMEDY, is_critical=True, for_s=SHOWN_S)
@@ -352,9 +402,11 @@ class ServerLink(ServerRequests):
         """Return the extra random delay allowed before a reconnect, so that agents do not all start TLS handshakes at
         once.
 
-        It is 0 for a local socket, which has no handshake.
+        It is 0 for a server's agent, whose local socket has no handshake.
         """
-        return 0.0 if self._left is not None and self._left.path else spread_s(self.fleet(), is_first=is_first)
+        if self._left is not None and (self._left.path or self._is_fallback(self._left)):
+            return 0.0
+        return spread_s(self.fleet(), is_first=is_first)
 
     async def _hold(self, connection: FrameConnection, server: dict[str, object], address: ServerAddress) -> None:
         client = RpcClient(connection, server)
@@ -382,6 +434,8 @@ class ServerLink(ServerRequests):
             self._invalidate(0, None)
         following = self._spawn(self._follow_index(client))
         self._changed.set()
+        if self.uses_fallback:
+            self.fallback_began.set()
         # A leaderless server is dropped after some seconds and may be found again. Do not log that each time.
         (self._quiet if self._leaderless else log).info(
             "connected to a server", server=str(address), name=server.get("name", "")
@@ -427,6 +481,8 @@ class ServerLink(ServerRequests):
         except RostraError:
             pass
         finally:
+            if address.path and not connection.open:
+                self.own_server_closed_at = time.monotonic()
             self._leader_known_at = -math.inf
             self._left = address
             self._address = None

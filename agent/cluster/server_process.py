@@ -12,6 +12,7 @@ import asyncio
 import os
 import socket
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -48,6 +49,12 @@ class ServerProcess:
         self.node_id = ""
         self.exit_status = 0  # of a server process that could not start
         self.attached = False
+        #: Returns whether the agent is connected to this process.
+        self.is_connected: Callable[[], bool] = lambda: False
+
+    @property
+    def is_running(self) -> bool:
+        return self.is_connected() if self.attached else self.is_up
 
     @property
     def socket_path(self) -> str:

@@ -66,10 +66,14 @@ class ServerRequests:
         """Return the connection to a server, and wait for one until `deadline` (monotonic seconds). Raises NoLeader."""
         raise NotImplementedError
 
+    async def _connected_to_serve(self, kind: str, deadline: float) -> RpcClient:
+        """Do the same as `connected_by`, but wait for a server that can serve the method or query `kind`."""
+        return await self.connected_by(deadline)
+
     async def _connected_for(self, kind: str, token: str, deadline: float, *, is_resumed: bool = False) -> RpcClient:
         """Do the same as `connected_by`, but also wait while the server is behind and could undo an earlier result."""
         while True:
-            client = await self.connected_by(deadline)
+            client = await self._connected_to_serve(kind, deadline)
             if not self.lag.is_behind or not (is_resumed or self.lag.was_refused(kind, token)):
                 return client
             await self.lag.caught_up_by(deadline)
@@ -268,7 +272,7 @@ class ServerRequests:
             return cast(Reply, await self._told(stream.result()))
 
     async def _byte_stream(self, kind: str, args: object, caller: Caller) -> ByteStream:
-        client = await self.connected_by(time.monotonic() + HOLD_S)
+        client = await self._connected_to_serve(kind, time.monotonic() + HOLD_S)
         stream = client.byte_stream(*self._scope, "stream", kind, args, caller.packed())
         if args:  # streams without arguments are the agent's own, and are reopened
             self._for_people = [stream, *(other for other in self._for_people if not other.is_over)]

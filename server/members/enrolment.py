@@ -123,6 +123,8 @@ class Enrolment:
         if refused is not None and self._now() < refused[0]:
             raise Conflict(refused[1])
         role = "client" if self._server_id(peer.key_hash) is None else "server"
+        if role == "client" and peer.about.get("has_server_process") is True:
+            raise Conflict(f"{peer.name} is not a server of this cluster, and its agent cannot join as a client")
         known = self._node.store.tables.members.get(peer.name)
         if known is not None and known.key_hash == peer.key_hash and known.status == "alive":
             seen = (known.node_id, known.role, known.address, known.serf_port, known.version)

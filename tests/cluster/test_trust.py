@@ -501,6 +501,15 @@ async def test_client_cannot_act_as_server(tmp_path: Path, protocol: str) -> Non
         assert server.node.raft.metrics().get("term") == term  # type: ignore[union-attr]
 
 
+async def test_agent_of_a_removed_server_is_not_enrolled_as_a_client(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, size=1) as cluster:
+        server = await cluster.leading()
+        with pytest.raises(Conflict, match="cannot join as a client"):
+            async with line(server, enrolled(cluster, "s2"), has_server_process=True):
+                pass
+        assert server.node.store.tables.members.get("s2") is None
+
+
 async def test_agent_claiming_server_role_cannot_report_liveness(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         server = await cluster.leading()

@@ -170,8 +170,7 @@ async def _stats(agent: Agent, is_server: bool, members: Collection[MemberRow], 
         stats["serf_wan"] = await _pool([*servers, *(member for _, member in remote_servers(agent.datacenters))])
     server_process = agent.server_process
     if server_process is not None:
-        is_up = agent.servers.connected if server_process.attached else server_process.is_up
-        stats["core"] = {"state": "up" if is_up else "away", "pid": str(server_process.pid)}
+        stats["core"] = {"state": "up" if server_process.is_running else "away", "pid": str(server_process.pid)}
     if raft:
         stats["raft"] = {k: _text(v) for k, v in raft.items() if isinstance(v, str | int | float)} | _as_consul(raft)
     return stats
