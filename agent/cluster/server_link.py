@@ -444,40 +444,8 @@ class ServerLink(ServerRequests):
             callback()
         record_id = server.get(HELLO_FIELD) if address.path else None
         attaching = self._spawn(self._attach(address.path, record_id)) if isinstance(record_id, str) else None
-        led = self._loop.time()
-        postponed_s = 0.0
         try:
-            while not lost.is_set():
-                self._end_overdue()
-                asked = self._loop.time()
-                timeout_s = LOCAL_PING_TIMEOUT_S if address.path else PING_TIMEOUT_S + patience_s(self.fleet())
-                timeout_s = max(timeout_s - postponed_s, timeout_s / 2)  # a keepalive must not delay the failover
-                try:
-                    async with asyncio.timeout(timeout_s):
-                        known_leader, _ = await client.call("ping")
-                except TimeoutError:
-                    await asyncio.sleep(LAST_LOOK_S)
-                    if connection.has_unhandled_input or connection.heard_at > self._loop.time() - timeout_s / 2:
-                        if self._leader_known_at > -math.inf:
-                            self._heard_of_leader(connection.heard_at)
-                        continue  # its answer is on the way, behind others that are coming
-                    if self._loop.time() - asked > 2 * timeout_s:
-                        continue  # it was this process that stood still; the answer may lie unread
-                    log.warn("the server does not respond; trying another", server=str(address))
-                    return
-                now = self._loop.time()
-                self._leader_known_at = now if known_leader else -math.inf
-                self._heard_of_leader(self._leader_known_at)
-                if known_leader or address.path:
-                    led = now
-                    if self._leaderless:
-                        self._leaderless = False
-                        log.info("the servers have a leader again", server=str(address))
-                elif now - led > LEADERLESS_S:
-                    self._leaderless = True
-                    self._quiet.warn("the server has no leader; trying another", key=str(address), server=str(address))
-                    return
-                postponed_s = await self._wait_for_next_ping(client, 0 if address.path else self.fleet(), lost)
+            await self._keep_pinging(client, connection, address, lost)
         except RostraError:
             pass
         finally:
@@ -492,6 +460,47 @@ class ServerLink(ServerRequests):
             if attaching is not None:
                 attaching.cancel()
             connection.abort("session over")
+
+    async def _keep_pinging(
+        self, client: RpcClient, connection: FrameConnection, address: ServerAddress, lost: asyncio.Event
+    ) -> None:
+        """Ping the server until the connection is lost, or the server is silent or without a leader for too long.
+
+        Raises RostraError if a ping fails.
+        """
+        led = self._loop.time()
+        postponed_s = 0.0
+        while not lost.is_set():
+            self._end_overdue()
+            asked = self._loop.time()
+            timeout_s = LOCAL_PING_TIMEOUT_S if address.path else PING_TIMEOUT_S + patience_s(self.fleet())
+            timeout_s = max(timeout_s - postponed_s, timeout_s / 2)  # a keepalive must not delay the failover
+            try:
+                async with asyncio.timeout(timeout_s):
+                    known_leader, _ = await client.call("ping")
+            except TimeoutError:
+                await asyncio.sleep(LAST_LOOK_S)
+                if connection.has_unhandled_input or connection.heard_at > self._loop.time() - timeout_s / 2:
+                    if self._leader_known_at > -math.inf:
+                        self._heard_of_leader(connection.heard_at)
+                    continue  # its answer is on the way, behind others that are coming
+                if self._loop.time() - asked > 2 * timeout_s:
+                    continue  # it was this process that stood still; the answer may lie unread
+                log.warn("the server does not respond; trying another", server=str(address))
+                return
+            now = self._loop.time()
+            self._leader_known_at = now if known_leader else -math.inf
+            self._heard_of_leader(self._leader_known_at)
+            if known_leader or address.path:
+                led = now
+                if self._leaderless:
+                    self._leaderless = False
+                    log.info("the servers have a leader again", server=str(address))
+            elif now - led > LEADERLESS_S:
+                self._leaderless = True
+                self._quiet.warn("the server has no leader; trying another", key=str(address), server=str(address))
+                return
+            postponed_s = await self._wait_for_next_ping(client, 0 if address.path else self.fleet(), lost)
 
     async def _wait_for_next_ping(self, client: RpcClient, fleet: int, lost: asyncio.Event) -> float:
         """Wait until a ping is due, or the connection is lost. Return the seconds by which a keepalive postponed it."""
