@@ -7,7 +7,7 @@
     daemon_reload: true
   when: rostra_is_server
 
-- name: Wait for the server # the agent is holding requests for it, which a restart would drop
+- name: Wait for the server # the agent may be holding requests for it, which a restart would drop
   ansible.builtin.include_tasks: healthy.yml
   when: rostra_is_server
 
