@@ -14,6 +14,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING
 
 from rostra.cli.output import OutputError, block, discard_output, flush, note, open_standard_files, progress, say
+from rostra.runtime import core_dumps
 from rostra.runtime.inputs import InputError
 
 if TYPE_CHECKING:
@@ -91,6 +92,8 @@ GROUPS = {
     },
 }
 NOUNS = {noun: summary for group in GROUPS.values() for noun, summary in group.items()}
+#: These commands run the user's program, which would inherit a limit on core dumps. Many others handle private keys.
+_KEEP_CORE_DUMPS = ("lock", "watch")
 #: Either spelling of a subcommand is accepted.
 _SYNONYMS = {"ls": "list", "list": "ls"}
 #: Consul's commands that Rostra does not have, and what to use instead.
@@ -107,6 +110,8 @@ def main(argv: list[str] | None = None) -> int:
     if argv is None:
         open_standard_files()
         _insist_on_utf8()
+        if len(sys.argv) > 1 and sys.argv[1] not in _KEEP_CORE_DUMPS:
+            core_dumps.disable()
     words = sys.argv[1:] if argv is None else argv
     try:
         "".join([] if words[:1] == ["kv"] else words).encode()  # keys and values are bytes

@@ -1,4 +1,4 @@
-"""Disables core dumps for the processes that hold keys: the agent, the server, the proxies, and their children.
+"""Disables core dumps for processes that hold keys: the agent, the server, the proxies, the CLI, and their children.
 
 The soft RLIMIT_CORE is set to 1 byte, not 0. If core_pattern pipes dumps to a helper program, Linux ignores a limit of
 0 and skips the helper only for a limit of 1. The hard limit is unchanged, so that an operator can still enable a dump.

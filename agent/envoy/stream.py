@@ -22,7 +22,7 @@ from rostra.agent.proxycfg.envoy_mesh_gateway import EnvoyMeshGateway
 from rostra.agent.proxycfg.envoy_snapshots import EnvoyProxy, Setting, View
 from rostra.agent.proxycfg.placement import Role
 from rostra.agent.proxycfg.snapshots import ProxyConfigs
-from rostra.agent.xds import jwt, older_connections, protos, routes, scripts
+from rostra.agent.xds import executable_memory, jwt, older_connections, protos, routes, scripts
 from rostra.agent.xds.resources import Compiler
 from rostra.agent.xds.session import Encoded, Session, Update
 from rostra.agent.xds.shapes import KINDS, LISTENERS, ROUTES, SECRETS, Compiled, Key
@@ -58,6 +58,7 @@ class Fed:
     scope: str
     followed: EnvoyProxy
     since: float
+    is_sandboxed: bool = False
     view: View | None = None
     compiled: Compiled | None = None
     compiled_s: float = 0.0
@@ -75,10 +76,11 @@ class Fed:
         before = self.compiled.resources if self.compiled else {}
         changes: dict[Key, Encoded | None] = dict.fromkeys(before.keys() - compiled.resources.keys())
         unfit = {key: why for key, why in self.unfit.items() if before.get(key) == compiled.resources.get(key)}
+        must_adapt = self.is_sandboxed and self.followed.setting.takes_hatches
         for key, body in compiled.resources.items():
             if before.get(key) is not body and before.get(key) != body:
                 try:
-                    changes[key] = protos.encode(key[0], body)
+                    changes[key] = protos.encode(key[0], executable_memory.avoid(body) if must_adapt else body)
                 except ValueError as error:
                     unfit[key] = str(error)[:500]
         self.unfit = unfit
@@ -106,6 +108,8 @@ class Feed:
     short_drain: ShortDrain | None = None
     #: When the Envoy process started, in monotonic seconds; 0 if unknown.
     started_s: float = 0.0
+    #: True if the Envoy may not create executable memory.
+    is_sandboxed: bool = False
     role_of: Callable[[str], Role] = field(default=lambda proxy_id: Role.SERVES)
     #: `all_proxies` also has the sidecars that are moving to or from this Envoy, while another one serves them.
     proxies: dict[str, Fed] = field(default_factory=dict)
@@ -296,7 +300,7 @@ class Feed:
             follow = EnvoyMeshGateway if service.row.kind == MESH else EnvoyProxy
             if fed is None:
                 followed = follow(self.configs, service, setting, self.wake, token)
-                self.all_proxies[proxy_id] = Fed(self._scope_of(proxy_id), followed, now)
+                self.all_proxies[proxy_id] = Fed(self._scope_of(proxy_id), followed, now, self.is_sandboxed)
             elif proxy_id not in self.configs.revocations.closed and (
                 not fed.followed.is_of(service)
                 or fed.followed.has_other_permissions(token)

@@ -29,7 +29,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from rostra.agent.xds import pinned
+from rostra.agent.xds import executable_memory, pinned
+from rostra.runtime import core_dumps
 
 #: The supported versions of Envoy, newest first.
 VERSIONS = ("1.40.0", "1.39.3", "1.38.3", "1.37.0", "1.36.4")
@@ -155,12 +156,9 @@ def become_envoy(directory: Path, memory_bytes: int, arguments: Sequence[str], l
     if waiting.poll(0):
         return
     descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    for limit, most in (
-        (resource.RLIMIT_NOFILE, descriptors),
-        (resource.RLIMIT_DATA, memory_bytes),
-        (resource.RLIMIT_CORE, 0),
-    ):
-        resource.setrlimit(limit, (most, most))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors, descriptors))
+    resource.setrlimit(resource.RLIMIT_DATA, (memory_bytes, memory_bytes))
+    core_dumps.disable()
     os.chdir(directory)
     os.umask(0o077)
     if os.geteuid() == 0:
@@ -185,6 +183,9 @@ def main(directory: str, memory_bytes: str, start_fd: str, *rest: str) -> None:
         config["node"]["metadata"][STARTED] = time.monotonic()
         if RESET_OBSTACLE in start.config:
             config["node"]["metadata"][RESET_OBSTACLE] = start.config[RESET_OBSTACLE]
+        if executable_memory.is_denied():
+            config = executable_memory.avoid(config)
+            config["node"]["metadata"][executable_memory.DENIED] = True
         file.write_text(json.dumps(config))
         arguments = ["-c", str(file), *rest[:-2]]
         become_envoy(Path(directory), int(memory_bytes), arguments, int(rest[-1]))

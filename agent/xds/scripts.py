@@ -9,20 +9,20 @@ from __future__ import annotations
 import re
 from hashlib import blake2b
 
+from rostra.agent.xds.executable_memory import JIT_OFF
 from rostra.agent.xds.shapes import CLUSTERS, Compiled, extension, typed
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.extensions import Extension
 
 #: Loading is limited, because it blocks Envoy's main thread. LuaJIT calls hooks only from its interpreter.
-_LOAD = """
-jit.off()
+_LOAD = f"""
+{JIT_OFF}
 debug.sethook(function() error("Script: loading takes more than 100 million instructions", 0) end, "", 1e8)
 local loaded, load_error = loadstring(source, "=Script")
 if loaded then
   loaded, load_error = pcall(loaded)
 end
 debug.sethook()
-pcall(jit.on)
 if not loaded then
   envoy_on_request = nil
   envoy_on_response = nil

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.processes import ROSTRA, Agent, Processes, eventually, run
+from tests.support.sandbox import has_core_dumps_disabled
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
@@ -126,9 +127,6 @@ def test_no_process_that_holds_keys_leaves_a_core_dump(processes: Processes) -> 
     agent.api.done("/v1/agent/service/register", {"Name": "web", "Port": 80, "Connect": {"SidecarService": {}}})
     proxy = eventually("the proxy runs", lambda: next(iter(agent.proxy_pids()), 0))
     pids = [agent.process.pid, agent.server_pid(), proxy]
-
-    def limits() -> list[str]:
-        found = [Path(f"/proc/{pid}/limits").read_text().splitlines() for pid in pids]
-        return [next(line.split()[4] for line in lines if line.startswith("Max core file size")) for lines in found]
-
-    eventually("none may be written", lambda: set(limits()) <= {"0", "1"})
+    eventually("none may be written", lambda: all(map(has_core_dumps_disabled, pids)))
+    limit = agent.said("lock", "job", "grep core /proc/self/limits")
+    assert limit.strip() in Path("/proc/self/limits").read_text(), "a user's program keeps its own limit"

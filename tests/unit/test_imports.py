@@ -47,6 +47,7 @@ ALLOWED = {
         "runtime.client_settings",
         "runtime.client_tls",
         "runtime.consul_version",
+        "runtime.core_dumps",
         "runtime.escape",
         "runtime.flags",
         "runtime.inputs",

@@ -40,6 +40,7 @@ from tests.support.processes import (
     run,
     send,
 )
+from tests.support.sandbox import has_core_dumps_disabled
 from tests.support.traffic import (
     App,
     At,
@@ -273,6 +274,7 @@ def test_manually_started_envoy_serves_the_proxy_while_its_token_allows(closed: 
     token = closed.token_of("web")
     envoy = processes.start([*ROSTRA, "connect", "envoy", *closed.flags(token), *closed.tls_flags, "--", "-l", "warn"])
     closed.is_served_by("envoy (by hand)")
+    assert has_core_dumps_disabled(envoy.pid)
     closed.agent.api.request("DELETE", f"/v1/acl/token/{token['AccessorID']}")
     eventually("it is fed no more", lambda: "ACL not found" in envoy.log, 20)
     envoy.stop()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import json
 import re
 import secrets
@@ -27,6 +26,7 @@ from rostra.mesh.log_format import KEYS, OWN_KEYS
 from tests.support.collector import Collector, Relay, Seen
 from tests.support.mesh_entries import all_http, entry, intentions, permission
 from tests.support.processes import REPO, Agent, Cluster, Processes, eventually, free_port
+from tests.support.sandbox import deny_write_execute
 from tests.support.traffic import App, At, ask, caller, counted, needs_envoy, reaches, serve, write
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_envoy]
@@ -111,15 +111,10 @@ def answers(at: At, status: int) -> bool:
     return answer.status == status and (status == 200 or answer.headers["x-rostra-reason"] == "no_healthy_upstream")
 
 
-def as_systemd_does() -> None:
-    """MemoryDenyWriteExecute, where the kernel has PR_SET_MDWE."""
-    ctypes.CDLL(None).prctl(65, 1, 0, 0, 0)
-
-
 @pytest.fixture(scope="module")
 def running(module_processes: Processes) -> Iterator[Shop]:
     logs = module_processes.directory / "access"
-    agent = module_processes.agent("shop", "-dev", f'-hcl=access_log_dir="{logs}"', preexec_fn=as_systemd_does)
+    agent = module_processes.agent("shop", "-dev", f'-hcl=access_log_dir="{logs}"', preexec_fn=deny_write_execute)
     eventually("the agent is ready", agent.is_registered, 20)
     host = agent.host
     gateway_port = free_port(agent.host)
