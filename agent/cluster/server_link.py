@@ -26,6 +26,7 @@ from rostra.runtime.log import RateLimited, get
 from rostra.runtime.metrics import Metrics
 from rostra.runtime.tasks import wait_at_most
 from rostra.runtime.tls.contexts import explain
+from rostra.server.state.commands import LOCALITIES
 from rostra.server.state.protocols import Query
 from rostra.server.state.required_level import NEEDS
 from rostra.server.state.rows import WireRow
@@ -39,11 +40,7 @@ from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraErr
 from rostra.wire.fetch import FETCH_LEVEL
 from rostra.wire.frames import ANSWER_FRAME_BYTES_MAX
 from rostra.wire.jitter import KEEPALIVE_NODES_MIN, patience_s, respite_s, spread_s
-from rostra.wire.methods.backup import RECOVERY_KEY_SET
-from rostra.wire.methods.links import LINK_ESTABLISH_CONFIGURED, LINK_JOIN_CONFIGURED
-from rostra.wire.methods.members import JOIN_FOUND, JOIN_TOKEN_CREATE
-from rostra.wire.methods.raft import RAFT_ADD_PEER
-from rostra.wire.methods.status import LOG_CONFIGURE, SERVER_LOG, SERVER_METRICS, SERVER_TELEMETRY
+from rostra.wire.locality import Locality
 from rostra.wire.outcome import Outcome
 from rostra.wire.progress import next_chunk
 from rostra.wire.reasons import Reason
@@ -79,22 +76,6 @@ REFUSED_TELL_S = 60.0
 INDEX_EVERY_S = 0.25
 #: A longer time without a leader is an outage, and not an ordinary election.
 OUTAGE_S = 10.0
-#: The methods that concern this host's server process, or that a server accepts only from its own agent. They wait for
-#: that process while the agent uses another server.
-_OWN_SERVER_METHODS = frozenset[str](
-    (
-        JOIN_FOUND,
-        JOIN_TOKEN_CREATE,
-        LINK_ESTABLISH_CONFIGURED,
-        LINK_JOIN_CONFIGURED,
-        LOG_CONFIGURE,
-        RAFT_ADD_PEER,
-        RECOVERY_KEY_SET,
-        SERVER_LOG,
-        SERVER_METRICS,
-        SERVER_TELEMETRY,
-    )
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,7 +188,7 @@ class ServerLink(ServerRequests):
 
     def begin_write(self, kind: str, args: Mapping[str, object], caller: Caller, outcome: Outcome) -> bool:
         client = self._client
-        if client is None or not client.open or kind in NEEDS:
+        if client is None or not client.open or kind in NEEDS or kind in LOCALITIES:
             return False
         self._sequence += 1
         if self.trace_write is not None:
@@ -326,9 +307,10 @@ class ServerLink(ServerRequests):
             if left <= 0 or not await wait_at_most(left, self._changed.wait()):
                 raise NoLeader
 
-    async def _connected_to_serve(self, kind: str, deadline: float) -> RpcClient:
+    async def _connected_to_serve(self, kind: str, args: object, deadline: float) -> RpcClient:
+        deadline = min(deadline, time.monotonic() + HOLD_S)
         client = await self.connected_by(deadline)
-        while self.uses_fallback and kind in _OWN_SERVER_METHODS:
+        while self.uses_fallback and _is_local(kind, args):
             self._changed.clear()
             if not await wait_at_most(max(0.0, deadline - time.monotonic()), self._changed.wait()):
                 raise NoLeader("No cluster leader: this request needs this host's server process, which is not running")
@@ -614,6 +596,12 @@ class ServerLink(ServerRequests):
             self._since = max(index, self._since)
             self._invalidate(index, touched)
             return Barrier(index, known, contact_ms), answers
+
+
+def _is_local(kind: str, args: object) -> bool:
+    """Return whether a method or command is meant for this host's server. A query has no `args` here, and never is."""
+    locality: Locality | None = getattr(kind, "locality", LOCALITIES.get(kind))
+    return locality is not None and args is not None and bool(locality.applies_to(args))
 
 
 @dataclass(slots=True)

@@ -16,6 +16,7 @@ from typing import Any, TypeVar, cast
 
 from rostra.agent.cluster.interface import Barrier, Delta, Mode, R, Result
 from rostra.agent.cluster.server_lag import ServerLag
+from rostra.server.state.commands import LOCALITIES
 from rostra.server.state.protocols import Command, Query
 from rostra.server.state.required_level import NEEDS
 from rostra.wire.caller import ANONYMOUS, Caller
@@ -66,14 +67,16 @@ class ServerRequests:
         """Return the connection to a server, and wait for one until `deadline` (monotonic seconds). Raises NoLeader."""
         raise NotImplementedError
 
-    async def _connected_to_serve(self, kind: str, deadline: float) -> RpcClient:
-        """Do the same as `connected_by`, but wait for a server that can serve the method or query `kind`."""
+    async def _connected_to_serve(self, kind: str, args: object, deadline: float) -> RpcClient:
+        """Do the same as `connected_by`, but wait for a server that can serve this request: see `Locality`."""
         return await self.connected_by(deadline)
 
-    async def _connected_for(self, kind: str, token: str, deadline: float, *, is_resumed: bool = False) -> RpcClient:
+    async def _connected_for(
+        self, kind: str, token: str, deadline: float, *, args: object = None, is_resumed: bool = False
+    ) -> RpcClient:
         """Do the same as `connected_by`, but also wait while the server is behind and could undo an earlier result."""
         while True:
-            client = await self._connected_to_serve(kind, deadline)
+            client = await self._connected_to_serve(kind, args, deadline)
             if not self.lag.is_behind or not (is_resumed or self.lag.was_refused(kind, token)):
                 return client
             await self.lag.caught_up_by(deadline)
@@ -127,8 +130,8 @@ class ServerRequests:
             while True:
                 try:
                     client = self._client
-                    if client is None or not client.open:
-                        client = await self.connected_by(deadline)
+                    if client is None or not client.open or kind in LOCALITIES:
+                        client = await self._connected_to_serve(kind, args, deadline)
                     if kind in NEEDS and (needed := NEEDS.level(kind, args)) > max(client.level, FIRST_LEVEL):
                         name = self.server_hello.get("name", "")
                         version = client.version or "an older version"
@@ -227,7 +230,7 @@ class ServerRequests:
         if once:
             self._once_until = max(self._once_until, deadline)
         while True:
-            client = await self._connected_for(method, caller.token, deadline)
+            client = await self._connected_for(method, caller.token, deadline, args=args)
             was_behind = self.lag.is_behind
             try:
                 reply: Reply = await self._told(
@@ -272,7 +275,7 @@ class ServerRequests:
             return cast(Reply, await self._told(stream.result()))
 
     async def _byte_stream(self, kind: str, args: object, caller: Caller) -> ByteStream:
-        client = await self._connected_to_serve(kind, time.monotonic() + HOLD_S)
+        client = await self._connected_to_serve(kind, args, time.monotonic() + HOLD_S)
         stream = client.byte_stream(*self._scope, "stream", kind, args, caller.packed())
         if args:  # streams without arguments are the agent's own, and are reopened
             self._for_people = [stream, *(other for other in self._for_people if not other.is_over)]

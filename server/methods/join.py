@@ -91,9 +91,6 @@ class Joining:
         )
 
     async def create(self, peer: Peer, args: JoinTokenRequest, caller: Caller | None) -> NewJoinToken:
-        if args.get("role") == "server" and not (peer.local or peer.role == "server"):
-            # A server gets every secret of the cluster, so a client must not be able to promote itself.
-            raise Denied("a join token for servers is made on the host of a server: run the command there")
         store = self._node.store
         cluster = store.tables.cluster.get("")
         if cluster is None or not cluster.ca_cert_pem:

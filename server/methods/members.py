@@ -138,6 +138,4 @@ class MemberMethods:
         await self._node.forwarder.call(MEMBER_RESTART, member, caller, expect, timeout_s=2.0)
 
     async def join_found(self, peer: Peer, args: JoinAddresses, caller: Caller | None) -> bool:
-        if not peer.local:
-            raise Denied("only this host's agent may set join addresses")
         return self._learn([a for a in args["addresses"] if isinstance(a, str) and len(a) <= 300][:64])

@@ -59,12 +59,6 @@ class RaftMethods:
         return await self._node.forwarder.call(RAFT_WAITING, {}, caller, self._roster.describe_waiting, timeout_s=2.0)
 
     async def add_peer(self, peer: Peer, args: ServerSelector, caller: Caller | None) -> RaftServer:
-        if not (peer.local or peer.role == "server"):
-            # A server gets every secret of the cluster, so a client must not be able to promote itself.
-            raise Denied(
-                f"a server can only be admitted from a server's host, but the request came from {peer.name}, a"
-                " client: run it on a server's host, or with -http-addr of the agent there"
-            )
         wanted = _checked_selector(args)
 
         async def admit() -> RaftServer:

@@ -11,7 +11,6 @@ from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import handle, method_table, operator_and_acl_write, operator_read
 from rostra.server.state.recovery_key import SetRecoveryKey
 from rostra.wire.caller import Caller
-from rostra.wire.errors import Denied
 from rostra.wire.methods import NoArguments
 from rostra.wire.methods.backup import RECOVERY_KEY_SET, RECOVERY_KEY_STATUS, NewRecoveryKey, RecoveryKeyStatus
 
@@ -36,9 +35,6 @@ class RecoveryKeys:
     async def set(self, peer: Peer, args: NewRecoveryKey, caller: Caller | None) -> RecoveryKeyStatus:
         from rostra.runtime.recovery_key import encrypt, key_id
 
-        if not peer.local:
-            # As for a server's join token: without ACLs, any client could otherwise obtain the keys of both CAs.
-            raise Denied("a recovery key can only be created on a server's host: run the command there")
         public_key = args["public_key"]
         encrypt(public_key, b"")  # an unusable key would make every snapshot fail
         await self._node.own_write(SetRecoveryKey(key_id(public_key), public_key, str(args["replaces"])[:64]))

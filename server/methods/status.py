@@ -16,7 +16,7 @@ from rostra.server.rpc.fanout import call_servers
 from rostra.server.rpc.method import anyone, by_node_key, handle, method_table, text_in
 from rostra.server.settings import ServerSettings
 from rostra.wire.caller import Caller
-from rostra.wire.errors import BadRequest, Denied
+from rostra.wire.errors import BadRequest
 from rostra.wire.methods import Done, NoArguments, RowFields
 from rostra.wire.methods.status import (
     LIST_SERVERS,
@@ -108,8 +108,6 @@ class StatusMethods:
         raise BadRequest("the usage of a heavy client is a list of four numbers")
 
     async def configure_log(self, peer: Peer, args: LogSettings, caller: Caller | None) -> Done:
-        if not peer.local:
-            raise Denied("only this host's agent may configure the server's logging")
         try:
             logging.configure(text_in(args, "level", 16), as_json=args["as_json"] is True)
         except ValueError as e:

@@ -25,7 +25,6 @@ from rostra.server.state.rows import RootRow
 from rostra.server.state.snapshot import Dump
 from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
-from rostra.wire.errors import Denied
 from rostra.wire.frames import pack
 from rostra.wire.methods.backup import SNAPSHOT_SAVE, SaveRequest
 from rostra.wire.methods.status import SERVER_LOG, SERVER_TELEMETRY, LogLevel, LogSettings
@@ -64,15 +63,11 @@ class Streams:
         return can.agent_read(self._node.name)
 
     async def follow_log(self, peer: Peer, args: LogSettings, caller: Caller | None, stream: ServedBytes) -> None:
-        if not peer.local:
-            raise Denied("only the agent on a server's host may read its process log")
         with follow_log(str(args["level"]), as_json=args["as_json"] is True) as lines:
             while True:
                 await stream.send_bytes(await lines.take())
 
     async def follow_telemetry(self, peer: Peer, args: LogLevel, caller: Caller | None, stream: ServedBytes) -> None:
-        if not peer.local:
-            raise Denied("only the agent on a server's host may read its telemetry")
         with follow_log(str(args["level"]), as_json=True) if args["level"] else nullcontext(LogLines()) as lines:
             self._node.spans.listeners.append(lines.add)
             try:

@@ -13,6 +13,7 @@ from rostra.server.rpc.arguments import Peer
 from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest
+from rostra.wire.locality import Locality
 from rostra.wire.methods import Method, Reply, Request, StreamMethod
 from rostra.wire.rpc import ServedBytes
 
@@ -28,6 +29,7 @@ class MethodHandler:
     run: Callable[..., Awaitable[object]]
     may: Authorize
     streams: bool = False
+    locality: Locality | None = None
 
 
 def handle(
@@ -37,7 +39,7 @@ def handle(
 
     mypy checks the signature of `run` against the method's declaration.
     """
-    return method, MethodHandler(run, may)
+    return method, MethodHandler(run, may, locality=method.locality)
 
 
 def handle_stream(
@@ -46,7 +48,7 @@ def handle_stream(
     may: Authorize,
 ) -> tuple[str, MethodHandler]:
     """Return an entry for `method_table` whose handler also gets a byte stream."""
-    return method, MethodHandler(run, may, streams=True)
+    return method, MethodHandler(run, may, streams=True, locality=method.locality)
 
 
 def method_table(*entries: tuple[str, MethodHandler]) -> dict[str, MethodHandler]:

@@ -8,10 +8,15 @@ from __future__ import annotations
 
 from rostra.server.state.tables import Tables
 from rostra.wire.codec import Vocabulary
+from rostra.wire.locality import Locality
 
 COMMANDS = Tables.commands
 QUERIES = Tables.queries
 EDGE_COMMANDS = tuple(command for command in COMMANDS if not getattr(command, "servers_only", False))
+#: By kind: the commands that are meant for the server on the sending agent's host.
+LOCALITIES: dict[str, Locality] = {
+    command.kind: command.locality for command in COMMANDS if hasattr(command, "locality")
+}
 
 COMMAND_VOCABULARY = Vocabulary(COMMANDS)
 EDGE_VOCABULARY = Vocabulary(EDGE_COMMANDS)

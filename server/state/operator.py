@@ -11,7 +11,8 @@ from typing import ClassVar
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.rows import AutopilotRow
 from rostra.server.state.transaction import OperatorCommand, OperatorQuery, Tx, UnfilteredQuery, View
-from rostra.wire.errors import BadRequest, Denied
+from rostra.wire.errors import BadRequest
+from rostra.wire.locality import Locality
 
 #: The upper limit of times: a day.
 MILLISECONDS_MAX = 86_400_000
@@ -31,6 +32,11 @@ class SetAutopilot(OperatorCommand):
     """
 
     kind: ClassVar[str] = "operator.autopilot"
+    #: A server gets every secret of the cluster, so a client must not be able to promote itself.
+    locality: ClassVar[Locality] = Locality(
+        "AutoAdmitServers can only be set from a server's host: run the command there",
+        lambda args: args.get("auto_admit_servers"),
+    )
     cleanup_dead_servers: bool = True
     last_contact_threshold_ms: int = 200
     max_trailing_logs: int = 250
@@ -99,13 +105,3 @@ class OperatorResource(Resource, commands=(SetAutopilot,), queries=(Autopilot,))
 
     def declare(self) -> None:
         self.autopilot: Table[str, AutopilotRow] = Table("autopilot", AutopilotRow, key=lambda _: "", part="operator")
-
-
-def check_remote_autopilot(fields: dict[str, object]) -> None:
-    """Raise Denied if a remote caller's `SetAutopilot` fields would enable `auto_admit_servers`.
-
-    That setting may only be enabled from a server's own host.
-    """
-    if fields.get("auto_admit_servers"):
-        # A server gets every secret of the cluster, so a client node must not be able to make itself one.
-        raise Denied("AutoAdmitServers can only be set from a server's host: run the command there")

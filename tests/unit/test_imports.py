@@ -30,6 +30,7 @@ ALLOWED = {
         "wire.frames",
         "wire.codec",
         "wire.feature_level",
+        "wire.locality",
         "wire.reasons",
         "wire.durations",
     ),

@@ -11,8 +11,9 @@ from __future__ import annotations
 
 from asyncio import Future
 from collections.abc import Callable
-from typing import Generic, Never, TypeAlias, TypedDict, TypeVar
+from typing import Generic, Never, Self, TypeAlias, TypedDict, TypeVar
 
+from rostra.wire.locality import Locality
 from rostra.wire.rpc import RpcClient
 
 Request = TypeVar("Request")
@@ -28,7 +29,18 @@ Done = tuple[()]
 RowFields = tuple[object, ...]
 
 
-class Method(str, Generic[Request, Reply]):
+class _Declaration(str):
+    """A method's wire name, and its locality if it is meant for the server on the caller's host."""
+
+    locality: Locality | None
+
+    def __new__(cls, name: str, locality: Locality | None = None) -> Self:
+        method = super().__new__(cls, name)
+        method.locality = locality
+        return method
+
+
+class Method(_Declaration, Generic[Request, Reply]):
     """The name of a request-response RPC method, typed with its request and reply. Agents call it with `Servers.call`.
 
     On the wire, such a call has the verb "act".
@@ -46,7 +58,7 @@ class ReadMethod(Method[Request, Reply]):
     """A method that changes nothing. If it times out, its outcome is not in doubt, and the caller may simply retry."""
 
 
-class StreamMethod(str, Generic[Request, Reply]):
+class StreamMethod(_Declaration, Generic[Request, Reply]):
     """The name of an RPC method that transfers a byte stream. Agents call it with `Servers.download` or
     `Servers.upload`.
 

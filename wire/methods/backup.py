@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from typing import Any, NotRequired, TypedDict
 
+from rostra.wire.locality import Locality
 from rostra.wire.methods import Done, Method, NoArguments, ReadMethod, StreamMethod
 
 SaveRequest = TypedDict("SaveRequest", {"mode": str})
@@ -25,7 +26,10 @@ SNAPSHOT_PREVIEW = StreamMethod[RestoreRequest, RestorePreview]("snapshot.previe
 RecoveryKeyStatus = TypedDict("RecoveryKeyStatus", {"cluster_id": str, "id": str, "created_ms": int})
 NewRecoveryKey = TypedDict("NewRecoveryKey", {"public_key": bytes, "replaces": str})
 RECOVERY_KEY_STATUS = ReadMethod[NoArguments, RecoveryKeyStatus]("recovery-key.status")
-RECOVERY_KEY_SET = Method[NewRecoveryKey, RecoveryKeyStatus]("recovery-key.set")
+#: It is local, because without ACLs any client could otherwise obtain the keys of both CAs.
+RECOVERY_KEY_SET = Method[NewRecoveryKey, RecoveryKeyStatus](
+    "recovery-key.set", Locality("a recovery key can only be created on a server's host: run the command there")
+)
 
 AuditQuery = TypedDict(
     "AuditQuery",

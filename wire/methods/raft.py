@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import NotRequired, TypedDict
 
+from rostra.wire.locality import Locality
 from rostra.wire.methods import Done, Method, NoArguments, ReadMethod
 
 RaftServer = TypedDict("RaftServer", {"id": str, "name": str, "address": str, "suffrage": str})
@@ -41,7 +42,15 @@ RAFT_WAITING = ReadMethod[NoArguments, Sequence[WaitingServer]]("raft.waiting")
 
 #: Names a server by "id", "name" or "address". An empty value is ignored.
 ServerSelector = Mapping[str, str]
-RAFT_ADD_PEER = Method[ServerSelector, RaftServer]("raft.add-peer")
+#: A server gets every secret of the cluster, so a client must not be able to promote itself.
+RAFT_ADD_PEER = Method[ServerSelector, RaftServer](
+    "raft.add-peer",
+    Locality(
+        "a server can only be admitted from a server's host, but the request came from {node}, a client:"
+        " run it on a server's host, or with -http-addr of the agent there",
+        is_forwarded=True,
+    ),
+)
 RAFT_REMOVE_PEER = Method[ServerSelector, RaftServer]("raft.remove-peer")
 #: Transfer leadership to the selected server, or to any other. Returns the new leader.
 RAFT_TRANSFER_LEADER = Method[ServerSelector, RaftServer]("raft.transfer-leader")

@@ -205,7 +205,6 @@ class Linking:
         return await self._establish(args["token"], is_automatic=False)
 
     async def establish_configured(self, peer: Peer, args: GivenLinkToken, caller: Caller | None) -> LinkAttempt:
-        _check_own_agent(peer)
         return await self._establish(args["token"], is_automatic=True)
 
     async def _establish(self, text: str, *, is_automatic: bool) -> LinkAttempt:
@@ -273,7 +272,6 @@ class Linking:
         return await self._join(args, is_automatic=False)
 
     async def join_configured(self, peer: Peer, args: WanAddress, caller: Caller | None) -> LinkAttempt:
-        _check_own_agent(peer)
         return await self._join(args, is_automatic=True)
 
     async def _join(self, args: WanAddress, *, is_automatic: bool) -> LinkAttempt:
@@ -462,11 +460,6 @@ async def admit_link(node: ServerNode, command: AdmitLink) -> str:
     elif state != REMOVED and not row.create_index:
         log.info("added a link", datacenter=row.name, by=command.introducer or command.made_by)
     return state
-
-
-def _check_own_agent(peer: Peer) -> None:
-    if not peer.local:
-        raise Denied("Permission denied: only the agent of this server links by its configuration")
 
 
 def _address(host: object, port: object) -> tuple[str, int]:

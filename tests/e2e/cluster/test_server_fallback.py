@@ -10,6 +10,8 @@ from tests.support.processes import ROSTRA, Cluster, Processes, eventually, send
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
+AUTOPILOT = "/v1/operator/autopilot/configuration"
+
 
 def test_agent_uses_another_server_until_its_own_is_back(processes: Processes) -> None:
     cluster = Cluster(processes, ["s1", "s2", "s3"])
@@ -36,6 +38,10 @@ def test_agent_uses_another_server_until_its_own_is_back(processes: Processes) -
         assert stats()["core"]["state"] == "away"
         eventually("it reports no other server's Raft state as its own", lambda: "raft" not in stats(), 20)
 
+        assert agent.api.put(AUTOPILOT, {"AutoAdmitServers": False}).status == 200
+
         server = processes.start(server_command)
+        admitting = agent.api.put(AUTOPILOT, {"AutoAdmitServers": True}, timeout_s=60)
+        assert admitting.status == 200 or "needs this host's server process" in admitting.text
         eventually("the agent has returned", lambda: "raft" in stats(), 30)
         assert agent.api.keys("key") == {"key": stop_signal.name}

@@ -1,0 +1,26 @@
+"""Declares that an RPC method or a command is meant for the server on the calling agent's own host."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from rostra.wire.errors import Denied
+
+
+@dataclass(frozen=True, slots=True)
+class Locality:
+    """A server's agent sends such a request only to its own server process, and never to a fallback server."""
+
+    #: The error for a caller on another host; `{node}` is its name. If empty, client agents may send the request too.
+    refusal: str = ""
+    #: Selects the local requests by their arguments.
+    applies_to: Callable[[Any], object] = lambda args: True
+    #: True if another server may forward the request.
+    is_forwarded: bool = False
+
+    def check_remote(self, args: object, node: str, role: str) -> None:
+        """Raise Denied if a server must not accept this request from `node`, which is on another host."""
+        if self.refusal and self.applies_to(args) and not (self.is_forwarded and role == "server"):
+            raise Denied(self.refusal.format(node=node))
