@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from rostra.agent.api_differences import ApiDifferences
 from rostra.agent.cluster.authorizers import Known
 from rostra.agent.cluster.datacenters import Datacenters, Site
+from rostra.agent.cluster.known_locks import KnownLocks
 from rostra.agent.cluster.remote_policy import RemotePolicy
 from rostra.agent.cluster.token_watches import TokenWatches
 from rostra.agent.cluster.tokens import Tokens
@@ -95,6 +96,7 @@ class Agent:
     authorize: Callable[[Caller], Awaitable[Known]] | None = None
     #: Returns the seconds since the agent last heard from a server that had a leader.
     without_leader_s: Callable[[], float] = field(default=lambda: 0.0)
+    known_locks: KnownLocks = field(default_factory=KnownLocks)
     fast_path: FastPath = field(default_factory=FastPath)
     front: FrontHooks = field(default_factory=FrontHooks)
     api_differences: ApiDifferences = field(default_factory=ApiDifferences)

@@ -41,15 +41,21 @@ async def read(request: Request, agent: Agent) -> Response:
     if query.has("keys"):
         separator = query.get("separator")
         view = _names(len(prefix) if separator else 0, separator).all
-        return await request.reads.answer(KeyNames(prefix, separator), view, missing="" if prefix else None)
+        names = KeyNames(prefix, separator)
+        request.key_read = agent.results, names
+        return await request.reads.answer(names, view, missing="" if prefix else None)
     if query.has("recurse"):
-        return await request.reads.answer(ListKeys(prefix), _ROWS, missing="")
+        tree = ListKeys(prefix)
+        request.key_read = agent.results, tree
+        return await request.reads.answer(tree, _ROWS, missing="")
     key = request.require("key", "Missing key name")
     if query.has("why"):
         return await why(request, agent, key)
+    one_key = GetKey(key)
+    request.key_read = agent.results, one_key
     if query.has("raw"):
-        return await request.reads.answer(GetKey(key), _RAW, missing="", headers=_RAW_HEADERS)
-    return await request.reads.answer(GetKey(key), _ROWS, missing="")
+        return await request.reads.answer(one_key, _RAW, missing="", headers=_RAW_HEADERS)
+    return await request.reads.answer(one_key, _ROWS, missing="")
 
 
 async def put(request: Request, agent: Agent) -> Response:
@@ -69,6 +75,8 @@ async def put(request: Request, agent: Agent) -> Response:
         acquire=locking_session(query.get("acquire")) if query.has("acquire") else None,
         release=given_session(query.get("release")) if query.has("release") else None,
     )
+    if command.acquire or command.release:
+        agent.known_locks.note([command])
     return json_response(await write(agent.servers, command, request.caller))
 
 

@@ -6,6 +6,7 @@ server_lag.py       whether that server has older data than this agent has seen
 shared_barrier.py   read barriers from the memory of the server process on this host
 cache.py            the result cache: `entries.py` keeps what `read_batches.py` reads; `live.py` has the watches
 row_set.py          the rows of a result, and the response bodies that are rendered from them
+known_locks.py      whether a read of keys can concern a lock
 known_servers.py    the servers that this agent knows; `server_order.py` chooses among them
 join.py             the join port, 8301; `discovery.py` and `clouds.py` find servers
 first_join.py       retries a starting node's join, also at the hosts of `retry_join`

@@ -104,7 +104,7 @@ class HttpServer:
         self._refusals = RateLimited(log, REFUSED_EVERY_S)
         self.fast_reads = FastReads(agent.results, agent.metrics)
         # A retry on the fast path would wait for a leader.
-        self._lock_clients = LockClients(agent.without_leader_s, self.fast_reads.clear)
+        self._lock_clients = LockClients(agent.without_leader_s, self.fast_reads.clear, agent.known_locks)
         self._histograms: dict[str, Histogram] = {}
         self.fast_writes = FastWrites(agent.servers, self._refused, self._histogram("PUT /v1/kv/{key}"))
         agent.tokens.on_change.append(self._clear_fast_path)

@@ -3,6 +3,8 @@
 A holder keeps working for as long as its blocking query waits. But the servers fail an unreachable node after 4 s, and
 its locks are free after the default lock delay of 15 s. Within those 19 s, `consul lock` must get four errors, one a
 second, and then give its program 5 s to exit. So its retries must not wait for a leader either.
+
+A read of keys keeps waiting if its watch shows that it concerns no lock (`agent/cluster/known_locks.py`).
 """
 
 from __future__ import annotations
@@ -10,6 +12,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
+from rostra.agent.cluster.known_locks import KnownLocks
+from rostra.agent.cluster.live import Live
 from rostra.agent.http.routing import Request, Response, Route
 from rostra.runtime import systemd
 from rostra.wire.errors import NoLeader
@@ -18,6 +22,8 @@ from rostra.wire.errors import NoLeader
 NO_LEADER_S = 9.0
 #: The interval at which waiting requests are checked. It also paces a client that retries without a pause.
 CHECK_EVERY_S = 0.1
+#: The limit on watches that are examined in one step of the event loop.
+_WATCHES_PER_STEP = 16
 #: The servers fail a frozen agent after 9 s, so it has 5 s more than one that is cut off.
 FROZEN_S = 14.0
 #: A holder sends its next request within this time, which exceeds the longest blocking query.
@@ -38,10 +44,14 @@ def may_monitor_lock(request: Request, route: Route) -> bool:
 class LockClients:
     """The waiting requests that may monitor a lock. They share one timer, which calls `on_failure` if they fail."""
 
-    def __init__(self, without_leader_s: Callable[[], float], on_failure: Callable[[], None]) -> None:
+    def __init__(
+        self, without_leader_s: Callable[[], float], on_failure: Callable[[], None], locks: KnownLocks
+    ) -> None:
         self._without_leader_s = without_leader_s
         self._on_failure = on_failure
-        self._waiting: set[asyncio.Timeout] = set()
+        self._locks = locks
+        self._waiting: dict[asyncio.Timeout, Request] = {}
+        self._spared: dict[asyncio.Timeout, Request] = {}  # these concern no lock during this outage
         self._is_checking = False
 
     async def serve(self, request: Request, serving: Awaitable[Response]) -> Response:
@@ -53,25 +63,59 @@ class LockClients:
         interrupt = asyncio.timeout(None)
         try:
             async with interrupt:
-                self._waiting.add(interrupt)
+                self._waiting[interrupt] = request
                 return await serving
         except TimeoutError:
             if interrupt.expired():
                 raise NoLeader from None
             raise
         finally:
-            self._waiting.discard(interrupt)
+            self._waiting.pop(interrupt, None)
+            self._spared.pop(interrupt, None)
             del interrupt  # it refers to the task, whose exception refers to this frame
 
-    def _check_later(self) -> None:
+    def _check_later(self, delay_s: float = CHECK_EVERY_S) -> None:
         self._is_checking = True
-        asyncio.get_running_loop().call_later(CHECK_EVERY_S, self._check)
+        asyncio.get_running_loop().call_later(delay_s, self._check)
 
     def _check(self) -> None:
         self._is_checking = False
-        if self._without_leader_s() >= NO_LEADER_S:
-            while self._waiting:
-                self._waiting.pop().reschedule(0)
-            self._on_failure()
-        elif self._waiting:
+        is_outage = self._without_leader_s() >= NO_LEADER_S
+        if not is_outage:
+            self._waiting |= self._spared
+            self._spared.clear()
+        elif self._waiting or not self._spared:
+            self._fail_holders()
+        if is_outage and self._waiting:
+            self._check_later(0)
+        elif self._waiting or self._spared:
             self._check_later()
+
+    def _fail_holders(self) -> None:
+        verdicts: dict[Live[object], bool] = {}
+        while self._waiting and len(verdicts) < _WATCHES_PER_STEP:
+            interrupt, request = self._waiting.popitem()
+            if self._may_concern_lock(request, verdicts):
+                interrupt.reschedule(0)
+            else:
+                self._spared[interrupt] = request
+        self._on_failure()
+
+    def _may_concern_lock(self, request: Request, verdicts: dict[Live[object], bool]) -> bool:
+        if request.key_read is None:
+            return True
+        results, query = request.key_read
+        watch: Live[object] | None = results.live_if_ready(query, token=request.token)
+        if watch is None or _has_seen_more(request, watch):
+            return True
+        if watch not in verdicts:
+            verdicts[watch] = self._locks.may_concern(query, watch)
+        return verdicts[watch]
+
+
+def _has_seen_more(request: Request, watch: Live[object]) -> bool:
+    """Return whether the client has read a newer result than the watch has."""
+    try:
+        return int(request.query.get("index") or 0) > watch.index
+    except ValueError:
+        return True

@@ -26,6 +26,8 @@ from rostra.wire.caller import TRACE_CHARS_MAX, Caller
 from rostra.wire.errors import BadRequest
 
 if TYPE_CHECKING:
+    from rostra.agent.cluster.cache import Results
+    from rostra.agent.cluster.known_locks import KeyQuery
     from rostra.agent.context import Agent
     from rostra.agent.http.reads import Reads
 
@@ -267,6 +269,7 @@ class Request:
     revoked: str = ""  # what this write may have taken away, see revocations.py
     large_reads: Any = None  # the `LargeReads` in which it waits if its result is large
     connection: Any = None  # the `Connection` on which it arrived
+    key_read: tuple[Results, KeyQuery] | None = None  # what a read of keys depends on, see lock_clients.py
     reads: Reads = field(init=False)  # set while the handler runs
     _token: str | None = None
     _caller: Caller | None = None
