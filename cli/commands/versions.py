@@ -366,7 +366,7 @@ _ROLLBACK_FLAGS = (
     Flag("cas", "Refuse to undo a change that was made after this index. -preview prints it.", "whole"),
 )
 _PURGE_FLAGS = (
-    Flag("version", "Exact index at which the version was written.", "whole"),
+    Flag("version", "Index at which the version was written, or a ModifyIndex that it had.", "whole"),
     Flag("preview", "List the versions, and erase nothing.", "switch"),
     Flag("all", "Purge all earlier versions.", "switch"),
 )

@@ -15,7 +15,7 @@ QUERIES = Tables.queries
 EDGE_COMMANDS = tuple(command for command in COMMANDS if not getattr(command, "servers_only", False))
 #: By kind: the commands that are meant for the server on the sending agent's host.
 LOCALITIES: dict[str, Locality] = {
-    command.kind: command.locality for command in COMMANDS if hasattr(command, "locality")
+    vars(command)["kind"]: command.locality for command in COMMANDS if hasattr(command, "locality")
 }
 
 COMMAND_VOCABULARY = Vocabulary(COMMANDS)

@@ -16,6 +16,7 @@ from rostra.mesh.unapplied import never_applied, refusals
 from rostra.server.state.config_entry import checked, whole_entry_row
 from rostra.server.state.cursors import scan_prefix
 from rostra.server.state.history.commands import PurgeVersions
+from rostra.server.state.history.modify_indexes import rewritten_versions
 from rostra.server.state.history.objects import current_content, fields_of, versions_of
 from rostra.server.state.history.points import Point, version_at
 from rostra.server.state.history.selection import Selection
@@ -155,13 +156,18 @@ def plan_rollback(tables: Tables, selection: Selection, point: Point, can: Autho
 
 
 def describe_purge(tables: Tables, command: PurgeVersions, can: Authorizer) -> PurgeReport:
-    """List the versions that an exact purge erases, and the selected objects' other versions with the same values."""
+    """List the versions that a purge erases, and the selected objects' other versions with the same values."""
     exact = replace(command, is_exact=True)
     erased: list[VersionRow] = []
     kept: list[VersionRow] = []
-    for versions in _readable_versions(tables, command, can):
+    readable = list(_readable_versions(tables, command, can))
+    names = (versions[0].name for versions in readable)
+    found = rewritten_versions(tables, command, names, command.version) if command.version else []
+    rewritten = {row.name: row.since_index for row in paced(found) if not row.is_purged}
+    for versions in readable:
         for row in paced(versions):
-            (erased if exact.erases(row) else kept).append(row)
+            is_selected = exact.erases(row) or rewritten.get(row.name) == row.since_index
+            (erased if is_selected else kept).append(row)
     values = {row.value for row in _paced_by_size(erased) if row.value}
     copies = [row for row in _paced_by_size(kept) if row.value in values]
     return PurgeReport(
@@ -170,6 +176,7 @@ def describe_purge(tables: Tables, command: PurgeVersions, can: Authorizer) -> P
         copy_count=len(copies),
         copies=_listed(command.of_kind, copies),
         needs_exact=any(map(command.erases, paced(kept))),
+        rewritten=list(rewritten.items()),
     )
 
 

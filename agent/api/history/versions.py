@@ -6,7 +6,7 @@ import re
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import astuple
+from dataclasses import astuple, replace
 from functools import wraps
 
 from rostra.agent.api.history import trees
@@ -14,7 +14,7 @@ from rostra.agent.api.history.objects import add_actors, read_history, read_reac
 from rostra.agent.api.history.rollback import check_jwt, roll_back
 from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError
-from rostra.agent.http.parameters import MODES, parameters
+from rostra.agent.http.parameters import MODES, add_warning, parameters
 from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.read_options import read_options
 from rostra.agent.http.routing import Handler, Request, Response, Route, json_response
@@ -34,6 +34,7 @@ from rostra.wire.errors import BadRequest, Conflict, Denied, RostraError
 from rostra.wire.methods.history import (
     HISTORY_CHECK_ROLLBACK,
     HISTORY_PREVIEW_PURGE,
+    PurgeReport,
     PurgeRequest,
     RollbackRequest,
     Version,
@@ -74,28 +75,40 @@ async def purge(request: Request, agent: Agent) -> Response:
     command = PurgeVersions(
         selection.of_kind, selection.name, selection.source, selection.is_prefix, number(request, "version")
     )
-    report: Json = {}
+    report = None
     with _unless_older_server():
         report = await _purge_report(request, agent, "default")
-    if report.get("Purged") != 0:
-        report["Purged"] = await agent.servers.write(command, caller=request.caller)
-    return json_response(report)
+    rewritten = report.get("rewritten", ()) if report else ()
+    commands = [replace(command, name=name, is_prefix=False, version=index) for name, index in rewritten]
+    if report is None or report["count"] > len(rewritten):
+        commands.append(command)
+    count = 0
+    for one in commands:
+        count += await agent.servers.write(one, caller=request.caller)
+    return await _purge_response(request, report, count)
 
 
 async def preview_purge(request: Request, agent: Agent) -> Response:
     """Lists the versions that a purge would erase, and the equal values that would remain."""
-    return json_response(await _purge_report(request, agent, read_options(request, agent).mode))
+    report = await _purge_report(request, agent, read_options(request, agent).mode)
+    return await _purge_response(request, report, report["count"])
 
 
-async def _purge_report(request: Request, agent: Agent, mode: str) -> Json:
+async def _purge_report(request: Request, agent: Agent, mode: str) -> PurgeReport:
     asked = PurgeRequest(selection=astuple(_selection(request, agent)), version=number(request, "version"), mode=mode)
-    report = await agent.servers.call(HISTORY_PREVIEW_PURGE, asked, caller=request.caller, timeout_s=TIMEOUT_S)
-    return {
-        "Purged": report["count"],
-        "Versions": await _listed(report["versions"]),
-        "Remaining": report["copy_count"],
-        "Copies": await _listed(report["copies"]),
-    }
+    return await agent.servers.call(HISTORY_PREVIEW_PURGE, asked, caller=request.caller, timeout_s=TIMEOUT_S)
+
+
+async def _purge_response(request: Request, report: PurgeReport | None, count: int) -> Response:
+    body: Json = {"Purged": count}
+    if report is not None:
+        body["Versions"] = await _listed(report["versions"])
+        body["Remaining"] = report["copy_count"]
+        body["Copies"] = await _listed(report["copies"])
+    response = json_response(body)
+    if not count and (version := number(request, "version")) is not None:
+        add_warning(response, f"nothing is purged: index {version} selects no earlier version that still has a value")
+    return response
 
 
 async def _listed(versions: Sequence[Version]) -> list[Json]:

@@ -7,6 +7,7 @@ from itertools import islice
 from typing import Annotated, ClassVar
 
 from rostra.acl.authorizer import Authorizer
+from rostra.server.state.history.modify_indexes import rewritten_versions
 from rostra.server.state.history.selection import Selection
 from rostra.server.state.history.versions import (
     ALWAYS_RECORDED,
@@ -161,7 +162,14 @@ class PurgeVersions(Selection):
         return self.may_write(can)
 
     def before_log(self, leader: Leader) -> PurgeVersions:
-        return replace(self, is_exact=True) if leader.tables.level >= UNDO_LEVEL else self
+        """Make the purge exact. Older agents may name a key's version by any ModifyIndex that it had."""
+        if leader.tables.level < UNDO_LEVEL:
+            return self
+        version = self.version
+        if version is not None and self.of_kind == KV and not self.is_prefix:
+            for row in rewritten_versions(leader.tables, self, [self.name], version):
+                version = row.since_index
+        return replace(self, version=version, is_exact=True)
 
     def erases(self, row: VersionRow) -> bool:
         if row.value is None or row.is_purged or not row.until_index:

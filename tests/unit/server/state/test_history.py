@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -20,6 +21,7 @@ from rostra.server.state.history.commands import (
     PurgeVersions,
     SetHistoryLimits,
 )
+from rostra.server.state.history.modify_indexes import rewritten_versions
 from rostra.server.state.history.points import Point, check_gaps, check_reach
 from rostra.server.state.history.queries import Reach, TreeAt, Versions
 from rostra.server.state.history.restoring import GAPS_MAX
@@ -227,3 +229,26 @@ def test_conditional_write_of_an_intention_is_refused_after_a_change(log: Log, w
         with pytest.raises(Conflict, match="changed meanwhile"):
             log.do(outdated)
     assert log.do(replace(delete, cas=index))
+
+
+def test_leader_finds_the_version_of_a_key_that_is_older_than_its_history(log: Log) -> None:
+    log.do(SetKey("a", b"leaked"))
+    modify_index = log.store.index
+    log.do(EnableHistory(""))
+    log.do(SetKey("a", b"current"))
+    leader = SimpleNamespace(tables=log.store.tables)
+    assert log.do(PurgeVersions(KV, "a", version=modify_index - 1).before_log(leader)) == 0
+    assert log.do(PurgeVersions(KV, "a", version=modify_index).before_log(leader)) == 1
+
+
+def test_index_of_a_rewrite_selects_the_version_of_a_policy(log: Log) -> None:
+    log.do(BeginAcls("00"))
+    log.do(BeginHistory())
+    log.do(SetPolicy("p", {"name": "old"}))
+    written = log.store.index
+    log.do(SetKey("a", b""))
+    log.do(SetPolicy("p", {"name": "old"}, exists=True))
+    log.do(SetPolicy("p", {"name": "new"}, exists=True))
+    selection = PurgeVersions(POLICY, "p")
+    assert rewritten_versions(log.store.tables, selection, ["p"], written + 1) == []
+    assert rewritten_versions(log.store.tables, selection, ["p"], written + 2)[0].since_index == written
