@@ -26,7 +26,7 @@ from rostra.runtime.log import RateLimited, get
 from rostra.runtime.metrics import Metrics
 from rostra.runtime.tasks import wait_at_most
 from rostra.runtime.tls.contexts import explain
-from rostra.server.state.commands import LOCALITIES
+from rostra.server.state.commands import OWN_SERVER_COMMANDS
 from rostra.server.state.protocols import Query
 from rostra.server.state.required_level import NEEDS
 from rostra.server.state.rows import WireRow
@@ -40,8 +40,8 @@ from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraErr
 from rostra.wire.fetch import FETCH_LEVEL
 from rostra.wire.frames import ANSWER_FRAME_BYTES_MAX
 from rostra.wire.jitter import KEEPALIVE_NODES_MIN, patience_s, respite_s, spread_s
-from rostra.wire.locality import Locality
 from rostra.wire.outcome import Outcome
+from rostra.wire.own_server import OwnServer
 from rostra.wire.progress import next_chunk
 from rostra.wire.reasons import Reason
 from rostra.wire.rpc import END, HIDES, Lost, RpcClient, check_hello, hello
@@ -188,7 +188,7 @@ class ServerLink(ServerRequests):
 
     def begin_write(self, kind: str, args: Mapping[str, object], caller: Caller, outcome: Outcome) -> bool:
         client = self._client
-        if client is None or not client.open or kind in NEEDS or kind in LOCALITIES:
+        if client is None or not client.open or kind in NEEDS or kind in OWN_SERVER_COMMANDS:
             return False
         self._sequence += 1
         if self.trace_write is not None:
@@ -600,8 +600,8 @@ class ServerLink(ServerRequests):
 
 def _is_local(kind: str, args: object) -> bool:
     """Return whether a method or command is meant for this host's server. A query has no `args` here, and never is."""
-    locality: Locality | None = getattr(kind, "locality", LOCALITIES.get(kind))
-    return locality is not None and args is not None and bool(locality.applies_to(args))
+    own_server: OwnServer | None = getattr(kind, "own_server", OWN_SERVER_COMMANDS.get(kind))
+    return own_server is not None and args is not None and bool(own_server.applies_to(args))
 
 
 @dataclass(slots=True)

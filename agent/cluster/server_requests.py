@@ -16,7 +16,7 @@ from typing import Any, TypeVar, cast
 
 from rostra.agent.cluster.interface import Barrier, Delta, Mode, R, Result
 from rostra.agent.cluster.server_lag import ServerLag
-from rostra.server.state.commands import LOCALITIES
+from rostra.server.state.commands import OWN_SERVER_COMMANDS
 from rostra.server.state.protocols import Command, Query
 from rostra.server.state.required_level import NEEDS
 from rostra.wire.caller import ANONYMOUS, Caller
@@ -68,7 +68,7 @@ class ServerRequests:
         raise NotImplementedError
 
     async def _connected_to_serve(self, kind: str, args: object, deadline: float) -> RpcClient:
-        """Do the same as `connected_by`, but wait for a server that can serve this request: see `Locality`."""
+        """Do the same as `connected_by`, but wait for a server that can serve this request: see `OwnServer`."""
         return await self.connected_by(deadline)
 
     async def _connected_for(
@@ -130,7 +130,7 @@ class ServerRequests:
             while True:
                 try:
                     client = self._client
-                    if client is None or not client.open or kind in LOCALITIES:
+                    if client is None or not client.open or kind in OWN_SERVER_COMMANDS:
                         client = await self._connected_to_serve(kind, args, deadline)
                     if kind in NEEDS and (needed := NEEDS.level(kind, args)) > max(client.level, FIRST_LEVEL):
                         name = self.server_hello.get("name", "")

@@ -27,7 +27,7 @@ from rostra.server.rpc.method import MethodHandler, by_node_key
 from rostra.server.rpc.outcomes import AgentWrite, Proposed, settle, unforeseen
 from rostra.server.rpc.returning_agents import ReturningAgents
 from rostra.server.state.acl import PERMISSIONS_KEY, TOKENS_LISTED_KEY, SetPolicy, last_expiry_ms, token_hash
-from rostra.server.state.commands import COMMAND_VOCABULARY, EDGE_VOCABULARY, LOCALITIES, QUERY_VOCABULARY
+from rostra.server.state.commands import COMMAND_VOCABULARY, EDGE_VOCABULARY, OWN_SERVER_COMMANDS, QUERY_VOCABULARY
 from rostra.server.state.isolation import PartlyApplied
 from rostra.server.state.primary_owned import OWNED_KINDS
 from rostra.server.state.protocols import Query
@@ -219,8 +219,8 @@ class Dispatcher:
         elif served.request_bytes > NAME_CHARS_MAX or kind not in _FLAT_KINDS:
             # The leader checks the size of a policy, and names that limit.
             check_arguments(args, text_chars_max=RPC_FRAME_BYTES_MAX if kind == SetPolicy.kind else TEXT_CHARS_MAX)
-            if kind in LOCALITIES and not served.peer.local:
-                LOCALITIES[kind].check_remote(args, served.peer.name, served.peer.role)
+            if kind in OWN_SERVER_COMMANDS and not served.peer.local:
+                OWN_SERVER_COMMANDS[kind].check_remote(args, served.peer.name, served.peer.role)
 
     def submit_write(
         self, served: Served, request_id: int, origin: Origin, kind: str, args: dict[str, object], caller: Caller
@@ -429,8 +429,8 @@ class Dispatcher:
                 # That method checks its token itself. Each new token calls it, and would fill the cache of authorizers.
                 if kind != ACL_TOKEN or not self._node.store.cluster_id:
                     await self._authorize_method(handler, args, caller)
-                if handler.locality is not None and not peer.local:
-                    handler.locality.check_remote(args, peer.name, peer.role)
+                if handler.own_server is not None and not peer.local:
+                    handler.own_server.check_remote(args, peer.name, peer.role)
                 # A handler that has written cannot be run again, so it waits for large commands instead.
                 return await resume_between_commands(
                     self._node.watches,
@@ -480,7 +480,7 @@ def _answers(served: Served, request_id: int) -> tuple[Callable[[object], None],
 
 _EDGE_KINDS = frozenset(EDGE_VOCABULARY)
 #: Commands without nested fields. If one decodes and came in a small frame, it needs no further size check.
-_FLAT_KINDS = frozenset(kind for kind in EDGE_VOCABULARY if EDGE_VOCABULARY.is_flat(kind)) - LOCALITIES.keys()
+_FLAT_KINDS = frozenset(kind for kind in EDGE_VOCABULARY if EDGE_VOCABULARY.is_flat(kind)) - OWN_SERVER_COMMANDS.keys()
 
 
 def _query(served: Served, kind: str, args: dict[str, object]) -> Query[object]:

@@ -13,8 +13,8 @@ from rostra.server.rpc.arguments import Peer
 from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest
-from rostra.wire.locality import Locality
 from rostra.wire.methods import Method, Reply, Request, StreamMethod
+from rostra.wire.own_server import OwnServer
 from rostra.wire.rpc import ServedBytes
 
 #: A request as it arrived, not yet validated.
@@ -29,7 +29,7 @@ class MethodHandler:
     run: Callable[..., Awaitable[object]]
     may: Authorize
     streams: bool = False
-    locality: Locality | None = None
+    own_server: OwnServer | None = None
 
 
 def handle(
@@ -39,7 +39,7 @@ def handle(
 
     mypy checks the signature of `run` against the method's declaration.
     """
-    return method, MethodHandler(run, may, locality=method.locality)
+    return method, MethodHandler(run, may, own_server=method.own_server)
 
 
 def handle_stream(
@@ -48,7 +48,7 @@ def handle_stream(
     may: Authorize,
 ) -> tuple[str, MethodHandler]:
     """Return an entry for `method_table` whose handler also gets a byte stream."""
-    return method, MethodHandler(run, may, streams=True, locality=method.locality)
+    return method, MethodHandler(run, may, streams=True, own_server=method.own_server)
 
 
 def method_table(*entries: tuple[str, MethodHandler]) -> dict[str, MethodHandler]:

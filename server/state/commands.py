@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from rostra.server.state.tables import Tables
 from rostra.wire.codec import Vocabulary
-from rostra.wire.locality import Locality
+from rostra.wire.own_server import OwnServer
 
 COMMANDS = Tables.commands
 QUERIES = Tables.queries
 EDGE_COMMANDS = tuple(command for command in COMMANDS if not getattr(command, "servers_only", False))
 #: By kind: the commands that are meant for the server on the sending agent's host.
-LOCALITIES: dict[str, Locality] = {
-    vars(command)["kind"]: command.locality for command in COMMANDS if hasattr(command, "locality")
+OWN_SERVER_COMMANDS: dict[str, OwnServer] = {
+    vars(command)["kind"]: command.own_server for command in COMMANDS if hasattr(command, "own_server")
 }
 
 COMMAND_VOCABULARY = Vocabulary(COMMANDS)

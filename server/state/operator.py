@@ -12,7 +12,7 @@ from rostra.server.state.resource import Resource, Table
 from rostra.server.state.rows import AutopilotRow
 from rostra.server.state.transaction import OperatorCommand, OperatorQuery, Tx, UnfilteredQuery, View
 from rostra.wire.errors import BadRequest
-from rostra.wire.locality import Locality
+from rostra.wire.own_server import OwnServer
 
 #: The upper limit of times: a day.
 MILLISECONDS_MAX = 86_400_000
@@ -33,7 +33,7 @@ class SetAutopilot(OperatorCommand):
 
     kind: ClassVar[str] = "operator.autopilot"
     #: A server gets every secret of the cluster, so a client must not be able to promote itself.
-    locality: ClassVar[Locality] = Locality(
+    own_server: ClassVar[OwnServer] = OwnServer(
         "AutoAdmitServers can only be set from a server's host: run the command there",
         lambda args: args.get("auto_admit_servers"),
     )

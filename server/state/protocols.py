@@ -21,7 +21,7 @@ class Command(Protocol[Result_co]):
     """A write to the replicated state.
 
     It may also have a `before_log` method, which the leader calls before appending it to the Raft log: see `Leader`.
-    A class variable `locality` restricts it to a server's own host: see `wire/locality.py`.
+    A class variable `own_server` restricts it to a server's own host: see `wire/own_server.py`.
     """
 
     kind: ClassVar[str]

@@ -30,7 +30,7 @@ ALLOWED = {
         "wire.frames",
         "wire.codec",
         "wire.feature_level",
-        "wire.locality",
+        "wire.own_server",
         "wire.reasons",
         "wire.durations",
     ),

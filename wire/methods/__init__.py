@@ -13,7 +13,7 @@ from asyncio import Future
 from collections.abc import Callable
 from typing import Generic, Never, Self, TypeAlias, TypedDict, TypeVar
 
-from rostra.wire.locality import Locality
+from rostra.wire.own_server import OwnServer
 from rostra.wire.rpc import RpcClient
 
 Request = TypeVar("Request")
@@ -30,13 +30,13 @@ RowFields = tuple[object, ...]
 
 
 class _Declaration(str):
-    """A method's wire name, and its locality if it is meant for the server on the caller's host."""
+    """A method's wire name. `own_server` is set if it is meant for the server on the caller's host."""
 
-    locality: Locality | None
+    own_server: OwnServer | None
 
-    def __new__(cls, name: str, locality: Locality | None = None) -> Self:
+    def __new__(cls, name: str, own_server: OwnServer | None = None) -> Self:
         method = super().__new__(cls, name)
-        method.locality = locality
+        method.own_server = own_server
         return method
 
 

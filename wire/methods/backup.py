@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from typing import Any, NotRequired, TypedDict
 
-from rostra.wire.locality import Locality
 from rostra.wire.methods import Done, Method, NoArguments, ReadMethod, StreamMethod
+from rostra.wire.own_server import OwnServer
 
 SaveRequest = TypedDict("SaveRequest", {"mode": str})
 #: Stream a packed map of metadata, and then a dump of the state at one index.
@@ -28,7 +28,7 @@ NewRecoveryKey = TypedDict("NewRecoveryKey", {"public_key": bytes, "replaces": s
 RECOVERY_KEY_STATUS = ReadMethod[NoArguments, RecoveryKeyStatus]("recovery-key.status")
 #: It is local, because without ACLs any client could otherwise obtain the keys of both CAs.
 RECOVERY_KEY_SET = Method[NewRecoveryKey, RecoveryKeyStatus](
-    "recovery-key.set", Locality("a recovery key can only be created on a server's host: run the command there")
+    "recovery-key.set", OwnServer("a recovery key can only be created on a server's host: run the command there")
 )
 
 AuditQuery = TypedDict(

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Literal, TypedDict
 
-from rostra.wire.locality import Locality
 from rostra.wire.methods import Done, Method
+from rostra.wire.own_server import OwnServer
 
 
 class LinkTokenRequest(TypedDict):
@@ -68,7 +68,7 @@ LINK_ESTABLISH = Method[GivenLinkToken, LinkAttempt]("link.establish")
 LINK_JOIN = Method[WanAddress, LinkAttempt]("link.join")
 LINK_ACCEPT = Method[LinkName, Done]("link.accept")
 LINK_REMOVE = Method[LinkRemoval, RemovalEffects | Done]("link.remove")  # `Done` before feature level 6
-_CONFIGURED = Locality("Permission denied: only the agent of this server links by its configuration")
+_CONFIGURED = OwnServer("Permission denied: only the agent of this server links by its configuration")
 #: For `link_token` and `retry_join_wan`. Only the agent on the server's host may call these, and it needs no ACL token.
 LINK_ESTABLISH_CONFIGURED = Method[GivenLinkToken, LinkAttempt]("link.establish-configured", _CONFIGURED)
 LINK_JOIN_CONFIGURED = Method[WanAddress, LinkAttempt]("link.join-configured", _CONFIGURED)

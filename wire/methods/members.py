@@ -4,9 +4,9 @@ from collections.abc import Mapping, Sequence
 from typing import NotRequired, Required, TypedDict
 
 from rostra.wire.clones import Instance
-from rostra.wire.locality import Locality
 from rostra.wire.methods import Done, Method, NoArguments, ReadMethod, StreamMethod
 from rostra.wire.methods.ca import NodeCertificate
+from rostra.wire.own_server import OwnServer
 
 #: The node that a request is about. Agents send neither key: their server adds both when it forwards the request.
 CallingNode = TypedDict("CallingNode", {"name": str, "key_hash": str}, total=False)
@@ -61,7 +61,7 @@ COORDINATE_UPDATE = Method[NodeCoordinate, bool]("coordinate.update")
 
 JoinAddresses = TypedDict("JoinAddresses", {"addresses": Sequence[str]})
 #: Pass the servers' "host:port" that the local agent has found. Returns whether the server still looks for others.
-JOIN_FOUND = Method[JoinAddresses, bool]("join.found", Locality("only this host's agent may set join addresses"))
+JOIN_FOUND = Method[JoinAddresses, bool]("join.found", OwnServer("only this host's agent may set join addresses"))
 
 JoinTokenRequest = TypedDict("JoinTokenRequest", {"role": str, "node": str, "uses": int, "ttl_ms": int})
 NewJoinToken = TypedDict("NewJoinToken", {"id": str, "token": str, "expires_ms": int})
@@ -69,7 +69,7 @@ NewJoinToken = TypedDict("NewJoinToken", {"id": str, "token": str, "expires_ms":
 #: A server gets every secret of the cluster, so a client must not be able to promote itself.
 JOIN_TOKEN_CREATE = Method[JoinTokenRequest, NewJoinToken](
     "join-token.create",
-    Locality(
+    OwnServer(
         "a join token for servers is made on the host of a server: run the command there",
         lambda args: args.get("role") == "server",
         is_forwarded=True,

@@ -3,8 +3,8 @@
 from collections.abc import Mapping, Sequence
 from typing import NotRequired, TypedDict
 
-from rostra.wire.locality import Locality
 from rostra.wire.methods import Done, Method, NoArguments, ReadMethod
+from rostra.wire.own_server import OwnServer
 
 RaftServer = TypedDict("RaftServer", {"id": str, "name": str, "address": str, "suffrage": str})
 RemovedServer = TypedDict("RemovedServer", {"id": str, "name": str, "address": str, "ago_s": int})
@@ -45,7 +45,7 @@ ServerSelector = Mapping[str, str]
 #: A server gets every secret of the cluster, so a client must not be able to promote itself.
 RAFT_ADD_PEER = Method[ServerSelector, RaftServer](
     "raft.add-peer",
-    Locality(
+    OwnServer(
         "a server can only be admitted from a server's host, but the request came from {node}, a client:"
         " run it on a server's host, or with -http-addr of the agent there",
         is_forwarded=True,

@@ -3,16 +3,16 @@
 from collections.abc import Sequence
 from typing import NotRequired, TypedDict
 
-from rostra.wire.locality import Locality
 from rostra.wire.methods import Done, Method, NoArguments, ReadMethod, RowFields, StreamMethod
 from rostra.wire.methods.members import NodeName
+from rostra.wire.own_server import OwnServer
 
 PING = Method[NoArguments, Done]("ping")
 #: Return the time on the server's host, in milliseconds since 1970, even if that clock is known to be wrong.
 SERVER_TIME = ReadMethod[NoArguments, int]("status.time")
 #: Return the leader's "host:port", or "" if no leader is known. Rolling restarts poll these two to wait for a server.
-STATUS_LEADER = ReadMethod[NoArguments, str]("status.leader", Locality())
-STATUS_PEERS = ReadMethod[NoArguments, Sequence[str]]("status.peers", Locality())
+STATUS_LEADER = ReadMethod[NoArguments, str]("status.leader", OwnServer())
+STATUS_PEERS = ReadMethod[NoArguments, Sequence[str]]("status.peers", OwnServer())
 SiteDefaults = TypedDict("SiteDefaults", {"acl_enabled": bool, "intentions_allow": bool})
 #: Return the default policies of the server's datacenter, which agents of other datacenters cannot know.
 SITE_DEFAULTS = ReadMethod[NoArguments, SiteDefaults]("status.defaults")
@@ -30,7 +30,7 @@ class ListedServer(TypedDict):
 
 LIST_SERVERS = ReadMethod[NoArguments, Sequence[ListedServer]]("servers")
 #: Return the nested maps of numbers that `server/methods/metrics.py` builds.
-SERVER_METRICS = ReadMethod[NoArguments, dict[str, object]]("server.metrics", Locality())
+SERVER_METRICS = ReadMethod[NoArguments, dict[str, object]]("server.metrics", OwnServer())
 ConditionsRequest = TypedDict("ConditionsRequest", {"own": NotRequired[bool], "tokens": NotRequired[bool]})
 #: Return the conditions (`runtime/conditions.py`) by server name: of all that respond or, if `own`, of the called one.
 #: With `tokens`, which needs acl:read, those of HEAVY_CLIENT_PART name the client's token.
@@ -44,14 +44,14 @@ LogSettings = TypedDict("LogSettings", {"level": str, "as_json": bool})
 LogLevel = TypedDict("LogLevel", {"level": str})
 #: Change, or follow, the process log of the server on the calling agent's host.
 LOG_CONFIGURE = Method[LogSettings, Done](
-    "log.configure", Locality("only this host's agent may configure the server's logging")
+    "log.configure", OwnServer("only this host's agent may configure the server's logging")
 )
 SERVER_LOG = StreamMethod[LogSettings, None](
-    "server.log", Locality("only the agent on a server's host may read its process log")
+    "server.log", OwnServer("only the agent on a server's host may read its process log")
 )
 #: Follow the local server's spans as JSON lines, and its process log too unless `level` is "".
 SERVER_TELEMETRY = StreamMethod[LogLevel, None](
-    "server.telemetry", Locality("only the agent on a server's host may read its telemetry")
+    "server.telemetry", OwnServer("only the agent on a server's host may read its telemetry")
 )
 
 SummaryRequest = TypedDict("SummaryRequest", {"totals": NotRequired[bool], "details": NotRequired[bool]})

@@ -26,7 +26,7 @@ def rewritten_versions(tables: Tables, selection: Selection, names: Iterable[str
         versions = list(tables.versions[kind].of_name.get(name, ()))
         is_listed |= any(index in (row.since_index, row.until_index) for row in paced(versions))
         row = next((row for row in versions if index < row.until_index and row.value is not None), None)
-        if row is None or index == row.since_index or index < 1:
+        if row is None or index == row.since_index or index <= 1:  # the first index is the cluster's bootstrap
             continue
         if index < row.since_index:
             if kind == KV and not selection.is_tree and _may_predate(tables, row, index):

@@ -10,7 +10,7 @@ from rostra.wire.errors import Denied
 
 
 @dataclass(frozen=True, slots=True)
-class Locality:
+class OwnServer:
     """A server's agent sends such a request only to its own server process, and never to a fallback server."""
 
     #: The error for a caller on another host; `{node}` is its name. If empty, client agents may send the request too.
