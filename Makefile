@@ -168,10 +168,9 @@ release: build-venv  ## Build all of these, the wheel, the sdist and checksums f
 
 # The prerequisites of all goals are checked together, before anything is installed.
 needed_by = $(if $(filter $(1),$(or $(MAKECMDGOALS),demo)),$(2))
-PROGRAMS := $(call needed_by,demo test test-slow test-all,dig envoy)
-PROGRAMS += $(call needed_by,test test-slow test-all unit,openssl)
-PROGRAMS += $(call needed_by,fuzz-dns test-combinations,dig)
-PROGRAMS += $(call needed_by,test-slow test-all,curl)
+PROGRAMS := $(call needed_by,demo test test-slow test-all,envoy)
+PROGRAMS += $(call needed_by,test-combinations,dig)
+PROGRAMS += $(call needed_by,test-slow test-all,curl dig openssl)
 PROGRAMS += $(call needed_by,deb envoy-deb release,dpkg-deb)
 PROGRAMS += $(call needed_by,release,git)
 PROGRAMS += $(call needed_by,check-workflows,actionlint)

@@ -39,13 +39,13 @@ from demo_stage import (
     answer,
     api,
     check,
-    dig,
     eventually,
     get,
     http_request,
     ok,
     paint,
     present_step,
+    resolve,
     rostra,
     run,
     show,
@@ -251,12 +251,12 @@ class Demo:
 
     def dns_finds_them(self) -> None:
         step("5. DNS resolves the services on every host")
-        found = dig("api.service.consul", at="c2")
+        found = resolve("api.service.consul", at="c2")
         check(found == ["127.0.10.4", "127.0.10.5"], f"A records of api: {found}")
-        found = dig("_api._tcp.service.consul", "SRV", at="s3")
+        found = resolve("_api._tcp.service.consul", "SRV", at="s3")
         expected = ["1 1 9001 c1.node.dc1.consul.", "1 1 9001 c2.node.dc1.consul."]
         check(found == expected, f"SRV records of api: {found}")
-        found = dig("v2.api.service.consul", at="c1")
+        found = resolve("v2.api.service.consul", at="c1")
         check(found == ["127.0.10.5"], f"A records of api with the tag v2: {found}")
         ok("the A, SRV and tag lookups are correct")
 
@@ -280,14 +280,14 @@ class Demo:
         show("kill api-2")
         self.processes.stop("api-2")
         _, took = eventually(
-            "api-2 gone from DNS", lambda: dig("api.service.consul", at="s1", quiet=True) == ["127.0.10.4"]
+            "api-2 gone from DNS", lambda: resolve("api.service.consul", at="s1", quiet=True) == ["127.0.10.4"]
         )
-        dig("api.service.consul", at="s1")
+        resolve("api.service.consul", at="s1")
         ok(f"removed {took:.1f} s after it stopped; its check runs every second")
         eventually("web reaches only api-1", lambda: {self.call() for _ in range(5)} == {"api-1"})
         ok("web continues with api-1")
         self.start_application("api-2")
-        _, took = eventually("api-2 back", lambda: len(dig("api.service.consul", at="s1", quiet=True)) == 2)
+        _, took = eventually("api-2 back", lambda: len(resolve("api.service.consul", at="s1", quiet=True)) == 2)
         eventually("responses from both api instances", self.both_seen)
         ok(f"after a restart, it is back in DNS within {took:.1f} s")
 
@@ -342,7 +342,7 @@ class Demo:
         check(self.name_of(leader) != self.victim, f"{self.victim} was killed but is still the leader")
         self.check_keys("c1", "")
         self.check_keys(at, "&stale")
-        found = dig("api.service.consul", at="c2")
+        found = resolve("api.service.consul", at="c2")
         check(len(found) == 2, f"A records of api: {found}")
         check(self.both_seen(), "web does not reach both api instances")
         kept = len(self.acknowledged)
@@ -373,7 +373,7 @@ class Demo:
         self.start_agent(REMOTE, "-server", "-bootstrap", config=config.name, joins=())
         _, took = eventually("dc1 finds db in dc2", lambda: api("c1", "/health/service/db?passing&dc=dc2"))
         rostra("link", "list", at="s1")
-        found = dig("db.service.dc2.consul", at="c1")
+        found = resolve("db.service.dc2.consul", at="c1")
         check(found == [HOSTS[REMOTE]], f"A records of db in dc2: {found}")
         found, _ = eventually("dc2 resolves api in dc1", lambda: api(REMOTE, "/health/service/api?dc=dc1"))
         check(len(found) == 2, f"dc2 sees {len(found)} instances of api in dc1")
@@ -391,7 +391,7 @@ class Demo:
         _, took = eventually("web reaches both api instances", self.both_seen)
         show(f"GET http://{HOSTS['c1']}:9090/call")
         answer(get(f"http://{HOSTS['c1']}:9090/call")[1])
-        found = dig("api.service.consul", at="c2")
+        found = resolve("api.service.consul", at="c2")
         check(len(found) == 2, f"A records of api: {found}")
         hours = api("c1", "/agent/offline")["Mesh"]["RemainingSeconds"] // 3600
         ok(f"DNS and the mesh work {took:.1f} s after the restart, and can go on without servers for {hours} hours")
@@ -571,8 +571,6 @@ def check_prerequisites() -> None:
         raise Failure("the demo simulates six hosts on 127.0.10.1 to .6, which needs Linux")
     if not ROSTRA.exists():
         raise Failure(f"{ROSTRA} does not exist: run `make demo`, which installs it, or set ROSTRA_BIN")
-    if shutil.which("dig") is None:
-        raise Failure("`dig` is missing: install bind9-dnsutils (Debian) or bind-utils (Fedora)")
     if os.environ.get("ROSTRA_REQUIRE_ENVOY") and (why := unusable(find_envoy())):
         raise Failure(f"ROSTRA_REQUIRE_ENVOY is set, but {why}")
     wanted = [(host, port) for host in HOSTS.values() for port in (8300, 8301, 8500, 8600)]

@@ -13,6 +13,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
+from dnslib import DNSRecord
+
 ROSTRA = Path(os.environ.get("ROSTRA_BIN") or Path(sys.executable).with_name("rostra"))
 SERVERS = {"s1": "127.0.10.1", "s2": "127.0.10.2", "s3": "127.0.10.3"}
 CLIENTS = {"c1": "127.0.10.4", "c2": "127.0.10.5"}
@@ -93,10 +95,19 @@ def rostra(*arguments: str, at: str, expect: int | None = 0, quiet: bool = False
     return run([ROSTRA, *words], shlex.join(["rostra", *words]), expect=expect, quiet=quiet)
 
 
-def dig(*arguments: str, at: str, quiet: bool = False) -> list[str]:
-    words = ["dig", f"@{HOSTS[at]}", "-p", "8600", "+short", "+time=2", "+tries=1", *arguments]
-    output = run(words, shlex.join(words), expect=None, quiet=quiet)
-    return sorted(line for line in output.splitlines() if not line.startswith(";"))
+def resolve(name: str, record_type: str = "A", *, at: str, quiet: bool = False) -> list[str]:
+    """Query the DNS server of host `at`, and show the equivalent `dig` command. Return no records if it is silent."""
+    try:
+        response = DNSRecord.question(name, record_type).send(HOSTS[at], 8600, timeout=10)
+        records = sorted(str(record.rdata) for record in DNSRecord.parse(response).rr)
+        output = "\n".join(records)
+    except OSError as error:
+        records = []
+        output = f"no response: {error}"
+    if not quiet:
+        show(f"dig @{HOSTS[at]} -p 8600 +short {name} {record_type}")
+        answer(output)
+    return records
 
 
 def http_request(

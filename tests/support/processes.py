@@ -28,6 +28,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
+from tests.support import dns_client
 from tests.support.waiting import PATIENCE
 
 T = TypeVar("T")
@@ -429,7 +430,7 @@ class Agent:
         return done.out
 
     def dig(self, *question: str, tcp: bool = False) -> list[str]:
-        return dig_short(self.host, self.ports.dns, *question, tcp=tcp)
+        return dns_client.records(self.host, self.ports.dns, *question, tcp=tcp)
 
     def answers(self) -> bool:
         """Return whether the agent knows a leader. Raises AssertionError if the process has exited."""

@@ -1,4 +1,4 @@
-"""DNS of a dev agent, asked by dig over UDP and TCP."""
+"""DNS of a dev agent, queried over UDP and TCP."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 
+from tests.support import dns_client
 from tests.support.processes import Agent, HealthPage, Processes, dig, eventually
 
 pytestmark = [pytest.mark.e2e]
@@ -41,6 +42,10 @@ def _finds(agent: Agent, name: str, expected: list[str]) -> bool:
     return agent.dig(name) == expected
 
 
+def _response(agent: Agent, *question: str, tcp: bool = False) -> str:
+    return str(dns_client.query(agent.host, agent.ports.dns, *question, tcp=tcp))
+
+
 def _status(text: str) -> str:
     found = re.search(r"status: (\w+)", text)
     return found[1] if found else text
@@ -58,7 +63,7 @@ def test_a_query_lists_the_addresses_of_all_instances(agent: Agent, tcp: bool) -
 def test_aaaa_query_lists_only_ipv6_addresses(agent: Agent, tcp: bool) -> None:
     assert agent.dig("six.service.consul", "AAAA", tcp=tcp) == ["fd00::6"]
     assert agent.dig("web.service.consul", "AAAA", tcp=tcp) == []
-    text = dig(agent.host, agent.ports.dns, "web.service.consul", "AAAA", tcp=tcp)
+    text = _response(agent, "web.service.consul", "AAAA", tcp=tcp)
     assert _status(text) == "NOERROR"
     assert "SOA" in text
 
@@ -82,7 +87,7 @@ def test_a_node_is_found_by_name(agent: Agent, tcp: bool) -> None:
 @both
 @pytest.mark.parametrize("name", ["nothing.service.consul", "nobody.node.consul", "v9.web.service.consul"])
 def test_unknown_name_is_nxdomain_with_soa(agent: Agent, name: str, tcp: bool) -> None:
-    text = dig(agent.host, agent.ports.dns, name, tcp=tcp)
+    text = _response(agent, name, tcp=tcp)
     assert _status(text) == "NXDOMAIN"
     assert "flags: qr aa" in text
     assert re.search(r"^consul\.\s+0\s+IN\s+SOA\s", text, re.MULTILINE)
@@ -96,18 +101,18 @@ def test_name_is_explained_by_txt_and_cli_and_staleness_is_a_metric(agent: Agent
 
 
 def test_another_datacenter_is_not_answered_with_our_instances(agent: Agent) -> None:
-    text = dig(agent.host, agent.ports.dns, "web.service.dc9.consul")
+    text = _response(agent, "web.service.dc9.consul")
     assert _status(text) in ("NXDOMAIN", "SERVFAIL")
 
 
 def test_answers_say_that_they_are_authoritative_and_may_not_be_cached(agent: Agent) -> None:
-    text = dig(agent.host, agent.ports.dns, "web.service.consul")
+    text = _response(agent, "web.service.consul")
     assert "flags: qr aa" in text
     assert re.search(r"^web\.service\.consul\.\s+0\s+IN\s+A\s+10\.0\.0\.1$", text, re.MULTILINE)
 
 
 def test_another_domain_is_refused_and_never_answered(agent: Agent) -> None:
-    assert _status(dig(agent.host, agent.ports.dns, "example.org")) == "REFUSED"
+    assert _status(_response(agent, "example.org")) == "REFUSED"
 
 
 def test_the_order_of_answers_changes(agent: Agent) -> None:

@@ -111,8 +111,6 @@ def test_units_and_configuration_in_the_operator_docs_are_complete(processes: Pr
 
 @pytest.mark.nightly
 def test_the_demo_plays_to_its_end_and_leaves_no_process(processes: Processes) -> None:
-    if shutil.which("dig") is None:
-        pytest.skip("the demo needs dig")
     demo = processes.start([sys.executable, REPO / "deploy/local/demo.py"], env={"ROSTRA_BIN": ROSTRA[0]})
     try:
         status = demo.wait(100)

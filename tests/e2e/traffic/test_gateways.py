@@ -22,8 +22,9 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from h2.connection import H2Connection
 from h2.events import RemoteSettingsChanged
 
+from tests.support.certificates import write_self_signed
 from tests.support.mesh_entries import all_http, entry, intentions, permission
-from tests.support.processes import ROSTRA, Agent, Answer, EchoServer, Processes, eventually, free_port, new_host, run
+from tests.support.processes import ROSTRA, Agent, Answer, EchoServer, Processes, eventually, free_port, new_host
 from tests.support.traffic import (
     ONE_THREAD,
     App,
@@ -81,10 +82,8 @@ def running(module_processes: Processes) -> Iterator[Site]:
     agent = module_processes.dev("site", ONE_THREAD, f"-hcl=ports {{ grpc = {free_port(host)} }}", host=host)
     with tempfile.TemporaryDirectory() as directory:
         files = Path(directory)
-        names = f"subjectAltName=DNS:*.example.com,IP:{agent.host}"
         for name in ("shop", "other"):
-            words = f"req -x509 -newkey rsa:2048 -nodes -keyout {name}.key -out {name}.pem -subj /CN={name} -days 3"
-            assert run(["openssl", *words.split(), "-addext", names], cwd=files).status == 0
+            write_self_signed(files / f"{name}.pem", files / f"{name}.key", name, "*.example.com", agent.host)
         shutil.copy(files / "shop.pem", files / "ca.pem")
         for one in (files, *files.iterdir()):
             one.chmod(0o755)  # Envoy has another user

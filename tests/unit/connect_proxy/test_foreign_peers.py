@@ -18,6 +18,7 @@ import pytest
 from rostra.connect_proxy import adhoc
 from rostra.connect_proxy.snapshot import Address, Leaf, ProxySnapshot
 from rostra.connect_proxy.source import AgentClient
+from tests.support.certificates import needs_openssl
 from tests.support.ports import kept_port
 
 ROOT = Path(__file__).parents[3]
@@ -80,8 +81,6 @@ def read_to_end(connection: socket.socket) -> bytes:
 
 
 # -- openssl ----------------------------------------------------------------------------------------------------------
-
-needs_openssl = pytest.mark.skipif(not shutil.which("openssl"), reason="no openssl program")
 
 
 @needs_openssl

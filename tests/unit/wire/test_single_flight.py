@@ -16,7 +16,13 @@ class SingleFlight:
 
     def __init__(self) -> None:
         self.begun: list[asyncio.Future[None]] = []
-        self.rounds = SharedRounds(self._run, asyncio.ensure_future)
+        self.rounds = SharedRounds(self._run, self._spawn)
+
+    def _spawn(self, work: Any) -> asyncio.Task[object]:
+        """Retrieve the task's error as a real owner does. Otherwise asyncio prints it when the task is collected."""
+        task = asyncio.ensure_future(work)
+        task.add_done_callback(lambda done: done.cancelled() or done.exception())
+        return task
 
     async def _run(self, since: float) -> None:
         self.begun.append(asyncio.get_running_loop().create_future())

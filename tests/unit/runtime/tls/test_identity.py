@@ -30,6 +30,7 @@ from rostra.runtime.tls.secret import (
 )
 from rostra.server.ca.issue import create_cluster_ca, sign_node
 from rostra.wire.errors import BadRequest, Conflict
+from tests.support.certificates import verify
 
 FIXED = Secret(bytes.fromhex("a3f1c2d94e5b60718293a4b5c6d7e8f90a1b2c3d4e5f60718293a4b5c6d7e8f7"))
 
@@ -275,10 +276,7 @@ def test_the_enrolment_certificate_names_the_node(tmp_path):
     assert certificate.subject.rfc4514_string() == "CN=web-1"
     usages = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
     assert {u._name for u in usages} == {"serverAuth", "clientAuth"}
-    run = subprocess.run(
-        ["openssl", "verify", "-x509_strict", "-CAfile", node.anchors_path, node.cert_path], capture_output=True
-    )
-    assert run.returncode == 0, run.stderr
+    verify(node.anchors_path, node.cert_path, node.key_path)
 
 
 def test_the_certificate_is_issued_again_when_name_or_secret_changes_and_only_then(tmp_path):
@@ -346,9 +344,7 @@ def test_an_enrolling_node_that_does_not_know_the_cluster_ca_can_verify_the_chai
     node = NodeIdentity.open(tmp_path / "a", "web-1", [FIXED])
     node.install_certificate(*cluster_certificate(node))
     new = NodeIdentity.open(tmp_path / "b", "web-2", [FIXED])
-    argv: list[str | Path] = ["openssl", "verify", "-CAfile", new.anchors_path, "-untrusted"]
-    run = subprocess.run([*argv, node.cert_path, node.cert_path], capture_output=True)
-    assert run.returncode == 0, run.stderr
+    verify(new.anchors_path, node.cert_path, node.key_path)
 
 
 def test_dropping_the_enrolment_anchor_leaves_only_the_cluster_ca(tmp_path):

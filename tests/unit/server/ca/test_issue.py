@@ -22,6 +22,7 @@ from rostra.server.ca.issue import (
 )
 from rostra.server.state.rows import RootRow
 from rostra.wire.errors import BadRequest, Internal
+from tests.support.certificates import needs_openssl, verify
 
 TRUST_DOMAIN = "6ed03719-deb1-4a02-9077-3418ddcf0f49.consul"
 WEB = f"spiffe://{TRUST_DOMAIN}/ns/default/dc/dc1/svc/web"
@@ -95,6 +96,7 @@ def test_leaf_fields_match_consul(root):
     assert issued.valid_before_ms == NOW_MS // 1000 * 1000 + 72 * 3600_000
 
 
+@needs_openssl
 def test_openssl_accepts_root_and_leaf_for_both_sides(root, tmp_path):
     issued, _ = leaf(root)
     (tmp_path / "root.pem").write_text(root[0].cert_pem)
@@ -252,9 +254,11 @@ def test_node_certificate_names_node_and_role(tmp_path):
         address="10.0.0.7",
     )
     (tmp_path / "ca.pem").write_text(ca_cert)
-    (tmp_path / "node.pem").write_text(pem)
-    for purpose in ("sslclient", "sslserver"):
-        openssl("verify", "-x509_strict", "-purpose", purpose, "-CAfile", tmp_path / "ca.pem", tmp_path / "node.pem")
+    key_pem = key.private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
+    (tmp_path / "node.pem").write_text(pem + key_pem.decode())
+    verify(tmp_path / "ca.pem", tmp_path / "node.pem")
     certificate = x509.load_pem_x509_certificate(pem.encode())
     assert public_der(key) == certificate.public_key().public_bytes(
         serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
@@ -287,6 +291,9 @@ def test_node_keys_of_another_kind_are_refused(der):
 def test_the_two_cas_do_not_trust_each_others_certificates(root, tmp_path):
     ca_cert, _ = create_cluster_ca(NOW_MS)
     (tmp_path / "ca.pem").write_text(ca_cert)
-    (tmp_path / "leaf.pem").write_text(leaf(root)[0].cert_pem)
-    argv = ["openssl", "verify", "-CAfile", tmp_path / "ca.pem", tmp_path / "leaf.pem"]
-    assert subprocess.run(argv, capture_output=True).returncode != 0
+    (tmp_path / "root.pem").write_text(root[0].cert_pem)
+    issued, key_pem = leaf(root)
+    (tmp_path / "leaf.pem").write_text(issued.cert_pem + key_pem)
+    verify(tmp_path / "root.pem", tmp_path / "leaf.pem")
+    with pytest.raises(ssl.SSLCertVerificationError):
+        verify(tmp_path / "ca.pem", tmp_path / "leaf.pem")

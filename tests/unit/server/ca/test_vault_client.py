@@ -3,8 +3,8 @@
 import asyncio
 import os
 import ssl
-import subprocess
 from contextlib import AsyncExitStack
+from pathlib import Path
 
 import pytest
 from aiohttp import web
@@ -12,6 +12,7 @@ from aiohttp.test_utils import RawTestServer
 
 from rostra.server.ca.vault_client import Refused, VaultClient
 from rostra.wire.errors import BadRequest
+from tests.support.certificates import write_self_signed
 
 CLOSE = 444  # stands for a connection that is closed without a response
 SENT = ("POST", "s.secret", b'{"csr": "c"}')
@@ -44,8 +45,7 @@ async def vault(tmp_path, monkeypatch):
 
 
 def tls_context(path, name, host):
-    command = f"openssl req -x509 -newkey ed25519 -nodes -subj /CN={host} -addext subjectAltName=DNS:{name},IP:{host}"
-    subprocess.run([*command.split(), "-out", path, "-keyout", f"{path}.key"], check=True, capture_output=True)
+    write_self_signed(Path(path), Path(f"{path}.key"), host, name, host)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(path, f"{path}.key")
     return context
