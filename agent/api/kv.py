@@ -76,7 +76,7 @@ async def put(request: Request, agent: Agent) -> Response:
         release=given_session(query.get("release")) if query.has("release") else None,
     )
     if command.acquire or command.release:
-        agent.known_locks.note([command])
+        agent.known_locks.note(command)
     return json_response(await write(agent.servers, command, request.caller))
 
 

@@ -103,7 +103,9 @@ async def _write(request: Request, agent: Agent, parts: list[object], *, is_abor
 
     A missing permission is not raised, but returned as an error of the operation that needs it.
     """
-    agent.known_locks.note(parts)
+    for part in parts:
+        if isinstance(part, SetKey) and (part.acquire or part.release):
+            agent.known_locks.note(part)
     try:
         return await write(agent.servers, transact(parts, is_aborted=is_aborted), request.caller)
     except Denied:

@@ -7,7 +7,6 @@ names show no sessions. So the agent also remembers the keys that its own client
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
 from itertools import islice
 from operator import itemgetter
 from typing import Any
@@ -37,13 +36,12 @@ class KnownLocks:
         #: The size of each (key, session) that a client has tried to acquire, and has not released.
         self._acquired = LimitedMap[tuple[str, str], int](BYTES_MAX, lambda size: size)
 
-    def note(self, commands: Iterable[object]) -> None:
-        """Note the lock operations among a client's commands, before they are sent."""
-        for command in commands:
-            if isinstance(command, SetKey) and command.acquire:
-                self._acquired[command.key, command.acquire] = _ACQUISITION_BYTES + len(command.key)
-            elif isinstance(command, SetKey) and command.release:
-                self._acquired.pop((command.key, command.release), None)
+    def note(self, command: SetKey) -> None:
+        """Note a client's lock operation, before it is sent."""
+        if command.acquire:
+            self._acquired[command.key, command.acquire] = _ACQUISITION_BYTES + len(command.key)
+        elif command.release:
+            self._acquired.pop((command.key, command.release), None)
 
     def may_concern(self, query: KeyQuery, watch: Live[Any]) -> bool:
         """Return whether the holder of a lock or semaphore may rely on `query`, whose last result is in `watch`."""

@@ -26,9 +26,8 @@ from rostra.runtime.log import RateLimited, get
 from rostra.runtime.metrics import Metrics
 from rostra.runtime.tasks import wait_at_most
 from rostra.runtime.tls.contexts import explain
-from rostra.server.state.commands import OWN_SERVER_COMMANDS
 from rostra.server.state.protocols import Query
-from rostra.server.state.required_level import NEEDS
+from rostra.server.state.required_level import NEEDS, OWN_SERVER_COMMANDS
 from rostra.server.state.rows import WireRow
 from rostra.wire.address import host_port
 from rostra.wire.barrier_record import HELLO_FIELD

@@ -27,10 +27,11 @@ from rostra.server.rpc.method import MethodHandler, by_node_key
 from rostra.server.rpc.outcomes import AgentWrite, Proposed, settle, unforeseen
 from rostra.server.rpc.returning_agents import ReturningAgents
 from rostra.server.state.acl import PERMISSIONS_KEY, TOKENS_LISTED_KEY, SetPolicy, last_expiry_ms, token_hash
-from rostra.server.state.commands import COMMAND_VOCABULARY, EDGE_VOCABULARY, OWN_SERVER_COMMANDS, QUERY_VOCABULARY
+from rostra.server.state.commands import COMMAND_VOCABULARY, EDGE_VOCABULARY, QUERY_VOCABULARY
 from rostra.server.state.isolation import PartlyApplied
 from rostra.server.state.primary_owned import OWNED_KINDS
 from rostra.server.state.protocols import Query
+from rostra.server.state.required_level import OWN_SERVER_COMMANDS
 from rostra.server.state.txn import Transact
 from rostra.server.state.watch_keys import watch_key_hash
 from rostra.wire.bounds import NAME_CHARS_MAX, TEXT_CHARS_MAX, check_arguments

@@ -1,4 +1,4 @@
-"""The minimum cluster feature level that each command, and each of its fields, requires.
+"""What each command and its fields require: a minimum feature level, and for some the sender's own server.
 
 This module is separate from `commands.py`, so that an agent can import it without building that module's decoders.
 """
@@ -8,5 +8,10 @@ from __future__ import annotations
 from rostra.server.state.tables import Tables
 from rostra.server.state.txn import LOOKS
 from rostra.wire.feature_level import Needs
+from rostra.wire.own_server import OwnServer
 
 NEEDS = Needs((*Tables.commands, *LOOKS))
+#: By kind: the commands that are meant for the server on the sending agent's host.
+OWN_SERVER_COMMANDS: dict[str, OwnServer] = {
+    vars(command)["kind"]: command.own_server for command in Tables.commands if hasattr(command, "own_server")
+}

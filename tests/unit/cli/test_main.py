@@ -57,7 +57,10 @@ def test_an_http_command_imports_none_of_the_programs(child_environment: dict[st
     done = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, check=True, env=child_environment
     )
-    small = ["rostra.runtime", *(f"rostra.runtime.{name}" for name in ("escape", "flags", "inputs", "syscalls"))]
+    small = [
+        "rostra.runtime",
+        *(f"rostra.runtime.{name}" for name in ("core_dumps", "escape", "flags", "inputs", "syscalls")),
+    ]
     assert done.stdout == f"dc1\n{small}\n"
 
 

@@ -78,7 +78,8 @@ def read(watch: Watch | None, index: int = 5) -> Request:
 )
 def test_reads_that_can_concern_a_lock_are_recognized(query, watch, commands, expected) -> None:
     locks = KnownLocks()
-    locks.note(commands)
+    for command in commands:
+        locks.note(command)
     assert locks.may_concern(query, watch) == expected
 
 
@@ -96,6 +97,6 @@ async def test_spared_reads_are_examined_again_in_the_next_outage() -> None:
     tasks = [asyncio.ensure_future(clients.serve(read(Watch(PLAIN)), asyncio.Future[Response]())) for _ in range(40)]
     await eventually(lambda: not outages_s)
     assert not any(task.done() for task in tasks)
-    locks.note([ACQUIRE])
+    locks.note(ACQUIRE)
     outages_s.append(0.0)
     assert {*map(type, await asyncio.gather(*tasks, return_exceptions=True))} == {NoLeader}
