@@ -102,6 +102,8 @@ class Peer:
 def propose(raft: RaftLog, entry: bytes) -> asyncio.Future[object]:
     """Propose `entry`, and return a future of its result."""
     future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
+    # A test may leave it pending until the server stops. asyncio prints an error that nobody has retrieved.
+    future.add_done_callback(lambda done: done.cancelled() or done.exception())
     raft.propose_for(future, entry)
     return future
 

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from tests.support import dns_client
-from tests.support.processes import Agent, HealthPage, Processes, dig, eventually
+from tests.support.processes import Agent, HealthPage, Processes, eventually
 
 pytestmark = [pytest.mark.e2e]
 both = pytest.mark.parametrize("tcp", [False, True], ids=["udp", "tcp"])
@@ -116,9 +116,9 @@ def test_another_domain_is_refused_and_never_answered(agent: Agent) -> None:
 
 
 def test_the_order_of_answers_changes(agent: Agent) -> None:
-    answer = partial(dig, agent.host, agent.ports.dns, "+short", "web.service.consul")
+    answer = partial(dns_client.query, agent.host, agent.ports.dns, "web.service.consul")
     # The 16 orders of one second may all be the same.
-    eventually("each comes first", lambda: {answer().split()[0] for _ in range(8)} == {"10.0.0.1", "10.0.0.2"})
+    eventually("each comes first", lambda: {str(answer().a.rdata) for _ in range(8)} == {"10.0.0.1", "10.0.0.2"})
 
 
 def test_each_change_of_health_shows_in_dns(agent: Agent) -> None:
