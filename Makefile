@@ -13,6 +13,7 @@ PYTEST_FLAGS := -q --dist loadfile --no-loadscope-reorder
 QUICK_TESTS := (smoke or not slow) and not (long or lab or programs)
 SLOW_TESTS := slow and not (smoke or long or lab or programs$(if $(WITHOUT), or $(WITHOUT)))
 SKIPPED_TESTS := build/skipped-tests.txt
+SHARE_FLAG := $(if $(SHARE),--share=$(SHARE))
 
 # Tests start many processes. Without cached bytecode, each would compile all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
@@ -54,14 +55,19 @@ test-skipped: venv-full  ## Run the tests that the last `make test` skipped, and
 	@$(FULL_VENV)/bin/pytest $(PYTEST_FLAGS) -n 2 -m "$(QUICK_TESTS)" @$(SKIPPED_TESTS)
 
 # These tests often wait for elections and timeouts, so they get more workers than cores. WITHOUT=marker omits some.
+# Without SHARE=n, the mutants and long fuzzer runs in tests/rotation are left to their own targets.
 test-slow: $(FULL_VENV)/.collected  ## Run the exhaustive tests that `make test` leaves out
-	@$(FULL_VENV)/bin/pytest $(PYTEST_FLAGS) -n 4 -m "$(SLOW_TESTS)"
+	@$(FULL_VENV)/bin/pytest $(PYTEST_FLAGS) -n 4 -m "$(SLOW_TESTS)" $(SHARE_FLAG) $(if $(SHARE),,--ignore=tests/rotation)
 
-test-all: test test-skipped test-slow  ## Run test, test-skipped and test-slow
+test-share: $(FULL_VENV)/.collected  ## Run only this commit's share of the `nightly` tests and mutants, or SHARE=n
+	@$(FULL_VENV)/bin/pytest -q -m "nightly and not long" --share=$(or $(SHARE),$$($(FULL_VENV)/bin/python -m tests.rotation choose))
+
+test-all: $(FULL_VENV)/.collected  ## Run every test, mutant, fuzzer and simulator, which takes hours; run it again to resume
+	@$(FULL_VENV)/bin/python -m tests.rotation.full_run
 
 test-programs: venv-full  ## Test with real Nomad, Vault, Terraform and others; needs root and micromamba
 	@sh tests/programs/install.sh || echo "the installation failed: tests of missing programs will skip"
-	@$(FULL_VENV)/bin/pytest -q -m "programs and not long" tests/programs
+	@$(FULL_VENV)/bin/pytest -q -m "programs and not long" $(SHARE_FLAG) tests/programs
 
 test-migration: compiled  ## Migrate a real Consul cluster under load and faults; needs root and ROSTRA_CONSUL_BIN
 	@sh tests/programs/install.sh
@@ -74,7 +80,7 @@ test-container: compiled  ## Build the container image and test it; needs root, 
 	@$(VENV)/bin/pytest -v -m long tests/e2e/releases/test_container.py
 
 lab: venv-full  ## Run Ansible on local systemd hosts; needs root, systemd-container and mmdebstrap; ONLY=markers
-	@$(FULL_VENV)/bin/pytest -s -p no:xdist -m "$(or $(ONLY),lab)" tests/lab
+	@$(FULL_VENV)/bin/pytest -s -p no:xdist -m "$(or $(ONLY),lab)" $(SHARE_FLAG) tests/lab
 
 attack: compiled  ## Run all tests with hostile input, including the long ones
 	@$(VENV)/bin/pytest -q -m "long or not long" tests/attack

@@ -20,7 +20,7 @@ from hypothesis import HealthCheck, settings
 from rostra.runtime import conditions
 from tests.support import clock
 
-pytest_plugins = ["tests.support.skips"]
+pytest_plugins = ["tests.rotation.shares", "tests.support.skips"]
 
 TESTS = Path(__file__).parent
 

@@ -4,8 +4,6 @@ on:
   push:
     branches: [main]
   pull_request:
-  schedule:
-    - cron: "47 1 * * *"
 
 permissions:
   contents: read
@@ -29,7 +27,6 @@ jobs:
       options: --privileged --init --cgroupns=host --volume /tmp --sysctl net.ipv6.conf.all.disable_ipv6=0
     env:
       DEBIAN_11_MIRROR: ${{ vars.DEBIAN_11_MIRROR }}
-      NIGHTLY: ${{ github.event_name == 'schedule' && '1' || '' }}
     steps:
       - uses: actions/checkout@v5
         with:

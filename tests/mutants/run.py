@@ -86,11 +86,13 @@ class Copy:
             return -1, output
         return process.returncode, output
 
-    def tests(self, node_ids: list[str], *, stop_early: bool) -> tuple[list[tuple[str, str]], str]:
+    def tests(
+        self, node_ids: list[str], *, stop_early: bool, timeout_s: int = TEST_S
+    ) -> tuple[list[tuple[str, str]], str]:
         """[(failed test, first line of why)], and why the run says nothing, if so."""
         report = self.root / "report.xml"
         report.unlink(missing_ok=True)
-        command = ["-m", "pytest", "-q", "-p", "no:cacheprovider", f"--timeout={TEST_S}", f"--junitxml={report}"]
+        command = ["-m", "pytest", "-q", "-p", "no:cacheprovider", f"--timeout={timeout_s}", f"--junitxml={report}"]
         status, output = self.run([*command, *(["-x"] if stop_early else []), *node_ids], BOUND_S)
         if status == -1:
             return [], f"took longer than {BOUND_S} s"

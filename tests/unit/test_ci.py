@@ -60,6 +60,10 @@ def run_ci(checkout: Path, *stages: str, failing: str) -> Done:
         program.parent.mkdir(parents=True, exist_ok=True)
         program.write_text(f'#!/bin/sh\n! echo {program.name} "$@" | grep -Ex "{failing}"\n')
         program.chmod(0o755)
+    chooser = checkout / ".venv-full/bin/python"
+    chooser.parent.mkdir(parents=True)
+    chooser.write_text("#!/bin/sh\necho 7\n")
+    chooser.chmod(0o755)
     script = shutil.copy(REPO / ".ci/run", checkout / ".ci")
     return run(["bash", script, *stages], env={"PATH": f"{checkout}/bin:{os.environ['PATH']}"})
 
@@ -91,6 +95,14 @@ def test_one_stage_runs_alone(tmp_path: Path) -> None:
 
     assert done.status == 0
     assert summary(done) == {"slow": "ok"}
+
+
+@pytest.mark.parametrize("stage", ["slow", "programs", "lab"])
+def test_failed_stage_prints_the_command_that_repeats_its_share(tmp_path: Path, stage: str) -> None:
+    done = run_ci(tmp_path, stage, failing="make (test-|lab).*")
+
+    assert summary(done) == {stage: "FAILED"}
+    assert f"SHARE=7 .ci/run {stage}" in done.out
 
 
 def test_unknown_stage_is_refused(tmp_path: Path) -> None:

@@ -1,8 +1,6 @@
-name: Nightly
+name: Before a release
 
 on:
-  schedule:
-    - cron: "17 2 * * *"
   workflow_dispatch:
 
 permissions:
