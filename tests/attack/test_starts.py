@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.marks import nightly_except
 from tests.support.processes import ROSTRA, Agent, Processes, eventually, run
 from tests.support.sandbox import has_core_dumps_disabled
 
@@ -109,7 +110,7 @@ def test_obstacle_to_the_servers_socket_is_set_aside(processes: Processes, stopp
 
 
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("unshare") is None, reason="needs root and unshare")
-@pytest.mark.parametrize("part", [".", "server/raft", "tls"])
+@pytest.mark.parametrize("part", nightly_except([".", "server/raft", "tls"], "."))
 def test_read_only_file_system_is_reported_before_start(processes: Processes, stopped: Agent, part: str) -> None:
     assert stopped.data_dir is not None
     place: Path = stopped.data_dir / part

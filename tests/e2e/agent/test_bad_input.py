@@ -147,6 +147,7 @@ def test_unreachable_join_address_is_logged_once_per_interval_and_retried(proces
     assert agent.process.stop() == 0
 
 
+@pytest.mark.nightly
 def test_a_join_address_that_starts_to_answer_is_joined(processes: Processes) -> None:
     first = processes.server("s1")
     flags = [f"-retry-join={first.host}:{first.ports.serf}", "-retry-interval=1s", "-log-level=warn"]
@@ -299,6 +300,7 @@ def _has_limit(pid: int, limit: int) -> bool:
     return _open_files(pid) == (limit, limit)
 
 
+@pytest.mark.nightly
 def test_low_file_descriptor_limit_is_raised(processes: Processes) -> None:
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     agent = processes.agent("x", "-dev", preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (256, hard)))
@@ -310,6 +312,7 @@ def test_low_file_descriptor_limit_is_raised(processes: Processes) -> None:
     assert "low file descriptor limit" not in agent.process.log
 
 
+@pytest.mark.nightly
 def test_low_hard_file_descriptor_limit_gives_one_warning(processes: Processes) -> None:
     agent = processes.agent(
         "x", "-dev", "-log-level=warn", preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (256, 256))

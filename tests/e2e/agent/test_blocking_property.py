@@ -326,7 +326,6 @@ def sites(processes):
 
 
 @pytest.mark.slow
-@pytest.mark.nightly
 async def test_a_changed_body_has_a_higher_index_and_wakes_a_blocking_query(sites):
     asyncio.get_running_loop().set_debug(False)  # it would take most of the time
     pair, peer = sites

@@ -10,6 +10,7 @@ import pytest
 from rostra.agent.config import load
 from rostra.agent.doctor import startup
 from rostra.runtime.data_files import classify
+from tests.support.marks import nightly_except
 from tests.support.processes import ROSTRA, Cluster, eventually
 
 pytestmark = pytest.mark.slow
@@ -90,7 +91,7 @@ def nodes(crashed):
             agent.process.kill_tree()
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", nightly_except(KINDS, "truncated"))
 def test_nodes_set_aside_all_expendable_files_and_stay_in_maintenance(module_processes, nodes, kind):
     expected = set()
     for agent in nodes.agents.values():

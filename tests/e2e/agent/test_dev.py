@@ -67,6 +67,7 @@ def test_a_signal_ends_agent_and_children_in_two_seconds_with_status_0(processes
     assert list((processes.directory / "tmp").iterdir()) == []  # its state in memory left no file behind
 
 
+@pytest.mark.nightly
 def test_a_signal_with_waiting_clients_still_ends_it_in_two_seconds(processes: Processes) -> None:
     agent = processes.dev()
     index = int(agent.api.get("/v1/catalog/services").headers["X-Consul-Index"])
@@ -102,6 +103,7 @@ def test_lists_stay_complete_and_sorted_when_changed_while_watched(processes: Pr
     assert "Traceback" not in agent.process.log
 
 
+@pytest.mark.nightly
 def test_ctrl_c_to_the_process_group_shuts_down_cleanly(processes: Processes) -> None:
     agent = processes.dev()
     tree = agent.process.tree()
@@ -112,6 +114,7 @@ def test_ctrl_c_to_the_process_group_shuts_down_cleanly(processes: Processes) ->
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
+@pytest.mark.nightly
 def test_signal_during_startup_leaves_nothing_behind(processes: Processes, number: int) -> None:
     for delay_s in (0.0, 0.08, 0.16, 0.3):
         agent = processes.agent("early", "-dev")
@@ -153,6 +156,7 @@ def test_killed_server_process_restarts_without_data_loss(processes: Processes) 
     eventually("its node passes again", agent.is_registered, 10)
 
 
+@pytest.mark.nightly
 def test_killed_dev_server_process_restarts(processes: Processes) -> None:
     agent = processes.dev()
     agent.api.done("/v1/agent/service/register", {"Name": "web", "Port": 80})
@@ -249,6 +253,7 @@ def test_a_port_in_use_is_named_with_the_flag_that_changes_it(
     eventually("no process is left", lambda: not processes.left(), 2)
 
 
+@pytest.mark.nightly
 def test_a_join_port_in_use_ends_the_agent(processes: Processes) -> None:
     host = new_host()
     ports = Ports.free(host)
@@ -263,6 +268,7 @@ def test_a_join_port_in_use_ends_the_agent(processes: Processes) -> None:
     ]
 
 
+@pytest.mark.nightly
 def test_a_pid_file_that_cannot_be_written_is_one_line(processes: Processes) -> None:
     done = processes.rostra("agent", "-dev", "-pid-file=/does/not/exist.pid")
     assert done.status == 1
@@ -340,6 +346,7 @@ def _contents(directory: Path) -> dict[str, bytes]:
     return {str(p.relative_to(directory)): p.read_bytes() for p in sorted(directory.rglob("*")) if p.is_file()}
 
 
+@pytest.mark.nightly
 def test_a_long_data_directory_works_and_leaves_no_socket_behind(processes: Processes) -> None:
     deep = processes.directory / ("d" * 60) / ("e" * 60)
     agent = processes.server(data_dir=deep)

@@ -111,6 +111,7 @@ def nodes(processes: Processes, cluster: Cluster) -> Iterator[tuple[Node, Node]]
             print(f"--- Patroni {node.name}\n{node.log[-6000:]}")  # shown where the test failed
 
 
+@pytest.mark.nightly
 def test_single_primary_when_it_dies_or_freezes_together_with_the_raft_leader(
     processes: Processes, cluster: Cluster, nodes: tuple[Node, Node]
 ) -> None:

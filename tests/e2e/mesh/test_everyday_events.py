@@ -38,6 +38,7 @@ def scenario(processes):
         print("", *found.results, sep="\n")
 
 
+@pytest.mark.nightly
 def test_short_form(scenario):
     scenario.edits()
     scenario.reloads()

@@ -122,7 +122,6 @@ def load(at: At, rate: float, path: str = "/") -> Iterator[Counter[Any]]:
 @pytest.mark.parametrize(
     "waits_for_drains", [pytest.param(False, marks=pytest.mark.slow), pytest.param(True, marks=pytest.mark.long)]
 )
-@pytest.mark.nightly
 def test_switching_to_http_and_back_under_load_fails_no_request_and_admits_no_denied_caller(
     site: Site, waits_for_drains: bool
 ) -> None:

@@ -539,6 +539,7 @@ def test_only_the_injected_fault_is_reported(hosts: Hosts, made: str) -> None:
         eventually("it is named", lambda: is_named(look), 15)
 
 
+@pytest.mark.nightly
 def test_an_envoy_that_is_needed_and_missing_is_named(processes: Processes) -> None:
     processes.env["ROSTRA_ENVOY"] = str(processes.directory / "none")
     agent = processes.dev()
@@ -555,6 +556,7 @@ def test_an_envoy_that_is_needed_and_missing_is_named(processes: Processes) -> N
     eventually("it is named", is_named, 15)
 
 
+@pytest.mark.nightly
 def test_agent_on_other_ports_does_not_fail_without_its_configuration(processes: Processes) -> None:
     agent = processes.dev()
     by_flag = processes.rostra("doctor", "-format=json", f"-http-addr={agent.api.address}")

@@ -795,6 +795,7 @@ def test_a_restore_is_one_row_of_the_audit_log(browser: Any, module_processes: P
 
 
 @needs_consul
+@pytest.mark.nightly
 def test_the_overview_shows_a_migration_while_it_lasts(browser: Any, module_processes: Processes) -> None:
     agent = module_processes.server("migrating")
     tab = Visit(browser, agent.api.address)
@@ -810,6 +811,7 @@ def test_the_overview_shows_a_migration_while_it_lasts(browser: Any, module_proc
     assert tab.faults == []
 
 
+@pytest.mark.nightly
 def test_a_refused_registration_shows_its_reason(browser: Any, module_processes: Processes) -> None:
     acls = f'acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{MANAGEMENT}" }} }}'
     flags = f"-hcl={acls}", '-hcl=service { name = "billing" port = 80 }'

@@ -83,6 +83,7 @@ class Fleet:
             assert self.load.lost(agent.api) == []
 
 
+@pytest.mark.nightly
 def test_mixed_versions_work_and_feature_level_rises_with_the_last_server(processes: Processes) -> None:
     fleet = Fleet(processes, "0.1.0", writes_per_s=40, questions_per_s=80)
     agents = fleet.cluster.agents

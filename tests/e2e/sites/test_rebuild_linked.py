@@ -53,6 +53,7 @@ def lose_primary(processes, tmp_path, follower_environment=None):
     return primary, follower, key, snapshot, admin, revoked, newer
 
 
+@pytest.mark.nightly
 def test_rebuild_needs_force_if_a_follower_cannot_be_compared(processes, tmp_path):
     primary, _, key, snapshot, *_ = lose_primary(processes, tmp_path, release("0.3.0.dev0", processes.directory))
 
