@@ -3,6 +3,8 @@
     async for part in in_slices(rows):
         encoded += map(encode, part)
 
+Any other loop calls `next_slice` between its steps.
+
 However many tasks do this, they hold the loop for about `BUDGET_S` per iteration. Network input has budgets of its own
 (`wire/scheduler.py`), so it never queues behind them.
 """
@@ -15,7 +17,9 @@ import itertools
 import time
 from collections.abc import AsyncIterator, Callable, Hashable, Iterable
 from contextlib import suppress
-from typing import TypeVar
+from io import BytesIO
+from operator import itemgetter
+from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
 K = TypeVar("K")
@@ -30,6 +34,15 @@ WOKEN_AT_ONCE = 8
 #: The number of entries that a discarded `LargeDict` frees in one iteration.
 FREED_AT_ONCE = 256
 
+#: How long `each_in_slices` runs before it asks for a turn. Shorter work never waits.
+SLICE_S = 0.00025
+#: The number of items that are sorted in one step.
+RUN_ITEMS = 1024
+#: The number of bytes that are joined in one step.
+JOIN_BYTES = 1 << 20
+#: The lane of work that must not queue behind reads, such as the leader's duties. It gets one slice per iteration.
+ESSENTIAL = "essential"
+
 #: Measures the budget, in seconds. A test may replace it with a counter of work.
 clock: Callable[[], float] = time.perf_counter
 
@@ -43,6 +56,7 @@ class WorkQueue:
 
     def __init__(self) -> None:
         self.tickets = itertools.count()
+        self.waits = 0  # how often any task had to wait
         self._lanes: dict[Hashable, list[tuple[int, asyncio.Future[bool]]]] = {}
         self._ends: float | None = None  # the end of this iteration's budget; None until it is first used
         self._is_armed = False
@@ -56,11 +70,15 @@ class WorkQueue:
         A task that passes the same `ticket`, drawn from `tickets`, for all its slices finishes before younger tasks.
         Without a ticket, the task goes to the end of its lane.
         """
+        if lane == ESSENTIAL:
+            await asyncio.sleep(0)
+            return
         if ticket is None:
             ticket = next(self.tickets)
         waiting = self._lanes.get(lane)
         if (not waiting or ticket < waiting[0][0]) and self._has_budget():
             return
+        self.waits += 1
         while True:
             woken: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
             heapq.heappush(self._lanes.setdefault(lane, []), (ticket, woken))
@@ -109,6 +127,11 @@ def work_queue() -> WorkQueue:
     return queue
 
 
+async def next_slice(lane: Hashable = "") -> None:
+    """Wait until the calling task may run its next slice."""
+    await work_queue().turn(lane)
+
+
 async def in_slices(items: Iterable[T], size: int = SLICE_ROWS, lane: Hashable = "") -> AsyncIterator[list[T]]:
     """Yield the items in lists of up to `size`, and wait for a turn after each full list.
 
@@ -120,6 +143,61 @@ async def in_slices(items: Iterable[T], size: int = SLICE_ROWS, lane: Hashable =
         if len(part) < size:
             return
         await work_queue().turn(lane)
+
+
+async def each_in_slices(items: Iterable[T]) -> AsyncIterator[T]:
+    """Yield the items, and let other tasks run whenever producing and consuming them has taken `SLICE_S`.
+
+    Unlike `in_slices`, this suits items of unknown cost. `items` must tolerate the changes that other tasks make.
+    """
+    until = clock() + SLICE_S
+    for item in items:
+        yield item
+        if clock() > until:
+            await work_queue().turn()
+            until = clock() + SLICE_S
+
+
+async def sorted_in_slices(items: Iterable[T], key: Callable[[T], Any] | None = None) -> list[T]:
+    """Return what `sorted` returns. `key` must be cheap. Items that are already in order need no merging."""
+    rank: Callable[[T], Any] = key or (lambda item: item)
+    runs: list[list[Any]] = []
+    part: list[Any]
+    async for part in in_slices(items, RUN_ITEMS):
+        part.sort(key=key)
+        if runs and rank(runs[-1][-1]) <= rank(part[0]):
+            runs[-1] += part
+        else:
+            runs.append(part)
+    if len(runs) == 1:
+        return runs[0]
+    merged: list[T] = []
+    async for part in in_slices(heapq.merge(*runs, key=key)):
+        merged += part
+    return merged
+
+
+async def by_rank(ranked: Iterable[tuple[Any, T]]) -> list[T]:
+    """Return the items of (rank, item) pairs, lowest rank first. Producing a pair may take any time."""
+    pairs = await sorted_in_slices([pair async for pair in each_in_slices(ranked)], itemgetter(0))
+    return list(map(itemgetter(1), pairs))
+
+
+async def joined(parts: list[bytes], separator: bytes = b"", start: bytes = b"", end: bytes = b"") -> bytes:
+    """Return `start + separator.join(parts) + end`. A large result is copied only once."""
+    if len(parts) <= RUN_ITEMS and sum(map(len, parts)) <= JOIN_BYTES:
+        return b"".join((start, separator.join(parts), end))
+    out = BytesIO()
+    before = start
+    async for some in in_slices(parts, SLICE_ROWS):
+        is_large = sum(map(len, some)) > JOIN_BYTES
+        for part in some if is_large else [separator.join(some)]:
+            out.writelines((before, part))
+            before = separator
+            if is_large:
+                await work_queue().turn()
+    out.write(end)
+    return out.getvalue()
 
 
 class LargeDict(dict[K, T]):

@@ -37,7 +37,6 @@ from rostra.runtime.reexec import reexec
 from rostra.runtime.tasks import (
     EXIT_FAIL_STOP,
     Tasks,
-    Work,
     describe_os_error,
     exit_on_thread_crash,
     on_failure,
@@ -96,7 +95,6 @@ from rostra.server.methods.timeline import TimelineMethods
 from rostra.server.methods.token_secrets import TokenSecrets
 from rostra.server.methods.ui import UiSummaries
 from rostra.server.node.authorizers import AclSettings, TokenAuthorizers
-from rostra.server.node.between_commands import between_commands
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.server_pool import Peers, dial
 from rostra.server.raft.configuration import LEARNER, REPLICA, Members, voters
@@ -118,9 +116,10 @@ from rostra.server.state.effects import (
     NameBound,
     SnapshotAdopted,
     TrustChanged,
-    has_any,
+    may_include,
 )
 from rostra.server.state.store import Store
+from rostra.server.state.tables import Tables
 from rostra.server.state.watch_keys import hide_watch_keys
 from rostra.server.timeline.archive import Archive
 from rostra.server.timeline.recorder import Recorder
@@ -150,7 +149,7 @@ FOUND_MAX = 32
 GREETING_S = 30.0
 #: How long after its expiry a join token still passes TLS, so that its holder can be told that it has expired.
 EXPIRED_JOIN_TOKEN_MS = 3_600_000
-_KEY_EFFECTS: set[type[Effect]] = {NameBound, KeyRevoked, SnapshotAdopted}
+_KEY_EFFECTS: set[type[Effect]] = {NameBound, KeyRevoked}
 
 
 class Server:
@@ -232,11 +231,11 @@ class Server:
         self._steps.start()
         joining = self._tasks.start("join the cluster", self._join())
         on_failure(joining, lambda: self._fail("the Raft log could not be started"))
-        self._supervise_reader("own certificate", self._own_certificate.keep)
-        self._supervise_reader("mesh CA", self._mesh_ca.keep)
+        self._tasks.supervise("own certificate", self._own_certificate.keep)
+        self._tasks.supervise("mesh CA", self._mesh_ca.keep)
         self._tasks.supervise("tokens for Vault", lambda: keep_tokens(self.node, self._seal_keys, s.token_dirs))
         if s.acl_enabled:
-            self._supervise_reader("token secrets", self._token_secrets.keep)
+            self._tasks.supervise("token secrets", self._token_secrets.keep)
             self._tasks.supervise("watches of expired tokens", partial(end_expired_watches, self.node))
         if s.max_feature_level:
             self._tasks.supervise("report the held feature level", self.node.level.keep_reporting_hold)
@@ -465,7 +464,7 @@ class Server:
                     await self._raft.transfer()
 
     def _rows(self) -> int:
-        return len(self.node.watches) + sum(len(table.rows) for table in self.node.tables.all)
+        return len(self.node.watches) + self.node.tables.row_count()
 
     async def prepare_restart(self) -> None:
         """Shorten the next start, while this server still serves requests.
@@ -519,10 +518,6 @@ class Server:
                 suffrage=REPLICA if s.non_voting_server else LEARNER,
                 version=s.version,
             )
-
-    def _supervise_reader(self, name: str, work: Work) -> None:
-        """Supervise a task that reads the state, and suspend it while a large command is paused."""
-        self._tasks.supervise(name, partial(between_commands, self.node.watches, work))
 
     def _spawn(self, coro: Coroutine[object, object, _T]) -> asyncio.Task[_T]:
         if self._tasks.stopped:
@@ -645,19 +640,19 @@ class Server:
         self._follow_servers()
         self._tasks.supervise("compare clocks", lambda: self._clock_monitor.keep_comparing(raft))
         self._tasks.supervise("save the time", self._clock_monitor.keep_saving)
-        self._supervise_reader("health guard", lambda: keep_guard(self.node))
+        self._tasks.supervise("health guard", lambda: keep_guard(self.node))
         self._tasks.supervise("audit log upkeep", self._audit.keep)
         self._tasks.supervise("write the health history", self._recorder.keep_writing)
         self._tasks.supervise("copy the health history", self._recorder.keep_copying)
         self._leader.start(self._tasks)
         self._tasks.start("wait for the first leader", self._startup.run())
         self._tasks.supervise("migration", self._migrations.keep)
-        self._supervise_reader("autopilot", self._autopilot.run)
+        self._tasks.supervise("autopilot", self._autopilot.run)
         if self._owns_process:
             self._tasks.supervise("garbage collection", tuning.collect_young_objects)
             self._tasks.supervise("leak collection", lambda: tuning.collect_leaks(self._rows, self._step_down))
         for name, task in self._federation.tasks.items():
-            self._supervise_reader(name, task)
+            self._tasks.supervise(name, task)
         rediscovery = self._rediscovery = Rediscovery(
             self.node,
             raft,
@@ -722,7 +717,7 @@ class Server:
 
     def _follow_node_keys(self, effects: Effects) -> None:
         """Disconnect the nodes whose key was revoked, or whose name was assigned to another key."""
-        if not has_any(effects, _KEY_EFFECTS):
+        if not may_include(effects, _KEY_EFFECTS):
             return  # most batches have only the effects of sessions
         for effect in effects:
             if isinstance(effect, NameBound):
@@ -732,15 +727,16 @@ class Server:
                 self._endpoint.cut_off(effect.key_hash)
             elif isinstance(effect, SnapshotAdopted):
                 self._agents.close_all_displaced(self.node.store.tables.members.rows)
+                self._endpoint.cut_off_revoked()
 
     def _recheck_node_keys(self, effects: Effects) -> None:
-        if has_any(effects, _KEY_EFFECTS):
+        if may_include(effects, _KEY_EFFECTS):
             self._endpoint.disconnect_clients()
 
     def _follow_trust(self, effects: Effects) -> None:
-        if has_any(effects, {TrustChanged, SnapshotAdopted}):
+        if may_include(effects, {TrustChanged}):
             self._own_certificate.trust_changed()
-        if has_any(effects, {JoinTokensChanged, SnapshotAdopted}):
+        if may_include(effects, {JoinTokensChanged}):
             self._follow_join_tokens()
 
     def _follow_join_tokens(self) -> None:
@@ -837,9 +833,12 @@ class Server:
         finally:
             connection.close()
 
-    def metrics(self) -> dict[str, object]:
-        found = measured(self.node, self._endpoint, self._autopilot, self._steps.seen, self._resolving, self._started)
-        if samples := [tuple(sample) for source in self._federation.metrics for sample in source()]:
+    def metrics(self, tables: Tables) -> dict[str, object]:
+        steps = self._steps.seen
+        found = measured(self.node, tables, self._endpoint, self._autopilot, steps, self._resolving, self._started)
+        samples = [tuple(sample) for source in self._federation.metrics for sample in source()]
+        samples += [tuple(sample) for source in self._federation.state_metrics for sample in source(tables)]
+        if samples:
             found["federation"] = samples
         return found | {"suspects": self._leader.suspects}
 

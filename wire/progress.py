@@ -1,7 +1,9 @@
-"""Lets a read's deadline count from its last progress.
+"""Lets a request's deadline count from its last progress.
 
 A server can send no row of a large result before it has evaluated all of them. Meanwhile it sends *progress chunks*,
 which have no flags and no rows. The receiver's timeout applies to each chunk, not to the whole read.
+
+Writes and read barriers wait for any large write before them. A server reports its progress in its replies to pings.
 """
 
 from __future__ import annotations
@@ -41,6 +43,11 @@ class Progress:
             stream.send(_CHUNK)
         if left_s > 0 and not stream.cancelled:
             self._schedule(stream, is_progressing, left_s)
+
+
+def postponed(deadline: float, until: float) -> float:
+    """Return a deadline that progress has moved to `until`, but by at most `PREPARE_S_MAX`."""
+    return min(max(deadline, until), deadline + PREPARE_S_MAX)
 
 
 async def next_chunk(stream: Stream, silent_s: float) -> Any:

@@ -467,16 +467,19 @@ class ServedStream(Sending):
 class ServedBytes(ServedStream):
     """The server's end of a byte stream. It sends a download or receives an upload, and ends with a result value."""
 
-    __slots__ = ("taken",)
+    __slots__ = ("authorize", "taken")
 
     def __init__(self, served: Served, request_id: int) -> None:
         super().__init__(served, request_id)
         self.taken = _Taken(served, request_id)
+        #: Raises if the client has lost its permission. It is awaited for everything that is sent or taken.
+        self.authorize: Callable[[], Awaitable[None]] = _allow
 
     async def send_bytes(self, data: bytes) -> None:
         """Send bytes as fast as flow control allows. Raises Timeout if the client grants no credit for `STALL_S`
         seconds.
         """
+        await self.authorize()
         for at in range(0, len(data), CHUNK_BYTES):
             if self.credit <= 0:
                 await _soon(self.more(), "the bytes of a stream were not taken")
@@ -489,7 +492,9 @@ class ServedBytes(ServedStream):
 
         Raises Timeout if nothing arrives for `STALL_S` seconds.
         """
-        return await _soon(self.taken.next(), "the bytes of a stream did not come")
+        data = await _soon(self.taken.next(), "the bytes of a stream did not come")
+        await self.authorize()
+        return data
 
     def end(self, value: object) -> None:
         """End the stream with its result."""
@@ -502,6 +507,10 @@ class ServedBytes(ServedStream):
         self.served.byte_streams -= 1
         self.served.strays_left += self.taken.room  # this many chunks may still be in flight
         self.taken._end(Lost("the stream was given up"))
+
+
+async def _allow() -> None:
+    """Authorize a stream that needs no permission."""
 
 
 async def _soon(moved: Awaitable[T], why_not: str) -> T:

@@ -44,7 +44,7 @@ from rostra.agent.http.routing import Request, Response, Route, dump_json, json_
 from rostra.agent.views.api_json import Json
 from rostra.mesh.fields import Many, Table
 from rostra.runtime.side_threads import SideThreads
-from rostra.runtime.sliced import paced
+from rostra.runtime.slices import each_in_slices
 from rostra.server.state.acl import (
     ANONYMOUS,
     ANONYMOUS_SECRET,
@@ -440,8 +440,10 @@ async def roles(request: Request, agent: Agent) -> Response:
     """Lists the roles."""
     wanted = request.query.get("policy")
     rows = [read_row(RoleRow, row) async for _, row in await request.reads.rows(Roles(linked_to=wanted))]
-    known = await _for_list(request, Policies, {one async for row in paced(rows) for one in row.policies})
-    return json_response(_role_json(row, known) async for row in paced(rows) if not wanted or wanted in row.policies)
+    known = await _for_list(request, Policies, {one async for row in each_in_slices(rows) for one in row.policies})
+    return json_response(
+        _role_json(row, known) async for row in each_in_slices(rows) if not wanted or wanted in row.policies
+    )
 
 
 async def _for_list(request: Request, of: _Linkable, linked: set[str]) -> Mapping[Key, Row]:
@@ -509,19 +511,19 @@ async def tokens(request: Request, agent: Agent) -> Response:
     role_id = request.query.get("role")
     found = await request.reads.rows(Tokens(linked_to=policy_id or role_id))
     rows = [read_row(TokenRow, row) async for _, row in found]
-    known = await _for_list(request, Policies, {one async for row in paced(rows) for one in row.policies})
-    groups = await _for_list(request, Roles, {one async for row in paced(rows) for one in row.roles})
+    known = await _for_list(request, Policies, {one async for row in each_in_slices(rows) for one in row.policies})
+    groups = await _for_list(request, Roles, {one async for row in each_in_slices(rows) for one in row.roles})
     method = request.query.get("authmethod")
     service = request.query.get("servicename").lower()
     rows = [
         row
-        async for row in paced(rows)
+        async for row in each_in_slices(rows)
         if (not policy_id or policy_id in row.policies)
         and (not role_id or role_id in row.roles)
         and (not method or method == row.method)
         and (not service or any(one[:2] == ("service", service) for one in row.identities))
     ]
-    secrets = await _secrets(request, agent, [row.accessor async for row in paced(rows)])
+    secrets = await _secrets(request, agent, [row.accessor async for row in each_in_slices(rows)])
     return json_response(
         _token_json(row, known, groups, "" if secrets is None else secrets.get(row.accessor, HIDDEN)) for row in rows
     )

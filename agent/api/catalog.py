@@ -44,8 +44,7 @@ from rostra.agent.views.api_json import (
 )
 from rostra.agent.views.row_filters import Among, Matching, NodeWith, pairs, rules_for
 from rostra.mesh.fields import Many, Table
-from rostra.runtime.sliced import paced, sorted_in_slices
-from rostra.runtime.slices import in_slices
+from rostra.runtime.slices import each_in_slices, in_slices, sorted_in_slices
 from rostra.server.state.catalog import Deregister, Nodes, NodeServices, Register, ServiceNames, Services
 from rostra.server.state.gateway import GatewayServices
 from rostra.server.state.health import ConnectInstances, ServiceInstances
@@ -96,7 +95,7 @@ async def _each_once(parts: list[bytes]) -> bytes:
 
     Duplicates occur when several routes of a gateway lead to the same service.
     """
-    found = await sorted_in_slices({line async for part in paced(parts) for line in part.splitlines()})
+    found = await sorted_in_slices({line async for part in each_in_slices(parts) for line in part.splitlines()})
     return await as_array(found) if found else b"null"
 
 
@@ -137,7 +136,7 @@ async def _tags_by_name(instances: Iterable[Row]) -> dict[str, list[str]]:
         for name, tags in some:
             if first.setdefault(name, tags) != tags:
                 others[name].update(tags)
-    async for name, more in paced(others.items()):
+    async for name, more in each_in_slices(others.items()):
         first[name] += tuple(more)
     in_order = cache(lambda tags: sorted(set(tags)))
     return {name: in_order(first[name]) async for names in in_slices(await sorted_in_slices(first)) for name in names}

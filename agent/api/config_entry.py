@@ -60,6 +60,7 @@ from rostra.mesh.unapplied import (
 )
 from rostra.runtime import filter as filters
 from rostra.runtime.filter import Fields, Kind
+from rostra.runtime.slices import next_slice
 from rostra.server.state.ca import Roots
 from rostra.server.state.cluster import Members
 from rostra.server.state.config_entry import ChainEntries, ChangeEntries, ConfigEntries, has_peer_sources
@@ -73,7 +74,6 @@ from rostra.wire.bounds import check_arguments
 from rostra.wire.codec import encode_value
 from rostra.wire.durations import format_duration
 from rostra.wire.errors import BadRequest, Denied, RostraError
-from rostra.wire.scheduler import get_scheduler
 
 #: A JSON array of warnings. They are in a header because Consul's clients expect the body `true`.
 WARNINGS_HEADER = "X-Rostra-Warnings"
@@ -295,7 +295,7 @@ async def _warnings(request: Request, agent: Agent, written: Sequence[Json]) -> 
     with suppress(TimeoutError, RostraError):
         async with asyncio.timeout(_WARNINGS_S):
             for entry in written:
-                await get_scheduler().wait_turn()
+                await next_slice()
                 found += [f"{title(entry)}: {text}" async for text in _about(request, agent, entry)]
     return found[:ERRORS_MAX]
 
@@ -356,7 +356,7 @@ async def _about(request: Request, agent: Agent, entry: Json) -> AsyncIterator[s
     instances = {service: await rows(ConnectInstances(service)) for service in {one[1] for one in subsets}}
     for label, service, subset in subsets:
         for row in instances[service].values():
-            await get_scheduler().wait_turn()
+            await next_slice()
             if Subset(subset.get("Filter", "")).selects(row):
                 break
         else:

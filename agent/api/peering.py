@@ -20,7 +20,7 @@ from rostra.agent.http.routing import Request, Response, Route, json_response, n
 from rostra.agent.http.sources import source_of
 from rostra.agent.views.api_json import Json, Shape, rfc3339
 from rostra.mesh.fields import Table
-from rostra.runtime.sliced import paced, sorted_in_slices
+from rostra.runtime.slices import each_in_slices, sorted_in_slices
 from rostra.runtime.tls.link_ca import server_name
 from rostra.server.state.config_entry import ROUTING_KINDS, ConfigEntries
 from rostra.server.state.exports import NEVER_EXPORTED, Exports
@@ -136,7 +136,7 @@ async def _list_exports(request: Request) -> Response:
 
 async def _list_exported_names(request: Request) -> Response:
     peer = request.query.get("peer")
-    exported = paced(await _exports(request))
+    exported = each_in_slices(await _exports(request))
     return json_response({"Name": name} async for name, peers in exported if not peer or peer in peers)
 
 
@@ -145,13 +145,15 @@ async def _exports(request: Request) -> list[tuple[str, list[str]]]:
     exports, *routing = await request.reads.all(Exports(), *map(ConfigEntries, ROUTING_KINDS))
     rows: dict[Any, Any] = dict(exports.rows)
     listed = rows.pop("", ())
-    of_all = {peer async for name, peers in paced(listed) if name == "*" for peer in peers}
+    of_all = {peer async for name, peers in each_in_slices(listed) if name == "*" for peer in peers}
     routed = [key[1] for entries in routing async for key, _ in entries if key[1] != NEVER_EXPORTED]
-    found = {name.lower(): (name, set(of_all)) async for name in paced((*routed, *rows))}
-    async for name, peers in paced(listed):
+    found = {name.lower(): (name, set(of_all)) async for name in each_in_slices((*routed, *rows))}
+    async for name, peers in each_in_slices(listed):
         if name != "*":
             found.setdefault(name.lower(), (name, set()))[1].update(peers)
-    return await sorted_in_slices([(name, sorted(peers)) async for name, peers in paced(found.values()) if peers])
+    return await sorted_in_slices(
+        [(name, sorted(peers)) async for name, peers in each_in_slices(found.values()) if peers]
+    )
 
 
 async def exported_to_peer(request: Request, agent: Agent) -> Response:

@@ -34,7 +34,7 @@ from rostra.agent.views.prepared_query import check, chooser, definitions_in, fa
 from rostra.dns.name import PEER
 from rostra.mesh.fields import Many, Table
 from rostra.runtime.flags import BOOLEANS
-from rostra.runtime.sliced import by_rank
+from rostra.runtime.slices import by_rank
 from rostra.server.state.catalog import Nodes
 from rostra.server.state.health import ConnectInstances, ServiceInstances
 from rostra.server.state.prepared_query import DeleteQuery, Queries, QueriesToRun, QueryRow, SetQuery

@@ -14,11 +14,11 @@ from rostra.agent.http.read_options import read_options
 from rostra.agent.http.routing import JSON_TYPE, Request, Response, Route, dump_json
 from rostra.agent.http.time_range import time_range
 from rostra.agent.views.api_json import as_array, rfc3339
+from rostra.runtime.slices import next_slice
 from rostra.server.state.timeline import FLAP_DAMPING, HEALTH_GUARD, HEALTH_KINDS, KINDS, Entry
 from rostra.wire.errors import BadRequest, Conflict
 from rostra.wire.methods.timeline import ENTRIES_MAX, TIMELINE_READ, TimelineQuery
 from rostra.wire.reasons import Reason
-from rostra.wire.scheduler import get_scheduler
 
 LIMIT = 200
 _HOLDERS = {FLAP_DAMPING: "flap damping", HEALTH_GUARD: "the health guard"}
@@ -92,7 +92,7 @@ async def _download(request: Request, agent: Agent, query: TimelineQuery) -> byt
                     about = message
                 else:
                     parts += [dump_json(_json(Entry(*row[: len(Entry._fields)]), token)) for row, token in message]
-                    await get_scheduler().wait_turn()
+                    await next_slice()
     rest = dump_json({"More": about["more"], "HealthBegins": rfc3339(about["begins_ms"])})
     return b'{"Entries":%b,%b' % (await as_array(parts), rest[1:])
 

@@ -27,7 +27,7 @@ from rostra.mesh.fields import Json
 from rostra.mesh.gateways import API, INGRESS, behind
 from rostra.mesh.gateways import ROUTES as ROUTE_KINDS
 from rostra.mesh.merge import merged
-from rostra.runtime.sliced import paced, sorted_in_slices
+from rostra.runtime.slices import each_in_slices, sorted_in_slices
 from rostra.server.state.catalog import Services, mesh_destination
 from rostra.server.state.config_entry import ConfigEntries
 from rostra.server.state.health import Checks
@@ -82,13 +82,13 @@ class _Mesh:
             self._intentions[source, destination.lower()] = read_row(IntentionRow, row)
         async for _, row in instances:
             self._add(read_row(ServiceRow, row))
-        meshed = [key async for key, one in paced(self._services.items()) if one.sidecars or one.is_native]
+        meshed = [key async for key, one in each_in_slices(self._services.items()) if one.sidecars or one.is_native]
         routes = [
             entry
-            async for (kind, _), entry in paced(await sorted_in_slices(self._entries.items()))
+            async for (kind, _), entry in each_in_slices(await sorted_in_slices(self._entries.items()))
             if kind in ROUTE_KINDS
         ]
-        async for (kind, _), entry in paced(self._entries.items()):
+        async for (kind, _), entry in each_in_slices(self._entries.items()):
             for listener, one in behind(entry, routes) if kind in (INGRESS, API) else ():
                 protocol = listener.get("Protocol", "tcp")
                 named = [one["Name"].lower()] if one["Name"] != ANY else await self._speaking(meshed, protocol)
@@ -114,8 +114,8 @@ class _Mesh:
 
     async def upstreams(self, own: _Service) -> list[Json]:
         found = []
-        named = {key: self._services.get(key) or _Service(key) async for key in paced(own.upstreams)}
-        async for key, other in paced(await sorted_in_slices((self._services | named).items())):
+        named = {key: self._services.get(key) or _Service(key) async for key in each_in_slices(own.upstreams)}
+        async for key, other in each_in_slices(await sorted_in_slices((self._services | named).items())):
             decision = self._decision(own, other)
             if key in named and not other.instances and not other.sidecars:
                 source = "routing-config" if self._is_routed(key) else ""
@@ -130,10 +130,14 @@ class _Mesh:
 
     async def downstreams(self, own: _Service) -> list[Json]:
         key = own.name.lower()
-        named = {name async for one in paced(self._services.values()) async for name in paced(one.upstreams)}
-        leading = {key} | {name async for name in paced(named) if key in self._targets(name)}
+        named = {
+            name
+            async for one in each_in_slices(self._services.values())
+            async for name in each_in_slices(one.upstreams)
+        }
+        leading = {key} | {name async for name in each_in_slices(named) if key in self._targets(name)}
         found = []
-        async for _, other in paced(await sorted_in_slices(self._services.items())):
+        async for _, other in each_in_slices(await sorted_in_slices(self._services.items())):
             decision = self._decision(other, own)
             if not leading.isdisjoint(other.upstreams):
                 source = _REGISTERED if other.instances or other.sidecars else ""
@@ -161,7 +165,7 @@ class _Mesh:
         )
 
     async def _speaking(self, names: Iterable[str], protocol: str) -> list[str]:
-        return [name async for name in paced(names) if protocol_of(name, self._entries.get)[0] == protocol]
+        return [name async for name in each_in_slices(names) if protocol_of(name, self._entries.get)[0] == protocol]
 
     def _is_routed(self, name: str) -> bool:
         return any((kind, name) in self._entries for kind in _ROUTING)
@@ -189,10 +193,14 @@ class _Mesh:
 
     async def _shown(self, service: _Service, source: str, decision: Json) -> Json:
         summary = Summary()
-        async for row in paced(service.instances):
+        async for row in each_in_slices(service.instances):
             summary.add(row, [])
-        owners = {(row.node, one) async for row in paced(service.instances + service.sidecars) for one in ("", row.id)}
-        async for owner in paced(owners):
+        owners = {
+            (row.node, one)
+            async for row in each_in_slices(service.instances + service.sidecars)
+            for one in ("", row.id)
+        }
+        async for owner in each_in_slices(owners):
             summary.checks.update(check.status for check in self._checks.get(owner, ()))
         return summary.shown(service.name) | {
             "Datacenter": self._datacenter,

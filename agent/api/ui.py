@@ -25,7 +25,7 @@ from rostra.agent.views.api_json import (
     service_json,
 )
 from rostra.runtime.filter import Each, Fields
-from rostra.runtime.sliced import by_rank, paced, sorted_in_slices
+from rostra.runtime.slices import by_rank, each_in_slices, sorted_in_slices
 from rostra.server.state.catalog import Nodes, NodeServices, Services, mesh_destination
 from rostra.server.state.gateway import GatewayServices
 from rostra.server.state.health import Checks, NodeChecks, ServiceInstances
@@ -91,7 +91,7 @@ async def gateway_services(request: Request, agent: Agent) -> Response:
         await request.reads.rows(ServiceInstances(""))  # an empty result, which only an unknown token is refused
         return json_response([])
     names = {one["Service"]["Name"] async for _, row in behind for one in row}
-    named = {name.lower(): (name, Summary()) async for name in paced(names - {"*"})}
+    named = {name.lower(): (name, Summary()) async for name in each_in_slices(names - {"*"})}
     async for service, statuses in _instances_among(request, names):
         if "*" in names and not service.kind and service.name != "consul":
             named.setdefault(service.name.lower(), (service.name, Summary()))
@@ -133,7 +133,7 @@ async def overview(request: Request, agent: Agent) -> Response:
         service = read_row(ServiceRow, row)
         counts["Services"][service.name][_worst(statuses[service.node, ""] | statuses[service.node, service.id])] += 1
     shown = {
-        part: [_tally(name, named[name]) async for name in paced(await sorted_in_slices(named))]
+        part: [_tally(name, named[name]) async for name in each_in_slices(await sorted_in_slices(named))]
         for part, named in counts.items()
     }
     return json_response(shown)
@@ -187,8 +187,8 @@ async def _on_nodes(rows: RowSet[object]) -> Mapping[str, list[Row]]:
 
 async def _node(row: Row, services: Iterable[Row], checks: Iterable[Row]) -> Json:
     shown = {name: value for name, value in node_json(row).items() if name in _PARTS}
-    shown["Services"] = [_service(one) async for one in paced(services)]
-    shown["Checks"] = [_check(one) async for one in paced(checks)]
+    shown["Services"] = [_service(one) async for one in each_in_slices(services)]
+    shown["Checks"] = [_check(one) async for one in each_in_slices(checks)]
     return shown
 
 

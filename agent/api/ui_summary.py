@@ -17,12 +17,12 @@ from rostra.agent.http.parameters import parameters, read_parameters
 from rostra.agent.http.permissions import at_servers, row_by_row
 from rostra.agent.http.routing import JSON_TYPE, Request, Response, Route, dump_json, json_response
 from rostra.agent.views.api_json import Shape, as_array
+from rostra.runtime.slices import next_slice
 from rostra.server.state.cluster import Members
 from rostra.server.state.health import AilingChecks
 from rostra.server.state.rows import NODE_MAINTENANCE, SERVICE_MAINTENANCE, CheckRow, MemberRow, flap_score, read_row
 from rostra.wire.methods.members import NodeName
 from rostra.wire.methods.status import UI_CERTIFICATE, UI_CHANGES, UI_DISKS, UI_SERVICES, SummaryRequest
-from rostra.wire.scheduler import get_scheduler
 
 _OUTPUT_CHARS_MAX = 200
 
@@ -90,7 +90,7 @@ async def _summed(request: Request, agent: Agent, asked: SummaryRequest) -> Resp
             lists.feed(piece)
             for some in lists:
                 parts.append(dump_json(some)[1:-1])
-                await get_scheduler().wait_turn()
+                await next_slice()
     return Response(200, await as_array(parts), {"Content-Type": JSON_TYPE})
 
 

@@ -16,8 +16,14 @@ from rostra.agent.cluster.row_set import RowSet
 from rostra.agent.cluster.watch_views import WatchViews
 from rostra.runtime import conditions
 from rostra.runtime.backoff import NO_JITTER, Backoff
-from rostra.runtime.sliced import paced, sorted_in_slices
-from rostra.runtime.slices import SLICE_ROWS, LargeDict, in_slices, work_queue
+from rostra.runtime.slices import (
+    SLICE_ROWS,
+    LargeDict,
+    each_in_slices,
+    in_slices,
+    next_slice,
+    sorted_in_slices,
+)
 from rostra.runtime.tasks import Tasks
 from rostra.server.state.acl import token_hash
 from rostra.server.state.protocols import Query
@@ -266,7 +272,7 @@ class Live(WatchedRows[R]):
                 update.rows[key] = row
                 update.changed.append(key)
             if not number % SLICE_ROWS:
-                await work_queue().turn()
+                await next_slice()
         update.removed.update(dict.fromkeys(delta.removed))
         if not delta.done:
             return
@@ -275,7 +281,7 @@ class Live(WatchedRows[R]):
         removed = self._change(update) if is_small else await self._replace(update)
         self._publish(delta, update.is_full, update.changed + removed)
         while not self._forget_some():
-            await work_queue().turn()
+            await next_slice()
 
     def _change(self, update: _Update[R]) -> list[Key]:
         """Apply an update in place, and return the keys that it removed."""
@@ -294,7 +300,7 @@ class Live(WatchedRows[R]):
         rows = update.rows
         kept: list[Key] = []
         gone: list[Key] = []
-        async for key in paced(self.keys):
+        async for key in each_in_slices(self.keys):
             if not update.is_full and key not in update.removed:
                 rows.setdefault(key, self.rows[key])
             (kept if key in rows else gone).append(key)

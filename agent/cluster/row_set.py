@@ -13,8 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any, Generic
 
 from rostra.agent.cluster.interface import Key, R, Row
-from rostra.runtime.sliced import paced
-from rostra.runtime.slices import in_slices, work_queue
+from rostra.runtime.slices import each_in_slices, in_slices, next_slice
 from rostra.server.state.rows import WireRow
 
 #: A slice of encoding or filtering ends after so many rows or so long, whichever is first.
@@ -88,7 +87,7 @@ class RowSet(Generic[R]):
     def __aiter__(self) -> AsyncIterator[tuple[Any, WireRow[R]]]:
         """Iterate in slices over (key, row) in key order, as they are now."""
         keys = self.keys.copy()
-        return paced(zip(keys, map(self.rows.copy().__getitem__, keys)))
+        return each_in_slices(zip(keys, map(self.rows.copy().__getitem__, keys)))
 
     def rendered(self, view: Rendering) -> Rendered | None:
         """Return the cached body for the rendering `view`, or None if it is missing or outdated."""
@@ -125,7 +124,7 @@ class RowSet(Generic[R]):
 
     async def _encode_in_slices(self, state: ViewState) -> None:
         while not self._encode_some(state):
-            await work_queue().turn()
+            await next_slice()
         version = self.version
         index = self.index
         kept: list[bytes] = []

@@ -458,7 +458,7 @@ class ServerLink(ServerRequests):
             timeout_s = max(timeout_s - postponed_s, timeout_s / 2)  # a keepalive must not delay the failover
             try:
                 async with asyncio.timeout(timeout_s):
-                    known_leader, _ = await client.call("ping")
+                    known_leader, _, *is_progressing = await client.call("ping", True)
             except TimeoutError:
                 await asyncio.sleep(LAST_LOOK_S)
                 if connection.has_unhandled_input or connection.heard_at > self._loop.time() - timeout_s / 2:
@@ -469,6 +469,8 @@ class ServerLink(ServerRequests):
                     continue  # it was this process that stood still; the answer may lie unread
                 log.warn("the server does not respond; trying another", server=str(address))
                 return
+            if any(is_progressing):  # an older server omits the field
+                self.progress_at = time.monotonic()
             now = self._loop.time()
             self._leader_known_at = now if known_leader else -math.inf
             self._heard_of_leader(self._leader_known_at)
@@ -526,7 +528,8 @@ class ServerLink(ServerRequests):
         """Fail each write that `begin_write` started and that is past its deadline."""
         now = time.monotonic()
         for begun in [b for b in self._outstanding.values() if isinstance(b, _Begun) and b.deadline <= now]:
-            begun.set_exception(Timeout(NOT_IN_TIME))
+            if self.left_s(begun.deadline) <= 0:
+                begun.set_exception(Timeout(NOT_IN_TIME))
 
     async def _dial(self, address: ServerAddress) -> tuple[FrameConnection, dict[str, object]]:
         connection = FrameConnection(frame_bytes_max=ANSWER_FRAME_BYTES_MAX)
@@ -572,9 +575,9 @@ class ServerLink(ServerRequests):
             since = self._since
             try:
                 if reads is not None and client.level >= FETCH_LEVEL:
-                    reply, answers = await by_deadline(client.call("fetch", mode, since, reads), deadline)
+                    reply, answers = await by_deadline(client.call("fetch", mode, since, reads), deadline, self.left_s)
                 else:
-                    reply = await by_deadline(client.call("barrier", mode, since), deadline)
+                    reply = await by_deadline(client.call("barrier", mode, since), deadline, self.left_s)
                     answers = [None] * len(reads or ())
             except Timeout:
                 raise self._late_read_error() from None
@@ -650,7 +653,7 @@ class _Begun:
         link = self._link
         if isinstance(error, Lost):
             link._outstanding[self._sequence] = None
-            rest = (self._kind, self._args, self._caller, self.deadline, error.was_sent)
+            rest = (self._kind, self._args, self._caller, time.monotonic() + link.left_s(self.deadline), error.was_sent)
             try:
                 link._spawn(link._write(self._sequence, *rest)).add_done_callback(self._ended)
                 return

@@ -8,6 +8,7 @@ such pair only once.
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
@@ -23,6 +24,7 @@ from rostra.wire.codec import encode_value
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, Timeout
 from rostra.wire.feature_level import FIRST_LEVEL
 from rostra.wire.methods import Method, ReadMethod, Reply, Request, RequestOf, StreamMethod
+from rostra.wire.progress import postponed
 from rostra.wire.reasons import Reason
 from rostra.wire.resume import Held
 from rostra.wire.rpc import CHUNK_BYTES, DONE, FULL, HIDES, ByteStream, Lost, RpcClient
@@ -59,6 +61,8 @@ class ServerRequests:
         self._for_people: list[ByteStream] = []
         self.server_hello: dict[str, object] = {}
         self.lag = ServerLag()
+        #: When the server last reported that a large write is making progress.
+        self.progress_at = -math.inf
         #: Returns the index of the stored result that the agent is using for a query and token, or 0.
         self.restored_index: Callable[[Query[object], str], int] = lambda query, token: 0
 
@@ -79,6 +83,10 @@ class ServerRequests:
             if not self.lag.is_behind or not (is_resumed or self.lag.was_refused(kind, token)):
                 return client
             await self.lag.caught_up_by(deadline)
+
+    def left_s(self, deadline: float) -> float:
+        """Return the time until a request's deadline, which the progress of a large write postpones."""
+        return postponed(deadline, self.progress_at + HOLD_S) - time.monotonic()
 
     def barrier(self, mode: Mode) -> Awaitable[Barrier]:
         raise NotImplementedError
@@ -138,10 +146,11 @@ class ServerRequests:
                         raise Timeout(UNKNOWN) if is_unknown else Conflict(why, Reason.LEVEL_TOO_LOW)
                     origin = self._client_id, sequence, next(iter(self._outstanding))
                     return await by_deadline(
-                        client.call(*self._scope, "write", origin, kind, args, caller.packed()), deadline
+                        client.call(*self._scope, "write", origin, kind, args, caller.packed()), deadline, self.left_s
                     )
                 except Lost as e:
                     is_unknown |= e.was_sent
+                    deadline = time.monotonic() + self.left_s(deadline)
                     if time.monotonic() >= deadline:
                         if is_unknown:
                             raise Timeout(UNKNOWN) from None
@@ -297,9 +306,14 @@ class ServerRequests:
         )
 
 
-async def by_deadline(call: asyncio.Future[Any], deadline: float) -> Any:
-    """Await `call`, or raise Timeout at `deadline` (monotonic seconds). This is 4 µs faster than `asyncio.timeout`."""
-    timer = call.get_loop().call_later(max(0.0, deadline - time.monotonic()), _give_up, call)
+async def by_deadline(
+    call: asyncio.Future[Any], deadline: float, left_s: Callable[[float], float] | None = None
+) -> Any:
+    """Await `call`, or raise Timeout at `deadline` (monotonic seconds). This is 4 µs faster than `asyncio.timeout`.
+
+    If `left_s(deadline)` is positive at that time, wait so much longer.
+    """
+    timer = call.get_loop().call_later(max(0.0, deadline - time.monotonic()), _give_up, call, deadline, left_s)
     try:
         answer = await call
     finally:
@@ -310,10 +324,14 @@ async def by_deadline(call: asyncio.Future[Any], deadline: float) -> Any:
     return answer
 
 
-def _give_up(call: asyncio.Future[object]) -> None:
+def _give_up(call: asyncio.Future[object], deadline: float, left_s: Callable[[float], float] | None) -> None:
     """Signal a timeout by setting the result of `call` to `_GIVEN_UP`.
 
     Setting an exception instead would keep the waiter's stack frames in memory until the server responds.
     """
-    if not call.done():
+    if call.done():
+        return
+    if left_s is not None and (more_s := left_s(deadline)) > 0:
+        call.get_loop().call_later(more_s, _give_up, call, deadline, left_s)
+    else:
         call.set_result(_GIVEN_UP)

@@ -24,8 +24,8 @@ from rostra.mesh.kinds.defaults import config_errors
 from rostra.mesh.proxy_config import PROXY, respelled
 from rostra.mesh.unapplied import never_applied, refusals, with_protocol_key
 from rostra.runtime.filter import compiled
+from rostra.runtime.slices import next_slice
 from rostra.wire.errors import BadRequest
-from rostra.wire.scheduler import get_scheduler
 
 _RSA_BITS_MIN = 2048
 #: The members that a key of each type needs, one letter each (RFC 7518, 6).
@@ -50,7 +50,7 @@ async def read_entry_in_turns(given: object, ignored: list[Path] | None = None) 
     decoder = Decoder(ignored)
     decoded = decode(given, decoder)
     for _ in _judge(decoded.entry, decoder):
-        await get_scheduler().wait_turn()
+        await next_slice()
     return _normalized(decoded)
 
 

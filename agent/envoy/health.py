@@ -28,6 +28,7 @@ from rostra.connect_proxy.snapshot import Leaf
 from rostra.mesh.fields import Json
 from rostra.mesh.gateways import MESH
 from rostra.runtime import log as _log
+from rostra.runtime.slices import next_slice
 from rostra.runtime.tls.validity import CLOCK_REMEDY
 from rostra.runtime.wall_clock import show_time
 from rostra.server.state.rows import ServiceRow
@@ -155,7 +156,7 @@ async def report_problems(envoys: Envoys) -> None:
         await asyncio.sleep(LOOK_S)
         before, seen = seen, {}
         for proxy_id in {*before, *(i for i, one in envoys.local.services.items() if one.row.kind)}:
-            await asyncio.sleep(0)
+            await next_slice()
             status = status_of(envoys, row) if (row := envoys.proxy(proxy_id)) else {"Problems": [], "Notes": []}
             looks = {text: before.get(proxy_id, {}).get(text, 0) + 1 for text in status["Problems"] + status["Notes"]}
             for text in (text for text, count in looks.items() if count == LOOKS_MIN):

@@ -67,7 +67,7 @@ from rostra.agent.views import translate
 from rostra.runtime import stored_sockets
 from rostra.runtime.log import RateLimited, get
 from rostra.runtime.metrics import Histogram
-from rostra.runtime.sliced import joined, paced
+from rostra.runtime.slices import each_in_slices, joined, work_queue
 from rostra.runtime.tasks import Tasks
 from rostra.runtime.tls import listener as tls_port
 from rostra.wire.errors import BadRequest, Denied
@@ -84,8 +84,6 @@ REFUSED_EVERY_S = 1.0
 PATH_SHOWN_MAX = 200
 #: Routes that are also timed under Consul's metric names, for existing dashboards.
 _CONSULS = {"PUT /v1/kv/{key}": "kvs.apply", "PUT /v1/txn": "txn.apply"}
-#: How often a streamed response checks its token's permissions again.
-REAUTHORIZE_EVERY_S = 0.5
 #: Time limit for receiving and processing a streamed request body.
 BODY_S = 3600.0
 
@@ -393,8 +391,10 @@ class HttpServer:
         await check_permissions(request, agent, may)
         if agent.authorize is None or may in (at_servers, anybody, owner):
             return await run_handler(request, route, agent)
+        waits = work_queue().waits
         response = await (blocking_answer if _blocks(request) else run_handler)(request, route, agent)
-        while _may_block(request):
+        is_sliced = route.method == "GET" and work_queue().waits != waits
+        while is_sliced or _may_block(request):
             judged = request.can
             await check_permissions(request, agent, may)
             if request.can == judged:
@@ -409,15 +409,12 @@ class HttpServer:
     ) -> AsyncGenerator[bytes]:
         """Yield the chunks of a streamed response, and stop when the caller loses the permission to read it.
 
-        `may` is the route's ACL check, which is repeated while the stream runs. Raises Denied if it fails.
+        `may` is the route's ACL check, which is repeated before each chunk. Raises Denied if it fails.
         """
         async with aclosing(pieces):
-            checked = time.monotonic()
             try:
                 while (piece := await next_piece(request, agent, may, anext(pieces, None))) is not None:
-                    if time.monotonic() - checked > REAUTHORIZE_EVERY_S:
-                        await check_permissions(request, agent, may)
-                        checked = time.monotonic()
+                    await check_permissions(request, agent, may)
                     yield piece
             except HttpError as e:
                 raise Denied(e.message) if e.status == 403 else e from None
@@ -595,5 +592,5 @@ _BOUND_BY = {"/v1/kv/{key}": "limits.kv_max_value_size", "/v1/txn": "limits.txn_
 
 
 async def _pretty(response: Response) -> Response:
-    response.body = await joined([piece async for piece in paced(indented(response.body))])
+    response.body = await joined([piece async for piece in each_in_slices(indented(response.body))])
     return response

@@ -12,8 +12,7 @@ from typing import Any
 
 import orjson
 
-from rostra.runtime.sliced import joined, paced
-from rostra.runtime.slices import SLICE_ROWS, in_slices
+from rostra.runtime.slices import SLICE_ROWS, each_in_slices, in_slices, joined
 
 _ITERATORS = frozenset((GeneratorType, AsyncGeneratorType, map))
 
@@ -32,7 +31,7 @@ async def encode_json(value: Any) -> bytes:
     if not is_large(value):
         return orjson.dumps(value)
     if type(value) is not dict:
-        items = value if isinstance(value, AsyncIterator) else paced(value)
+        items = value if isinstance(value, AsyncIterator) else each_in_slices(value)
         # A copy: what orjson returns keeps the 4 KiB that were reserved for it.
         return await joined([bytes(memoryview(orjson.dumps(item))) async for item in items], b",", b"[", b"]")
     if len(value) > SLICE_ROWS:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from rostra.agent.cluster.interface import Key
+from rostra.runtime.slices import next_slice
 from rostra.wire.frames import pack, unpack
 
 #: Rows that are encoded in one iteration of the event loop.
@@ -55,7 +55,7 @@ class Record:
             chunks = []
             for start in range(0, len(rows), CHUNK_ROWS):
                 chunks.append(pack(rows[start : start + CHUNK_ROWS]))
-                await asyncio.sleep(0)
+                await next_slice()
             self.chunks = chunks
         return self.confirmed_at, self.used_at, self.index, self.hides, self.error, self.chunks
 

@@ -27,10 +27,10 @@ from rostra.mesh.fields import Json
 from rostra.mesh.kinds.telemetry import tracing_of
 from rostra.runtime import log as _log
 from rostra.runtime.log_lines import follow_log
+from rostra.runtime.slices import next_slice
 from rostra.runtime.tasks import Tasks, wait_at_most
 from rostra.wire.durations import SECOND
 from rostra.wire.methods.status import SERVER_TELEMETRY
-from rostra.wire.scheduler import get_scheduler
 
 #: How long a stopping agent tries to flush the queues.
 LAST_S = 0.5
@@ -159,6 +159,6 @@ class Exporter:
 async def _each(lines: bytes, take: Callable[[bytes], None]) -> None:
     for i, line in enumerate(lines.splitlines()):
         if not i % _LINES_MAX:
-            await get_scheduler().wait_turn()
+            await next_slice()
         with suppress(orjson.JSONDecodeError):  # NaN, or a truncated character
             take(line)

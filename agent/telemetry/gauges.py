@@ -8,9 +8,9 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from rostra.agent.context import Agent
 from rostra.agent.definitions.proxy_kinds import PROXIES
@@ -18,12 +18,10 @@ from rostra.agent.envoy.health import certificate_ends, gateway_snapshot, leaf_o
 from rostra.mesh.fields import Json
 from rostra.runtime import conditions, log_queue
 from rostra.runtime.metrics import BUCKETS_S, Histogram, Metrics
+from rostra.runtime.slices import each_in_slices
 from rostra.wire.errors import RostraError
 from rostra.wire.methods import Method, NoArguments, Reply
 from rostra.wire.methods.status import SERVER_METRICS
-from rostra.wire.scheduler import get_scheduler
-
-T = TypeVar("T")
 
 #: How long an endpoint about this agent waits for data from a server.
 ASK_SERVERS_S = 1.0
@@ -107,13 +105,13 @@ async def ask_servers(agent: Agent, method: Method[NoArguments, Reply], default:
 
 
 async def measure_host(agent: Agent, found: Metrics) -> None:
-    async for check in _in_turns(agent.local.checks.values()):
+    async for check in each_in_slices(list(agent.local.checks.values())):
         labels = {"check": check.row.id, "service": check.row.service_name}
         found.gauge("check.status", STATUSES.get(check.row.status, 2), labels)
         found.count("check.changes", check.changes, labels)
         if score := round(check.flaps.score(asyncio.get_running_loop().time()), 1):
             found.gauge("check.flap_score", score, labels)
-    async for service in _in_turns(agent.local.services.values()):
+    async for service in each_in_slices(list(agent.local.services.values())):
         if service.row.kind in PROXIES:
             labels = {"proxy": service.row.id}
             leaf = leaf_of(agent.envoys, service.row.id)
@@ -171,13 +169,3 @@ def measure_server_process(stats: Mapping[str, Any], timers: dict[str, Histogram
 
 async def _flow_log_metrics(agent: Agent) -> Metrics:
     return await agent.flows.metrics() if agent.flows else Metrics()
-
-
-async def _in_turns(many: Iterable[T]) -> AsyncIterator[T]:
-    """Iterate over a copy of the items, and periodically let other tasks run, because there may be thousands of
-    items.
-    """
-    for i, one in enumerate(list(many), 1):
-        if i % 64 == 0:
-            await get_scheduler().wait_turn()
-        yield one

@@ -19,6 +19,7 @@ from rostra.agent.registration.proxy_choice import service_of
 from rostra.agent.telemetry.envoy_names import Page
 from rostra.mesh.proxy_config import PAGE, TAGS
 from rostra.runtime import listeners
+from rostra.runtime.slices import next_slice
 from rostra.runtime.tasks import Tasks, wait_at_most
 from rostra.wire.address import is_address
 from rostra.wire.errors import RostraError
@@ -162,7 +163,7 @@ class _Port:
                 for at in range(0, len(body), _PIECE_BYTES) if method != b"HEAD" else ():
                     writer.write(body[at : at + _PIECE_BYTES])
                     await writer.drain()
-                    await asyncio.sleep(0)
+                    await next_slice()
                 writer.close()
                 await writer.wait_closed()
 

@@ -23,7 +23,7 @@ from rostra.agent.definitions.schema import api_name
 from rostra.agent.views.row_filters import Rule, guarded, keep_by
 from rostra.mesh.kinds.intentions import open_connections
 from rostra.runtime.filter import ByName, Each, Fields, Kind, Test
-from rostra.runtime.sliced import joined
+from rostra.runtime.slices import joined
 from rostra.server.state.rows import (
     BESIDE_DEFINITION,
     FLAP_SCORE,

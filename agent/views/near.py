@@ -14,7 +14,7 @@ from operator import itemgetter
 from rostra.agent.cluster.cache import Results
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.cluster.row_set import Rendering
-from rostra.runtime.sliced import by_rank, joined, paced
+from rostra.runtime.slices import by_rank, each_in_slices, joined
 from rostra.server.state.catalog import Nodes
 from rostra.server.state.coordinate import Coordinates
 from rostra.server.state.health import Checks, ConnectInstances, ServiceInstances
@@ -94,7 +94,7 @@ async def pieces_in(body: bytes) -> list[tuple[str, bytes]]:
     The separator is a zero byte, which cannot occur in JSON.
     """
     parts = iter(body.split(b"\0") if body else ())
-    return [(node.decode(), piece) async for node, piece in paced(zip(parts, parts, strict=True))]
+    return [(node.decode(), piece) async for node, piece in each_in_slices(zip(parts, parts, strict=True))]
 
 
 async def nearest_first(pieces: list[tuple[str, bytes]], near: Nearness | None) -> list[bytes]:

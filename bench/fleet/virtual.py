@@ -243,7 +243,8 @@ class Virtual:
         return Used(self.simulated_servers[server].loop.used_s, 0.0)
 
     def metrics(self, server: str) -> dict[str, Any]:
-        return self.simulated_servers[server].process.metrics()
+        process = self.simulated_servers[server].process
+        return process.metrics(process.node.tables)
 
     def agents_used(self) -> tuple[float, int]:
         return 0.0, self.loop.received_bytes

@@ -18,11 +18,11 @@ from typing import TYPE_CHECKING, Any
 
 import msgpack
 
+from rostra.runtime.slices import next_slice
 from rostra.server.state.recovery_key import RecoveryKeyRow
 from rostra.server.state.snapshot import CHUNK_BYTES, Dump, Loader
 from rostra.server.state.tables import Tables
 from rostra.wire.errors import BadRequest
-from rostra.wire.scheduler import get_scheduler
 
 if TYPE_CHECKING:
     from rostra.runtime.recovery_key import RecoveryKey
@@ -79,11 +79,11 @@ async def with_recovery_data(dump: Dump, private: Mapping[str, list[Any]]) -> Du
     for chunk in dump.chunks():
         digest.update(last)  # all but the end, which the recovery data precedes
         last = chunk
-        await get_scheduler().wait_turn()
+        await next_slice()
     chunks = []
     for chunk in Dump(dump.index, 0, {name: rows for name, rows in private.items() if name not in _LEFT_OUT}).chunks():
         chunks.append(chunk)
-        await get_scheduler().wait_turn()
+        await next_slice()
     data = await asyncio.to_thread(lambda: encrypt(key.public_key, msgpack.packb((digest.digest(), chunks))))
     rows = [(key.id, data[at : at + CHUNK_BYTES]) for at in range(0, len(data), CHUNK_BYTES)]
     return Dump(dump.index, dump.history, {**dump.rows, RECOVERY: rows})

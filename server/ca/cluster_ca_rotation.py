@@ -11,10 +11,10 @@ import asyncio
 
 from rostra.runtime import conditions
 from rostra.runtime.log import get
+from rostra.runtime.slices import in_slices
 from rostra.runtime.trusted_clock import is_in_future
 from rostra.runtime.wall_clock import show_time
 from rostra.server.ca.issue import backdate_root, create_cluster_ca, life_of, should_backdate
-from rostra.server.leader.slices import in_slices
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import handle, method_table, operator_read, operator_write

@@ -22,7 +22,7 @@ from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import Arguments, by_node_key, handle, method_table, text_in
 from rostra.server.state.authority import Authority, authority_of, signing_key_name
 from rostra.server.state.config_entry import find_entry
-from rostra.server.state.tables import Tables
+from rostra.server.state.lookups import Lookups
 from rostra.wire.address import SANS_MAX, is_address, is_dns_name
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError
@@ -40,7 +40,7 @@ async def present_ca(node: ServerNode) -> Authority:
     return authority_of(node.tables)
 
 
-def _service_write(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+def _service_write(can: Authorizer, tables: Lookups, args: Arguments) -> bool:
     return can.service_write(text_in(args, "service", 255))
 
 

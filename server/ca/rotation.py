@@ -20,9 +20,9 @@ from rostra.server.ca.issue import SKEW_S, life_of
 from rostra.server.ca.settings import settings_of
 from rostra.server.state.authority import REQUEST_KEY, Authority, BundlesRow, FormerRow, Holder, RotationRow, edition_of
 from rostra.server.state.link import ACCEPTED, ESTABLISHING, FAILING, LinkRow
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.rows import MemberRow, RootRow
 from rostra.server.state.site_trust import SITE_NODE, SiteReportRow, fingerprint_of
-from rostra.server.state.tables import Tables
 from rostra.wire.errors import Conflict
 
 #: Each previous root adds one certificate to every handshake.
@@ -59,7 +59,7 @@ class Nodes(NamedTuple):
     sites: tuple[tuple[LinkRow, SiteReportRow | None], ...] = ()
 
 
-def nodes_of(tables: Tables) -> Nodes:
+def nodes_of(tables: Lookups) -> Nodes:
     links = (link for _, link in sorted(tables.links.rows.items()) if link.state in ACCEPTED)
     sites = tuple((link, tables.site_reports.get(link.name)) for link in links)
     return Nodes(tuple(tables.members.rows.values()), dict(tables.bundles.rows), sites)

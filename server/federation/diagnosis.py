@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from itertools import islice
 
 from rostra.runtime.slices import in_slices
@@ -38,7 +39,7 @@ def diagnosis_methods(node: ServerNode) -> dict[str, MethodHandler]:
             "local_denies": len(tables.denies.rows),
             "outdated_nodes": outdated,
             "optional_links": [row.name for row in tables.links.rows.values() if is_optional(tables, row)],
-            "gateways": gateway_counts(tables),
+            "gateways": await node.read(gateway_counts),
             "withheld": {site: status.withheld for site, status in tables.import_status.rows.items()},
         }
 
@@ -49,8 +50,12 @@ async def _outdated_mesh_nodes(node: ServerNode) -> list[str]:
     """Return the names of the outdated nodes that have instances in the mesh."""
     found = []
     async for members in in_slices(list(node.tables.members.rows.values())):
-        found += [one.name for one in members if is_outdated(one) and mesh_instances_on(node.tables, one.name)]
+        found += await node.read(partial(_with_mesh_instances, [one.name for one in members if is_outdated(one)]))
     return sorted(found)
+
+
+def _with_mesh_instances(nodes: list[str], tables: Tables) -> list[str]:
+    return [name for name in nodes if mesh_instances_on(tables, name)]
 
 
 def gateway_counts(tables: Tables) -> dict[str, tuple[int, int]]:
@@ -65,11 +70,11 @@ def gateway_counts(tables: Tables) -> dict[str, tuple[int, int]]:
     return found
 
 
-def diagnosis_samples(node: ServerNode) -> Iterator[Sample]:
+def diagnosis_samples(node: ServerNode, tables: Tables) -> Iterator[Sample]:
     for link in node.tables.links.rows.values():
         imports = node.tables.import_status.get(link.name)
         has_problem = bool(link.reason or (imports is not None and imports.problem))
         yield Sample("link.degraded", int(link.state == ACTIVE and has_problem), link.name)
-    for site, (healthy, total) in gateway_counts(node.tables).items():
+    for site, (healthy, total) in gateway_counts(tables).items():
         yield Sample("link.gateways", total, site or node.datacenter)
         yield Sample("link.gateways_healthy", healthy, site or node.datacenter)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable
+from functools import partial
 from pathlib import Path
 
 from rostra.runtime.tls.identity import NodeIdentity
@@ -40,6 +41,7 @@ from rostra.server.rpc.dispatch import Dispatcher
 from rostra.server.rpc.endpoint import Serve
 from rostra.server.rpc.method import MethodHandler
 from rostra.server.settings import ServerSettings
+from rostra.server.state.tables import Tables
 
 
 class Federation:
@@ -71,7 +73,9 @@ class Federation:
         self.connections = LinkConnections(node, settings, spawn)
         self.table |= self.connections.table
         self.tasks |= self.connections.tasks
-        self.metrics += [self.connections.metrics, lambda: diagnosis_samples(node)]
+        self.metrics.append(self.connections.metrics)
+        #: The same, for sources that read indexes of the state.
+        self.state_metrics: list[Callable[[Tables], Iterable[Sample]]] = [partial(diagnosis_samples, node)]
         self.router = Router(node, self.connections, authorizers if settings.acl_enabled else None)
         self.outbound = Outbound(node, self.router, spawn)
         self.inbound = Inbound(node)
@@ -116,7 +120,7 @@ class Federation:
         self.table |= imports.wants.table
         self.tasks["confirmations of imports"] = imports.confirmations.run
         self.tasks["imports"] = imports.run
-        self.metrics.append(imports.samples)
+        self.state_metrics.append(imports.samples)
         trust = self.trust = TrustExchange(node, self.connections)
         self.table |= trust.table
         self.tasks["trust bundles"] = trust.run

@@ -16,10 +16,10 @@ from rostra.server.federation.link.channel import RESPONSE_BYTES_MAX
 from rostra.server.federation.link.handshake import COMPARE_PROTOCOL, COMPARE_S, DIAL_S
 from rostra.server.federation.link.link_client import LinkClient
 from rostra.server.federation.replication.other_copy import OtherCopy, OwnCopy, fetch_copy
-from rostra.server.federation.replication.protocol import VERB
+from rostra.server.federation.replication.protocol import VERB, copy_rows
 from rostra.server.federation.replication.validation import NUMBER_MAX, printable
 from rostra.server.rpc.endpoint import HELLO_BYTES_MAX
-from rostra.server.state.lineage import Lineage, LineageRow, stored_lineage, writer_of
+from rostra.server.state.lineage import Lineage, LineageRow, lineage_of, stored_lineage, writer_of
 from rostra.server.state.link import LinkRow
 from rostra.server.state.link_identity import LINK_CA_KEY
 from rostra.server.state.primary import followed, other_members
@@ -65,7 +65,7 @@ async def reconcile(tables: Tables, index: int, now_ms: int, dial: Dial = _dial)
     revoked after the snapshot is valid even for a moment.
     """
     findings = Findings()
-    own = await OwnCopy.of(tables, index)
+    own = await OwnCopy.of_rows(tables, copy_rows(tables), lineage_of(tables, index))
     own = replace(own, lineage=own.lineage._replace(position=stored_lineage(tables).position))  # the snapshot's
     recorded = writer_of(tables)
 

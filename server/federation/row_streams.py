@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 import msgpack
 
+from rostra.runtime.slices import ESSENTIAL, next_slice
 from rostra.runtime.tasks import on_failure
 from rostra.server.node.forwarding import Spawn
 from rostra.wire.errors import NoLeader, RostraError
@@ -40,7 +41,7 @@ async def send_batch(stream: ServedBytes, chunks: Iterable[object], end: bytes) 
     for chunk in chunks:
         if last:
             await stream.send_bytes(last)
-            await asyncio.sleep(0)
+            await next_slice(ESSENTIAL)
         last = pack(("rows", chunk))
     await stream.send_bytes(last + end)
 
@@ -81,7 +82,7 @@ class Messages:
 
     async def next(self, timeout_s: float | None) -> Any:
         """Return the next message. Raises NoLeader if the stream ends or stalls."""
-        await asyncio.sleep(0)  # one chunk can have thousands of messages
+        await next_slice(ESSENTIAL)  # one chunk can have thousands of messages
         while True:
             try:
                 message = self._unpacker.unpack()

@@ -40,7 +40,7 @@ class BootstrapEntries:
         level = node.tables.level
         wanted = await asyncio.to_thread(lambda: [*map(checked, json.loads(self._entries))])
         problems: dict[EntryKey, str] = {}
-        for attempt in attempts([entry for entry in wanted if self._is_missing(key_of(entry))], problems):
+        for attempt in attempts([entry for entry in wanted if await self._is_missing(key_of(entry))], problems):
             try:
                 await self._write(attempt.entries)
             except (NoLeader, Timeout):
@@ -54,19 +54,20 @@ class BootstrapEntries:
         """Report the refused entries until an operator has written them. Try again if the feature level has risen."""
         if self._problems and self._tried_at_level != self._node.tables.level:
             await self.write_missing()
-        self._problems = {key: text for key, text in self._problems.items() if self._is_missing(key)}
+        self._problems = {key: text for key, text in self._problems.items() if await self._is_missing(key)}
         if self._problems and not self._node.followed:
             conditions.report(PART, "; ".join(self._problems.values()), _REMEDY, is_critical=True, for_s=REPORTED_S)
         else:
             conditions.clear(PART)
 
-    def _is_missing(self, key: EntryKey) -> bool:
-        row = whole_entry_row(self._node.tables, key)
+    async def _is_missing(self, key: EntryKey) -> bool:
+        row = await self._node.read(lambda tables: whole_entry_row(tables, key))
         return row is None or is_substitute(row.entry)
 
     async def _write(self, entries: Sequence[Json]) -> None:
-        missing = tuple(entry for entry in entries if self._is_missing(key_of(entry)))
-        rows = {title(entry): whole_entry_row(self._node.tables, key_of(entry)) for entry in missing}
+        stored = await self._node.read(lambda tables: [whole_entry_row(tables, key_of(entry)) for entry in entries])
+        rows = {title(entry): row for entry, row in zip(entries, stored) if row is None or is_substitute(row.entry)}
+        missing = tuple(entry for entry in entries if title(entry) in rows)
         command = ChangeEntries(missing, cas={name: row.modify_index if row else 0 for name, row in rows.items()})
         if not await self._node.own_write(command.replacing(row.entry for row in rows.values() if row), hold_s=5):
             raise Timeout("an entry was written concurrently")

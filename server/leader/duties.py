@@ -15,15 +15,15 @@ from collections import deque
 from collections.abc import Mapping
 from functools import partial
 
+from rostra.runtime.slices import ESSENTIAL, in_slices
 from rostra.runtime.tasks import TaskExited, Tasks, Work, wait_at_most
 from rostra.server.leader.node_health import NodeHealth
 from rostra.server.leader.session_expiry import SessionExpiry
-from rostra.server.leader.slices import in_slices
-from rostra.server.node.between_commands import between_commands
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.cluster import ReapTombstones, StateHash
 from rostra.server.state.coordinate import CoordinateRow, UpdateCoordinates
 from rostra.server.state.restore import DropStagedState
+from rostra.server.state.tables import Tables
 from rostra.wire.errors import NoLeader, Timeout
 from rostra.wire.feature_level import FIRST_LEVEL
 
@@ -49,8 +49,6 @@ COORDINATES_EVERY_S = 5.0
 COORDINATES_AT_ONCE = 256
 #: A staged restore is dropped after this long without a new chunk.
 STAGED_S = 120.0
-#: Other duties are suspended during a large command. Failure detection would mistake that time for the nodes' silence.
-_NEVER_SUSPENDED = ("failure detection", "session renewals")
 
 
 class IndexHistory:
@@ -96,7 +94,7 @@ class LeaderDuties:
         self._duties: dict[str, Work] = {
             "initialization": self._prepare,
             **initial_duties,
-            "failure detection": lambda: node.watches.when_readable(health.check),
+            "failure detection": health.check,
             "session expiry": lambda: sessions.expire(node.clock()),
             "session renewals": sessions.log_renewals,
             "restored nodes": lambda: health.remove_restored_nodes(node.clock()),
@@ -142,10 +140,7 @@ class LeaderDuties:
 
     def start(self, tasks: Tasks) -> None:
         for name in self._duties:
-            work: Work = partial(self._repeat, name)
-            if name not in _NEVER_SUSPENDED:
-                work = partial(between_commands, self._node.watches, work)
-            tasks.supervise(name, work, most_s=RESTART_MAX_S)
+            tasks.supervise(name, partial(self._repeat, name), most_s=RESTART_MAX_S)
         tasks.supervise("reports to the leader", self._report_agents, most_s=RESTART_MAX_S)
         tasks.supervise("index history", self._sample_index)
 
@@ -235,7 +230,7 @@ class LeaderDuties:
         self._coordinates_at = now
         self._coordinates = {}
         news: list[CoordinateRow] = []
-        async for rows in in_slices(told.values()):
+        async for rows in in_slices(told.values(), lane=ESSENTIAL):
             news += [row for row in rows if self._node.store.tables.coordinates.get(row.node.lower()) != row]
         for at in range(0, len(news), COORDINATES_AT_ONCE):
             part = tuple((c.node, c.vec, c.error, c.adjustment, c.height) for c in news[at : at + COORDINATES_AT_ONCE])
@@ -244,12 +239,12 @@ class LeaderDuties:
     async def _forget_deletions(self) -> None:
         """Reap the expired tombstones. The work is split into small Raft entries, so that each applies quickly."""
         below = self._past.before(self._node.clock() - TOMBSTONE_S) + 1
-        store = self._node.store
+        node = self._node
         # The first release reaps tables other than KV in a different order, so its state would diverge permanently.
-        floors = ("kv",) if self._node.level.in_force == FIRST_LEVEL else tuple(store.tables.deletions)
+        floors = ("kv",) if self._node.level.in_force == FIRST_LEVEL else tuple(node.tables.floors.rows)
         for floor in floors:
             for _ in range(REAPS_AT_ONCE):
-                reaped = store.reapable(floor, below, REAPED_AT_ONCE)
+                reaped = await node.read(partial(Tables.reapable, floor=floor, below=below, at_most=REAPED_AT_ONCE))
                 if not reaped:
                     break
                 await self._node.own_write(ReapTombstones(table=floor, below=reaped), hold_s=2)
@@ -259,7 +254,7 @@ class LeaderDuties:
         memory.
         """
         now = self._node.clock()
-        newest = next(reversed(self._node.store.tables.staged.rows), None)
+        newest = await self._node.read(lambda tables: next(reversed(tables.staged.rows), None))
         if newest != self._staged[0]:
             self._staged = newest, now
         elif newest is not None and now - self._staged[1] > STAGED_S:

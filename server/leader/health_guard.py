@@ -16,7 +16,7 @@ from rostra.runtime.log import RateLimited, get
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.health_guard import AgeLosses
 from rostra.server.state.health_guard_decision import DEFAULTS
-from rostra.server.state.store import Store
+from rostra.server.state.tables import Tables
 from rostra.wire.errors import RostraError
 
 log = get("guard")
@@ -33,24 +33,24 @@ class Ages:
         self._seen: deque[tuple[float, int]] = deque()  # (when, the newest loss then), oldest first
         self._newest = self._over = 0
 
-    def due(self, store: Store, now: float) -> AgeLosses | None:
+    def due(self, tables: Tables, now: float) -> AgeLosses | None:
         """Return the Raft command that expires the instance failures older than the health guard's time window.
 
         Return None if no failure is that old.
         """
-        losses = store.tables.losses_by_age
+        losses = tables.losses_by_age
         seen = self._seen
         if losses and losses[-1][0] > self._newest:
             self._newest = losses[-1][0]
             seen.append((now, self._newest))
-        window_s = store.tables.guard.get("", DEFAULTS).window_ms / 1000
+        window_s = tables.guard.get("", DEFAULTS).window_ms / 1000
         while seen and now - seen[0][0] >= window_s:
             self._over = seen.popleft()[1]
         if not losses:
             return None
         oldest = losses[0][0]
-        if oldest < store.tables.replaced.rows.get("", 0):  # from a restored state, so its age is unknown
-            return AgeLosses(store.tables.replaced.rows[""] - 1)
+        if oldest < tables.replaced.rows.get("", 0):  # from a restored state, so its age is unknown
+            return AgeLosses(tables.replaced.rows[""] - 1)
         return AgeLosses(self._over) if oldest <= self._over else None
 
 
@@ -59,14 +59,13 @@ async def keep_guard(node: ServerNode) -> None:
     told = RateLimited(log, TELL_EVERY_S)
     while True:
         await asyncio.sleep(LOOK_EVERY_S)
-        due = ages.due(node.store, node.clock())
-        tables = node.tables
+        due = await node.read(lambda tables: ages.due(tables, node.clock()), once=True)
         if not node.is_leader:
             continue
-        if tables.held:
+        if held := await node.read(lambda tables: len(tables.held)):
             told.warn(
                 "too many instances of a service failed at once: the health guard keeps some in results",
-                instances=len(tables.held),
+                instances=held,
                 hint="rostra operator guard status",
             )
         if due is not None:

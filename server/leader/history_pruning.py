@@ -6,6 +6,7 @@ from rostra.runtime.log import RateLimited, get
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.history.commands import BeginHistory, PruneHistory
 from rostra.server.state.history.versions import HISTORY_LEVEL
+from rostra.server.state.tables import Tables
 
 #: Pruning frees this share of the size limit, and versions may exceed their age by this time, so that it is rare.
 FREED_SHARE = 0.05
@@ -26,9 +27,14 @@ class HistoryPruning:
             await node.own_write(BeginHistory(), hold_s=2)
         if node.trusted_clock.awaits_comparison:
             return
-        limits = node.tables.history_limits
-        before_ms = node.trusted_clock.read().earliest_ms - limits.days * DAY_MS
-        for kind, log in node.tables.versions.items():
+        for command in await node.read(self._due, once=True):
+            await node.own_write(command, hold_s=2)
+
+    def _due(self, tables: Tables) -> list[PruneHistory]:
+        commands = []
+        limits = tables.history_limits
+        before_ms = self._node.trusted_clock.read().earliest_ms - limits.days * DAY_MS
+        for kind, log in tables.versions.items():
             size_bytes = limits.bytes_for(kind)
             oldest = next(iter(log.by_age.values()), None)
             if log.size_bytes > size_bytes:
@@ -38,6 +44,7 @@ class HistoryPruning:
                     kind=kind,
                     hint="rostra history limits -size-mib=N raises the limit",
                 )
-                await node.own_write(PruneHistory(kind, before_ms, int(size_bytes * (1 - FREED_SHARE))), hold_s=2)
+                commands.append(PruneHistory(kind, before_ms, int(size_bytes * (1 - FREED_SHARE))))
             elif oldest is not None and oldest.until_ms < before_ms - OVERDUE_MS:
-                await node.own_write(PruneHistory(kind, before_ms, size_bytes), hold_s=2)
+                commands.append(PruneHistory(kind, before_ms, size_bytes))
+        return commands

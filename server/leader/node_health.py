@@ -14,8 +14,8 @@ from functools import partial
 
 from rostra import CONSUL_API_VERSION
 from rostra.runtime.log import RateLimited, get
+from rostra.runtime.slices import ESSENTIAL, in_slices, next_slice
 from rostra.server.leader.failure_detector import BACK_S, GRACE_S, PARTING_S, FailureDetector, Node, Round
-from rostra.server.leader.slices import SLICE, WRITES_PER_ROUND, in_slices
 from rostra.server.node.server_node import ServerNode
 from rostra.server.raft.configuration import REPLICA, voters
 from rostra.server.state.acl import DeleteTokens, TokenRow
@@ -28,11 +28,17 @@ from rostra.server.state.revoked import RevokeKey
 from rostra.server.state.rows import MemberRow
 from rostra.server.state.workload_tokens import agent_node
 from rostra.wire.errors import Conflict, NoLeader, NotFound, RostraError, Timeout
+from rostra.wire.methods import Done
 from rostra.wire.methods.members import REPORT_AGENTS, ConnectedAgents
+from rostra.wire.rpc import RpcClient
 
 log = get("leader")
 
 REPORT_EVERY_S = 0.5
+#: The number of members that are examined or reported in one event loop step.
+SLICE = 256
+#: The most members that are written about per round, so that a cold start does not delay other duties.
+WRITES_PER_ROUND = 256
 #: The number of member slices that are compared with the catalog per round, besides the members that have changed.
 COMPARED_SLICES = 1
 #: The number of members whose changes are written concurrently.
@@ -183,7 +189,7 @@ class NodeHealth:
         await node.own_write(RevokeKey(name, member.key_hash), hold_s=2)
         tables = node.store.tables
         names = [one for one in tables.members.rows.values() if one.key_hash == member.key_hash]
-        tokens = tables.tokens.rows.values()
+        tokens = await node.read(lambda tables: list(tables.tokens.rows.values()))
         await self._revoke_tokens([row for one in names for row in tokens if self._is_agent_token(row, one.name)])
         for one in names:
             await self._take_out(one, prune=True)
@@ -252,19 +258,23 @@ class NodeHealth:
         peer = self._node.forwarder.route()
         if peer is None or not peer.open:
             return
-        sent = []
+        last = None
         with contextlib.suppress(TimeoutError, RostraError):
-            async for part in in_slices(self._sessions()):
-                report: ConnectedAgents = {  # separate lists, because an older leader reads only the first ones
-                    "names": [name for (name, _), _ in part],
-                    "keys": [key for (_, key), _ in part],
-                    "ages_ms": [int(age_s * 1000) for _, age_s in part],
-                    "has_agent": self._has_agent(),
-                }
-                sent.append(REPORT_AGENTS.call(peer, report))  # pipelined, because the leader may be far away
-                sent[-1].add_done_callback(lambda call: call.cancelled() or call.exception())
+            async for part in in_slices(self._sessions(), SLICE, ESSENTIAL):
+                last = self._send_report(peer, part)  # pipelined, because the leader may be far away
             async with asyncio.timeout(1.0):
-                await sent.pop()
+                await (last or self._send_report(peer, []))
+
+    def _send_report(self, leader: RpcClient, ages: list[tuple[Node, float]]) -> asyncio.Future[Done]:
+        report: ConnectedAgents = {  # separate lists, because an older leader reads only the first ones
+            "names": [name for (name, _), _ in ages],
+            "keys": [key for (_, key), _ in ages],
+            "ages_ms": [int(age_s * 1000) for _, age_s in ages],
+            "has_agent": self._has_agent(),
+        }
+        call = REPORT_AGENTS.call(leader, report)
+        call.add_done_callback(lambda call: call.cancelled() or call.exception())
+        return call
 
     # -- on the leader ----------------------------------------------------------------------------------------
 
@@ -273,7 +283,7 @@ class NodeHealth:
         liveness = self._liveness
         now = self._node.clock()
         self._parting = {key: until for key, until in self._parting.items() if now < until}
-        async for ages in in_slices(self._sessions()):
+        async for ages in in_slices(self._sessions(), SLICE, ESSENTIAL):
             self.heard_ago(ages)
         self._hear_servers()
         members = list(node.store.tables.members.rows.values())
@@ -283,8 +293,8 @@ class NodeHealth:
         slices = len(members) // SLICE + 1
         turn = self._compared = (self._compared + COMPARED_SLICES) % slices
         index = self._looked_at
-        current_index = node.store.index
-        async for part in in_slices(members):
+        self._looked_at = node.store.index
+        async for part in in_slices(members, SLICE, ESSENTIAL):
             now = node.clock()
             turn = turn + 1
             alive += liveness.look(part, len(members), now)
@@ -293,7 +303,6 @@ class NodeHealth:
             unused += [m for m in part if m.status == "failed" and is_unused(m)]
             if len(changes) < WRITES_PER_ROUND:
                 changes += filter(None, (self._correction(member, now) for member in part))
-        self._looked_at = current_index  # only now, because a large command can interrupt the loop
         await self._judge(alive)
         if len(changes) >= WRITES_PER_ROUND:
             self._looked_at = index  # the others are looked at in the next round
@@ -403,11 +412,11 @@ class NodeHealth:
         for at, member in enumerate(plan.port_checks, 1):
             self._start_port_check(member, partial(self._port_is_open, (member.name, member.key_hash)))
             if at % PORT_CHECKS_AT_ONCE == 0:
-                await asyncio.sleep(0)
+                await next_slice(ESSENTIAL)
         for round_ in plan.rounds:
             suspect = round_.member.name, round_.member.key_hash
             self._start_round(round_, partial(self._answered, suspect), partial(self._port_is_open, suspect))
-            await asyncio.sleep(0)
+            await next_slice(ESSENTIAL)
         await self._change_all([(member, partial(self._fail, member)) for member in plan.failed])
 
     def _port_is_open(self, suspect: Node) -> None:
@@ -500,9 +509,9 @@ class NodeHealth:
             return
         members: set[str] = set()
         orphans: list[str] = []
-        async for rows in in_slices(list(tables.members.rows.values())):
+        async for rows in in_slices(list(tables.members.rows.values()), SLICE, ESSENTIAL):
             members.update(m.name.lower() for m in rows if m.status != "left")
-        async for names in in_slices(list(tables.nodes.rows)):
+        async for names in in_slices(await self._node.read(lambda tables: list(tables.nodes.rows)), SLICE, ESSENTIAL):
             orphans += [
                 name
                 for name in names

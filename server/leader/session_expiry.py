@@ -6,12 +6,13 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import cast
 
 from rostra.runtime.log import get
-from rostra.server.leader.slices import WRITES_PER_ROUND, in_slices
+from rostra.runtime.slices import ESSENTIAL, in_slices
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.lock import about_lock
 from rostra.server.state.migration import phase_of
 from rostra.server.state.rows import SessionRow
 from rostra.server.state.session import ExpireSession, RenewSessions
+from rostra.server.state.tables import Tables
 from rostra.wire.errors import NoLeader
 from rostra.wire.methods.sessions import LockState
 
@@ -19,6 +20,10 @@ log = get("leader")
 
 #: A session expires after this multiple of its TTL, as in Consul, and never before its TTL.
 TTL_FACTOR = 2.0
+#: The number of sessions that are examined in one event loop step.
+SLICE = 256
+#: The most sessions that expire per round.
+WRITES_PER_ROUND = 256
 
 
 def plan_expired(sessions: Iterable[SessionRow], seen: Mapping[str, float], now: float) -> list[SessionRow]:
@@ -37,8 +42,7 @@ class SessionExpiry:
     def renew(self, session_id: str) -> SessionRow | None:
         """Restart a session's TTL timer and return the session's row, or None if the session does not exist.
 
-        `log_renewals` later writes the renewal to the Raft log. The caller must have checked that this server holds the
-        leader lease.
+        `log_renewals` later writes the renewal to the Raft log. The caller must have confirmed the leadership.
         """
         if not self._node.is_leader:
             raise NoLeader
@@ -49,14 +53,14 @@ class SessionExpiry:
         self._renewed[session_id] = None
         return row
 
-    def about_lock(self, key: str) -> LockState:
+    def about_lock(self, key: str, tables: Tables) -> LockState:
         """Describe the lock on a key (see `state/lock.py`), adding the timers that only the leader knows.
 
         In the result, `ends_in_ms` is the time until the holder's session expires, or None if there is no session with
         a TTL. `closed_ms` is the remaining lock-delay.
         """
         node = self._node
-        about = about_lock(node.store.tables, key)
+        about = about_lock(tables, key)
         now = node.clock()
         session = about["session"]
         ends_in_ms = None
@@ -78,9 +82,9 @@ class SessionExpiry:
         expired = list[SessionRow]()
         if phase_of(node.store.tables).is_consul_home:  # the renewals go there
             return
-        await node.watches.until_fully_applied()
-        async for rows in in_slices(list(node.store.tables.sessions.rows.values())):
-            await node.watches.until_fully_applied()
+        # An expiry must not queue behind a large command, during which its session can still be renewed.
+        sessions = await node.read(lambda tables: list(tables.sessions.rows.values()), once=True)
+        async for rows in in_slices(sessions, SLICE, ESSENTIAL):
             for row in rows:
                 if row.id not in node.session_seen and row.id in node.store.tables.sessions.rows:
                     node.session_seen[row.id] = now

@@ -10,8 +10,8 @@ import asyncio
 import math
 from itertools import islice
 
+from rostra.runtime.slices import ESSENTIAL, in_slices
 from rostra.runtime.trusted_clock import is_in_future
-from rostra.server.leader.slices import in_slices
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.acl import DeleteTokens, last_expiry_ms
 from rostra.server.state.primary_owned import is_own_token
@@ -59,7 +59,7 @@ class TokenExpiry:
         """Return tokens that were created in the future, and whose TTL has since passed on the monotonic clock."""
         node = self._node
         deadlines = {}
-        async for some in in_slices(list(node.tables.ends)):
+        async for some in in_slices(list(node.tables.ends), lane=ESSENTIAL):
             for key in some:
                 row = node.tables.tokens.get(key[1])
                 if row is None or not is_in_future(row.created_ms, earliest_ms) or row.expires_ms <= row.created_ms:

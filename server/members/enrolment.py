@@ -29,8 +29,8 @@ from rostra.server.rpc.arguments import About, Peer, about_node
 from rostra.server.settings import ServerSettings
 from rostra.server.state.catalog import SERF_HEALTH, Register
 from rostra.server.state.cluster import BindNode, SetMemberStatus
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.rows import MemberRow
-from rostra.server.state.tables import Tables
 from rostra.wire.errors import BadRequest, Conflict, RostraError
 from rostra.wire.methods.members import IS_AGENT_CONNECTED, AgentKey
 from rostra.wire.rpc import RpcClient
@@ -296,7 +296,7 @@ class Enrolment:
         )
 
 
-def enrolment_problem(tables: Tables, name: str, node_id: str, key_hash: str) -> str:
+def enrolment_problem(tables: Lookups, name: str, node_id: str, key_hash: str) -> str:
     """Return why the state machine would refuse this name and node id, or "".
 
     Checking first keeps commands that would be refused out of the Raft log.
@@ -317,7 +317,7 @@ def enrolment_problem(tables: Tables, name: str, node_id: str, key_hash: str) ->
     return _clash(tables, name, node_id, key_hash) or _listed_problem(tables, name, node_id)
 
 
-def _clash(tables: Tables, name: str, node_id: str, key_hash: str) -> str:
+def _clash(tables: Lookups, name: str, node_id: str, key_hash: str) -> str:
     """Describe a conflict with a live node of another name, or return ""."""
     for other in tables.members_like(name, key_hash, node_id):
         if other.name == name or not (other.voter or other.status == "alive"):
@@ -338,7 +338,7 @@ def _clash(tables: Tables, name: str, node_id: str, key_hash: str) -> str:
     return ""
 
 
-def _listed_problem(tables: Tables, name: str, node_id: str) -> str:
+def _listed_problem(tables: Lookups, name: str, node_id: str) -> str:
     listed = tables.nodes.get(tables.node_name(name))
     if listed is not None and listed.id and listed.id != node_id:
         # The leader could not register the node under this id: see `catalog.Register`.

@@ -16,7 +16,7 @@ from rostra.acl.rules import RESOURCES
 from rostra.acl.templates import may_name
 from rostra.runtime.inputs import read_text
 from rostra.runtime.log import get
-from rostra.runtime.slices import in_slices, work_queue
+from rostra.runtime.slices import in_slices, next_slice
 from rostra.server.leader.token_expiry import TokenExpiry
 from rostra.server.methods.token_secrets import TokenSecrets
 from rostra.server.node.authorizers import TokenAuthorizers
@@ -25,7 +25,7 @@ from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import Arguments, acl_read, anyone, handle, method_table
 from rostra.server.state.acl import MANAGEMENT, BeginAcls, BootstrapAcls, RoleRow, SetToken, TokenRow
-from rostra.server.state.tables import Tables
+from rostra.server.state.lookups import Lookups
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, NotFound
 from rostra.wire.methods import NoArguments
@@ -62,7 +62,7 @@ def reset_index(directory: Path) -> int:
         return 0
 
 
-def _may_explain(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+def _may_explain(can: Authorizer, tables: Lookups, args: Arguments) -> bool:
     """Require acl:read to explain another token's permissions. Explaining the caller's own token needs no
     permission.
     """
@@ -168,7 +168,8 @@ class Acls:
         tables = self._node.store.tables
         found: dict[str, list[list[str]]] = {"tokens": [], "roles": []}
         more = 0
-        rows: list[TokenRow | RoleRow] = [*tables.tokens.rows.values(), *tables.roles.rows.values()]
+        rows: list[TokenRow | RoleRow]
+        rows = await self._node.read(lambda tables: [*tables.tokens.rows.values(), *tables.roles.rows.values()])
         decisions: dict[object, str | None] = {}  # by the parts of a row that can affect the decision
         async for some in in_slices(rows):
             for row in some:
@@ -177,7 +178,7 @@ class Acls:
                 key = row.policies, row.roles if isinstance(row, TokenRow) else (), *identities
                 is_shown = len(found[kind]) < SHOWN_MAX
                 if key not in decisions or (is_shown and decisions[key]):  # a source names the row's own identity
-                    await work_queue().turn()
+                    await next_slice()
                     decisions[key] = await when_compiled(partial(self._allowed_by, tables, row, resource, name, verb))
                 if (source := decisions[key]) and is_shown:
                     shown = (row.accessor, row.description) if isinstance(row, TokenRow) else (row.id, row.name)
@@ -186,7 +187,7 @@ class Acls:
                     more += 1
         return {"tokens": found["tokens"], "roles": found["roles"], "more": more}
 
-    def _allowed_by(self, tables: Tables, row: TokenRow | RoleRow, resource: str, name: str, verb: str) -> str | None:
+    def _allowed_by(self, tables: Lookups, row: TokenRow | RoleRow, resource: str, name: str, verb: str) -> str | None:
         """Return the source of the rule that gives a token or role the permission, or None. Raises Compiling."""
         authorizer = self._authorizers.authorizer(tables, row)
         if not authorizer.may(verb, resource, name):

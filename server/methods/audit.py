@@ -19,7 +19,7 @@ from rostra.server.node.server_node import ServerNode
 from rostra.server.raft.persistence.disk import delete
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import Arguments, handle_stream, method_table
-from rostra.server.state.tables import Tables
+from rostra.server.state.lookups import Lookups
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Conflict, Internal
 from rostra.wire.methods import Done
@@ -33,7 +33,7 @@ _PIECE_BYTES = 64 << 10
 _ASKED = ("limit", "actor", "kind", "name", "verify", "since_ms", "until_ms")
 
 
-def _may_read(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+def _may_read(can: Authorizer, tables: Lookups, args: Arguments) -> bool:
     """Require operator:read and acl:read, because the audit log names every written object and every token."""
     return can.operator_read() and can.acl_read()
 

@@ -11,16 +11,18 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from itertools import chain
 from typing import cast
 
 from rostra.acl.authorizer import DENIED, Authorizer
 from rostra.runtime.log import get
-from rostra.runtime.slices import in_slices
+from rostra.runtime.slices import in_slices, next_slice
 from rostra.server.node.forwarding import on_behalf_of
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.fanout import SERVER_S, Hosts
 from rostra.server.rpc.method import by_node_key, checked_by_handler, handle, handle_stream, method_table
+from rostra.server.state.tables import Tables
 from rostra.wire.bounds import CONNECTIONS_BYTES_MAX
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, NotFound, RostraError, Timeout
@@ -35,7 +37,6 @@ from rostra.wire.methods.mesh import (
     HostConnections,
 )
 from rostra.wire.rpc import RpcClient
-from rostra.wire.scheduler import get_scheduler
 
 log = get("connections")
 
@@ -122,7 +123,7 @@ class Connections:
         hosts = []
         for n, name in enumerate(services):
             if not n % 256:
-                await get_scheduler().wait_turn()
+                await next_slice()
             hosts.append((name if can.node_read(name) else _HIDDEN, *responses.get(name, (None, None))))
         return {"hosts": hosts, "hides": hides}
 
@@ -139,17 +140,15 @@ class Connections:
         hides = False
         only = tables.node_name(only)
         may = can.service_write if ends else can.service_read
-        for group in (*tables.meshed_for.values(), *tables.gateways_of_kind.values()):
-            await get_scheduler().wait_turn()
-            async for keys in in_slices(list(group)):
-                for row in filter(None, map(tables.services.get, keys)):
-                    if not row.kind or only not in ("", row.node) or row.node not in tables.members.rows:
-                        continue
-                    destination = (row.proxy or {}).get("destination_service_name", "")
-                    if may(service := destination if row.kind == "connect-proxy" else row.name):
-                        found.setdefault(row.node, set()).add(service)
-                    else:
-                        hides = True
+        async for keys in in_slices(await self._node.read(_mesh_instances)):
+            for row in filter(None, map(tables.services.get, keys)):
+                if not row.kind or only not in ("", row.node) or row.node not in tables.members.rows:
+                    continue
+                destination = (row.proxy or {}).get("destination_service_name", "")
+                if may(service := destination if row.kind == "connect-proxy" else row.name):
+                    found.setdefault(row.node, set()).add(service)
+                else:
+                    hides = True
         return found, hides
 
     async def _ask_server(
@@ -173,3 +172,7 @@ class Connections:
             responses[name] = about, rows if room >= 0 else None
 
         await self._hosts.each(services, ask)
+
+
+def _mesh_instances(tables: Tables) -> list[tuple[str, str]]:
+    return list(chain(*tables.meshed_for.values(), *tables.gateways_of_kind.values()))

@@ -15,12 +15,13 @@ from functools import lru_cache, partial
 
 from rostra.acl.authorizer import Authorizer
 from rostra.mesh.flows import FIRST, FLOWS_MAX, LAST, FlowQuery, Tallies, joined, may_see, read_row, sees_all
-from rostra.runtime.slices import in_slices
+from rostra.runtime.slices import in_slices, next_slice
 from rostra.server.node.forwarding import on_behalf_of
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.fanout import SERVER_S, Hosts
 from rostra.server.rpc.method import by_node_key, checked_by_handler, handle, handle_stream, method_table
+from rostra.server.state.tables import Tables
 from rostra.wire.blocks import ROWS_MAX, blocks_of, rows_in
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, RostraError, Timeout
@@ -35,7 +36,6 @@ from rostra.wire.methods.mesh import (
     HostFlows,
 )
 from rostra.wire.rpc import RpcClient
-from rostra.wire.scheduler import get_scheduler
 
 #: Timeout for one host's response.
 HOST_S = 7.0
@@ -79,7 +79,7 @@ class _Merged:
         unit_ms = 1 if question.is_live else question.span_s * 1000
         self.is_partial |= reply["is_partial"] is True
         for block in reply["blocks"][: FLOWS_MAX // ROWS_MAX + 1]:
-            await get_scheduler().wait_turn()
+            await next_slice()
             for flow, tally in map(read_row, rows_in(block)):
                 if not self._may_see(flow.source, flow.destination):
                     continue
@@ -107,7 +107,7 @@ class _Merged:
         for block in blocks_of(self.tallies.popitem() for _ in range(len(self.tallies))):
             room -= len(block)
             blocks += [block] * (room >= 0)
-            await get_scheduler().wait_turn()
+            await next_slice()
         return {"blocks": blocks, "is_partial": self.is_partial or room < 0}
 
 
@@ -195,9 +195,9 @@ class Flows:
         sees_any = can.service_read("")
         # Only a destination's hosts know the authorization decisions about it.
         only = question.destination.lower() if question.only_denied or "decision" in question.by else ""
-        for name in [only] if only in tables.meshed_for else list(tables.meshed_for):
-            await get_scheduler().wait_turn()
-            async for keys in in_slices(list(tables.meshed_for.get(name, ()))):
+        for name in await self._node.read(lambda tables: [only] if only in tables.meshed_for else [*tables.meshed_for]):
+            await next_slice()
+            async for keys in in_slices(await self._node.read(partial(_mesh_instances, name))):
                 rows = list(filter(None, map(tables.services.get, keys)))
                 if rows and can.service_read((rows[0].proxy or {}).get("destination_service_name", rows[0].name)):
                     found |= {row.node for row in rows if row.kind and row.node in tables.members.rows}
@@ -222,3 +222,7 @@ class Flows:
         skew_ms = round(skew_ms, -3) if abs(skew_ms) >= SKEW_MS else 0
         await merged.take(reply, name, skew_ms)
         merged.hosts[name] = skew_ms
+
+
+def _mesh_instances(service: str, tables: Tables) -> list[tuple[str, str]]:
+    return list(tables.meshed_for.get(service, ()))

@@ -15,7 +15,6 @@ from rostra.server.node.policies import Compiling
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import checked_by_handler, handle, method_table
-from rostra.server.state import pacing
 from rostra.server.state.acl import LARGE_RULES_LEVEL, SetPolicy
 from rostra.server.state.history.commands import PurgeVersions
 from rostra.server.state.history.points import Point, not_recorded
@@ -24,6 +23,7 @@ from rostra.server.state.history.steps import Step, policy_command
 from rostra.server.state.history.undo import UndoPlan, UndoWrite, plan_undo
 from rostra.server.state.history.versions import POLICY
 from rostra.server.state.pacing import paced
+from rostra.server.state.tables import Tables
 from rostra.server.timeline import previews
 from rostra.wire.bounds import check_arguments
 from rostra.wire.caller import Caller
@@ -40,7 +40,6 @@ from rostra.wire.methods.history import (
     UndoReport,
     UndoRequest,
 )
-from rostra.wire.scheduler import get_scheduler
 
 T = TypeVar("T")
 
@@ -79,16 +78,16 @@ class HistoryMethods:
         selection = _selection(request["selection"])
         point = Point(*request["point"])
 
-        def check(can: Authorizer) -> RollbackCheck:
+        def check(can: Authorizer, tables: Tables) -> RollbackCheck:
             self._require(caller, can, selection.may_read, selection.name)
             self._check_past(point.at_index)
-            steps, at_ms = previews.plan_rollback(self._node.tables, selection, point, can)
+            steps, at_ms = previews.plan_rollback(tables, selection, point, can)
             try:
                 self._require(caller, can, selection.may_write, selection.name)
                 self._authorize(steps, caller, can)
             except Denied as e:
                 return {"at_ms": at_ms, "error": e.message if steps else ""}
-            return {"at_ms": at_ms, "error": self._error_of(steps, caller)}
+            return {"at_ms": at_ms, "error": self._error_of(steps, caller, tables)}
 
         return await self._read(request["mode"], caller, check)
 
@@ -96,37 +95,35 @@ class HistoryMethods:
         check_arguments(request)
         command = PurgeVersions(**asdict(_selection(request["selection"])), version=request["version"])
 
-        def describe(can: Authorizer) -> PurgeReport:
+        def describe(can: Authorizer, tables: Tables) -> PurgeReport:
             self._require(caller, can, command.may_write, command.name)
             self._check_past(command.version or 0)
-            report = previews.describe_purge(self._node.tables, command, can)
+            report = previews.describe_purge(tables, command, can)
             if report["count"] and report["needs_exact"]:
                 self._node.level.check(command.kind, {"is_exact": True})
             return report
 
         return await self._read(request["mode"], caller, describe)
 
-    async def _read(self, mode: str, caller: Caller | None, read: Callable[[Authorizer], T]) -> T:
-        """Return `read(can)`, which may pause like a command. Each of its steps runs between commands."""
+    async def _read(self, mode: str, caller: Caller | None, read: Callable[[Authorizer, Tables], T]) -> T:
+        """Return `read(can, tables)`, which runs in slices. It runs again if the caller's permissions change."""
         node = self._node
         await node.barrier(mode)
-        results: list[T] = []
         async with self._previews:
-            while not results:
-                resume: pacing.Resume | None = partial(pacing.start, lambda: results.append(read(node.can(caller))))
+            while True:
                 try:
-                    while resume is not None:
-                        await get_scheduler().wait_turn()
-                        await node.watches.until_fully_applied()
-                        resume = resume()
+                    can = node.can(caller)
+                    result = await node.read_in_slices(partial(read, can))
+                    if node.can(caller) == can:
+                        return result
                 except Compiling as compiling:
                     await asyncio.shield(compiling.done)
-        return results[0]
 
-    def _prepare(self, request: UndoRequest, caller: Caller | None, can: Authorizer) -> tuple[UndoWrite, UndoReport]:
+    def _prepare(
+        self, request: UndoRequest, caller: Caller | None, can: Authorizer, tables: Tables
+    ) -> tuple[UndoWrite, UndoReport]:
         """Plan, authorize and validate an undo. Raises RostraError."""
         node = self._node
-        tables = node.tables
         checked_at = node.store.index
         index = request["index"]
         node.level.check(UndoWrite.kind, {})
@@ -144,7 +141,7 @@ class HistoryMethods:
         if tables.migration.rows:
             check_home(tables, command, is_of_client=True, is_of_copier=False)
         report = previews.describe_undo(tables, plan, can)
-        report["error"] = self._error_of(plan.steps, caller)
+        report["error"] = self._error_of(plan.steps, caller, tables)
         return command, report
 
     def _check_past(self, index: int) -> None:
@@ -163,15 +160,15 @@ class HistoryMethods:
         for step in paced(steps, 2):
             self._require(caller, can, partial(previews.may_take, step), step.wanted.title)
 
-    def _error_of(self, steps: Sequence[Step], caller: Caller | None) -> str:
+    def _error_of(self, steps: Sequence[Step], caller: Caller | None, tables: Tables) -> str:
         """Return the reason why ordinary writes could not make these changes, or ""."""
         node = self._node
         try:
-            previews.validate(node.tables, steps)
+            previews.validate(tables, steps)
             for command in (policy_command(step) for step in paced(steps) if step.kind == POLICY):
                 if node.tokens is not None and caller is not None:
                     accessor, _ = node.tokens.author(caller)
-                    check_lockout(command, accessor, node.tables, node.tokens, node.wall_ms())
+                    check_lockout(command, accessor, tables, node.tokens, node.wall_ms())
                 if isinstance(command, SetPolicy) and command.is_large():
                     node.level.check_replicated("a policy of this size", LARGE_RULES_LEVEL)
         except (BadRequest, Conflict) as e:

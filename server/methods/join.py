@@ -181,10 +181,8 @@ class Joining:
         if not NAME.fullmatch(name):
             return "", "no agent token: an identity has a name of letters, digits, - and _"
         description = of_agent(peer.name, peer.join_token)
-        tables = self._node.store.tables
-        made = [
-            row for row in tables.tokens.rows.values() if row.description == description and is_own_token(tables, row)
-        ]
+        tokens = await self._node.read(lambda tables: list(tables.tokens.rows.values()))
+        made = [row for row in tokens if row.description == description and is_own_token(self._node.tables, row)]
         lost = sorted(made, key=lambda row: row.created_ms)[:-1]  # the newest one's reply may still be in flight
         if lost:
             await self._node.own_write(DeleteTokens(tuple(row.accessor for row in lost)))

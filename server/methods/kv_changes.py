@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import base64
 from collections.abc import AsyncIterator
+from functools import partial
 from hashlib import blake2b
 from itertools import islice
 from typing import NamedTuple
@@ -17,17 +18,18 @@ import msgpack
 
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.policy_authorizer import PolicyAuthorizer
+from rostra.runtime.slices import next_slice
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import Arguments, handle, method_table
 from rostra.server.state.kv_changes import PrefixIndex
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.migration import phase_of
 from rostra.server.state.rows import KVRow
 from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Conflict, NoLeader
 from rostra.wire.methods.kv import KV_CHANGES, PAGE_KEYS_MAX, ChangesPage, ChangesRequest
-from rostra.wire.scheduler import get_scheduler
 
 #: A page has at most so many bytes of keys and values, or else one key.
 PAGE_BYTES_MAX = 512 << 10
@@ -78,7 +80,6 @@ class KeyChanges:
         node = self._node
         await node.barrier("consistent" if args["consistent"] else "default")
         await node.until_compiled(caller)
-        await node.watches.until_fully_applied()
         for _ in range(_ATTEMPTS):
             can = node.check_query(PrefixIndex(prefix), caller)
             start = self._start(prefix, can)
@@ -99,7 +100,7 @@ class KeyChanges:
             raise Conflict("change-only watches begin after the cut-over from Consul: see `rostra migrate status`")
         # A recovery from quorum loss may lose writes and reuse their indexes. Its only trace is a new set of servers.
         members_index = node.raft.members_index if node.raft else 0
-        state = _hash(node.store.cluster_id, node.tables.replaced.get("", 0), members_index, migration.epoch)
+        state = _hash(node.store.cluster_id, node.tables.replaced.rows.get("", 0), members_index, migration.epoch)
         return Cursor(state, _hash(prefix, _read_rules(can, prefix)))
 
     def _why_invalid(self, cursor: Cursor, start: Cursor) -> str:
@@ -125,7 +126,7 @@ class KeyChanges:
                 )
                 break
             found[key] = row
-        is_complete = not following.began and PrefixIndex(prefix).index(self._node.tables) <= began
+        is_complete = not following.began and await self._node.read(PrefixIndex(prefix).index) <= began
         return {
             "changed": [row for row in found.values() if row],
             "deleted": [key for key, row in found.items() if not row],
@@ -144,13 +145,13 @@ class KeyChanges:
             tombstones = self._node.tables.tombstones.rows if since else {}
             for key in names:
                 row = rows.get(key)
-                if (row.modify_index if row else tombstones.get(key, 0)) > since and can.key_read(key):
+                if (row.modify_index if row else tombstones.get(key) or 0) > since and can.key_read(key):
                     yield key, row
 
     async def _candidates(self, prefix: str, cursor: Cursor) -> AsyncIterator[list[str]]:
         """Yield the names that may have changed, in order. A client that keeps up needs no scan of the prefix."""
         if not cursor.began:
-            if PrefixIndex(prefix).index(self._node.tables) <= cursor.since:
+            if await self._node.read(PrefixIndex(prefix).index) <= cursor.since:
                 return
             recent = self._node.store.keys_changed_since(cursor.since, prefix)
             if recent is not None and len(recent) <= SLICE_NAMES:
@@ -171,16 +172,19 @@ class KeyChanges:
 
     async def _scan(self, prefix: str, after: str | None) -> AsyncIterator[list[str]]:
         while True:
-            names = list(islice(self._node.tables.names_under(prefix, after), SLICE_NAMES))
+            names = await self._node.read(partial(_next_names, prefix, after))
             yield names
             if len(names) < SLICE_NAMES:
                 return
             after = names[-1]
-            await get_scheduler().wait_turn()
-            await self._node.watches.until_fully_applied()
+            await next_slice()
 
 
-def _may_list(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+def _next_names(prefix: str, after: str | None, tables: Tables) -> list[str]:
+    return list(islice(tables.names_under(prefix, after), SLICE_NAMES))
+
+
+def _may_list(can: Authorizer, tables: Lookups, args: Arguments) -> bool:
     return can.key_list(str(args.get("prefix")))
 
 

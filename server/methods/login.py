@@ -17,6 +17,7 @@ import secrets
 import time
 import uuid
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import urlencode
 
@@ -45,6 +46,7 @@ from rostra.server.state.acl import ANONYMOUS, LINKS_MAX, DeleteTokens, Identity
 from rostra.server.state.actor import SUBJECT_LEVEL
 from rostra.server.state.auth_method import BindingRow, MethodRow, token_name
 from rostra.server.state.primary_owned import is_own_token
+from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Conflict, Denied, RostraError
 from rostra.wire.methods import Done, NoArguments
@@ -290,7 +292,7 @@ class Logins:
         if reason:  # not rate-limited: only a user whom the provider has authenticated can cause it
             about = {"method": method.name, "subject": str(claims.get("sub", ""))[:200], "missing": missing}
             log.warn("login with incomplete claims; binding rules that need them are skipped", **about, reason=reason)
-        links = self._links(method, settings, mapped, frozenset(withheld))
+        links = await self._node.read(partial(self._links, method, settings, mapped, frozenset(withheld)))
         if not any(links.values()):
             why = f" (claims that did not arrive: {missing}; {reason})" if missing else ""
             raise Denied(f"Permission denied: no binding rule of {method.name} matches the token's claims{why}")
@@ -324,12 +326,11 @@ class Logins:
         return True
 
     def _links(
-        self, method: MethodRow, settings: Settings, mapped_claims: MappedClaims, unknown: Paths
+        self, method: MethodRow, settings: Settings, mapped_claims: MappedClaims, unknown: Paths, tables: Tables
     ) -> dict[str, tuple[object, ...]]:
         """Return the policies, roles and identities of all matching binding rules. Missing roles and policies are
         skipped.
         """
-        tables = self._node.store.tables
         variables = bind_variables(settings, mapped_claims["value"])
         known = {name: value for name, value in variables.items() if ("value", name) not in unknown}
         policies: dict[str, None] = {}

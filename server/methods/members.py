@@ -12,7 +12,7 @@ from rostra.server.leader.duties import LeaderDuties
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer, coordinate_in
 from rostra.server.rpc.method import Arguments, by_node_key, handle, method_table, operator_write, text_in
-from rostra.server.state.tables import Tables
+from rostra.server.state.lookups import Lookups
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied
 from rostra.wire.methods import Done
@@ -49,7 +49,7 @@ def calling_node(node: ServerNode, peer: Peer, args: Arguments) -> CallingNode:
     return {"name": member.name, "key_hash": member.key_hash}
 
 
-def _node_write(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+def _node_write(can: Authorizer, tables: Lookups, args: Arguments) -> bool:
     return can.node_write(text_in(args, "node", 255))
 
 

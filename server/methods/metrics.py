@@ -17,6 +17,7 @@ from rostra.server.members.autopilot import Autopilot
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.endpoint import Endpoint
 from rostra.server.state.rows import RootRow
+from rostra.server.state.tables import Tables
 from rostra.wire.errors import NoLeader
 
 _GAUGES = ("raft.applied_index", "raft.last_index")
@@ -24,7 +25,13 @@ _COUNTERS = {"raft.apply": "proposals", "raft.state.candidate": "elections", "ra
 
 
 def measured(
-    node: ServerNode, endpoint: Endpoint, autopilot: Autopilot, steps: Histogram, resolving: Histogram, started_s: float
+    node: ServerNode,
+    tables: Tables,
+    endpoint: Endpoint,
+    autopilot: Autopilot,
+    steps: Histogram,
+    resolving: Histogram,
+    started_s: float,
 ) -> dict[str, object]:
     raft = node.raft.metrics() if node.raft is not None else {}
     usage = resource.getrusage(resource.RUSAGE_SELF)
@@ -56,22 +63,19 @@ def measured(
         "tasks": len(asyncio.all_tasks()),
         "uptime_s": time.monotonic() - started_s,
         "consul": {
-            "gauges": _of_state(node) | {name: raft[name.removeprefix("raft.")] for name in _GAUGES if raft},
+            "gauges": _of_state(node, tables) | {name: raft[name.removeprefix("raft.")] for name in _GAUGES if raft},
             "counters": {name: raft[ours] for name, ours in _COUNTERS.items() if raft}
             | {"rpc.query": node.counts["reads"], "rpc.request": node.counts["reads"] + node.counts["writes"]}
-            | {"raft.barrier": node.counts["barrier_rounds"], "guard.trips": node.tables.guard_trips.get("", 0)},
+            | {"raft.barrier": node.counts["barrier_rounds"], "guard.trips": tables.guard_trips.get("", 0)},
             "timers": {name: plain(one) for name, one in (node.timers | {"acl.ResolveToken": resolving}).items()},
             "conditions": {each.part: each.is_critical for each in conditions.current()},
-            "by_kind": {
-                "state.config_entries": {kind: len(keys) for kind, keys in node.tables.entries_of_kind.items()}
-            },
+            "by_kind": {"state.config_entries": {kind: len(keys) for kind, keys in tables.entries_of_kind.items()}},
         },
         "autopilot": _of_servers(autopilot),
     }
 
 
-def _of_state(node: ServerNode) -> dict[str, float]:
-    tables = node.store.tables
+def _of_state(node: ServerNode, tables: Tables) -> dict[str, float]:
     active = next((root for root in tables.roots.rows.values() if root.active), None)
     return {
         "members.servers": tables.alive_members["server"],

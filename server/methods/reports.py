@@ -16,7 +16,7 @@ from rostra.server.methods.refusals import Refusals
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import Arguments, by_node_key, checked_by_handler, handle, method_table, text_in
-from rostra.server.state.tables import Tables
+from rostra.server.state.lookups import Lookups
 from rostra.wire import refusals
 from rostra.wire.caller import Caller
 from rostra.wire.methods.mesh import (
@@ -29,7 +29,7 @@ from rostra.wire.methods.mesh import (
 )
 
 
-def _service_read(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+def _service_read(can: Authorizer, tables: Lookups, args: Arguments) -> bool:
     return can.service_read(text_in(args, "service", 255))
 
 

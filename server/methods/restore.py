@@ -6,6 +6,7 @@ import uuid
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import msgpack
@@ -57,12 +58,13 @@ class Restores:
         self, peer: Peer, args: RestoreRequest, caller: Caller | None, stream: ServedBytes
     ) -> RestorePreview:
         node = self._node
-        saved = _SavedRows(node.tables)
+        saved = await node.read(_SavedRows, once=True)
         async for chunk in _chunks(stream, self._reader(args, None)):
             saved.add(chunk)
         await node.barrier("default")
-        comparison = _Comparison(node, saved)
+        comparison = await node.read(partial(_Comparison, node, saved), once=True)
         sites = await comparison.sites()
+        await stream.authorize()
         return {"sites": sites, "needs_force": comparison.is_guarded and bool(sites), "kept": comparison.kept}
 
     async def _restore(
@@ -74,7 +76,7 @@ class Restores:
         if self._secrets and not {"ca", "acl"} <= set(args["keep"]) and node.level.in_force >= SetAuthority.since:
             reader.for_the_log = await self._keys.sealer()
         upload = str(uuid.uuid4())
-        saved = _SavedRows(node.tables)
+        saved = await node.read(_SavedRows, once=True)
         chunks = index = 0
         try:
             async for chunk in _chunks(stream, reader):
@@ -111,7 +113,7 @@ class Restores:
         node = self._node
         for _ in range(COMPARISONS_MAX):
             await node.barrier("default")
-            comparison = _Comparison(node, saved)
+            comparison = await node.read(partial(_Comparison, node, saved), once=True)
             has_lineage = node.level.in_force >= LINEAGE_LEVEL
             if force or not comparison.is_guarded:
                 index = await node.own_write(replace(command, followers=comparison.followers if has_lineage else None))
@@ -164,8 +166,7 @@ class _SavedRows:
 class _Comparison:
     """Compares a snapshot with the tables that are current when this object is created."""
 
-    def __init__(self, node: ServerNode, saved: _SavedRows) -> None:
-        tables = node.tables
+    def __init__(self, node: ServerNode, saved: _SavedRows, tables: Tables) -> None:
         self._node = node
         self._saved = saved.restored()
         self._current = {name: table_of(tables, name).rows for name in self._saved}
@@ -177,7 +178,9 @@ class _Comparison:
 
     async def sites(self) -> list[SiteChanges]:
         """List the changes of each site that has any."""
-        current = {name: rows.copy() for name, rows in self._current.items()}
+        current = await self._node.read(
+            lambda _: {name: rows.copy() for name, rows in self._current.items()}, once=True
+        )
         now_ms = self._node.wall_ms()
         local = await differences(pairs_between(current, self._saved, _is_local), now_ms)
         shared = [] if self.kept else await differences(pairs_between(current, self._saved, _is_shared), now_ms)

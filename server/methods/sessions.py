@@ -9,7 +9,7 @@ from rostra.server.leader.duties import LeaderDuties
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import Arguments, checked_by_handler, handle, method_table, text_in
-from rostra.server.state.tables import Tables
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.txn import Looks, denied_parts
 from rostra.wire.bounds import NAME_CHARS_MAX
 from rostra.wire.caller import Caller
@@ -29,12 +29,12 @@ from rostra.wire.methods.sessions import (
 )
 
 
-def _session_write(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+def _session_write(can: Authorizer, tables: Lookups, args: Arguments) -> bool:
     session = tables.sessions.get(text_in(args, "id", 255))
     return session is None or can.session_write(session.node)
 
 
-def _lock_read(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+def _lock_read(can: Authorizer, tables: Lookups, args: Arguments) -> bool:
     """Require read permission on both the KV key and the session that holds the key's lock."""
     key = text_in(args, "key", NAME_CHARS_MAX)
     row = tables.kv.get(key)
@@ -60,21 +60,24 @@ class SessionMethods:
             row = self._leader.sessions.renew(session_id)
             return None if row is None else tuple(row)
 
-        return await self._node.forwarder.call(SESSION_RENEW, {"id": session_id}, caller, renew, timeout_s=2.0)
+        return await self._node.forwarder.call(
+            SESSION_RENEW, {"id": session_id}, caller, renew, timeout_s=2.0, early=renew
+        )
 
     async def lock_state(self, peer: Peer, args: LockKey, caller: Caller | None) -> LockState:
         key = text_in(args, "key", NAME_CHARS_MAX)
-        describe = partial(self._leader.sessions.about_lock, key)
+        describe = partial(self._node.read, partial(self._leader.sessions.about_lock, key))
         return await self._node.forwarder.call(LOCK_STATE, {"key": key}, caller, describe, timeout_s=2.0)
 
     async def txn_read(self, peer: Peer, args: TxnRead, caller: Caller | None) -> TxnResult:
         reads = Looks(args["parts"])
         await self._node.barrier(args["mode"])
-        await self._node.watches.until_fully_applied()
+        node = self._node
+        outcome = await node.read(lambda tables: reads.outcome(tables, node.can(caller), node.who(caller)), once=True)
         known, contact_ms = self._node.contact()
-        outcome = reads.outcome(self._node.store.tables, self._node.can(caller), self._node.who(caller))
         return {"outcome": outcome, "known_leader": known, "last_contact_ms": contact_ms, "filtered": reads.is_filtered}
 
     async def txn_denied(self, peer: Peer, args: TxnParts, caller: Caller | None) -> TxnErrors:
         await self._node.barrier("default")
-        return denied_parts(args["parts"], self._node.can(caller), self._node.who(caller), self._node.store.tables)
+        node = self._node
+        return await node.read(lambda tables: denied_parts(args["parts"], node.can(caller), node.who(caller), tables))

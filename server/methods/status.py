@@ -15,6 +15,7 @@ from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.fanout import call_servers
 from rostra.server.rpc.method import anyone, by_node_key, handle, method_table, text_in
 from rostra.server.settings import ServerSettings
+from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest
 from rostra.wire.methods import Done, NoArguments, RowFields
@@ -44,7 +45,7 @@ class StatusMethods:
         self,
         node: ServerNode,
         servers: Callable[[], list[ListedServer]],
-        metrics: Callable[[], dict[str, Any]],
+        metrics: Callable[[Tables], dict[str, Any]],
         settings: ServerSettings,
         startup: Startup,
     ) -> None:
@@ -83,7 +84,7 @@ class StatusMethods:
         return [{**server, "fleet": len(self._node.store.tables.members.rows)} for server in self._servers()]
 
     async def metrics(self, peer: Peer, args: NoArguments, caller: Caller | None) -> dict[str, Any]:
-        return self._metrics()
+        return await self._node.read(self._metrics)
 
     async def list_conditions(
         self, peer: Peer, args: ConditionsRequest, caller: Caller | None

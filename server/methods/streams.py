@@ -11,6 +11,7 @@ from rostra import __version__
 from rostra.acl.authorizer import Authorizer
 from rostra.mesh.kinds.telemetry import OF_ALL
 from rostra.runtime.log_lines import LogLines, follow_log
+from rostra.runtime.slices import next_slice
 from rostra.runtime.tls.secret import Secret
 from rostra.server.backup.dump import CA_TABLES, sealed
 from rostra.server.backup.recovery_data import with_recovery_data
@@ -21,21 +22,20 @@ from rostra.server.rpc.method import Arguments, acl_write, handle_stream, method
 from rostra.server.state.acl import TOKEN_KEY
 from rostra.server.state.authority import signing_key_name
 from rostra.server.state.config_entry import find_entry
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.rows import RootRow
 from rostra.server.state.snapshot import Dump
-from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
 from rostra.wire.frames import pack
 from rostra.wire.methods.backup import SNAPSHOT_SAVE, SaveRequest
 from rostra.wire.methods.status import SERVER_LOG, SERVER_TELEMETRY, LogLevel, LogSettings
 from rostra.wire.rpc import ServedBytes
-from rostra.wire.scheduler import get_scheduler
 
 #: Copying the tables blocks the state machine. The next snapshot waits this many times as long as the last copy took.
 COPIES_APART = 20
 
 
-def _is_exported(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+def _is_exported(can: Authorizer, tables: Lookups, args: Arguments) -> bool:
     """Authorize a request to stream this server's logs or traces for export.
 
     No token is needed if the telemetry config entry enables that export, because the entry's author has authorized it.
@@ -59,7 +59,7 @@ class Streams:
             handle_stream(SNAPSHOT_SAVE, self.save, acl_write),  # a snapshot has every key and token
         )
 
-    def _agent_read(self, can: Authorizer, tables: Tables, args: Arguments) -> bool:
+    def _agent_read(self, can: Authorizer, tables: Lookups, args: Arguments) -> bool:
         return can.agent_read(self._node.name)
 
     async def follow_log(self, peer: Peer, args: LogSettings, caller: Caller | None, stream: ServedBytes) -> None:
@@ -90,7 +90,7 @@ class Streams:
         size = 0  # the archive's header needs it, and packing twice costs less than keeping the bytes
         for chunk in dump.chunks():
             size += len(chunk)
-            await get_scheduler().wait_turn()
+            await next_slice()
         known_leader, contact_ms = node.contact()
         about = {
             "at_index": dump.index,
@@ -106,7 +106,7 @@ class Streams:
         await stream.send_bytes(pack(about))
         for chunk in dump.chunks():
             await stream.send_bytes(chunk)
-            await get_scheduler().wait_turn()
+            await next_slice()
 
     async def _for_export(self, dump: Dump) -> Dump:
         """Prepare a dump for export: re-encrypt its secrets with the cluster secret, and add the recovery data.

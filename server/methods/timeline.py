@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from functools import partial
 
 from rostra.mesh.entries import INTENTIONS
-from rostra.runtime.sliced import paced
+from rostra.runtime.slices import each_in_slices, in_slices
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import by_node_key, checked_by_handler, handle, handle_stream, method_table
@@ -33,7 +34,6 @@ from rostra.wire.methods.timeline import (
     TimelineQuery,
 )
 from rostra.wire.rpc import ServedBytes
-from rostra.wire.scheduler import get_scheduler
 
 READERS_MAX = 4
 #: An agent's clock is taken to be right if it differs by less than this from the server's.
@@ -70,11 +70,10 @@ class TimelineMethods:
             can = self._node.can(caller)
             found = await newest_entries(self._node, self._recorder, query, can)
             begins_ms = await self._recorder.use(Archive.begins_ms)
+        entries = [with_token(entry, self._node.tables, can) async for entry in each_in_slices(found[-limit:])]
         await stream.send_bytes(pack({"more": len(found) > limit, "begins_ms": begins_ms}))
-        for start in range(max(0, len(found) - limit), len(found), _SENT_AT_ONCE):
-            await get_scheduler().wait_turn()
-            entries = found[start : start + _SENT_AT_ONCE]
-            await stream.send_bytes(pack([with_token(entry, self._node.tables, can) for entry in entries]))
+        async for some in in_slices(entries, _SENT_AT_ONCE):
+            await stream.send_bytes(pack(some))
         return ()
 
     async def recent(self, peer: Peer, args: NoArguments, caller: Caller | None) -> Sequence[RowFields]:
@@ -86,7 +85,7 @@ class TimelineMethods:
         async with self._readers:
             await self._recorder.catch_up()
             found = await newest_entries(self._node, self._recorder, query, self._node.can(caller))
-        return [row async for entry in paced(found[::-1][:_RECENT_MAX]) if (row := self._recent_row(entry))]
+        return [row async for entry in each_in_slices(found[::-1][:_RECENT_MAX]) if (row := self._recent_row(entry))]
 
     def _recent_row(self, entry: Entry) -> RowFields | None:
         what, kind, name, service = entry.action, entry.kind, entry.name, entry.service
@@ -129,7 +128,8 @@ class TimelineMethods:
                     output=output[:OUTPUT_CHARS_MAX],
                     held_by=FLAP_DAMPING,
                 )
-                rows.append(row_of((entry, affected_services(tables, check)), reported_ms))
+                services = await self._node.read(partial(affected_services, check=check))
+                rows.append(row_of((entry, services), reported_ms))
         await self._recorder.add(rows)
         return ()
 

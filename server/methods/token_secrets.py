@@ -16,6 +16,7 @@ import secrets
 from contextlib import suppress
 
 from rostra.runtime.log import RateLimited, get
+from rostra.runtime.slices import each_in_slices
 from rostra.runtime.tls.secret import Secret
 from rostra.server.ca.seal_keys import SealKeys
 from rostra.server.ca.sealing import seal, unseal
@@ -32,8 +33,6 @@ log = get("acl")
 
 LOOK_S = 1.0
 WARN_AGAIN_S = 3600.0
-#: Secrets that are decrypted before yielding to the event loop.
-SECRETS_PER_TURN = 50
 
 
 class TokenSecrets:
@@ -167,9 +166,7 @@ class TokenSecrets:
         await self._open_keys()
         keys = {row.id: key for row, key in self._opened.items()}
         found = {}
-        for at, accessor in enumerate(accessors, 1):
-            if at % SECRETS_PER_TURN == 0:
-                await asyncio.sleep(0)
+        async for accessor in each_in_slices(accessors):
             if (row := node.tables.token_secrets.get(accessor)) is not None:
                 key_id, _, sealed = row.sealed.partition(":")
                 with suppress(KeyError, BadRequest):  # its key is lost

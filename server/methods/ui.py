@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 import shutil
 import ssl
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
-from typing import TypeVar
 
 from rostra.acl.authorizer import Authorizer
+from rostra.runtime.slices import in_slices
 from rostra.runtime.tls.contexts import peer_key_hash
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.server.node.server_node import ServerNode
@@ -27,7 +27,6 @@ from rostra.server.rpc.method import (
 )
 from rostra.server.state.catalog import mesh_destination
 from rostra.server.state.rows import NODE_MAINTENANCE, SERVICE_MAINTENANCE, ServiceRow
-from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import BadRequest, Conflict, NotFound
@@ -36,9 +35,7 @@ from rostra.wire.methods import Done
 from rostra.wire.methods.members import NodeName
 from rostra.wire.methods.status import UI_CERTIFICATE, UI_DISKS, UI_SERVICES, DisksRequest, SummaryRequest
 from rostra.wire.rpc import RpcClient, ServedBytes
-from rostra.wire.scheduler import get_scheduler
 
-T = TypeVar("T")
 ASK_S = 2.0
 DIALS_MAX = 4
 _AT_ONCE = 250
@@ -60,11 +57,11 @@ class _Service:
         return self.health, self.instances, self.passing, self.mesh, self.tags, *details
 
 
-def _is_in_maintenance(tables: Tables, row: ServiceRow) -> bool:
+def _is_in_maintenance(failing: set[tuple[str, str]], row: ServiceRow) -> bool:
     """A sidecar fails together with its instance, so it is also in maintenance together with it."""
     instances = row.id, (row.proxy or {}).get("destination_service_id")
     checks = NODE_MAINTENANCE, *(f"{SERVICE_MAINTENANCE}{instance}" for instance in instances if instance)
-    return any((row.node, check) in tables.ailing for check in checks)
+    return any((row.node, check) in failing for check in checks)
 
 
 class UiSummaries:
@@ -90,7 +87,7 @@ class UiSummaries:
         has_details = bool(args.get("details"))
         totals = [0] * (5 if has_details else 4)
         found = await self._summaries(self._node.can(caller), has_tags=not args.get("totals"), has_details=has_details)
-        async for names in self._in_slices(found):
+        async for names in in_slices(found, _AT_ONCE):
             some = [found[name] for name in names]
             if args.get("totals"):
                 counts = [(1, s.health > 0, s.instances, s.passing, s.maintenance) for s in some]
@@ -104,18 +101,21 @@ class UiSummaries:
 
     async def _summaries(self, can: Authorizer, *, has_tags: bool, has_details: bool) -> dict[str, _Service]:
         """Summarize the readable services by name. A sidecar is not listed, but affects the health of its service."""
-        await self._node.watches.until_fully_applied()
         tables = self._node.tables
         sees_node = cache(can.node_read)
         sees_service = cache(can.service_read)
-        instances = list(tables.services.rows.values())
+        instances, failing = await self._node.read(
+            lambda tables: ([*tables.services.rows.values()], set(tables.ailing))
+        )
         ailing: dict[str, dict[str, int]] = {}  # by node, then by instance; "" is the node itself
-        async for keys in self._in_slices(tables.ailing):
-            for check in (tables.checks.rows[key] for key in keys if key in tables.ailing):
+        async for keys in in_slices(failing, _AT_ONCE):
+            for check in filter(None, map(tables.checks.get, keys)):
+                if check.status == "passing":
+                    continue
                 known = ailing.setdefault(check.node, {})
                 known[check.service_id] = max(known.get(check.service_id, 0), 1 if check.status == "warning" else 2)
         found: dict[str, _Service] = {}
-        async for rows in self._in_slices(instances):
+        async for rows in in_slices(instances, _AT_ONCE):
             for row in rows:
                 if not (sees_node(row.node) and sees_service(row.name)):
                     continue
@@ -124,7 +124,7 @@ class UiSummaries:
                 name = mesh_destination(row) if is_sidecar else row.name
                 one = found.get(name) or found.setdefault(name, _Service())
                 if health := on_node and max(on_node.get("", 0), on_node.get(row.id, 0)):
-                    if has_details and _is_in_maintenance(tables, row):
+                    if has_details and _is_in_maintenance(failing, row):
                         one.maintenance += not is_sidecar
                     else:
                         one.health = max(one.health, health)
@@ -138,12 +138,6 @@ class UiSummaries:
                     if (source := row.meta.get("external-source")) and source not in one.sources:
                         one.sources = (*one.sources, source)[:TAGS_MAX]
         return found
-
-    async def _in_slices(self, given: Iterable[T]) -> AsyncIterator[list[T]]:
-        items = list(given)
-        for at in range(0, len(items), _AT_ONCE):
-            await get_scheduler().wait_turn()
-            yield items[at : at + _AT_ONCE]
 
     async def disks(self, peer: Peer, args: DisksRequest, caller: Caller | None) -> dict[str, tuple[int, int]]:
         found: dict[str, tuple[int, int]] = {}

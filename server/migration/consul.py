@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, TypeVar
 import orjson
 
 from rostra.mesh.fields import Json
-from rostra.server.leader.slices import in_slices
+from rostra.runtime.slices import ESSENTIAL, in_slices, next_slice
 from rostra.server.state.rows import KVRow, SessionRow, session_row
 from rostra.server.state.session import LOCK_DELAY_MS_MAX
 from rostra.wire.durations import MILLISECOND, parse_duration
@@ -110,12 +110,12 @@ class Consul:
             if last > 0:
                 yield _key_rows(rest[:last].rstrip(b", \r\n\t") + b"]")
                 rest = b"[" + rest[last:]
-                await asyncio.sleep(0)
+                await next_slice(ESSENTIAL)
         yield _key_rows(rest)
 
     async def sessions(self) -> dict[str, SessionRow]:
         found = {}
-        async for part in in_slices(await self.get("session/list?consistent") or ()):
+        async for part in in_slices(await self.get("session/list?consistent") or (), lane=ESSENTIAL):
             found.update({one["ID"]: _session_row(one) for one in part})
         return found
 

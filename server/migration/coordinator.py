@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 
+from rostra.acl.authorizer import EVERYTHING
 from rostra.runtime import conditions
 from rostra.runtime.log import RateLimited, get
 from rostra.server.migration.consul import MARKER, Consul
@@ -16,8 +17,8 @@ from rostra.server.migration.hosts import Hosts
 from rostra.server.migration.key_import import KeyImport
 from rostra.server.migration.write_behind import WriteBehind
 from rostra.server.migration.writer import Writer
-from rostra.server.node.between_commands import between_commands
 from rostra.server.state.catalog import NodeServices
+from rostra.server.state.evaluation import Evaluation
 from rostra.server.state.migration import (
     CUTTING_OVER,
     FINAL,
@@ -29,6 +30,8 @@ from rostra.server.state.migration import (
     SetPhase,
     phase_of,
 )
+from rostra.server.state.tables import Tables
+from rostra.server.state.transaction import View
 from rostra.wire.errors import RostraError
 from rostra.wire.methods.migration import CopyJob, CopyResult
 
@@ -88,14 +91,11 @@ class Coordinator:
         return [*self._differences, *self.refused.values(), *self.behind.refused]
 
     async def run(self) -> None:
-        """Run until cancelled. During a large command, only the sessions in Consul are renewed."""
-        readers = (
-            lambda: self._repeat("phase", self._keep_phase, KEYS_EVERY_S),
-            lambda: self._repeat("keys", self.copy_keys, KEYS_EVERY_S, self._copying_keys),
-            lambda: self._repeat("objects", self.copy_objects, OBJECTS_EVERY_S, self._copying_objects),
-        )
+        """Run until cancelled."""
         await asyncio.gather(
-            *(between_commands(self.node.watches, reader) for reader in readers),
+            self._repeat("phase", self._keep_phase, KEYS_EVERY_S),
+            self._repeat("keys", self.copy_keys, KEYS_EVERY_S, self._copying_keys),
+            self._repeat("objects", self.copy_objects, OBJECTS_EVERY_S, self._copying_objects),
             self._repeat("sessions", self._renew_sessions, OBJECTS_EVERY_S),
         )
 
@@ -125,7 +125,7 @@ class Coordinator:
         """End the pause early after a change of Rostra's ACLs, because a login waits until Consul has its token."""
         for _ in range(round(pause_s / KEYS_EVERY_S)):
             await asyncio.sleep(KEYS_EVERY_S)
-            if not self.phase.is_consul_home and self.node.tables.watch_keys.get(_ACLS, 0) != self._acl_index:
+            if not self.phase.is_consul_home and self.node.tables.table_index(_ACLS) != self._acl_index:
                 return
 
     # -- the phase ------------------------------------------------------------------------------------------------
@@ -199,22 +199,22 @@ class Coordinator:
 
     async def copy_objects(self, *, overwrites: bool = False, sets_fence: bool = True) -> None:
         began = self.node.clock()
-        self._acl_index = self.node.tables.watch_keys.get(_ACLS, 0)
+        self._acl_index = self.node.tables.table_index(_ACLS)
         if self.phase.phase == FINAL:
             # Consul's remaining agents need new tokens for registrations, but its servers may already be gone.
             with suppress(RostraError):
-                await self._note_agents(await self._run_job(self._job(overwrites=False)))
+                await self._note_agents(await self._run_job(await self._job(overwrites=False)))
             return
         if sets_fence and not self.phase.holds_writes:
             await self.writer.confirm()
             await self.fence.set(is_fenced=not self.phase.is_consul_home)
-        result = await self._run_job(self._job(overwrites=overwrites))
+        result = await self._run_job(await self._job(overwrites=overwrites))
         await self.writer.note_bypassed(result["bypassed"])
         if shared := set(result["shared"]):  # from now on, deleting them in Consul deletes them here
             own = tuple(name for name in self.writer.row.own if name not in shared)
             await self.writer.write(NoteMigration(self.writer.claim, own=own))
         if await self._note_agents(result):  # only now are copied services safe from the new nodes' Rostra agents
-            result = await self._run_job(self._job(overwrites=overwrites))
+            result = await self._run_job(await self._job(overwrites=overwrites))
             await self.writer.note_bypassed(result["bypassed"])
         self.refused = result["refused"]
         self.logins = result["logins"]
@@ -230,10 +230,10 @@ class Coordinator:
         await self.writer.write(NoteMigration(self.writer.claim, agents=agents))
         return True
 
-    def _job(self, *, overwrites: bool) -> CopyJob:
+    async def _job(self, *, overwrites: bool) -> CopyJob:
+        node_indexes = await self.node.read(_indexes_of_copied_nodes)
         maybe_retired = self.hosts.members() if self.phase.phase == FINAL else ()
         tables = self.node.tables
-        copied = (name for name in tables.nodes.rows if name.lower() not in tables.attached_hosts.rows)
         return {
             "direction": "to-rostra" if self.phase.is_consul_home else "to-consul",
             "own": self.writer.row.own,
@@ -242,9 +242,14 @@ class Coordinator:
             "members": sorted(self.hosts.members()),
             "agents": [name for name in self.writer.row.agents if name not in maybe_retired],
             "attached": sorted(tables.attached_hosts.rows),
-            "node_indexes": {name: self.node.store.evaluate(NodeServices(name)).index for name in copied},
+            "node_indexes": node_indexes,
         }
 
     async def _renew_sessions(self) -> None:
         if self.phase.phase in (WRITING_BEHIND, GOING_BACK):  # a long hold could outlast them
             await self.behind.sessions.renew()
+
+
+def _indexes_of_copied_nodes(tables: Tables) -> dict[str, int]:
+    copied = (name for name in tables.nodes.rows if name.lower() not in tables.attached_hosts.rows)
+    return {name: Evaluation(NodeServices(name), View(tables), EVERYTHING).index for name in copied}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from rostra.runtime.log import get
-from rostra.server.leader.slices import in_slices
+from rostra.runtime.slices import ESSENTIAL, in_slices
 from rostra.server.migration.consul import Consul, Unavailable, for_each
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.acl import DeletePolicy, DeleteTokens
@@ -18,11 +18,11 @@ CONSUL_S = 10.0
 
 async def delete_host_tokens(node: ServerNode, consul: Consul | None) -> None:
     """Delete them in Rostra and, if it is given and responds, in Consul."""
-    policies = {row.id for row in node.tables.policies.rows.values() if row.name in RULES}
+    policies = await node.read(lambda tables: {row.id for row in tables.policies.rows.values() if row.name in RULES})
     if not policies:
         return
     accessors: list[str] = []
-    async for rows in in_slices(list(node.tables.tokens.rows.values())):
+    async for rows in in_slices(await node.read(lambda tables: list(tables.tokens.rows.values())), lane=ESSENTIAL):
         if some := tuple(row.accessor for row in rows if row.policies and policies.issuperset(row.policies)):
             await node.own_write(DeleteTokens(some))
             accessors += some

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from rostra.server.leader.slices import in_slices
+from rostra.runtime.slices import ESSENTIAL, in_slices
 from rostra.server.migration.consul import Consul
 from rostra.server.migration.writer import Writer
 from rostra.server.state.migration import ImportRows
 from rostra.server.state.rows import KVRow, SessionRow
 from rostra.server.state.session import LOCK_DELAY_MS_MAX
+from rostra.server.state.tables import Tables
 from rostra.server.state.transaction import PART_ROWS
 from rostra.wire.bounds import NAME_CHARS_MAX
 
@@ -34,35 +35,32 @@ class KeyImport:
         changed: list[KVRow] = []
         deleted: set[str] = set()
         holders: set[str] = set()
-        if reads_all or self._equal_at != (index, self._own_index()):
+        if reads_all or self._equal_at != (index, await self._own_index()):
             changed, deleted, holders = await self._compare_keys()
         self.sessions = await self._consul.sessions()
         write = self._writer.write
         claim = self._writer.claim
-        own = self._node.tables.sessions.rows
-        async for sessions in in_slices([row for row in self.sessions.values() if row.id not in own]):
-            if sessions:
-                await write(ImportRows(claim, sessions=tuple(map(self._with_own_spelling, sessions))))
+        own = await self._node.read(lambda tables: set(tables.sessions.rows))
+        async for sessions in in_slices([row for row in self.sessions.values() if row.id not in own], lane=ESSENTIAL):
+            await write(ImportRows(claim, sessions=tuple(map(self._with_own_spelling, sessions))))
         for rows in _commands(changed):
             await write(ImportRows(claim, keys=tuple(map(tuple, rows))))
-        async for keys in in_slices(sorted(deleted)):
-            if keys:
-                await write(ImportRows(claim, deleted_keys=tuple(keys)))
-        async for ended in in_slices(sorted(own.keys() - self.sessions.keys())):
-            if ended:
-                await write(ImportRows(claim, ended_sessions=tuple(ended)))
-        self._equal_at = (index, self._own_index())
+        async for keys in in_slices(sorted(deleted), lane=ESSENTIAL):
+            await write(ImportRows(claim, deleted_keys=tuple(keys)))
+        async for ended in in_slices(sorted(own - self.sessions.keys()), lane=ESSENTIAL):
+            await write(ImportRows(claim, ended_sessions=tuple(ended)))
+        self._equal_at = (index, await self._own_index())
         return holders - {""} <= self.sessions.keys()
 
     def _with_own_spelling(self, session: SessionRow) -> tuple[object, ...]:
         return (session.id, self._node.tables.node_name(session.node), *session[2:])
 
-    def _own_index(self) -> int:
-        return self._node.tables.kv_directories.get("", 0)
+    async def _own_index(self) -> int:
+        return await self._node.read(lambda tables: tables.kv_directories.get("", 0))
 
     async def _compare_keys(self) -> tuple[list[KVRow], set[str], set[str]]:
         """Return Consul's rows that differ, the keys that only Rostra has, and the holders of Consul's locks."""
-        own = dict(self._node.tables.kv.rows)
+        own = await self._node.read(lambda tables: dict(tables.kv.rows))
         changed = []
         holders = set()
         refused = []
@@ -78,9 +76,8 @@ class KeyImport:
         self.refused = refused
         return changed, set(own), holders
 
-    def unguarded_sessions(self) -> Iterator[str]:
+    def unguarded_sessions(self, tables: Tables) -> Iterator[str]:
         """Name the sessions whose checks could not end them in Rostra."""
-        tables = self._node.tables
         for session in self.sessions.values():
             node = tables.node_name(session.node)
             for check_id in (*session.node_checks, *session.service_checks, *session.checks):
@@ -90,10 +87,11 @@ class KeyImport:
 
     async def lock_delays(self) -> tuple[tuple[str, int], ...]:
         """Return Consul's current lock delays, each with an estimate of the remaining milliseconds."""
+        past_holds = await self._node.read(lambda tables: dict(tables.past_holds.rows))
         now_ms = self._node.wall_ms()
         recent = {
             key: max(1000, min(past.lock_delay_ms, past.until_ms + past.lock_delay_ms - now_ms))
-            for key, past in self._node.tables.past_holds.rows.items()
+            for key, past in past_holds.items()
             if now_ms - past.until_ms < 2 * LOCK_DELAY_MS_MAX
         }
         return tuple((key, recent[key]) for key in sorted(await self._consul.lock_delayed(list(recent))))

@@ -66,7 +66,7 @@ async def obstacles_to_sharing(node: ServerNode, consul: Consul, *, discards: bo
             found.append(_VAULT_FAILS.format(error.message))
     if len(await consul.get("catalog/datacenters")) > 1:
         found.append("Consul is federated, so a new root would change its other datacenters too")
-    proxy = next((row for row in node.tables.services.rows.values() if row.kind), None)
+    proxy = await node.read(lambda tables: next((row for row in tables.services.rows.values() if row.kind), None))
     if proxy is not None and not discards:
         found.append(
             f"Rostra's catalog has proxies, such as {proxy.id} on {proxy.node}. Calls between those that Rostra runs"

@@ -213,13 +213,13 @@ class MigrationService:
             await copier.stop()
         if len(survey["own"]) > OWN_OBJECTS_MAX:
             raise Conflict(f"Rostra has more than {OWN_OBJECTS_MAX} ACL objects that Consul lacks: use a new cluster")
-        tables = self._node.tables
-        keys = dict(tables.kv.rows)
+        keys = await self._node.read(lambda tables: dict(tables.kv.rows))
         pruned = survey["pruned"]
         async for rows in consul.keys():
             pruned += [f"its value of key {row.key}" for row in rows if keys.pop(row.key, row).value != row.value]
         sessions = (await consul.sessions()).keys()
-        pruned += [f"session {one}" for one in sorted(tables.sessions.rows.keys() - sessions)]
+        own_sessions = await self._node.read(lambda tables: set(tables.sessions.rows))
+        pruned += [f"session {one}" for one in sorted(own_sessions - sessions)]
         return survey["own"], pruned + [f"key {key}" for key in sorted(keys)]
 
 

@@ -39,7 +39,8 @@ class StandIns:
 
     def newer(self) -> int:
         """Count Rostra's sessions that would not survive the way back."""
-        return len(self._node.tables.sessions.rows.keys() - self._in_consul.keys())
+        own = self._node.tables.sessions.rows
+        return len(own) - sum(session_id in own for session_id in self._in_consul)
 
     async def add(self, session: SessionRow) -> None:
         began = self._node.clock()

@@ -143,14 +143,15 @@ class Step:
         root = await shared_root(coordinator.node, coordinator.consul)
         await coordinator.copy_objects()
         await coordinator.copy_keys()
-        if self._may_proceed(*self._cut_over_obstacles()):
+        if self._may_proceed(*await self._cut_over_obstacles()):
             await self._writer.write(NoteMigration(self._writer.claim, shared_root=root, bypassed=()))
             await self._hold(CUTTING_OVER, self._take_over)
 
-    def _cut_over_obstacles(self) -> list[str]:
+    async def _cut_over_obstacles(self) -> list[str]:
         hosts = self._hosts
         found = [*hosts.not_fronted(), *hosts.silent(), *hosts.problems(), *self._coordinator.differences()]
-        return found or list(self._coordinator.imports.unguarded_sessions())
+        unguarded = self._coordinator.imports.unguarded_sessions
+        return found or await self._coordinator.node.read(lambda tables: list(unguarded(tables)))
 
     async def _take_over(self, limit: asyncio.Timeout) -> SetPhase:
         coordinator = self._coordinator
@@ -162,7 +163,7 @@ class Step:
         self._doing = "copying keys and sessions"
         await coordinator.copy_keys(is_thorough=True)
         delays = await coordinator.imports.lock_delays()
-        _refuse(self._cut_over_obstacles())
+        _refuse(await self._cut_over_obstacles())
         sessions = len(coordinator.imports.sessions)
         return SetPhase(self._writer.claim, WRITING_BEHIND, coordinator.consul.highest_index, sessions, delays)
 

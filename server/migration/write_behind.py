@@ -13,12 +13,13 @@ from collections.abc import Iterator
 from urllib.parse import quote
 
 from rostra.mesh.fields import Json
-from rostra.server.leader.slices import in_slices
+from rostra.runtime.slices import ESSENTIAL, in_slices
 from rostra.server.migration.consul import MARKER, TXN_OPERATIONS_MAX, Consul, Unavailable, for_each, key_row
 from rostra.server.migration.stand_ins import StandIns
 from rostra.server.migration.writer import Writer
 from rostra.server.state.kv import IMPORTED
 from rostra.server.state.rows import KVRow, SessionRow
+from rostra.server.state.tables import Tables
 from rostra.wire.methods.migration import DELETED
 
 AUDIT_EVERY_S = 3.0
@@ -55,7 +56,7 @@ class WriteBehind:
                 audits = True
             if audits := audits or self._node.clock() >= self._audit_at:
                 await self._audit(reports=not overwrites)
-            if audits or self._copied < self._node.tables.kv_directories.get("", 0):
+            if audits or self._copied < await self._node.read(_keys_index):
                 await self._flush()
         except BaseException:
             self._marker_index = 0
@@ -85,7 +86,7 @@ class WriteBehind:
     async def _audit(self, *, reports: bool) -> None:
         began = self._node.clock()
         await self.sessions.refresh()
-        expected = dict(self._theirs if self._is_known else self._node.tables.kv.rows)
+        expected = await self._node.read(lambda tables: dict(self._theirs if self._is_known else tables.kv.rows))
         found = {}
         bypassed = []
         async for rows in self._consul.keys():
@@ -106,19 +107,15 @@ class WriteBehind:
         self._audit_at = began + max(AUDIT_EVERY_S, 20 * (self._node.clock() - began))
 
     def _is_foreign(self, key: str, expected: KVRow | None, found: KVRow | None) -> bool:
-        if not self._is_known and self._node.tables.index_of["kv"](key) > self._copied:
+        if not self._is_known and self._node.tables.key_index(key) > self._copied:
             return False  # the previous leader may have copied any of its versions
         return not (_explains(expected, found) or (key in self._in_doubt and _explains(self._in_doubt[key], found)))
 
     # -- writing --------------------------------------------------------------------------------------------------
 
     async def _flush(self) -> None:
-        await self._node.watches.until_fully_applied()
-        tables = self._node.tables
-        index = tables.kv_directories.get("", 0)
-        own = dict(tables.kv.rows)
-        sessions = dict(tables.sessions.rows)
-        holders = [sessions[one] for one in tables.locks_of if self.sessions.id_in_consul(one) is None]
+        index, own, sessions, holder_ids = await self._node.read(_own_state)
+        holders = [sessions[one] for one in holder_ids if self.sessions.id_in_consul(one) is None]
         await for_each(holders, self.sessions.add)
         changes = await self._changes(own)
         delayed = await self._consul.lock_delayed([key for key, row in changes if row and row.session])
@@ -133,14 +130,14 @@ class WriteBehind:
 
     async def _changes(self, own: dict[str, KVRow]) -> list[Change]:
         changes: list[Change] = [(key, None) for key in self._theirs.keys() - own.keys()]
-        async for rows in in_slices(own.values()):
+        async for rows in in_slices(own.values(), lane=ESSENTIAL):
             for row in rows:
                 holder = row.session and (self.sessions.id_in_consul(row.session) or "")
                 old = self._theirs.get(row.key)
                 if old is None or old.value != row.value or old.flags != row.flags or old.session != holder:
                     changes.append((row.key, row._replace(session=holder)))
         kept = {f"key {MARKER}", *self._writer.bypassed_names}
-        changed_at = self._node.tables.index_of["kv"]
+        changed_at = self._node.tables.key_index
         return sorted(
             (one for one in changes if f"key {one[0]}" not in kept), key=lambda one: (changed_at(one[0]), one[0])
         )
@@ -235,3 +232,12 @@ def _batches(changes: list[Change]) -> Iterator[list[Change]]:
         size += added
     if batch:
         yield batch
+
+
+def _keys_index(tables: Tables) -> int:
+    return tables.kv_directories.get("", 0)
+
+
+def _own_state(tables: Tables) -> tuple[int, dict[str, KVRow], dict[str, SessionRow], list[str]]:
+    """Return the index of all keys, the keys, the sessions, and the IDs of the sessions that hold locks."""
+    return _keys_index(tables), dict(tables.kv.rows), dict(tables.sessions.rows), list(tables.locks_of)

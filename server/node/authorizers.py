@@ -20,8 +20,8 @@ from rostra.runtime.metrics import durations
 from rostra.server.node.policies import CompiledPolicies
 from rostra.server.node.token_cache import Resolved, TokenCache
 from rostra.server.state.acl import ANONYMOUS, ANONYMOUS_SECRET, RoleRow, TokenRow
-from rostra.server.state.store import Store
-from rostra.server.state.tables import Tables
+from rostra.server.state.lookups import Lookups
+from rostra.server.state.store import StoreLookups
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied
 from rostra.wire.reasons import Reason
@@ -43,7 +43,7 @@ def secret_hash(key: str, secret: str) -> str:
     return hmac.new(bytes.fromhex(key), secret.encode(), hashlib.sha256).hexdigest()
 
 
-def stored_hash(tables: Tables, secret: str) -> str:
+def stored_hash(tables: Lookups, secret: str) -> str:
     """Return the hash under which the token with this secret is stored, or else the hash under this site's own key.
 
     Replicated tokens are hashed with the key of the primary that created them. The result is "" without any key.
@@ -62,13 +62,17 @@ class TokenAuthorizers:
     """
 
     def __init__(
-        self, store: Callable[[], Store], settings: AclSettings, datacenter: str, wall: Callable[[], float] = time.time
+        self,
+        store: Callable[[], StoreLookups],
+        settings: AclSettings,
+        datacenter: str,
+        wall: Callable[[], float] = time.time,
     ) -> None:
         self._store = store
         self._settings = settings
         self._datacenter = datacenter
         self._wall = wall
-        self.policies = CompiledPolicies(lambda: store().tables, datacenter)
+        self.policies = CompiledPolicies(store, datacenter)
         self.cache = TokenCache(store)
         self._shared: WeakValueDictionary[tuple[CompiledPolicy, ...], PolicyAuthorizer] = WeakValueDictionary()
         self.resolving = durations()  # the time taken by cache misses
@@ -87,7 +91,7 @@ class TokenAuthorizers:
             self.token(caller)  # raises Denied
         return known.can
 
-    def authorizer(self, tables: Tables, row: TokenRow | RoleRow) -> PolicyAuthorizer:
+    def authorizer(self, tables: Lookups, row: TokenRow | RoleRow) -> PolicyAuthorizer:
         """Return the permissions of a token or role. Raises Compiling."""
         policies = tuple(policy for policy, _ in self.policies.of(tables, row))
         found = self._shared.get(policies)

@@ -1,8 +1,9 @@
 """Completes read barriers while a large command is applied, so that reads continue on the state before it.
 
 That state is current for as long as no server has finished the command: nobody has then seen its changes or its
-result. So this server asks every other server for its state's index, after the barrier began. If one is ahead, is down
-or cannot tell, the barrier waits for the command as usual.
+result. So this server asks every other server for its state's index, after the barrier began. If one is ahead or
+cannot tell, the barrier waits for the command as usual. The leader answers for the servers that it has not told that
+the command is committed, which includes every server that was down when the command began.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from contextlib import suppress
 from typing import Any
 
 from rostra.server.node.forwarding import Node, Spawn
+from rostra.server.state.store import Store
 from rostra.wire.errors import RostraError
 
 #: The feature level of the verb "applied".
@@ -24,8 +26,9 @@ ROUND_TIMEOUT_S = 1.0
 class EarlyBarriers:
     """The waiting barriers of one server's queries."""
 
-    def __init__(self, node: Node, node_id: str, spawn: Spawn) -> None:
+    def __init__(self, node: Node, store: Store, node_id: str, spawn: Spawn) -> None:
         self._node = node
+        self._store = store
         self._node_id = node_id
         self._spawn = spawn
         self.waiting: dict[asyncio.Future[Any], None] = {}
@@ -38,7 +41,12 @@ class EarlyBarriers:
         raft = self._node.raft
         if raft is None or not self.has_caught_up or not raft.suffrage or raft.members_index > raft.applied_index:
             return None
-        return self._node.store.index
+        return self._store.index
+
+    def report(self) -> tuple[int | None, list[str]]:
+        """Return `applied_index`, and the IDs of other servers that cannot have shown a higher one."""
+        raft = self._node.raft
+        return self.applied_index(), raft.followers_not_ahead() if raft else []
 
     def command_paused(self) -> None:
         if self.waiting and (self._task is None or self._task.done()):
@@ -48,22 +56,29 @@ class EarlyBarriers:
     async def _round(self) -> None:
         await asyncio.sleep(ROUND_EVERY_S)
         waiters = list(self.waiting)
-        if self._node.store.is_partly_applied and await self._is_nobody_ahead():
+        if self._store.is_partly_applied and await self._is_nobody_ahead():
             for waiter in waiters:
                 if not waiter.done():
                     waiter.set_result(None)
 
     async def _is_nobody_ahead(self) -> bool:
         node = self._node
-        own = self.applied_index()
+        own, not_ahead = self.report()
         if own is None or node.raft is None:
             return False
         with suppress(RostraError, TimeoutError):
             async with asyncio.timeout(ROUND_TIMEOUT_S):
-                for server_id in [member.id for member in node.raft.members if member.id != self._node_id]:
-                    peer = node.peer(server_id)
-                    index = await peer.call("applied") if peer and peer.level >= APPLIED_LEVEL else None
-                    if index is None or index > own:
-                        return False
+                others = [member.id for member in node.raft.members if member.id != self._node_id]
+                for server_id in sorted(others, key=lambda one: one != node.leader_id):
+                    if server_id not in not_ahead:
+                        index, more = await self._report_of(server_id)
+                        if index is None or index > own:
+                            return False
+                        not_ahead += more
             return True
         return False
+
+    async def _report_of(self, server_id: str) -> tuple[int | None, list[str]]:
+        peer = self._node.peer(server_id)
+        reply: Any = await peer.call("applied", True) if peer and peer.level >= APPLIED_LEVEL else None
+        return reply if isinstance(reply, tuple) else (reply, [])  # an older server ignores the argument

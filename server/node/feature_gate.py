@@ -30,7 +30,7 @@ from rostra.server.state.acl import (
 from rostra.server.state.cluster import RaiseLevel
 from rostra.server.state.protocols import Command, Result_co
 from rostra.server.state.required_level import NEEDS
-from rostra.server.state.store import Store
+from rostra.server.state.store import StoreLookups
 from rostra.wire.errors import Conflict
 from rostra.wire.feature_level import FIRST_LEVEL, LEVEL, Hold, hold_in
 from rostra.wire.methods.raft import Feature, Features, ServerLevel
@@ -78,7 +78,7 @@ class Node(Protocol):
     """The part of `ServerNode` that the feature gate uses."""
 
     node_id: str
-    store: Store
+    store: StoreLookups
     raft: RaftLog | None
 
     @property

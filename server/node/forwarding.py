@@ -15,6 +15,7 @@ NoLeader means "not done", and Timeout means "outcome unknown".
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from typing import Protocol, TypeVar
@@ -24,13 +25,13 @@ from rostra.runtime.tasks import wait_at_most
 from rostra.server.node.feature_gate import ClusterLevel
 from rostra.server.raft.log import RaftLog
 from rostra.server.state.dedup import Result
-from rostra.server.state.isolation import PartlyApplied
 from rostra.server.state.required_level import NEEDS
-from rostra.server.state.store import Store
+from rostra.server.state.store import StoreLookups
 from rostra.wire.caller import Caller
-from rostra.wire.errors import BadRequest, NoLeader, RostraError, Timeout, from_wire
+from rostra.wire.errors import BadRequest, NoLeader, RostraError, Timeout, from_wire, overloaded
 from rostra.wire.feature_level import FIRST_LEVEL
 from rostra.wire.methods import Method, Request, RequestOf
+from rostra.wire.progress import postponed
 from rostra.wire.reasons import Reason
 from rostra.wire.rpc import Lost, RpcClient
 
@@ -40,7 +41,8 @@ HOLD_S = 7.0
 RETRY_S = 0.1
 #: The error message of a write whose outcome is unknown.
 UNKNOWN = "the leader was lost before it responded: the write may or may not have been done"
-_LATE = "the leader has not applied it in time, as during a large write: the write may or may not have been done"
+_LATE = "the leader has not applied it in time: the write may or may not have been done"
+LARGE_WRITE = "it is still applying a large write; retry later"
 _NO_LEADER = NoLeader().message, Reason.NONE
 
 #: Identifies a write for deduplication: (client id, sequence, first outstanding sequence).
@@ -59,7 +61,7 @@ class Node(Protocol):
     level: ClusterLevel
     peer: Callable[[str], RpcClient | None]
     raft: RaftLog | None
-    store: Store
+    store: StoreLookups
 
     @property
     def is_leader(self) -> bool: ...
@@ -68,6 +70,8 @@ class Node(Protocol):
     def leader_id(self) -> str | None: ...
 
     async def leader_index(self, mode: str) -> int: ...
+
+    def leads_with_backlog(self) -> bool: ...
 
     def append(
         self,
@@ -106,6 +110,17 @@ class Forwarder:
         self._waiting: dict[Write, None] = {}
         self._retry_task: asyncio.Task[object] | None = None
         self._is_retry_scheduled = False
+        #: When this server last applied a part of a large write.
+        self.progress_at = -math.inf
+
+    @property
+    def is_progressing(self) -> bool:
+        """True if there is a leader, which may still be applying a large write that has just made progress here."""
+        return self._node.clock() < self.progress_at + HOLD_S and self._node.leader_id is not None
+
+    def left_s(self, deadline: float) -> float:
+        """Return the time until a request's deadline, which the progress of a large write postpones."""
+        return postponed(deadline, self.progress_at + HOLD_S) - self._node.clock()
 
     def route(self) -> RpcClient | None:
         """Return the connection to the leader, or None if there is none. The connection may have just closed."""
@@ -145,15 +160,21 @@ class Forwarder:
         handle: Callable[[], T | Awaitable[T]],
         *,
         timeout_s: float,
+        early: Callable[[], T | None] | None = None,
     ) -> T:
         """Run an idempotent RPC method on the leader and return its reply.
 
         If this server leads, it confirms its leadership and calls `handle`, a plain or an async function. Otherwise
         each forwarded attempt may take `timeout_s`. Raises the method's own error, NoLeader if no leader was found, or
         Timeout if the leader did not respond.
+
+        A new leader must first apply the writes of earlier terms. If one is large, it calls `early` meanwhile, which
+        returns the reply, or None to wait.
         """
 
         async def locally() -> T:
+            if early is not None and self._node.leads_with_backlog() and (early_reply := early()) is not None:
+                return early_reply
             await self._node.leader_index("default")
             reply = handle()
             return await reply if isinstance(reply, Awaitable) else reply
@@ -176,7 +197,7 @@ class Forwarder:
         deadline = node.clock() + HOLD_S
 
         async def apply(index: int) -> None:
-            await raft.wait_applied(index, max(0.05, deadline - node.clock()))
+            await raft.wait_applied(index, max(0.05, self.left_s(deadline)))
 
         async def locally() -> None:
             await apply(await node.leader_index(mode))
@@ -185,7 +206,7 @@ class Forwarder:
             await apply(await self._while_leader(leader.call("index", mode), deadline))
 
         def give_up(is_unknown: bool) -> RostraError:
-            return PartlyApplied() if node.leader_id and node.store.is_partly_applied else NoLeader()
+            return overloaded(LARGE_WRITE) if self.is_progressing else NoLeader()
 
         await self._forward(_BARRIER, deadline, locally, remotely, give_up)
 
@@ -211,11 +232,9 @@ class Forwarder:
                     return await remotely(leader)
             except rule.unknown:
                 is_unknown = True
-            except PartlyApplied:
-                raise  # the dispatcher retries the method after the large command
             except rule.not_done:
                 pass
-            left_s = deadline - self._node.clock()
+            left_s = self.left_s(deadline)
             if left_s <= 0:
                 raise give_up(is_unknown)
             await wait_at_most(min(left_s, rule.pause_s), self._leader_changed.wait())
@@ -226,7 +245,7 @@ class Forwarder:
         Raises NoLeader at the deadline. Also raises NoLeader as soon as the leader changes, because the old leader may
         never respond.
         """
-        timer = self._loop.call_later(max(0.0, deadline - self._node.clock()), _abandon, call)
+        timer = self._loop.call_later(max(0.0, self.left_s(deadline)), _abandon, call)
         self._index_calls.append(call)
         try:
             return await call
@@ -387,7 +406,7 @@ class Write:
         """
         node = self._node
         self._refusal = refusal
-        if node.clock() < self.deadline:
+        if node.forwarder.left_s(self.deadline) > 0:
             try:
                 node.forwarder.hold(self)
                 return
@@ -401,7 +420,7 @@ class Write:
         """
         node = self._node
         if self._call is not None:
-            if node.clock() < self.deadline and node.leader_id == self._sent_to:
+            if node.forwarder.left_s(self.deadline) > 0 and node.leader_id == self._sent_to:
                 return
             # Time is up, or the server that got the write no longer leads and may never respond.
             call, self._call = self._call, None
@@ -412,7 +431,7 @@ class Write:
                 self.failed(Timeout(_LATE))
                 return
         node.forwarder.release(self)
-        if node.clock() >= self.deadline:
+        if node.forwarder.left_s(self.deadline) <= 0:
             self.failed(Timeout(UNKNOWN) if self.is_unknown else NoLeader(*self._refusal))
             return
         try:

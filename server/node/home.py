@@ -7,6 +7,7 @@ from typing import Any
 from rostra.server.state.acl import SetToken
 from rostra.server.state.catalog import Deregister, Register
 from rostra.server.state.history.undo import UndoWrite
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.migration import FINAL, current_migration, phase_of
 from rostra.server.state.tables import Tables
 from rostra.wire.errors import Conflict
@@ -44,7 +45,7 @@ def check_home(tables: Tables, command: Any, *, is_of_client: bool, is_of_copier
     )
 
 
-def _is_of_copied_node(tables: Tables, command: Any) -> bool:
+def _is_of_copied_node(tables: Lookups, command: Any) -> bool:
     """Return whether the command is about a host that is not attached, whose services Consul has in every phase."""
     if not isinstance(command, Register | Deregister) or command.node.lower() in tables.attached_hosts.rows:
         return False

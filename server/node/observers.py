@@ -8,10 +8,9 @@ from dataclasses import dataclass
 from functools import partial
 
 from rostra.runtime import conditions
-from rostra.runtime.tasks import Work, retry
+from rostra.runtime.tasks import retry
 from rostra.server.node.forwarding import Spawn
 from rostra.server.state.effects import Effects, SnapshotAdopted
-from rostra.server.state.isolation import PartlyApplied
 from rostra.wire.errors import NoLeader
 
 Observe = Callable[[Effects], None]
@@ -26,15 +25,16 @@ class _Observer:
 
 
 class Observers:
-    """The observers of one server. `until_readable()` waits until no command is partly applied."""
+    """The observers of one server."""
 
-    def __init__(self, spawn: Spawn, until_readable: Work) -> None:
+    def __init__(self, spawn: Spawn) -> None:
         self._spawn = spawn
-        self._until_readable = until_readable
         self._observers: list[_Observer] = []
 
     def add(self, part: str, observe: Observe, *, fail_closed: Observe | None = None) -> None:
-        """Call `observe` with the effects of each applied batch of commands.
+        """Call `observe` with the effects of each command, before the next command begins.
+
+        It must test for them with `may_include`, so that it also reacts when a snapshot has replaced the commands.
 
         If it raises, it gets `SnapshotAdopted`, with backoff, until it succeeds: that effect makes it read the state
         again. An observer that enforces a permission or a revocation cannot wait for that. Its `fail_closed` is called
@@ -47,8 +47,7 @@ class Observers:
             try:
                 observer.observe(effects)
             except Exception as error:
-                if not isinstance(error, PartlyApplied):  # the next command of the batch has paused
-                    conditions.report_defect(observer.part, error)
+                conditions.report_defect(observer.part, error)
                 if observer.fail_closed is not None:
                     observer.fail_closed(effects)
                 if not observer.is_behind:
@@ -57,6 +56,5 @@ class Observers:
                         self._spawn(retry(observer.part, partial(self._catch_up, observer)))
 
     async def _catch_up(self, observer: _Observer) -> None:
-        await self._until_readable()
         observer.observe([SnapshotAdopted()])
         observer.is_behind = False

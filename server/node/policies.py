@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from functools import lru_cache, partial
 from typing import TypeVar
 
@@ -17,8 +16,8 @@ from rostra.acl.rules import Grant, read_rules
 from rostra.acl.templates import grants_of
 from rostra.runtime.side_threads import SideThreads
 from rostra.server.state.acl import Identity, PolicyRow, RoleRow, TokenRow
-from rostra.server.state.isolation import PartlyApplied
-from rostra.server.state.tables import Tables
+from rostra.server.state.lookups import Lookups
+from rostra.server.state.store import StoreLookups
 from rostra.wire.errors import NoLeader
 from rostra.wire.hcl import SyntaxProblem, parse_entries
 from rostra.wire.reasons import Reason
@@ -50,17 +49,17 @@ async def when_compiled(attempt: Callable[[], T]) -> T:
 
 
 class CompiledPolicies:
-    """The compiled policies of one server, by their text. `tables()` returns the current state."""
+    """The compiled policies of one server, by their text. `store()` returns the current state."""
 
-    def __init__(self, tables: Callable[[], Tables], datacenter: str) -> None:
-        self._tables = tables
+    def __init__(self, store: Callable[[], StoreLookups], datacenter: str) -> None:
+        self._store = store
         self._datacenter = datacenter
         self._compiled: dict[str, CompiledPolicy] = {}
         self._chars_until_sweep = SWEEP_CHARS_MIN
         self._compiling: dict[str, asyncio.Future[object]] = {}
         self._thread = SideThreads(1, "ACL policies")
 
-    def of(self, tables: Tables, row: TokenRow | RoleRow) -> list[tuple[CompiledPolicy, str]]:
+    def of(self, tables: Lookups, row: TokenRow | RoleRow) -> list[tuple[CompiledPolicy, str]]:
         """Return the policies and identities of a token or role that apply in this datacenter. Raises Compiling.
 
         Each comes with its source, such as `policy web`, `role ops, policy web` or `service identity web`.
@@ -78,7 +77,7 @@ class CompiledPolicies:
         ]
 
     def _links(
-        self, tables: Tables, row: TokenRow | RoleRow, via: str = ""
+        self, tables: Lookups, row: TokenRow | RoleRow, via: str = ""
     ) -> Iterator[tuple[PolicyRow | Identity, str]]:
         for policy_id in row.policies:
             policy = tables.policies.get(policy_id)
@@ -109,8 +108,8 @@ class CompiledPolicies:
 
     def _keep(self, text: str, policy: CompiledPolicy) -> CompiledPolicy:
         if self._chars_until_sweep < 0:
-            with suppress(PartlyApplied):  # the next call sweeps
-                stored = {row.rules for row in self._tables().policies.rows.values()}
+            stored = self._store().try_read(lambda tables: {row.rules for row in tables.policies.rows.values()})
+            if stored is not None:  # else the next call sweeps
                 self._compiled = {rules: kept for rules, kept in self._compiled.items() if rules in stored}
                 self._chars_until_sweep = max(SWEEP_CHARS_MIN, sum(map(len, self._compiled)))
         self._chars_until_sweep -= len(text)

@@ -15,19 +15,20 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, MutableMapping, MutableSequence, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, cast
 
 from rostra import __version__
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.acl.refusal import refusal
 from rostra.runtime import conditions
 from rostra.runtime.log import get
+from rostra.runtime.slices import next_slice
 from rostra.runtime.tasks import wait_at_most
 from rostra.runtime.trusted_clock import TrustedClock
 from rostra.server.node.authorizers import TokenAuthorizers, stored_hash
 from rostra.server.node.early_barriers import EarlyBarriers
 from rostra.server.node.feature_gate import BY_VALUE, ClusterLevel
-from rostra.server.node.forwarding import HOLD_S, AwaitedWrite, Forwarder, Origin, Spawn
+from rostra.server.node.forwarding import HOLD_S, LARGE_WRITE, AwaitedWrite, Forwarder, Origin, Spawn
 from rostra.server.node.heavy_clients import HeavyClients
 from rostra.server.node.home import check_home
 from rostra.server.node.lockout import CAN_LOCK_OUT, check_lockout
@@ -59,21 +60,22 @@ from rostra.server.state.entry import FORMAT as ENTRY_FORMAT
 from rostra.server.state.entry import UnknownEntry, pack_entry
 from rostra.server.state.independence import is_independent
 from rostra.server.state.isolation import PartlyApplied
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.primary import followed
 from rostra.server.state.primary_owned import OWNED_KINDS, check_not_for_primary
 from rostra.server.state.promotion import check_not_handing_over
 from rostra.server.state.protocols import Command, Query, Result_co
 from rostra.server.state.required_level import NEEDS
 from rostra.server.state.snapshot import Dump, Loader, dump
-from rostra.server.state.store import Store
+from rostra.server.state.store import Store, StoreLookups
 from rostra.server.state.tables import Tables
+from rostra.server.state.transaction import Leader
 from rostra.wire.caller import ANONYMOUS, Caller
 from rostra.wire.codec import encode_value
-from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError, Timeout
+from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError, Timeout, overloaded
 from rostra.wire.feature_level import LEVEL, Hold
 from rostra.wire.outcome import Outcome
 from rostra.wire.rpc import RpcClient
-from rostra.wire.scheduler import get_scheduler
 from rostra.wire.single_flight import SingleFlight
 
 log = get("server")
@@ -100,8 +102,6 @@ COUNTERS = (
 
 #: The AccessorID and subject of the caller that the current task works for. Log entries name them beside the server.
 _acting_for: ContextVar[tuple[str, str]] = ContextVar("acting for", default=("", ""))
-#: Whether the current task has sent a command. An RPC method that has cannot simply run again.
-has_written: ContextVar[bool] = ContextVar("has written", default=False)
 #: Takes a write's origin, kind, fields and caller, and the datacenter that it came from ("" for this one). Returns None
 #: if this site applies the write, or else a function that carries it out elsewhere and returns its value.
 DivertWrite = Callable[[Origin, str, dict[str, object], Caller, str], Callable[[], Awaitable[object]] | None]
@@ -149,10 +149,14 @@ class ServerNode:
         self.clock = clock
         self._wall = wall
         self.trusted_clock = TrustedClock(lambda: self._wall(), clock)
-        self.store = Store() if store is None else store
+        self._store = Store() if store is None else store
+        self.store: StoreLookups = self._store
         #: The cluster id for new entries. It comes from the bootstrap file, before the state knows it.
         self.cluster_id = ""
-        self.watches = Watches(self.store, spawn, self.check_query)
+        self.watches = Watches(self._store, spawn, self.check_query)
+        #: The access to indexes and to the iteration over large tables, which `tables` lacks.
+        self.read = self.watches.reader.read
+        self.read_in_slices = self.watches.reader.read_in_slices
         if tokens is not None:
             self.watches.changed_tokens = tokens.cache.dropped_since
         self.raft: RaftLog | None = None
@@ -166,11 +170,11 @@ class ServerNode:
         self.is_initializing = False
         #: The token with which this leader copies from Consul during a live migration.
         self.copier_secret: str | None = None
-        self.observers = Observers(spawn, self.watches.until_fully_applied)
+        self.observers = Observers(spawn)
         #: Must end the process. Called, after logging why, if this version cannot apply an entry of the Raft log.
         self.on_outdated = on_outdated
         self.forwarder = Forwarder(self, spawn)
-        self.early_barriers = EarlyBarriers(self, node_id, spawn)
+        self.early_barriers = EarlyBarriers(self, self._store, node_id, spawn)
         self.heavy_clients = HeavyClients()
         self.spans = Spans()
         self.level = ClusterLevel(self, hold)
@@ -202,11 +206,12 @@ class ServerNode:
 
     def apply(self, entries: Sequence[bytes]) -> list[Result]:
         """Apply the commands of one Raft entry in order. The Raft log calls this, including during its replay at
-        startup.
+        startup. If there are fewer results than entries, call it again with the others after the event loop has run.
         """
+        was_paused = self._store.isolation is not None
         began_ns = time.monotonic_ns() if self.spans.waiting else 0
         try:
-            results, touches, effects = self.store.apply_all(entries)
+            results, touches, effects = self._store.apply_all(entries)
         except UnknownEntry as e:
             log.err(
                 "this version is too old for its Raft log: stopping without changing anything",
@@ -223,14 +228,18 @@ class ServerNode:
         self.watches.applied(touches)
         if effects:
             self._note(effects)
-        if self.store.index >= self._ahead_first:
+        if self._store.index >= self._ahead_first:
             self._reached()
-        if self.store.isolation is not None:
+        if self._store.isolation is not None:
             self.early_barriers.command_paused()
-        elif self.store.discarded:
-            discarded, self.store.discarded = self.store.discarded, []
+            if self.leader_id is not None:
+                self.forwarder.progress_at = self.clock()
+        elif was_paused:
+            discarded, self._store.discarded = self._store.discarded, []
             with suppress(RostraError):  # this server is stopping
                 self._spawn(_empty(discarded))
+        elif len(results) < len(entries):  # the store has only stopped to deliver effects
+            results += self.apply(entries[len(results) :])
         return results
 
     def capture(self) -> Iterator[bytes | None]:
@@ -239,14 +248,14 @@ class ServerNode:
         The iterator first yields None for as long as it is copying the state. No Raft entry may be applied during that
         time.
         """
-        return self.store.capture()
+        return self._store.capture()
 
     async def dump(self, on_start: Callable[[], object] = lambda: None) -> Dump:
         """Return a copy of the user data. The copy may have to wait for a command; `on_start` is called after that."""
 
         def steps() -> Iterator[Dump | None]:
             on_start()
-            yield from dump(self.store)
+            yield from dump(self._store)
 
         found = next(await self._running().copied(steps()))
         assert found is not None
@@ -258,8 +267,8 @@ class ServerNode:
 
     def adopt(self, loaded: Loader) -> None:
         """Replace the state with that of a loaded snapshot."""
-        before = self.store.tables
-        self.store.adopt(loaded)
+        before = self._store.tables
+        self._store.adopt(loaded)
         self._reset_after_replacement(before)
         self._reached()
         self.observers.publish([SnapshotAdopted()])
@@ -272,15 +281,15 @@ class ServerNode:
         """
         now = self.clock()
         wall_ms = self.wall_ms()
-        self.session_seen = dict.fromkeys(self.store.tables.sessions.rows, now)
+        self.session_seen = dict.fromkeys(self._store.tables.sessions.rows, now)
         self.lock_delays = {
             hold.key: now + min(left_ms, hold.lock_delay_ms) / 1000
-            for hold in self.store.tables.past_holds.rows.values()
+            for hold in self._store.tables.past_holds.rows.values()
             if (left_ms := hold.until_ms + hold.lock_delay_ms - wall_ms) > 0
         }
         self.watches.permissions_changed()
         self.watches.touch_all()
-        if self.store.tables.replaced.rows != before.replaced.rows:  # a restore, not a snapshot of the same history
+        if self._store.tables.replaced.rows != before.replaced.rows:  # a restore, not a snapshot of the same history
             self.watches.end_streams()
         with suppress(RostraError):  # this server is stopping
             self._spawn(_free(before))
@@ -297,12 +306,12 @@ class ServerNode:
                     self.lock_delays = {key: until for key, until in self.lock_delays.items() if until > now}
                     self._lock_delays_room = 2 * len(self.lock_delays) + LOCK_DELAYS_MIN
                 self.lock_delays[effect.key] = now + effect.delay_ms / 1000
-            elif isinstance(effect, StateReplaced) and effect.previous is self.store.tables:  # the rows are the same
-                log.info("the index was raised", index=self.store.index)
+            elif isinstance(effect, StateReplaced) and effect.previous is self._store.tables:  # the rows are the same
+                log.info("the index was raised", index=self._store.index)
                 self.watches.touch_all()
                 self.watches.end_streams()
             elif isinstance(effect, StateReplaced):
-                log.warn("the whole state was replaced", index=self.store.index)
+                log.warn("the whole state was replaced", index=self._store.index)
                 self._reset_after_replacement(effect.previous)
             elif isinstance(effect, BecameHome):
                 self.session_seen = dict.fromkeys(self.session_seen, now)
@@ -322,12 +331,13 @@ class ServerNode:
                     leader=f"{effect.leader_checksum:016x}",
                     here=f"{effect.own_checksum:016x}",
                 )
-        self.observers.publish(effects)
+        if self._store.isolation is None:  # else they are all `TIMER_EFFECTS`
+            self.observers.publish(effects)
 
     def role_changed(self, is_leader: bool, leader_id: str | None, term: int) -> None:
         self.forwarder.leader_changed()
         if not is_leader:
-            self.store.expect_nothing()
+            self._store.expect_nothing()
             self.spans.waiting.clear()
         else:
             # Never expire early: a session's clock starts again when leadership does.
@@ -344,6 +354,19 @@ class ServerNode:
     @property
     def leader_id(self) -> str | None:
         return self.raft.leader_id if self.raft is not None else None
+
+    def leads_with_backlog(self) -> bool:
+        """Return True if only a large command keeps this leader from having a lease.
+
+        Raises NoLeader until that is known, because a request that waited for the lease would wait for the command.
+        """
+        raft = self._running()
+        is_paused = self._store.is_partly_applied
+        if raft.lease_valid() or (raft.is_established and not is_paused):
+            return False
+        if is_paused and raft.has_majority():
+            return True
+        raise NoLeader
 
     def _running(self) -> RaftLog:
         if self.raft is None:
@@ -363,7 +386,7 @@ class ServerNode:
         try:
             can = self._authorize(caller)
         except Denied:
-            if self.store.cluster_id:
+            if self._store.cluster_id:
                 raise
             # Do not respond "ACL not found", which would make a client discard a valid token.
             raise NoLeader(
@@ -391,7 +414,7 @@ class ServerNode:
     def check_query(self, query: Query[object], caller: Caller | None, agent: str | None = None) -> Authorizer:
         """Authorize a query and return the authorizer that filters its rows. See `can`."""
         can = self.can(caller, agent)
-        tables = self.store.tables
+        tables = self._store.tables
         if can is not EVERYTHING and not query.allowed(can, tables):
             raise self.refused(caller, can, lambda can: query.allowed(can, tables), repr(query))
         return can
@@ -425,7 +448,6 @@ class ServerNode:
 
         `origin` has a client ID and a sequence number, so that a retried command is applied at most once.
         """
-        has_written.set(True)
         return await AwaitedWrite(self, origin, kind, args, actor, source, caller, hold_s).start()
 
     async def own_write(self, command: Command[Result_co], *, hold_s: float = HOLD_S) -> Result_co:
@@ -449,7 +471,7 @@ class ServerNode:
 
     async def deregister(self, name: str, node_id: str) -> None:
         """Remove the node `name` from the catalog, unless the catalog lists that name with a different node ID."""
-        tables = self.store.tables
+        tables = self._store.tables
         listed = tables.nodes.get(tables.node_name(name))
         if listed is not None and listed.id in ("", node_id):
             await self.own_write(Deregister(node=listed.name), hold_s=2)
@@ -470,22 +492,48 @@ class ServerNode:
         error means that the command was refused.
         """
         raft = self.raft
-        store = self.store
+        store = self._store
         if raft is None or not raft.is_leader or not (store.cluster_id or kind == "cluster.bootstrap"):
             raise NoLeader
         if self.is_initializing and caller is not None:
             raise NoLeader("No cluster leader: the new cluster is still being initialized")
         command = COMMAND_VOCABULARY.decode(kind, args)
+        try:
+            logged = self._check_write(raft, command, origin, args, caller)
+        except PartlyApplied:
+            raise overloaded(LARGE_WRITE) from None
+        if logged is not command:
+            args = encode_value(logged)[1]
+            command = logged
+        if self.tokens is not None and caller is not None:
+            accessor, subject = self.tokens.author(caller)
+            actor = token_actor(accessor, actor, subject)
+        if kind in TIMED:
+            outcome = TimedOutcome(outcome, [self.timers[name] for name in TIMED[kind]])
+        cluster_id = self.cluster_id
+        at_ms = int(self.trusted_clock.now() * 1000)
+        entry = pack_entry((ENTRY_FORMAT, cluster_id, origin, at_ms, actor, source, kind, args))
+        if caller is not None and caller.trace:
+            with conditions.contain("traces"):
+                self.spans.proposed(entry, kind, caller.trace)
+        raft.propose_for(outcome, entry)
+        store.expect(entry, cluster_id, origin, at_ms, actor, kind, command)
+
+    def _check_write(
+        self, raft: RaftLog, command: Command[Any], origin: Origin, args: dict[str, object], caller: Caller | None
+    ) -> Command[Any]:
+        """Return the command to append, with the leader's decisions. Raises RostraError or PartlyApplied."""
+        store = self._store
+        kind = command.kind
         can = self.can(caller)
         if can is not EVERYTHING and not command.allowed(can, store.tables):
             raise self.refused(caller, can, lambda can: command.allowed(can, store.tables), repr(args))
         if self.tokens is not None and caller is not None:
-            accessor, subject = self.tokens.author(caller)
-            actor = token_actor(accessor, actor, subject)
             if kind in CAN_LOCK_OUT:
+                accessor, _ = self.tokens.author(caller)
                 check_lockout(command, accessor, store.tables, self.tokens, self.wall_ms())
             if isinstance(command, SetToken):
-                command.check_secrets_stay_private(self)
+                command.check_secrets_stay_private(cast(Leader, self))
         if kind in OWNED_KINDS and (primary := self.followed) and not self.is_unconnected:
             if not store.clients.has_result(*origin[:2]):  # else a retry of what this site applied as the primary
                 check_not_for_primary(command, store.tables, primary, self.wall_ms())
@@ -502,31 +550,18 @@ class ServerNode:
             self.level.check_values(command)
         if kind in NEEDS:
             self.level.check(kind, args)
-        if (before_log := getattr(command, "before_log", None)) is not None:
-            logged = before_log(self)
-            if logged is not command:
-                args = encode_value(logged)[1]
-                command = logged
-        if kind in TIMED:
-            outcome = TimedOutcome(outcome, [self.timers[name] for name in TIMED[kind]])
-        cluster_id = self.cluster_id
-        at_ms = int(self.trusted_clock.now() * 1000)
-        entry = pack_entry((ENTRY_FORMAT, cluster_id, origin, at_ms, actor, source, kind, args))
-        if caller is not None and caller.trace:
-            with conditions.contain("traces"):
-                self.spans.proposed(entry, kind, caller.trace)
-        raft.propose_for(outcome, entry)
-        store.expect(entry, cluster_id, origin, at_ms, actor, kind, command)
+        before_log = getattr(command, "before_log", None)
+        return command if before_log is None else before_log(self)
 
     def is_lock_delayed(self, key: str) -> bool:
         """Return whether a KV key is still in the lock-delay of the session that last held its lock.
 
         Raises NoLeader just after an election, because the new leader may not yet have applied the invalidation of that
-        session, and during a large command, which may be invalidating it.
+        session. A large command may be invalidating it, so call this only in `read` or `before_log`.
         """
         if not self._running().is_established:
             raise NoLeader
-        if self.store.is_partly_applied:
+        if self._store.is_partly_applied:
             raise PartlyApplied
         until = self.lock_delays.get(key)
         if until is None:
@@ -538,22 +573,22 @@ class ServerNode:
 
     def hash_of(self, secret: str) -> str:
         """Return the keyed hash of a token's secret. Raises Conflict if ACLs are disabled."""
-        if not self.store.tables.acl.rows:
+        if not self._store.tables.acl.rows:
             raise Conflict(NO_ACLS)
-        return stored_hash(self.store.tables, secret)
+        return stored_hash(self._store.tables, secret)
 
     @property
     def named_primary(self) -> str:
         """The other datacenter that the state records as the primary, or else that the setting names, or ""."""
-        if self.store.tables.primary.rows:
-            return followed(self.store.tables)
+        if self._store.tables.primary.rows:
+            return followed(self._store.tables)
         return self._configured_primary if self._configured_primary != self.datacenter else ""
 
     @property
     def followed(self) -> str:
         """The datacenter that this site follows, or "". An independent site ignores `named_primary`."""
         primary = self.named_primary
-        return primary if primary and not is_independent(self.store.tables) else ""
+        return primary if primary and not is_independent(self._store.tables) else ""
 
     @property
     def is_unconnected(self) -> bool:
@@ -561,7 +596,7 @@ class ServerNode:
 
         Such a cluster takes its clients' writes, as before feature level 5, and the first one makes it independent.
         """
-        tables = self.store.tables
+        tables = self._store.tables
         return not (self._awaits_primary or tables.primary.rows or self.named_primary in tables.links.rows)
 
     def wall_ms(self) -> int:
@@ -569,14 +604,14 @@ class ServerNode:
         return int(self.trusted_clock.now() * 1000)
 
     @property
-    def tables(self) -> Tables:
-        return self.store.tables
+    def tables(self) -> Lookups:
+        return self._store.tables
 
     # -- reads ------------------------------------------------------------------------------------------------
 
     async def at_least(self, min_index: int, timeout_s: float = HOLD_S) -> None:
         """Wait until the state's index is at least `min_index`. Raises Timeout."""
-        if self.store.index >= min_index:
+        if self._store.index >= min_index:
             return
         self._running()
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -584,13 +619,13 @@ class ServerNode:
         self._ahead_first = min(self._ahead_first, min_index)
         try:
             if not await wait_at_most(timeout_s, waiter):
-                raise Timeout(f"this server is at index {self.store.index}, {min_index} was asked for")
+                raise Timeout(f"this server is at index {self._store.index}, {min_index} was asked for")
         finally:
             del self._ahead[waiter]
 
     def _reached(self) -> None:
         """Wake the waiters whose index the state has reached."""
-        index = self.store.index
+        index = self._store.index
         ahead = self._ahead
         for waiter, min_index in ahead.items():
             if min_index <= index and not waiter.done():
@@ -605,10 +640,10 @@ class ServerNode:
         self.counts["barriers"] += 1
         raft = self._running()
         if mode == "stale":
-            return self.store.index
+            return self._store.index
         if mode == "default":
             if raft.is_leader and raft.lease_valid() and raft.applied_all:
-                return self.store.index
+                return self._store.index
             waiter = self._default_round.join()
         elif mode == "consistent":
             waiter = self._consistent_round.join()
@@ -620,7 +655,7 @@ class ServerNode:
             await waiter
         finally:
             self.early_barriers.waiting.pop(waiter, None)
-        return self.store.index
+        return self._store.index
 
     async def _round(self, mode: str) -> None:
         self.counts["barrier_rounds"] += 1
@@ -676,7 +711,7 @@ async def _empty(parts: Sequence[object]) -> None:
                 part.clear()
             else:
                 del part[-FREED_AT_ONCE:]
-            await get_scheduler().wait_turn()
+            await next_slice()
 
 
 class Loading:

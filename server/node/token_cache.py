@@ -13,8 +13,7 @@ from itertools import islice, takewhile
 
 from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.server.state.acl import ANONYMOUS, ANONYMOUS_SECRET, ANY_TOKEN
-from rostra.server.state.isolation import PartlyApplied
-from rostra.server.state.store import Store
+from rostra.server.state.store import StoreLookups
 from rostra.server.state.tables import Tables
 
 #: The number of cached tokens. The limit protects memory, yet allows for a token per node of a large fleet.
@@ -38,11 +37,11 @@ class Resolved:
 class TokenCache:
     """Resolved tokens by their secrets. `store()` returns the current state."""
 
-    def __init__(self, store: Callable[[], Store]) -> None:
+    def __init__(self, store: Callable[[], StoreLookups]) -> None:
         self._store = store
         self._tables: Tables | None = None
         self._acl_changes = 0  # the changes of `_tables` that are accounted for
-        self._paused_index = 0  # the state's index during the last large change of ACLs
+        self._emptied_index = 0  # the state's index during the last large change of ACLs
         self._known: OrderedDict[str, Resolved] = OrderedDict()
         self._secrets: dict[str, tuple[str, ...]] = {}  # by AccessorID
         self._dropped: deque[tuple[int, str, set[str]]] = deque()  # (index, secret, agents), oldest first
@@ -94,22 +93,20 @@ class TokenCache:
         self._reported_index = self._store().index
 
     def _catch_up(self) -> None:
-        tables = self._store().tables
-        try:
-            missed = tables.acl_changes - self._acl_changes
-        except PartlyApplied:  # the command before the paused one may have changed any token
-            if self._paused_index != self._store().index:
-                self._paused_index = self._store().index
-                self._drop_all()
-            return
-        if tables is self._tables and not missed:
-            return
+        store = self._store()
+        if not store.try_read(self._drop_changed) and self._emptied_index != store.index:
+            self._emptied_index = store.index
+            self._drop_all()  # the list of changes cannot be read, and may have any token
+
+    def _drop_changed(self, tables: Tables) -> bool:
+        missed = tables.acl_changes - self._acl_changes
         if tables is not self._tables or missed > len(tables.acl_changed):
             self._drop_all()
-        else:
+        elif missed:
             self._drop_dependents(tables, set(islice(reversed(tables.acl_changed), missed)))
         self._tables = tables
         self._acl_changes = tables.acl_changes
+        return True
 
     def _drop_dependents(self, tables: Tables, changed: set[str]) -> None:
         """Drop the tokens that depend on these IDs. If a link was removed, its token or role is among the IDs."""

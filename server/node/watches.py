@@ -12,18 +12,20 @@ watch that ends after its initial result. Call this module on the event loop onl
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.runtime import conditions
 from rostra.runtime.slices import SLICE_ROWS, LargeDict
 from rostra.runtime.tasks import on_failure
 from rostra.server.node.forwarding import Spawn
+from rostra.server.node.policies import when_compiled
+from rostra.server.node.state_reader import StateReader
 from rostra.server.node.watch_queue import FILLING, SHORT, UPDATES, Answer, Answers, Offer
 from rostra.server.node.watch_rows import Rows, WatchRows
 from rostra.server.state.acl import PERMISSIONS_KEY
@@ -53,7 +55,6 @@ _Part = tuple[Rows, list[bytes]]
 #: Returns the authorizer that filters a query's rows for a caller. Raises Denied.
 MaySee = Callable[[Query[object], Caller], Authorizer]
 
-T = TypeVar("T")
 
 _UNEXPECTED = "unexpected error in a watch: retry the request"
 _PERMISSIONS_HASH = watch_key_hash(PERMISSIONS_KEY)
@@ -94,6 +95,7 @@ class _Subscriber:
         "offer",
         "once",
         "progress",
+        "query",
         "sees",
         "started",
         "stream",
@@ -103,6 +105,7 @@ class _Subscriber:
     def __init__(
         self,
         watch: SharedWatch,
+        query: Query[object],
         stream: ServedStream,
         can: Authorizer,
         once: bool,
@@ -110,6 +113,7 @@ class _Subscriber:
         offer: Offer | None,
     ) -> None:
         self.watch = watch
+        self.query = query  # before `for_reader` has adapted it to `can`
         self.stream = stream
         self.can = can
         self.once = once
@@ -181,7 +185,7 @@ class SharedWatch:
 
     def subscribe(self, subscriber: _Subscriber) -> None:
         self.subscribers[subscriber] = None
-        if subscriber.caller is not None:
+        if subscriber.caller is not None and not subscriber.once:
             self._hub.by_token.setdefault(subscriber.caller.token, set()).add(subscriber)
         subscriber.stream.on_cancel = subscriber.leave
         if self._busy:
@@ -198,15 +202,19 @@ class SharedWatch:
             self._unsubscribe(subscriber)
 
     def _check(self, subscriber: _Subscriber) -> bool:
-        """End the subscriber's stream if its permissions have changed. Return True if the stream continues."""
-        if subscriber.caller is None:
-            return True
+        """Return True if a subscriber's permissions are unchanged. Otherwise end its watch, or restart its read."""
+        caller = subscriber.caller
+        stream = subscriber.stream
         try:
-            if self._hub.may_see(self.query, subscriber.caller) == subscriber.can:
+            if caller is None or self._hub.may_see(subscriber.query, caller) == subscriber.can:
                 return True
-            subscriber.stream.fail(NoLeader("the token's permissions changed: retry the request"))
+            raise NoLeader("the token's permissions changed: retry the request")
         except RostraError as e:
-            subscriber.stream.fail(e)
+            if subscriber.once and caller is not None:
+                reading = self._hub.spawn(self._hub.read_again(subscriber.query, stream, caller))
+                stream.on_cancel = on_failure(reading, partial(stream.fail, Internal(_UNEXPECTED))).cancel
+            else:
+                stream.fail(e)
         self._unsubscribe(subscriber)
         return False
 
@@ -251,7 +259,7 @@ class SharedWatch:
             # Only an undisturbed first result may show the state before a large command. If more data is hidden than at
             # its start, its cursor may refer to data that is being changed.
             if self._result.is_filled or self._invalidated_index > self.index or self._hub.hidden is not hidden:
-                await self._hub.until_fully_applied()
+                await self._hub.reader.until_fully_applied()
             if not self.subscribers or not self._step(steps):
                 return
             lane = UPDATES if self._result.is_filled else FILLING
@@ -274,7 +282,7 @@ class SharedWatch:
         return False
 
     async def _restart(self) -> None:
-        await self._hub.until_fully_applied()
+        await self._hub.reader.until_fully_applied()
         self._result.invalidate(None)
         self._refresh()
 
@@ -301,8 +309,8 @@ class SharedWatch:
 
     def _answer_waiting(self) -> None:
         self._revision = object()
-        for subscriber in self.subscribers:
-            if not subscriber.started:
+        for subscriber in [one for one in self.subscribers if not one.started]:
+            if self._check(subscriber):  # the rows may be newer than its authorization
                 self._start_first_answer(subscriber)
 
     def _set_watch_keys(self, watch_keys: Iterable[str]) -> None:
@@ -531,7 +539,7 @@ class Watches:
         #: Returns the tokens that may have changed since an index, or None for all: see `TokenCache.dropped_since`.
         self.changed_tokens: Callable[[int], Iterable[str] | None] = lambda index: None
         self.by_token: dict[str, set[_Subscriber]] = {}
-        self._apply_waiters: list[asyncio.Future[None]] = []
+        self.reader = StateReader(store)
         self._read_during_apply: dict[SharedWatch, None] = {}
         self._kv_watch_keys = 0  # how many keys of `_by_watch_key` are KV keys or directories
         self.deltas = 0
@@ -556,11 +564,21 @@ class Watches:
         The stream ends if the caller's permissions change. If `once` is true, the stream ends after the initial result.
         `offer` has fingerprints of the rows that the agent already has, and the initial result omits those rows.
         """
-        query = for_reader(query, can)
-        watch = self._by_query.get(query)
+        adapted = for_reader(query, can)
+        watch = self._by_query.get(adapted)
         if watch is None:
-            watch = self._by_query[query] = SharedWatch(self, query)
-        watch.subscribe(_Subscriber(watch, stream, can, once, caller, offer))
+            watch = self._by_query[adapted] = SharedWatch(self, adapted)
+        watch.subscribe(_Subscriber(watch, query, stream, can, once, caller, offer))
+
+    async def read_again(self, query: Query[object], stream: ServedStream, caller: Caller) -> None:
+        """Restart a one-time read with the caller's current permissions."""
+        try:
+            can = await when_compiled(partial(self.may_see, query, caller))
+        except RostraError as e:
+            stream.fail(e)
+            return
+        if not stream.cancelled:
+            self.subscribe(query, stream, can, once=True, caller=caller)
 
     def forget(self, watch: SharedWatch) -> None:
         if self._by_query.get(watch.query) is watch:
@@ -583,21 +601,6 @@ class Watches:
                 self._kv_watch_keys += watch_key.startswith(_KV_PREFIXES)
             self._by_watch_key[watch_key].add(watch)
 
-    async def until_fully_applied(self) -> None:
-        """Wait until no large command is paused."""
-        while self.store.is_partly_applied:
-            waiter = asyncio.get_running_loop().create_future()
-            self._apply_waiters.append(waiter)
-            await waiter
-
-    async def when_readable(self, read: Callable[[], Awaitable[T]]) -> T:
-        """Run `read()`. If it needs data that a large command is changing, run it again after that command."""
-        while True:
-            try:
-                return await read()
-            except PartlyApplied:
-                await self.until_fully_applied()
-
     @property
     def hidden(self) -> object:
         """A value that changes whenever a large command hides more data."""
@@ -612,11 +615,8 @@ class Watches:
         """Notify each watch of the rows that newly applied entries have touched, in log order."""
         while self._read_during_apply and not self.store.is_partly_applied:
             self._read_during_apply.popitem()[0].touch_all()
-        if self._apply_waiters and not self.store.is_partly_applied:
-            for waiter in self._apply_waiters:
-                if not waiter.done():
-                    waiter.set_result(None)
-            self._apply_waiters.clear()
+        if self.reader.waiters and not self.store.is_partly_applied:
+            self.reader.wake()
         if self._by_watch_key:
             try:
                 self._invalidate(touches)

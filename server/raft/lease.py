@@ -27,6 +27,10 @@ class Lease:
         """Return whether no other server can be the leader now, and all writes of earlier terms are applied here."""
         return self.clock() < self.end_ns()
 
+    def has_majority(self) -> bool:
+        """Return whether a majority has confirmed this leader within the duration of a lease."""
+        return self.clock() < self.replication.quorum_round() + self.duration_ns
+
     def end_ns(self) -> int:
         """Return the time at which the lease expires unless it is extended or given up, or 0 if there is no lease."""
         if not self.syncobj.is_established():

@@ -484,6 +484,14 @@ class RaftLog:
         """Return whether this server holds the leader lease, and so may answer reads without a heartbeat round."""
         return self.run_state.is_running and self._lease.is_valid()
 
+    def has_majority(self) -> bool:
+        """Return whether a majority has just confirmed this server as the leader. It need not be established."""
+        return self.is_leader and self._lease.has_majority()
+
+    def followers_not_ahead(self) -> list[str]:
+        """Return the IDs of servers that cannot have applied more entries than this one. Only the leader knows any."""
+        return self._replication.not_ahead() if self.lease_valid() else []
+
     def lease_end_ns(self) -> int:
         """Return the time on the lease clock at which the leader lease expires, or 0 if this server has no lease."""
         return self._lease.end_ns() if self.run_state.is_running else 0

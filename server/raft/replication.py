@@ -37,7 +37,9 @@ class Follower:
     echoed: int = NEVER  # the latest round that it has answered
     reset_floor: int = NEVER  # resets that respond to rounds up to this one are outdated
     votes: bool = True
-    told_commit: int = 0
+    told_commit: int = 0  # on the current connection
+    highest_commit: int = 0  # that it was ever sent
+    is_commit_withheld: bool = False
     streaming: str = ""  # ID of the snapshot that is being sent; no entries are sent meanwhile
     flight: deque[tuple[int, int]] = field(default_factory=deque)  # (last index, bytes) of unanswered messages
     flight_bytes: int = 0
@@ -174,6 +176,9 @@ class Replication:
             self._needs_snapshot(peer_id)  # the entries that it lacks are compacted
         # H12: send such a follower one message per call, instead of looping for a whole heartbeat interval.
         next_index = min(max(next_index, journal.first_index + 1), last + 1)
+        commit = syncobj.commit_index()
+        if (applied := syncobj.applied_index()) < commit:  # so that a silent follower stays among `not_ahead`
+            commit = min(commit, max(applied, syncobj.match_index(follower.node)))
         is_first = True
         while True:
             entries = []
@@ -186,7 +191,7 @@ class Replication:
                 {
                     "type": "append_entries",
                     "term": syncobj.term(),
-                    "commit_index": syncobj.commit_index(),
+                    "commit_index": commit,
                     "prevLogIdx": next_index - 1,
                     "prevLogTerm": journal.term_at(next_index - 1),
                     "r": current,
@@ -201,7 +206,14 @@ class Replication:
             follower.flight.append((next_index - 1, size))
             follower.flight_bytes += size
         syncobj.set_next_index(follower.node, next_index)
-        follower.told_commit = syncobj.commit_index()
+        follower.told_commit = commit
+        follower.highest_commit = max(follower.highest_commit, commit)
+        follower.is_commit_withheld = commit < syncobj.commit_index()
+
+    def not_ahead(self) -> list[str]:
+        """Return the followers that this server has not allowed to apply more entries than it has applied itself."""
+        applied = self._syncobj.applied_index()
+        return [peer_id for peer_id, follower in self.followers.items() if follower.highest_commit <= applied]
 
     def has_unannounced_commit(self) -> bool:
         """Return whether a connected follower has not been sent the current commit index."""
@@ -250,6 +262,7 @@ class Replication:
         self._syncobj.set_next_index(follower.node, max(before, self._syncobj.next_index(follower.node)))
         while follower.flight and follower.flight[0][0] < message["next_node_idx"]:
             follower.flight_bytes -= follower.flight.popleft()[1]
+            self.is_due |= follower.is_commit_withheld
         if self._syncobj.next_index(follower.node) <= self._journal.last_index:
             self.is_due = True
 

@@ -7,31 +7,33 @@ Each request begins with a verb, such as "write" or "watch". `endpoint.py` authe
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 
-from rostra.acl.authorizer import EVERYTHING, Authorizer
+from rostra.acl.authorizer import Authorizer
 from rostra.runtime.log import RateLimited, get
-from rostra.server.node.between_commands import resume_between_commands
 from rostra.server.node.forwarding import Origin, Spawn
 from rostra.server.node.handover import write_after_handover
 from rostra.server.node.policies import Compiling, when_compiled
-from rostra.server.node.server_node import ServerNode, has_written
+from rostra.server.node.server_node import ServerNode
 from rostra.server.node.token_cache import TokenCache
 from rostra.server.node.watches import bytes_of, hashes_of
 from rostra.server.rpc.arguments import Peer, caller_of_peer, index_in, origin_in
 from rostra.server.rpc.fetch import answer_reads, check_reads
 from rostra.server.rpc.large_reads import LargeReads
-from rostra.server.rpc.method import MethodHandler, by_node_key
+from rostra.server.rpc.method import MethodHandler
+from rostra.server.rpc.method_calls import MethodCall
 from rostra.server.rpc.outcomes import AgentWrite, Proposed, settle, unforeseen
 from rostra.server.rpc.returning_agents import ReturningAgents
 from rostra.server.state.acl import PERMISSIONS_KEY, TOKENS_LISTED_KEY, SetPolicy, last_expiry_ms, token_hash
 from rostra.server.state.commands import COMMAND_VOCABULARY, EDGE_VOCABULARY, QUERY_VOCABULARY
-from rostra.server.state.isolation import PartlyApplied
+from rostra.server.state.evaluation import Evaluation
 from rostra.server.state.primary_owned import OWNED_KINDS
 from rostra.server.state.protocols import Query
 from rostra.server.state.required_level import OWN_SERVER_COMMANDS
+from rostra.server.state.tables import Tables
+from rostra.server.state.transaction import View
 from rostra.server.state.txn import Transact
 from rostra.server.state.watch_keys import watch_key_hash
 from rostra.wire.bounds import NAME_CHARS_MAX, TEXT_CHARS_MAX, check_arguments
@@ -50,7 +52,6 @@ from rostra.wire.rpc import (
     FULL,
     HIDES,
     Served,
-    ServedBytes,
     ServedStream,
     pack_rows,
 )
@@ -152,8 +153,8 @@ class Dispatcher:
             self._stream(served, request_id, kind, args, read_caller(caller))
         elif verb == "ping":
             served.count_question()
-            known, contact_ms = self._node.contact()
-            served.reply(request_id, (known, contact_ms))
+            contact = self._node.contact()  # an older agent sends no argument, and accepts no further field
+            served.reply(request_id, (*contact, self._node.forwarder.is_progressing) if arguments else contact)
         elif verb == "dc" and self.forward is not None:
             self.forward(served, request_id, arguments)
         else:
@@ -170,7 +171,8 @@ class Dispatcher:
             proposed = Proposed(served, request_id)
             self._node.append(proposed, origin_in(origin), kind, args, actor, source, caller_of_peer(caller))
         elif verb == "applied":
-            served.reply(request_id, self._node.early_barriers.applied_index())
+            report = self._node.early_barriers.report()
+            served.reply(request_id, report if arguments else report[0])
         elif verb == "index":
             (mode,) = arguments
             if (index := self._node.leader_index_now(mode)) is not None:
@@ -239,10 +241,10 @@ class Dispatcher:
             AgentWrite(node, origin, kind, args, peer.name, source, caller).answer(served, request_id)
 
     def _authorize_now(self, may_see: Callable[[], Authorizer], min_index: int) -> Authorizer | None:
-        """Return `may_see()`, or None if the request has to wait for `min_index`, its policies or a large command."""
+        """Return `may_see()`, or None if the request has to wait for `min_index` or for its policies."""
         try:
             return may_see() if self._node.store.index >= min_index else None
-        except (Compiling, PartlyApplied):
+        except Compiling:
             return None
 
     def _once_at(
@@ -280,7 +282,7 @@ class Dispatcher:
             await self._node.at_least(min_index)
             if returning_node:
                 await self.returning.wait(returning_node, min_index)
-            can = await self._node.watches.when_readable(partial(when_compiled, may_see))
+            can = await when_compiled(may_see)
             if not stream.cancelled:
                 answer(query, stream, can)
         except RostraError as e:
@@ -290,19 +292,13 @@ class Dispatcher:
 
     def _read_now(self, caller: Caller, query: Query[object], stream: ServedStream, can: Authorizer) -> None:
         try:
-            evaluation = self._node.store.evaluate(query, can)
-            rows = evaluation.rows_if_few(SMALL_ANSWER_ROWS)
-            if rows is None or sum(bytes_of(row) for _, row in rows) > CHUNK_BYTES:
+            chunk = self._node.store.try_read(partial(_small_result, query, can))
+            if chunk is None:
                 self._large_reads.start(query, stream, can, caller)
-                return
-        except PartlyApplied:
-            self._large_reads.start(query, stream, can, caller)
-            return
+            else:
+                stream.send(chunk, end=True)
         except RostraError as e:
             stream.fail(e)
-            return
-        flags = FULL | DONE | END | (HIDES if evaluation.hides else 0)
-        stream.send(pack_rows(flags, evaluation.index, hashes_of(evaluation.watch_keys), rows, ()), end=True)
 
     def _is_current(self, mode: str) -> bool:
         """Return True if a read in this consistency mode may use the state as it is now."""
@@ -392,18 +388,24 @@ class Dispatcher:
     def _call_method(
         self, served: Served, request_id: int, kind: str, args: dict[str, object], caller: Caller | None
     ) -> None:
-        work = partial(self._run, self._named("act", kind, args), kind, args, caller, served.peer)
+        handler = self._named("act", kind, args)
+        work: Callable[[], Awaitable[object]]
+        if kind == ACL_TOKEN and self._node.store.cluster_id:
+            # This method checks its token itself. Each new token calls it, and would fill the cache of authorizers.
+            work = partial(handler.run, served.peer, args, caller)
+        else:
+            work = MethodCall(self._node, handler, served.peer, args, caller).run
         self._spawn(settle(*_answers(served, request_id), work))
 
     def _stream(self, served: Served, request_id: int, kind: str, args: dict[str, object], caller: Caller) -> None:
-        handler = self._named("stream", kind, args)
+        call = MethodCall(self._node, self._named("stream", kind, args), served.peer, args, caller)
         if served.byte_streams >= BYTE_STREAMS_MAX:
             raise TooLarge(f"more than {BYTE_STREAMS_MAX} streams of bytes on one connection")
         stream = served.open_bytes(request_id)
 
         async def work() -> object:
             stream.on_cancel = asyncio.current_task().cancel  # type: ignore[union-attr]
-            return None if stream.cancelled else await self._run(handler, kind, args, caller, served.peer, stream)
+            return None if stream.cancelled else await call.run(stream)
 
         self._spawn(settle(stream.end, stream.fail, work))
 
@@ -414,43 +416,6 @@ class Dispatcher:
         if not isinstance(args, dict):
             raise BadRequest(f"{kind}: the arguments are a map")
         return handler
-
-    async def _run(
-        self,
-        handler: MethodHandler,
-        kind: str,
-        args: dict[str, object],
-        caller: Caller | None,
-        peer: Peer,
-        *stream: ServedBytes,
-    ) -> object:
-        has_written.set(False)
-        while True:
-            try:
-                # That method checks its token itself. Each new token calls it, and would fill the cache of authorizers.
-                if kind != ACL_TOKEN or not self._node.store.cluster_id:
-                    await self._authorize_method(handler, args, caller)
-                if handler.own_server is not None and not peer.local:
-                    handler.own_server.check_remote(args, peer.name, peer.role)
-                # A handler that has written cannot be run again, so it waits for large commands instead.
-                return await resume_between_commands(
-                    self._node.watches,
-                    handler.run(peer, args, caller, *stream),
-                    lambda error: error is None and has_written.get(),
-                )
-            except PartlyApplied:
-                if stream or has_written.get():
-                    raise
-                await self._node.watches.until_fully_applied()
-
-    async def _authorize_method(self, handler: MethodHandler, args: dict[str, object], caller: Caller | None) -> None:
-        can = await when_compiled(partial(self._node.can, caller))
-        tables = self._node.store.tables
-        if can is not EVERYTHING and not handler.may(can, tables, args):
-            raise self._node.refused(caller, can, lambda can: handler.may(can, tables, args), repr(args))
-        # A node that is authenticated by its key and sends no token does not act as the anonymous token.
-        is_by_node = handler.may is by_node_key and caller is not None and not caller.token
-        self._node.set_audit_caller(None if is_by_node else caller)
 
     def log_unknown(self, peer: Peer, error: Unknown) -> None:
         self._rejects.warn(
@@ -473,6 +438,16 @@ def not_a_server(node: ServerNode, peer: Peer) -> str:
             f" `rostra operator raft add-peer {peer.name}` on one of its servers"
         )
     return f"{peer.name} is not a server of this cluster"
+
+
+def _small_result(query: Query[object], can: Authorizer, tables: Tables) -> bytes | None:
+    """Return the only chunk of a query's result, or None if the result must be read in slices."""
+    evaluation = Evaluation(query, View(tables), can)
+    rows = evaluation.rows_if_few(SMALL_ANSWER_ROWS)
+    if rows is None or sum(bytes_of(row) for _, row in rows) > CHUNK_BYTES:
+        return None
+    flags = FULL | DONE | END | (HIDES if evaluation.hides else 0)
+    return pack_rows(flags, evaluation.index, hashes_of(evaluation.watch_keys), rows, ())
 
 
 def _answers(served: Served, request_id: int) -> tuple[Callable[[object], None], Callable[[RostraError], None]]:

@@ -252,6 +252,12 @@ class Endpoint:
         for connection in list(self._of_node.get(key_hash, ())):
             connection.abort("its key was revoked")
 
+    def cut_off_revoked(self) -> None:
+        """Close the connections of all revoked keys."""
+        for key_hash in list(self._of_node):
+            if key_hash in self._node.tables.revoked.rows:
+                self.cut_off(key_hash)
+
     def disconnect_clients(self) -> None:
         """Close the connections of all client agents, whose keys are checked again when they reconnect."""
         for connection, peer in list(self._connections.items()):

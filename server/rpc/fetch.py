@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Container, Sequence
+from functools import partial
 
 from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.required_permissions import RecordingAuthorizer
@@ -10,7 +11,10 @@ from rostra.runtime import slices
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.watches import hashes_of
 from rostra.server.state.commands import QUERY_VOCABULARY
+from rostra.server.state.evaluation import Evaluation
 from rostra.server.state.protocols import Query
+from rostra.server.state.tables import Tables
+from rostra.server.state.transaction import View
 from rostra.wire.bounds import check_arguments
 from rostra.wire.caller import Caller, read_caller
 from rostra.wire.errors import BadRequest, Denied
@@ -42,7 +46,8 @@ def answer_reads(
             query = QUERY_VOCABULARY.decode(kind, fields)
             check_arguments(fields)
             caller = read_caller(token)
-            answers.append(None if kind in disabled else _answer(node, query, caller, agent, bool(wants_rules)))
+            answer = partial(_answer, node, query, caller, agent, bool(wants_rules))
+            answers.append(None if kind in disabled else node.store.try_read(answer))
         except Denied as e:
             answers.append({"message": e.message, "reason": e.reason.value} if sends_reasons else e.message)
         except Exception:  # the verb "read" reports the error to the agent, and logs it if it is a bug
@@ -53,7 +58,9 @@ def answer_reads(
     return answers
 
 
-def _answer(node: ServerNode, query: Query[object], caller: Caller, agent: str, wants_rules: bool) -> object:
+def _answer(
+    node: ServerNode, query: Query[object], caller: Caller, agent: str, wants_rules: bool, tables: Tables
+) -> object:
     """Evaluate one read. Return None if its result is too large for a batch. Raises Denied."""
     can = node.can(caller, agent)
     recording = rules = None
@@ -62,10 +69,10 @@ def _answer(node: ServerNode, query: Query[object], caller: Caller, agent: str, 
             rules = list(can.grants), can.default_allow, can.lists_keys
         recording = RecordingAuthorizer(can)
         can = recording
-    if not query.allowed(can, node.store.tables):
+    if not query.allowed(can, tables):
         node.check_query(query, caller)  # raises Denied, with the name of the missing permission
         return None
-    evaluation = node.store.evaluate(query, can)
+    evaluation = Evaluation(query, View(tables), can)
     found = evaluation.rows_if_few(ROWS_MAX)
     if found is None:
         return None

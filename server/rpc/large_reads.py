@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import closing, suppress
+from contextlib import closing
 from functools import partial
 from typing import NamedTuple
 
@@ -14,7 +14,6 @@ from rostra.server.node.heavy_clients import HeavyClient
 from rostra.server.node.policies import when_compiled
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.outcomes import settle
-from rostra.server.state.isolation import PartlyApplied
 from rostra.server.state.protocols import Query
 from rostra.wire.caller import Caller
 from rostra.wire.errors import overloaded
@@ -48,7 +47,7 @@ class LargeReads:
         slot = self._queue.enter(_Client(peer.name or self._node.name, peer.level, Caller(caller.token), query.kind))
         stream.on_over = partial(self._queue.leave, slot)
         if slot.admitted.is_set():
-            self._node.watches.subscribe(query, stream, can, once=True)
+            self._node.watches.subscribe(query, stream, can, once=True, caller=caller)
         else:
             self._spawn(settle(lambda _: None, stream.fail, partial(self._start_later, query, stream, slot)))
 
@@ -63,11 +62,10 @@ class LargeReads:
                 raise overloaded(f"a large read has waited for {WAIT_S:g} s; rostra doctor names the heaviest clients")
             # The token may have been revoked meanwhile.
             may_see = partial(node.check_query, query, slot.client.caller, stream.served.peer.key_hash)
-            can = await node.watches.when_readable(partial(when_compiled, may_see))
-        node.watches.subscribe(query, stream, can, once=True)
+            can = await when_compiled(may_see)
+        node.watches.subscribe(query, stream, can, once=True, caller=slot.client.caller)
 
     def _on_heavy(self, client: _Client, usage: Usage) -> None:
         if client.level < _REPORTING_LEVEL:
-            with suppress(PartlyApplied):
-                token = self._node.who(client.caller) if self._node.tokens else ""
-                self._node.heavy_clients.note(HeavyClient(client.node, "", token, f"query {client.query_kind}"), usage)
+            token = self._node.who(client.caller) if self._node.tokens else ""
+            self._node.heavy_clients.note(HeavyClient(client.node, "", token, f"query {client.query_kind}"), usage)

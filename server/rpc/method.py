@@ -10,16 +10,16 @@ from dataclasses import dataclass
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.rpc.arguments import Peer
-from rostra.server.state.tables import Tables
+from rostra.server.state.lookups import Lookups
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest
-from rostra.wire.methods import Method, Reply, Request, StreamMethod
+from rostra.wire.methods import Method, ReadMethod, Reply, Request, StreamMethod
 from rostra.wire.own_server import OwnServer
 from rostra.wire.rpc import ServedBytes
 
 #: A request as it arrived, not yet validated.
 Arguments = Mapping[str, object]
-Authorize = Callable[[Authorizer, Tables, Arguments], bool]
+Authorize = Callable[[Authorizer, Lookups, Arguments], bool]
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +30,7 @@ class MethodHandler:
     may: Authorize
     streams: bool = False
     own_server: OwnServer | None = None
+    is_read: bool = False
 
 
 def handle(
@@ -39,7 +40,7 @@ def handle(
 
     mypy checks the signature of `run` against the method's declaration.
     """
-    return method, MethodHandler(run, may, own_server=method.own_server)
+    return method, MethodHandler(run, may, own_server=method.own_server, is_read=isinstance(method, ReadMethod))
 
 
 def handle_stream(
@@ -56,40 +57,40 @@ def method_table(*entries: tuple[str, MethodHandler]) -> dict[str, MethodHandler
     return dict(entries)
 
 
-def anyone(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+def anyone(can: Authorizer, tables: Lookups, args: Arguments) -> bool:
     """Require no permission: the reply is public, or concerns only the credential that the caller presents."""
     return True
 
 
-def checked_by_handler(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+def checked_by_handler(can: Authorizer, tables: Lookups, args: Arguments) -> bool:
     """Leave authorization to the handler, which typically filters its reply by the caller's permissions."""
     return True
 
 
-def acl_read(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+def acl_read(can: Authorizer, tables: Lookups, args: Arguments) -> bool:
     return can.acl_read()
 
 
-def acl_write(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+def acl_write(can: Authorizer, tables: Lookups, args: Arguments) -> bool:
     return can.acl_write()
 
 
-def by_node_key(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+def by_node_key(can: Authorizer, tables: Lookups, args: Arguments) -> bool:
     """Require no ACL token. The calling node is authenticated by its TLS key, and the handler checks which node
     it is.
     """
     return True
 
 
-def operator_read(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+def operator_read(can: Authorizer, tables: Lookups, args: Arguments) -> bool:
     return can.operator_read()
 
 
-def operator_write(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+def operator_write(can: Authorizer, tables: Lookups, args: Arguments) -> bool:
     return can.operator_write()
 
 
-def operator_and_acl_write(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+def operator_and_acl_write(can: Authorizer, tables: Lookups, args: Arguments) -> bool:
     """Require both permissions, for an operation on the cluster that also grants access.
 
     A node that joins gets an ACL token, a linked site may replicate the ACLs, and the primary decides all permissions.

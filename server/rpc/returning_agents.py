@@ -12,6 +12,7 @@ import asyncio
 import math
 
 from rostra.runtime.limited_map import LimitedMap
+from rostra.runtime.slices import next_slice
 from rostra.runtime.tasks import on_failure
 from rostra.server.node.forwarding import Spawn
 from rostra.server.node.server_node import ServerNode
@@ -19,8 +20,8 @@ from rostra.server.rpc.arguments import Peer
 from rostra.server.state.catalog import SERF_HEALTH
 from rostra.server.state.gateway import GatewayInstances
 from rostra.server.state.health import InstanceQuery
+from rostra.server.state.tables import Tables
 from rostra.wire.jitter import return_s
-from rostra.wire.scheduler import get_scheduler
 
 CHECK_EVERY_S = 0.25
 AGENTS_MAX = 32_768
@@ -65,17 +66,19 @@ class ReturningAgents:
 
     async def _release_due(self) -> None:
         while self._waiting:
-            await self._node.watches.until_fully_applied()
-            tables = self._node.tables
-            failures = (tables.checks.rows[key].modify_index for key in tables.ailing if key[1] == SERF_HEALTH)
-            last_failure = max(failures, default=0)
+            last_failure = await self._node.read(_last_failure)
             for at, (released, (name, index)) in enumerate(self._waiting.copy().items(), 1):
                 if last_failure <= index or not self._is_returning(name):
                     released.set()
                 if at % WATCHES_AT_ONCE == 0:
-                    await get_scheduler().wait_turn()
+                    await next_slice()
             await asyncio.sleep(CHECK_EVERY_S)
 
     def _release_all(self) -> None:
         for released in self._waiting:
             released.set()
+
+
+def _last_failure(tables: Tables) -> int:
+    """Return the highest index at which a node that is still failed has failed, or 0."""
+    return max((tables.checks.rows[key].modify_index for key in tables.ailing if key[1] == SERF_HEALTH), default=0)

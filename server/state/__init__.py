@@ -10,6 +10,7 @@ dedup.py         deduplicates retried writes, by remembering each client's resul
 store.py         applies entries and evaluates queries
 evaluation.py    a query in progress; `cursors.py` has the lazy iterators that supply its keys
 pacing.py        pauses a large command; `isolation.py` shows readers the previous state meanwhile
+lookups.py       the type of what other code may read at any time
 effects.py       what applied commands report to the server, such as a released lock
 snapshot.py      dumps and loads the state; `restore.py` replaces it with a saved one
 transaction.py   `Tx` (writes with undo) and `View` (reads that record what they depend on)

@@ -23,6 +23,7 @@ from rostra.acl import templates
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.cursors import scan
 from rostra.server.state.effects import PermissionsChanged
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.resource import R, Resource, Table, regroup
 from rostra.server.state.rows import WireRow, wire_row
 from rostra.server.state.transaction import (
@@ -497,7 +498,7 @@ class AclQuery(UnfilteredQuery):
 
     __slots__ = ()
 
-    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+    def allowed(self, can: Authorizer, tables: Lookups) -> bool:
         return can.acl_read()
 
 
@@ -734,13 +735,13 @@ def _keep_secret(tx: Tx, accessor: str, sealed: str) -> None:
         tx.put(tx.tables.token_secrets, accessor, TokenSecretRow(accessor, sealed))
 
 
-def last_expiry_ms(tables: Tables, now_ms: int) -> int:
+def last_expiry_ms(tables: Lookups, now_ms: int) -> int:
     """Return the expiry time of the most recently expired token that is still stored, or 0."""
     expired = tables.ends.bisect_left((now_ms + 1, ""))
     return int(tables.ends[expired - 1][0]) if expired else 0
 
 
-def begun(tables: Tables) -> AclRow:
+def begun(tables: Lookups) -> AclRow:
     state = tables.acl.get("")
     if state is None:
         raise Conflict(NO_ACLS)

@@ -10,10 +10,11 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar, NamedTuple
 
 from rostra.server.state.ca import ROOT_KEY
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.normalize import canonical
 from rostra.server.state.resource import R, Resource, Table
 from rostra.server.state.rows import CaRow, RootRow
-from rostra.server.state.transaction import ServerCommand, Tables, Tx
+from rostra.server.state.transaction import ServerCommand, Tx
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Conflict
 
@@ -100,7 +101,7 @@ class Authority:
         return SetAuthority(why, self.index, roots, self.config, self.rotation._asdict(), formers, self.secrets)
 
 
-def authority_of(tables: Tables) -> Authority:
+def authority_of(tables: Lookups) -> Authority:
     ca = tables.ca.get("") or CaRow()
     return Authority(
         dict(tables.roots.rows),

@@ -11,10 +11,11 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from rostra.acl.authorizer import Authorizer
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.normalize import canonical
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.rows import CaRow, RootRow
-from rostra.server.state.transaction import PublicQuery, ServerCommand, Tables, Tx, UnfilteredQuery, View
+from rostra.server.state.transaction import PublicQuery, ServerCommand, Tx, UnfilteredQuery, View
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Conflict
 
@@ -152,7 +153,7 @@ class CaConfig(UnfilteredQuery):
 
     kind: ClassVar[str] = "ca.config"
 
-    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+    def allowed(self, can: Authorizer, tables: Lookups) -> bool:
         """The stored configuration has no secrets: `server/ca/settings.py` removes them."""
         return can.operator_read()
 

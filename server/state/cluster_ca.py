@@ -19,10 +19,11 @@ from typing import ClassVar, NamedTuple
 
 from rostra.server.state.cluster import CLUSTER_CA_KEY, FORMER_CA_KEY, NEXT_CA_KEY
 from rostra.server.state.effects import TrustChanged
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.pacing import paced
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.rows import MemberRow
-from rostra.server.state.transaction import PublicQuery, ServerCommand, Tables, Tx, UnfilteredQuery, View
+from rostra.server.state.transaction import PublicQuery, ServerCommand, Tx, UnfilteredQuery, View
 from rostra.wire.errors import Conflict
 
 WATCH_KEY = "table:cluster-ca"
@@ -49,7 +50,7 @@ class TrustRow(NamedTuple):
     trusts_secret: bool = True
 
 
-def trust_of(tables: Tables) -> TrustRow:
+def trust_of(tables: Lookups) -> TrustRow:
     cluster = tables.cluster.get("")
     row = tables.cluster_ca.get("") or ClusterCaRow()
     ca_pem = cluster.ca_cert_pem if cluster is not None else ""
@@ -57,7 +58,7 @@ def trust_of(tables: Tables) -> TrustRow:
     return TrustRow(ca_pem, anchors, row.trusts_secret)
 
 
-def is_trusted(tables: Tables, ca_key: bytes) -> bool:
+def is_trusted(tables: Lookups, ca_key: bytes) -> bool:
     """Return True if this is the public key (DER) of a trusted CA, or if the cluster has no CA yet."""
     anchors = trust_of(tables).anchors
     return not anchors or has_key(anchors, ca_key)
@@ -76,7 +77,7 @@ def _der(pem: str) -> bytes:
     return base64.b64decode("".join(pem.strip().split("\n")[1:-1]))
 
 
-def awaited(tables: Tables, among: Iterable[MemberRow]) -> list[MemberRow]:
+def awaited(tables: Lookups, among: Iterable[MemberRow]) -> list[MemberRow]:
     """Return the members in `among` that block the next step of the cluster CA rotation.
 
     In the first phase, these are the members that do not trust the new CA yet. In the second, they are the members that

@@ -26,6 +26,7 @@ from rostra.mesh.kinds.parts import is_name
 from rostra.mesh.kinds.routing import routing_field_of_level_5
 from rostra.server.state.cursors import merge, scan, scan_group
 from rostra.server.state.intention import DeleteIntention, SetIntention, invalidate_entry, refuse_site_in_name
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.normalize import canonical
 from rostra.server.state.pacing import paced, spend
 from rostra.server.state.peer_intention import WATCH_KEY as OF_PEERS
@@ -201,7 +202,7 @@ class ConfigEntries:
     #: Include the sources of service-intentions that have a `Peer`. Older agents never ask for them.
     with_peers: bool = False
 
-    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+    def allowed(self, can: Authorizer, tables: Lookups) -> bool:
         return not self.name or (self.of_kind in KINDS and KINDS[self.of_kind].may_read(can, self.name))
 
     def keys(self, view: View) -> Iterable[EntryKey]:
@@ -278,7 +279,7 @@ class ProxyEntries(UnfilteredQuery):
     service: str
     providers: tuple[str, ...] = ()
 
-    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+    def allowed(self, can: Authorizer, tables: Lookups) -> bool:
         return can.service_write(self.service)
 
     def keys(self, view: View) -> list[EntryKey]:
@@ -373,7 +374,7 @@ def _is_same(stored: Json, given: Json) -> bool:
     return stored == ordered
 
 
-def find_entry(tables: Tables, key: EntryKey) -> Json | None:
+def find_entry(tables: Lookups, key: EntryKey) -> Json | None:
     """Return an entry as it is stored, or None. A stored service-intentions entry has no `Sources`."""
     spend(_LOOKUP_WORK)
     row = tables.entries.get(key)

@@ -197,8 +197,11 @@ Effect = (
     | Defect
 )
 Effects = Sequence[Effect]
+#: Effects that only set a timer. A large command has many, so it reports them in steps, and observers can miss them.
+TIMER_EFFECTS = (LockReleased, SessionCreated, SessionEnded, SessionRenewed)
 
 
-def has_any(effects: Effects, kinds: Set[type[Effect]]) -> bool:
-    """Return True if an effect is of one of these kinds. For a large batch, this is much faster than `isinstance`."""
-    return not kinds.isdisjoint(map(type, effects))
+def may_include(effects: Effects, kinds: Set[type[Effect]]) -> bool:
+    """Return True if an effect is of one of these kinds, or if the state was replaced, which stands for any effects."""
+    found = set(map(type, effects))
+    return SnapshotAdopted in found or StateReplaced in found or not found.isdisjoint(kinds)

@@ -13,12 +13,13 @@ from rostra.server.state.config_entry import EXPORTS_KEY, ROUTING_KINDS, find_en
 from rostra.server.state.cursors import scan
 from rostra.server.state.exports import NEVER_EXPORTED, exported_to
 from rostra.server.state.link import ACCEPTED, WATCH_KEY
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.resource import Resource
 from rostra.server.state.transaction import Tables, UnfilteredQuery, View
 from rostra.wire.errors import BadRequest
 
 
-def local_targets(tables: Tables, service: str) -> set[str]:
+def local_targets(tables: Lookups, service: str) -> set[str]:
     """Return the lower-case names of this site's services to which the chain of `service` can send calls."""
     datacenter = tables.cluster.rows[""].datacenter
     found = set()
@@ -44,7 +45,7 @@ class ExportedPeers(UnfilteredQuery):
     kind: ClassVar[str] = "exports.peers"
     service: str
 
-    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+    def allowed(self, can: Authorizer, tables: Lookups) -> bool:
         return can.service_read(self.service)
 
     def keys(self, view: View) -> Iterable[str]:

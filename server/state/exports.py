@@ -10,6 +10,7 @@ from typing import ClassVar, NamedTuple
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.config_entry import ROUTING_KINDS, find_entry
 from rostra.server.state.cursors import scan, scan_group
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.resource import Resource
 from rostra.server.state.transaction import Tables, UnfilteredQuery, View
 
@@ -31,7 +32,7 @@ class Exported(NamedTuple):
         return name in self.names or (self.is_all and name != NEVER_EXPORTED)
 
 
-def exported_to(tables: Tables, peer: str) -> Exported:
+def exported_to(tables: Lookups, peer: str) -> Exported:
     """Return what the entry exports to `peer`, whether or not that peering exists. Depends on `WATCH_KEY`."""
     names = frozenset(
         service["Name"].lower()
@@ -80,7 +81,7 @@ class Exports(UnfilteredQuery):
 
     kind: ClassVar[str] = "exports.list"
 
-    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+    def allowed(self, can: Authorizer, tables: Lookups) -> bool:
         return can.mesh_read()
 
     def keys(self, view: View) -> Iterable[str]:

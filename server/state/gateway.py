@@ -19,6 +19,7 @@ from rostra.mesh.fields import Json
 from rostra.mesh.gateways import API, GATEWAYS, INGRESS, ROUTES, TERMINATING, behind, parents
 from rostra.server.state.config_entry import OF_ALL_GATEWAYS, entries_of, find_entry, gateway_named
 from rostra.server.state.health import Instance, ServiceInstances, sees_instance
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.resource import Pair, Resource
 from rostra.server.state.transaction import PublicQuery, Tables, View
 
@@ -91,7 +92,7 @@ class GatewayServices:
     kind: ClassVar[str] = "gateway.services"
     gateway: str
 
-    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+    def allowed(self, can: Authorizer, tables: Lookups) -> bool:
         return can.service_read(self.gateway)
 
     def keys(self, view: View) -> list[Pair]:

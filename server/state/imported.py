@@ -23,6 +23,7 @@ from rostra.server.state.cursors import merge, scan_group
 from rostra.server.state.effects import WantedImportsChanged
 from rostra.server.state.health import Instance, InstanceQuery, sees_instance
 from rostra.server.state.link import ACCEPTED
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.resource import Pair, Resource, Table, add, take
 from rostra.server.state.rows import CheckRow, ConfigEntryRow, NodeRow, ServiceRow
 from rostra.server.state.transaction import PART_ROWS, PublicQuery, ServerCommand, Tables, Tx, UnfilteredQuery, View
@@ -226,7 +227,7 @@ class WantImports(ServerCommand):
         tx.effect(WantedImportsChanged(self.site))
 
 
-def is_claimed(tables: Tables, site: str, stream: str) -> bool:
+def is_claimed(tables: Lookups, site: str, stream: str) -> bool:
     """Return True if this stream may write the imports from `site`."""
     status = tables.import_status.get(site)
     return status is not None and status.stream == stream

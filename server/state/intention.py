@@ -23,6 +23,7 @@ from rostra.mesh.graph import missing_providers
 from rostra.mesh.kinds.intentions import SITE_IN_NAME, SOURCES_MAX, open_connections
 from rostra.server.state.cursors import merge, scan, scan_group
 from rostra.server.state.effective_intention import effective, with_local_denies
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.normalize import canonical
 from rostra.server.state.peer_intention import WATCH_KEY as OF_PEERS
 from rostra.server.state.peer_intention import as_intention_row, check_unchanged, keep_head_for_peers, peer_keys
@@ -272,7 +273,7 @@ class IntentionsFor(UnfilteredQuery):
     source: str = ""
     with_peers: bool = False  # as in `Intentions`
 
-    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+    def allowed(self, can: Authorizer, tables: Lookups) -> bool:
         return can.intention_read(self.destination)
 
     def keys(self, view: View) -> Iterable[_Key]:

@@ -4,30 +4,25 @@ During a pause, `Tables` shows each changed table with its previous rows. The da
 such as its sorted keys, has no previous version: using it raises `PartlyApplied`. All other data is read as usual. So a
 reader either sees the state before the command or must wait, without declaring what it reads.
 
-Only the attributes of `Tables` are guarded. Code that keeps a table, an index or an iterator across an `await` must
-call `Watches.until_fully_applied` before it continues, or run in `between_commands`, which does so everywhere.
+Whatever `Lookups` offers never raises. All other reads go through `Store.try_read` or `node/state_reader.py`, which
+catch the exception.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from typing import Any, NoReturn
 
+from rostra.server.state.lookups import SMALL_TABLES
 from rostra.server.state.resource import Table
+from rostra.server.state.rows import MemberRow
 from rostra.server.state.tables import Tables
 from rostra.server.state.transaction import Change
-from rostra.wire.errors import NoLeader
-from rostra.wire.reasons import Reason
-
-#: A changed table can be iterated over only up to this size, because that needs a copy.
-_COPIED_ROWS_MAX = 1024
 
 
-class PartlyApplied(NoLeader):
-    """The data is being changed by a paused command. Retry after `Watches.until_fully_applied`."""
-
-    def __init__(self) -> None:
-        super().__init__("The server is overloaded: it is still applying a large write; retry later", Reason.OVERLOADED)
+class PartlyApplied(Exception):
+    """The data is being changed by a paused command. This is no `RostraError`, so it is a defect if it escapes."""
 
 
 class Isolation:
@@ -39,9 +34,14 @@ class Isolation:
         self._names = {part: name for name, part in vars(tables).items() if isinstance(part, Table)}
         self._rows: dict[Table[Any, Any], _PreviousRows] = {}
         self._accessors = _PreviousRows(tables.accessors)
-        #: Attribute of `Tables` -> what readers get instead, or None if they must wait. Tokens must stay resolvable,
-        #: because every request has one. `ends` is in no query's result.
-        self._shown: dict[str, object] = {"accessors": self._accessors, "ends": tables.ends, "deletions": None}
+        self._node_by_fold = _PreviousRows(tables.node_by_fold)
+        #: Attribute of `Tables` -> what readers get instead, or None if they must wait. `Lookups` needs three indexes.
+        self._shown: dict[str, object] = {
+            "accessors": self._accessors,
+            "node_by_fold": self._node_by_fold,
+            "ends": tables.ends,
+            "deletions": None,
+        }
         #: Replaced whenever more data is hidden, to which a reader may have kept a reference.
         self.extent = object()
 
@@ -49,6 +49,7 @@ class Isolation:
         """Keep the previous rows of all changes since the last call."""
         known = set(self._rows)
         tokens = self._tables.tokens
+        nodes = self._tables.nodes
         for table, key, old, new in changes:
             rows = self._rows_of(table)
             rows.previous.setdefault(key, old)
@@ -58,6 +59,8 @@ class Isolation:
                 for row, accessor in ((old, key), (new, None)):
                     if row is not None and row.hash:
                         self._accessors.previous.setdefault(row.hash, accessor)
+            elif table is nodes:
+                self._node_by_fold.previous.setdefault(key.lower(), None if old is None else key)
 
     def keep(self, table: Table[str, Any], keys: Iterable[str]) -> None:
         """Keep rows that are about to be written without `Tx`."""
@@ -82,7 +85,7 @@ class Isolation:
     def end(self) -> list[dict[Any, Any]]:
         """Show the current rows to readers that have kept a table. Return the previous rows, to be freed gradually."""
         discarded = []
-        for rows in (*self._rows.values(), self._accessors):
+        for rows in (*self._rows.values(), self._accessors, self._node_by_fold):
             discarded.append(rows.previous)
             rows.previous = {}
         return discarded
@@ -90,7 +93,7 @@ class Isolation:
     def _rows_of(self, table: Table[Any, Any]) -> _PreviousRows:
         rows = self._rows.get(table)
         if rows is None:
-            rows = self._rows[table] = _PreviousRows(table.rows)
+            rows = self._rows[table] = _PreviousRows(table.rows, is_small=self._names[table] in SMALL_TABLES)
             self._shown[self._names[table]] = _PreviousTable(table, rows)
             for name in table.derived:
                 self._shown.setdefault(name, None)
@@ -106,6 +109,13 @@ class _GuardedTables(Tables):
         if shown[name] is None:
             raise PartlyApplied
         return shown[name]
+
+    def members_like(self, name: str, key_hash: str, node_id: str) -> list[MemberRow]:
+        with suppress(PartlyApplied):
+            return super().members_like(name, key_hash, node_id)
+        marks = {name.lower(), key_hash, node_id} - {""}
+        rows = self.members.rows.values()
+        return sorted(row for row in rows if not marks.isdisjoint((row.name.lower(), row.key_hash, row.node_id)))
 
 
 class _PreviousTable:
@@ -124,7 +134,8 @@ class _PreviousTable:
 class _PreviousRows(Mapping[Any, Any]):
     """A dict as it was before the command. `previous` has the changed keys, with None for those that were added."""
 
-    def __init__(self, current: dict[Any, Any]) -> None:
+    def __init__(self, current: dict[Any, Any], *, is_small: bool = False) -> None:
+        self._is_small = is_small
         self._current = current
         self.previous: dict[Any, Any] = {}
         self.count = len(current)
@@ -141,9 +152,12 @@ class _PreviousRows(Mapping[Any, Any]):
     def __iter__(self) -> Iterator[Any]:
         if not self.previous:
             return iter(self._current)
-        if len(self._current) + len(self.previous) > _COPIED_ROWS_MAX:
+        if not self._is_small:
             raise PartlyApplied
         return iter([key for key, row in (self._current | self.previous).items() if row is not None])
+
+    def copy(self) -> dict[Any, Any]:
+        return dict(self)
 
     def __reversed__(self) -> NoReturn:
         raise PartlyApplied

@@ -14,6 +14,7 @@ from typing import ClassVar, NamedTuple
 from rostra.server.state.cluster import ROLES
 from rostra.server.state.cursors import scan
 from rostra.server.state.effects import JoinTokensChanged
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.pacing import paced
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.rows import WireRow, wire_row
@@ -21,7 +22,6 @@ from rostra.server.state.transaction import (
     OperatorCommand,
     OperatorQuery,
     ServerCommand,
-    Tables,
     Tx,
     UnfilteredQuery,
     View,
@@ -112,7 +112,7 @@ class UseJoinToken(ServerCommand):
         return wire_row(row)
 
 
-def in_use(tables: Tables, token_id: str, key_hash: str, now_ms: int) -> JoinTokenRow | None:
+def in_use(tables: Lookups, token_id: str, key_hash: str, now_ms: int) -> JoinTokenRow | None:
     """Return a copy of a join token's row, or None if the token is unknown.
 
     The row records each use of the token. The copy omits abandoned uses by the node key `key_hash`, so that they do not

@@ -20,6 +20,7 @@ from rostra.server.state.cursors import merge, scan_prefix
 from rostra.server.state.effects import TreeDeleted
 from rostra.server.state.kv_folders import Folders, folders_for
 from rostra.server.state.lock import DELETED, Ending, begin_hold, end_hold
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.pacing import paced
 from rostra.server.state.range_max import RangeMax
 from rostra.server.state.resource import Deletions, Resource, Table
@@ -157,7 +158,7 @@ class GetKey(UnfilteredQuery):
     kind: ClassVar[str] = "kv.get"
     key: str
 
-    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+    def allowed(self, can: Authorizer, tables: Lookups) -> bool:
         return can.key_read(self.key)
 
     def keys(self, view: View) -> list[str]:
@@ -178,7 +179,7 @@ class ListKeys:
     kind: ClassVar[str] = "kv.list"
     prefix: str
 
-    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+    def allowed(self, can: Authorizer, tables: Lookups) -> bool:
         return can.key_list(self.prefix)
 
     def keys(self, view: View) -> Iterator[str]:
@@ -207,7 +208,7 @@ class KeyNames:
     def for_reader(self, can: Authorizer) -> KeyNames | Folders:
         return (folders_for(can, self.prefix, self.separator) or self) if self.separator else self
 
-    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+    def allowed(self, can: Authorizer, tables: Lookups) -> bool:
         return can.key_list(self.prefix)
 
     def keys(self, view: View) -> Iterator[str]:
@@ -238,7 +239,7 @@ class KVResource(Resource, commands=(SetKey, DeleteKey, DeleteTree), queries=(Ge
             self.tombstones, lambda: zip(self.tombstones.rows.values(), self.tombstones.rows, strict=True)
         )
         # Watch keys of KV keys and directories have no rows: their indexes are derived from these tables.
-        self.index_of["kv"] = self._key_index
+        self.index_of["kv"] = self.key_index
         self.index_of["kvdir"] = self._directory_index
 
     def rows_under(self, prefix: str) -> Iterator[KVRow]:
@@ -271,7 +272,7 @@ class KVResource(Resource, commands=(SetKey, DeleteKey, DeleteTree), queries=(Ge
         written = max(map(attrgetter("modify_index"), map(self.kv.get, keys)), default=0)
         return max(self.floors.rows["kv"], written, self.tombstone_names.highest(prefix, end))
 
-    def _key_index(self, key: str) -> int:
+    def key_index(self, key: str) -> int:
         row = self.kv.rows.get(key)
         return row.modify_index if row is not None else max(self.tombstones.rows.get(key, 0), self.floors.rows["kv"])
 

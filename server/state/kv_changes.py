@@ -7,6 +7,7 @@ from typing import ClassVar
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.acl import PERMISSIONS_KEY
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.resource import Resource
 from rostra.server.state.transaction import Tables, UnfilteredQuery, View
 from rostra.server.state.watch_keys import directory_of
@@ -20,7 +21,7 @@ class PrefixIndex(UnfilteredQuery):
     only_key: ClassVar[str] = ""
     prefix: str
 
-    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+    def allowed(self, can: Authorizer, tables: Lookups) -> bool:
         return can.key_list(self.prefix)
 
     def keys(self, view: View) -> list[str]:

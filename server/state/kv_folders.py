@@ -15,7 +15,8 @@ from rostra.acl.authorizer import Authorizer
 from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.required_permissions import RecordingAuthorizer
 from rostra.server.state.cursors import scan_prefix
-from rostra.server.state.transaction import Tables, View
+from rostra.server.state.lookups import Lookups
+from rostra.server.state.transaction import View
 from rostra.server.state.watch_keys import after_prefix
 
 
@@ -35,7 +36,7 @@ class Folders:
     #: Sorted names, no prefix of which may be a group.
     stems: tuple[str, ...] = field(repr=False)
 
-    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+    def allowed(self, can: Authorizer, tables: Lookups) -> bool:
         return can.key_list(self.prefix)
 
     def keys(self, view: View) -> Iterator[str]:

@@ -18,9 +18,10 @@ from typing import ClassVar, NamedTuple
 
 from rostra.mesh.entries import KINDS
 from rostra.server.state.effects import PrimaryChanged
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.primary import PrimaryRow, followed
 from rostra.server.state.resource import Resource, Table
-from rostra.server.state.transaction import ServerCommand, Tables, Tx, watch_key_index
+from rostra.server.state.transaction import ServerCommand, Tx
 
 LINEAGE_LEVEL = 6
 #: Older spans are dropped. A follower that was away for so long waits for an operator.
@@ -74,17 +75,17 @@ def as_writer(primary: Writer) -> Writer:
     return primary[:]
 
 
-def stored_lineage(tables: Tables) -> LineageRow:
+def stored_lineage(tables: Lookups) -> LineageRow:
     return tables.lineage.get("") or LineageRow()
 
 
-def writer_of(tables: Tables) -> PrimaryRow:
+def writer_of(tables: Lookups) -> PrimaryRow:
     """Return this site's primary. An independent site counts as the first primary of its own federation."""
     cluster = tables.cluster.rows[""]
     return tables.primary.get("") or PrimaryRow(cluster.datacenter, cluster.cluster_id, 1)
 
 
-def lineage_of(tables: Tables, index: int) -> Lineage:
+def lineage_of(tables: Lookups, index: int) -> Lineage:
     """Return the lineage of this site's data. `index` is the index of the state."""
     row = stored_lineage(tables)
     if followed(tables):
@@ -94,10 +95,10 @@ def lineage_of(tables: Tables, index: int) -> Lineage:
     return Lineage((writer, changed), (*row.spans, (writer, row.first_index, index, None)))
 
 
-def last_replicated_change(tables: Tables) -> int:
+def last_replicated_change(tables: Lookups) -> int:
     """Return an index at or after the last change of anything that followers replicate."""
     watch_keys = ("table:acl", "table:intentions", *(f"table:{kind}" for kind in KINDS))
-    return max(tables.replaced.rows.get("", 1), *(watch_key_index(tables, key) for key in watch_keys))
+    return max(tables.replaced.rows.get("", 1), *map(tables.table_index, watch_keys))
 
 
 def discarded(position: Position, site: str) -> Span:

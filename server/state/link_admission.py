@@ -23,9 +23,10 @@ from rostra.server.state.link import (
     put_link,
 )
 from rostra.server.state.link_withdrawal import record_end
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.primary import followed
 from rostra.server.state.resource import Resource, Table
-from rostra.server.state.transaction import ServerCommand, Tables, Tx
+from rostra.server.state.transaction import ServerCommand, Tx
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Conflict, Denied, NotFound
 
@@ -116,7 +117,7 @@ class UseLinkToken(ServerCommand):
             tx.put(tx.tables.link_tokens, self.name, token._replace(used_by=row.cluster_id))
             tx.put(tx.tables.link_origins, self.name, LinkOriginRow(self.name, row.cluster_id, BY_TOKEN))
 
-    def check(self, tables: Tables, cluster_id: str, now_ms: int) -> LinkTokenRow:
+    def check(self, tables: Lookups, cluster_id: str, now_ms: int) -> LinkTokenRow:
         """Return the token's row. Raises Denied if the token does not admit this cluster."""
         token = next((row for row in tables.link_tokens.rows.values() if row.id == self.id), None)
         again = f"run `rostra link create {self.name}` again"
@@ -166,7 +167,7 @@ class AdmitLink(ServerCommand):
         tx.put(tx.tables.link_origins, self.name, origin)
         return state
 
-    def plan(self, tables: Tables) -> tuple[str, LinkRow | None]:
+    def plan(self, tables: Lookups) -> tuple[str, LinkRow | None]:
         """Return the result of `apply` and the row that it stores, or None if it changes nothing. Raises Conflict."""
         name = self.name
         new = decode_row(LinkRow, self.link, "link", name=self.name)
@@ -241,7 +242,7 @@ class RemoveLink(ServerCommand):
             tx.delete(origins, name)
 
 
-def is_removed(tables: Tables, name: str, cluster_id: str) -> bool:
+def is_removed(tables: Lookups, name: str, cluster_id: str) -> bool:
     """Return whether an operator of either site has removed the link to this cluster."""
     row = tables.links.get(name)
     origin = tables.link_origins.get(name)
@@ -250,14 +251,14 @@ def is_removed(tables: Tables, name: str, cluster_id: str) -> bool:
     return origin is not None and origin.removed_index > 0 and origin.cluster_id == cluster_id
 
 
-def is_by_wan(tables: Tables, name: str) -> bool:
+def is_by_wan(tables: Lookups, name: str) -> bool:
     """Return whether the link was made with `encrypt`. A peer may have the name of a removed link that was."""
     link = tables.links.get(name)
     origin = tables.link_origins.get(name)
     return link is not None and not link.is_peer and origin is not None and origin.made_by == BY_WAN
 
 
-def _existing(tables: Tables, name: str) -> LinkRow:
+def _existing(tables: Lookups, name: str) -> LinkRow:
     row: LinkRow | None = tables.links.get(name)
     if row is None:
         raise NotFound(f"there is no link to {name}: see `rostra link list`")
@@ -269,7 +270,7 @@ def _check_no_peer(row: LinkRow | None) -> None:
         raise Conflict(f"{row.name} is the name of a peering; to federate, first run `rostra peering delete`")
 
 
-def _check_cluster(tables: Tables, new: LinkRow) -> None:
+def _check_cluster(tables: Lookups, new: LinkRow) -> None:
     own = tables.cluster.rows[""]
     if new.cluster_id == own.cluster_id:
         raise Conflict("a cluster cannot be linked with itself")

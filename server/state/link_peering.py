@@ -24,9 +24,10 @@ from rostra.server.state.link import (
     put_link,
 )
 from rostra.server.state.link_admission import LinkTokenRow, forget_token, replace_link
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.primary import followed
 from rostra.server.state.resource import Resource, Table
-from rostra.server.state.transaction import ServerCommand, Tables, Tx, UnfilteredQuery, View
+from rostra.server.state.transaction import ServerCommand, Tx, UnfilteredQuery, View
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import Conflict, Denied
 
@@ -104,7 +105,7 @@ class UsePeeringToken(ServerCommand):
             _put(tx, tables.peerings.rows[token.name]._replace(peer_id=self.peer_id))
             tx.put(tables.link_tokens, token.name, token._replace(used_by=row.cluster_id))
 
-    def check(self, tables: Tables, now_ms: int) -> LinkTokenRow:
+    def check(self, tables: Lookups, now_ms: int) -> LinkTokenRow:
         """Return the token's row. Raises Denied or Conflict, whose text goes to the other cluster."""
         token = token_with_id(tables, self.token_id)
         cluster_id = str(self.link.get("cluster_id"))
@@ -159,11 +160,11 @@ class DeletePeering(ServerCommand):
         return DeleteLink(self.name).apply(tx)
 
 
-def token_with_id(tables: Tables, token_id: str) -> LinkTokenRow | None:
+def token_with_id(tables: Lookups, token_id: str) -> LinkTokenRow | None:
     return next((row for row in tables.link_tokens.rows.values() if row.id == token_id), None)
 
 
-def check_peer_name(tables: Tables, name: str) -> LinkRow | None:
+def check_peer_name(tables: Lookups, name: str) -> LinkRow | None:
     """Return the link of the peering `name`, if there is one. Raises Conflict if the name belongs to a datacenter."""
     link: LinkRow | None = tables.links.get(name)
     if name == tables.cluster.rows[""].datacenter:
@@ -177,7 +178,7 @@ def check_peer_name(tables: Tables, name: str) -> LinkRow | None:
     raise Conflict(f'cannot create peering with name: "{name}"; that is the name of {owner}: choose another name')
 
 
-def check_peer_cluster(tables: Tables, name: str, cluster_id: str) -> None:
+def check_peer_cluster(tables: Lookups, name: str, cluster_id: str) -> None:
     """Raise Conflict unless this cluster may become the peer `name`. The message names none of this site's links."""
     if cluster_id == tables.cluster.rows[""].cluster_id:
         raise Conflict(SAME_CLUSTER)
@@ -189,7 +190,7 @@ def check_peer_cluster(tables: Tables, name: str, cluster_id: str) -> None:
             raise Conflict("there is an active peering of that name with another cluster: delete it first")
 
 
-def check_dialling(tables: Tables, name: str, cluster_id: str) -> None:
+def check_dialling(tables: Lookups, name: str, cluster_id: str) -> None:
     """Raise Conflict unless this site may use a token of the cluster `cluster_id` for the peering `name`."""
     link = check_peer_name(tables, name)
     old = tables.peerings.get(name)
@@ -224,7 +225,7 @@ class Peerings(UnfilteredQuery):
 
     kind: ClassVar[str] = "peering.list"
 
-    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+    def allowed(self, can: Authorizer, tables: Lookups) -> bool:
         return can.peering_read()
 
     def keys(self, view: View) -> list[str]:

@@ -12,9 +12,10 @@ from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from rostra.server.state.link import ACCEPTED, ESTABLISHING, TERMINATED, WAITING, DeleteLink, LinkRow, put_link
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.primary import followed
 from rostra.server.state.resource import Resource, Table
-from rostra.server.state.transaction import ServerCommand, Tables, Tx
+from rostra.server.state.transaction import ServerCommand, Tx
 
 #: The feature level from which removals are recorded. An upgrade does not act on earlier removals.
 WITHDRAWAL_LEVEL = 6
@@ -31,7 +32,7 @@ class EndedLinkRow(NamedTuple):
     binds_followers: bool = False  # False for a follower's own decision, which its promotion must not spread
 
 
-def is_introduced(tables: Tables, name: str) -> bool:
+def is_introduced(tables: Lookups, name: str) -> bool:
     """Return whether a third site has introduced this link, and no operator has made or removed it since."""
     row = tables.links.get(name)
     origin = tables.link_origins.get(name)
@@ -40,7 +41,7 @@ def is_introduced(tables: Tables, name: str) -> bool:
     return bool(origin.introducer) and origin.cluster_id == row.cluster_id
 
 
-def is_optional(tables: Tables, row: LinkRow) -> bool:
+def is_optional(tables: Lookups, row: LinkRow) -> bool:
     """Return whether this is an introduced link between two secondaries that has never been connected.
 
     No operator has asked for it, and it cannot connect if both sites are outbound-only, so it is not a failure.
@@ -49,7 +50,7 @@ def is_optional(tables: Tables, row: LinkRow) -> bool:
     return is_secondary and row.state == ESTABLISHING and is_introduced(tables, row.name)
 
 
-def sponsor_for(tables: Tables, row: LinkRow, introducer: str) -> str:
+def sponsor_for(tables: Lookups, row: LinkRow, introducer: str) -> str:
     """Return the sponsor of a link that `introducer` has introduced, or "" if one of its ends is the primary.
 
     Within a federation, the sponsor is the current primary, whichever site introduced the link.
@@ -63,14 +64,14 @@ def sponsor_for(tables: Tables, row: LinkRow, introducer: str) -> str:
     return followed(tables) if is_member else introducer
 
 
-def sponsor_of(tables: Tables, name: str) -> str:
+def sponsor_of(tables: Lookups, name: str) -> str:
     """Return the site that can withdraw a link, or "" if there is none."""
     if not is_introduced(tables, name):
         return ""
     return sponsor_for(tables, tables.links.rows[name], tables.link_origins.rows[name].introducer)
 
 
-def sponsored_by(tables: Tables, sponsor: str) -> list[str]:
+def sponsored_by(tables: Lookups, sponsor: str) -> list[str]:
     """Return the names of the links that this sponsor can withdraw."""
     return [name for name in sorted(tables.links.rows) if sponsor_of(tables, name) == sponsor]
 

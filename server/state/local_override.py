@@ -14,6 +14,7 @@ from rostra.acl.authorizer import Authorizer
 from rostra.acl.intention import ANY, split_source
 from rostra.server.state.acl import ANONYMOUS, begun, permissions_changed
 from rostra.server.state.effects import OverridesChanged
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.resource import Pair, Resource, Table
 from rostra.server.state.transaction import AclCommand, IntentionCommand, PublicQuery, ServerCommand, Tables, Tx, View
 from rostra.wire.errors import BadRequest, Conflict, NotFound
@@ -174,9 +175,9 @@ def name_problem(name: str) -> str:
     return ""
 
 
-def obsolete_blocks(tables: Tables) -> list[str]:
+def obsolete_blocks(tables: Lookups) -> list[str]:
     """Return the AccessorIDs of blocked tokens that no longer exist."""
-    return [accessor for accessor in tables.blocks.order or () if accessor not in tables.tokens.rows]
+    return [accessor for accessor in sorted(tables.blocks.rows) if accessor not in tables.tokens.rows]
 
 
 def _check_room(count: int, what: str) -> None:

@@ -24,9 +24,10 @@ from rostra.server.state.export_targets import local_targets
 from rostra.server.state.exports import exported_to
 from rostra.server.state.health import Instance, InstanceQuery, ServiceInstances
 from rostra.server.state.link import ACCEPTED, WATCH_KEY
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.resource import Pair, Resource
 from rostra.server.state.rows import ServiceRow
-from rostra.server.state.transaction import PublicQuery, Tables, UnfilteredQuery, View
+from rostra.server.state.transaction import PublicQuery, UnfilteredQuery, View
 from rostra.wire.errors import Conflict
 
 
@@ -90,7 +91,7 @@ class SiteExports(UnfilteredQuery):
     kind: ClassVar[str] = "mesh-gateway.exports"
     targets: bool = False
 
-    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+    def allowed(self, can: Authorizer, tables: Lookups) -> bool:
         return can.mesh_read() or can.service_read_all("")
 
     def keys(self, view: View) -> list[str | Pair]:

@@ -12,6 +12,7 @@ from typing import Any, ClassVar, NamedTuple
 from rostra.server.state.effects import BecameHome, MigrationBegun, SessionCreated
 from rostra.server.state.kv import IMPORTED, remove_row, write_row
 from rostra.server.state.lock import Ending, begin_hold, end_hold
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.pacing import paced
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.restore import INDEX_MARGIN
@@ -64,12 +65,12 @@ class MigrationRow(NamedTuple):
     shared_root: str = ""  # the ID of a mesh root whose key Consul has
 
 
-def phase_of(tables: Tables) -> PhaseRow:
+def phase_of(tables: Lookups) -> PhaseRow:
     row = tables.migration.get("")
-    return PhaseRow(row.phase if row is not None else "", tables.watch_keys.get(_WATCH_KEY, 0))
+    return PhaseRow(row.phase if row is not None else "", tables.watch_keys.get(_WATCH_KEY) or 0)
 
 
-def current_migration(tables: Tables, writer: int | None = None) -> MigrationRow:
+def current_migration(tables: Lookups, writer: int | None = None) -> MigrationRow:
     """Return the migration. Raises Conflict if there is none, or if `writer` is not its latest claim."""
     row = tables.migration.get("")
     if row is None:

@@ -18,6 +18,7 @@ from rostra.mesh.entries import INTENTIONS, EntryKey, decode, lines
 from rostra.mesh.fields import Json
 from rostra.mesh.graph import missing_providers
 from rostra.mesh.kinds.intentions import intentions_of
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.normalize import canonical
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.rows import ConfigEntryRow, IntentionRow
@@ -92,7 +93,7 @@ class PeerIntentions:
     kind: ClassVar[str] = "peer-intention.list"
     destination: str = ""
 
-    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+    def allowed(self, can: Authorizer, tables: Lookups) -> bool:
         return not self.destination or can.intention_read(self.destination)
 
     def keys(self, view: View) -> list[EntryKey]:

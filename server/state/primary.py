@@ -6,8 +6,9 @@ from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from rostra.server.state.effects import PrimaryChanged
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.resource import Resource, Table
-from rostra.server.state.transaction import PublicQuery, ServerCommand, Tables, Tx, UnfilteredQuery, View
+from rostra.server.state.transaction import PublicQuery, ServerCommand, Tx, UnfilteredQuery, View
 
 WATCH_KEY = "table:primary"
 
@@ -24,18 +25,18 @@ class PrimaryRow(NamedTuple):
     epoch: int = 0
 
 
-def followed(tables: Tables) -> str:
+def followed(tables: Lookups) -> str:
     """Return the datacenter that this site follows, or "" if it is a primary or independent."""
     row = tables.primary.get("")
     return row.datacenter if row is not None and row.datacenter != tables.cluster.rows[""].datacenter else ""
 
 
-def has_reached_primary(tables: Tables) -> bool:
+def has_reached_primary(tables: Lookups) -> bool:
     """Return True if this site is a follower whose policies, global tokens and entries are copies of the primary's."""
     return bool(followed(tables) and tables.primary.rows[""].federation_id)
 
 
-def other_members(tables: Tables) -> list[str]:
+def other_members(tables: Lookups) -> list[str]:
     """Return the linked datacenters that follow this site or belong to its federation, sorted by name."""
     own = tables.primary.get("")
     if own is None or not own.federation_id:
@@ -48,7 +49,7 @@ def other_members(tables: Tables) -> list[str]:
     )
 
 
-def followers(tables: Tables) -> list[str]:
+def followers(tables: Lookups) -> list[str]:
     """Return the linked datacenters that have announced that they follow this site, sorted by name."""
     site = tables.cluster.rows[""].datacenter
     return [name for name in other_members(tables) if tables.links.rows[name].primary == site]

@@ -16,6 +16,7 @@ from rostra.server.state.acl import (
 from rostra.server.state.config_entry import ONLY, ChangeEntries
 from rostra.server.state.history.undo import UndoWrite
 from rostra.server.state.intention import DeleteIntention, SetIntention
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.primary import followed, has_reached_primary, is_site_entry
 from rostra.server.state.transaction import Tables
 from rostra.wire.errors import BadRequest, Conflict, NoLeader
@@ -27,12 +28,12 @@ OWNED_KINDS = frozenset(
 )
 
 
-def is_own_token(tables: Tables, row: TokenRow) -> bool:
+def is_own_token(tables: Lookups, row: TokenRow) -> bool:
     """Return True if this site may change the token, and False if the token is a copy of the primary's."""
     return row.is_local or not has_reached_primary(tables)
 
 
-def is_for_primary(command: object, tables: Tables) -> bool:
+def is_for_primary(command: object, tables: Lookups) -> bool:
     """Return True if a follower must not apply this command itself. Raises BadRequest if only a part is the primary's.
 
     Until a follower first reaches its primary, the rows that it has are its own, and it may delete them.

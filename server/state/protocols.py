@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from typing import Any, ClassVar, Protocol, TypeVar
 
 from rostra.acl.authorizer import Authorizer
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.transaction import Key, Tables, Tx, View
 
 Result_co = TypeVar("Result_co", covariant=True)
@@ -47,7 +48,7 @@ class Query(Protocol[Row_co]):
 
     kind: ClassVar[str]
 
-    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+    def allowed(self, can: Authorizer, tables: Lookups) -> bool:
         """Return True if the caller may run this query at all."""
 
     def keys(self, view: View) -> Iterable[Key]:

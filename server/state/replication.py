@@ -20,6 +20,7 @@ from rostra.server.state.acl import HashKeyRow, PolicyRow, RoleRow, TokenRow, de
 from rostra.server.state.config_entry import IntentionIndexRow, invalidate_queries
 from rostra.server.state.intention import invalidate_intention
 from rostra.server.state.lineage import LineageRow, Span, Writer, as_writer, stored_lineage
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.pacing import paced
 from rostra.server.state.peer_intention import keep_head_for_peers
 from rostra.server.state.primary import PrimaryRow, followed, is_site_entry, put_primary
@@ -91,7 +92,7 @@ def unpack_changes(chunk: bytes) -> Iterator[Change]:
         yield name, key, None if fields is None else decode_row(REPLICATED[name], fields, name)
 
 
-def is_claimed(tables: Tables, stream: str) -> bool:
+def is_claimed(tables: Lookups, stream: str) -> bool:
     """Return True if this stream may write."""
     row = tables.replication.get("")
     return row is not None and row.stream == stream and row.primary == tables.primary.get("")

@@ -10,10 +10,12 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections.abc import Callable, Container, Iterable, Iterator
+from itertools import islice
 from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 
 from sortedcontainers import SortedList
 
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.pacing import paced
 from rostra.wire.errors import BadRequest
 from rostra.wire.feature_level import FIRST_LEVEL, width_at
@@ -172,7 +174,7 @@ class Deletions(NamedTuple):
     oldest: Callable[[], Iterator[tuple[int, str]]]
 
 
-class Resource:
+class Resource(Lookups):
     """The base class of one area of the state, such as KV or sessions. `Tables` inherits from all resources.
 
     For each watch key, such as `session:<id>`, the state records the index of the last change to that object. The
@@ -260,6 +262,24 @@ class Resource:
             things, gone = self._things[family]
             if name not in things:
                 gone.add((index, watch_key))
+
+    def reapable(self, floor: str, below: int, at_most: int) -> int:
+        """Choose the index below which the next `ReapTombstones` command should drop tombstones.
+
+        `floor` names the group of tombstones. Return 0 if the group has no tombstone with an index less than `below`.
+        Otherwise the result is at most `below`, and covers about the oldest `at_most` tombstones. It can cover more,
+        because tombstones with the same index, as from a deleted tree, are reaped together.
+        """
+        deletions = self.deletions[floor].oldest()
+        first = next(deletions, None)
+        if first is None or first[0] >= below:
+            return 0
+        newest = max([index for index, _ in islice(deletions, at_most - 1)], default=first[0])
+        return min(below, newest + 1)
+
+    def row_count(self) -> int:
+        """Return the number of rows in memory, including those of a paused command."""
+        return sum(len(table.rows) for table in self.all)
 
     def _load_watch_keys(self, rows: Iterable[tuple[str, int]]) -> None:
         known = self.watch_keys.rows

@@ -18,6 +18,7 @@ from typing import Annotated, Any, ClassVar
 from rostra.server.state.history.restoring import adapt_history, add_gaps
 from rostra.server.state.independence import is_newly_independent
 from rostra.server.state.lineage import LINEAGE_LEVEL, last_replicated_change, lineage_of, new_span, only_for
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.pacing import paced
 from rostra.server.state.primary import followed, has_reached_primary
 from rostra.server.state.replication import REPLICATED, Change, is_replicated, overwrite, table_of
@@ -144,7 +145,7 @@ class RaiseIndex(OperatorCommand):
         return index
 
 
-def keeps_replicated(tables: Tables) -> bool:
+def keeps_replicated(tables: Lookups) -> bool:
     """Return True if a restore at this site leaves what the primary owns as it is."""
     return tables.level >= LINEAGE_LEVEL and has_reached_primary(tables)
 

@@ -14,8 +14,9 @@ from typing import ClassVar, NamedTuple
 
 from rostra.server.state.cursors import scan
 from rostra.server.state.link import ACCEPTED
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.resource import Resource, Table
-from rostra.server.state.transaction import PublicQuery, ServerCommand, Tables, Tx, UnfilteredQuery, View
+from rostra.server.state.transaction import PublicQuery, ServerCommand, Tx, UnfilteredQuery, View
 from rostra.wire.codec import decode_row
 
 WATCH_KEY = "table:site-trusts"
@@ -125,7 +126,7 @@ class ReportSiteRoots(ServerCommand):
         tx.put(tx.tables.node_site_roots, self.node, NodeSiteRootsRow(self.node, self.trusts, self.behind))
 
 
-def owner_of(tables: Tables, trust_domain: str) -> str | None:
+def owner_of(tables: Lookups, trust_domain: str) -> str | None:
     """Return the linked site that has this trust domain, "" if it is this site's own, or None."""
     ca = tables.ca.get("")
     if ca is not None and ca.trust_domain.lower() == trust_domain:

@@ -11,8 +11,8 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from hashlib import blake2b
-from itertools import islice, takewhile
-from typing import Any, TypeVar
+from itertools import takewhile
+from typing import Any, Protocol, TypeVar
 from zlib import crc32
 
 import msgpack
@@ -23,13 +23,10 @@ from rostra.server.state.cluster import StateHash
 from rostra.server.state.commands import COMMAND_VOCABULARY
 from rostra.server.state.dedup import Clients, Result
 from rostra.server.state.effects import (
+    TIMER_EFFECTS,
     Defect,
     Effect,
     LeaderChecksum,
-    LockReleased,
-    SessionCreated,
-    SessionEnded,
-    SessionRenewed,
     StateDiffers,
     StateReplaced,
     TreeDeleted,
@@ -38,7 +35,8 @@ from rostra.server.state.entry import UnknownEntry, read_entry
 from rostra.server.state.evaluation import Evaluation
 from rostra.server.state.history.recording import record_keys, record_objects
 from rostra.server.state.independence import is_newly_independent, record_independence
-from rostra.server.state.isolation import Isolation
+from rostra.server.state.isolation import Isolation, PartlyApplied
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.primary_owned import OWNED_KINDS
 from rostra.server.state.protocols import Query
 from rostra.server.state.session import seen_index
@@ -64,8 +62,6 @@ _RING_ENTRIES = 4096
 _RING_INVALIDATIONS = 16384
 #: Errors that may hit one server alone. If it continued, its state would differ from that of the others.
 _LOCAL_ERRORS = (MemoryError, RecursionError, OSError)
-#: Effects that only set timers. A large command reports them in steps, before its changes are visible.
-_TIMER_EFFECTS = (LockReleased, SessionCreated, SessionEnded, SessionRenewed)
 
 R = TypeVar("R")
 
@@ -73,6 +69,30 @@ _pack = msgpack.Packer(use_bin_type=True).pack
 
 #: One entry's invalidations: (state index after it, ((watch key, row key or None), ...), changed KV keys).
 Invalidations = tuple[int, tuple[tuple[str, Key | None], ...], tuple[str, ...]]
+
+
+class StoreLookups(Protocol):
+    """The part of `Store` that can be used at any time. It is the type of `ServerNode.store`."""
+
+    index: int
+    cluster_id: str
+    clients: Clients
+    timeline: PendingEntries
+
+    @property
+    def tables(self) -> Lookups: ...
+
+    def try_read(self, function: Callable[[Tables], R]) -> R | None: ...
+
+    def invalidated_since(self, index: int) -> frozenset[int] | None: ...
+
+    def keys_changed_since(self, index: int, prefix: str) -> set[str] | None: ...
+
+    def secret(self, name: str) -> str | None: ...
+
+    def session_seen(self, session_id: str) -> int | None: ...
+
+    def checkpoint(self) -> StateHash | None: ...
 
 
 class Store:
@@ -103,7 +123,7 @@ class Store:
         self._resume: pacing.Resume | None = None
         #: Set from a command's first pause until its end. Such a command is *large*.
         self.isolation: Isolation | None = None
-        self._final_effects: list[Effect] = []  # of the large command
+        self._final_effects: list[Effect] = []  # those that wait for the end of the current command
         #: The rows that the last large command replaced. The server frees them gradually.
         self.discarded: list[dict[Any, Any]] = []
 
@@ -112,10 +132,12 @@ class Store:
     def apply_all(self, entries: Sequence[bytes]) -> tuple[list[Result], list[Invalidations], list[Effect]]:
         """Apply log entries in order. Return their results, the watch keys they invalidated, and their side effects.
 
-        The call returns early when a command pauses (`pacing.py`), and when such a command ends. If there are fewer
-        results than entries, let the event loop run, then call again starting with the first entry without a result.
-        During a pause, `is_partly_applied` is True and readers see the previous state (`isolation.py`). A large
-        command's invalidations are returned in steps too, before `index` reaches theirs.
+        If there are fewer results than entries, handle the effects, and call again from the first entry without a
+        result. The call returns after each command with effects, so that they are handled while nothing is hidden.
+        It also returns when a command pauses (`pacing.py`), and when such a command ends: let the event loop run then.
+
+        During a pause, `is_partly_applied` is True and readers see the previous state (`isolation.py`). Only
+        invalidations and `TIMER_EFFECTS` are returned then, whose handlers read no state.
 
         Raises only errors that must stop the process (UnknownEntry, MemoryError, ...).
         """
@@ -167,12 +189,14 @@ class Store:
             while (result := self._apply(data)) is None:
                 pacing.pause()
             self._results.append(result)
-            if self.isolation is not None:
-                self.discarded = self.isolation.end()
-                self.isolation = None
-                self._effects += self._final_effects
-                self._final_effects = []
-                return
+            if self.isolation is not None or self._final_effects:
+                break
+        if self.isolation is not None:
+            self.discarded = self.isolation.end()
+            self.isolation = None
+        if self._final_effects:
+            self._effects += self._final_effects
+            self._final_effects = []
 
     def _isolate(self) -> Isolation:
         if self.isolation is None:
@@ -240,7 +264,7 @@ class Store:
             raise
         except Exception as e:
             tx.rollback()
-            self._effects.append(Defect(f"command {kind}", index, e))
+            self._final_effects.append(Defect(f"command {kind}", index, e))
             result = ("err", "internal", f"internal error in {kind}")
         else:
             if tx.keys or tx.invalidated:
@@ -303,18 +327,18 @@ class Store:
         except _LOCAL_ERRORS:
             raise
         except Exception as error:
-            self._effects.append(Defect("version history", tx.index, error))
+            self._final_effects.append(Defect("version history", tx.index, error))
 
     def _observe(self, part: str, observer: Callable[..., None], *arguments: object) -> None:
         """Let an observer derive data that is not part of the state from the current command. It fails alone."""
         try:
             observer(self._tx, *arguments)
         except Exception as error:
-            self._effects.append(Defect(part, self._tx.index, error))
+            self._final_effects.append(Defect(part, self._tx.index, error))
 
     def _become(self, tables: Tables, index: int) -> None:
         """Switch to the tables of a restored snapshot. The state's index will be `index` after this command."""
-        self._effects.append(StateReplaced(self.tables))
+        self._final_effects.append(StateReplaced(self.tables))
         if tables is not self.tables:
             self._observe("timeline", self.timeline.note_restore)
         self.tables = self._tx.tables = tables
@@ -382,13 +406,20 @@ class Store:
                 ours = self._checkpoints.get(effect.index)
                 theirs = effect.checksum
                 if ours is not None and ours != theirs and ours >> 48 == theirs >> 48:
-                    self._effects.append(StateDiffers(effect.index, theirs, ours))
-            elif self.isolation is None or isinstance(effect, _TIMER_EFFECTS):
+                    self._final_effects.append(StateDiffers(effect.index, theirs, ours))
+            elif isinstance(effect, TIMER_EFFECTS):
                 self._effects.append(effect)
             elif effect not in self._final_effects[-1:]:
                 self._final_effects.append(effect)
 
     # -- reading --------------------------------------------------------------------------------------------------
+
+    def try_read(self, function: Callable[[Tables], R]) -> R | None:
+        """Return `function(tables)`, or None if it needs data that a large command is changing."""
+        try:
+            return function(self.tables)
+        except PartlyApplied:
+            return None
 
     def view(self) -> View:
         return View(self.tables)
@@ -438,20 +469,6 @@ class Store:
         The leader passes this index to `ExpireSession`. Return None if there is no such session.
         """
         return seen_index(self.tables, session_id)
-
-    def reapable(self, floor: str, below: int, at_most: int) -> int:
-        """Choose the index below which the next `ReapTombstones` command should drop tombstones.
-
-        `floor` names the group of tombstones. Return 0 if the group has no tombstone with an index less than `below`.
-        Otherwise the result is at most `below`, and covers about the oldest `at_most` tombstones. It can cover more,
-        because tombstones with the same index, as from a deleted tree, are reaped together.
-        """
-        deletions = self.tables.deletions[floor].oldest()
-        first = next(deletions, None)
-        if first is None or first[0] >= below:
-            return 0
-        newest = max([index for index, _ in islice(deletions, at_most - 1)], default=first[0])
-        return min(below, newest + 1)
 
     # -- comparing ------------------------------------------------------------------------------------------------
 

@@ -75,6 +75,13 @@ class PendingEntries:
     def __init__(self) -> None:
         self.queue: deque[Filed] = deque(maxlen=PENDING_MAX)
 
+    def take(self, applied_index: int, count_max: int) -> list[Filed]:
+        """Remove and return the oldest entries of finished commands."""
+        taken: list[Filed] = []
+        while self.queue and len(taken) < count_max and self.queue[0][0].state_index <= applied_index:
+            taken.append(self.queue.popleft())
+        return taken
+
     def note_changes(self, tx: Tx) -> None:
         """Add the entries for `tx.changes`."""
         self.queue.extend(_entries(tx))

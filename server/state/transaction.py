@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeVar
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.effects import Effect
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.pacing import spend
 from rostra.server.state.resource import Table
 from rostra.server.state.rows import KVRow
@@ -101,7 +102,7 @@ class OperatorQuery:
 
     __slots__ = ()
 
-    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+    def allowed(self, can: Authorizer, tables: Lookups) -> bool:
         return can.operator_read()
 
 
@@ -110,7 +111,7 @@ class PublicQuery:
 
     __slots__ = ()
 
-    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+    def allowed(self, can: Authorizer, tables: Lookups) -> bool:
         return True
 
 

@@ -16,13 +16,13 @@ from contextlib import suppress
 from typing import TypeVar
 
 from rostra.runtime import conditions
+from rostra.runtime.slices import next_slice
 from rostra.runtime.tasks import wait_at_most
 from rostra.server.node.server_node import ServerNode
 from rostra.server.timeline.archive import BATCH_ROWS, Archive, is_host_error, row_of
 from rostra.wire.errors import Internal, RostraError
 from rostra.wire.methods.timeline import TIMELINE_COPY, TIMELINE_LEVEL
 from rostra.wire.rpc import RpcClient
-from rostra.wire.scheduler import get_scheduler
 
 T = TypeVar("T")
 
@@ -101,8 +101,7 @@ class Recorder:
 
     async def close(self) -> None:
         with suppress(Internal):
-            if not self._node.store.is_partly_applied:
-                await self._write_pending()
+            await self._write_pending()
         with suppress(Internal):
             await self.use(Archive.close)
         self._thread.shutdown(wait=False)
@@ -118,8 +117,9 @@ class Recorder:
     async def _write_pending(self) -> None:
         queue = self._node.store.timeline.queue
         for _ in range(0, len(queue), BATCH_ROWS):
-            await self._node.watches.until_fully_applied()  # or the newest entry may still change
-            batch = [queue.popleft() for _ in range(min(BATCH_ROWS, len(queue)))]
+            batch = self._node.store.timeline.take(self._node.store.index, BATCH_ROWS)
+            if not batch:
+                return
             rows = []
             for filed in batch:
                 with conditions.contain(_ENTRIES_PART):
@@ -137,7 +137,7 @@ class Recorder:
     async def _copy_from(self, server: str, client: RpcClient) -> None:
         with suppress(RostraError):  # the next round continues at the cursor
             while await self._copy_batch(server, client):
-                await get_scheduler().wait_turn()
+                await next_slice()
 
     async def _copy_batch(self, server: str, client: RpcClient) -> bool:
         """Copy one batch, and return whether more follow."""

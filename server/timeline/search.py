@@ -6,16 +6,15 @@ from operator import itemgetter, methodcaller
 
 from rostra.acl.authorizer import Authorizer
 from rostra.mesh.entries import KINDS
-from rostra.runtime.sliced import paced
+from rostra.runtime.slices import each_in_slices, next_slice
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.history.versions import SECRET_ENTRY, may_see_actors
-from rostra.server.state.tables import Tables
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.timeline import ACL_KINDS, HEALTH_KINDS, Entry
 from rostra.server.timeline.archive import BATCH_ROWS
 from rostra.server.timeline.recorder import Recorder
 from rostra.server.timeline.version_changes import version_changes
 from rostra.wire.methods.timeline import TimelineQuery
-from rostra.wire.scheduler import get_scheduler
 
 _DESCRIPTION_CHARS_MAX = 200
 
@@ -26,7 +25,7 @@ async def newest_entries(node: ServerNode, recorder: Recorder, query: TimelineQu
         return []  # even a node's check would tell where the service runs
     found = await _archived(recorder, query, can)
     found += await version_changes(node, query, can, found)
-    keyed = [((entry.at_ms, entry.state_index or float("inf")), entry) async for entry in paced(found[::-1])]
+    keyed = [((entry.at_ms, entry.state_index or float("inf")), entry) async for entry in each_in_slices(found[::-1])]
     return list(map(itemgetter(1), sorted(keyed, key=itemgetter(0))))
 
 
@@ -35,7 +34,7 @@ async def _archived(recorder: Recorder, query: TimelineQuery, can: Authorizer) -
     before = (query["until_ms"] + 1, 0)
     while len(found) <= query["limit"]:
         batch = await recorder.use(methodcaller("find", query, before))
-        await get_scheduler().wait_turn()
+        await next_slice()
         found += [entry for _, entry in batch if _is_visible(entry, can)]
         if len(batch) < BATCH_ROWS:
             break
@@ -57,7 +56,7 @@ def _is_visible(entry: Entry, can: Authorizer) -> bool:
     return entry.kind == "snapshot" and can.operator_read()
 
 
-def with_token(entry: Entry, tables: Tables, can: Authorizer) -> tuple[Entry, str]:
+def with_token(entry: Entry, tables: Lookups, can: Authorizer) -> tuple[Entry, str]:
     """Return an entry and the description of its token. Both name the token only to a reader of the audit log."""
     if not may_see_actors(can):
         return entry._replace(accessor="", subject=""), ""

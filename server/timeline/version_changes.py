@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 from os.path import commonprefix
 from typing import Any
 
@@ -13,16 +14,18 @@ from rostra.server.node.server_node import ServerNode
 from rostra.server.state.field_changes import MORE, FieldChange, field_changes
 from rostra.server.state.history.objects import fields_of, versions_of
 from rostra.server.state.history.versions import CONFIG, INTENTION, KV, POLICY, VersionRow, label, may_read
+from rostra.server.state.pacing import paced, spend
+from rostra.server.state.tables import Tables
 from rostra.server.state.timeline import Entry
 from rostra.wire.methods.timeline import TimelineQuery
-from rostra.wire.scheduler import get_scheduler
 
 _ENTRY_KINDS = {CONFIG: "config", INTENTION: "intention", POLICY: "policy", KV: "key"}
 _ACTIONS = {"created": "added", "deleted": "removed"}
 #: The configuration entries that apply to every service.
 _GLOBAL_ENTRIES = ("proxy-defaults/", "mesh/")
-_ROWS_AT_ONCE = 128
-_ENTRIES_AT_ONCE = 8
+#: The work of examining a version, and of describing it.
+_ROW_WORK = 4
+_ENTRY_WORK = 64
 #: The fields of larger versions are not compared.
 _COMPARED_BYTES_MAX = 4096
 
@@ -38,21 +41,16 @@ async def version_changes(
     found: list[Entry] = []
     for kind in (CONFIG, INTENTION) if query["service"] else _ENTRY_KINDS:
         if _ENTRY_KINDS[kind] in query["kinds"]:
-            found += await _of_kind(node, kind, query, can, trees)
+            found += await node.read_in_slices(partial(_of_kind, kind, query, can, trees))
     return found
 
 
-async def _of_kind(
-    node: ServerNode, kind: str, query: TimelineQuery, can: Authorizer, trees: dict[int, tuple[str, ...]]
+def _of_kind(
+    kind: str, query: TimelineQuery, can: Authorizer, trees: dict[int, tuple[str, ...]], tables: Tables
 ) -> list[Entry]:
-    await node.watches.until_fully_applied()
-    tables = node.tables
     stored = tables.versions[kind].by_age
     found: list[Entry] = []
-    for number, row in enumerate(list(reversed(stored.values()))):
-        if number % _ROWS_AT_ONCE == 0:
-            await get_scheduler().wait_turn()
-            await node.watches.until_fully_applied()
+    for row in paced(list(reversed(stored.values())), _ROW_WORK):
         if not _matches(kind, row, query, can) or (row.name, row.until_index) not in stored:  # pruned meanwhile
             continue
         after = next(one for one in versions_of(tables, kind, row.name) if one.since_index >= row.until_index)
@@ -71,9 +69,7 @@ async def _of_kind(
         found.append(entry.by(row.until_actor))
         if len(found) > query["limit"]:
             break
-        if len(found) % _ENTRIES_AT_ONCE == 0:
-            await get_scheduler().wait_turn()
-            await node.watches.until_fully_applied()
+        spend(_ENTRY_WORK)
     return found
 
 

@@ -349,7 +349,7 @@ async def test_old_tombstones_are_reaped_and_indexes_never_decrease(
         assert not any("gone-" in name for name in (*tables.tombstones.rows, *tables.watch_keys.rows))
         assert all(node.store.evaluate(query).index >= was for query, was in zip(queries, before, strict=True))
         # Nothing is left to write.
-        assert not any(node.store.reapable(floor, node.store.index + 1, 1) for floor in tables.deletions)
+        assert not any(node.store.tables.reapable(floor, node.store.index + 1, 1) for floor in tables.deletions)
 
 
 async def test_tombstones_are_reaped_despite_frequent_leader_changes(

@@ -6,20 +6,15 @@ import asyncio
 from contextlib import asynccontextmanager, suppress
 from itertools import product
 from types import SimpleNamespace
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import pytest
 
-from rostra.runtime.tasks import wait_at_most
-from rostra.server.leader import health_guard
 from rostra.server.methods import streams
-from rostra.server.node.between_commands import between_commands
-from rostra.server.rpc.dispatch import Dispatcher
 from rostra.server.state import pacing
 from rostra.server.state.catalog import Nodes, Register
-from rostra.server.state.isolation import PartlyApplied
 from rostra.server.state.kv import GetKey, KeyNames, SetKey
-from rostra.server.state.session import CreateSession, DestroySession
+from rostra.server.state.session import CreateSession, DestroySession, SessionInfo
 from rostra.wire.errors import Timeout
 from rostra.wire.methods.backup import SNAPSHOT_SAVE
 from rostra.wire.methods.sessions import SESSION_RENEW
@@ -30,10 +25,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 @asynccontextmanager
-async def paused(cluster, command):
+async def paused(cluster, command, without=None):
     """Pause a command after its changes. Yield the servers' tables; a server continues when its own are removed."""
     leader = await cluster.leading()
-    nodes = [server.node for server in (leader, *cluster.followers())]
+    nodes = [server.node for server in (leader, *cluster.followers()) if server is not without]
     for node in nodes:
         await node.barrier("default")
     held = [node.tables for node in nodes]
@@ -53,7 +48,8 @@ async def paused(cluster, command):
             yield held
         finally:
             held.clear()
-            await write
+            with suppress(Timeout):  # its leader was stopped
+                await write
 
 
 async def test_reads_and_renewals_continue_until_a_server_has_finished(tmp_path):
@@ -77,8 +73,6 @@ async def test_reads_and_renewals_continue_until_a_server_has_finished(tmp_path)
                 assert len((await link.read(GetKey("lock"))).rows) == 1
                 assert len((await link.read(Nodes())).rows) >= 40
                 assert await link.call(SESSION_RENEW, {"id": "other"})
-            with pytest.raises(Timeout, match="has not applied it in time"):
-                await follower.node.own_write(SetKey("late", b""), hold_s=0.1)
 
             held.remove(fastest.node.tables)
             await eventually(lambda: not fastest.node.store.is_partly_applied)
@@ -114,69 +108,78 @@ async def test_waiting_for_a_command_does_not_delay_the_next_snapshot(tmp_path, 
         assert b"paused-key" in await save()
 
 
-async def test_background_tasks_do_not_read_hidden_data(tmp_path, monkeypatch):
-    monkeypatch.setattr(health_guard, "LOOK_EVERY_S", 0.01)
-    suspended = {"health guard", "tombstones", "history pruning", "mesh CA", "autopilot", "imports"}
-    readers = set()
-    create = PartlyApplied.__init__
-
-    def note_reader(self):
-        if task := asyncio.current_task():
-            readers.add(task.get_name())
-        create(self)
-
-    async with Cluster(tmp_path) as cluster:
+async def test_read_of_a_changed_index_waits_for_the_command(tmp_path):
+    async with Cluster(tmp_path, size=1) as cluster:
         node = (await cluster.leading()).node
-        derived = [name for table in node.tables.all for name in table.derived]
-        async with paused(cluster, Register("n0", "10.0.0.1")) as held:
-            monkeypatch.setattr(PartlyApplied, "__init__", note_reader)
-            for tables, name in product(held, derived):
-                vars(tables)["_shown"].setdefault(name, None)
-            await wait_at_most(1.5, eventually(lambda: readers & suspended))
 
-        assert not readers & suspended
-
-
-async def test_suspended_work_outlasts_its_timeout_but_can_be_cancelled(tmp_path):
-    async with Cluster(tmp_path) as cluster:
-        node = (await cluster.leading()).node
-        timeouts = []
-
-        async def list_keys():
-            with suppress(TimeoutError):
-                async with asyncio.timeout(None) as timeout:
-                    timeouts.append(timeout)
-                    await asyncio.Event().wait()
-            return list(node.tables.kv_names)
-
-        kept, cancelled = [asyncio.create_task(between_commands(node.watches, list_keys)) for _ in range(2)]
-        await eventually(lambda: len(timeouts) == 2)
         async with paused(cluster, SetKey("key", b"")):
-            for timeout in timeouts:
-                timeout.reschedule(0)
-            await eventually(lambda: all(timeout.expired() for timeout in timeouts))
-            cancelled.cancel()
-            await eventually(cancelled.cancelled)
+            keys = asyncio.create_task(node.read(lambda tables: list(tables.kv_names)))
+            assert await node.read(lambda tables: list(tables.sessions_on)) == []
+            await eventually(lambda: node.watches.reader.waiters)
+            assert node.tables.kv.get("key") is None
 
-        assert await kept == ["key"]
+        assert await keys == ["key"]
 
 
-async def test_method_that_has_written_waits_for_a_paused_command(tmp_path):
+@pytest.mark.parametrize("is_stopped", [True, False], ids=["stopped", "silent"])
+async def test_reads_of_other_tables_continue_while_a_server_is_down(tmp_path, is_stopped):
     async with Cluster(tmp_path) as cluster:
         leader = await cluster.leading()
-        node = leader.node
-        may_read = asyncio.Event()
+        follower, down = cluster.followers()
+        links = [cluster.session(leader), cluster.session(follower)]
+        if is_stopped:
+            await cluster.stop(down.node.name)
+        else:
+            down.node.raft._links.on_message = lambda *message: None
+            down.node.early_barriers.applied_index = lambda: None
 
-        async def run(*_):
-            await node.own_write(SetKey("first", b""), hold_s=120)
-            await may_read.wait()
-            return list(node.tables.kv_names)
+        async with paused(cluster, SetKey("key", b""), without=down):
+            for link, mode in product(links, ("default", "consistent")):
+                async with asyncio.timeout(30):
+                    assert (await link.barrier(mode)).index == leader.node.store.index
+                assert (await link.read(SessionInfo("none"))).rows == []
 
-        dispatcher = SimpleNamespace(_node=node, _authorize_method=AsyncMock())
-        call = asyncio.create_task(Dispatcher._run(dispatcher, SimpleNamespace(run=run), "", {}, None, None))
-        await eventually(lambda: node.tables.kv.get("first"))
-        async with paused(cluster, SetKey("second", b"")):
-            may_read.set()
-            await asyncio.sleep(0)
 
-        assert await call == ["first", "second"]
+async def test_reads_wait_if_a_server_may_have_finished_before_it_went_down(tmp_path):
+    async with Cluster(tmp_path) as cluster:
+        leader = await cluster.leading()
+        follower, fastest = cluster.followers()
+
+        async with paused(cluster, SetKey("key", b"")) as held:
+            held.remove(fastest.node.tables)
+            await eventually(lambda: fastest.node.tables.kv.get("key"))
+            await cluster.stop(fastest.node.name)
+
+            assert not await leader.node.early_barriers._is_nobody_ahead()
+            assert not await follower.node.early_barriers._is_nobody_ahead()
+
+
+async def test_renewals_continue_after_a_leader_change(tmp_path):
+    async with Cluster(tmp_path) as cluster:
+        leader = await cluster.leading()
+        await leader.node.own_write(Register("n0", "10.0.0.1"))
+        await leader.node.own_write(CreateSession("held", "n0", node_checks=()))
+        links = [cluster.session(server) for server in cluster.followers()]
+
+        async with paused(cluster, SetKey("key", b"")):
+            await leader.node.raft.transfer()
+
+            for link in links:
+                assert await link.call(SESSION_RENEW, {"id": "held"})
+
+
+async def test_writes_outlast_their_timeouts_while_a_command_makes_progress(tmp_path):
+    async with Cluster(tmp_path) as cluster:
+        await cluster.leading()
+        follower = cluster.followers()[0]
+        link = cluster.session(follower)
+
+        async with paused(cluster, SetKey("key", b"")):
+            await eventually(lambda: link.progress_at > 0)
+            of_server = asyncio.create_task(follower.node.own_write(SetKey("a", b""), hold_s=0.01))
+            of_agent = asyncio.create_task(link.write(SetKey("b", b""), timeout_s=0.01))
+            done, _ = await asyncio.wait([of_server, of_agent], timeout=0.3)
+            assert not done
+
+        assert await of_server is True
+        assert await of_agent is True

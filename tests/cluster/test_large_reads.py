@@ -75,7 +75,7 @@ async def test_server_queues_the_reads_of_an_older_agent_and_authorizes_them_aft
 
     await manage(world.api, "DELETE", f"acl/token/{world.greedy['AccessorID']}")
     world.finish.set_result(None)
-    assert sum(isinstance(one, Denied) for one in await reads) == len(PREFIXES) - at_server.SLOTS_PER_CLIENT
+    assert all(isinstance(one, Denied) for one in await reads)
 
 
 async def test_greedy_client_waits_or_gets_429_while_others_proceed(world, monkeypatch):

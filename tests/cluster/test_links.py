@@ -86,7 +86,7 @@ async def test_steady_link_writes_nothing_and_silent_cut_is_noticed(tmp_path: Pa
         assert all(earlier != later for earlier, later in pairwise(seen))  # the trust bundle may change it too
         assert sites.row("dc1", "dc2").modify_index == before.modify_index
         assert before.rtt_us >= 18_000
-        metrics = {name: value for name, value, _, _ in here.metrics()["federation"]}
+        metrics = {name: value for name, value, _, _ in here.metrics(here.node.tables)["federation"]}
         assert metrics["link.up"] == 1
         assert metrics["link.bytes_sent"]
         assert metrics["link.rtt"] >= 0.018

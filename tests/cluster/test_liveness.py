@@ -18,7 +18,7 @@ from rostra.agent.cluster.token_join import join
 from rostra.runtime.tasks import Tasks
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.join_token import parse_join_token
-from rostra.server.leader import duties, failure_detector, node_health, probing, slices
+from rostra.server.leader import duties, failure_detector, node_health, probing
 from rostra.server.leader.failure_detector import Round
 from rostra.server.rpc.arguments import Peer
 from rostra.server.run import Server
@@ -177,7 +177,9 @@ async def test_the_node_of_a_server_fails_with_its_agent_and_stays_a_voter(
             (tmp_path / name / "agent.lock").touch()
         await eventually(lambda: status(server, "s1") == status(server, "s2") == ("failed", "critical"))
 
-        await eventually(lambda: any(one.metrics()["counts"]["probe_rounds"] for one in cluster.servers.values()))
+        await eventually(
+            lambda: any(one.metrics(one.node.tables)["counts"]["probe_rounds"] for one in cluster.servers.values())
+        )
 
         async def is_refused() -> bool:
             leader = await cluster.leading()
@@ -237,7 +239,6 @@ async def test_members_in_all_slices_are_registered_and_repaired(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(failure_detector, "GRACE_S", 3600.0)
-    monkeypatch.setattr(slices, "SLICE", 4)
     for name, value in {"SLICE": 4, "COMPARED_SLICES": 2, "WRITES_PER_ROUND": 8}.items():
         monkeypatch.setattr(node_health, name, value)
     monkeypatch.setattr(duties, "TICK_S", 0.02)

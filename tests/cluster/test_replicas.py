@@ -60,4 +60,4 @@ async def test_admission_check_reports_nearly_reached_limits(tmp_path: Path, mon
             return any("1 of 1 nodes" in found for found, _ in answer.near or ())
 
         await eventually(is_told)
-        assert server.metrics()["bounds"]["nodes"] == 1
+        assert server.metrics(server.node.tables)["bounds"]["nodes"] == 1

@@ -10,4 +10,4 @@ async def test_recurring_internal_error_is_counted_each_time(tmp_path):
         for _ in range(3):
             conditions.report_defect("command kv.set", KeyError())
 
-        assert server.metrics()["counts"]["internal_errors"] == 3
+        assert server.metrics(server.node.tables)["counts"]["internal_errors"] == 3

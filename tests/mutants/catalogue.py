@@ -532,8 +532,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "a command that fails leaves half of its changes behind",
         "server/state/store.py",
         (
-            "        except Exception as e:\n            tx.rollback()\n            self._effects.append(",
-            "        except Exception as e:\n            self._effects.append(",
+            "        except Exception as e:\n            tx.rollback()\n            self._final_effects.append(",
+            "        except Exception as e:\n            self._final_effects.append(",
         ),
         by="tests/unit/server/state/test_store.py test_a_command_that_fails_leaves_nothing_behind",
     ),
@@ -1548,8 +1548,8 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "PARTS.2",
         "watches show what a half-done command has left",
-        "server/node/watches.py",
-        ("        while self.store.is_partly_applied:\n", "        await asyncio.sleep(0)\n        while False:\n"),
+        "server/node/state_reader.py",
+        ("        while self._store.is_partly_applied:\n", "        await asyncio.sleep(0)\n        while False:\n"),
         by="tests/unit/server/node/test_watches.py test_partly_deleted_tree_is_never_visible",
     ),
     _link_mutant(
@@ -1573,7 +1573,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "SITES.3",
         "a remote read skips the read barrier",
         "server/federation/reads/inbound_reads.py",
-        ("await node.barrier(mode)", 'await node.barrier("stale")'),
+        ("await node.barrier(mode, is_of_query=True)", 'await node.barrier("stale")'),
     ),
     _link_mutant(
         "SITES.4",

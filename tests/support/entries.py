@@ -9,7 +9,9 @@ from typing import Any
 from rostra.server.state.dedup import Result
 from rostra.server.state.effects import Defect, Effect
 from rostra.server.state.entry import FORMAT, pack_entry
+from rostra.server.state.snapshot import Loader
 from rostra.server.state.store import Invalidations, Store
+from rostra.server.state.tables import Tables
 from rostra.server.state.transaction import Key
 from rostra.server.state.watch_keys import directories
 from rostra.wire.codec import encode_value
@@ -64,3 +66,14 @@ def every_touch(touches: Sequence[Invalidations]) -> tuple[tuple[str, Key | None
             for directory in directories(key):
                 found["kvdir:" + directory, key] = None
     return tuple(found)
+
+
+def copy_of(store):
+    """Return a new store with the same state, loaded from a snapshot."""
+    loader = Loader(Tables())
+    for chunk in filter(None, store.capture()):
+        loader.feed(chunk)
+    loader.finish()
+    copy = Store()
+    copy.adopt(loader)
+    return copy

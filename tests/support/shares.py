@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from rostra.runtime import slices
 from rostra.wire import scheduler
 
 #: So many units fill the readers' share of a turn.
@@ -50,6 +51,7 @@ def counted_work() -> Iterator[Work]:
     counting = loop.call_soon(count)
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(scheduler._of_loop, loop, {scheduler.GENERAL: shared})
+        patch.setattr(slices, "clock", lambda: work.units * slices.BUDGET_S / UNITS_OF_A_TURN)
         try:
             yield work
         finally:

@@ -42,7 +42,6 @@ SEEN = {
     ("server.ca.own_certificate", "_certify"): "waited for by the same function",
     ("server.federation.imports.exporter", "_take"): "waited for by the same function",
     ("server.federation.link.dialer", "_race"): "waited for by the same function",
-    ("server.node.between_commands", "between_commands"): "waited for by the same function",
     ("server.node.policies", "_start"): "waited for by the reads that need the policy; any request starts it again",
     ("server.raft.snapshotting", "_start"): "its end is the log's: a failure ends the process",
 }

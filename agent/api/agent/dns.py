@@ -28,7 +28,7 @@ from rostra.dns.name import ALL, PEER, Kind, Lookup, parse_name
 from rostra.dns.resolver import Forward, Resolver, Wait
 from rostra.dns.source import Instance, Source
 from rostra.dns.text import read_reply, type_of
-from rostra.runtime.sliced import paced
+from rostra.runtime.slices import each_in_slices
 from rostra.server.state.catalog import BARE_SERVICE_NAMES
 from rostra.server.state.health import ConnectInstances, ServiceInstances
 from rostra.wire.errors import BadRequest, NoLeader
@@ -261,10 +261,10 @@ async def _candidates(
     def is_chosen(row: Row) -> bool:
         return bool(asked.choose([make_instance(row, place)]))
 
-    instances = [make_instance(row, place) async for row in paced(list(rows))]
+    instances = [make_instance(row, place) async for row in each_in_slices(list(rows))]
     answered = set() if instead else records(beside or instances)
     told = []
-    async for instance in paced(instances):
+    async for instance in each_in_slices(instances):
         row = instance.row
         own = records([instance])
         is_in = not own.isdisjoint(answered)

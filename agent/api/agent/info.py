@@ -27,7 +27,7 @@ from rostra.agent.views.api_json import Json
 from rostra.agent.views.wan import remote_servers
 from rostra.agent.xds.program import VERSIONS
 from rostra.runtime.consul_version import ANNOUNCED, node_meta
-from rostra.runtime.sliced import paced
+from rostra.runtime.slices import each_in_slices
 from rostra.server.state.cluster import Members
 from rostra.server.state.coordinate import Coordinates
 from rostra.server.state.primary import Primary, PrimaryRow
@@ -55,7 +55,7 @@ async def self_(request: Request, agent: Agent) -> Response:
         server_stats(agent),
         _primary(agent),
     )
-    members = {str(name): read_row(MemberRow, row) async for name, row in paced(dict(known).items())}
+    members = {str(name): read_row(MemberRow, row) async for name, row in each_in_slices(dict(known).items())}
     place = places.get(agent.node_name.lower())
     role = "server" if is_server else "client"
     row = members.get(agent.node_name) or MemberRow(agent.node_name, agent.node_id, role, _own_address(config), "")
@@ -140,7 +140,7 @@ async def _stats(agent: Agent, is_server: bool, members: Collection[MemberRow], 
     """Return the `Stats` section. All values are strings, as in Consul."""
     local = agent.local
     types = [c.row.type for c in local.checks.values()] if local is not None else []
-    servers = [member async for member in paced(members) if member.role == "server"]
+    servers = [member async for member in each_in_slices(members) if member.role == "server"]
     stats: Json = {
         "agent": {
             "check_monitors": str(types.count("script")),
@@ -177,7 +177,7 @@ async def _stats(agent: Agent, is_server: bool, members: Collection[MemberRow], 
 
 
 async def _pool(members: Iterable[MemberRow]) -> Json:
-    statuses = [member.status async for member in paced(members)]
+    statuses = [member.status async for member in each_in_slices(members)]
     counts = {"members": len(statuses), "failed": statuses.count("failed"), "left": statuses.count("left")}
     return {name: str(count) for name, count in counts.items()} | {"encrypted": "true"}
 

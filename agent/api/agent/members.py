@@ -17,7 +17,7 @@ from rostra.agent.views.api_json import Json
 from rostra.agent.views.wan import remote_servers
 from rostra.runtime.consul_version import ANNOUNCED
 from rostra.runtime.filter import ByName, Fields, Kind
-from rostra.runtime.sliced import paced
+from rostra.runtime.slices import each_in_slices
 from rostra.server.state.cluster import Members
 from rostra.server.state.rows import MemberRow, read_row
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, NotFound
@@ -59,12 +59,12 @@ async def members(request: Request, agent: Agent) -> Response:
         remote = remote_servers(agent.datacenters)
         visible = [(datacenter, row) for datacenter, row in remote if request.can.node_read(row.name)]
         hides |= len(visible) < len(remote)
-        servers = [(agent.datacenter, row) async for row in paced(rows) if row.role == "server"] + visible
+        servers = [(agent.datacenter, row) async for row in each_in_slices(rows) if row.role == "server"] + visible
         found = (_wan_member_json(row, agent, datacenter) for datacenter, row in servers)
     else:
         found = (member_json(row, agent) for row in rows)
     headers = await _how_old(agent) | acl_filtered_header(request, hides) | anonymous(request, agent)
-    return json_response((one async for one in paced(found) if is_meant(one)), headers=headers)
+    return json_response((one async for one in each_in_slices(found) if is_meant(one)), headers=headers)
 
 
 async def _how_old(agent: Agent) -> dict[str, str]:

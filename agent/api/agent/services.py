@@ -51,7 +51,7 @@ from rostra.agent.views.api_json import (
 from rostra.mesh.fields import Table
 from rostra.mesh.proxy_config import warnings
 from rostra.runtime.flags import BOOLEANS
-from rostra.runtime.sliced import paced
+from rostra.runtime.slices import each_in_slices
 from rostra.server.state.normalize import STATUSES
 from rostra.server.state.protocols import Query
 from rostra.server.state.rows import ServiceRow
@@ -282,10 +282,14 @@ async def services(request: Request, agent: Agent) -> Response:
     is_meant = compile_filter(request, SERVICE_FIELDS)
     rows = [local.services[i].row for i in sorted(local.services)]
     shown = {
-        row.id: service_json(row, agent.datacenter) async for row in paced(rows) if request.can.service_read(row.name)
+        row.id: service_json(row, agent.datacenter)
+        async for row in each_in_slices(rows)
+        if request.can.service_read(row.name)
     }
     headers = acl_filtered_header(request, len(shown) < len(rows)) | anonymous(request, agent)
-    return json_response({name: one async for name, one in paced(shown.items()) if is_meant(one)}, headers=headers)
+    return json_response(
+        {name: one async for name, one in each_in_slices(shown.items()) if is_meant(one)}, headers=headers
+    )
 
 
 async def service(request: Request, agent: Agent) -> Response:
@@ -348,11 +352,13 @@ async def checks(request: Request, agent: Agent) -> Response:
     can = request.can  # as in Consul, service:read also shows the service's checks
     shown = {
         row.id: check_json(row) | {"ExposedPort": local.exposed_checks.port_of(row.id)}
-        async for row in paced(check.shown(now) for check in found)
+        async for row in each_in_slices(check.shown(now) for check in found)
         if (can.service_read(row.service_name) if row.service_name else can.node_read(row.node))
     }
     headers = acl_filtered_header(request, len(shown) < len(found)) | anonymous(request, agent)
-    return json_response({name: one async for name, one in paced(shown.items()) if is_meant(one)}, headers=headers)
+    return json_response(
+        {name: one async for name, one in each_in_slices(shown.items()) if is_meant(one)}, headers=headers
+    )
 
 
 async def health_by_id(request: Request, agent: Agent) -> Response:

@@ -37,7 +37,7 @@ from rostra.mesh.entries import INTENTIONS, decode
 from rostra.mesh.fields import Table
 from rostra.mesh.kinds.intentions import drain_ms, open_connections
 from rostra.mesh.lint import unnameable
-from rostra.runtime.sliced import paced, sorted_in_slices
+from rostra.runtime.slices import each_in_slices, sorted_in_slices
 from rostra.server.state.ca import CaConfig, Roots
 from rostra.server.state.intention import DeleteIntention, Intentions, IntentionsFor, SetIntention, duplicate
 from rostra.server.state.peer_intention import DeletePeerIntention, SetPeerIntention
@@ -151,11 +151,11 @@ def _dump_ranked(key: Key, shown: dict[str, Any]) -> bytes:
 
 async def _ranked(parts: list[bytes]) -> list[list[bytes]]:
     """Split each encoded intention into [rank, source, destination, JSON], and sort by precedence, highest first."""
-    return [part.split(b"\0", 3) async for part in paced(await sorted_in_slices(parts))]
+    return [part.split(b"\0", 3) async for part in each_in_slices(await sorted_in_slices(parts))]
 
 
 async def _join_ranked(parts: list[bytes]) -> bytes:
-    return await as_array([fields[3] async for fields in paced(await _ranked(parts))])
+    return await as_array([fields[3] async for fields in each_in_slices(await _ranked(parts))])
 
 
 _RANKED = Shape(
@@ -354,9 +354,9 @@ def _matched(names: list[str]) -> Rendering:
 
     async def join(parts: list[bytes]) -> bytes:
         groups: list[bytes] = []
-        ranked = [(f[2].decode().lower(), f[3]) async for f in paced(await _ranked(parts))]
-        async for name, lower in paced(folded.items()):
-            found = [shown async for named, shown in paced(ranked) if named in (lower, ANY)]
+        ranked = [(f[2].decode().lower(), f[3]) async for f in each_in_slices(await _ranked(parts))]
+        async for name, lower in each_in_slices(folded.items()):
+            found = [shown async for named, shown in each_in_slices(ranked) if named in (lower, ANY)]
             groups.append(dump_json(name) + b":" + (await as_array(found) if found else b"null"))
         return await as_object(groups)
 
@@ -378,11 +378,11 @@ def _matched_sources(names: list[str], origins: tuple[Origin, ...]) -> Rendering
 
     async def join(parts: list[bytes]) -> bytes:
         groups: list[bytes] = []
-        ranked = [(f[1].decode().lower(), f[3]) async for f in paced(await _ranked(parts))]
-        async for name, (site, service) in paced(sources.items()):
+        ranked = [(f[1].decode().lower(), f[3]) async for f in each_in_slices(await _ranked(parts))]
+        async for name, (site, service) in each_in_slices(sources.items()):
             found = [
                 one
-                async for named, one in paced(ranked)
+                async for named, one in each_in_slices(ranked)
                 if named in (service.lower(), ANY) and is_for(one, by_site[site])
             ]
             groups.append(dump_json(name) + b":" + (await as_array(found) if found else b"null"))

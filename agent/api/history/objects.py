@@ -9,7 +9,7 @@ from rostra.agent.http.routing import Request
 from rostra.mesh.entries import INTENTIONS, show
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.parts import is_name
-from rostra.runtime.sliced import paced
+from rostra.runtime.slices import each_in_slices, next_slice
 from rostra.server.state.acl import TokenRow, Tokens
 from rostra.server.state.actor import read_actor
 from rostra.server.state.history.objects import fields_of
@@ -20,7 +20,6 @@ from rostra.server.state.history.versions import CONFIG, EXISTING, INTENTION, KV
 from rostra.server.state.rows import read_row
 from rostra.wire.durations import format_time
 from rostra.wire.errors import Conflict, Denied, NotFound
-from rostra.wire.scheduler import get_scheduler
 
 #: The number of versions that are listed for a service-intentions entry. Each is assembled from all its sources.
 ASSEMBLED_MAX = 50
@@ -84,7 +83,7 @@ class ObjectHistory:
         items: list[Json] = []
         existed = True
         for index in indexes[-ASSEMBLED_MAX:] if self.is_assembled else indexes:
-            await get_scheduler().wait_turn()
+            await next_slice()
             rows = [next(row for row in reversed(versions) if row.since_index <= index) for versions in self.parts]
             is_purged = any(row.is_purged for row in rows)
             change = changes.get(index)
@@ -176,10 +175,14 @@ async def add_actors(request: Request, selection: Selection, items: list[Json]) 
     actors: dict[int, str] = {}
     async for _, row in await request.reads.rows(Actors(*astuple(selection))):
         actors.update(read_row(ActorsRow, row).actors)
-    named = {item["Index"]: read_actor(actors[item["Index"]]) async for item in paced(items) if item["Index"] in actors}
-    accessors = tuple(sorted({accessor async for accessor, _, _ in paced(named.values()) if accessor}))
+    named = {
+        item["Index"]: read_actor(actors[item["Index"]])
+        async for item in each_in_slices(items)
+        if item["Index"] in actors
+    }
+    accessors = tuple(sorted({accessor async for accessor, _, _ in each_in_slices(named.values()) if accessor}))
     tokens = (await request.reads.rows(Tokens(only=accessors))).rows if accessors else {}
-    async for item in paced(items):
+    async for item in each_in_slices(items):
         accessor, node, subject = named.get(item["Index"], ("", "", ""))
         description = read_row(TokenRow, tokens[accessor]).description if accessor in tokens else ""
         item["Actor"] = {"AccessorID": accessor, "Description": description, "Node": node} if node or accessor else None

@@ -9,7 +9,7 @@ from os.path import commonprefix
 from rostra.agent.api.history.objects import listed_version, read_reach
 from rostra.agent.http.routing import Request
 from rostra.mesh.fields import Json
-from rostra.runtime.sliced import paced, sorted_in_slices
+from rostra.runtime.slices import each_in_slices, sorted_in_slices
 from rostra.server.state.history.points import Point, check_gaps, check_reach, not_recorded
 from rostra.server.state.history.queries import ChangesRow, KeyAtRow, TreeAt, TreeChanges
 from rostra.server.state.history.selection import Selection
@@ -28,7 +28,7 @@ async def listed(request: Request, selection: Selection) -> list[Json]:
             writes[index] = (first, key, at_ms, action if action == others else "changed", count + 1)
     items = []
     indexes = await sorted_in_slices(writes)
-    async for index in paced(reversed(indexes[-LISTED_MAX:])):
+    async for index in each_in_slices(reversed(indexes[-LISTED_MAX:])):
         first, last, at_ms, action, count = writes[index]
         shared = commonprefix([first, last])  # noqa: RUF071 (keys are not paths)
         items.append(listed_version(shared, index, at_ms, action) | {"Keys": count})

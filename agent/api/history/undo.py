@@ -9,7 +9,7 @@ from rostra.agent.http.read_options import read_options
 from rostra.agent.http.revocations import SOME_ACCESS
 from rostra.agent.http.routing import Request, Response, json_response
 from rostra.mesh.fields import Json
-from rostra.runtime.sliced import paced
+from rostra.runtime.slices import each_in_slices
 from rostra.server.state.history.versions import KV, VersionRow
 from rostra.server.state.rows import read_row
 from rostra.wire.durations import format_time
@@ -56,10 +56,11 @@ async def _shown(asked: UndoRequest, report: UndoReport) -> Json:
         "Index": asked["index"],
         "Time": format_time(report["at_ms"]),
         "Counts": dict(zip(("Delete", "Change", "Create"), report["counts"])),
-        "Changes": [_change(one) async for one in paced(report["changes"])],
+        "Changes": [_change(one) async for one in each_in_slices(report["changes"])],
         "Skipped": report["skipped"],
         "Conflicts": [
-            _named(one) | {"Reason": one["reason"], "Detail": one["detail"]} async for one in paced(report["conflicts"])
+            _named(one) | {"Reason": one["reason"], "Detail": one["detail"]}
+            async for one in each_in_slices(report["conflicts"])
         ],
         "Error": report["error"],
         "UndoIndex": report["undo_index"],

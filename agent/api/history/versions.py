@@ -21,7 +21,7 @@ from rostra.agent.http.routing import Handler, Request, Response, Route, json_re
 from rostra.agent.http.time_range import time_ms
 from rostra.mesh.entries import INTENTIONS, kind_named
 from rostra.mesh.fields import Json
-from rostra.runtime.sliced import paced
+from rostra.runtime.slices import each_in_slices
 from rostra.server.state.history.commands import PurgeVersions
 from rostra.server.state.history.points import Point
 from rostra.server.state.history.rollback import RollbackKey, RollbackTree
@@ -114,7 +114,7 @@ async def _purge_response(request: Request, report: PurgeReport | None, count: i
 async def _listed(versions: Sequence[Version]) -> list[Json]:
     return [
         {"Name": name, "Index": index, "Time": format_time(at_ms), "Current": is_current}
-        async for name, index, at_ms, is_current in paced(versions)
+        async for name, index, at_ms, is_current in each_in_slices(versions)
     ]
 
 

@@ -19,7 +19,7 @@ from rostra.agent.http.routing import Request, Response, Route
 from rostra.agent.views.wan import remote_servers
 from rostra.mesh.fields import Table
 from rostra.runtime.flags import BOOLEANS
-from rostra.runtime.sliced import paced
+from rostra.runtime.slices import each_in_slices
 from rostra.server.state.cluster import Members
 from rostra.server.state.rows import MemberRow, read_row
 from rostra.wire.errors import BadRequest
@@ -65,11 +65,12 @@ async def _refusal(request: Request, agent: Agent, why: str, *, is_local: bool) 
     found = await agent.results.fetch(Members(), token=request.token)
     rows = (read_row(MemberRow, row) async for _, row in found)
     alive = [row async for row in rows if row.status == "alive"]
-    servers = [f"{row.name}.{agent.datacenter}" async for row in paced(alive) if row.role == "server"]
+    servers = [f"{row.name}.{agent.datacenter}" async for row in each_in_slices(alive) if row.role == "server"]
     servers += [f"{row.name}.{name}" for name, row in remote_servers(agent.datacenters) if row.status == "alive"]
     lines = [] if is_local else _of_pool("WAN", servers, why)
     return HttpError(
-        500, _errors(lines + _of_pool(f"{agent.datacenter} (LAN)", [row.name async for row in paced(alive)], why))
+        500,
+        _errors(lines + _of_pool(f"{agent.datacenter} (LAN)", [row.name async for row in each_in_slices(alive)], why)),
     )
 
 

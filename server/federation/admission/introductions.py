@@ -18,6 +18,7 @@ import asyncio
 from typing import Any, NamedTuple
 
 from rostra.runtime.log import RateLimited, get
+from rostra.runtime.slices import next_slice
 from rostra.runtime.tasks import wait_at_most
 from rostra.server.federation.admission.linking import admit_link
 from rostra.server.federation.admission.withdrawals import Withdrawals
@@ -115,7 +116,7 @@ class Introductions:
                 )
             except BadRequest as e:
                 self._ignored(introducer, e.message)
-            await asyncio.sleep(0)  # each card has a certificate to parse
+            await next_slice()  # each card has a certificate to parse
         return list(found.values())
 
     async def _consider(self, introducer: str, site: Introduction) -> None:

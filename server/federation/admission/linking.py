@@ -60,7 +60,7 @@ from rostra.server.state.link_admission import (
     is_removed,
 )
 from rostra.server.state.link_withdrawal import AdoptLink, is_introduced
-from rostra.server.state.tables import Tables
+from rostra.server.state.lookups import Lookups
 from rostra.wire.bounds import DATACENTER_CHARS_MAX
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError
@@ -133,7 +133,7 @@ class Linking:
         node = self._node
         return {"name": node.name, "cluster": node.cluster_id, "datacenter": node.datacenter}
 
-    async def ready(self) -> Tables:
+    async def ready(self) -> Lookups:
         """Return the current state. Raises NoLeader, or Conflict if the cluster's feature level has no links."""
         node = self._node
         await node.barrier("default")

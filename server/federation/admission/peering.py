@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 import re
 import uuid
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
 
 from rostra.acl.authorizer import Authorizer
 from rostra.runtime.log import get
-from rostra.runtime.slices import SLICE_ROWS, work_queue
+from rostra.runtime.slices import SLICE_ROWS, each_in_slices, next_slice
 from rostra.runtime.tls.link_token import token_ca
 from rostra.runtime.wall_clock import show_time
 from rostra.server.federation.admission.link_request import LinkReply, LinkRequest
@@ -38,6 +38,7 @@ from rostra.server.state.link_peering import (
     UsePeeringToken,
     check_dialling,
 )
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.tables import Tables
 from rostra.server.state.transaction import View
 from rostra.wire.caller import Caller
@@ -65,11 +66,11 @@ _ANYONE = "*"
 _LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 
 
-def _may_read(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+def _may_read(can: Authorizer, tables: Lookups, args: Arguments) -> bool:
     return can.peering_read()
 
 
-def _may_write(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+def _may_write(can: Authorizer, tables: Lookups, args: Arguments) -> bool:
     return can.peering_write()
 
 
@@ -89,7 +90,7 @@ class Peering:
             handle(PEERING_STREAMS, self._streams, _may_read),
         )
 
-    async def _ready(self) -> Tables:
+    async def _ready(self) -> Lookups:
         if not self._is_enabled:
             raise BadRequest(DISABLED)
         return await self._linking.ready()
@@ -158,23 +159,28 @@ class Peering:
         query = ImportedServices(name)
         if (link := tables.links.get(name)) is None or link.state not in ACCEPTED:
             return StreamStatus(imported=(), exported=(), heard_ms=0, sent_ms=0)
-        view = View(tables)
-        rows = (query.row(view, key) for key in query.keys(view))
-        services = (row.service if row and row.is_exported and row.state == IMPORTED else None for row in rows)
-        imported = [service async for service in self._names(services)]
-        exported = {service.lower(): service async for service in self._names(export_candidates(tables, name))}
+
+        def imported_names(tables: Tables) -> Iterator[str | None]:
+            view = View(tables)
+            rows = (query.row(view, key) for key in query.keys(view))
+            return (row.service if row and row.is_exported and row.state == IMPORTED else None for row in rows)
+
+        imported = await self._names(imported_names)
+        candidates = await self._names(lambda tables: export_candidates(tables, name))
+        exported = {service.lower(): service async for service in each_in_slices(candidates)}
         now_ms = self._node.wall_ms()
         ages_s = self._connections.silence_s(name)
         heard_ms, sent_ms = (now_ms - int(age_s * 1000) for age_s in ages_s) if ages_s else (0, 0)
         return StreamStatus(imported=imported, exported=sorted(exported.values()), heard_ms=heard_ms, sent_ms=sent_ms)
 
-    async def _names(self, cursor: Iterator[str | None]) -> AsyncIterator[str]:
+    async def _names(self, open_cursor: Callable[[Tables], Iterator[str | None]]) -> list[str]:
         """Consume a cursor over the state in slices, and skip None."""
-        while part := list(islice(cursor, SLICE_ROWS)):
-            for name in filter(None, part):
-                yield name
-            await work_queue().turn()
-            await self._node.watches.until_fully_applied()
+        cursor = await self._node.read(open_cursor, once=True)
+        names: list[str] = []
+        while part := await self._node.read(lambda _: list(islice(cursor, SLICE_ROWS)), once=True):
+            names += filter(None, part)
+            await next_slice()
+        return names
 
 
 def _of_peer(datacenter: str, fields: dict[str, object]) -> dict[str, object]:

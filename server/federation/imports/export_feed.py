@@ -11,14 +11,14 @@ import asyncio
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from rostra.mesh.chain import entries_read
 from rostra.mesh.entries import EntryKey
 from rostra.mesh.fields import Json
+from rostra.runtime.slices import in_slices, next_slice
 from rostra.server.federation.imports.exported_rows import MESH_GATEWAY, entry_data, instance_data, local_entry
 from rostra.server.federation.imports.protocol import NAME_CHARS_MAX, ROW_BYTES_MAX, Quota, digest_of
-from rostra.server.leader.slices import in_slices
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.catalog import mesh_destination
 from rostra.server.state.config_entry import ROUTING_KINDS, ChainEntries, find_entry
@@ -41,9 +41,15 @@ from rostra.server.state.imported import (
 from rostra.server.state.outdated_nodes import is_outdated, mesh_instances_on
 from rostra.server.state.protocols import Query
 from rostra.server.state.resource import Pair
+from rostra.server.state.tables import Tables
+from rostra.server.state.transaction import View
 from rostra.wire.errors import RostraError
 from rostra.wire.frames import pack
 
+T = TypeVar("T")
+
+#: Handles the invalidation of a row key.
+_Handler = Callable[[Tables, Any], None]
 #: New data by place. None deletes the row.
 Changes = dict[Place, bytes | None]
 
@@ -104,13 +110,14 @@ class ExportFeed:
         self._dirty_wants: set[str] = set()
         self._dirty_rows: dict[Pair, set[Pair] | None] = {}
         self._dirty_states: set[str] = set()
-        self._postponed: dict[tuple[Callable[[Any], None], object], None] = {}  # see `_when_readable`
+        self._invalidated: dict[tuple[_Handler, object], None] = {}
         self._changes: Changes = {}
         self._error: RostraError | None = None  # set once a change may have been missed
         self._listeners = [
-            _Listener(node, partial(self._when_readable, changed), self._fail)
-            for changed in (self._exports_changed, self._instance_changed, self._entry_changed, self._member_changed)
+            _Listener(node, partial(self._note_invalidation, changed), self._fail)
+            for changed in (self._instance_changed, self._entry_changed, self._member_changed)
         ]
+        self._listeners.append(_Listener(node, self._exports_changed, self._fail))
 
     @property
     def withheld(self) -> int:
@@ -118,13 +125,13 @@ class ExportFeed:
         return len(self._left_out) + len(self._incomplete)
 
     async def start(self) -> None:
-        exports, instances, entries, members = self._listeners
+        instances, entries, members, exports = self._listeners
         members.listen(["table:cluster"])
         exports.listen([WATCH_KEY])
         instances.listen(["table:services"])
         entries.listen(f"table:{kind}" for kind in ROUTING_KINDS)
-        await self._node.watches.until_fully_applied()
-        async for part in in_slices(list(self.tables.services.rows.values())):
+        services = await self._step(lambda tables: list(tables.services.rows.values()))
+        async for part in in_slices(services):
             self._gateway_names.update(row.name.lower() for row in part if row.kind == MESH_GATEWAY)
         self._add_topic((GATEWAYS, ""), "")
 
@@ -150,35 +157,37 @@ class ExportFeed:
         """Return the rows that have changed since the previous call. The first call returns all rows."""
         if self._error is not None:
             raise self._error
-        await self._node.watches.until_fully_applied()
-        postponed, self._postponed = self._postponed, {}
-        async for calls in in_slices(postponed):
-            await self._node.watches.until_fully_applied()
-            for changed, row_key in calls:
-                changed(row_key)
+        await self._evaluate()
+        while self._is_selection_dirty:  # an export may have been withdrawn since its rows were read
+            await self._evaluate()
+        changes, self._changes = self._changes, {}
+        return changes
+
+    async def _evaluate(self) -> None:
+        invalidated, self._invalidated = self._invalidated, {}
+        await self._for_each(invalidated, self._handle_invalidation)
         if self._is_selection_dirty:
-            await self._select()
+            await self._step(self._select)
         names = self._dirty_services | self._dirty_wants
         self._dirty_services = set()
         self._dirty_wants = set()
         for name in sorted(names, key=lambda name: (name not in self._needs, name)):  # removals make room first
-            await self._pause()
-            self._plan(name)
+            await self._step(partial(self._plan, name))
         dirty, self._dirty_rows = self._dirty_rows, {}
         for key, row_keys in dirty.items():
             if key in self._topics:
                 await self._refresh(key, row_keys)
         names, self._dirty_states = self._dirty_states, set()
-        async for part in in_slices(names):
-            await self._node.watches.until_fully_applied()
-            for name in part:
-                self._put_state(name)
-        changes, self._changes = self._changes, {}
-        return changes
+        await self._for_each(names, self._put_state)
 
-    async def _pause(self) -> None:
-        await asyncio.sleep(0)
-        await self._node.watches.until_fully_applied()
+    async def _step(self, step: Callable[[Tables], T]) -> T:
+        await next_slice()
+        return await self._node.read(step, once=True)
+
+    async def _for_each(self, items: Iterable[T], handle: Callable[[T, Tables], None]) -> None:
+        async for part in in_slices(items):
+            for item in part:
+                await self._node.read(partial(handle, item), once=True)
 
     # -- what commands have touched -----------------------------------------------------------------------------
 
@@ -186,38 +195,39 @@ class ExportFeed:
         self._error = error
         self.wake.set()
 
-    def _when_readable(self, changed: Callable[[Any], None], key: object) -> None:
-        """Call `changed(key)`, or leave that to `take` while a large command hides its changes."""
-        if self._node.store.is_partly_applied:
-            self._postponed[changed, key] = None
-            self.wake.set()
-        else:
-            changed(key)
+    def _note_invalidation(self, handler: _Handler, key: object) -> None:
+        """Leave an invalidation to `take`, because its change may not be visible yet."""
+        self._invalidated[handler, key] = None
+        self.wake.set()
+
+    def _handle_invalidation(self, invalidation: tuple[_Handler, object], tables: Tables) -> None:
+        handler, key = invalidation
+        handler(tables, key)
 
     def _exports_changed(self, key: object) -> None:
         self._is_selection_dirty = True
         self.wake.set()
 
-    def _entry_changed(self, key: Pair) -> None:
+    def _entry_changed(self, tables: Tables, key: Pair) -> None:
         if self._exported.is_all:
             self._touch_service(key[1])
 
-    def _instance_changed(self, key: Pair) -> None:
-        row = self.tables.services.get(key)
+    def _instance_changed(self, tables: Tables, key: Pair) -> None:
+        row = tables.services.get(key)
         if row is None:
             self._has_freed_room |= bool(self._left_out)  # a service that was left out may be gone
             return
         if row.kind == MESH_GATEWAY and row.name.lower() not in self._gateway_names:
-            self._gateway_names = {name for name in self._gateway_names if name in self.tables.instances_of}
+            self._gateway_names = {name for name in self._gateway_names if name in tables.instances_of}
             self._gateway_names.add(row.name.lower())
             self._touch_rows((GATEWAYS, ""), None)
         name = (mesh_destination(row) if row.kind else row.name).lower()
         if self._exported.is_all and name and name not in self._needs:
             self._touch_service(name)
 
-    def _member_changed(self, name: str | None) -> None:
+    def _member_changed(self, tables: Tables, name: str | None) -> None:
         """Evaluate a node's instances in the mesh again, because its agent may run another version now."""
-        for row in mesh_instances_on(self.tables, name or ""):
+        for row in mesh_instances_on(tables, name or ""):
             destination = mesh_destination(row).lower()  # a terminating gateway has none, and may serve any service
             for key in [(CONNECT, destination)] if destination else self._topics:
                 if key[0] == CONNECT and key in self._topics:
@@ -238,9 +248,7 @@ class ExportFeed:
 
     # -- which services and topics ------------------------------------------------------------------------------
 
-    async def _select(self) -> None:
-        await self._pause()
-        tables = self.tables
+    def _select(self, tables: Tables) -> None:
         before = self._exported
         self._is_selection_dirty = False
         self._exported = exported_to(tables, self._site)
@@ -249,8 +257,7 @@ class ExportFeed:
             routed = (name for kind in ROUTING_KINDS for _, name in tables.entries_of_kind.get(kind, ()))
             self._dirty_services.update(self._needs, self._left_out, tables.instances_of, tables.meshed_for, routed)
 
-    def _is_exported(self, name: str) -> bool:
-        tables = self.tables
+    def _is_exported(self, name: str, tables: Tables) -> bool:
         if name == NEVER_EXPORTED or len(name) > NAME_CHARS_MAX:
             return False
         if name in self._exported.names or not self._exported.is_all:
@@ -261,9 +268,9 @@ class ExportFeed:
             or any(not tables.services.rows[key].kind for key in tables.instances_of.get(name, ()))
         )
 
-    def _plan(self, name: str) -> None:
+    def _plan(self, name: str, tables: Tables) -> None:
         """Add and remove the topics of one service."""
-        is_exported = self._is_exported(name)
+        is_exported = self._is_exported(name, tables)
         needs = set[Pair]()
         is_listed = is_exported or name in self.wanted
         self._left_out.discard(name)
@@ -272,7 +279,7 @@ class ExportFeed:
             return
         if is_exported:
             needs = {(CHAIN, name), (SERVICE, name), (CONNECT, name)}
-            needs.update((CONNECT, target) for target in local_targets(self.tables, name))
+            needs.update((CONNECT, target) for target in local_targets(tables, name))
         elif is_listed and name != NEVER_EXPORTED:
             needs = {(CONNECT, name)}
         before = self._needs.pop(name, set())
@@ -312,43 +319,48 @@ class ExportFeed:
 
     async def _refresh(self, key: Pair, row_keys: Collection[Any] | None) -> None:
         """Evaluate some rows of a topic, or all of them."""
-        await self._pause()
         part, name = key
         topic = self._topics[key]
-        view = self._node.store.view()
         queries = self._queries(part, name)
         current = None
-        if row_keys is None:
-            current = dict.fromkeys(row_key for query in queries for row_key in query.keys(view))
-            if part == CHAIN:
-                current = dict.fromkeys(one for one in self._local_chain(name) if one in current)
+
+        def list_and_listen(tables: Tables) -> dict[Any, None]:
+            view = View(tables)
+            found = dict.fromkeys(row_key for query in queries for row_key in query.keys(view))
             topic.listener.listen(view.watch_keys)
             topic.listener.broad_keys = view.broad_keys
+            if part == CHAIN:
+                return dict.fromkeys(one for one in self._local_chain(name, tables) if one in found)
+            return found
+
+        def put(row_key: Pair, tables: Tables) -> None:
+            rows = (query.row(View(tables), row_key) for query in queries if current is None or row_key in current)
+            self._put(key, row_key, self._encoded(part, next(filter(None, rows), None)))
+
+        await next_slice()
+        if row_keys is None:
+            current = await self._step(list_and_listen)
             row_keys = dict.fromkeys((*topic.sent, *topic.withheld)) | current
         had_rows = bool(topic.sent or topic.withheld)
-        async for some in in_slices(row_keys):
-            await self._node.watches.until_fully_applied()
-            for row_key in some:
-                rows = (query.row(view, row_key) for query in queries if current is None or row_key in current)
-                self._put(key, row_key, self._encoded(part, next(filter(None, rows), None)))
+        await self._for_each(row_keys, put)
         if bool(topic.withheld) != (key in self._short_topics):
             self._short_topics ^= {key}
             self._dirty_states |= topic.users
         if had_rows and not (topic.sent or topic.withheld) and part != GATEWAYS and self._exported.is_all:
             self._touch_service(name)  # the service may be gone
 
-    def _local_chain(self, name: str) -> list[EntryKey]:
+    def _local_chain(self, name: str, tables: Tables) -> list[EntryKey]:
         """Return the keys of a chain's entries, without those of services that it reaches only at other sites."""
         datacenter = self._node.datacenter
 
         def find(key: EntryKey) -> Json | None:
-            entry = find_entry(self.tables, key)
+            entry = find_entry(tables, key)
             return entry and local_entry(entry, datacenter)
 
         return entries_read(name, find, datacenter)
 
     def _encoded(self, part: str, row: Any) -> bytes | None:
-        if row is None or (part == CONNECT and is_outdated(self.tables.members.get(row[0].name))):
+        if row is None or (part == CONNECT and is_outdated(self._node.tables.members.get(row[0].name))):
             return None
         return entry_data(row.entry, self._node.datacenter) if part == CHAIN else instance_data(part, row)
 
@@ -376,7 +388,7 @@ class ExportFeed:
         room_bytes = min(ROW_BYTES_MAX, self._quota.size_bytes - self._size_bytes)
         return self._rows < self._quota.rows and len(data) <= room_bytes and max(map(len, row_key)) <= NAME_CHARS_MAX
 
-    def _put_state(self, name: str) -> None:
+    def _put_state(self, name: str, tables: Tables) -> None:
         needs = self._needs.get(name)
         place = (STATE, name, *STATE_KEY)
         self._incomplete.discard(name)
@@ -389,8 +401,8 @@ class ExportFeed:
         if needs & self._short_topics:
             state = OVER_QUOTA
             self._incomplete.add(name)
-        instances = self.tables.instances_of.get(name)
-        spelled = self.tables.services.rows[instances[0]].name if instances else name
+        instances = tables.instances_of.get(name)
+        spelled = tables.services.rows[instances[0]].name if instances else name
         data = pack((spelled, state, (SERVICE, name) in needs))
         if self._states.get(name) != data:
             self._changes[place] = self._states[name] = data

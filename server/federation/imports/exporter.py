@@ -13,6 +13,7 @@ from contextlib import closing
 from typing import Any
 
 from rostra.runtime.log import RateLimited, get
+from rostra.runtime.slices import in_slices
 from rostra.runtime.tasks import on_failure, wait_at_most
 from rostra.server.federation.imports.export_feed import Changes, ExportFeed
 from rostra.server.federation.imports.protocol import (
@@ -28,7 +29,6 @@ from rostra.server.federation.imports.protocol import (
     messages_of,
 )
 from rostra.server.federation.row_streams import Messages, in_chunks, send_batch
-from rostra.server.leader.slices import in_slices
 from rostra.server.node.forwarding import Spawn
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.outcomes import settle
@@ -106,6 +106,7 @@ class Exporter:
         try:
             while not (await asyncio.wait([taking], timeout=HEARTBEAT_S))[0]:
                 await stream.send_bytes(pack(("rows", ())))
+            self._link(stream.served.peer.link)
             return taking.result()
         finally:
             taking.cancel()

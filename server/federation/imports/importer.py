@@ -120,7 +120,7 @@ class LinkImporter:
                 stream_id = str(uuid.uuid4())
                 await self._write(ClaimImports(site, stream_id))
                 self._stream_id = stream_id
-            receiver = Receiver(site, stream, node.tables, self._quota, node.watches.until_fully_applied)
+            receiver = Receiver(site, stream, node, self._quota)
             sending = on_failure(self._spawn(self._send(receiver)), stream.close)
             try:
                 while True:

@@ -26,13 +26,12 @@ from rostra.server.rpc.outcomes import settle
 from rostra.server.state.effects import (
     Effects,
     LinkChanged,
-    SnapshotAdopted,
-    StateReplaced,
     WantedImportsChanged,
-    has_any,
+    may_include,
 )
 from rostra.server.state.imported import PurgeImports
 from rostra.server.state.link import ACCEPTED
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.tables import Tables
 from rostra.wire.errors import Denied, NoLeader, RostraError
 from rostra.wire.rpc import ByteStream, Served
@@ -41,13 +40,13 @@ log = get("imports")
 
 #: While there are links, a server checks this often whether it has become the leader.
 LEADER_CHECK_S = 0.2
-_EFFECTS = frozenset((LinkChanged, SnapshotAdopted, StateReplaced))
+_EFFECTS = frozenset({LinkChanged})
 
 
 class _Running(NamedTuple):
     importer: LinkImporter
     task: asyncio.Task[object]
-    tables: Tables
+    tables: Lookups
     link_index: int  # the `create_index` of the link
 
 
@@ -80,11 +79,10 @@ class Imports:
             else:
                 self.wants.forget_times()
                 self._note_current()
-            await node.watches.until_fully_applied()
-            has_work = node.tables.links.rows or node.tables.imported_of
+            has_work = node.tables.links.rows or node.tables.imported.rows
             await wait_at_most(LEADER_CHECK_S if has_work else None, self._changed.wait())
 
-    def samples(self) -> Iterator[Sample]:
+    def samples(self, tables: Tables) -> Iterator[Sample]:
         node = self._node
         for site, status in node.tables.import_status.rows.items():
             is_stale = not status.is_current and status.confirmed_ms
@@ -93,7 +91,7 @@ class Imports:
             yield Sample("imports.age_seconds", age_s, site)
             yield Sample("imports.withheld", status.withheld, site)
             for what in ("services", "rows", "bytes"):
-                yield Sample(f"imports.{what}", node.tables.import_usage[site, what], site)
+                yield Sample(f"imports.{what}", tables.import_usage[site, what], site)
 
     def relay(self, served: Served, request_id: int, site: str, arguments: Sequence[Any]) -> None:
         """Relay the stream of a leader that has no connection of its own to the exporter."""
@@ -110,11 +108,11 @@ class Imports:
         near.on_cancel = self._spawn(settle(near.end, near.fail, work)).cancel
 
     def _on_effects(self, effects: Effects) -> None:
-        if has_any(effects, _EFFECTS):
+        if may_include(effects, _EFFECTS):
             self._changed.set()
-        for effect in effects:
-            if isinstance(effect, WantedImportsChanged) and effect.site in self._running:
-                self._running[effect.site].importer.wants_changed.set()
+        if may_include(effects, {WantedImportsChanged}):
+            for running in self._running.values():
+                running.importer.wants_changed.set()
 
     def _note_current(self) -> None:
         """Note which imports are current, at a server that does not lead: the leader would record any that are not."""
@@ -160,7 +158,7 @@ class Imports:
     async def _purge(self) -> None:
         """Delete the rows of removed links, until the links change."""
         node = self._node
-        while sites := node.tables.imported_of.keys() - node.tables.import_status.rows.keys():
+        while sites := await node.read(lambda tables: tables.imported_of.keys() - tables.import_status.rows.keys()):
             await node.own_write(PurgeImports(min(sites)), hold_s=2)
             if self._changed.is_set():
                 return

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Iterable
+from functools import partial
 from typing import NamedTuple
 
-from rostra.runtime.tasks import Work
+from rostra.runtime.slices import in_slices, next_slice
 from rostra.server.federation.imports.protocol import (
     CHUNK_ROWS,
     NAME_CHARS_MAX,
@@ -18,7 +19,7 @@ from rostra.server.federation.imports.protocol import (
     messages_of,
 )
 from rostra.server.federation.imports.validation import Received, validated
-from rostra.server.leader.slices import in_slices
+from rostra.server.node.server_node import ServerNode
 from rostra.server.state.imported import STATE, Place
 from rostra.server.state.tables import Tables
 from rostra.wire.errors import BadRequest, TooLarge
@@ -45,11 +46,10 @@ class Batch(NamedTuple):
 class Receiver:
     """Reads one stream. Raises BadRequest for malformed messages, TooLarge beyond the quota, and else RostraError."""
 
-    def __init__(self, site: str, stream: ByteStream, tables: Tables, quota: Quota, until_readable: Work) -> None:
-        self._until_readable = until_readable
+    def __init__(self, site: str, stream: ByteStream, node: ServerNode, quota: Quota) -> None:
         self._site = site
         self._stream = stream
-        self._tables = tables
+        self._node = node
         self._quota = quota
         self._messages = messages_of(site, stream.next)
         self._offered: dict[int, Place] = {}  # the stored rows by digest, until the first batch is complete
@@ -59,22 +59,20 @@ class Receiver:
 
     async def open(self) -> None:
         """Tell the exporter which rows are stored and which services are wanted."""
-        tables = self._tables
-        await self._until_readable()
-        for topic in list(tables.imported_of.get(self._site, ())):
-            await self._until_readable()
-            async for keys in in_slices(list(tables.imported_in.get(topic, ()))):
+        tables = self._node.tables
+        for topic in await self._node.read(lambda tables: list(tables.imported_of.get(self._site, ()))):
+            async for keys in in_slices(await self._node.read(partial(_keys_of, topic))):
                 for row in filter(None, (tables.imported.get((*topic, *key)) for key in keys)):
                     self._offered[row.digest] = row[1:5]
-            await asyncio.sleep(0)
+            await next_slice()
         await self._send(digest_messages("have", list(self._offered)))
         await self.send_wants()
         await self._send([pack(("start",))])
 
     async def send_wants(self) -> None:
         """Tell the exporter how the wanted services have changed since the previous call."""
-        await self._until_readable()
-        before, self._wanted = self._wanted, set(self._tables.wanted_of.get(self._site, ()))
+        before = self._wanted
+        self._wanted = await self._node.read(lambda tables: set(tables.wanted_of.get(self._site, ())))
         added = sorted(self._wanted - before)
         removed = sorted(before - self._wanted)
         step = _NAMES_AT_ONCE
@@ -112,11 +110,10 @@ class Receiver:
     async def _differences(self, rows: Iterable[Received]) -> list[Received]:
         """Return the rows that differ from the stored ones. Raises TooLarge if storing them would exceed the quota."""
         site = self._site
-        tables = self._tables
+        tables = self._node.tables
         changed: list[Received] = []
         deleted: list[Received] = []
-        await self._until_readable()
-        usage = Counter({what: tables.import_usage[site, what] for what in ("services", "rows", "bytes")})
+        usage = await self._node.read(partial(_usage_of, site))
         async for part in in_slices(rows):
             for row in part:
                 self.invalid.pop(row.place, None)
@@ -135,3 +132,11 @@ class Receiver:
 
     def _over_quota(self) -> TooLarge:
         return TooLarge(f"it sent more than the quota of a link, which is {self._quota}")
+
+
+def _keys_of(topic: tuple[str, str, str], tables: Tables) -> list[tuple[str, str]]:
+    return list(tables.imported_in.get(topic, ()))
+
+
+def _usage_of(site: str, tables: Tables) -> Counter[str]:
+    return Counter({what: tables.import_usage[site, what] for what in ("services", "rows", "bytes")})

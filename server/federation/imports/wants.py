@@ -16,8 +16,8 @@ from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import Arguments, handle, method_table, text_in
 from rostra.server.state.imported import WANTED_MAX, WantImports
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.resource import Pair
-from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Conflict
 from rostra.wire.methods.imports import IMPORTS_WANT, WANT_EXPIRES_S, WANT_SERVICES_MAX, ImportsWanted
@@ -46,8 +46,10 @@ class Wants:
         if now - self._swept_at < SWEEP_EVERY_S:
             return
         self._swept_at = now
-        self._asked_at = {key: self._asked_at.get(key, now) for key in node.tables.wanted_imports.rows}
-        for site, names in list(node.tables.wanted_of.items()):
+        wanted = await node.read(lambda tables: {site: list(names) for site, names in tables.wanted_of.items()})
+        keys = ((site, name) for site, names in wanted.items() for name in names)
+        self._asked_at = {key: self._asked_at.get(key, now) for key in keys}
+        for site, names in wanted.items():
             expired = [name for name in names if now - self._asked_at.get((site, name), now) > WANT_EXPIRES_S]
             if expired:
                 await node.own_write(WantImports(site, removed=tuple(expired[:WANT_SERVICES_MAX])), hold_s=2)
@@ -58,7 +60,8 @@ class Wants:
 
     async def _record(self, site: str, services: Sequence[str]) -> None:
         node = self._node
-        tables = self._node.tables
+        room = WANTED_MAX - await node.read(lambda tables: len(tables.wanted_of.get(site, ())))
+        tables = node.tables
         link = tables.links.get(site)
         names = {name.lower() for name in services}
         if link is not None and link.is_peer:
@@ -66,7 +69,6 @@ class Wants:
         if link is None or not link.is_datacenter:
             raise Conflict(f"{site} is not a federated datacenter: see `rostra link list`")
         added = sorted(name for name in names if (site, name) not in tables.wanted_imports.rows)
-        room = WANTED_MAX - len(tables.wanted_of.get(site, ()))
         self._asked_at |= {(site, name): node.clock() for name in names.difference(added[room:])}
         if added[:room]:
             await node.own_write(WantImports(site, tuple(added[:room])), hold_s=2)
@@ -74,7 +76,7 @@ class Wants:
             raise Conflict(f"proxies may call at most {WANTED_MAX} services of {site}; remove unused upstreams")
 
 
-def _may_want(can: Authorizer, tables: Tables, args: Arguments) -> bool:
+def _may_want(can: Authorizer, tables: Lookups, args: Arguments) -> bool:
     return all(map(can.service_read, _services_in(args)))
 
 

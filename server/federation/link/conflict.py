@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from rostra.server.state.link import LinkRow
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.primary import PrimaryRow
-from rostra.server.state.tables import Tables
 
 
 class _Claim(NamedTuple):
@@ -26,7 +26,7 @@ class _Claim(NamedTuple):
         return self.primary == self.site
 
 
-def primary_conflict(tables: Tables, link: LinkRow) -> str:
+def primary_conflict(tables: Lookups, link: LinkRow) -> str:
     """Return why this site and the other end of `link` must refuse each other, and what to do, or "" if they agree."""
     cluster = tables.cluster.get("")
     if cluster is None or link.is_peer:

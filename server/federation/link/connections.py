@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -36,10 +36,8 @@ from rostra.server.state.effects import (
     LinkChanged,
     LinkIdentityChanged,
     PrimaryChanged,
-    SnapshotAdopted,
-    StateReplaced,
     TrustChanged,
-    has_any,
+    may_include,
 )
 from rostra.server.state.link import ACCEPTED, CONFLICT, PENDING, WAITING, LinkRow
 from rostra.server.state.link_admission import REMOVED
@@ -57,7 +55,7 @@ CHECK_S = 0.5
 VIEW_WAIT_S = 5.0
 #: The pause after such a request has failed.
 VIEW_RETRY_S = 0.1
-_EFFECTS = frozenset((LinkChanged, LinkIdentityChanged, PrimaryChanged, TrustChanged, SnapshotAdopted, StateReplaced))
+_EFFECTS = frozenset((LinkChanged, LinkIdentityChanged, PrimaryChanged, TrustChanged))
 
 
 class LinkConnections:
@@ -149,7 +147,6 @@ class LinkConnections:
     async def card(self) -> SiteCard:
         """Return this site's card, and create the link CA on first use. Raises RostraError."""
         await self._site.create()
-        await self._node.watches.until_fully_applied()
         return self._site.card()
 
     def uses_only_gateways(self, *, is_peer: bool) -> bool:
@@ -190,7 +187,7 @@ class LinkConnections:
     # -- following the state ------------------------------------------------------------------------------------
 
     def _on_effects(self, effects: Effects) -> None:
-        if self._site.has_ca and has_any(effects, _EFFECTS):
+        if self._site.has_ca and may_include(effects, _EFFECTS):
             self._state_changed.set()
             self._record_due.set()
 
@@ -214,7 +211,7 @@ class LinkConnections:
             self._follow_rows({})
             self._follow_servers(set())
 
-    def _follow_rows(self, rows: dict[str, LinkRow]) -> None:
+    def _follow_rows(self, rows: Mapping[str, LinkRow]) -> None:
         for name, link in list(self._links.items()):
             row = rows.get(name)
             if row is not None and row.state in ACCEPTED and row.create_index == link.row.create_index:

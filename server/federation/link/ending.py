@@ -7,7 +7,7 @@ from rostra.server.node.server_node import ServerNode
 from rostra.server.state.link import TERMINATED, LinkRow, SetLink
 from rostra.server.state.link_admission import REMOVED
 from rostra.server.state.link_withdrawal import WITHDRAWAL_LEVEL, TerminateLink, WithdrawLink, sponsored_by
-from rostra.server.state.tables import Tables
+from rostra.server.state.lookups import Lookups
 
 log = get("link")
 
@@ -16,7 +16,7 @@ WITHDRAWN = "withdrawn"
 UNKNOWN = "unknown"
 
 
-def ending_of(tables: Tables, cluster_id: str) -> str:
+def ending_of(tables: Lookups, cluster_id: str) -> str:
     """Return why this site has no link to a cluster."""
     ended = tables.ended_links.get(cluster_id)
     if ended is None:

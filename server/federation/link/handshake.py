@@ -24,7 +24,6 @@ from rostra.server.federation.link.site_card import level_problem, link_level
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer, text_in
 from rostra.server.rpc.endpoint import HELLO_BYTES_MAX, Serve
-from rostra.server.state.isolation import PartlyApplied
 from rostra.server.state.link import ACCEPTED, PENDING, TERMINATED, WAITING, LinkRow
 from rostra.server.state.link_admission import REMOVED
 from rostra.wire.address import host_port
@@ -160,10 +159,8 @@ class LinkHandshakes:
         return self._site.has_ca
 
     def is_gateway(self, address: str) -> bool:
-        try:
-            return is_gateway_host(self._node.tables, address)
-        except PartlyApplied:  # the other site dials again
-            return False
+        """Return False also while the catalog cannot be searched. The other site then dials again."""
+        return bool(self._node.store.try_read(lambda tables: is_gateway_host(tables, address)))
 
     def select(self, client_hello: bytes) -> tuple[ssl.SSLContext, Serve] | None:
         if not self._site.has_ca or not (name := server_name_in(client_hello)):

@@ -8,6 +8,7 @@ from itertools import islice
 from rostra.server.federation.link.site_card import GATEWAYS_MAX, is_host
 from rostra.server.state.catalog import MESH_GATEWAY
 from rostra.server.state.config_entry import find_entry
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.rows import NodeRow, ServiceRow
 from rostra.server.state.transaction import Tables
 from rostra.wire.link_routing import dials_out
@@ -30,7 +31,7 @@ def is_gateway_host(tables: Tables, address: str) -> bool:
     return any(address in (node.address, service.address) for node, service in _gateways(tables))
 
 
-def peers_through_gateways(tables: Tables) -> bool:
+def peers_through_gateways(tables: Lookups) -> bool:
     """Return `Peering.PeerThroughMeshGateways` of the `mesh` entry."""
     entry = find_entry(tables, ("mesh", "mesh")) or {}
     return bool((entry.get("Peering") or {}).get("PeerThroughMeshGateways"))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ssl
-from contextlib import suppress
 
 from rostra.runtime.log import get
 from rostra.runtime.tls.link_ca import create_link_ca, issue_link_certificate, link_context
@@ -11,7 +10,6 @@ from rostra.server.federation.link.own_gateways import gateway_addresses
 from rostra.server.federation.link.site_card import SiteCard, link_level
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.cluster_ca import hash_of, trust_of
-from rostra.server.state.isolation import PartlyApplied
 from rostra.server.state.link import LINKS_MAX, LinkServer
 from rostra.server.state.link_identity import LINK_CA_KEY, SetLinkCa, SetWanAddress
 from rostra.server.state.primary import PrimaryRow
@@ -39,8 +37,9 @@ class OwnSite:
         tables = self._node.tables
         cluster = tables.cluster.rows[""]
         primary = tables.primary.get("") or PrimaryRow("")
-        with suppress(PartlyApplied):  # heartbeats cannot wait, and repeat the previous addresses
-            self._gateways = gateway_addresses(tables)
+        gateways = self._node.store.try_read(gateway_addresses)
+        if gateways is not None:  # heartbeats cannot wait, and otherwise repeat the previous addresses
+            self._gateways = gateways
         return {
             "cluster_id": cluster.cluster_id,
             "datacenter": cluster.datacenter,
@@ -112,4 +111,4 @@ class OwnSite:
         return self._node.tables.link_ca.rows[""].cluster_ca != self._cluster_ca()
 
     def _is_address_outdated(self) -> bool:
-        return self._node.tables.wan_addresses.get(self._node.name, "") != self._wan_address
+        return self._node.tables.wan_addresses.rows.get(self._node.name, "") != self._wan_address

@@ -7,12 +7,12 @@ from contextlib import suppress
 from dataclasses import replace
 
 from rostra.runtime.log import get
+from rostra.runtime.slices import in_slices
 from rostra.server.federation.link.connections import LinkConnections
 from rostra.server.federation.primary.succession import Succession
 from rostra.server.federation.replication.comparison import Difference
 from rostra.server.federation.replication.other_copy import OtherCopy, OwnCopy
 from rostra.server.federation.replication.parts import Replication
-from rostra.server.leader.slices import in_slices
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.server_pool import Peers
 from rostra.server.rpc.arguments import Peer
@@ -22,7 +22,6 @@ from rostra.server.state.lineage import AcceptPosition, stored_lineage
 from rostra.server.state.link import ACCEPTED
 from rostra.server.state.primary import followed, followers, has_reached_primary
 from rostra.server.state.promotion import ChangePrimary
-from rostra.server.state.transaction import watch_key_index
 from rostra.server.state.workload_tokens import LocalizeTokens, is_workload_token
 from rostra.wire.bounds import DATACENTER_CHARS_MAX
 from rostra.wire.caller import ANONYMOUS, Caller
@@ -143,7 +142,7 @@ class Follows:
         # A site that has never had a token or an intention has revoked nothing.
         is_bootstrapped = any(state.bootstrapped for state in tables.acl.rows.values())
         has_had_tokens = is_bootstrapped or bool(tables.accessors or tables.hash_keys.rows)
-        return has_had_tokens or watch_key_index(tables, "table:intentions") > 1
+        return has_had_tokens or tables.table_index("table:intentions") > 1
 
     async def _accept(self, other: OtherCopy) -> None:
         position = other.batch.lineage.position
@@ -157,7 +156,7 @@ class Follows:
         await node.barrier("default")
         if stored_lineage(node.tables).accepted is None:  # replication has begun
             return False
-        return (await OwnCopy.of(node.tables, node.store.index)).buckets.digest() != other.own.buckets.digest()
+        return (await OwnCopy.of(node)).buckets.digest() != other.own.buckets.digest()
 
     async def _accept_late_writes(self, name: str, *, force: bool) -> OtherCopy:
         other = await self._compare(name)

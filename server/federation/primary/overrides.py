@@ -17,7 +17,7 @@ from rostra.server.federation.replication.follower import Follower
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import checked_by_handler, handle, method_table
-from rostra.server.state.effects import Effects, PermissionsChanged, SnapshotAdopted, StateReplaced, has_any
+from rostra.server.state.effects import Effects, PermissionsChanged, may_include
 from rostra.server.state.link import ACCEPTED
 from rostra.server.state.local_override import (
     INTENTION,
@@ -107,16 +107,16 @@ class Overrides:
             await asyncio.sleep(RETRY_S)
 
     def _on_effects(self, effects: Effects) -> None:
-        if self._node.tables.blocks.rows and has_any(effects, {PermissionsChanged, SnapshotAdopted, StateReplaced}):
+        if self._node.tables.blocks.rows and may_include(effects, {PermissionsChanged}):
             self._is_due.set()
 
     def _own(self, datacenter: str) -> list[Offer]:
         tables = self._node.tables
         if datacenter != followed(tables):
             return []
-        tokens = filter(None, map(tables.tokens.get, tables.blocks.order or ()))
+        tokens = filter(None, map(tables.tokens.get, sorted(tables.blocks.rows)))
         blocks = [(TOKEN, token.accessor) for token in tokens if not token.is_local and _is_accessor(token.accessor)]
-        return [*blocks, *((INTENTION, *pair) for pair in tables.denies.order or ())]
+        return [*blocks, *((INTENTION, *pair) for pair in sorted(tables.denies.rows))]
 
     def _card_arrived(self, datacenter: str, card: dict[str, Any]) -> None:
         links = self._node.tables.links.rows

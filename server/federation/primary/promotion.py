@@ -21,7 +21,7 @@ from rostra.server.node.authorizers import TokenAuthorizers
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer, index_in
 from rostra.server.rpc.method import handle, method_table, operator_and_acl_write, text_in
-from rostra.server.state.effects import Effects, HandoverChanged, SnapshotAdopted, has_any
+from rostra.server.state.effects import Effects, HandoverChanged, may_include
 from rostra.server.state.lineage import as_writer
 from rostra.server.state.link import REPLICATION, TERMINATED
 from rostra.server.state.primary import PrimaryRow
@@ -202,11 +202,12 @@ class Promotions:
 
     async def _own_position(self) -> Position:
         await self._node.barrier("default")
+        rows = await self._node.read(copy_rows)
         tables = self._node.tables
         own = tables.primary.get("") or PrimaryRow("")
         row = tables.replication.get("")
         index = row.primary_index if row is not None and row.primary == own else 0
-        digest = (await Buckets.of(copy_rows(tables), 1)).digests()
+        digest = (await Buckets.of(rows, 1)).digests()
         return {"primary": own.datacenter, "epoch": own.epoch, "index": index, "digest": digest}
 
     # -- at other sites -----------------------------------------------------------------------------------------
@@ -247,7 +248,7 @@ class Promotions:
                         log.warn("handover abandoned; this datacenter stays the primary", successor=row.successor)
 
     def _on_effects(self, effects: Effects) -> None:
-        if self._node.tables.handover.rows and has_any(effects, {HandoverChanged, SnapshotAdopted}):
+        if self._node.tables.handover.rows and may_include(effects, {HandoverChanged}):
             self._handover_changed.set()
 
     async def _switch(self, peer: Peer, args: Claim, caller: Caller | None) -> bool:

@@ -25,11 +25,11 @@ from rostra.server.federation.link.connections import LinkConnections
 from rostra.server.federation.replication.consent import has_newer_data
 from rostra.server.federation.replication.parts import Replication
 from rostra.server.node.server_node import ServerNode
-from rostra.server.state.effects import Effects, PrimaryChanged, SnapshotAdopted, has_any
+from rostra.server.state.effects import Effects, PrimaryChanged, may_include
 from rostra.server.state.link import ACCEPTED, ACTIVE, CONFLICT, GRANTS, LINKS_MAX, LinkRow
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.primary import PrimaryRow, has_reached_primary
 from rostra.server.state.promotion import ChangePrimary
-from rostra.server.state.tables import Tables
 from rostra.wire.errors import RostraError
 from rostra.wire.frames import pack
 
@@ -61,7 +61,7 @@ def proofs(keys: Iterable[str], claim: PrimaryRow, cluster_id: str, ca_pem: str)
     ]
 
 
-def is_proven(tables: Tables, link: LinkRow, card: Card, *, has_acls: bool) -> bool:
+def is_proven(tables: Lookups, link: LinkRow, card: Card, *, has_acls: bool) -> bool:
     """Return True if the card's site has shown that it belongs to this follower's federation."""
     if link.state not in ACCEPTED or not set(GRANTS) <= set(link.grants) or not link.ca_pems:
         return False
@@ -194,7 +194,7 @@ class Succession:
         return False
 
     def _on_effects(self, effects: Effects) -> None:
-        if self._node.tables.primary.rows and has_any(effects, {PrimaryChanged, SnapshotAdopted}):
+        if self._node.tables.primary.rows and may_include(effects, {PrimaryChanged}):
             self._is_due.set()
 
     def _own_proofs(self, datacenter: str) -> list[bytes]:

@@ -25,8 +25,10 @@ from rostra.server.node.watches import bytes_of
 from rostra.server.rpc.arguments import index_in
 from rostra.server.rpc.dispatch import SMALL_ANSWER_ROWS
 from rostra.server.state.acl import PERMISSIONS_KEY
+from rostra.server.state.evaluation import Evaluation
 from rostra.server.state.protocols import Query
-from rostra.server.state.transaction import watch_key_index
+from rostra.server.state.tables import Tables
+from rostra.server.state.transaction import View
 from rostra.wire.caller import Caller, read_caller
 from rostra.wire.codec import encode_value
 from rostra.wire.errors import MESH_DISABLED, BadRequest, Denied, NoLeader, RostraError, Timeout, TooLarge
@@ -96,25 +98,30 @@ class InboundReads:
         self, stream: ServedStream, query: Query[object], caller: Caller, mode: str, validator: object
     ) -> None:
         node = self._node
-        await node.barrier(mode)
+        await node.barrier(mode, is_of_query=True)
         await node.until_compiled(caller)
-        await node.watches.until_fully_applied()
+        await node.read(partial(self._respond, stream, query, caller, validator))
+
+    def _respond(
+        self, stream: ServedStream, query: Query[object], caller: Caller, validator: object, tables: Tables
+    ) -> None:
+        node = self._node
         can = node.check_query(query, caller)
-        evaluation = node.store.evaluate(query, can)
-        edition = evaluation.index, watch_key_index(node.tables, PERMISSIONS_KEY), *encode_value(query), caller.token
+        evaluation = Evaluation(query, View(tables), can)
+        edition = evaluation.index, tables.table_index(PERMISSIONS_KEY), *encode_value(query), caller.token
         status = Status(blake2b(pack(edition), digest_size=VALIDATOR_BYTES, key=self._salt).digest(), *node.contact())
         if validator == status.validator:
             stream.send(status.packed(UNCHANGED | END, evaluation.index), end=True)
             return
-        stream.send(status.packed(0, evaluation.index))
         rows = evaluation.rows_if_few(SMALL_ANSWER_ROWS)
+        stream.send(status.packed(0, evaluation.index))
         if rows is not None and sum(bytes_of(row) for _, row in rows) <= CHUNK_BYTES:
             flags = FULL | DONE | END | (HIDES if evaluation.hides else 0)
             stream.send(pack_rows(flags, evaluation.index, (), rows, ()), end=True)
             return
         # These rows may be newer than the validator. That is safe: it then never matches again.
         self._widen(stream)
-        node.watches.subscribe(query, stream, can, once=True)
+        node.watches.subscribe(query, stream, can, once=True, caller=caller)
 
     async def _watch(
         self, stream: ServedStream, query: Query[object], caller: Caller, min_index: int, offer: Offer | None
@@ -144,12 +151,10 @@ class InboundReads:
     async def _authorize(self, query: Query[object], caller: Caller) -> Authorizer:
         node = self._node
         await node.until_compiled(caller)
-        await node.watches.until_fully_applied()
         with suppress(Denied):
             return node.check_query(query, caller)
         with suppress(NoLeader):  # this server may be behind, and the token new
             await node.barrier("default")
-        await node.watches.until_fully_applied()
         return node.check_query(query, caller)
 
     def _widen(self, stream: ServedStream) -> None:

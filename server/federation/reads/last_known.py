@@ -16,7 +16,7 @@ from rostra.runtime.tasks import describe_os_error
 from rostra.server.federation.reads.last_known_files import ResultFiles
 from rostra.server.federation.reads.remote_query import LinkId, RemoteQuery, RemoteResult
 from rostra.server.node.server_node import ServerNode
-from rostra.server.state.effects import Effects, LinkChanged, SnapshotAdopted, StateReplaced, has_any
+from rostra.server.state.effects import Effects, LinkChanged, may_include
 from rostra.wire.errors import NoLeader, Timeout
 
 log = get("link.reads")
@@ -130,7 +130,7 @@ class LastKnown:
         return row is not None and row.is_datacenter and row.cluster_id == link[1]
 
     def _on_effects(self, effects: Effects) -> None:
-        if has_any(effects, {LinkChanged, SnapshotAdopted, StateReplaced}):
+        if may_include(effects, {LinkChanged}):
             self._has_new_links = True
             self._has_work.set()
 

@@ -204,6 +204,8 @@ class Mirror:
                 self._deliver(subscriber, was_started, chunks)
 
     def _deliver(self, subscriber: Subscriber, was_started: bool, chunks: list[bytes]) -> None:
+        if was_started and subscriber.caller.token and not self.check_token(subscriber):
+            return
         backlog = subscriber.backlog
         if not was_started:
             self._start(subscriber)

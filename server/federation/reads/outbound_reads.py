@@ -94,8 +94,8 @@ class OutboundReads:
             peer = stream.served.peer
             with closing(Progress(stream, lambda: peer.level >= EARLY_PROGRESS_LEVEL)):
                 result, status = await self._join(asked, mode, may_hand_off=peer.role != "server")
+            self._queries.check(caller, asked.is_known)  # this site may have blocked the token meanwhile
             if status.age_ms is not None:
-                await self._node.watches.until_fully_applied()
                 self._queries.check(caller, result.was_known)
                 status = self._aged(result, status.problem)
         if validator and validator == status.validator:

@@ -12,19 +12,19 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from rostra.runtime.slices import next_slice
 from rostra.runtime.tasks import on_failure, wait_at_most
 from rostra.server.federation.metrics import Sample
 from rostra.server.federation.reads.mirror import Mirror, MirrorContext, Subscriber
 from rostra.server.federation.reads.remote_query import LinkId, decode_query, serve_stream
 from rostra.server.node.watches import SLICE_SUBSCRIBERS
 from rostra.server.rpc.arguments import index_in
-from rostra.server.state.effects import Effects, PermissionsChanged, SnapshotAdopted, StateReplaced, has_any
+from rostra.server.state.effects import Effects, PermissionsChanged, may_include
 from rostra.server.state.protocols import Query
 from rostra.wire.caller import read_caller
 from rostra.wire.errors import NO_PATH, NoLeader, TooLarge
 from rostra.wire.reasons import Reason
 from rostra.wire.rpc import Served
-from rostra.wire.scheduler import get_scheduler
 
 #: The limit on the mirrors of one link at one server.
 WATCHES_MAX = 4096
@@ -88,7 +88,6 @@ class OutboundWatches:
                 await wait_at_most(REVIEW_S, self._routes_changed())
                 for link in list(self._mirrors):
                     await self._review(link)
-                await self._node.watches.until_fully_applied()
                 if had_dns_token != self._context.queries.dns_token.exists:  # a new token raises no effect
                     had_dns_token = not had_dns_token
                     self._start_check()
@@ -114,7 +113,7 @@ class OutboundWatches:
             if mirror.is_closed:
                 del mirrors[key]
             if at % SLICE_SUBSCRIBERS == 0:
-                await get_scheduler().wait_turn()
+                await next_slice()
         if not mirrors:
             del self._mirrors[link]
 
@@ -122,7 +121,7 @@ class OutboundWatches:
         return [mirror for mirrors in self._mirrors.values() for mirror in mirrors.values() if not mirror.is_closed]
 
     def _on_effects(self, effects: Effects) -> None:
-        if self._mirrors and has_any(effects, {PermissionsChanged, SnapshotAdopted, StateReplaced}):
+        if self._mirrors and may_include(effects, {PermissionsChanged}):
             self._start_check()
 
     def _start_check(self) -> None:
@@ -136,7 +135,6 @@ class OutboundWatches:
             self._needs_check = False
             subscriptions = [(mirror, one) for mirror in self._all() for one in mirror.subscribers if one.caller.token]
             for at, (mirror, subscriber) in enumerate(subscriptions, 1):
-                await self._node.watches.until_fully_applied()
                 mirror.check_token(subscriber)
                 if at % SLICE_SUBSCRIBERS == 0:
-                    await get_scheduler().wait_turn()
+                    await next_slice()

@@ -45,7 +45,6 @@ class SiteDnsToken:
     async def create(self, caller: Caller) -> None:
         """Create the token at a follower's primary if it is missing. A failure is only logged."""
         node = self._node
-        await node.watches.until_fully_applied()
         if self._authorizers is None or not node.tables.acl.rows or not has_reached_primary(node.tables) or self.exists:
             return
         accessor = str(uuid.uuid4())

@@ -14,6 +14,8 @@ from rostra.mesh.entries import INTENTIONS
 from rostra.server.federation.replication.protocol import Changes, Rows, copy_rows
 from rostra.server.state.acl import AclRow, HashKeyRow
 from rostra.server.state.config_entry import IntentionIndexRow
+from rostra.server.state.lookups import Lookups
+from rostra.server.state.primary import followed
 from rostra.server.state.replication import REPLICATED, is_replicated, table_of
 from rostra.server.state.resource import Pair
 from rostra.server.state.tables import Tables
@@ -23,25 +25,17 @@ from rostra.server.state.transaction import Key, watch_key_index
 class Feed:
     """The changes that one stream has not sent yet. `wake` is set when there are new ones."""
 
-    def __init__(self, tables: Tables) -> None:
+    def __init__(self, tables: Lookups) -> None:
         self.tables = tables
         self.wake = asyncio.Event()
         self._changes: Changes = {}
         self._destinations: set[str] = set()  # of the service-intentions entries that have a new index
 
-    def everything(self) -> Rows:
-        """Return all rows as a follower should have them."""
-        tables = self.tables
-        rows = copy_rows(self.tables)
-        rows["hash_keys"] |= {state.key: HashKeyRow(state.key) for state in tables.acl.rows.values()}
-        rows["intention_indexes"] = {name: self._intention_index(name) for name in tables.intentions_for}
-        return rows
-
-    def take(self) -> Changes:
+    def take(self, tables: Tables) -> Changes:
         """Return the changes since the previous call. Between two commands, they lead to a consistent state."""
         changes, self._changes = self._changes, {}
         for name in self._destinations:
-            changes["intention_indexes", name] = self._intention_index(name)
+            changes["intention_indexes", name] = _intention_index(tables, name)
         self._destinations.clear()
         return changes
 
@@ -55,17 +49,12 @@ class Feed:
         self._destinations.add(destination)
         self.wake.set()
 
-    def _intention_index(self, destination: str) -> IntentionIndexRow | None:
-        if destination not in self.tables.intentions_for:
-            return None
-        return IntentionIndexRow(destination, watch_key_index(self.tables, f"intention:{destination}"))
-
 
 class Feeds:
     """The open feeds of one state. A restore replaces the state, and so needs a new object."""
 
     def __init__(self, tables: Tables) -> None:
-        self.tables = tables
+        self.tables: Lookups = tables
         self.open: set[Feed] = set()
         tables.acl.observe(self._acl_changed)
         tables.denies.observe(self._deny_changed)
@@ -85,3 +74,19 @@ class Feeds:
         if self.open and is_replicated(name, key, old if new is None else new):
             for feed in self.open:
                 feed.note(name, key, new)
+
+
+def everything(tables: Tables) -> Rows:
+    """Return all rows as a follower should have them."""
+    rows = copy_rows(tables)
+    if followed(tables):
+        return rows | {"hash_keys": {}}  # only a primary hands out keys
+    rows["hash_keys"] |= {state.key: HashKeyRow(state.key) for state in tables.acl.rows.values()}
+    rows["intention_indexes"] = {name: _intention_index(tables, name) for name in tables.intentions_for}
+    return rows
+
+
+def _intention_index(tables: Tables, destination: str) -> IntentionIndexRow | None:
+    if destination not in tables.intentions_for:
+        return None
+    return IntentionIndexRow(destination, watch_key_index(tables, f"intention:{destination}"))

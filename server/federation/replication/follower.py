@@ -12,6 +12,7 @@ import uuid
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import NamedTuple
 
 from rostra.runtime import conditions
@@ -262,7 +263,7 @@ class Follower:
             self._stream_id = str(uuid.uuid4())
             await node.own_write(ClaimStream(self._stream_id, primary), hold_s=2)
         tables = node.tables
-        own = await OwnCopy.of(tables, node.store.index)
+        own = await OwnCopy.of(node)
         stream = client.byte_stream("dc", primary, VERB, own.buckets.digests(), False)
         receiver = Receiver(primary, stream, lambda: node.tables)
         stream_id = self._stream_id
@@ -318,7 +319,7 @@ class Follower:
         node = self._node
         arrived_at = self._node.clock()
         self._check_acls(primary.datacenter, batch.changes)
-        steps = await plan(node.tables, batch.changes)
+        steps = await node.read_in_slices(partial(plan, changes=batch.changes))
         row = node.tables.replication.rows[""]
         lineage = stored_lineage(node.tables)
         is_recorded = is_continued and row.primary == primary and row.primary_index and lineage.accepted is None

@@ -11,9 +11,10 @@ from rostra.server.federation.replication.comparison import Difference, differen
 from rostra.server.federation.replication.plan import HASH_KEYS_MAX
 from rostra.server.federation.replication.protocol import Buckets, Rows, Stopped, copy_rows
 from rostra.server.federation.replication.receiver import Batch, Receiver
+from rostra.server.node.server_node import ServerNode
 from rostra.server.state.lineage import Lineage, lineage_of
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.primary import PrimaryRow
-from rostra.server.state.tables import Tables
 from rostra.wire.errors import Conflict
 from rostra.wire.rpc import ByteStream
 from rostra.wire.site_changes import SiteChanges
@@ -29,9 +30,13 @@ class OwnCopy:
     buckets: Buckets
 
     @classmethod
-    async def of(cls, tables: Tables, index: int) -> OwnCopy:
-        rows = copy_rows(tables)
-        return cls(tables.cluster.rows[""].datacenter, rows, lineage_of(tables, index), await Buckets.of(rows))
+    async def of(cls, node: ServerNode) -> OwnCopy:
+        rows, lineage = await node.read(lambda tables: (copy_rows(tables), lineage_of(tables, node.store.index)))
+        return await cls.of_rows(node.tables, rows, lineage)
+
+    @classmethod
+    async def of_rows(cls, tables: Lookups, rows: Rows, lineage: Lineage) -> OwnCopy:
+        return cls(tables.cluster.rows[""].datacenter, rows, lineage, await Buckets.of(rows))
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +103,7 @@ class OtherCopy:
 
 
 async def fetch_copy(
-    site: str, open_stream: Callable[..., ByteStream], tables: Tables, own: OwnCopy, now_ms: int, *, any_role: bool
+    site: str, open_stream: Callable[..., ByteStream], tables: Lookups, own: OwnCopy, now_ms: int, *, any_role: bool
 ) -> OtherCopy:
     """Compare with `site`, without changing either site. Raises RostraError.
 
@@ -114,7 +119,7 @@ async def fetch_copy(
         stream.close()
 
 
-def membership_proofs(tables: Tables, cluster_id: str) -> list[bytes]:
+def membership_proofs(tables: Lookups, cluster_id: str) -> list[bytes]:
     """Return a proof for each ACL hash key that the cluster with this ID holds it. Only replication copies keys."""
     keys = sorted({*tables.hash_keys.rows, *(row.key for row in tables.acl.rows.values())})
     return [
@@ -123,7 +128,7 @@ def membership_proofs(tables: Tables, cluster_id: str) -> list[bytes]:
     ]
 
 
-def is_member(tables: Tables, cluster_id: str, proofs: object) -> bool:
+def is_member(tables: Lookups, cluster_id: str, proofs: object) -> bool:
     """Return True if the proofs show that a cluster has had this site's ACLs, or if this site has none."""
     if not isinstance(proofs, tuple | list):
         return False

@@ -26,7 +26,12 @@ from rostra.server.rpc.fanout import call_servers
 from rostra.server.rpc.method import acl_write, anyone, checked_by_handler, handle, method_table
 from rostra.server.rpc.outcomes import settle
 from rostra.server.settings import ServerSettings
-from rostra.server.state.effects import Effects, LinkChanged, PrimaryChanged, SnapshotAdopted, StateReplaced, has_any
+from rostra.server.state.effects import (
+    Effects,
+    LinkChanged,
+    PrimaryChanged,
+    may_include,
+)
 from rostra.server.state.primary import other_members
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied, TooLarge
@@ -43,7 +48,7 @@ from rostra.wire.rpc import RpcClient, Served
 
 #: How long a revocation waits for the followers before it reports those that are behind.
 CONFIRM_S = 1.0
-_EFFECTS = frozenset((PrimaryChanged, LinkChanged, SnapshotAdopted, StateReplaced))
+_EFFECTS = frozenset((PrimaryChanged, LinkChanged))
 
 
 class Replication:
@@ -85,8 +90,7 @@ class Replication:
             open_stream = partial(client.byte_stream, VERB)
         else:
             open_stream = partial((await self._router.route(datacenter)).byte_stream, "dc", datacenter, VERB)
-        await node.watches.until_fully_applied()
-        own = await OwnCopy.of(node.tables, node.store.index)
+        own = await OwnCopy.of(node)
         return await fetch_copy(datacenter, open_stream, node.tables, own, node.wall_ms(), any_role=any_role)
 
     def samples(self) -> Iterator[Sample]:
@@ -119,7 +123,7 @@ class Replication:
         near.on_cancel = self._spawn(settle(near.end, near.fail, work)).cancel
 
     def _on_effects(self, effects: Effects) -> None:
-        if has_any(effects, _EFFECTS):
+        if may_include(effects, _EFFECTS):
             self._divert_if_following()
             self.follower.state_changed()
             self.source.wake()

@@ -15,8 +15,8 @@ from itertools import chain
 from typing import NamedTuple
 
 from rostra.server.federation.replication.protocol import CHUNK_ROWS, ROWS_MAX, Changes, Stopped
-from rostra.server.leader.slices import in_slices
 from rostra.server.state.acl import ANONYMOUS, TokenRow
+from rostra.server.state.pacing import paced
 from rostra.server.state.replication import REPLICATED, Change, is_replicated, table_of
 from rostra.server.state.tables import Tables
 
@@ -36,7 +36,7 @@ class Plan(NamedTuple):
         return not any(self)
 
 
-async def plan(tables: Tables, changes: Changes) -> Plan:
+def plan(tables: Tables, changes: Changes) -> Plan:
     """Order the changes that alter `tables`. Raises Stopped if the resulting state would be invalid."""
     deleted: list[Change] = []
     together: list[Change] = []
@@ -46,25 +46,24 @@ async def plan(tables: Tables, changes: Changes) -> Plan:
     room = ROWS_MAX - sum(len(table_of(tables, name).rows) for name in REPLICATED)
     alters_rules = False
     keys = len(tables.hash_keys.rows)
-    async for part in in_slices(changes.items()):
-        for (name, key), row in part:
-            old = table_of(tables, name).get(key)
-            if row is not None:
-                unique.check(name, str(key), row)
-            if old == row or not is_replicated(name, key, old):
-                continue
-            growth = (old is None) - (row is None)
-            room = room - growth
-            keys = keys + growth * (name == "hash_keys")
-            alters_rules |= name in ("policies", "roles", "hash_keys")
-            if name != "tokens" or key == ANONYMOUS:
-                together.append((name, key, row))
-            elif row is None:
-                deleted.append((name, key, row))
-            elif old is None:
-                created.append((name, key, row))
-            else:
-                updated.append((name, key, row))
+    for (name, key), row in paced(changes.items()):
+        old = table_of(tables, name).get(key)
+        if row is not None:
+            unique.check(name, str(key), row)
+        if old == row or not is_replicated(name, key, old):
+            continue
+        growth = (old is None) - (row is None)
+        room = room - growth
+        keys = keys + growth * (name == "hash_keys")
+        alters_rules |= name in ("policies", "roles", "hash_keys")
+        if name != "tokens" or key == ANONYMOUS:
+            together.append((name, key, row))
+        elif row is None:
+            deleted.append((name, key, row))
+        elif old is None:
+            created.append((name, key, row))
+        else:
+            updated.append((name, key, row))
     if room < 0 or keys > HASH_KEYS_MAX:
         raise Stopped(f"the primary has more than {ROWS_MAX} rows or {HASH_KEYS_MAX} hash keys, which are the limits")
     if sum(map(len, (deleted, together, updated, created))) <= CHUNK_ROWS:

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import msgpack
 
+from rostra.runtime.slices import in_slices
 from rostra.server.federation.replication.protocol import (
     BATCH_BYTES_MAX,
     CHUNK_BYTES,
@@ -20,10 +21,9 @@ from rostra.server.federation.replication.protocol import (
 )
 from rostra.server.federation.replication.validation import NUMBER_MAX, validated
 from rostra.server.federation.row_streams import Messages
-from rostra.server.leader.slices import in_slices
 from rostra.server.state.lineage import SPANS_MAX, Lineage, as_writer
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.primary import PrimaryRow
-from rostra.server.state.tables import Tables
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest
 from rostra.wire.rpc import ByteStream
@@ -48,7 +48,7 @@ class Batch(NamedTuple):
 class Receiver:
     """Reads one stream. Its methods raise Stopped for invalid data, and RostraError if the stream ends."""
 
-    def __init__(self, datacenter: str, stream: ByteStream, tables: Callable[[], Tables]) -> None:
+    def __init__(self, datacenter: str, stream: ByteStream, tables: Callable[[], Lookups]) -> None:
         self._tables = tables
         self._messages = Messages(datacenter, stream.next, ROW_BYTES_MAX + CHUNK_BYTES, self._malformed)
         self._level = self._index = 0

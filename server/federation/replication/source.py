@@ -15,7 +15,7 @@ from typing import Any
 
 from rostra.runtime.log import get
 from rostra.runtime.tasks import on_failure, wait_at_most
-from rostra.server.federation.replication.feed import Feed, Feeds
+from rostra.server.federation.replication.feed import Feed, Feeds, everything
 from rostra.server.federation.replication.other_copy import is_member
 from rostra.server.federation.replication.protocol import (
     BUCKETS_MAX,
@@ -24,7 +24,6 @@ from rostra.server.federation.replication.protocol import (
     REPORT,
     Buckets,
     chunks,
-    copy_rows,
 )
 from rostra.server.federation.row_streams import send_batch
 from rostra.server.node.forwarding import Spawn
@@ -33,6 +32,7 @@ from rostra.server.rpc.outcomes import settle
 from rostra.server.state.lineage import LINEAGE_LEVEL, lineage_of
 from rostra.server.state.link import ACCEPTED, CONFLICT, REPLICATION
 from rostra.server.state.primary import PrimaryRow, SetPrimary, followed, has_reached_primary
+from rostra.server.state.tables import Tables
 from rostra.wire.errors import BadRequest, Conflict, Denied, Internal, NoLeader, RostraError
 from rostra.wire.frames import pack
 from rostra.wire.rpc import Served, ServedBytes
@@ -132,12 +132,9 @@ class Source:
         await asyncio.sleep(max(0.0, self._started.get(stream.follower, -math.inf) + START_EVERY_S - node.clock()))
         self._started[stream.follower] = node.clock()
         await node.barrier("default")
-        await node.watches.until_fully_applied()
         self._check(stream.follower, stream.is_preview, stream.proofs)
         primary = await self._be_primary(stream)
-        if self._feeds is None or self._feeds.tables is not node.tables:
-            self._feeds = Feeds(node.tables)
-        feeds = self._feeds
+        feeds = await node.read(self._feeds_of, once=True)
         feed = stream.feed = Feed(feeds.tables)
         reading = on_failure(
             self._spawn(self._read_reports(stream, feed)),
@@ -152,6 +149,11 @@ class Source:
             feeds.open.discard(feed)
             reading.cancel()
 
+    def _feeds_of(self, tables: Tables) -> Feeds:
+        if self._feeds is None or self._feeds.tables is not tables:
+            self._feeds = Feeds(tables)
+        return self._feeds
+
     async def _be_primary(self, stream: _Stream) -> PrimaryRow:
         """Return this site's record as a primary. An independent site becomes one when it is first followed."""
         node = self._node
@@ -161,14 +163,12 @@ class Source:
             await node.barrier("default")
             self._check(stream.follower, False)
             log.info("this datacenter is now a primary", follower=stream.follower)
-        await node.watches.until_fully_applied()
         return node.tables.primary.get("") or first
 
     async def _send_differences(self, stream: _Stream, feed: Feed, primary: PrimaryRow, digests: bytes) -> None:
         tables = feed.tables
-        rows = feed.everything()
-        if followed(tables):
-            rows = copy_rows(tables) | {"hash_keys": {}}  # only a primary hands out keys
+        rows = await self._node.read(everything)
+        self._check(stream.follower, stream.is_preview, stream.proofs)
         lineage = lineage_of(tables, self._node.store.index)
         more = (primary.datacenter, lineage._asdict()) if tables.level >= LINEAGE_LEVEL else ()
         end = self._end_of_batch(0)
@@ -197,13 +197,13 @@ class Source:
                 satisfied = stream.request
                 barrier_at = node.clock() + HEARTBEAT_S
                 await node.barrier("default")
-            await node.watches.until_fully_applied()
+            taken = await node.read(feed.take, once=True)
             self._check(stream.follower, False)
             if node.tables.level != level:
                 raise NoLeader(f"{node.datacenter} has a new feature level")  # which the next hello announces
             if node.tables is not feed.tables or node.tables.primary.get("") != primary:
                 raise NoLeader(f"the state of {node.datacenter} was replaced")
-            changes = ((name, key, row) for (name, key), row in feed.take().items())
+            changes = ((name, key, row) for (name, key), row in taken.items())
             await send_batch(stream.bytes, chunks(changes), self._end_of_batch(satisfied))
             await asyncio.sleep(BATCH_EVERY_S)
 

@@ -80,7 +80,7 @@ class PrimaryWrites:
         """Write the primary's part of some entries there, and then their sources with a `Peer` here."""
         node = self._node
         await node.barrier("default")
-        shared, own = command.split(node.tables)
+        shared, own = await node.read(command.split)
         if shared is not None and not await self._write(origin, *encode_value(shared), caller, shared, sender):
             return False
         try:

@@ -109,13 +109,11 @@ class Router:
         """
         if self._authorizers is None or not caller.token:
             return caller
-        await self._node.watches.until_fully_applied()
         row = _known(self._authorizers, caller)
         if row is None:
             with suppress(NoLeader, TimeoutError):  # this server may be behind, and the token new
                 async with asyncio.timeout(TOKEN_CHECK_S):
                     await self._node.barrier("default")
-            await self._node.watches.until_fully_applied()
             row = _known(self._authorizers, caller)
         return replace(caller, token="") if row is not None and row.is_local else caller
 

@@ -21,7 +21,7 @@ from rostra.server.federation.trust.trust_card import KEY, Bundle, bundle_in, co
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import by_node_key, handle, method_table
-from rostra.server.state.effects import Effects, LinkChanged, SnapshotAdopted, StateReplaced, has_any
+from rostra.server.state.effects import Effects, LinkChanged, may_include
 from rostra.server.state.link import ACCEPTED, LINKS_MAX, LinkRow
 from rostra.server.state.site_trust import (
     NodeSiteRootsRow,
@@ -51,7 +51,7 @@ BUNDLES_BURST = 10
 BUNDLE_EVERY_S = 30.0
 REPORTS_BURST = 30
 REPORT_EVERY_S = 5.0
-_EFFECTS = frozenset((LinkChanged, SnapshotAdopted, StateReplaced))
+_EFFECTS = frozenset({LinkChanged})
 
 
 @dataclass(slots=True)
@@ -116,7 +116,7 @@ class TrustExchange:
             await wait_at_most(CHECK_S if links else None, self._changed.wait())
 
     def _on_effects(self, effects: Effects) -> None:
-        if has_any(effects, _EFFECTS):
+        if may_include(effects, _EFFECTS):
             self._changed.set()
 
     def _site(self, link: LinkRow) -> _Site:

@@ -15,8 +15,8 @@ from rostra.server.ca.chain_check import CHAIN_CHARS_MAX
 from rostra.server.ca.rotation import ROOTS_MAX
 from rostra.server.federation.replication.validation import printable
 from rostra.server.state.link import LinkRow
+from rostra.server.state.lookups import Lookups
 from rostra.server.state.site_trust import SiteReportRow
-from rostra.server.state.tables import Tables
 
 KEY = "trust"
 RSA_BITS_MIN = 2048
@@ -51,7 +51,7 @@ class Bundle(NamedTuple):
     refusal: str = ""
 
 
-def own_trust_card(tables: Tables, site: str) -> TrustCard | None:
+def own_trust_card(tables: Lookups, site: str) -> TrustCard | None:
     """Return what this site tells `site` about the mesh CA."""
     ca = tables.ca.get("")
     report = tables.site_reports.get(site) or SiteReportRow(site)
@@ -60,7 +60,7 @@ def own_trust_card(tables: Tables, site: str) -> TrustCard | None:
     return {
         "index": ca.modify_index,
         "trust_domain": ca.trust_domain.lower(),
-        "roots": [tables.roots.rows[root_id].cert_pem for root_id in tables.roots.order or ()],
+        "roots": [tables.roots.rows[root_id].cert_pem for root_id in sorted(tables.roots.rows)],
         "your_name": site,
         "has_bundle": site in tables.site_trusts.rows,
         "trusts": report.we_trust,

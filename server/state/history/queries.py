@@ -25,7 +25,8 @@ from rostra.server.state.history.versions import (
     may_read,
     may_see_actors,
 )
-from rostra.server.state.transaction import PublicQuery, Tables, UnfilteredQuery, View
+from rostra.server.state.lookups import Lookups
+from rostra.server.state.transaction import PublicQuery, UnfilteredQuery, View
 from rostra.server.state.watch_keys import directory_of
 from rostra.wire.errors import Conflict
 
@@ -66,7 +67,7 @@ class UsageRow(NamedTuple):
 class _SelectionQuery(Selection):
     __slots__ = ()
 
-    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+    def allowed(self, can: Authorizer, tables: Lookups) -> bool:
         return self.may_read(can)
 
     def _read_names(self, view: View) -> Iterable[str]:
@@ -143,7 +144,7 @@ class _TreeQuery:
     __slots__ = ()
     prefix: str
 
-    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+    def allowed(self, can: Authorizer, tables: Lookups) -> bool:
         return can.key_list(self.prefix)
 
     def visible(self, can: Authorizer, key: str, row: object) -> bool:

@@ -130,7 +130,7 @@ def _shorten_slices(monkeypatch):
             if isinstance(value, int) and value > ROWS and ROW_LIMITS.fullmatch(name):
                 monkeypatch.setattr(module, name, ROWS)
     monkeypatch.setattr(in_slices, "__defaults__", (ROWS, *in_slices.__defaults__[1:]))
-    for budget in ("rostra.runtime.slices.BUDGET_S", "rostra.runtime.sliced.SLICE_S"):
+    for budget in ("rostra.runtime.slices.BUDGET_S", "rostra.runtime.slices.SLICE_S"):
         monkeypatch.setattr(budget, 100 * LINE_S)  # a step for each row would make the test slow
     monkeypatch.setattr("rostra.server.node.watch_queue._MARKS_AT_ONCE", 2 * ROWS)
     monkeypatch.setattr("rostra.wire.scheduler.FLOOD_PAUSE_S", 0.0)  # the slicing clock stands during a pause

@@ -39,7 +39,8 @@ APPLY = """
 import msgpack, sys
 from rostra.server.state.store import Store
 store = Store()
-store.apply_all(msgpack.unpackb(sys.stdin.buffer.read()))
+for entry in msgpack.unpackb(sys.stdin.buffer.read()):
+    store.apply_all([entry])
 sys.stdout.buffer.write(msgpack.packb([chunk for chunk in store.capture() if chunk]))
 """
 LOAD = """
@@ -108,7 +109,8 @@ def test_release_reaches_the_same_state_and_reads_ours_at_its_feature_level(vers
     old = release(version, tmp_path)
     store = Store()
     log = log_for(old)
-    store.apply_all(log)
+    for entry in log:
+        store.apply_all([entry])
     ours = captured(store)
     assert tables(msgpack.unpackb(run_in(old, APPLY, msgpack.packb(log)))) == tables(ours)
     assert tables(msgpack.unpackb(run_in(old, LOAD, msgpack.packb(ours)))) == tables(ours)

@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import weakref
+from operator import itemgetter
+
+import pytest
 
 from rostra.runtime import slices
 from rostra.runtime.slices import FREED_AT_ONCE, LargeDict, in_slices
@@ -35,3 +39,18 @@ async def test_dropped_dict_is_freed_over_many_iterations():
     for _ in range(5):
         await asyncio.sleep(0)
     assert not alive
+
+
+@pytest.mark.parametrize("count", [0, 1, 8, 9, 250])
+async def test_sort_is_stable(count, monkeypatch):
+    monkeypatch.setattr(slices, "RUN_ITEMS", 8)
+    chance = random.Random(count)
+    pairs = [(chance.randrange(20), -number) for number in range(count)]
+    for given in (pairs, sorted(pairs), sorted(pairs) + pairs[:3]):
+        assert await slices.sorted_in_slices(given) == sorted(given)
+        assert await slices.by_rank(given) == [item for _, item in sorted(given, key=itemgetter(0))]
+
+
+@pytest.mark.parametrize("parts", [[], [b"a"], [b"a", b""] * 1000, [b"a" * 600_000, b"b" * 600_000]])
+async def test_join_puts_the_separator_between_all_parts(parts):
+    assert await slices.joined(parts, b",", b"[", b"]") == b"[" + b",".join(parts) + b"]"

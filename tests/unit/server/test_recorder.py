@@ -1,14 +1,13 @@
 """The health history survives damage to its file, and is not discarded for any other failure."""
 
 import sqlite3
-from collections import deque
 from operator import methodcaller
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
 
 import pytest
 
 from rostra.runtime import conditions
+from rostra.server.state.store import Store
 from rostra.server.state.timeline import Entry
 from rostra.server.timeline.archive import Archive
 from rostra.server.timeline.recorder import Recorder
@@ -26,9 +25,9 @@ def path(tmp_path):
 
 async def record(path, *names):
     """Start a recorder, and let it write an entry for each name."""
-    queue = deque((Entry(NOW_MS, 1, "check", "changed", name), ()) for name in names)
-    store = SimpleNamespace(timeline=SimpleNamespace(queue=queue), is_partly_applied=False)
-    node = SimpleNamespace(name="s1", store=store, watches=AsyncMock(), tables=SimpleNamespace(level=0))
+    store = Store()
+    store.timeline.queue.extend((Entry(NOW_MS, 1, "check", "changed", name), ()) for name in names)
+    node = SimpleNamespace(name="s1", store=store, tables=SimpleNamespace(level=0))
     recorder = Recorder(node, Archive(path, retention_ms=1000, bytes_max=1 << 20, wall_ms=lambda: NOW_MS), list)
     await recorder.catch_up()
     return recorder

@@ -12,7 +12,7 @@ from rostra.agent.cluster.entries import Entry
 from rostra.agent.cluster.interface import Delta, Key, ReadAnswer, Row
 from rostra.agent.cluster.live import Live
 from rostra.agent.cluster.row_set import Rendering, RowSet
-from rostra.runtime import sliced, slices
+from rostra.runtime import slices
 from rostra.runtime.loop_lag import LoopSteps
 from rostra.server.state.catalog import Register
 from rostra.server.state.health import ServiceInstances
@@ -466,7 +466,7 @@ async def test_first_result_notifies_once_readable_even_if_empty(servers, result
 async def test_each_body_has_the_rows_of_its_index_while_a_large_watch_changes(results, monkeypatch):
     monkeypatch.setattr(slices, "BUDGET_S", 0.0)
     monkeypatch.setattr(row_set, "SLICE_S", 60.0)
-    monkeypatch.setattr(sliced, "SLICE_S", 60.0)
+    monkeypatch.setattr(slices, "SLICE_S", 60.0)
     live = results.live(ListKeys("k"))
     await live.ready(30)
     chance = random.Random(1)

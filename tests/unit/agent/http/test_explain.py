@@ -26,7 +26,7 @@ from rostra.agent.views.dns_source import CatalogSource, dns_config
 from rostra.dns.answer import plan_texts
 from rostra.dns.message import encode_host
 from rostra.dns.resolver import Resolver, Wait
-from rostra.runtime import sliced
+from rostra.runtime import slices
 from rostra.runtime.slices import WorkQueue
 from rostra.server.state.catalog import Register
 from rostra.server.state.prepared_query import SetQuery
@@ -330,7 +330,7 @@ async def test_explaining_many_instances_yields_to_the_event_loop(api, monkeypat
 
     monkeypatch.setattr(dns, "make_instance", counted)
     monkeypatch.setattr(WorkQueue, "turn", next_turn)
-    monkeypatch.setattr(sliced, "SLICE_S", 0.0)
+    monkeypatch.setattr(slices, "SLICE_S", 0.0)
     assert len((await api.get("/v1/agent/dns/web.service.consul")).json["Candidates"]) == 250
     assert 0 < most <= 100
 

@@ -7,7 +7,7 @@ import pytest
 
 from rostra.agent.http.large_json import encode_json
 from rostra.agent.http.routing import json_response
-from rostra.runtime.sliced import paced
+from rostra.runtime.slices import each_in_slices
 
 ITEMS = [{"Number": number} for number in range(250)]
 
@@ -18,7 +18,7 @@ async def test_large_value_is_encoded_later(value):
 
 
 async def test_generators_become_arrays():
-    value = {"none": (one for one in ()), "all": paced(ITEMS)}
+    value = {"none": (one for one in ()), "all": each_in_slices(ITEMS)}
     assert await encode_json(json_response(value).unencoded) == orjson.dumps({"none": [], "all": ITEMS})
 
 

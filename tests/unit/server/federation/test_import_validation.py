@@ -14,10 +14,10 @@ from rostra.server.federation.imports.receiver import Batch, Receiver
 from rostra.server.federation.imports.validation import validated
 from rostra.server.federation.trust.confirmation import confirmed
 from rostra.server.federation.trust.trust_card import bundle_in, confirmation_in
+from rostra.server.node.server_node import ServerNode
 from rostra.server.state.link import EXPORTS, LinkRow
 from rostra.server.state.rows import MemberRow
 from rostra.server.state.site_trust import NodeSiteRootsRow, SiteTrustRow, fingerprint_of
-from rostra.server.state.tables import Tables
 from rostra.wire.errors import BadRequest, TooLarge
 from rostra.wire.frames import pack
 from tests.support.site_certs import root_named
@@ -92,7 +92,8 @@ async def batch_of(data: bytes, quota: Quota) -> Batch:
             return next(self.chunks, None)
 
     stream: Any = Stream()
-    return await Receiver("dc2", stream, Tables(), quota, lambda: asyncio.sleep(0)).next_batch()
+    node = ServerNode(node_id="s1", name="s1", datacenter="dc1", spawn=asyncio.create_task)
+    return await Receiver("dc2", stream, node, quota).next_batch()
 
 
 async def test_exporter_that_ignores_the_quota_is_refused() -> None:

@@ -168,7 +168,7 @@ async def test_primary_cannot_change_local_tokens(log: Log) -> None:
     local = log.store.tables.tokens.rows["t1"]
     for row in (token(1)[2], token(1)[2]._replace(accessor="same secret")):
         with pytest.raises(Stopped, match="local token t1"):
-            await plan(log.store.tables, {("tokens", row.accessor): row})
+            plan(log.store.tables, {("tokens", row.accessor): row})
     log.do(applying(token(1), ("tokens", "t1", None), token(2, is_local=True)))
     assert log.store.tables.tokens.get("t1") == local
     assert log.store.tables.tokens.get("t2") is None
@@ -194,7 +194,7 @@ async def test_policies_may_swap_names_but_not_share_one(log: Log) -> None:
     log.do(applying(policy("1", "b"), policy("2", "a")))
     assert {name: log.store.tables.policy_ids[name] for name in "ab"} == {"a": "2", "b": "1"}
     with pytest.raises(Stopped, match="same name"):
-        await plan(log.store.tables, {("policies", "3"): policy("3", "a")[2]})
+        plan(log.store.tables, {("policies", "3"): policy("3", "a")[2]})
 
 
 def test_only_changes_of_existing_permissions_invalidate_cached_results(log: Log) -> None:
@@ -245,9 +245,9 @@ async def test_token_has_its_old_or_its_new_permissions_throughout_a_large_batch
         tokens = TokenAuthorizers(lambda: log.store, AclSettings(), "dc1")
         return {key: tokens.authorizer(tables, row).grants for key, row in tables.tokens.rows.items()}
 
-    list(transactions(log, await plan(tables, state())))
+    list(transactions(log, plan(tables, state())))
     old = permissions()
-    seen = [permissions() for _ in transactions(log, await plan(tables, state()))]
+    seen = [permissions() for _ in transactions(log, plan(tables, state()))]
 
     assert len(seen) >= 3
     for between in seen:

@@ -158,11 +158,11 @@ def test_oldest_tombstones_are_reaped_first_in_batches(log):
     tombstones = log.store.tables.tombstones.rows
     assert list(tombstones.values()) == sorted(tombstones.values())
     now = log.store.index + 1
-    assert log.store.reapable("kv", tombstones["k0"], 4) == 0
-    assert log.store.reapable("kv", tombstones["k0"] + 1, 4) == tombstones["k0"] + 1
-    assert log.do(ReapTombstones("kv", log.store.reapable("kv", now, 4))) == 4
+    assert log.store.tables.reapable("kv", tombstones["k0"], 4) == 0
+    assert log.store.tables.reapable("kv", tombstones["k0"] + 1, 4) == tombstones["k0"] + 1
+    assert log.do(ReapTombstones("kv", log.store.tables.reapable("kv", now, 4))) == 4
     assert list(tombstones) == ["k5", "k6", "k7", "k8", "k9", "k1"]
-    while below := log.store.reapable("kv", now, 4):
+    while below := log.store.tables.reapable("kv", now, 4):
         assert log.do(ReapTombstones("kv", below)) <= 4
     assert list(tombstones) == []
 
@@ -171,7 +171,7 @@ def test_deleted_tree_is_reaped_at_once(log):
     for i in range(10):
         log.do(SetKey(f"t/{i}", b""))
     log.do(DeleteTree("t/"))
-    assert log.do(ReapTombstones("kv", log.store.reapable("kv", log.store.index + 1, 4))) == 10
+    assert log.do(ReapTombstones("kv", log.store.tables.reapable("kv", log.store.index + 1, 4))) == 10
 
 
 def test_deletions_keep_their_order_in_a_snapshot(log, reloaded):
@@ -196,7 +196,7 @@ def reap(log, at_most=256):
     """Reap tombstones as the leader does, and return the number of log entries needed."""
     entries = 0
     for floor in log.store.tables.deletions:
-        while below := log.store.reapable(floor, log.store.index + 1, at_most):
+        while below := log.store.tables.reapable(floor, log.store.index + 1, at_most):
             log.do(ReapTombstones(floor, below))
             entries += 1
     return entries

@@ -153,7 +153,7 @@ def test_settings_that_make_no_sense_are_refused(log: Log, command: SetGuard, sa
 def test_losses_of_a_restored_state_end_at_once(log: Log) -> None:
     outage(log, 4, 4)
     log.store.tables.replaced.put("", log.store.index + 1)
-    log.do(Ages().due(log.store, 0.0))
+    log.do(Ages().due(log.store.tables, 0.0))
     assert served(log) == set()
 
 
@@ -255,7 +255,7 @@ def test_guard_keeps_the_minimum_and_holds_for_at_most_a_window(log: Log, reload
     copied = 0
     for look in range(240):
         now = look * LOOK_EVERY_S
-        dues = [ages.due(log.store, now) for ages in clocks]
+        dues = [ages.due(log.store.tables, now) for ages in clocks]
         if (due := chance.choice(dues)) is not None:  # either server may lead
             watcher.after(due, now, is_health=False)
         assert all(now - since <= window_s + 2 * LOOK_EVERY_S for since in watcher.stale.values()), "stale too long"

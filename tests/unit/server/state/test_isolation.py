@@ -12,6 +12,7 @@ from rostra.server.state import pacing
 from rostra.server.state.acl import DeleteTokens, SetToken
 from rostra.server.state.history.commands import EnableHistory
 from rostra.server.state.isolation import PartlyApplied
+from rostra.server.state.lookups import SMALL_TABLES, Lookups
 from rostra.server.state.resource import Table
 from rostra.server.state.store import Store
 from rostra.wire.caller import Caller
@@ -33,12 +34,21 @@ def readable(tables):
         with suppress(PartlyApplied):
             part = getattr(tables, name)
             if isinstance(vars(tables)[name], Table):
-                found[name] = dict(part.rows)
-            elif name == "accessors":
-                found[name] = dict(part)
+                found[name] = looked_up(part.rows)
+            elif name in ("accessors", "node_by_fold"):
+                found[name] = looked_up(part)
             else:
                 found[name] = repr(part)
+    assert found.keys() >= Lookups.__annotations__.keys() - NOT_COMPARED
+    assert all(dict(getattr(tables, name).rows) == found[name] for name in SMALL_TABLES)
+    found["members_like"] = [tables.members_like(name, "cd" * 32, "") for name in ("S1", "c1")]
     return found
+
+
+def looked_up(rows):
+    """Return a copy of rows by point lookups, because a changed table may not be iterable."""
+    keys = rows if isinstance(rows, dict) else rows._current | rows.previous
+    return {key: rows[key] for key in keys if key in rows}
 
 
 def compare_with_pauses(commands):
