@@ -14,7 +14,7 @@ from tests.lab import hosts
 from tests.lab.conftest import Ansible, installed, wheels_of
 from tests.support.processes import REPO, eventually
 
-pytestmark = [pytest.mark.lab, pytest.mark.nightly]
+pytestmark = [pytest.mark.lab, pytest.mark.nightly, pytest.mark.timeout(1800)]
 
 UNITS = ("rostra-server.service", "rostra.service")
 TOKEN = "-token-file=/srv/token"
