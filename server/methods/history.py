@@ -27,7 +27,7 @@ from rostra.server.state.tables import Tables
 from rostra.server.timeline import previews
 from rostra.wire.bounds import check_arguments
 from rostra.wire.caller import Caller
-from rostra.wire.errors import BadRequest, Conflict, Denied
+from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader
 from rostra.wire.methods.history import (
     HISTORY_CHECK_ROLLBACK,
     HISTORY_PREVIEW_PURGE,
@@ -44,6 +44,8 @@ from rostra.wire.methods.history import (
 T = TypeVar("T")
 
 PREVIEWS_MAX = 4
+#: A preview starts again after each change of permissions, and after each large policy that had to be compiled.
+ATTEMPTS_MAX = 64
 
 
 class HistoryMethods:
@@ -110,7 +112,7 @@ class HistoryMethods:
         node = self._node
         await node.barrier(mode)
         async with self._previews:
-            while True:
+            for _ in range(ATTEMPTS_MAX):
                 try:
                     can = node.can(caller)
                     result = await node.read_in_slices(partial(read, can))
@@ -118,6 +120,7 @@ class HistoryMethods:
                         return result
                 except Compiling as compiling:
                     await asyncio.shield(compiling.done)
+        raise NoLeader("the token's permissions keep changing: retry the request")
 
     def _prepare(
         self, request: UndoRequest, caller: Caller | None, can: Authorizer, tables: Tables

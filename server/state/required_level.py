@@ -1,4 +1,4 @@
-"""What each command and its fields require: a minimum feature level, and for some the sender's own server.
+"""Requirements of commands and their fields: a minimum feature level, and for some the sender's own server.
 
 This module is separate from `commands.py`, so that an agent can import it without building that module's decoders.
 """
