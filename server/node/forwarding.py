@@ -71,6 +71,8 @@ class Node(Protocol):
 
     async def leader_index(self, mode: str) -> int: ...
 
+    def leader_index_now(self, mode: str) -> int | None: ...
+
     def leads_with_backlog(self) -> bool: ...
 
     def append(
@@ -173,9 +175,10 @@ class Forwarder:
         """
 
         async def locally() -> T:
-            if early is not None and self._node.leads_with_backlog() and (early_reply := early()) is not None:
-                return early_reply
-            await self._node.leader_index("default")
+            if self._node.leader_index_now("default") is None:
+                if early is not None and self._node.leads_with_backlog() and (early_reply := early()) is not None:
+                    return early_reply
+                await self._node.leader_index("default")
             reply = handle()
             return await reply if isinstance(reply, Awaitable) else reply
 

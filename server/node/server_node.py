@@ -356,13 +356,13 @@ class ServerNode:
         return self.raft.leader_id if self.raft is not None else None
 
     def leads_with_backlog(self) -> bool:
-        """Return True if only a large command keeps this leader from having a lease.
+        """Return True if only a large command keeps this leader from having a lease. Call this if it has none.
 
         Raises NoLeader until that is known, because a request that waited for the lease would wait for the command.
         """
         raft = self._running()
         is_paused = self._store.is_partly_applied
-        if raft.lease_valid() or (raft.is_established and not is_paused):
+        if raft.is_established and not is_paused:
             return False
         if is_paused and raft.has_majority():
             return True
