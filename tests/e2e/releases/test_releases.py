@@ -20,7 +20,7 @@ from rostra.server.state.store import Store
 from rostra.server.state.tables import Tables
 from rostra.wire.codec import encode_value
 from rostra.wire.feature_level import newer_fields
-from tests.support.entries import encode_entry
+from tests.support.entries import apply, encode_entry
 from tests.support.releases import LEVELS, VERSIONS, release, run_in
 from tests.unit.server.state.test_entry import CLUSTER, SAMPLES
 
@@ -40,7 +40,9 @@ import msgpack, sys
 from rostra.server.state.store import Store
 store = Store()
 for entry in msgpack.unpackb(sys.stdin.buffer.read()):
-    store.apply_all([entry])
+    results = []
+    while not results:  # a command may be applied in several parts
+        results = store.apply_all([entry])[0]
 sys.stdout.buffer.write(msgpack.packb([chunk for chunk in store.capture() if chunk]))
 """
 LOAD = """
@@ -110,7 +112,7 @@ def test_release_reaches_the_same_state_and_reads_ours_at_its_feature_level(vers
     store = Store()
     log = log_for(old)
     for entry in log:
-        store.apply_all([entry])
+        apply(store, entry)
     ours = captured(store)
     assert tables(msgpack.unpackb(run_in(old, APPLY, msgpack.packb(log)))) == tables(ours)
     assert tables(msgpack.unpackb(run_in(old, LOAD, msgpack.packb(ours)))) == tables(ours)
