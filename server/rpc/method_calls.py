@@ -7,7 +7,6 @@ changed since, the handler runs again.
 
 from __future__ import annotations
 
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
@@ -50,13 +49,15 @@ class MethodCall:
             if handler.own_server is not None and not self.peer.local:
                 handler.own_server.check_remote(self.args, self.peer.name, self.peer.role)
             self.node.set_audit_caller(None if is_by_node else caller)
-            with suppress(_PermissionsChanged):
+            try:
                 if stream is not None:
                     stream.authorize = self._authorize_part
                     return await handler.run(self.peer, self.args, caller, stream)
                 reply = await handler.run(self.peer, self.args, caller)
                 if not handler.is_read or self._can is EVERYTHING or await self._authorize() == self._can:
                     return reply
+            except _PermissionsChanged:
+                continue
         raise NoLeader("the token's permissions keep changing: retry the request")
 
     async def _authorize(self) -> Authorizer:
