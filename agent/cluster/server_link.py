@@ -467,7 +467,7 @@ class ServerLink(ServerRequests):
                     continue  # its answer is on the way, behind others that are coming
                 if self._loop.time() - asked > 2 * timeout_s:
                     continue  # it was this process that stood still; the answer may lie unread
-                log.warn("the server does not respond; trying another", server=str(address))
+                log.warn("the server does not respond; reconnecting", server=str(address))
                 return
             if any(is_progressing):  # an older server omits the field
                 self.progress_at = time.monotonic()

@@ -336,7 +336,7 @@ class Process:
     @property
     def lines(self) -> list[str]:
         """Of its log, without the one that says that a busy machine has held its server up."""
-        return [line for line in self.log.splitlines() if "the server does not respond; trying another" not in line]
+        return [line for line in self.log.splitlines() if "the server does not respond; " not in line]
 
     def tree(self) -> list[int]:
         """This process and all below it."""
