@@ -38,12 +38,14 @@ def full_outputs() -> None:
 
 
 @pytest.mark.parametrize("surround", [close_all, close_outputs, full_outputs], ids=lambda f: f.__name__)
+@pytest.mark.nightly
 def test_an_agent_runs_whatever_its_standard_files_are(processes: Processes, surround: Callable[[], None]) -> None:
     agent = processes.agent("odd", "-dev", preexec_fn=surround)
     eventually("it answers", lambda: agent.api.write_key("a", "b"), 20)
     assert agent.process.stop() == 0
 
 
+@pytest.mark.nightly
 def test_paths_are_utf_8_in_every_locale(processes: Processes) -> None:
     processes.env |= {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
     directory = processes.directory / "dätä"
@@ -100,6 +102,7 @@ def stopped(processes: Processes) -> Agent:
     return agent
 
 
+@pytest.mark.nightly
 def test_obstacle_to_the_servers_socket_is_set_aside(processes: Processes, stopped: Agent) -> None:
     assert stopped.data_dir is not None
     (stopped.data_dir / "server" / "core.sock").mkdir()

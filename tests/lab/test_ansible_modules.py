@@ -106,6 +106,7 @@ def test_module_creates_supports_check_mode_is_idempotent_and_removes(
     assert closed.api.address in unknown["msg"]
 
 
+@pytest.mark.nightly
 def test_pruning_removes_only_the_owners_unlisted_objects(ansible: Ansible, closed: Agent) -> None:
     def role(**variables: Any) -> dict[str, Any]:
         include = {"name": "rostra.rostra.rostra", "tasks_from": "content.yml"}
@@ -145,6 +146,7 @@ def test_pruning_removes_only_the_owners_unlisted_objects(ansible: Ansible, clos
     assert _content(closed) == {name: ["theirs"] for name in ("keys", "policies", "intentions")}
 
 
+@pytest.mark.nightly
 def test_entries_are_written_in_any_order_and_removed_with_their_owner(ansible: Ansible, closed: Agent) -> None:
     def entries(owner: str, *wanted: dict[str, Any], **keywords: Any) -> Task:
         return task(closed, "config_entry", {"owner": owner, "entries": wanted}, diff=True, **keywords)

@@ -54,6 +54,7 @@ _FILES = [
 
 
 @pytest.mark.parametrize(("name", "text", "message"), _FILES, ids=[name for name, _, _ in _FILES])
+@pytest.mark.nightly
 def test_configuration_error_names_file_line_and_column(
     processes: Processes, tmp_path: Path, name: str, text: str, message: str
 ) -> None:
@@ -107,6 +108,7 @@ def test_the_secret_is_never_printed(processes: Processes) -> None:
     assert "very" not in done.err + done.out
 
 
+@pytest.mark.nightly
 def test_ignored_consul_keys_give_one_warning(processes: Processes, tmp_path: Path) -> None:
     file = tmp_path / "consul.hcl"
     file.write_text('raft_protocol = 3\nsegments = []\ndisable_update_check = true\nacl { role_ttl = "1s" }\n')

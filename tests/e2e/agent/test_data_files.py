@@ -92,6 +92,7 @@ def nodes(crashed):
 
 
 @pytest.mark.parametrize("kind", nightly_except(KINDS, "truncated"))
+@pytest.mark.nightly
 def test_nodes_set_aside_all_expendable_files_and_stay_in_maintenance(module_processes, nodes, kind):
     expected = set()
     for agent in nodes.agents.values():

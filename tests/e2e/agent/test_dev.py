@@ -80,6 +80,7 @@ def test_a_signal_with_waiting_clients_still_ends_it_in_two_seconds(processes: P
         connection.close()
 
 
+@pytest.mark.nightly
 def test_lists_stay_complete_and_sorted_when_changed_while_watched(processes: Processes) -> None:
     agent = processes.dev()
     names = [f"k/{n:02}" for n in range(80)]
@@ -233,6 +234,7 @@ def _has_grown(found: dict[str, str], wanted: int) -> bool:
         ("server", "-server-port", "ports.server"),
     ],
 )
+@pytest.mark.nightly
 def test_a_port_in_use_is_named_with_the_flag_that_changes_it(
     processes: Processes, which: str, flag: str, key: str
 ) -> None:
@@ -278,6 +280,7 @@ def test_a_pid_file_that_cannot_be_written_is_one_line(processes: Processes) -> 
     )
 
 
+@pytest.mark.nightly
 def test_an_address_that_this_host_does_not_have_is_named_with_its_flag(processes: Processes) -> None:
     host = new_host()
     for flag, said in (("-bind", "192.0.2.1 is not an address of this host"), ("-client", "change it with -client")):
@@ -288,6 +291,7 @@ def test_an_address_that_this_host_does_not_have_is_named_with_its_flag(processe
         assert flag in done.err.splitlines()[-1]
 
 
+@pytest.mark.nightly
 def test_a_second_agent_on_the_same_data_directory_is_refused_and_the_first_goes_on(processes: Processes) -> None:
     first = processes.server()
     assert first.data_dir is not None
@@ -355,6 +359,7 @@ def test_a_long_data_directory_works_and_leaves_no_socket_behind(processes: Proc
     assert list((processes.directory / "tmp").iterdir()) == []
 
 
+@pytest.mark.nightly
 def test_agent_creates_no_process_group_and_children_hold_its_lifeline(processes: Processes) -> None:
     agent = processes.dev()
     for pid in agent.process.tree():

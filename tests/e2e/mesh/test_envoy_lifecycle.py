@@ -107,6 +107,7 @@ def fleet(running: Fleet) -> Fleet:
     return running
 
 
+@pytest.mark.nightly
 def test_near_instances_are_preferred_while_they_are_healthy(fleet: Fleet) -> None:
     write(fleet.agents["far"], *example("Locality"))
     for how, name in (("pass", "near"), ("fail", "far"), ("pass", "near")):

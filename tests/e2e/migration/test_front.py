@@ -139,6 +139,7 @@ class Host:
         return done.out
 
 
+@pytest.mark.nightly
 def test_host_is_fronted_cut_over_moved_back_and_retired(namespace: None, processes: Processes, tmp_path: Path) -> None:
     host = Host(processes, tmp_path)
     rules = 'node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }'

@@ -259,6 +259,7 @@ def test_with_a_record_consuls_revocations_apply_and_local_writes_stay(sides: Si
     assert {sides.rostra("GET", f"/v1/kv/{key}")[0]["Value"] for key in ("moved", "both", "own")} == {"Mg=="}
 
 
+@pytest.mark.nightly
 def test_services_keep_their_health_when_our_agent_takes_over(sides: Sides) -> None:
     up = HealthPage("127.0.0.1")
     down = HealthPage("127.0.0.1")

@@ -346,6 +346,7 @@ def test_missing_collector_delays_no_request_and_is_logged_and_counted(shop: Sho
     shop.collector.trace(trace, 4)
 
 
+@pytest.mark.nightly
 def test_example_exports_writes_logs_and_metrics_of_client_and_server(
     module_processes: Processes, tmp_path: Path
 ) -> None:

@@ -360,6 +360,7 @@ def test_a_failing_check_reaches_the_list_of_services_and_the_last_changes(tab: 
     tab.sees("critical", "queue", within='[aria-label="Changes in the last hour"] tr')
 
 
+@pytest.mark.nightly
 def test_maintenance_is_no_problem_and_services_are_filtered(tab: Visit, shop: Shop) -> None:
     shop.api.done("/v1/agent/service/register", {"Name": "batch", "Meta": {"external-source": "nomad"}})
     shop.api.done("/v1/agent/service/maintenance/batch?enable=true&reason=new+disk")
@@ -451,6 +452,7 @@ def test_versions_show_a_diff_as_text_and_a_rollback_does_only_what_it_previewed
         ("gone", "acl/policy", {"Name": "gone", "Rules": 'key "a" {\n  policy = "read"\n}'}),
     ],
 )
+@pytest.mark.nightly
 def test_timeline_leads_to_the_rollback_of_a_deletion(tab: Visit, shop: Shop, name: str, route: str, body: Any) -> None:
     made = shop.api.put(f"/v1/{route}", body).json()
     where = f"/v1/{route}"
@@ -501,6 +503,7 @@ def choose_range(tab: Visit, since: str, until: str) -> None:
     tab.press("Apply")
 
 
+@pytest.mark.nightly
 def test_failing_instance_is_named_and_a_past_range_applies_to_every_tab(tab: Visit, shop: Shop) -> None:
     port = shop.local.get("/v1/agent/service/api-2-sidecar-proxy").json()["Port"]
     rows = [[["batch", "allowed", "", "", port], "failed", [41, 41, 0, 0, 0]]]
@@ -525,6 +528,7 @@ def test_failing_instance_is_named_and_a_past_range_applies_to_every_tab(tab: Vi
     assert not tab.is_wider_than_the_window()
 
 
+@pytest.mark.nightly
 def test_audit_has_a_time_range(tab: Visit) -> None:
     tab.open("audit?kind=kv&since=1d", "key=shop/leader")
     choose_range(tab, "2020-01-31T14:00", "2020-01-31T15:00")
@@ -576,6 +580,7 @@ def test_a_slow_save_does_not_undo_a_later_navigation(tab: Visit, shop: Shop) ->
     assert tab.page.url == f"{tab.origin}/ui/nodes"
 
 
+@pytest.mark.nightly
 def test_a_slow_login_opens_the_view_that_was_chosen_last(visitor: Visit) -> None:
     visitor.open("services", "ACL token")
     visitor.field("SecretID").fill(MANAGEMENT)
@@ -651,6 +656,7 @@ def test_without_a_token_the_login_form_comes_first_and_nothing_is_green(visitor
     assert visitor.page.locator("main .good").count() == 0
 
 
+@pytest.mark.nightly
 def test_a_link_survives_the_login_and_new_tabs_share_the_login_until_logout(visitor: Visit) -> None:
     visitor.open("dc1/services/mail/instances", "ACL token")
     visitor.field("SecretID").fill(MANAGEMENT)
@@ -783,6 +789,7 @@ def test_the_key_editor_highlights_and_checks_json(tab: Visit) -> None:
     assert tab.page.get_by_role("button", name="as CLI").all_inner_texts() == ["Copy as CLI", 'Copy "Delete" as CLI']
 
 
+@pytest.mark.nightly
 def test_a_restore_is_one_row_of_the_audit_log(browser: Any, module_processes: Processes) -> None:
     api = module_processes.server("solo").api
     eventually("the server takes writes", lambda: api.put("/v1/kv/a", b"1").status == 200)

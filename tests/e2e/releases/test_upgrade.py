@@ -16,6 +16,7 @@ from rostra.runtime.tls.secret import generate_secret
 from rostra.wire.feature_level import FIRST_LEVEL, LEVEL
 from tests.e2e.mesh.test_mesh import register
 from tests.support.load import Load
+from tests.support.marks import nightly_except
 from tests.support.processes import Cluster, EchoServer, Processes, eventually
 from tests.support.releases import PREVIOUS_LEVEL_VERSION, VERSIONS, release, versions_with_long
 
@@ -145,7 +146,7 @@ def test_rolling_upgrade_and_rollback_lose_nothing(processes: Processes, version
     fleet.judge()
 
 
-@pytest.mark.parametrize("version", versions_with_long("0.1.0", "0.2.0.dev0", PREVIOUS_LEVEL_VERSION))
+@pytest.mark.parametrize("version", nightly_except(VERSIONS, PREVIOUS_LEVEL_VERSION))
 def test_old_and_new_proxies_work_with_both_servers_and_fail_closed_on_l7_rules(
     processes: Processes, version: str
 ) -> None:

@@ -64,6 +64,7 @@ def test_rebuild_needs_force_if_a_follower_cannot_be_compared(processes, tmp_pat
     assert "dc2 may have revocations that the snapshot lacks" in refused.err
 
 
+@pytest.mark.nightly
 def test_rebuild_of_a_primary_undoes_no_revocation_at_its_follower(processes, tmp_path):
     primary, follower, key, snapshot, admin, revoked, newer = lose_primary(processes, tmp_path)
 
