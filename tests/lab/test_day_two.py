@@ -7,7 +7,12 @@ from tests.lab.page import follow
 from tests.lab.test_site import APPLICATION, TOKEN
 from tests.support.processes import eventually
 
-pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800)]
+pytestmark = [
+    pytest.mark.lab,
+    pytest.mark.timeout(1800),
+    # Every CI run installs hosts with the role, but has time to do so only once.
+    pytest.mark.replaced_by("tests/lab/test_site.py", "tests/lab/test_package.py"),
+]
 
 
 @pytest.fixture(scope="module")

@@ -69,6 +69,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.user_properties.append(("group", group))  # for the JUnit file, from which durations are recorded
             if number not in (None, shares.number_of(group)):
                 omitted.add(item)
+        elif (marker := item.get_closest_marker("replaced_by")) and number in map(shares.number_of, marker.args):
+            omitted.add(item)
     config.hook.pytest_deselected(items=list(omitted))
     items[:] = [item for item in items if item not in omitted]
     # These take minutes on one worker. If they started last, the other workers would be idle.

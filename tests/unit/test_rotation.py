@@ -21,6 +21,10 @@ def test_always(): pass
 @pytest.mark.parametrize("case", range(4))
 def test_in_turn(case): pass
 """
+SHORT_FORM = """
+@pytest.mark.replaced_by("test_recorded.py")
+def test_short_form(): pass
+"""
 RUN_THREE_SHARES = """
 import pytest
 from tests.rotation import shares
@@ -50,6 +54,17 @@ def test_each_nightly_test_is_in_one_share_even_without_a_recorded_duration(tmp_
         *(f"tests/rotation/test_independent.py::test_in_turn[{case}]" for case in range(4)),
     ]
     assert "there is no share 3" in done.err
+
+
+def test_short_form_is_omitted_only_in_the_share_of_its_replacement(tmp_path):
+    (tmp_path / "test_recorded.py").write_text(TESTS + SHORT_FORM)
+    env = {"PYTHONPATH": str(REPO), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+
+    run([sys.executable, "-c", RUN_THREE_SHARES], env=env, cwd=tmp_path)
+
+    reports = [(tmp_path / f"{number}.xml").read_text() for number in range(3)]
+    ran = sorted(("test_in_turn" in report, "test_short_form" in report) for report in reports)
+    assert ran == [(False, True), (False, True), (True, False)]
 
 
 def test_only_a_share_of_one_group_exceeds_the_limit():
