@@ -306,7 +306,7 @@ class Server:
         )
         self._member_methods = MemberMethods(node, self._leader, learn_candidates=self.learn, holds=self._agents.holds)
         self._certificates = NodeCertificates(node)
-        self._own_certificate = OwnCertificate(self._identity, node, self._certificates, s.node_name)
+        self._own_certificate = OwnCertificate(self._identity, node, self._certificates, s.node_name, s.version)
         of_acls = {**acls.table, **logins.table, **self._token_secrets.table} if s.acl_enabled else {}
         self._federation = self._make_federation(authorizers)
         self._endpoint = self._make_endpoint({**cluster_ca.table, **self._probing.table, **of_acls})

@@ -34,13 +34,16 @@ RETRY_S = 1.0
 
 
 class OwnCertificate:
-    """The renewal task for this server's certificate. `name` is the server's node name."""
+    """The renewal task for this server's certificate. `name` is the server's node name, and `version` its release."""
 
-    def __init__(self, identity: NodeIdentity, node: ServerNode, certificates: NodeCertificates, name: str) -> None:
+    def __init__(
+        self, identity: NodeIdentity, node: ServerNode, certificates: NodeCertificates, name: str, version: str
+    ) -> None:
         self._identity = identity
         self._node = node
         self._certificates = certificates
         self._name = name
+        self._version = version
         self._trust_changed = asyncio.Event()
 
     def trust_changed(self) -> None:
@@ -90,6 +93,8 @@ class OwnCertificate:
             finally:
                 await installing  # a thread cannot be cancelled, and a stopped server must write no more files
             log.info("renewed the certificate from the cluster CA", renew_at=show_time(identity.renew_at))
+        # The report also stores the version. The row may still have the one from before a bootstrap or an upgrade.
+        member = member._replace(version=self._version)
         await self._certificates.report(member, identity.anchor_hashes, identity.issuer)
         return True
 

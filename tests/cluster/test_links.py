@@ -84,7 +84,7 @@ async def test_steady_link_writes_nothing_and_silent_cut_is_noticed(tmp_path: Pa
         assert seen[-1][0] == "dc2"
         assert seen[-1][1]["note"] == "for dc1"
         assert all(earlier != later for earlier, later in pairwise(seen))  # the trust bundle may change it too
-        assert sites.row("dc1", "dc2").modify_index == before.modify_index
+        assert sites.row("dc1", "dc2") == before
         assert before.rtt_us >= 18_000
         metrics = {name: value for name, value, _, _ in here.metrics(here.node.tables)["federation"]}
         assert metrics["link.up"] == 1

@@ -16,6 +16,7 @@ import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -36,7 +37,7 @@ from rostra.server.rpc.arguments import Peer
 from rostra.server.run import Server, UnusableData
 from rostra.server.settings import ServerSettings
 from rostra.server.state.catalog import Register
-from rostra.server.state.cluster import SetMemberStatus
+from rostra.server.state.cluster import NodeReports, SetMemberStatus
 from rostra.server.state.kv import GetKey, SetKey
 from rostra.server.state.tables import Tables
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, NotFound, RostraError, TooLarge
@@ -683,7 +684,7 @@ async def test_a_server_that_has_stopped_writes_no_certificate_any_more(
         identity = copy.copy(server._identity)  # or the server's own keeper would find it due as well
         monkeypatch.setattr(identity, "install_certificate", install)
         identity.renew_at = 0.0
-        own = OwnCertificate(identity, server.node, server._certificates, "s1")
+        own = OwnCertificate(identity, server.node, server._certificates, "s1", "test")
         certifying = asyncio.create_task(own.keep())
         await eventually(begun.is_set)
         certifying.cancel()
@@ -691,6 +692,29 @@ async def test_a_server_that_has_stopped_writes_no_certificate_any_more(
         await asyncio.wait([certifying])
         assert certifying.cancelled()
         assert written == [True]
+
+
+async def test_report_of_trusted_cas_does_not_restore_a_previous_version(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Cluster(tmp_path, 1) as cluster:
+        server = cluster.servers["s1"]
+        await eventually(lambda: server.node.tables.members.rows["s1"].anchors)
+        sync_rows = server._roster.sync_rows
+        monkeypatch.setattr(server._roster, "sync_rows", AsyncMock())  # its next round would hide the bug
+        await server.node.own_write(NodeReports((("s1", "0.1.0", ()),)))
+        report = server._certificates.report
+
+        async def report_after_the_leader_records_the_version(*arguments):
+            await sync_rows()
+            return await report(*arguments)
+
+        monkeypatch.setattr(server._certificates, "report", report_after_the_leader_records_the_version)
+        await server._own_certificate._certify()
+
+        member = server.node.tables.members.rows["s1"]
+        assert member.anchors
+        assert member.version == "test"
 
 
 async def test_repeated_refusals_leak_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
