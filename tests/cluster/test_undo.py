@@ -164,7 +164,8 @@ async def test_undo_refuses_bad_indexes_missing_permissions_and_a_lockout(tmp_pa
         preview = hint(await run("acl policy history -name=admin"))
         undo = hint(await run(preview))
         management = await manage(api, "GET", "acl/token/self")
-        await call(api, "DELETE", f"acl/token/{management['AccessorID']}", admin)
+        # If the configured token were deleted instead, the leader would create it again.
+        await manage(api, "PUT", f"acl/token/{management['AccessorID']}", {"Policies": []})
         for line in (preview, undo):
             assert "no token with acl:write" in await run(line, 1, admin)
 
