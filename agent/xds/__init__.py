@@ -12,7 +12,7 @@
     headers     header tests of permissions                   headers.lua compares the values of repeated headers
     program     finds and starts Envoy                        pinned      the SHA-256 of its binary
     rules       building blocks of RBAC rules                 domains     which hosts of a gateway serve a domain
-    chain_matchers  select a filter chain by server name
+    chain_matchers  select a filter chain by server name      terminating the listeners of a terminating gateway
     envoy_extensions  filters of `EnvoyExtensions`            scripts     wraps their Lua scripts
     executable_memory   adapts Lua and Wasm to an Envoy under `MemoryDenyWriteExecute=yes`
 

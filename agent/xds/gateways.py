@@ -1,8 +1,4 @@
-"""Compile the listeners of ingress, API and terminating gateways.
-
-Ingress and API gateways route requests as a sidecar routes its upstreams. A terminating gateway enforces intentions, as
-a sidecar's public listener does.
-"""
+"""Compile the listeners of ingress and API gateways, which route requests as a sidecar routes its upstreams."""
 
 from __future__ import annotations
 
@@ -11,93 +7,25 @@ from itertools import groupby
 from operator import itemgetter
 from typing import NamedTuple
 
-from rostra.agent.xds import clusters, domains, flows, inbound, jwt, limits, rbac, remote, routes, shapes, tls
+from rostra.agent.xds import domains, flows, jwt, limits, rbac, routes, shapes, tls
 from rostra.agent.xds.routes import Leg, Step
 from rostra.agent.xds.rules import ALL, negated
-from rostra.agent.xds.shapes import DENIED, ROUTES, SECRETS, UNSENT, Compiled, extension, some
-from rostra.agent.xds.traffic import Inbound, Linked, Outbound
-from rostra.connect_proxy.snapshot import CONNECT_TIMEOUT_MS, Address
+from rostra.agent.xds.shapes import DENIED, ROUTES, UNSENT, Compiled, some
+from rostra.agent.xds.traffic import Inbound, Outbound
+from rostra.connect_proxy.snapshot import Address
 from rostra.mesh import gateways
 from rostra.mesh.fields import Json
 from rostra.mesh.hosts import Host
-from rostra.mesh.server_names import external_name
-from rostra.wire.durations import MILLISECOND
 
 #: Keyed by lower-case service name.
 Upstreams = Mapping[str, Outbound]
 
-_INSPECTOR = [extension("filters.listener.tls_inspector.v3.TlsInspector")]
 #: Listener settings that limit how much Envoy buffers for one untrusted client.
 _EDGE = {"per_connection_buffer_limit_bytes": 32 << 10, "traffic_direction": "OUTBOUND"}
 _NO_TOKEN = "no valid token"  # noqa: S105 - the name of a rule
 _RULE = {"filter": rbac.FILTER, "path": [{"key": rbac.RULE}]}
 _LACKS_TOKEN = {"matcher": _RULE | {"value": {"string_match": {"exact": _NO_TOKEN}}}, "match_if_key_not_found": False}
 _UNAUTHORIZED = shapes.local_reply({"metadata_filter": _LACKS_TOKEN}, shapes.header("www-authenticate", "Bearer"))
-
-# -- terminating-gateway ----------------------------------------------------------------------------------------------
-
-
-def add_terminating(
-    compiled: Compiled, own: Inbound, binds: tuple[Address, ...], services: tuple[Linked, ...], roots: tuple[str, ...]
-) -> None:
-    """Add a terminating gateway's listeners.
-
-    The SNI selects the service and subset. A connection with an unknown SNI is closed.
-    """
-    chains: list[Json] = []
-    owners: dict[str, str] = {}
-    for linked in sorted(services, key=lambda one: -len(one.inbound.service)):  # service a.b wins over b's subset a
-        service = linked.inbound.service
-        free = {}
-        for subset, priorities in linked.endpoints.items():
-            what = f"the subset {subset} of {service}" if subset else f"the service {service}"
-            owner = owners.setdefault(f"{subset}.{service}".lstrip(".").lower(), what)
-            if owner == what:
-                free[subset] = priorities
-            else:
-                compiled.problems.append(f"{what} cannot be reached: {owner} has the same server name")
-        chains += _of_linked(compiled, own, linked._replace(endpoints=free), roots)
-    if not all(at.port for at in binds):
-        compiled.problems.append("a terminating gateway needs a port in its definition")
-    for at in (at for at in binds if at.port):
-        compiled.listener(
-            "default",
-            at,
-            chains or [{}],  # Envoy requires one, but logs an unknown SNI only if no filter chain matches
-            binds,
-            listener_filters=_INSPECTOR,
-            traffic_direction="INBOUND",
-            **flows.of_handshakes(compiled.own, has_sites=any(one.inbound.sites for one in services)),
-        )
-
-
-def _of_linked(compiled: Compiled, own: Inbound, linked: Linked, roots: tuple[str, ...]) -> Iterator[Json]:
-    service = linked.inbound.service
-    link = linked.link
-    resolver = linked.inbound.entry("service-resolver")
-    tls.add_leaf(compiled, service, linked.leaf)
-    secured = inbound.secured(compiled, linked.inbound, roots)
-    timeout = shapes.duration((own.config.get("connect_timeout_ms") or CONNECT_TIMEOUT_MS) * MILLISECOND)
-    settings = {"connect_timeout": timeout} | clusters.speaking(linked.inbound.protocol) | clusters.unlimited()
-    ejects_all = any(map(clusters.can_strand, linked.endpoints.values()))
-    settings |= clusters.balancing(resolver.get("LoadBalancer", {}), {}, linked.inbound.protocol, ejects_all=ejects_all)
-    settings |= remote.KEEPALIVE
-    if "CAFile" in link:
-        files = [tls.certificate("filename", link["CertFile"], link["KeyFile"])] if "CertFile" in link else []
-        shown = [tls.secret(compiled.add(SECRETS, f"client:{service}", one)) for one in files]
-        settings |= tls.to_outside({"filename": link["CAFile"]}, link.get("SNI", ""), shown)
-    action = some(auto_host_rewrite="DisableAutoHostRewrite" not in link, hash_policy=routes.hash_policies(resolver))
-    action["retry_policy"] = routes.connect_retries()
-    peers = [site.name for site in rbac.admitted_sites(compiled.own, linked.inbound) if site.is_peer]
-    for subset, priorities in linked.endpoints.items():
-        target = ".".join(filter(None, (subset, service, "default")))
-        datacenter = compiled.own.datacenter
-        sni = f"{target}.{datacenter}.internal.{compiled.own.trust_domain}"
-        to = action | {"cluster": clusters.add_cluster(compiled, sni, priorities, settings)}
-        filters = inbound.filters(compiled, linked.inbound, f"upstream.{target}.default.{datacenter}", to)
-        names = [sni, *(external_name(service, subset, peer, compiled.own.trust_domain) for peer in peers)]
-        yield secured | {"filter_chain_match": {"server_names": [*map(str.lower, names)]}, "filters": filters}
-
 
 # -- ingress-gateway --------------------------------------------------------------------------------------------------
 
@@ -231,7 +159,7 @@ def add_api(compiled: Compiled, own: Inbound, binds: tuple[Address, ...], upstre
             verifier = jwt.add_filter(compiled, _stat_of(first), used)
             hosts = _hosts(compiled, rules, upstreams, verifier, providers)
             filters = [_of_requests(compiled, own, first, hosts, verifier)]
-        shown = [_add_certificate(compiled, own.entries[key]) for key in wanted] or _discovered(settings["SDS"])
+        shown = [tls.add_certificate(compiled, own.entries[key]) for key in wanted] or _discovered(settings["SDS"])
         _listen(
             compiled,
             own,
@@ -401,12 +329,6 @@ def _demanding(tokens: list[Json], verifier: jwt.Verifier) -> Json:
     return {"typed_per_filter_config": rbac.denying(policies) | verifier.per_route(tokens)} if tokens else {}
 
 
-def _add_certificate(compiled: Compiled, entry: Json) -> Json:
-    source = "inline_string" if entry["Kind"] == "inline-certificate" else "filename"
-    both = tls.certificate(source, entry["Certificate"], entry["PrivateKey"])
-    return tls.secret(compiled.add(SECRETS, f"{entry['Kind']}:{entry['Name']}", both))
-
-
 # -- of both that let callers in --------------------------------------------------------------------------------------
 
 
@@ -460,7 +382,7 @@ def _listen(
         compiled.problems.append(
             f"port {listener['Port']} needs its SDS.ClusterName in envoy_extra_static_clusters_json"
         )
-    inspects = any("filter_chain_match" in chain for chain in chains) and _INSPECTOR
+    inspects = any("filter_chain_match" in chain for chain in chains) and tls.INSPECTOR
     addresses = dict.fromkeys(Address(at.host, listener["Port"]) for at in binds)
     for at in addresses:
         compiled.listener("ingress", at, chains, addresses, listener_filters=inspects, **_EDGE)

@@ -16,6 +16,7 @@ from rostra.agent.xds import (
     open_connections,
     sidecar,
     telemetry,
+    terminating,
     tls,
 )
 from rostra.agent.xds.envoy_extensions import Extensions, extend
@@ -129,7 +130,7 @@ def _parts(s: ProxySnapshot, traffic: Traffic) -> Iterator[_Part]:
     if traffic.has_pages:
         yield "the pages of counters", bootstrap.add_pages, (own.config,)
     if traffic.kind == TERMINATING:
-        yield "the gateway", gateways.add_terminating, (own, traffic.binds, traffic.linked, s.roots)
+        yield "the gateway", terminating.add_terminating, (own, traffic.binds, traffic.linked, s.roots)
     elif traffic.kind in (INGRESS, API):
         add = gateways.add_api if traffic.kind == API else gateways.add_ingress
         yield "the gateway", add, (own, traffic.binds, {one.name.lower(): one for one in upstreams})

@@ -16,6 +16,7 @@ from rostra.runtime.tls.anchors import anchor, is_self_issued
 from rostra.wire.address import is_address
 from rostra.wire.ciphers import CIPHERS
 
+INSPECTOR = [extension("filters.listener.tls_inspector.v3.TlsInspector")]
 _SNI_BYTES_MAX = 255
 
 
@@ -63,6 +64,13 @@ def add_trust_domains(
     config = typed("transport_sockets.tls.v3.SPIFFECertValidatorConfig", trust_domains=domains)
     trust = {"custom_validator_config": {"name": "envoy.tls.cert_validator.spiffe", "typed_config": config}}
     return compiled.add(SECRETS, name, {"validation_context": trust | _names("URI", accepted)})
+
+
+def add_certificate(compiled: Compiled, entry: Json) -> Json:
+    """Add the secret of a gateway's certificate entry, and return the reference to it."""
+    source = "inline_string" if entry["Kind"] == "inline-certificate" else "filename"
+    both = certificate(source, entry["Certificate"], entry["PrivateKey"])
+    return secret(compiled.add(SECRETS, f"{entry['Kind']}:{entry['Name']}", both))
 
 
 def certificate(source: str, chain: str, key: str) -> Json:

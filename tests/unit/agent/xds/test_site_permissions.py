@@ -11,7 +11,7 @@ import pytest
 
 from rostra.acl.intention import precedence
 from rostra.acl.permission import HttpIntention, HttpRequest, decide_request
-from rostra.agent.xds import gateways, limits, protos, rbac
+from rostra.agent.xds import limits, protos, rbac, terminating
 from rostra.agent.xds.shapes import LISTENERS, Compiled, Own
 from rostra.agent.xds.traffic import Inbound, Linked
 from rostra.connect_proxy import inbound as builtin
@@ -177,7 +177,7 @@ def test_terminating_gateway_accepts_the_server_name_of_an_admitted_peer() -> No
     linked = Linked(Inbound("db", {}, intentions, {}, SITES, ("p",)), Leaf("c", "k"), {"Name": "db"}, {"": ()})
     compiled = Compiled(Own("edge", OURS.trust_domain, "dc1", False, {}, (), ""))
     at = Address("10.0.0.1", 8443)
-    gateways.add_terminating(compiled, Inbound("edge", {}, (), {}), (at,), (linked,), (OURS.cert_pem,))
+    terminating.add_terminating(compiled, Inbound("edge", {}, (), {}), (at,), (linked,), (OURS.cert_pem,))
     chain = compiled.resources[LISTENERS, "default:10.0.0.1:8443"]["filter_chains"][0]
     assert chain["filter_chain_match"]["server_names"] == [
         "db.default.dc1.internal.ours.consul",
