@@ -303,6 +303,7 @@ class RunningAgent:
             default_allow=config.intentions_default_allow,
             counts_flows=config.ledger_mb > 0,
             tcp_engine=config.tcp_engine,
+            replaces_forwarded=config.replace_forwarded_headers,
             takes_hatches=config.proxy_escape_hatches,
             tokens=tokens,
         )

@@ -164,6 +164,8 @@ class AgentStatus(NamedTuple):
     proxies_skipped: str = ""
     #: Sidecars and other proxies of this host: (id, port).
     proxies: tuple[tuple[str, int], ...] = ()
+    #: The IDs of this host's API and ingress gateways.
+    gateways: tuple[str, ...] = ()
     #: What `rostra proxy status` calls problems, each with its proxy.
     envoy_problems: tuple[str, ...] = ()
     #: The protective fields of stored configuration entries that no proxy applies, and why those could not be read.

@@ -463,6 +463,17 @@ def _envoy(facts: Facts) -> Verdict:
     return _of_proxies(facts.api, [*map(Problem, facts.api.envoy_problems)])
 
 
+def _gateway_notes(facts: Facts) -> list[str]:
+    api = facts.api
+    if not (api and api.gateways and facts.config) or api.is_config_unknown or facts.config.replace_forwarded_headers:
+        return []
+    return [
+        f"clients of this host's gateways ({', '.join(api.gateways[:NAMED_MAX])}) can forge X-Forwarded-* headers."
+        " Set `proxy { replace_forwarded_headers = true }` (Ansible: in rostra_config) and restart the agent;"
+        " a gateway behind an HTTP load balancer first needs envoy_gateway_trusted_hops"
+    ]
+
+
 # -- certificates and tokens -------------------------------------------------------------------------------------------
 
 
@@ -947,6 +958,7 @@ TESTS = (
         "Envoy runs for each proxy that needs it, and accepts its configuration",
         "correct the error, then run `rostra mesh check SERVICE`",
         _envoy,
+        notes=_gateway_notes,
     ),
     Test(
         "config-entries",

@@ -465,6 +465,7 @@ class ProxyConfigs:
     counts_flows: bool = False
     tcp_engine: str = "builtin"
     takes_hatches: bool = False
+    replaces_forwarded: bool = False
     on_page: list[Callable[[], None]] = field(default_factory=list)
     with_page: set[FollowedProxy] = field(default_factory=set)  # the proxies whose `metrics_config` is not empty
     #: Which proxy has each listener of a supervised sidecar. `envoy/instances.py` sets it.

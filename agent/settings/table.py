@@ -438,6 +438,8 @@ class Config:
         "Apply envoy_*_json and envoy_*_url. Anyone who can register a service can then run code in Envoy.")
     proxy_socket_dirs: tuple[str, ...] = setting((), shaped(TEXTS, "/.*", "/run/mesh"), "proxy.socket_dirs", "",
         "Directories in which proxies that are registered over HTTP may use Unix sockets.")
+    replace_forwarded_headers: bool = setting(False, SWITCH, "proxy.replace_forwarded_headers", "",
+        "Make gateways without trusted hops discard the Forwarded and X-Forwarded-* headers of their clients.")
     tcp_engine: str = setting("builtin", one_of("builtin", "envoy"), "proxy.tcp_engine", "",
         "The proxy that serves the TCP listeners of this agent's sidecars: builtin or envoy.")
     envoy_threads: int = reloadable(2, between(1, 256), "proxy.envoy_threads", "", "Worker threads of each Envoy.")

@@ -7,7 +7,7 @@ from itertools import groupby
 from operator import itemgetter
 from typing import NamedTuple
 
-from rostra.agent.xds import domains, flows, jwt, limits, rbac, routes, shapes, tls
+from rostra.agent.xds import domains, flows, forwarded, jwt, limits, rbac, routes, shapes, tls
 from rostra.agent.xds.routes import Leg, Step
 from rostra.agent.xds.rules import ALL, negated
 from rostra.agent.xds.shapes import DENIED, ROUTES, UNSENT, Compiled, some
@@ -341,6 +341,7 @@ def _of_requests(
     denying intention. An API gateway always has a `verifier`, so that a first JWT rule does not change the listener.
     """
     hops = own.config.get("envoy_gateway_trusted_hops")
+    removal = [forwarded.REMOVAL] if compiled.own.replaces_forwarded and not hops else []
     table = some(
         virtual_hosts=[host | {"domains": [name]} for name, host in sorted(hosts.items())],
         ignore_port_in_host_matching=True,
@@ -355,7 +356,7 @@ def _of_requests(
         own.config | some(max_request_headers_kb=listener.get("MaxRequestHeadersKB")),
         [*shapes.grpc_stats(listener["Protocol"]), *limits.http_filters(injects_faults=False), *tokens],
         [_UNAUTHORIZED | {"status_code": 401}],
-        early_header_mutation_extensions=limits.early_headers("%DOWNSTREAM_DIRECT_REMOTE_ADDRESS_WITHOUT_PORT%"),
+        early_header_mutation_extensions=[*removal, *limits.early_headers("%DOWNSTREAM_REMOTE_ADDRESS_WITHOUT_PORT%")],
         use_remote_address=True,
         xff_num_trusted_hops=hops,
         normalize_path=True,

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 
 from rostra.agent.xds import (
     bootstrap,
+    forwarded,
     gateways,
     mesh_gateway,
     older_connections,
@@ -29,6 +30,8 @@ from rostra.runtime.tracebacks import describe
 
 #: A part's name, the function that adds its resources, and that function's arguments.
 _Part = tuple[str, Callable[..., object], tuple[object, ...]]
+#: The parts through which requests enter the mesh.
+_OUTBOUND = (sidecar.add_upstream, sidecar.add_redirected, gateways.add_api, gateways.add_ingress)
 
 
 class Compiler:
@@ -49,7 +52,9 @@ class Compiler:
         s = snapshot
         mesh = traffic.own.entries.get(("mesh", "mesh"), {})
         own = Own(s.service, s.trust_domain, s.datacenter, s.default_allow, mesh, s.targets, self._scope, is_behind)
-        own = own._replace(flow_log=traffic.flow_log, shares_ports=traffic.shares_ports)
+        own = own._replace(
+            flow_log=traffic.flow_log, shares_ports=traffic.shares_ports, replaces_forwarded=traffic.replaces_forwarded
+        )
         if traffic.connections_log:
             own = own._replace(connections_log=traffic.connections_log, proxy_id=s.proxy_id)
         if is_observed := any(traffic.telemetry):
@@ -64,6 +69,8 @@ class Compiler:
                 compiled = Compiled(own)
                 try:
                     add(compiled, *given)
+                    if add in _OUTBOUND:
+                        forwarded.send_port(compiled)
                     if own.connections_log:
                         open_connections.add_reports(compiled, extensions.items)
                     if extensions.items:

@@ -84,6 +84,8 @@ class Own(NamedTuple):
     shares_ports: bool = False
     #: The FIFO to which Envoy reports open connections and streams, or "". See `open_connections.py`.
     connections_log: str = ""
+    #: The agent's setting `proxy.replace_forwarded_headers`.
+    replaces_forwarded: bool = False
 
     def stat(self, name: str) -> str:
         """Return the stat prefix for `name`.

@@ -148,3 +148,4 @@ class Traffic(NamedTuple):
     mesh_gateway: GatewaySnapshot | None = None
     connections_log: str = ""  # see `Own`
     may_run_scripts: bool = False
+    replaces_forwarded: bool = False  # see `Own`

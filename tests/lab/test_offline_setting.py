@@ -1,4 +1,4 @@
-"""The value of `offline_start.mesh` that the role writes, which depends on the host's past."""
+"""The settings that the role enables only on new hosts."""
 
 from __future__ import annotations
 
@@ -16,20 +16,21 @@ pytestmark = [pytest.mark.lab, pytest.mark.skipif(not ansible.IS_HERE, reason="n
 ROLE = REPO / "deploy/ansible/roles/rostra"
 ON = {"offline_start": {"mesh": True}}
 OFF = {"offline_start": {"mesh": False}}
-OLD_RELEASE = "#!/bin/sh\necho '/dev/stdin:1:2: offline_start: unknown configuration key' >&2; exit 1\n"
+REPLACES = {"proxy": {"replace_forwarded_headers": True}}
+OLD_RELEASE = "#!/bin/sh\nprintf '/dev/stdin:1:2: %s: unknown configuration key\\n' offline_start proxy >&2; exit 1\n"
 #: The host's files, `rostra_offline_mesh`, and the expected setting.
 HOSTS: dict[str, tuple[dict[str, Any], bool | None, dict[str, Any]]] = {
-    "new": ({}, None, ON),
-    "new-declined": ({}, False, OFF),
-    "rerun": ({"rostra.json": ON, "node-id": ""}, None, ON),
+    "new": ({}, None, ON | REPLACES),
+    "new-declined": ({}, False, OFF | REPLACES),
+    "rerun": ({"rostra.json": ON | REPLACES, "node-id": ""}, None, ON | REPLACES),
     "upgraded": ({"rostra.json": {}, "node-id": ""}, None, {}),
     "upgraded-enabled": ({"rostra.json": {}, "node-id": ""}, True, ON),
     "set-up-by-hand": ({"node-id": ""}, None, {}),
-    "old-release": ({"rostra.json": ON}, True, {}),
+    "old-release": ({"rostra.json": ON | REPLACES}, True, {}),
 }
 
 
-def test_only_new_hosts_store_mesh_keys_by_default(tmp_path: Path) -> None:
+def test_only_new_hosts_store_mesh_keys_and_replace_forwarded_headers_by_default(tmp_path: Path) -> None:
     old_release = tmp_path / "rostra"
     old_release.write_text(OLD_RELEASE)
     old_release.chmod(0o755)
@@ -47,7 +48,7 @@ def test_only_new_hosts_store_mesh_keys_by_default(tmp_path: Path) -> None:
         "rostra_program": f"{{{{ '{old_release}' if inventory_hostname == 'old-release' else '{ROSTRA[0]}' }}}}",
     }
     tasks = [
-        {"import_role": {"name": "rostra.rostra.rostra", "tasks_from": "offline_start.yml"}},
+        {"import_role": {"name": "rostra.rostra.rostra", "tasks_from": "host_defaults.yml"}},
         {"template": {"src": str(ROLE / "templates/rostra.json.j2"), "dest": f"{directory}/rostra.json"}},
     ]
     play = tmp_path / "play.json"
@@ -60,3 +61,4 @@ def test_only_new_hosts_store_mesh_keys_by_default(tmp_path: Path) -> None:
     for name, (_, _, expected) in HOSTS.items():
         written = json.loads((tmp_path / name / "rostra.json").read_text())
         assert written.get("offline_start") == expected.get("offline_start"), name
+        assert written.get("proxy") == expected.get("proxy"), name

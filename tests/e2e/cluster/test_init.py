@@ -107,7 +107,9 @@ def test_server_that_joined_by_token_is_listed_with_its_own_port(machine: Machin
 
 @pytest.mark.parametrize("name", ["s1", "s2"])
 def test_new_host_stores_its_mesh(machine: Machine, name: str) -> None:
-    assert load([f"-config-dir={machine.root / name}"]).offline_mesh
+    written = load([f"-config-dir={machine.root / name}"])
+    assert written.offline_mesh
+    assert written.replace_forwarded_headers
 
 
 def test_logs_of_a_new_cluster_give_no_wrong_advice(machine: Machine) -> None:

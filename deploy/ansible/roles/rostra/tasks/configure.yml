@@ -21,8 +21,8 @@
   ansible.builtin.meta: end_host
   when: not rostra_found.stat.exists
 
-- name: Decide whether the mesh starts without servers
-  ansible.builtin.import_tasks: offline_start.yml
+- name: Choose the settings that only new hosts get
+  ansible.builtin.import_tasks: host_defaults.yml
 
 - name: Hold the feature level
   ansible.builtin.include_tasks: hold.yml

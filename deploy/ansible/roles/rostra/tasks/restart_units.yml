@@ -21,7 +21,7 @@
   ansible.builtin.file:
     path: "{{ rostra_data_dir }}/offline"
     state: absent
-  when: rostra_offline_start is defined and not (rostra_offline_start.stdout | from_json).is_supported
+  when: rostra_host_defaults is defined and 'mesh' not in rostra_host_defaults.stdout | from_json
 
 - name: Wait until all servers are healthy again
   ansible.builtin.include_tasks: healthy.yml

@@ -14,8 +14,8 @@
   register: rostra_taken
   changed_when: not rostra_taken.stdout.startswith('Unchanged')
 
-- name: Decide whether the mesh starts without servers
-  ansible.builtin.import_tasks: offline_start.yml
+- name: Choose the settings that only new hosts get
+  ansible.builtin.import_tasks: host_defaults.yml
   when: rostra_consul.rc == 0
 
 - name: Write the configuration with Consul's ports

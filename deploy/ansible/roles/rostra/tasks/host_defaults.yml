@@ -1,0 +1,33 @@
+---
+# Registers rostra_host_defaults for rostra.json.j2: the settings that only a new host gets by default, because an upgrade
+# must not put keys on disk or change the headers that applications get. Any other host keeps its values. A setting that the
+# installed release would refuse is left out.
+- name: Find this host's default settings
+  ansible.builtin.command:
+    argv:
+      - /usr/bin/python3
+      - -c
+      - |
+        import json, os, subprocess, sys
+        program, config_dir, data_dir = sys.argv[1:]
+        settings = {"offline_start": "mesh", "proxy": "replace_forwarded_headers"}
+        validate = [program, "validate", "-config-format=json", "/dev/stdin"]
+        sample = json.dumps({block: {key: True} for block, key in settings.items()})
+        tried = subprocess.run(validate, input=sample, capture_output=True, text=True)
+        found = {}
+        for block, key in settings.items():
+            if block in tried.stdout + tried.stderr:
+                continue
+            try:
+                found[key] = json.load(open(config_dir + "/rostra.json"))[block][key]
+            except FileNotFoundError:
+                found[key] = None if os.path.exists(data_dir + "/node-id") else True
+            except (ValueError, KeyError, TypeError):
+                found[key] = None
+        print(json.dumps(found))
+      - "{{ rostra_program }}"
+      - "{{ rostra_config_dir }}"
+      - "{{ rostra_data_dir }}"
+  register: rostra_host_defaults
+  changed_when: false
+  check_mode: false
