@@ -5,18 +5,38 @@ set -eu
 cd "$(dirname "$0")/../.."
 prefix=$PWD/.peers/programs
 receivers=tests/programs/receivers
-set -- 'nomad>=1.11,<1.12' 'vault>=2.0,<2.1' 'traefik>=3.7,<3.8' 'opentofu>=1.11,<1.12' \
+servers=$PWD/.peers/servers
+
+# Usage: conda_install DIRECTORY PACKAGE...
+conda_install() {
+    directory=$1
+    shift
+    [ "$(cat "$directory/versions" 2>/dev/null)" != "$*" ] || return 0
+    if command -v micromamba >/dev/null; then
+        rm -rf "$directory"
+        micromamba create --yes --quiet --prefix "$directory" --channel conda-forge "$@" >/dev/null
+        echo "$*" >"$directory/versions"
+    else
+        echo "micromamba is not on the PATH: the tests that need $* will skip" >&2
+    fi
+}
+
+# Usage: pip_install DIRECTORY REQUIREMENTS_FILE
+pip_install() {
+    if ! cmp -s "$2" "$1/requirements.txt"; then
+        "${PYTHON:-python3}" -m venv --clear "$1"
+        "$1/bin/pip" install --quiet --disable-pip-version-check --no-compile -r "$2"
+        cp "$2" "$1/requirements.txt"
+    fi
+}
+
+conda_install "$prefix" 'nomad>=1.11,<1.12' 'vault>=2.0,<2.1' 'traefik>=3.7,<3.8' 'opentofu>=1.11,<1.12' \
     'terraform>=1.15,<1.16' 'terraform-provider-consul>=2.23,<2.24' 'jaeger-all-in-one>=1.31,<1.32'
 
-if [ "$(cat "$prefix/versions" 2>/dev/null)" != "$*" ]; then
-    if command -v micromamba >/dev/null; then
-        rm -rf "$prefix"
-        micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge "$@" >/dev/null
-        echo "$*" >"$prefix/versions"
-    else
-        echo "micromamba is not on the PATH: the tests with Nomad, Vault, Terraform, OpenTofu, Traefik and Jaeger will skip" >&2
-    fi
-fi
+# Debian's packages of these servers would start system services. They bring their own openssl and other tools, so their
+# directory stays off the PATH.
+conda_install "$servers" 'nginx>=1.31,<1.32' 'postgresql>=18,<19' 'redis-server>=8.8,<8.9'
+pip_install "$servers/python" tests/programs/applications/served/requirements.txt
 
 # The first two packages are for Nomad's bridge networking, which sidecars and gateways use.
 if ! ls /usr/lib/cni/bridge /usr/sbin/iptables-legacy /usr/sbin/haproxy /usr/sbin/collectd >/dev/null 2>&1; then
@@ -30,11 +50,7 @@ if ! ls /usr/lib/cni/bridge /usr/sbin/iptables-legacy /usr/sbin/haproxy /usr/sbi
 fi
 
 # Datadog's test agent and the tracing SDKs.
-if ! cmp -s $receivers/requirements.txt "$prefix/python/requirements.txt"; then
-    "${PYTHON:-python3}" -m venv --clear "$prefix/python"
-    "$prefix/python/bin/pip" install --quiet --disable-pip-version-check --no-compile -r $receivers/requirements.txt
-    cp $receivers/requirements.txt "$prefix/python/"
-fi
+pip_install "$prefix/python" $receivers/requirements.txt
 
 # oidc-provider and statsd.
 if ! cmp -s $receivers/package-lock.json $receivers/node_modules/.installed; then
