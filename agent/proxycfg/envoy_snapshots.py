@@ -253,6 +253,7 @@ class EnvoyProxy(FollowedProxy):
         traffic = traffic._replace(
             problems=(*self._problems, *sites.problems),
             connections_log=self.setting.connections_log,
+            replaces_forwarded=self._owner.replaces_forwarded,
             may_run_scripts=self.setting.takes_hatches and self._owner.takes_hatches,
         )
         linked = {one.inbound.service: one.inbound.entries for one in traffic.linked}
