@@ -55,6 +55,7 @@ from rostra.agent.envoy.canary_stats import report_canary_stats
 from rostra.agent.envoy.health import gateway_listeners, report_problems
 from rostra.agent.envoy.instances import Envoys
 from rostra.agent.envoy.key_sets import watch_key_sets
+from rostra.agent.envoy.limit_stats import watch_limits
 from rostra.agent.envoy.sidecar_health import report_refusing_sidecars
 from rostra.agent.flows.collector import FlowCollector
 from rostra.agent.front_loader import FrontLoader
@@ -406,6 +407,7 @@ class RunningAgent:
         self._tasks.start("try Envoy", envoys.try_program())
         self._tasks.supervise("problems of Envoy", partial(report_problems, envoys))
         self._tasks.supervise("refusing sidecars", partial(report_refusing_sidecars, envoys))
+        self._tasks.supervise("limits of Envoy", partial(watch_limits, envoys))
         self._tasks.supervise("validity of leaves", partial(report_invalid_leaves, envoys.configs))
         self._tasks.supervise("key sets of Envoy", partial(watch_key_sets, envoys))
         self._tasks.supervise("canary stats of Envoy", partial(report_canary_stats, envoys, agent))

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.intention import qualified, split_source
+from rostra.mesh.proxy_limits import BY_RULE
 from rostra.wire.errors import BadRequest
 
 SOURCE = "source"
@@ -495,6 +496,7 @@ def _shown(row: _Sum, seconds: float, now_ms: int) -> dict[str, object]:
         "BytesReceived": tally[RECEIVED],
         "Secured": all(flow.tls for flow in row.flows),
         "DeniedBy": sorted({flow.rule for flow in denials if flow.rule}),
+        "LimitedBy": sorted({BY_RULE[flow.rule].name for flow in row.flows if flow.rule in BY_RULE}),
         "LastDenied": min(max(row.flows[flow][LAST] for flow in timed_by), now_ms) if denials else None,
         "First": min(tally[FIRST], tally[LAST], now_ms),
         "Last": min(tally[LAST], now_ms),

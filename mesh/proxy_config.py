@@ -135,6 +135,9 @@ PROXY = Table(
         "max_request_headers_kb",
         Support(HTTP, protects=HTTP, is_required=never_required, listeners="all"),
     ),
+    *_fields(Number(0, 3_600_000), "keepalive_timeout_ms", Support(RECEIVERS & HTTP)),
+    *_fields(Number(1, 65_536), "max_retry_body_kb", Support(CALLERS & HTTP, listeners="all")),
+    *_fields(Number(1, 1_000_000), "max_concurrent_streams", Support(CALLERS & HTTP, listeners="all")),
     *_fields(_BALANCE, "balance_inbound_connections", Support(ENVOY_SIDECARS)),
     *_fields(Opaque(), "envoy_gateway_bind_addresses", Support(~SIDECARS)),
     Field("local_networks", Many(NAME), "", rule=_networks, support=protective(Proxy.MESH_GATEWAY)),
@@ -177,6 +180,11 @@ def usable(table: Table, config: Json | None) -> Json:
     wrong = {error.path[0] for error in decoder.errors if error.path}
     blocks = ("limits", "passive_health_check")
     return {key: snake(value) if key in blocks else value for key, value in found.items() if key not in wrong}
+
+
+def relays_tcp(config: Json) -> bool:
+    """Return whether `config` makes a sidecar relay inbound connections without reading HTTP."""
+    return config.get("engine") == "builtin" or config.get("protocol") == "tcp"
 
 
 def is_escape_hatch(key: str) -> bool:

@@ -32,7 +32,7 @@ from rostra.agent.envoy.stream import Feed, closed_routes
 from rostra.agent.proxycfg.envoy_snapshots import Setting
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.agent.xds import executable_memory, protos
-from rostra.agent.xds.bootstrap import SHARES_PORTS
+from rostra.agent.xds.bootstrap import CONNECTIONS_MAX, MEMORY_BYTES, SHARES_PORTS
 from rostra.agent.xds.program import RESET_OBSTACLE, STARTED
 from rostra.agent.xds.resources import dump
 from rostra.agent.xds.session import Session, Update
@@ -126,6 +126,8 @@ class Ads(Server):
             feed.is_sandboxed = executable_memory.DENIED in request.node.metadata.fields
             feed.role_of = partial(envoys.role_of, name)
             feed.started_s = request.node.metadata.fields[STARTED].number_value
+            feed.connections_max = int(request.node.metadata.fields[CONNECTIONS_MAX].number_value)
+            feed.memory_bytes = int(request.node.metadata.fields[MEMORY_BYTES].number_value)
             feed.short_drain = short_drain_of(None if obstacle is None else obstacle.string_value)
         else:
             token = str(stream.metadata.get("x-consul-token", "")) if stream.metadata else ""

@@ -82,6 +82,9 @@ def status_of(envoys: Envoys, row: ServiceRow) -> Json:
     status["Problems"] += reload_problems(envoy_name(name), *map(builtin_name, builtin if engines["builtin"] else ()))
     if feed and feed.short_drain and str(feed.short_drain) not in status["Problems"]:
         status["Notes"].append(str(feed.short_drain))
+    if reached := envoys.reached_limits.of(service_of(row)):
+        status["LimitsReached"] = reached
+        status["Problems"] += envoys.reached_limits.problems_of(service_of(row))
     if invalid := leaf_problem(envoys.configs, row.id):
         status["LeafProblem"] = {"Reason": invalid, "Fix": CLOCK_REMEDY}
     return status | ({"MeshGateway": _routes_of(gateway)} if gateway else {})

@@ -26,6 +26,7 @@ from rostra.agent.cluster.authorizers import Known
 from rostra.agent.definitions.proxy_kinds import BUILTIN, PROXIES, SIDECAR
 from rostra.agent.envoy.admin import ADMIN_SOCKET, ADS_SOCKET, any_listens
 from rostra.agent.envoy.handover import Handover
+from rostra.agent.envoy.reached_limits import ReachedLimits
 from rostra.agent.proxycfg.placement import Placement, Role, Step, wanted_by
 from rostra.agent.proxycfg.snapshots import ProxyConfigs
 from rostra.agent.proxycfg.upstreams import with_defaults
@@ -145,6 +146,7 @@ class Envoys:
     key_set_problems: dict[str, dict[str, str]] = field(default_factory=dict)
     #: By proxy ID: why its scripts or authorization servers fail.
     extension_problems: dict[str, list[str]] = field(default_factory=dict)
+    reached_limits: ReachedLimits = field(default_factory=ReachedLimits)
     #: Milliseconds that an Envoy takes to acknowledge or reject an update.
     updates: Histogram = field(default_factory=Histogram)
     #: The names of the Envoys whose flows the agent reads.

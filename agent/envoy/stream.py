@@ -108,6 +108,9 @@ class Feed:
     short_drain: ShortDrain | None = None
     #: When the Envoy process started, in monotonic seconds; 0 if unknown.
     started_s: float = 0.0
+    #: The capacity of the Envoy process; 0 if unknown.
+    connections_max: int = 0
+    memory_bytes: int = 0
     #: True if the Envoy may not create executable memory.
     is_sandboxed: bool = False
     role_of: Callable[[str], Role] = field(default=lambda proxy_id: Role.SERVES)

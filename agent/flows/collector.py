@@ -25,7 +25,8 @@ from rostra.agent.envoy.instances import Envoys
 from rostra.agent.flows.flow_log import Answer, FlowLog
 from rostra.agent.flows.lines import Lines, Served
 from rostra.agent.flows.pipes import Pipes
-from rostra.mesh.flows import DENIED, FLOWS_MAX, MINUTE, Counts, Flow, FlowQuery
+from rostra.mesh.flows import DENIED, FLOWS_MAX, MINUTE, SOURCE, Counts, Flow, FlowQuery
+from rostra.mesh.proxy_limits import BY_RULE
 from rostra.runtime import log as logging
 from rostra.runtime.metrics import Metrics
 from rostra.runtime.tasks import Tasks, wait_at_most
@@ -47,6 +48,8 @@ WAITING_CALLS_MAX = 32_768
 QUESTIONS_MAX = 32
 #: Maximum number of distinct denied flows that are logged per batch. The flow log has all of them.
 _DENIALS_SAID_MAX = 16
+#: The same for flows that have reached a limit.
+_LIMITED_MAX = 256
 _AGAIN_S = 1.0
 _AGAIN_OF_OLD_SERVER_S = 60.0
 
@@ -153,6 +156,7 @@ class FlowCollector:
         self._calls = []
         services = dict(self._served()) if text else self._lines.services
         denied = Counter[Flow]()
+        limited = set[Flow]()
         dropped = self._dropped
         self._dropped = 0
 
@@ -160,10 +164,13 @@ class FlowCollector:
             for call in those:
                 if call[0].decision == DENIED:
                     denied[call[0]] += 1
+                elif call[0].rule in BY_RULE:
+                    limited.add(call[0])
                 yield call
 
         def work() -> None:
             lines = self._lines = self._lines if services == self._lines.services else Lines(services)
+            limited.update(flow for flow, _ in calls if flow.rule in BY_RULE)
             self._flow_log.take(calls, time.time())
             self._flow_log.take(noted(lines.calls(bytes(text))), time.time())
             self._flow_log.drop(dropped)
@@ -171,6 +178,11 @@ class FlowCollector:
             lines.unreadable = 0
 
         await asyncio.shield(self._run(work))  # cancellation must not lose the batch
+        while self._lines.unrouted:
+            self._envoys.reached_limits.add(*self._lines.unrouted.pop())
+        for flow in islice(limited, _LIMITED_MAX):
+            upstream = flow.destination if flow.reporter == SOURCE else ""
+            self._envoys.reached_limits.add(flow.own, BY_RULE[flow.rule], upstream)
         for flow, n in islice(denied.items(), _DENIALS_SAID_MAX):
             what = {"method": flow.method, "path": flow.route} if flow.method else {}
             event = "request denied" if flow.method else "connection denied"
@@ -178,12 +190,18 @@ class FlowCollector:
 
     def _served(self) -> Iterator[tuple[str, Served]]:
         for view in (fed.view for feed in self._envoys.feeds for fed in feed.proxies.values() if fed.view):
+            limited = frozenset(
+                target["Service"].lower()
+                for upstream in view.traffic.outbound
+                if upstream.config.get("limits", {}).get("max_concurrent_requests")
+                for target in upstream.chain["Targets"].values()
+            )
             for one in (view.traffic.own, *(linked.inbound for linked in view.traffic.linked)):
                 protocol = "tcp" if one.protocol == "tcp" else "http"
                 origins = {site.trust_domain: one.origin(site.trust_domain) for site in one.sites}
                 yield (
                     one.service.lower(),
-                    Served(protocol, one.intentions, origins | {view.snapshot.trust_domain: HERE}),
+                    Served(protocol, one.intentions, origins | {view.snapshot.trust_domain: HERE}, limited),
                 )
 
     async def _listen(self) -> None:

@@ -16,6 +16,7 @@ from urllib.parse import unquote
 
 from rostra.acl.identity import BadIdentity, ServiceIdentity, parse, trust_domain_of
 from rostra.acl.intention import HERE, UNLINKED, Intention, Origin, deciding_rule, qualified, split_source
+from rostra.mesh import proxy_limits
 from rostra.mesh.flows import ALLOWED, DENIED, DESTINATION, GRPC_FAILURES, NAME_CHARS_MAX, SOURCE, UNKNOWN, Counts, Flow
 from rostra.mesh.kinds.parts import METHODS
 from rostra.mesh.paths import CHARS_MAX, class_of
@@ -34,6 +35,18 @@ _VALUE = re.compile(rb"/(?:[0-9]|[0-9a-f]{8}-[0-9a-f]{4}-[0-9])[\w-]*")
 #: The failure of a handshake whose certificate chain is valid, but whose identity is not accepted.
 _NOT_ACCEPTED = re.compile("SAN.match")
 _URI_CHARS_MAX = 2048
+#: Envoy's response code details that name a limit.
+_LIMITS = {
+    "response_timeout": proxy_limits.REQUEST_TIME,
+    "stream_idle_timeout": proxy_limits.IDLE_TIME,
+    "http1.headers_too_large": proxy_limits.HEADER_SIZE,
+    "http2.header_list_size_too_large": proxy_limits.HEADER_SIZE,
+    "http1.too_many_headers": proxy_limits.HEADER_COUNT,
+    "http2.too_many_headers": proxy_limits.HEADER_COUNT,
+    "request_payload_exceeded_retry_buffer_limit": proxy_limits.RETRY_BODY,
+    "overload": proxy_limits.MEMORY,
+}
+_OVERFLOW = "upstream_reset_before_response_started{overflow}"
 _REFUSED = re.compile(r"SAN.matcher,.certificate.SANs.are.\[[^\]]*?(spiffe://[^\],]+)")
 
 
@@ -43,6 +56,8 @@ class Served(NamedTuple):
     protocol: str = "tcp"
     intentions: tuple[Intention, ...] = ()
     origins: Mapping[str, Origin] = {}  # by trust domain, ours included
+    #: The lower-case names of the services to which this one may send only a limited number of requests at once.
+    limits_requests_to: frozenset[str] = frozenset()
 
 
 class Lines:
@@ -55,6 +70,8 @@ class Lines:
     def __init__(self, services: Mapping[str, Served]) -> None:
         self.services = services
         self.unreadable = 0
+        #: The services whose proxy has refused a request at a limit before routing it. Such a request has no flow.
+        self.unrouted = set[tuple[str, proxy_limits.Limit]]()
         self._origins = {domain: origin for one in services.values() for domain, origin in one.origins.items()}
         self._of_line = lru_cache(_KEPT_MAX)(self._flow)
         self._of_head = lru_cache(_KEPT_MAX)(self._head)
@@ -77,7 +94,19 @@ class Lines:
                 self.unreadable += 1
                 continue
             if flow and min(counts) >= 0:
+                if (why := record.get("why")) and why != "via_upstream":
+                    flow = self._with_limit(flow, str(why))
                 yield flow, (0, 0, 0, 0, 0) if when.endswith(b"Periodic") else counts
+            elif limit := _LIMITS.get(str(record.get("why"))):
+                self.unrouted.add((unquote(rest.split(b"\t")[1][:_NAMES_BYTES_MAX]), limit))
+
+    def _with_limit(self, flow: Flow, why: str) -> Flow:
+        """Return a request's flow. If Envoy's response code details name a limit, that limit becomes its rule."""
+        limit = _LIMITS.get(why)
+        if why == _OVERFLOW:
+            limited = self.services.get(flow.source.lower(), Served()).limits_requests_to
+            limit = proxy_limits.REQUESTS if split_source(flow.destination)[1] in limited else proxy_limits.PENDING
+        return flow._replace(rule=limit.rule) if limit and flow.decision != DENIED else flow
 
     def _handshake(self, record: Mapping[str, object]) -> Iterator[tuple[Flow, Counts]]:
         """Yield the denial, if any, in a handshake that was logged as JSON. Raises ValueError."""
@@ -122,7 +151,8 @@ class Lines:
                 peer = ""
             reached = (peer or meant * bool(slash)).lower()  # after a failover, this is another service
             subset *= reached == meant.lower()
-            return Flow(SOURCE, service, reached, protocol, outcome, subset=subset) if reached else None
+            limit = proxy_limits.CONNECTIONS.rule if kind == "dial" and "UO" in status else ""
+            return Flow(SOURCE, service, reached, protocol, outcome, rule=limit, subset=subset) if reached else None
         service = service.lower()
         is_denied = detail != "-" if kind == "request" else detail.startswith("rbac")
         if kind == "plain":

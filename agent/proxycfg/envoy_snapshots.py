@@ -448,9 +448,17 @@ class EnvoyProxy(FollowedProxy):
                     variant and name + variant,
                     authorizer=given.get("authorizer", ""),
                     dialed=given.get("dialed"),
+                    is_relayed=source.is_relayed,
+                    headers_kb=0 if self.row.kind == SIDECAR else self._headers_kb(source),
                 )
             )
         return tuple(found)
+
+    def _headers_kb(self, source: Source) -> int:
+        """Return the largest `MaxRequestHeadersKB` of a chain's services, which the chain's own entries omit."""
+        find = entry_finder(self._of_entries)
+        entries = (find(key) or {} for key in source.entries if key[0] == "service-defaults")
+        return max((int(entry.get("MaxRequestHeadersKB", 0)) for entry in entries), default=0)
 
     def _with_endpoints(self, traffic: Traffic) -> Traffic | None:
         """Return `traffic` with its endpoints filled in, or None while those of any target are unknown."""

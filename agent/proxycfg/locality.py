@@ -12,13 +12,16 @@ from dataclasses import dataclass
 
 from rostra.agent.cluster.interface import Row
 from rostra.agent.proxycfg.upstreams import Subset
-from rostra.agent.xds.traffic import Priorities
+from rostra.agent.xds.traffic import DirectEndpoint, Priorities
 from rostra.connect_proxy.snapshot import ENDPOINTS_MAX, Endpoint
+from rostra.mesh.proxy_config import config_of, relays_tcp
 from rostra.server.state.rows import NodeRow, ServiceRow
 
 _META = NodeRow._fields.index("meta")
 _OF_NODE = NodeRow._fields.index("locality")
 _OF_SERVICE = ServiceRow._fields.index("locality")
+_KIND = ServiceRow._fields.index("kind")
+_PROXY = ServiceRow._fields.index("proxy")
 _PLACES = ("region", "zone")
 
 #: An instance's distance from the caller, and its endpoint, or None while it is unhealthy.
@@ -42,7 +45,15 @@ class Located:
     def __call__(self, row: Row) -> Placed | None:
         there = _locality(row) if self.here else {}
         differing = (len(self.here) - i for i, (key, value) in enumerate(self.here) if there.get(key) != value)
-        return (next(differing, 0), self.subset.endpoint(row)) if self.subset.selects(row) else None
+        return (next(differing, 0), self._endpoint(row)) if self.subset.selects(row) else None
+
+    def _endpoint(self, row: Row) -> Endpoint | None:
+        found = self.subset.endpoint(row)
+        service = row[1]
+        is_native = not service[_KIND]
+        if found and (is_native or relays_tcp(config_of(service[_PROXY]))):
+            return DirectEndpoint(found.address, found.port, found.weight)
+        return found
 
 
 def _locality(row: Row) -> dict[str, str]:

@@ -47,7 +47,7 @@ from rostra.connect_proxy.snapshot import (
     write,
 )
 from rostra.mesh.authorizers import exempt_extensions
-from rostra.mesh.chain import Options, compile_chain
+from rostra.mesh.chain import Options, compile_chain, protocol_of
 from rostra.mesh.entries import GLOBAL, EntryKey, Find, key_of
 from rostra.mesh.fields import Json
 from rostra.mesh.gateways import TERMINATING
@@ -55,7 +55,7 @@ from rostra.mesh.kinds.extensions import extensions_in
 from rostra.mesh.kinds.parts import can_be_service
 from rostra.mesh.kinds.routing import HASHING
 from rostra.mesh.merge import has_listener, merged
-from rostra.mesh.proxy_config import UPSTREAM, usable
+from rostra.mesh.proxy_config import UPSTREAM, relays_tcp, usable
 from rostra.runtime import log as _log
 from rostra.runtime.filter import compiled
 from rostra.runtime.tracebacks import describe
@@ -178,6 +178,12 @@ class Source(NamedTuple):
     port: str = ""
     is_query: bool = False
     query: QueryRow | None = None
+
+    @property
+    def is_relayed(self) -> bool:
+        """True if the service's sidecars relay TCP, unless their registrations say otherwise."""
+        general = self.entries.get(GLOBAL, {}).get("Config", {})
+        return relays_tcp(general | {"protocol": protocol_of(self.service, self.entries.get)[0]})
 
     def chain(self, options: Options) -> Json:
         """Compile the upstream's discovery chain. Raises BadRequest.

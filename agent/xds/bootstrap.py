@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
-from rostra.agent.xds import clusters, routes, tls
+from rostra.agent.xds import defaults, routes, tls
 from rostra.agent.xds.shapes import BY_ADS, LISTENERS, Compiled, address, duration, extension, some
 from rostra.mesh.fields import Json
 from rostra.mesh.proxy_config import PAGE
@@ -17,6 +17,9 @@ from rostra.wire.address import is_address
 
 #: A node metadata key. An Envoy from an earlier release lacks it, and would reject a change of its socket options.
 SHARES_PORTS = "rostra_shares_ports"
+#: Node metadata keys: the capacity of an Envoy that the agent runs.
+CONNECTIONS_MAX = "rostra_connections_max"
+MEMORY_BYTES = "rostra_memory_bytes"
 _LABEL = r"[^.~]+"
 #: The parts of a cluster name, in order. Each stats tag extracts one part from the stat name.
 _OF_CLUSTER = {
@@ -29,9 +32,6 @@ _OF_CLUSTER = {
     "trust_domain": rf"<{_LABEL}>\.consul\.",
 }
 _OF_UPSTREAM = dict.fromkeys(("service", "namespace", "partition", "datacenter"), rf"<{_LABEL}>\.")
-_CONNECTIONS = extension(
-    "resource_monitors.downstream_connections.v3.DownstreamConnectionsConfig", max_active_downstream_connections=50_000
-) | {"name": "envoy.resource_monitors.global_downstream_max_connections"}
 
 
 class Start(NamedTuple):
@@ -53,12 +53,14 @@ class Start(NamedTuple):
     scrape_path: str = "/metrics"
     features: tuple[str, ...] = ()  # runtime flags to enable in this Envoy binary
     shares_ports: bool = False
+    files_max: int = 0  # the limits of the process, or 0 if they are unknown
+    memory_bytes: int = 0
 
 
 def bootstrap(start: Start) -> Json:
     """Return the bootstrap configuration, which contains the token. Raises ValueError for an invalid address."""
     config = start.config
-    agent = _cluster("local_agent", start.agent) | clusters.speaking("http2")
+    agent = _cluster("local_agent", start.agent) | defaults.pool("http2", {})
     agent |= tls.to_outside({"inline_string": start.agent_roots}, start.agent_name) if start.agent_roots else {}
     again = {"retry_back_off": {"base_interval": "0.100s", "max_interval": "1s"}}
     service: Json = {"envoy_grpc": {"cluster_name": "local_agent", "retry_policy": again}}
@@ -72,10 +74,14 @@ def bootstrap(start: Start) -> Json:
     runtime = {"re2.max_program_size.error_level": 1 << 20} | dict.fromkeys(start.features, True)
     flush = "envoy_stats_flush_interval" in config and duration(config["envoy_stats_flush_interval"])
     metadata = {"namespace": "default"} | some(**{SHARES_PORTS: start.shares_ports})
+    adjustable = []
+    if start.files_max:  # for `agent/envoy/fair_share.py`
+        metadata |= {CONNECTIONS_MAX: defaults.connections_max(start.files_max), MEMORY_BYTES: start.memory_bytes}
+        adjustable = [{"name": "admin", "admin_layer": {}}]
     return some(
-        admin={"address": _address(start.admin)},
+        admin={"address": _address(start.admin), "ignore_global_conn_limit": True},
         node={"id": start.proxy_id, "cluster": start.service or "rostra", "metadata": metadata},
-        layered_runtime={"layers": [{"name": "base", "static_layer": runtime}]},
+        layered_runtime={"layers": [{"name": "base", "static_layer": runtime}, *adjustable]},
         static_resources=some(
             clusters=[*static, *config.get("envoy_extra_static_clusters_json", ())],
             listeners=[*pages, *config.get("envoy_extra_static_listeners_json", ())],
@@ -86,7 +92,7 @@ def bootstrap(start: Start) -> Json:
             "ads_config": ads | {"grpc_services": [service]},
         },
         stats_config=config.get("envoy_stats_config_json", ({"stats_tags": _tags(start)},))[0],
-        overload_manager={"resource_monitors": [_CONNECTIONS]},
+        overload_manager=defaults.overload_manager(start.files_max, start.memory_bytes),
         stats_sinks=sinks,
         stats_flush_interval=flush,
         stats_flush_on_admin=not sinks and not flush,

@@ -9,9 +9,9 @@ from collections.abc import Iterable
 from hashlib import blake2b
 
 from rostra.acl.identity import ServiceIdentity
-from rostra.agent.xds import flows, remote, tls
-from rostra.agent.xds.shapes import BY_ADS, CLUSTERS, ENDPOINTS, Compiled, address, duration, extension, some, typed
-from rostra.agent.xds.traffic import Outbound, Priorities
+from rostra.agent.xds import defaults, flows, remote, tls
+from rostra.agent.xds.shapes import BY_ADS, CLUSTERS, ENDPOINTS, Compiled, address, duration, extension, some
+from rostra.agent.xds.traffic import DirectEndpoint, Outbound, Priorities
 from rostra.connect_proxy.hot_restart import DRAIN_S
 from rostra.connect_proxy.snapshot import Endpoint
 from rostra.mesh.fields import Json
@@ -21,14 +21,11 @@ from rostra.wire.address import is_address
 from rostra.wire.durations import SECOND, parse_duration
 from rostra.wire.targets import Targets
 
-_UNLIMITED = 2**32 - 1
 #: A pooled connection may lead to a built-in proxy that has since handed its listener over to Envoy. It must be
 #: replaced before that proxy closes it, which would fail the request in flight.
 _POOLED_S = int(DRAIN_S * 3 / 4)
 #: Right after a change of protocol it is replaced sooner, because its requests bypass the destination's Envoy.
 _POOLED_AT_FIRST_S = 1
-#: Minimum retry concurrency. With less, one instance that hangs would fail a low-traffic caller's requests.
-_RETRIES_MIN = 32
 #: The default choice count of least-request balancing. With Envoy's 2, one of three instances that hangs would still
 #: get every ninth request; with 10 it gets one in 59,000.
 CHOICES = 10
@@ -40,11 +37,6 @@ CONNECT_ATTEMPTS: Json = {
 }
 #: Makes Envoy use the next priority or target only when the current one has no healthy endpoint.
 _UNTIL_THE_LAST = {"overprovisioning_factor": 100_000}
-_LIMITS = {
-    "max_connections": "max_connections",
-    "max_pending_requests": "max_pending_requests",
-    "max_concurrent_requests": "max_requests",
-}
 _EJECTION = {
     "max_failures": "consecutive_5xx",
     "consecutive_5xx": "consecutive_5xx",
@@ -90,8 +82,8 @@ def add_resolver(compiled: Compiled, outbound: Outbound, resolver: str) -> str:
             return compiled.add(CLUSTERS, hatch.get("name", name), hatch | _to_target(compiled, targets[0]))
         compiled.problems.append(f"envoy_cluster_json of {outbound.name} is ignored: its chain has several targets")
     settings: Json = {"connect_timeout": duration(parse_duration(node["Resolver"]["ConnectTimeout"]))}
-    settings |= _breakers(outbound.config.get("limits", {})) | flows.of_target(compiled.own, targets[0])
-    each = settings | speaking(outbound.chain["Protocol"], _POOLED_AT_FIRST_S if outbound.is_new else _POOLED_S)
+    settings |= defaults.breakers(outbound.config.get("limits", {})) | flows.of_target(compiled.own, targets[0])
+    each = settings | defaults.pool(outbound.chain["Protocol"], _reuse(outbound))
     ejects_all = len(targets) > 1 or can_strand(outbound.endpoints.get(targets[0]["ID"], ()))
     each |= balancing(node.get("LoadBalancer", {}), outbound.config, outbound.chain["Protocol"], ejects_all=ejects_all)
     each |= remote.KEEPALIVE
@@ -129,11 +121,13 @@ def _add_routes(compiled: Compiled, outbound: Outbound, node: Json) -> str:
         compiled.problems.append(f"envoy_cluster_json of {outbound.name} is ignored: it leads to another site")
     limits = outbound.config.get("limits", {})
     mark = blake2b(name.encode(), digest_size=4).hexdigest()
-    breakers = _breakers(limits, _RETRIES_MIN if "retry_budget_percent" in limits else remote.RETRIES_MIN)
+    breakers = defaults.breakers(
+        limits, defaults.RETRIES_MIN if "retry_budget_percent" in limits else remote.RETRIES_MIN
+    )
     members = []
     for route in node["SiteRoutes"]:
         each: Json = {"connect_timeout": duration(route.connect_timeout_ns)} | breakers
-        each |= speaking(protocol, _POOLED_AT_FIRST_S if outbound.is_new else _POOLED_S, remote.pings(route))
+        each |= defaults.pool(protocol, _reuse(outbound), remote.pings(route))
         each |= balancing(node.get("LoadBalancer", {}), outbound.config, protocol) | remote.keepalive(route, protocol)
         each["outlier_detection"] |= remote.ejection(route, outbound.config.get("passive_health_check", {}))
         each |= flows.of_target(compiled.own, route.target, route.site) | tls.to_mesh(
@@ -179,24 +173,6 @@ def assignment(priorities: Iterable[Iterable[Endpoint]]) -> Json:
     return {"endpoints": groups, "policy": _UNTIL_THE_LAST}
 
 
-def speaking(protocol: str, lifetime_s: int = 0, pings: Json | None = None) -> Json:
-    """Return a cluster's HTTP protocol options. A connection older than `lifetime_s` gets no new requests."""
-    if protocol == "tcp":
-        return {}
-    version: Json = {"http_protocol_options": {"enable_trailers": True}}
-    if protocol != "http":
-        version = {"http2_protocol_options": {"allow_connect": True} | some(connection_keepalive=pings)}
-    message = "upstreams.http.v3.HttpProtocolOptions"
-    options = typed(message, explicit_http_config=version)
-    options |= some(common_http_protocol_options=lifetime_s and {"max_connection_duration": f"{lifetime_s}s"})
-    return {"typed_extension_protocol_options": {f"envoy.extensions.{message}": options}}
-
-
-def unlimited() -> Json:
-    """Return cluster settings that disable the circuit breakers, for a cluster whose callers have their own limits."""
-    return {"circuit_breakers": {"thresholds": [dict.fromkeys((*_LIMITS.values(), "max_retries"), _UNLIMITED)]}}
-
-
 def balancing(balancer: Json, config: Json, protocol: str, *, ejects_all: bool = False) -> Json:
     """Return a cluster's load balancing and outlier detection settings."""
     policy = balancer.get("Policy", "least_request")
@@ -226,13 +202,13 @@ def _is_last(outbound: Outbound, targets: list[Json]) -> bool:
     return not any(outbound.endpoints.get(target["ID"]) for target in targets[1:])
 
 
-def _breakers(limits: Json, retries_min: int = _RETRIES_MIN) -> Json:
-    budget = {
-        "budget_percent": {"value": limits.get("retry_budget_percent", 20)},
-        "min_retry_concurrency": retries_min,
-    }
-    given = {theirs: limits[ours] or _UNLIMITED for ours, theirs in _LIMITS.items() if ours in limits}
-    return {"circuit_breakers": {"thresholds": [given | {"retry_budget": budget}]}}
+def _reuse(outbound: Outbound) -> Json:
+    """Return for how long Envoy reuses its connections to an upstream's instances."""
+    reuse = {"max_connection_duration": f"{_POOLED_AT_FIRST_S if outbound.is_new else _POOLED_S}s"}
+    endpoints = (one for priorities in outbound.endpoints.values() for priority in priorities for one in priority)
+    if outbound.is_relayed or any(isinstance(one, DirectEndpoint) for one in endpoints):
+        return reuse | defaults.application_reuse({})
+    return reuse
 
 
 def _to_target(compiled: Compiled, target: Json) -> Json:

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 
-from rostra.agent.xds import clusters, routes, shapes
-from rostra.agent.xds.shapes import CLUSTERS, ROUTES, UNSENT, Compiled, extension, typed
+from rostra.agent.xds import defaults, routes, shapes
+from rostra.agent.xds.shapes import CLUSTERS, ROUTES, UNSENT, Compiled, extension
 from rostra.agent.xds.traffic import Outbound
 from rostra.connect_proxy.snapshot import Address
 from rostra.mesh.fields import Json
@@ -69,6 +69,7 @@ def _by_host_header(
     name = f"destinations/{port}"
     scratch = Compiled(compiled.own)  # `add_upstream` adds the clusters, with their endpoints
     hosts = [routes.host(host, routes.of_chain(scratch, one), [host]) for host, one in upstreams.items()]
+    hosts = [host | defaults.retry_buffer(config) for host in hosts]
     if has_passthrough:
         action = {"cluster": _add_passthrough(compiled), "timeout": "0s", "idle_timeout": "0s"}
         hosts.append(routes.host("others", [{"match": {"prefix": "/"}, "route": action}]))
@@ -76,14 +77,12 @@ def _by_host_header(
     return shapes.http_proxy(
         compiled.own.stat(f"upstream.destinations_{port}"),
         compiled.add(ROUTES, name, table),
-        config,
+        defaults.for_outbound(config),
         strip_trailing_host_dot=True,
     )
 
 
 def _add_passthrough(compiled: Compiled) -> str:
-    message = "upstreams.http.v3.HttpProtocolOptions"
-    options = typed(message, use_downstream_protocol_config={"http_protocol_options": {}, "http2_protocol_options": {}})
-    settings: Json = {"type": "ORIGINAL_DST", "lb_policy": "CLUSTER_PROVIDED"} | clusters.unlimited()
-    settings["typed_extension_protocol_options"] = {f"envoy.extensions.{message}": options}
+    settings: Json = {"type": "ORIGINAL_DST", "lb_policy": "CLUSTER_PROVIDED"} | defaults.unlimited()
+    settings |= defaults.application_pool("", {})
     return compiled.add(CLUSTERS, "original-destination-http", settings)

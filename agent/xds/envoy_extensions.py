@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from rostra.agent.xds import clusters, jwt, limits, older_connections, rbac, routes, scripts, shapes
+from rostra.agent.xds import clusters, defaults, jwt, limits, older_connections, rbac, routes, scripts, shapes
 from rostra.agent.xds.shapes import LISTENERS, AppliedExtension, Compiled, duration, extension, some
 from rostra.agent.xds.traffic import Outbound, Traffic
 from rostra.connect_proxy.snapshot import Endpoint
@@ -171,7 +171,7 @@ def _add_cluster(compiled: Compiled, extensions: Extensions, authorizer: Authori
     if not authorizer.service:
         family = "6" if ":" in authorizer.host else "4"
         name = f"local_ext_authz_{authorizer.protocol}{family}_{authorizer.port}"
-        settings = clusters.speaking(authorizer.protocol) | clusters.unlimited()
+        settings = defaults.application_pool(authorizer.protocol, {}) | defaults.unlimited()
         is_allowed = not Targets(compiled.own.targets).refusal(authorizer.host)
         return clusters.add_cluster(
             compiled, name, ((Endpoint(authorizer.host, authorizer.port),),), settings

@@ -2,7 +2,7 @@
 
 A line is a JSON object with the keys `peer` and `line`. `peer` has the URIs of the other end's certificate, which a
 linked site chooses and which Envoy escapes only in JSON. `line` has these tab-separated fields, with `peer` left empty.
-A client controls only the last two.
+A client controls only the last two. A request also has the key `why`, with the origin of its response.
 
     when  microseconds  tries  sent  received  |  kind  service  peer  port  status  detail  |  method  path
 
@@ -57,7 +57,8 @@ def of_requests(own: Own, protocol: str, into: str = "") -> Json:
     )
     tries = "1" if into else "%UPSTREAM_REQUEST_ATTEMPT_COUNT%"
     request = "%REQ(:METHOD):16%", f"%PATH(NQ:PATH):{CHARS_MAX}%"
-    return _log(own, _CALLER if into else _CALLEE, took, tries, _SIZES, *about, *request) | _lives(own)
+    peer = _CALLER if into else _CALLEE
+    return _log(own, peer, took, tries, _SIZES, *about, *request, why="%RESPONSE_CODE_DETAILS%") | _lives(own)
 
 
 def of_connections(own: Own, into: str = "", *, is_plain: bool = False) -> Json:
@@ -97,8 +98,8 @@ def _name(service: str) -> str:
     return quote(service, "").replace("%", "%%")
 
 
-def _log(own: Own, peer: str, *fields: str) -> Json:
-    return _logger(own, {"peer": peer, "line": "\t".join(("%ACCESS_LOG_TYPE%", *fields))})
+def _log(own: Own, peer: str, *fields: str, **more: str) -> Json:
+    return _logger(own, {"peer": peer, "line": "\t".join(("%ACCESS_LOG_TYPE%", *fields))} | more)
 
 
 def _logger(own: Own, keys: Json) -> Json:

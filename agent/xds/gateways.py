@@ -7,7 +7,7 @@ from itertools import groupby
 from operator import itemgetter
 from typing import NamedTuple
 
-from rostra.agent.xds import domains, flows, forwarded, jwt, limits, rbac, routes, shapes, tls
+from rostra.agent.xds import defaults, domains, flows, forwarded, jwt, limits, rbac, routes, shapes, tls
 from rostra.agent.xds.routes import Leg, Step
 from rostra.agent.xds.rules import ALL, negated
 from rostra.agent.xds.shapes import DENIED, ROUTES, UNSENT, Compiled, some
@@ -21,7 +21,7 @@ from rostra.mesh.hosts import Host
 Upstreams = Mapping[str, Outbound]
 
 #: Listener settings that limit how much Envoy buffers for one untrusted client.
-_EDGE = {"per_connection_buffer_limit_bytes": 32 << 10, "traffic_direction": "OUTBOUND"}
+_EDGE = {"per_connection_buffer_limit_bytes": defaults.GATEWAY_BUFFER_BYTES, "traffic_direction": "OUTBOUND"}
 _NO_TOKEN = "no valid token"  # noqa: S105 - the name of a rule
 _RULE = {"filter": rbac.FILTER, "path": [{"key": rbac.RULE}]}
 _LACKS_TOKEN = {"matcher": _RULE | {"value": {"string_match": {"exact": _NO_TOKEN}}}, "match_if_key_not_found": False}
@@ -342,8 +342,9 @@ def _of_requests(
     """
     hops = own.config.get("envoy_gateway_trusted_hops")
     removal = [forwarded.REMOVAL] if compiled.own.replaces_forwarded and not hops else []
+    buffer = defaults.retry_buffer(own.config, defaults.GATEWAY_RETRY_BODY_KB)
     table = some(
-        virtual_hosts=[host | {"domains": [name]} for name, host in sorted(hosts.items())],
+        virtual_hosts=[routes.guarded(host) | buffer | {"domains": [name]} for name, host in sorted(hosts.items())],
         ignore_port_in_host_matching=True,
         request_headers_to_remove=[*limits.OWN_HEADERS],
         response_headers_to_remove=[UNSENT, DENIED],
@@ -361,7 +362,7 @@ def _of_requests(
         xff_num_trusted_hops=hops,
         normalize_path=True,
         strip_trailing_host_dot=True,
-        **shapes.FOR_UNTRUSTED,
+        **defaults.for_untrusted(own.config),
         **flows.of_requests(compiled.own, listener["Protocol"]),
     )
 

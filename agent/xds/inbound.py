@@ -10,9 +10,11 @@ from rostra.wire.durations import MILLISECOND
 
 #: Dial the application only once the caller is known. Envoy 1.36 ignores these fields.
 _AFTER_HANDSHAKE: Json = {"upstream_connect_mode": "ON_DOWNSTREAM_TLS_HANDSHAKE", "max_early_data_bytes": 16384}
+#: An HTTP/2 server that retires a connection refuses the streams that it has not processed (RFC 9113, 8.7).
+_AFTER_GOAWAY = {"retry_on": "refused-stream", "num_retries": 6}
 _REPLIES = (
     local_reply(shapes.status_is(403), header(DENIED, f"%DYNAMIC_METADATA({rbac.FILTER}:{rbac.RULE})%")),
-    local_reply({"response_flag_filter": {"flags": ["UF", "UH"]}}, header(UNSENT, shapes.SURELY)),
+    local_reply({"response_flag_filter": {"flags": ["UF", "UH", "OM"]}}, header(UNSENT, shapes.SURELY)),
     local_reply({"response_flag_filter": {"flags": ["UC", "UR"]}}, header(UNSENT, shapes.MAYBE)),
 )
 
@@ -69,6 +71,8 @@ def _of_requests(compiled: Compiled, inbound: Inbound, name: str, action: Json) 
         "timeout": duration(config.get("local_request_timeout_ms", 0) * MILLISECOND),
         "idle_timeout": duration(config.get("local_idle_timeout_ms", 0) * MILLISECOND),
     }
+    if inbound.protocol not in ("tcp", "http"):
+        action.setdefault("retry_policy", _AFTER_GOAWAY)
     host = routes.host(name, limits.with_faults(inbound, {"match": {"prefix": "/"}, "route": action}, domain))
     host["typed_per_filter_config"] = rbac.of_requests(compiled, inbound) | limits.rates(inbound, domain)
     verifying = []
@@ -76,6 +80,7 @@ def _of_requests(compiled: Compiled, inbound: Inbound, name: str, action: Json) 
         verifier = jwt.add_filter(compiled, name, providers)
         verifying = [verifier.http_filter()]
         host["routes"] = list(jwt_routes.split(compiled.own, inbound, verifier, host["routes"]))
+    host = routes.guarded(host)
     named = compiled.add(ROUTES, name, {"virtual_hosts": [host], "request_headers_to_remove": [*limits.OWN_HEADERS]})
     tells = "SanitizeXForwardedClientCert" not in http
     plain = http.get("Incoming", {}).get("RequestNormalization", {})

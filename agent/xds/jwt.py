@@ -16,7 +16,7 @@ from hashlib import blake2b
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
-from rostra.agent.xds import tls
+from rostra.agent.xds import defaults, tls
 from rostra.agent.xds.clusters import add_cluster
 from rostra.agent.xds.shapes import BY_ADS, EXTENSIONS, JWT_SUFFIX, ROUTES, Compiled, Key, Own, duration, some, typed
 from rostra.agent.xds.traffic import Entries
@@ -201,7 +201,7 @@ def _remote(compiled: Compiled, name: str, remote: Json) -> Json:
     if is_tls:
         settings |= tls.to_outside(snake(way.get("TLSCertificates", {}).get("TrustedCA")) or _SYSTEM_ROOTS, host)
     issuer = Endpoint(host, url.port or (443 if is_tls else 80))
-    cluster = add_cluster(compiled, cluster, ((issuer,),), settings)
+    cluster = add_cluster(compiled, cluster, ((issuer,),), settings | defaults.pool("http", defaults.NO_REUSE))
     timeout = duration(remote.get("RequestTimeoutMs", 5000) * MILLISECOND)
     backoff = again.get("RetryPolicyBackOff", {})
     if "MaxInterval" in backoff:  # Envoy then requires a base interval that is no longer

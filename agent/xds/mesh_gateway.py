@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable, Iterator
 from ipaddress import ip_network
 
-from rostra.agent.xds import clusters, remote, shapes
+from rostra.agent.xds import clusters, defaults, remote, shapes
 from rostra.agent.xds.chain_matchers import SERVER_NAME, SOURCE, by_pattern, use
 from rostra.agent.xds.shapes import Compiled, extension, some
 from rostra.connect_proxy.gateway.connection import ATTEMPTS_MAX
@@ -52,7 +52,7 @@ def parts(gateway: GatewaySnapshot) -> Iterator[tuple[str, Callable[..., object]
 
 def _add_cluster(compiled: Compiled, name: str, endpoints: tuple[Endpoint, ...], timeout_ms: int) -> None:
     settings: Json = {"connect_timeout": shapes.duration(timeout_ms * MILLISECOND), "lb_policy": "ROUND_ROBIN"}
-    settings |= remote.KEEPALIVE | clusters.unlimited()
+    settings |= remote.KEEPALIVE | defaults.unlimited()
     clusters.add_cluster(compiled, name, (endpoints,), settings | _ejection())
 
 

@@ -179,7 +179,8 @@ def main(directory: str, memory_bytes: str, start_fd: str, *rest: str) -> None:
     file = Path(f"/dev/fd/{start_fd}")
     try:
         start = Start(*json.loads(file.read_text()))._replace(features=features_of(find_envoy()), shares_ports=True)
-        config = bootstrap(start)
+        _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+        config = bootstrap(start._replace(files_max=files_max, memory_bytes=int(memory_bytes)))
         config["node"]["metadata"][STARTED] = time.monotonic()
         if RESET_OBSTACLE in start.config:
             config["node"]["metadata"][RESET_OBSTACLE] = start.config[RESET_OBSTACLE]

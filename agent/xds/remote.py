@@ -15,7 +15,7 @@ from rostra.wire.durations import SECOND
 
 #: Enough for a request to fail at the local hosts and at another site's gateways before it reaches a third site.
 NUM_RETRIES = 8
-#: The minimum retry concurrency: as many as may wait for a connection by default.
+#: The minimum retry concurrency, for the requests that waited for a site that has vanished.
 RETRIES_MIN = 1024
 #: For a TCP proxy. The backoff gives an ejection the time to reach the worker threads.
 CONNECT_ATTEMPTS: Json = {

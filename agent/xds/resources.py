@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 
 from rostra.agent.xds import (
     bootstrap,
+    defaults,
     forwarded,
     gateways,
     mesh_gateway,
@@ -140,6 +141,8 @@ def _parts(s: ProxySnapshot, traffic: Traffic) -> Iterator[_Part]:
         yield "the gateway", terminating.add_terminating, (own, traffic.binds, traffic.linked, s.roots)
     elif traffic.kind in (INGRESS, API):
         add = gateways.add_api if traffic.kind == API else gateways.add_ingress
+        headers_kb = max([defaults.REQUEST_HEADERS_KB, *(one.headers_kb for one in upstreams)])
+        own = own._replace(config={"max_request_headers_kb": headers_kb} | own.config)
         yield "the gateway", add, (own, traffic.binds, {one.name.lower(): one for one in upstreams})
     elif s.public is not None:
         # If two upstreams share a cluster, the settings of the later one apply.

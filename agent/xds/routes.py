@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from rostra.agent.xds import flows, remote, shapes
+from rostra.agent.xds import defaults, flows, remote, shapes
 from rostra.agent.xds.clusters import CHOICES, CONNECT_ATTEMPTS, add_resolver, can_strand, healthy
 from rostra.agent.xds.shapes import REASON, UNSENT, Compiled, duration, header, header_changes, some, typed
 from rostra.agent.xds.traffic import Outbound
@@ -24,8 +24,7 @@ from rostra.wire.durations import SECOND
 _NEVER_ARRIVED = ("connect-failure", "refused-stream", "reset-before-request", "retriable-headers")
 #: Enough for one request to eject a dead instance with five failures, and then to reach one that was ejected before.
 _RETRIES_PAST_EJECTION = 6
-#: Envoy's default stream idle timeout.
-_IDLE_NS = 300 * SECOND
+_IDLE_NS = defaults.STREAM_IDLE_S * SECOND
 _SAFE = shapes.header_tests({"Methods": ("GET", "HEAD", "OPTIONS")})
 _EVENTS = {"name": "accept", "string_match": {"contains": "text/event-stream", "ignore_case": True}}
 _GRPC = {"name": "content-type", "string_match": {"prefix": "application/grpc"}}
@@ -133,8 +132,8 @@ def of_step(compiled: Compiled, step: Step, legs: list[Leg]) -> list[Json]:
 
 
 def connect_retries() -> Json:
-    """Return a retry policy that tries another instance only if the connection to one fails."""
-    policy = _retries({}, _RETRIES_PAST_EJECTION) | {"retry_on": "connect-failure"}
+    """Return a retry policy that tries another instance only if one refuses the connection or stream."""
+    policy = _retries({}, _RETRIES_PAST_EJECTION) | {"retry_on": "connect-failure,refused-stream"}
     del policy["retriable_headers"]
     return policy
 
@@ -173,6 +172,15 @@ def refusal(match: Json, status: int, reason: str) -> Json:
 
 def host(name: str, routes: Iterable[Json], domains: Iterable[str] = ("*",)) -> Json:
     return {"name": name, "domains": list(domains), "routes": list(routes)}
+
+
+def guarded(virtual_host: Json) -> Json:
+    """Return a copy of a virtual host that first refuses each method with a lower-case letter.
+
+    Many applications read `delete` as `DELETE`, which a rule for that method would not have matched.
+    """
+    match = {"prefix": "/", "headers": [{"name": ":method", "string_match": shapes.regex(r"\C*[a-z]\C*")}]}
+    return virtual_host | {"routes": [refusal(match, 400, "lower_case_method"), *virtual_host["routes"]]}
 
 
 def of_connections(compiled: Compiled, outbound: Outbound) -> Json:

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from rostra.agent.xds import defaults
 from rostra.connect_proxy.snapshot import Address
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.extensions import Extension
@@ -35,16 +36,6 @@ UNSENT = "x-rostra-unsent"
 SURELY = "1"
 #: The application closed the connection without a response.
 MAYBE = "maybe"
-#: `http_proxy` settings for untrusted clients. By default, one HTTP/2 connection can make Envoy buffer 16 GiB.
-FOR_UNTRUSTED: Json = {
-    "request_headers_timeout": "30s",
-    "http2_protocol_options": {
-        "allow_connect": True,
-        "max_concurrent_streams": 100,
-        "initial_stream_window_size": 256 << 10,
-        "initial_connection_window_size": 1 << 20,
-    },
-}
 #: The variables allowed in a header value. Others reveal Envoy's environment, or multiply headers until memory runs
 #: out.
 _VARIABLE = re.compile(
@@ -53,8 +44,6 @@ _VARIABLE = re.compile(
 #: Tokens of a regular expression: a quoted literal, an end anchor, an escape, a character class.
 _OF_PATTERN = re.compile(r"\\Q(.*?)(?:\\E|\Z)|(\$|\\z)|\\.|\[\^?\]?(?:\\.|\[:\w+:\]|[^\]])*+\]", re.DOTALL)
 _QUERY = r"(?:\?\C*)?"
-#: Matches every protocol but "websocket", without the lookahead that RE2 lacks.
-_NOT_WEBSOCKET = r"(?i)\C{0,8}|\C{10,}|" + "|".join(rf"\C{{{i}}}[^{char}]\C*" for i, char in enumerate("websocket"))
 #: Envoy stores nanoseconds in 63 bits and adds to them, so durations are capped well below that.
 _DURATION_NS_MAX = 10**9 * SECOND
 
@@ -305,30 +294,20 @@ def http_proxy(
     filters: Iterable[Json] = (),
     replies: Iterable[Json] = (),
     router: Json | None = None,
+    common_http_protocol_options: Json | None = None,
     **more: object,
 ) -> Json:
     """Return an HTTP connection manager. Its routes come by RDS, so that changing them closes no connection."""
     tracing = {k: v for one in config.get("envoy_listener_tracing_json", ()) for k, v in one.items() if k != "@type"}
+    settings = defaults.connection_manager(config, common_http_protocol_options or {})
+    settings |= some(tracing=tracing or ("envoy_tracing_json" in config and {"random_sampling": {}}), **more)
     return extension(
         "filters.network.http_connection_manager.v3.HttpConnectionManager",
         stat_prefix=stat,
         rds={"route_config_name": routes, "config_source": BY_ADS},
         http_filters=[*filters, extension("filters.http.router.v3.Router", **router or {})],
-        http_protocol_options={
-            "enable_trailers": True,
-            "accept_http_10": True,
-            "default_host_for_http_10": "none",
-            "ignore_http_11_upgrade": [regex(_NOT_WEBSOCKET)],  # an upgrade is only an offer (RFC 9110, 7.8)
-        },
-        http2_protocol_options=more.pop("http2_protocol_options", {"allow_connect": True}),
-        upgrade_configs=[{"upgrade_type": "websocket"}],
-        proxy_100_continue=True,
         local_reply_config={"mappers": [*replies, local_reply(status_is(0, "GE"))]},
-        **some(
-            max_request_headers_kb=config.get("max_request_headers_kb"),
-            tracing=tracing or ("envoy_tracing_json" in config and {"random_sampling": {}}),
-            **more,
-        ),
+        **settings,
     )
 
 

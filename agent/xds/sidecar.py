@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from rostra.agent.xds import application_probe, clusters, destinations, flows, inbound, rbac, routes, shapes
+from rostra.agent.xds import application_probe, clusters, defaults, destinations, flows, inbound, rbac, routes, shapes
 from rostra.agent.xds.chain_matchers import selecting
 from rostra.agent.xds.shapes import CLUSTERS, LISTENERS, ROUTES, UNSENT, Compiled, duration, extension
 from rostra.agent.xds.traffic import Inbound, Outbound
@@ -32,7 +32,7 @@ def add_public(
     config = own.config
     secured = inbound.secured(compiled, own, roots)
     timeout = duration((config.get("local_connect_timeout_ms") or CONNECT_TIMEOUT_MS) * MILLISECOND)
-    settings = {"connect_timeout": timeout} | clusters.speaking(own.protocol) | clusters.unlimited()
+    settings = {"connect_timeout": timeout} | defaults.application_pool(own.protocol, config) | defaults.unlimited()
     known = len(compiled.problems)
     cluster = _add_local(compiled, "local_app", local, settings)
     if not config.keys() & {"envoy_local_cluster_json", "envoy_public_listener_json"}:
@@ -86,21 +86,18 @@ def _port_is(port: int) -> Json:
 
 
 def add_exposed(compiled: Compiled, paths: tuple[Json, ...], at: Address, local: Address) -> None:
-    """Add a plaintext listener for exposed paths.
-
-    Its clusters keep Envoy's default circuit breakers, because the clients are untrusted and a misconfigured path may
-    lead back to this listener.
-    """
+    """Add a plaintext listener for exposed paths."""
     name = re.sub(r"[^A-Za-z0-9]", "", paths[0]["path"])
     found = []
     for path in paths:
         to = Address(local.host, path["local_path_port"]) if path.get("local_path_port") else local
         protocol = path.get("protocol", "http")
-        cluster = _add_local(compiled, f"exposed_cluster_{to.port}_{protocol}", to, clusters.speaking(protocol))
+        settings = defaults.application_pool(protocol, {}) | defaults.breakers(defaults.EXPOSED_LIMITS)
+        cluster = _add_local(compiled, f"exposed_cluster_{to.port}_{protocol}", to, settings)
         found.append({"match": {"path": path["path"]}, "route": {"cluster": cluster}})
     stat = f"exposed_path_filter_{name}_{at.port}"
     named = compiled.add(ROUTES, stat, {"virtual_hosts": [routes.host(stat, found)]})
-    only = shapes.http_proxy(compiled.own.stat(stat), named, {}, **shapes.FOR_UNTRUSTED)
+    only = shapes.http_proxy(compiled.own.stat(stat), named, {}, **defaults.for_untrusted({}))
     del only["typed_config"]["upgrade_configs"]  # after an upgrade Envoy would relay requests for any path
     sources = [{"address_prefix": one, "prefix_len": 128 if ":" in one else 32} for one in paths[0].get("sources", ())]
     match = shapes.some(source_prefix_ranges=sources)
@@ -111,7 +108,7 @@ def add_upstream(compiled: Compiled, outbound: Outbound, config: Json) -> None:
     """Add an upstream's clusters and routes, and its listener if it has a local address."""
     name = _id(compiled, outbound)
     if outbound.is_http:
-        hosts = [routes.host(name, routes.of_chain(compiled, outbound))]
+        hosts = [routes.host(name, routes.of_chain(compiled, outbound)) | defaults.retry_buffer(config)]
         compiled.add(ROUTES, name, {"virtual_hosts": hosts, "response_headers_to_remove": [UNSENT]})
     chains = [{"filters": [_to_upstream(compiled, outbound, config)]}]
     compiled.drains = outbound.drained is not None
@@ -136,7 +133,7 @@ def add_redirected(compiled: Compiled, at: Address, upstreams: tuple[Outbound, .
     # Refuse loopback: a direct connection to this listener would make Envoy call itself forever.
     chains += [to(virtual.NETWORK, virtual.PREFIX_BITS), to("127.0.0.0", 8), to("::1", 128)]
     if "MeshDestinationsOnly" not in compiled.own.mesh.get("TransparentProxy", {}):
-        settings = {"type": "ORIGINAL_DST", "lb_policy": "CLUSTER_PROVIDED"} | clusters.unlimited()
+        settings = {"type": "ORIGINAL_DST", "lb_policy": "CLUSTER_PROVIDED"} | defaults.unlimited()
         cluster = compiled.add(CLUSTERS, "original-destination", settings)
         chains.append({"filters": [shapes.tcp_proxy(compiled.own.stat("upstream.original-destination"), cluster)]})
     dialed = {one.dialed: one for one in upstreams if one.dialed}
@@ -160,7 +157,7 @@ def _to_upstream(compiled: Compiled, outbound: Outbound, config: Json) -> Json:
     return shapes.http_proxy(
         routes.stat_of(compiled, outbound),
         compiled.own.scope + _id(compiled, outbound),
-        config,
+        defaults.for_outbound(config),
         counting,
         **flows.of_requests(compiled.own, outbound.chain["Protocol"]),
     )

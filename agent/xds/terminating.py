@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from rostra.agent.xds import clusters, flows, inbound, rbac, remote, routes, shapes, tls
+from rostra.agent.xds import clusters, defaults, flows, inbound, rbac, remote, routes, shapes, tls
 from rostra.agent.xds.shapes import SECRETS, Compiled, some
 from rostra.agent.xds.traffic import Inbound, Linked
 from rostra.connect_proxy.snapshot import CONNECT_TIMEOUT_MS, Address
@@ -54,7 +54,8 @@ def _of_linked(compiled: Compiled, own: Inbound, linked: Linked, roots: tuple[st
     tls.add_leaf(compiled, service, linked.leaf)
     secured = inbound.secured(compiled, linked.inbound, roots)
     timeout = shapes.duration((own.config.get("connect_timeout_ms") or CONNECT_TIMEOUT_MS) * MILLISECOND)
-    settings = {"connect_timeout": timeout} | clusters.speaking(linked.inbound.protocol) | clusters.unlimited()
+    settings = {"connect_timeout": timeout} | defaults.application_pool(linked.inbound.protocol, own.config)
+    settings |= defaults.unlimited()
     ejects_all = any(map(clusters.can_strand, linked.endpoints.values()))
     settings |= clusters.balancing(resolver.get("LoadBalancer", {}), {}, linked.inbound.protocol, ejects_all=ejects_all)
     settings |= remote.KEEPALIVE

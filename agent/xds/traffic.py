@@ -27,6 +27,12 @@ Priorities = tuple[tuple[Endpoint, ...], ...]
 CLOSED = "closed"
 
 
+class DirectEndpoint(Endpoint):
+    """An instance without an HTTP proxy. Its application decides when an idle connection closes."""
+
+    __slots__ = ()
+
+
 class Route(NamedTuple):
     """One way to reach one target of a chain that can lead to other sites. See `agent/proxycfg/sites.py`."""
 
@@ -66,6 +72,10 @@ class Outbound(NamedTuple):
     authorizer: str = ""
     #: An address of the service's `Destination`. A transparent proxy sends the connections to it to this upstream.
     dialed: Address | None = None
+    #: By its config entries, the service's sidecars relay TCP: see `DirectEndpoint`.
+    is_relayed: bool = False
+    #: For a gateway: the largest `MaxRequestHeadersKB` of the services that the chain leads to, or 0.
+    headers_kb: int = 0
 
     @property
     def name(self) -> str:

@@ -103,6 +103,8 @@ def _show(name: str, call: Call) -> None:
                 say(joined(line for row in rows for line in _explained(row, by, answer)))
             else:
                 say(_table([*headings, *("CLIENT_ID", "SERVER_ID") * bool(is_wide)], rows))
+                if limits := sorted({limit for row in rows for limit in row.get("LimitedBy", ())}):
+                    note(f"Some calls reached a limit: {', '.join(limits)}. Use -explain to see which.")
         for gap in _gaps(answer):
             note(f"Warning: {gap}")
         if not call["follow"]:
@@ -121,6 +123,8 @@ def _tap(call: Call) -> None:
         for row in (row for key, row in rows.items() if key not in seen):
             what = " ".join(filter(None, (row["Method"], row["Route"], row["Class"], _ms(row["MeanMs"]))))
             how = f"{row['Decision']} by {row['Rule']}" if row["Decision"] else f"tries={row['Tries']}"
+            if row.get("LimitedBy"):
+                how = f"stopped by the limit {', '.join(row['LimitedBy'])}"
             ends = f"{row['Source']} -> {'.'.join(filter(None, (row['Subset'], row['Destination'])))}"
             line = f"{row['Time'][11:19]} {row['Node']} {'in ' if row['Decision'] else 'out'} {ends} {what}"
             say(as_json(row, ensure_ascii=True) if call["format"] == "json" else f"{line} x{row['Requests']} {how}")
@@ -200,6 +204,8 @@ def _explained(row: Json, by: str, answer: Json) -> Iterator[str]:
     yield f"  latency  p50 {_ms(row['P50Ms'])}, p99 {_ms(row['P99Ms'])} {until}, from buckets that double in width"
     if row["DeniedBy"]:
         yield f"  denied   {row['Denied']} {calls} by {', '.join(row['DeniedBy'])}; see `rostra intention explain`"
+    if row.get("LimitedBy"):
+        yield f"  limited  by {', '.join(row['LimitedBy'])}; see `rostra proxy status`"
 
 
 # -- intentions -------------------------------------------------------------------------------------------------------

@@ -49,6 +49,9 @@ def _status(call: Call) -> int:
             for word in ("Problem", "Note"):
                 for text in one[word + "s"]:
                     say(f"{word} of {one['ID']}: {text}")
+            for text in (f"{limit['Reason']}; {limit['Fix']}" for limit in one.get("LimitsReached", ())):
+                if text not in one["Problems"]:
+                    say(f"Note of {one['ID']}: {text}")
     return 2 if any(one["Problems"] for one in found) else 0
 
 

@@ -149,6 +149,7 @@ const flowMetrics = (flow) => ({
   Bytes: `${bytes(flow.BytesSent)} sent, ${bytes(flow.BytesReceived)} received`,
   Security: badge(security(flow)),
   "Denied by": flow.DeniedBy.length > 0 && tags(flow.DeniedBy),
+  "Limited by": flow.LimitedBy?.length > 0 && tags(flow.LimitedBy),
   "Last seen": time(flow.Last),
 });
 

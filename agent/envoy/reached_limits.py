@@ -1,0 +1,54 @@
+"""Remember which limits this host's proxies have reached lately, for `proxy status` and `mesh check`.
+
+The sources are the flows of both proxies, and Envoy's counters (`limit_stats.py`).
+"""
+
+from __future__ import annotations
+
+import time
+
+from rostra.mesh.fields import Json
+from rostra.mesh.proxy_limits import OF_CAPACITY, Limit
+from rostra.runtime import log as _log
+
+REMEMBERED_S = 300.0
+
+log = _log.get("agent.proxies")
+
+
+class ReachedLimits:
+    def __init__(self) -> None:
+        #: When each was last reached, oldest first, by lower-case service, limit and upstream.
+        self._reached_at: dict[tuple[str, Limit, str], float] = {}
+
+    def add(self, service: str, limit: Limit, upstream: str = "") -> None:
+        """Record that the proxy of `service` has just reached a limit, its own or that of an upstream."""
+        self._expire()
+        key = service.lower(), limit, upstream.lower()
+        if self._reached_at.pop(key, None) is None:
+            log.warn("proxy reached a limit", service=service, limit=limit.name, upstream=upstream, fix=limit.fix)
+        self._reached_at[key] = time.monotonic()
+
+    def of(self, service: str) -> list[Json]:
+        """Return the `LimitsReached` of a service's proxies."""
+        self._expire()
+        return [
+            {"Limit": limit.name, "Upstream": upstream, "Reason": _reason(limit, upstream), "Fix": limit.fix}
+            for its, limit, upstream in self._reached_at
+            if its == service.lower()
+        ]
+
+    def problems_of(self, service: str) -> list[str]:
+        """Return a message for each reached limit that an operator has to raise."""
+        names = {limit.name for limit in OF_CAPACITY}
+        return sorted(f"{one['Reason']}; {one['Fix']}" for one in self.of(service) if one["Limit"] in names)
+
+    def _expire(self) -> None:
+        expired_at = time.monotonic() - REMEMBERED_S
+        while (oldest := next(iter(self._reached_at), None)) and self._reached_at[oldest] < expired_at:
+            del self._reached_at[oldest]
+
+
+def _reason(limit: Limit, upstream: str) -> str:
+    where = f" for {upstream}" if upstream else ""
+    return f'the limit "{limit.name}"{where} was reached in the last {REMEMBERED_S / 60:.0f} minutes: {limit.effect}'
