@@ -1,4 +1,4 @@
-# `make help` lists the targets. Each installs the Python packages that it needs, into one of three environments.
+# `make help` lists the targets. Each installs the Python packages that it needs, into one of four environments.
 
 # The environment of the README's commands. It never gets the extra `lab` or a cloud SDK.
 VENV := .venv
@@ -6,6 +6,8 @@ VENV := .venv
 FULL_VENV := .venv-full
 # A nearly empty environment, in which packages are built.
 BUILD_VENV := build/venv
+# The environment of Sphinx, which only `make site` uses.
+SITE_VENV := build/site-venv
 
 PYTHON ?= $(firstword $(wildcard $(VENV)/bin/python $(FULL_VENV)/bin/python) python3)
 PIP_FLAGS := --quiet --disable-pip-version-check -c constraints.txt
@@ -123,6 +125,13 @@ bench: venv  ## Compare with the consul on the PATH, or AGAINST=another rostra; 
 docs: compiled  ## Generate the reference pages that come from the code
 	@$(VENV)/bin/python -m docs.generate
 
+site: $(SITE_VENV)/.installed  ## Build the manual as a searchable offline site in build/site; any warning is an error
+	@rm -rf build/site build/site-sources
+	@$(SITE_VENV)/bin/python docs/site/sources.py build/site-sources
+	@$(SITE_VENV)/bin/python -m sphinx --quiet --fail-on-warning --nitpicky --conf-dir docs/site \
+	  --doctree-dir build/site-sources/.doctrees build/site-sources build/site
+	@echo "open build/site/index.html in a browser"
+
 ENVOY_API := PYTHONPATH=build/xds $(VENV)/bin/python deploy/packages/envoy_api.py agent/xds/envoy_api.bin
 
 envoy-api: xds-protos  ## Generate agent/xds/envoy_api.bin from the published xDS protobuf package
@@ -227,6 +236,13 @@ compiled: $(VENV)/.installed-test
 # import-linter is installed apart, because it brings rich. structlog would import rich in every agent and server process.
 $(VENV)/import-linter: $(VENV)/.installed-lint
 	@rm -rf $@ && $(VENV)/bin/python -m pip install $(PIP_FLAGS) --no-compile --target $@ 'import-linter>=2.5,<3'
+
+# Without PyStemmer, the search index takes longer to build than all pages take to parse.
+$(SITE_VENV)/.installed: constraints.txt | prerequisites
+	@echo "installing Sphinx into $(SITE_VENV)"
+	@"$(PYTHON)" -m venv --clear $(SITE_VENV)
+	@$(SITE_VENV)/bin/python -m pip install $(PIP_FLAGS) --no-compile myst-parser pystemmer sphinx sphinx-rtd-theme
+	@touch $@
 
 build-venv: prerequisites
 	@test -x $(BUILD_VENV)/bin/pip && test "$$($(BUILD_VENV)/bin/python -VV)" = "$$("$(PYTHON)" -VV)" \

@@ -32,6 +32,18 @@ def test_links_in_pages_lead_to_existing_files_and_headings():
     assert not broken, "\n".join(broken)
 
 
+def test_every_page_is_listed_once_in_an_index():
+    indexes = [REPO / "docs/README.md", REPO / "docs/internals/adr/README.md"]
+    listed = [
+        (index.parent / path).resolve()
+        for index in indexes
+        for path in re.findall(r"(?m)^- \[.*?\]\((.*?)\)", prose(index))
+    ]
+    pages = [page for page in PAGES if page != indexes[0] and not page.name.startswith(".")]
+    wrong = [str(page.relative_to(REPO)) for page in pages if listed.count(page.resolve()) != 1]
+    assert not wrong, f"list each of these pages once in docs/README.md: {wrong}"
+
+
 def test_each_documented_failure_names_existing_tests():
     rows = re.findall(r"(?m)^\| (?!Fault |---).*", (REPO / "docs/operate/failures.md").read_text())
     assert rows
