@@ -18,8 +18,16 @@ from typing import Final
 
 from rostra.connect_proxy import unix
 from rostra.connect_proxy.session import Dial
+from rostra.runtime import names
 
 _RESET: Final = struct.pack("ii", 1, 0)  # SO_LINGER: close() sends RST
+
+
+def listening_address(host: str, port: int) -> str:
+    """Return the loopback address that a proxy would reach as `localhost`. Return any other `host` unchanged."""
+    if host != names.LOCALHOST:
+        return host
+    return min(names.loopbacks(), key=lambda one: is_refused(Dial(one, port, 0.0)))
 
 
 def is_refused(target: Dial) -> bool:

@@ -22,6 +22,7 @@ from typing import Final, Protocol
 
 from rostra.connect_proxy import unix
 from rostra.connect_proxy.gateway import liveness
+from rostra.connect_proxy.host_names import HostNames
 from rostra.connect_proxy.loop import Loop
 from rostra.connect_proxy.session import (
     Action,
@@ -78,6 +79,9 @@ class Owner(Protocol):
     plaintext: memoryview
     contexts: TlsContexts  # those of the newest snapshot
     wall_s: Callable[[], float]
+    host_names: HostNames
+
+    def addresses_of(self, target: Dial) -> tuple[str, ...]: ...
 
     def larger_chunk(self, size: int) -> int: ...
 
@@ -110,6 +114,7 @@ class Link:
     _tls: TlsChannel | None = None
     _dialled: Side | None = None  # the side whose connect() is in progress
     _dialled_at: Dial | None = None
+    _untried: tuple[str, ...] = ()  # further addresses of the dialed host name
     _host: str = ""
     has_spoken: bool = False  # the other end sent at least one byte
     _is_handshaking: bool = False
@@ -201,7 +206,7 @@ class Link:
         if self._is_handshaking:
             self._handshake_failed(TlsError("timeout", "the handshake took too long"))
         else:
-            self._perform(self.session.dial_failed("timeout"))
+            self._connect_failed("timeout")
 
     # -- events of the sockets ----------------------------------------------------------------------------------------
 
@@ -497,14 +502,33 @@ class Link:
                 self._close(action)
 
     def _dial(self, target: Dial) -> None:
+        if addresses := self._proxy.addresses_of(target):
+            self._connect(target, addresses)
+        else:
+            self._perform(self.session.dial_failed("no_address"))
+
+    def _connect_failed(self, reason: str) -> None:
+        """Try the next address of the host name. The dial has failed only when none is left."""
+        at = self._dialled_at
+        assert at is not None
+        self._proxy.host_names.failed(at.host, at.port)
+        if self._untried:
+            self._connect(at, self._untried)
+        else:
+            self._perform(self.session.dial_failed(reason))
+
+    def _connect(self, target: Dial, addresses: tuple[str, ...]) -> None:
         side = Side.SECURE if self.policy.dials_first else Side.PLAIN
         if side is Side.SECURE:
             self._drop_secure()
-        self._dialled_at = target
+        else:
+            self._drop_plain()
+        self._dialled_at = target = target._replace(host=addresses[0])
+        self._untried = addresses[1:]
         try:
             sock = socket.socket(family_of(target.host, target.path), socket.SOCK_STREAM)
         except OSError as error:
-            self._perform(self.session.dial_failed(_errno_name(error.errno)))
+            self._connect_failed(_errno_name(error.errno))
             return
         if side is Side.PLAIN:
             self._plain = sock
@@ -517,10 +541,10 @@ class Link:
             else:
                 (liveness.keep_alive if side is Side.SECURE else tune)(sock)
                 code = sock.connect_ex((target.host, target.port))
-        except (OSError, ValueError, OverflowError):  # an unresolved host name
+        except (OSError, ValueError, OverflowError):
             code = errno.EADDRNOTAVAIL
         if code not in (0, errno.EINPROGRESS):
-            self._perform(self.session.dial_failed(_errno_name(code)))
+            self._connect_failed(_errno_name(code))
             return
         self._dialled = side
         handler = self._on_plain if side is Side.PLAIN else self._on_secure
@@ -537,7 +561,10 @@ class Link:
         code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         self._dialled = None
         self._proxy.loop.relieve(self)
-        self._perform(self.session.dial_failed(_errno_name(code)) if code else self.session.connected())
+        if code:
+            self._connect_failed(_errno_name(code))
+        else:
+            self._perform(self.session.connected())
 
     def _identify(self) -> None:
         at = self._dialled_at
@@ -593,6 +620,13 @@ class Link:
             self._handshake_failed(TlsError("reset", "the connection was reset during the handshake"))
         else:
             self._perform(self.session.broken("peer_reset"))
+
+    def _drop_plain(self) -> None:
+        if self._plain is not None:
+            self._proxy.loop.remove(self._plain.fileno())
+            self._plain.close()
+        self._plain = None
+        self._plain_in = self._plain_at_end = False
 
     def _drop_secure(self) -> None:
         sock = self._secure

@@ -28,6 +28,7 @@ from typing import Any, Final
 from rostra.connect_proxy import application_probe, unix
 from rostra.connect_proxy.flows import Flows
 from rostra.connect_proxy.gateway import liveness
+from rostra.connect_proxy.host_names import HostNames
 from rostra.connect_proxy.hot_restart import (
     HANDSHAKES_S,
     JOIN,
@@ -42,7 +43,7 @@ from rostra.connect_proxy.log import Log
 from rostra.connect_proxy.loop import LEVEL, Loop
 from rostra.connect_proxy.outbound import Outbound, OutboundPolicy
 from rostra.connect_proxy.relay import CHUNK_BYTES_MAX, Link, tune
-from rostra.connect_proxy.session import ConnectionStats, Policy
+from rostra.connect_proxy.session import ConnectionStats, Dial, Policy
 from rostra.connect_proxy.snapshot import Address, Endpoint, Leaf, ProxySnapshot, Site
 from rostra.connect_proxy.stats import of_listeners, of_process
 from rostra.connect_proxy.tls import DECRYPT_SLACK_BYTES, PeerCertificate, TlsContexts, TlsError
@@ -216,6 +217,7 @@ class Proxy(ListenerOwner):
         self.counters = Stats()
         self.links: dict[Policy, Link] = {}
         self.flows = Flows(self.loop, self.links)
+        self.host_names = HostNames(log, self.loop.call_later)
         self._public = ConnectionStats()
         self._no_room = 0
         self._limits = limits
@@ -243,6 +245,7 @@ class Proxy(ListenerOwner):
         """Close all listeners and connections. A snapshot that arrives later opens none."""
         self._process.proxies.discard(self)
         self._is_retired = True
+        self.host_names.follow(())
         self.flows.is_on = False
         self.flows.records.ppm = -1
         for listener in self._listeners.values():
@@ -335,6 +338,8 @@ class Proxy(ListenerOwner):
             if is_renewed and not snapshot.is_closed:
                 self.log.info("certificates replaced", leaf_serial=snapshot.leaf.serial_number or "-")
         self.snapshot = snapshot
+        if self in self._process.proxies:
+            self.host_names.follow(snapshot.dialed_names(), snapshot.targets)
         self.flows.is_on = snapshot.counts_flows
         self.flows.records.ppm = snapshot.records_ppm
         self.contexts.require_sni(snapshot.requires_sni, has_ports=bool(snapshot.ports))
@@ -515,12 +520,23 @@ class Proxy(ListenerOwner):
         self._process.grown_bytes += size
         return size * 2
 
+    def addresses_of(self, target: Dial) -> tuple[str, ...]:
+        """Return the addresses to try for `target`. If there is none, log the reason."""
+        try:
+            return (target.host,) if target.path else self.host_names.addresses_of(target.host, target.port)
+        except OSError as error:
+            self.log.limited("warn", "no address to dial", target.host, host=target.host, reason=error.strerror)
+            return ()
+
     def application_is_down(self, port_name: str) -> bool:
         """Return whether the application refuses connections at this port. If so, count and log that."""
         target = self._guests.rules.local(port_name)
-        if target is None or not application_probe.is_refused(target):
+        if target is None:
             return False
-        self._local_failed("refused")
+        addresses = self.addresses_of(target)
+        if not all(application_probe.is_refused(target._replace(host=one)) for one in addresses):
+            return False
+        self._local_failed("refused" if addresses else "no_address")
         return True
 
     def handshake_done(self, is_resumed: bool) -> None:

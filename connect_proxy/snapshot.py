@@ -17,7 +17,7 @@ from functools import cache
 from typing import Annotated, Any, Final, NamedTuple, Self, get_type_hints
 
 from rostra.acl.intention import KEEP
-from rostra.wire.address import host_port
+from rostra.wire.address import host_port, is_address
 
 DOCUMENT_BYTES_MAX: Final = 8 << 20
 NAME_CHARS_MAX: Final = 255
@@ -483,6 +483,14 @@ class ProxySnapshot(Part):
             if other and upstream.bind_port:
                 raise SnapshotError(f"upstream {upstream.name!r} and {other} both bind {upstream.bind}")
             taken[upstream.bind] = f"upstream {upstream.name!r}"
+
+    def dialed_names(self) -> set[str]:
+        """Return the host names among the addresses of the application and the endpoints."""
+        hosts = {self.local.host} if self.local else set()
+        for upstream in self.upstreams:
+            hosts.update(one.address for one in upstream.endpoints)
+            hosts.update(one.address for priority in upstream.priorities for one in priority.endpoints)
+        return {host for host in hosts if not is_address(host)}
 
     @classmethod
     def from_json(cls, document: bytes | bytearray | str) -> ProxySnapshot:

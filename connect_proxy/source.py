@@ -5,8 +5,8 @@ While the agent is down, the proxy keeps its last snapshot, and logs one line fo
 If the proxy's token is refused, the agent sends a snapshot that closes all listeners and connections.
 
 Responses are read with the small parser of the HTTP health checks, because http.client would import the email package,
-and aiohttp all of asyncio. Host names in a snapshot are resolved in this thread, because the proxy's event loop must
-not block.
+and aiohttp all of asyncio. The host names of listeners are resolved in this thread, because the proxy's event loop
+must not block. The names that the proxy dials are followed by `host_names.py`.
 """
 
 from __future__ import annotations
@@ -42,9 +42,6 @@ BACKOFF_FIRST_S: Final = 0.25
 BACKOFF_MAX_S: Final = 3.0
 #: How long to wait for the service's sidecar to be registered: the agent may still be loading its definitions.
 UNKNOWN_GRACE_S: Final = 10.0
-#: How long a snapshot, which may contain a deny, waits for its host names. A slower name keeps its previous address.
-LOOKUP_S: Final = 0.25
-ADDRESS_AGE_S_MAX: Final = 3.0
 _HASH: Final = "x-consul-contenthash"
 _ORDER: Final = "x-rostra-order"
 
@@ -202,7 +199,7 @@ class Source:
     def __init__(self, log: Log, use: Callable[[ProxySnapshot], None]) -> None:
         self._log = log
         self._use = use
-        self._is_unresolved = False  # whether the last snapshot has an unresolved host name
+        self._is_unresolved = False  # whether a listener of the last snapshot has an unresolved host name
         self._is_stopped = False
 
     def start(self, failed: Callable[[str], None]) -> None:
@@ -217,18 +214,13 @@ class Source:
         raise NotImplementedError
 
     def _resolved(self, snapshot: ProxySnapshot) -> ProxySnapshot:
-        """Return the snapshot with addresses in place of names. All names together delay it by at most `LOOKUP_S`."""
-        hosts = {address.host for address in (snapshot.public, snapshot.local) if address}
-        for upstream in snapshot.upstreams:
-            hosts.add(upstream.bind_address)
-            hosts.update(one.address for one in upstream.endpoints)
-            hosts.update(one.address for priority in upstream.priorities for one in priority.endpoints)
-        for host in hosts - {"", "localhost"}:
-            names.recent(host, ADDRESS_AGE_S_MAX)
+        """Return the snapshot as `with_addresses` does, after a short wait for all its new host names."""
+        binds = filter(None, (snapshot.public, *(one.bind for one in snapshot.upstreams)))
+        names.wait_for_new(snapshot.dialed_names() | {one.host for one in binds})
         return with_addresses(snapshot, self._resolve, self._refused)
 
     def _resolve(self, host: str) -> str:
-        answer = names.recent(host, ADDRESS_AGE_S_MAX, LOOKUP_S)
+        answer = names.recent(host, names.REFRESH_S, names.NEW_NAMES_S)
         if answer.problem:
             self._is_unresolved = True
             self._log.limited("warn", "host name cannot be resolved", host, host=host, error=answer.problem)
@@ -427,16 +419,16 @@ def none_text(service_id: str) -> str:
 def with_addresses(
     snapshot: ProxySnapshot, resolve: Callable[[str], str], refused: Callable[[str], None]
 ) -> ProxySnapshot:
-    """Return the snapshot with all host names of listeners and dial targets resolved to IP addresses.
+    """Return the snapshot with the host names of its listeners resolved to IP addresses.
 
     Addresses that `snapshot.targets` does not allow the proxy to dial are removed, and `refused` is called with the
-    reason.
+    reason. The addresses of a host name are checked when they are dialed.
     """
     known: dict[str, str] = {"localhost": "127.0.0.1"}
     targets = Targets(snapshot.targets)
 
     def may_dial(address: str) -> bool:
-        refusal = targets.refusal(address)  # also refuses an unresolved name, which might resolve later
+        refusal = targets.refusal(address) if names.is_literal(address) else ""
         if refusal:
             refused(refusal)
         return not refusal
@@ -450,10 +442,9 @@ def with_addresses(
         return dataclasses.replace(address, host=address_of(address.host)) if address else None
 
     def allowed(endpoints: tuple[Endpoint, ...]) -> tuple[Endpoint, ...]:
-        resolved = (dataclasses.replace(one, address=address_of(one.address)) for one in endpoints)
-        return tuple(one for one in resolved if may_dial(one.address))
+        return tuple(one for one in endpoints if may_dial(one.address))
 
-    local = replaced(snapshot.local)
+    local = snapshot.local
     return dataclasses.replace(
         snapshot,
         public=replaced(snapshot.public),

@@ -21,8 +21,9 @@ import socket
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from functools import cache
 from queue import Empty, SimpleQueue
 from typing import NamedTuple
 
@@ -43,6 +44,14 @@ IDLE_S = 5.0
 RETRY_S = 2.0
 #: How often the host's limits and /etc/hosts are read while many lookups run.
 MEASURE_S = 10.0
+#: How often the names that proxies dial are looked up.
+REFRESH_S = 5.0
+#: How long a proxy's configuration, which may contain a deny, waits for its new names.
+NEW_NAMES_S = 0.25
+#: How long a name keeps its addresses while there is "no such host". An NSS module after `dns`, such as `myhostname`,
+#: gives that answer for an outage too.
+KEPT_S = 3600.0
+LOCALHOST = "localhost"
 _FILE_CHARS_MAX = 1 << 18
 _TIMED_OUT = "i/o timeout"
 
@@ -63,13 +72,14 @@ class Query(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """The outcome of a lookup. After a temporary failure, `addresses` are the previous ones."""
+    """The outcome of a lookup. After a failure, `addresses` are the previous ones, which date from `resolved_at`."""
 
     addresses: tuple[str, ...] = ()
     problem: str = ""
     code: int = socket.EAI_AGAIN
     ended_at: float = -math.inf
     was_slow: bool = False
+    resolved_at: float = -math.inf
 
     def result(self, host: str) -> tuple[str, ...]:
         """Return the addresses. Raises LookupFailed."""
@@ -78,7 +88,7 @@ class Answer(NamedTuple):
         return self.addresses
 
 
-_UNANSWERED = Answer(problem=_TIMED_OUT)
+UNANSWERED = Answer(problem=_TIMED_OUT)
 
 
 def is_literal(host: str) -> bool:
@@ -115,6 +125,28 @@ def recent(host: str, age_s_max: float, wait_s: float = 0.0) -> Answer:
     if time.monotonic() - last.ended_at < (min(RETRY_S, age_s_max) if last.problem else age_s_max):
         return last
     return resolver.wait(query, 0.0 if last.was_slow else wait_s - resolver.running_s(query))
+
+
+def followed(host: str) -> tuple[str, ...]:
+    """Return the addresses at which a proxy dials `host`, and refresh them in the background. This never waits."""
+    return loopbacks() if host == LOCALHOST else recent(host, REFRESH_S).addresses
+
+
+def wait_for_new(hosts: Iterable[str]) -> None:
+    """Look up the names that have no answer yet. Blocks for at most `NEW_NAMES_S` in all."""
+    new = [host for host in hosts if host != LOCALHOST and resolver.last_answer(Query(host)).ended_at == -math.inf]
+    for wait_s in (0.0, NEW_NAMES_S):
+        for host in new:
+            recent(host, REFRESH_S, wait_s)
+
+
+@cache
+def loopbacks() -> tuple[str, ...]:
+    """Return this host's loopback addresses. Proxies take `localhost` to mean these, whatever /etc/hosts says."""
+    with suppress(OSError), socket.socket(socket.AF_INET6) as probe:
+        probe.bind(("::1", 0))
+        return "127.0.0.1", "::1"
+    return ("127.0.0.1",)
 
 
 def timed_out(host: str) -> LookupFailed:
@@ -159,7 +191,14 @@ class Resolver:
         self._measure_at = -math.inf
 
     def last_answer(self, query: Query) -> Answer:
-        return self._answers.get(query, _UNANSWERED)
+        with self._lock:
+            return self._answers.get(query, UNANSWERED)
+
+    def remember(self, host: str, addresses: tuple[str, ...]) -> None:
+        """Set the previous addresses of a name that this process has not resolved."""
+        with self._lock:
+            if not (last := self.last_answer(Query(host))).addresses:
+                self._answers[Query(host)] = last._replace(addresses=addresses, resolved_at=time.monotonic())
 
     def running_s(self, query: Query) -> float:
         """Return the age of the query's unfinished lookup, or 0."""
@@ -255,10 +294,15 @@ class Resolver:
 
     def _run(self, lookup: _Lookup) -> None:
         began = time.monotonic()
-        answer = _ask_libc(lookup.query, self.last_answer(lookup.query).addresses)
+        answer = _ask_libc(lookup.query)
         now = time.monotonic()
         answer = answer._replace(ended_at=now, was_slow=now - began >= SLOW_S)
         with self._lock:
+            last = self.last_answer(lookup.query)
+            if not answer.problem:
+                answer = answer._replace(resolved_at=now)
+            elif answer.code != socket.EAI_NONAME or now - last.resolved_at < KEPT_S:
+                answer = answer._replace(addresses=last.addresses, resolved_at=last.resolved_at)
             self._answers[lookup.query] = answer
             del self._unfinished[lookup.query]
             self._busy -= 1
@@ -294,16 +338,16 @@ def _read(path: str) -> str:
     return ""
 
 
-def _ask_libc(query: Query, previous: tuple[str, ...]) -> Answer:
+def _ask_libc(query: Query) -> Answer:
     try:
         found = socket.getaddrinfo(query.host, None, family=query.family, type=socket.SOCK_STREAM, flags=query.flags)
     except OSError as error:
         if error.errno in (socket.EAI_NONAME, socket.EAI_NODATA):
             return Answer((), "no such host", socket.EAI_NONAME)
-        return Answer(previous, str(error.strerror).lower())
+        return Answer((), str(error.strerror).lower())
     except ValueError:  # an empty or overlong label
         return Answer((), "no such host", socket.EAI_NONAME)
     except Exception as error:  # such as a codec that cannot be imported; it would end the process
-        return Answer(previous, type(error).__name__)
+        return Answer((), type(error).__name__)
     addresses = (f"{at[0]}%{at[3]}" if len(at) == 4 and at[3] else str(at[0]) for *_, at in found)
     return Answer(tuple(dict.fromkeys(addresses)))

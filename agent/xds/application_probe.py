@@ -12,10 +12,10 @@ from importlib.resources import files
 from ipaddress import ip_address
 
 from rostra.agent.xds.chain_matchers import ALPN, PORT, matches
+from rostra.agent.xds.clusters import fixed_addresses
 from rostra.agent.xds.shapes import Own, extension
 from rostra.connect_proxy.snapshot import Address
 from rostra.mesh.fields import Json
-from rostra.wire.address import is_address
 from rostra.wire.targets import Targets
 
 
@@ -24,17 +24,21 @@ def refusal(own: Own, application: Address, protocol: str) -> Json:
 
     A caller that offers HTTP by ALPN is not refused. It gets a response that names the cause, and retries the request.
     """
-    host = "127.0.0.1" if application.host == "localhost" else application.host
-    if not application.path and (not application.port or not is_address(host) or Targets(own.targets).refusal(host)):
+    hosts = [""] if application.path else fixed_addresses(Targets(own.targets), application.host)
+    if not hosts or not (application.port or application.path):
         return {}
+    conditions = [_is_down(host, application) for host in hosts]
+    if protocol != "tcp":
+        conditions.insert(0, {"not_matcher": matches(".*'(h2|http/1.1)'.*", ALPN)})
+    return {"and_matcher": {"predicate": conditions}} if len(conditions) > 1 else conditions[0]
+
+
+def _is_down(host: str, application: Address) -> Json:
     family, rest = _socket_address(host, application.port, application.path)
     escaped = "".join(f"\\{byte}" for byte in struct.pack("=H", family) + rest)
     script = f'local FAMILY = {family:d}\nlocal ADDRESS = "{escaped}"\n{_script()}'
     probe = extension("string_matcher.lua.v3.Lua", source_code={"inline_string": script})
-    is_down = {"single_predicate": {"input": PORT, "value_match": {"custom": probe}}}
-    if protocol == "tcp":
-        return is_down
-    return {"and_matcher": {"predicate": [{"not_matcher": matches(".*'(h2|http/1.1)'.*", ALPN)}, is_down]}}
+    return {"single_predicate": {"input": PORT, "value_match": {"custom": probe}}}
 
 
 def _socket_address(host: str, port: int, path: str) -> tuple[int, bytes]:

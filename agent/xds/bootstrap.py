@@ -126,7 +126,8 @@ def _cluster(name: str, at: str) -> Json:
     only = {"cluster_name": name, "endpoints": [{"lb_endpoints": [{"endpoint": {"address": where}}]}]}
     return {
         "name": name,
-        "type": "STATIC" if is_static else "STRICT_DNS",
+        "type": "STATIC" if is_static else "LOGICAL_DNS",  # which tries all addresses of the name
+        **some(dns_lookup_family=not is_static and "ALL"),
         "connect_timeout": "5s",
         "load_assignment": only,
     }

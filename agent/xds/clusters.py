@@ -5,7 +5,7 @@ This covers endpoints, load balancing, connection limits, outlier detection and 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
 
 from rostra.acl.identity import ServiceIdentity
@@ -17,6 +17,7 @@ from rostra.connect_proxy.snapshot import Endpoint
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.routing import ring_sizes
 from rostra.mesh.server_names import internal_name
+from rostra.runtime import names
 from rostra.wire.address import is_address
 from rostra.wire.durations import SECOND, parse_duration
 from rostra.wire.targets import Targets
@@ -145,17 +146,62 @@ def _add_routes(compiled: Compiled, outbound: Outbound, node: Json) -> str:
 
 
 def add_cluster(compiled: Compiled, name: str, priorities: Priorities, settings: Json) -> str:
-    """Add a cluster and return its name. It uses EDS unless an endpoint is a host name, which needs STRICT_DNS."""
+    """Add a cluster and return its name. It uses EDS unless an endpoint is a host name: see `host_names.py`."""
     targets = Targets(compiled.own.targets)
-    kept = [[one for one in priority if _may_dial(compiled, targets, one.address)] for priority in priorities]
+    kept = [[one for one in priority if may_dial(compiled, targets, one.address)] for priority in priorities]
     endpoints = assignment(filter(None, kept))
-    if all(is_address(one.address) for priority in kept for one in priority):
+    hosts = {one.address for priority in kept for one in priority}
+    if all(map(is_address, hosts)):
         compiled.add(ENDPOINTS, name, endpoints)
         found: Json = {"type": "EDS", "eds_cluster_config": {"eds_config": BY_ADS}}
     else:
         found = {"type": "STRICT_DNS", "load_assignment": endpoints | {"cluster_name": name}}
         found |= {"dns_lookup_family": "V4_PREFERRED"}
+        if all(is_address(host) or host == names.LOCALHOST for host in hosts):
+            found = with_addresses(found, {host: fixed_addresses(targets, host) for host in hosts})
     return compiled.add(CLUSTERS, name, found | {"alt_stat_name": compiled.own.stat(name)} | settings)
+
+
+def fixed_addresses(targets: Targets, host: str) -> list[str]:
+    """Return the addresses of `host` that need no lookup and may be dialed."""
+    return [one for one in (names.loopbacks() if host == names.LOCALHOST else (host,)) if not targets.refusal(one)]
+
+
+def has_names(cluster: Json) -> bool:
+    """Return whether `add_cluster` has left host names in this cluster. This is false for an escape hatch."""
+    given = cluster.get("load_assignment")
+    return cluster.get("type") == "STRICT_DNS" and isinstance(given, dict) and given.get("policy") is _UNTIL_THE_LAST
+
+
+def host_of(member: Json) -> str:
+    """Return the host name or address of a member of `lb_endpoints`."""
+    return str(member["endpoint"]["address"]["socket_address"]["address"])
+
+
+def with_addresses(cluster: Json, addresses: Mapping[str, Sequence[str]]) -> Json:
+    """Return a STRICT_DNS cluster as a static one, given the addresses of all its hosts.
+
+    Each IPv4 address of a name becomes an endpoint, which falls back to one of its IPv6 addresses ("Happy Eyeballs").
+    """
+
+    def members(member: Json) -> Iterator[Json]:
+        host = host_of(member)
+        port = member["endpoint"]["address"]["socket_address"]["port_value"]
+        ipv4 = [address(one, port) for one in addresses[host] if ":" not in one]
+        ipv6 = [address(one, port) for one in addresses[host] if ":" in one]
+        for i, first in enumerate(ipv4 or ipv6):
+            endpoint = {"hostname": host} | member["endpoint"] | {"address": first}
+            if ipv4 and ipv6 and "::1" in names.loopbacks():  # on a host without IPv6, Envoy would reject the cluster
+                endpoint["additional_addresses"] = [{"address": ipv6[i % len(ipv6)]}]
+            yield member | {"endpoint": endpoint}
+
+    given = cluster["load_assignment"]
+    groups = [
+        group | {"lb_endpoints": [one for member in group["lb_endpoints"] for one in members(member)]}
+        for group in given["endpoints"]
+    ]
+    kept = {key: value for key, value in cluster.items() if key != "dns_lookup_family"}
+    return kept | {"type": "STATIC", "load_assignment": given | {"endpoints": groups}}
 
 
 def add_socket_cluster(compiled: Compiled, name: str, path: str, settings: Json) -> str:
@@ -167,7 +213,8 @@ def add_socket_cluster(compiled: Compiled, name: str, path: str, settings: Json)
 
 def assignment(priorities: Iterable[Iterable[Endpoint]]) -> Json:
     def shown(one: Endpoint) -> Json:
-        return {"endpoint": {"address": address(one.address, one.port)}, "load_balancing_weight": one.weight or 1}
+        at = {"socket_address": {"address": one.address, "port_value": one.port}}
+        return {"endpoint": {"address": at}, "load_balancing_weight": one.weight or 1}
 
     groups = [{"priority": i, "lb_endpoints": [*map(shown, priority)]} for i, priority in enumerate(priorities)]
     return {"endpoints": groups, "policy": _UNTIL_THE_LAST}
@@ -231,12 +278,14 @@ def _customized(outbound: Outbound, target: Json) -> str:
     return f"{mark}~" if mark else ""
 
 
-def _may_dial(compiled: Compiled, targets: Targets, host: str) -> bool:
+def may_dial(compiled: Compiled, targets: Targets, host: str) -> bool:
     """Return whether the `check_targets` setting allows connecting to `host`. If not, add a note to `compiled`.
 
-    If that setting restricts connections to certain networks, every host name is refused, because the agent cannot see
-    which address Envoy resolves a name to.
+    If that setting restricts connections to certain networks, every host name but `localhost` is refused, because Envoy
+    may resolve a name itself, and the agent cannot see to which address.
     """
+    if host == names.LOCALHOST:
+        host = (fixed_addresses(targets, host) or names.loopbacks())[0]
     why = targets.refusal(host) if is_address(host) or targets.networks else ""
     compiled.notes += [f"an endpoint is left out: {why}"] if why else []
     return not why

@@ -172,7 +172,7 @@ def _add_cluster(compiled: Compiled, extensions: Extensions, authorizer: Authori
         family = "6" if ":" in authorizer.host else "4"
         name = f"local_ext_authz_{authorizer.protocol}{family}_{authorizer.port}"
         settings = defaults.application_pool(authorizer.protocol, {}) | defaults.unlimited()
-        is_allowed = not Targets(compiled.own.targets).refusal(authorizer.host)
+        is_allowed = bool(clusters.fixed_addresses(Targets(compiled.own.targets), authorizer.host))
         return clusters.add_cluster(
             compiled, name, ((Endpoint(authorizer.host, authorizer.port),),), settings
         ), is_allowed

@@ -80,7 +80,8 @@ def protections_of(extensions: Iterable[Extension], direction: str, is_http: boo
     for one in _applying(extensions, direction):
         if server := one.authorizer:
             if is_http or server.protocol == "grpc":
-                found.append(_digest(server.service.lower(), server.host, server.port, server.path_prefix))
+                host = server.host.replace("localhost", "127.0.0.1")  # as in the marks of earlier releases
+                found.append(_digest(server.service.lower(), host, server.port, server.path_prefix))
         elif one.is_required and is_http:
             found.append(_digest(one.arguments["Script"]))
     return tuple(found)

@@ -166,10 +166,10 @@ def _to_upstream(compiled: Compiled, outbound: Outbound, config: Json) -> Json:
 def _add_local(compiled: Compiled, name: str, at: Address, settings: Json) -> str:
     if at.path:
         return clusters.add_socket_cluster(compiled, name, at.path, settings)
-    host = "127.0.0.1" if at.host == "localhost" else at.host
-    if not is_address(host):  # a name could resolve to a cloud metadata address
-        compiled.problems.append(f"local_service_address must be an IP address for Envoy, not {host}")
-    priorities = ((Endpoint(host, at.port),),) if at.port and is_address(host) else ()
+    is_fixed = is_address(at.host) or at.host == "localhost"
+    if not is_fixed:  # a name could resolve to a cloud metadata address
+        compiled.problems.append(f"local_service_address must be an IP address for Envoy, not {at.host}")
+    priorities = ((Endpoint(at.host, at.port),),) if at.port and is_fixed else ()
     return clusters.add_cluster(compiled, name, priorities, settings)
 
 

@@ -23,6 +23,7 @@ from rostra.connect_proxy.gateway.hello import HELLO_BYTES_MAX, UNRECOGNIZED_NAM
 from rostra.connect_proxy.gateway.liveness import CHECK_S, is_dead, keep_alive
 from rostra.connect_proxy.gateway.pump import Buffers, Pump
 from rostra.connect_proxy.gateway.routes import LINK, OUTBOUND, Found
+from rostra.connect_proxy.host_names import HostNames
 from rostra.connect_proxy.loop import Loop
 from rostra.connect_proxy.relay import family_of
 from rostra.connect_proxy.snapshot import Endpoint
@@ -54,14 +55,12 @@ class Owner(Protocol):
     loop: Loop
     buffers: Buffers
     tunnels: Tunnels
+    host_names: HostNames
     handshake_timeout_s: float
     connect_timeout_s: float
 
     def route(self, connection: Connection) -> Found | str:
         """Return where the connection goes, or the reason why it is refused."""
-
-    def address_of(self, endpoint: Endpoint) -> str:
-        """Return the endpoint's IP address. Raises OSError if it has none that may be dialed."""
 
     def endpoint_failed(self, connection: Connection, endpoint: Endpoint, reason: str) -> None: ...
 
@@ -88,6 +87,7 @@ class Connection:
         self._unsent = b""  # of the header and the ClientHello
         self._tried: list[Target] = []
         self._target: Target | None = None
+        self._addresses: tuple[str, ...] = ()  # of the target: the one being dialed, and those not yet tried
         self._pumps: tuple[Pump, ...] = ()
         self._caller: Caller | None = None
         self._pairings = 0
@@ -206,12 +206,21 @@ class Connection:
             return
         self._tried.append(target)
         self.state = State.CONNECTING
+        try:
+            self._addresses = owner.host_names.addresses_of(target.endpoint.address, target.endpoint.port)
+        except OSError as error:
+            self._addresses = ()
+            self._failed(error.strerror or str(error))
+        else:
+            self._connect(self._addresses[0], target.endpoint.port)
+
+    def _connect(self, address: str, port: int) -> None:
+        owner = self._owner
         self._unsent = self._header + self._reader.received
         try:
-            address = owner.address_of(target.endpoint)
             sock = self._server = socket.socket(family_of(address, ""), socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
             keep_alive(sock)
-            if (code := sock.connect_ex((address, target.endpoint.port))) not in (0, errno.EINPROGRESS):
+            if (code := sock.connect_ex((address, port))) not in (0, errno.EINPROGRESS):
                 raise OSError(code, os.strerror(code))
         except OSError as error:
             self._failed(error.strerror or str(error))
@@ -264,21 +273,35 @@ class Connection:
         self._relay(self._server)
 
     def _failed(self, reason: str) -> None:
-        """Try the next endpoint. One that accepted and then closed is not avoided: the client may be the cause."""
+        """Try the endpoint's next address, or else the next endpoint.
+
+        An endpoint that accepted and then closed is not avoided: the client may be the cause.
+        """
         if (target := self._target) is not None:  # a tunnel has none
+            if self.state is State.CONNECTING and self._addresses:
+                self._owner.host_names.failed(self._addresses[0], target.endpoint.port)
+                self._addresses = self._addresses[1:]
+                if self._addresses:
+                    self._close_server()
+                    self._connect(self._addresses[0], target.endpoint.port)
+                    return
             if self.state is State.CONNECTING or reason == "timeout":
                 self._balancer.failed(target, self._owner.loop.now)
             self._owner.endpoint_failed(self, target.endpoint, reason)
         self._drop_server()
         self._dial()
 
-    def _drop_server(self) -> None:
+    def _close_server(self) -> None:
         if self._server is not None:
             self._owner.loop.forget(self._server.fileno())
             self._server.close()
+        self._server = None
+
+    def _drop_server(self) -> None:
+        self._close_server()
         if self._target is not None:
             self._balancer.released(self._target)
-        self._server = self._target = None
+        self._target = None
 
     # -- relaying -----------------------------------------------------------------------------------------------------
 

@@ -5,7 +5,6 @@ Everything runs on one thread. A new snapshot closes only the open connections w
 
 from __future__ import annotations
 
-import errno
 import json
 import random
 import socket
@@ -13,14 +12,14 @@ from collections import Counter, defaultdict
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict
-from functools import lru_cache, partial
+from functools import partial
 from typing import Any, Final
 
 from rostra.connect_proxy.gateway.connection import Connection
-from rostra.connect_proxy.gateway.host_names import HostNames
 from rostra.connect_proxy.gateway.pump import Buffers
 from rostra.connect_proxy.gateway.routes import INBOUND, NOT_EXPORTED, NOT_LOCAL, OUTBOUND, Found, RouteTable, Traffic
 from rostra.connect_proxy.gateway.snapshot import CONNECT_TIMEOUT_MS, GatewaySnapshot
+from rostra.connect_proxy.host_names import HostNames
 from rostra.connect_proxy.hot_restart import HANDSHAKES_S, RETIRED_S_MAX
 from rostra.connect_proxy.log import Log
 from rostra.connect_proxy.loop import Loop
@@ -32,7 +31,6 @@ from rostra.connect_proxy.tunnel.ends import Tunnels
 from rostra.runtime import log_queue
 from rostra.runtime.listeners import implies_ipv4
 from rostra.runtime.tracebacks import describe
-from rostra.wire.targets import Targets
 
 _HINTS: Final = {
     NOT_EXPORTED: "add the service to the entry exported-services",
@@ -54,7 +52,7 @@ class Gateway(ListenerOwner):
         self._connections_max = limits.connections_max or connections_allowed()
         self._succeeded = succeeded
         self._table = RouteTable(random.random)
-        self._host_names = HostNames(log, self.loop.call_later)
+        self.host_names = HostNames(log, self.loop.call_later)
         self.tunnels = Tunnels(self.loop, log, self)
         self._listeners: dict[Address, Listener] = {}
         self._unrouted: dict[Connection, None] = {}  # oldest first
@@ -123,7 +121,7 @@ class Gateway(ListenerOwner):
     def apply(self, snapshot: GatewaySnapshot) -> None:
         old, self.snapshot = self.snapshot, snapshot
         self.connect_timeout_s = snapshot.connect_timeout_ms / 1000
-        self._host_names.follow(snapshot.host_names)
+        self.host_names.follow(snapshot.host_names, snapshot.targets)
         if snapshot.is_closed:
             fix = "`rostra proxy status` names the token and says what to do"
             self.log.warn("proxy closed: its token is refused", connections=len(self._routed), fix=fix)
@@ -215,12 +213,6 @@ class Gateway(ListenerOwner):
         self._traffic[found.direction, found.site].connections += 1
         return found
 
-    def address_of(self, endpoint: Endpoint) -> str:
-        address = self._host_names.address_of(endpoint.address)
-        if refusal := _refusal(self.snapshot.targets if self.snapshot else (), address):
-            raise OSError(errno.EACCES, refusal)
-        return address
-
     def endpoint_failed(self, connection: Connection, endpoint: Endpoint, reason: str) -> None:
         if (found := connection.found) is not None:
             self._traffic[found.direction, found.site].dials_failed += 1
@@ -258,8 +250,3 @@ class Gateway(ListenerOwner):
             self.log.limited("warn", "no endpoint", to, upstream=to)
         elif reason == "dead":
             self.log.limited("warn", "connection closed: no response", to, client=connection.host, upstream=to)
-
-
-@lru_cache(maxsize=16_384)
-def _refusal(networks: tuple[str, ...], address: str) -> str:
-    return Targets(networks).refusal(address)

@@ -9,6 +9,7 @@ from collections import Counter
 from contextlib import suppress
 from typing import Final, Protocol
 
+from rostra.connect_proxy.host_names import HostNames
 from rostra.connect_proxy.log import Log
 from rostra.connect_proxy.loop import Loop
 from rostra.connect_proxy.relay import family_of, tune
@@ -39,8 +40,7 @@ ABANDONED_S: Final = 60.0
 class Gateway(Protocol):
     """The interface through which the dialling end uses its gateway."""
 
-    def address_of(self, endpoint: Endpoint) -> str:
-        """Return the endpoint's IP address. Raises OSError if it has none that may be dialed."""
+    host_names: HostNames
 
     def has_room(self) -> bool: ...
 
@@ -128,7 +128,8 @@ class _Dialer:
         if self._next is not None:
             return
         try:
-            self.address = self.owner.gateway.address_of(self._endpoint), self._endpoint.port
+            at = self._endpoint
+            self.address = self.owner.gateway.host_names.addresses_of(at.address, at.port)[0], at.port
             contexts = self._contexts.of(self.site)
             tls = contexts.connect(self._server_name, "", *self.address)
             self._next = Control(self.owner.loop, _connect(*self.address), contexts, tls, self)
@@ -188,6 +189,7 @@ class _Dialer:
         site = self.site.name
         where = host_port(*self.address)
         owner.events[site, "dial_failed"] += 1
+        owner.gateway.host_names.failed(*self.address)
         pause_s = self._backoff.next_s()
         if pause_s >= RETRY_MAX_S:  # earlier failures are normal while the other site learns of this gateway
             owner.log.limited("warn", "cannot open a tunnel; retrying", where, site=site, gateway=where, reason=reason)

@@ -10,14 +10,21 @@ from rostra.runtime import names
 
 
 @contextmanager
-def fake_resolver():
-    """Resolve `*.test` to 127.0.0.1, and let lookups of `*.silent` hang during the block. Yield the names asked for."""
+def fake_resolver(records=()):
+    """Resolve `*.test` to 127.0.0.1, and let lookups of `*.silent` hang during the block. Yield the names asked for.
+
+    `records` gives other addresses to some names. A name with an empty list does not exist.
+    """
     real = socket.getaddrinfo
     ended = threading.Event()
     asked = []
 
     def getaddrinfo(host, *args, **options):
         asked.append(host)
+        if host in records:
+            if found := [one for address in records[host] for one in real(address, *args, **options)]:
+                return found
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
         if host.endswith(".silent"):
             ended.wait()
             raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")

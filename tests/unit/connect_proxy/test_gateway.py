@@ -18,11 +18,12 @@ import pytest
 
 from rostra.connect_proxy.gateway import connection, liveness
 from rostra.connect_proxy.gateway.hello import HELLO_BYTES_MAX, UNRECOGNIZED_NAME, BadHello, HelloReader
-from rostra.connect_proxy.gateway.host_names import HostNames
 from rostra.connect_proxy.gateway.serve import Gateway
 from rostra.connect_proxy.gateway.snapshot import GatewaySnapshot
+from rostra.connect_proxy.host_names import HostNames
 from rostra.connect_proxy.log import Log
 from rostra.connect_proxy.serve import Limits
+from rostra.runtime import names
 from rostra.wire.link_routing import LINK_REQUEST_NAME
 from tests.support.processes import EchoServer, eventually, free_port
 from tests.support.resolver import fake_resolver
@@ -306,5 +307,13 @@ def test_host_name_does_not_wait_for_slow_lookups() -> None:
     with fake_resolver():
         hosts = HostNames(Log(stream=io.StringIO()), lambda *_: None)
         hosts.follow(("a.silent", "b.silent", "good.test"))
-        eventually("it is resolved", lambda: hosts.address_of("good.test") == "127.0.0.1")
-        assert hosts.address_of("a.silent") == "a.silent"
+        eventually("it is resolved", lambda: hosts.addresses_of("good.test", 1) == ("127.0.0.1",))
+        with pytest.raises(OSError, match="is not resolved"):
+            hosts.addresses_of("a.silent", 1)
+
+
+def test_each_address_of_a_host_name_is_tried(running: Running) -> None:
+    with fake_resolver({"web.test": ["::1", HOST]}):
+        names.resolve("web.test", 60)
+        running.use([{"Address": "web.test", "Port": running.servers["web"].port}], HostNames=["web.test"])
+        running.open(f"web.{LOCAL}", b"web")

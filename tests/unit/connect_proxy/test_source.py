@@ -26,7 +26,6 @@ from rostra.connect_proxy.source import (
     with_addresses,
 )
 from tests.support.ports import kept_port
-from tests.support.processes import eventually
 from tests.support.resolver import fake_resolver
 
 
@@ -293,31 +292,23 @@ def test_snapshot_does_not_wait_for_silent_names(mesh):
     snapshot = mesh.snapshot("caller", upstreams=(upstream,))
     source = Source(Log(stream=io.StringIO()), pytest.fail)
     with fake_resolver():
-        eventually(
-            "the good name resolves",
-            lambda: source._resolved(snapshot).upstreams[0].endpoints == (Endpoint("127.0.0.1", 2),),
-        )
+        assert source._resolved(snapshot) == snapshot
 
 
-def test_host_names_become_addresses(mesh):
-    upstream = mesh.upstream("web", ("proxy.example", 1), ("10.0.0.1", 2))
-    snapshot = mesh.snapshot("caller", local=Address("localhost", 80), upstreams=(upstream,))
+def test_host_names_of_listeners_become_addresses(mesh):
+    snapshot = mesh.snapshot("caller", public=Address("proxy.example", 80))
     found = with_addresses(snapshot, {"proxy.example": "192.0.2.7"}.__getitem__, pytest.fail)
-    assert found.local == Address("127.0.0.1", 80)
-    assert found.upstreams[0].endpoints == (Endpoint("192.0.2.7", 1), Endpoint("10.0.0.1", 2))
+    assert found.public == Address("192.0.2.7", 80)
 
 
 def test_a_proxy_connects_only_where_its_agent_allows_it(mesh):
-    upstream = mesh.upstream("web", ("192.0.2.7", 1), ("10.0.0.1", 2), ("metadata.example", 80))
+    upstream = mesh.upstream("web", ("192.0.2.7", 1), ("10.0.0.1", 2), ("::ffff:169.254.169.254", 80))
     snapshot = mesh.snapshot("caller", local=Address("169.254.169.254", 80), upstreams=(upstream,))
     refused: list[str] = []
-    found = with_addresses(snapshot, {"metadata.example": "::ffff:169.254.169.254"}.__getitem__, refused.append)
+    found = with_addresses(snapshot, pytest.fail, refused.append)
     assert found.local is None
     assert found.upstreams[0].endpoints == (Endpoint("192.0.2.7", 1), Endpoint("10.0.0.1", 2))
     assert len(refused) == 2
-    refused.clear()
-    found = with_addresses(snapshot, lambda host: host, refused.append)  # nobody may resolve it later
-    assert "metadata.example is not an IP address" in refused
     limited = dataclasses.replace(snapshot, targets=("10.0.0.0/8",))
-    found = with_addresses(limited, lambda host: "10.0.0.3", refused.append)
-    assert [e.address for e in found.upstreams[0].endpoints] == ["10.0.0.1", "10.0.0.3"]
+    found = with_addresses(limited, pytest.fail, refused.append)
+    assert [e.address for e in found.upstreams[0].endpoints] == ["10.0.0.1"]

@@ -1,0 +1,61 @@
+"""The agent resolves the host names in Envoy's clusters. Nothing is dialed here."""
+
+from rostra.agent.xds import clusters, protos
+from rostra.agent.xds.host_names import HostNames, have_changed
+from rostra.agent.xds.shapes import CLUSTERS, Compiled, Own
+from rostra.connect_proxy.snapshot import Endpoint
+from rostra.runtime import names
+from tests.support.resolver import fake_resolver
+
+
+def compile_for(host, targets=()):
+    compiled = Compiled(Own("web", "a.consul", "dc1", True, {}, targets, ""))
+    clusters.add_cluster(compiled, "db", ((Endpoint(host, 80),),), {})
+    return compiled
+
+
+def members(compiled):
+    cluster = compiled.resources[CLUSTERS, "db"]
+    protos.encode(CLUSTERS, cluster)
+    return cluster["load_assignment"]["endpoints"][0]["lb_endpoints"]
+
+
+def test_addresses_survive_a_restart_during_an_outage(tmp_path):
+    (tmp_path / "saved").write_text('{"db.test": [1')
+    for addresses in (["127.0.0.3", "127.0.0.2", "::1"], []):
+        with fake_resolver({"db.test": addresses}):
+            names.recent("db.test", 0, 60)
+            compiled = compile_for("db.test")
+            HostNames(tmp_path / "saved").resolve(compiled)
+            assert [*map(clusters.host_of, members(compiled))] == ["127.0.0.2", "127.0.0.3"]
+    assert "previous addresses" in compiled.notes[0]
+
+
+def test_changed_address_is_noticed_and_checked(tmp_path):
+    records = {"db.test": ["127.0.0.2"]}
+    with fake_resolver(records):
+        names.resolve("db.test", 60)
+        host_names = HostNames(tmp_path / "saved")
+        answers = host_names.resolve(compile_for("db.test"))
+        assert not have_changed(answers)
+        records["db.test"] = ["127.0.0.3"]
+        names.resolve("db.test", 60)
+        assert have_changed(answers)
+        compiled = compile_for("db.test")
+        compiled.own = compiled.own._replace(targets=("127.0.0.2",))
+        host_names.resolve(compiled)
+    assert not members(compiled)
+    assert "check_targets" in compiled.notes[0]
+
+
+def test_name_is_left_to_envoy_during_its_first_lookup(tmp_path):
+    compiled = compile_for("db.silent")
+    with fake_resolver():
+        HostNames(tmp_path / "saved").resolve(compiled)
+    assert compiled.resources[CLUSTERS, "db"]["type"] == "STRICT_DNS"
+
+
+def test_check_targets_applies_to_each_address_of_localhost():
+    (member,) = members(compile_for("localhost", ("127.0.0.0/8",)))
+    assert clusters.host_of(member) == "127.0.0.1"
+    assert "additional_addresses" not in member["endpoint"]
