@@ -317,7 +317,8 @@ def _feed_of(
             connections,
         )
 
-    feed = Feed(envoys.configs, Session(is_delta, envoys.updates.add), proxy_ids, setting, envoys.compiling, is_shared)
+    session = Session(is_delta, envoys.updates.add)
+    feed = Feed(envoys.configs, session, proxy_ids, setting, envoys.compiling, envoys.files, is_shared)
     return feed
 
 

@@ -8,12 +8,10 @@ warning would take the instance out of the mesh, although the proxy still serves
 from __future__ import annotations
 
 import asyncio
-import os
 import re
 import time
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import lru_cache
 
 from rostra.agent.definitions.proxy_kinds import SIDECAR
 from rostra.agent.definitions.proxy_support import ProxySettings, Report
@@ -38,7 +36,6 @@ LOOK_S = 1.0
 #: A problem seen in fewer polls is ignored: it is a start, a restart or a port handover.
 LOOKS_MIN = 5
 ALARM_S = 14 * 86400
-_FILE_BYTES_MAX = 64 << 10
 _UNREADABLE = re.compile("unable to read file|Invalid path|unable to add filesystem watch")
 
 log = _log.get("agent.envoy")
@@ -144,11 +141,11 @@ def leaf_of(envoys: Envoys, proxy_id: str) -> Leaf | None:
 
 
 def certificate_ends(envoys: Envoys, proxy_id: str) -> Iterator[tuple[str, float]]:
-    """Yield the config entry and the expiry (Unix time) of each certificate that a gateway shows to clients."""
-    view = envoys.view_of(proxy_id)
-    for (kind, name), entry in view.traffic.own.entries.items() if view else ():
-        if kind.endswith("-certificate") and (ends := _end(kind, entry["Certificate"], int(time.monotonic() / 60))):
-            yield f"{kind}/{name}", ends
+    """Yield the name and the expiry (Unix time) of each certificate that a gateway presents outside the mesh."""
+    feed = envoys.feed_of(proxy_id)
+    for name, ends in feed.proxies[proxy_id].files.expiries.items() if feed else ():
+        if ends:
+            yield name.replace(":", "/", 1).lower(), ends
 
 
 async def report_problems(envoys: Envoys) -> None:
@@ -229,21 +226,3 @@ def _with_user(envoys: Envoys, proxy_id: str, problem: str) -> str:
         with suppress(OSError):
             user = f"uid {(envoys.directory / name / ADMIN_SOCKET).lstat().st_uid}, which runs Envoy"
     return f"{problem}. The file must exist and be readable by {user}; the read is retried"
-
-
-@lru_cache(maxsize=1024)
-def _end(kind: str, given: str, minute: int) -> float:
-    """Return a certificate's expiry as a Unix time. The argument `given` is either PEM text or a file path.
-
-    Return 0 if the certificate is unreadable; Envoy itself reports that error. `minute` only serves as a cache key, so
-    that a result is cached for one minute.
-    """
-    from cryptography import x509
-
-    with suppress(OSError, ValueError):
-        pem = given.encode()
-        if kind != "inline-certificate" and os.path.isfile(given):
-            with open(given, "rb") as file:
-                pem = file.read(_FILE_BYTES_MAX)
-        return x509.load_pem_x509_certificate(pem).not_valid_after_utc.timestamp()
-    return 0.0

@@ -25,6 +25,7 @@ from rostra.acl.authorizer import EVERYTHING
 from rostra.agent.cluster.authorizers import Known
 from rostra.agent.definitions.proxy_kinds import BUILTIN, PROXIES, SIDECAR
 from rostra.agent.envoy.admin import ADMIN_SOCKET, ADS_SOCKET, any_listens
+from rostra.agent.envoy.file_watches import FileWatches
 from rostra.agent.envoy.handover import Handover
 from rostra.agent.envoy.reached_limits import ReachedLimits
 from rostra.agent.proxycfg.placement import Placement, Role, Step, wanted_by
@@ -183,6 +184,9 @@ class Envoys:
         self.configs.tokens.on_change.append(self._compare_all)
         self.configs.revocations.on_change.append(self._wake_feeds)
         self._compare_all()
+        if self.config().data_dir and not self.config().dev:
+            stored_in = Path(self.config().data_dir).absolute() / "envoy"
+            self.tasks.supervise("stored files of Envoy", partial(self.files.remove_unused, stored_in))
 
     def resume(self, handovers: dict[str, Json], processes: dict[str, Json]) -> None:
         """Adopt the proxies that an earlier agent process has left running. Call this right after `start`."""
@@ -379,6 +383,10 @@ class Envoys:
         found.chmod(0o711)
         self.is_in_use.set()
         return found
+
+    @cached_property
+    def files(self) -> FileWatches:
+        return FileWatches(self.tasks, lambda: self.directory)
 
     @cached_property
     def loopbacks(self) -> tuple[str, ...]:

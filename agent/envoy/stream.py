@@ -17,6 +17,8 @@ from dataclasses import dataclass, field
 from hashlib import blake2b
 
 from rostra.agent.cluster.authorizers import Known
+from rostra.agent.envoy.file_resources import FileResources
+from rostra.agent.envoy.file_watches import FileWatches
 from rostra.agent.envoy.short_drain import ShortDrain
 from rostra.agent.proxycfg.envoy_mesh_gateway import EnvoyMeshGateway
 from rostra.agent.proxycfg.envoy_snapshots import EnvoyProxy, Setting, View
@@ -58,6 +60,7 @@ class Fed:
     scope: str
     followed: EnvoyProxy
     since: float
+    files: FileResources
     is_sandboxed: bool = False
     view: View | None = None
     compiled: Compiled | None = None
@@ -100,6 +103,7 @@ class Feed:
     proxy_ids: Callable[[], list[str] | None]
     setting: Callable[[], Setting]
     compiling: asyncio.Lock
+    file_watches: FileWatches
     is_shared: bool = False
     version: str = ""
     process_token: Known | None = None
@@ -166,6 +170,7 @@ class Feed:
     def close(self) -> None:
         for fed in self.all_proxies.values():
             fed.followed.close()
+            fed.files.follow({})
 
     async def run(self, send: Callable[[Update], Awaitable[None]]) -> None:
         """Send xDS updates with `send` until cancelled. Errors raised by `send` or by `self.session` propagate."""
@@ -202,6 +207,7 @@ class Feed:
                 yield scripts.load_problem(tested[name], why)
             else:
                 yield f"Envoy rejected the {kind.removesuffix('s')} {name.removeprefix(fed.scope)}: {why}"
+        yield from fed.files.problems()
         yield from dict.fromkeys(fed.compiled.problems if fed.compiled else ())
 
     def _refused(self, fed: Fed) -> dict[Key, str]:
@@ -226,7 +232,9 @@ class Feed:
             if proxy_id in closed:
                 self._close(fed, clock())
                 continue
-            is_behind = any(name.removeprefix(fed.scope).startswith(_WITH_INTENTIONS) for _, name in self._refused(fed))
+            fed.files.note_answers(self.session)
+            missing = [key[1] for key in self._refused(fed) if not fed.files.is_in_effect(key)]
+            is_behind = any(name.removeprefix(fed.scope).startswith(_WITH_INTENTIONS) for name in missing)
             drains = self.role_of(proxy_id) is Role.DRAINS
             is_stale = fed.followed.view is not fed.view or is_behind != fed.is_behind or drains != fed.drains
             if fed.followed.view is not None and is_stale:
@@ -235,6 +243,8 @@ class Feed:
                 async with self.compiling:
                     view = fed.followed.view
                     compiled, changes = await asyncio.to_thread(fed.compile, view, drains)
+                fed.files.follow({key: body for key, body in compiled.resources.items() if key not in fed.unfit})
+                changes |= await fed.files.changes()
                 fed.drains = drains
                 fed.compiled = compiled
                 fed.compiled_s = clock()
@@ -243,6 +253,8 @@ class Feed:
                 self.session.postpone(jwt.postponed(before.resources if before else {}, compiled.resources), clock())
                 self.session.postpone(older_connections.postponed(before or Compiled(compiled.own), compiled), clock())
                 self.wake()  # an encoding failure may have changed `is_behind`
+            elif changes := await fed.files.changes():
+                self._want(changes, clock())
         await self._close_routes(clock)
         late = [fed for proxy_id, fed in self.all_proxies.items() if fed.view is None and proxy_id not in closed]
         is_early = any(clock() < fed.since + ALL_KNOWN_S and not fed.followed.closed for fed in late)
@@ -251,6 +263,7 @@ class Feed:
 
     def _close(self, fed: Fed, now: float) -> None:
         fed.followed.close()
+        fed.files.follow({})
         compiled = fed.compiled
         fed.followed.view = None
         fed.view = fed.compiled = fed.held = None
@@ -296,6 +309,7 @@ class Feed:
             gone = self.all_proxies.pop(proxy_id)
             self.apply_role(proxy_id)
             gone.followed.close()
+            gone.files.follow({})
             self._want(dict.fromkeys(gone.compiled.resources if gone.compiled else ()), now)
         for proxy_id in proxy_ids:
             fed = self.all_proxies.get(proxy_id)
@@ -303,7 +317,8 @@ class Feed:
             follow = EnvoyMeshGateway if service.row.kind == MESH else EnvoyProxy
             if fed is None:
                 followed = follow(self.configs, service, setting, self.wake, token)
-                self.all_proxies[proxy_id] = Fed(self._scope_of(proxy_id), followed, now, self.is_sandboxed)
+                files = FileResources(self.file_watches, self.wake, by_hand=not self.name)
+                self.all_proxies[proxy_id] = Fed(self._scope_of(proxy_id), followed, now, files, self.is_sandboxed)
             elif proxy_id not in self.configs.revocations.closed and (
                 not fed.followed.is_of(service)
                 or fed.followed.has_other_permissions(token)
@@ -317,7 +332,8 @@ class Feed:
 
     def _acknowledge(self) -> None:
         if self.session.has_all(SECRETS):
-            refused = [name for kind, name in self.session.refused if kind == SECRETS]
+            refused = [key for key in self.session.refused if key[0] == SECRETS]
             for fed in self.all_proxies.values():
-                if fed.view is not None and not any(name.startswith(fed.scope) for name in refused):
+                lacks_mesh_secret = any(key[1].startswith(fed.scope) and key not in fed.files for key in refused)
+                if fed.view is not None and not lacks_mesh_secret:
                     fed.held = fed.view.holder

@@ -199,7 +199,8 @@ def _remote(compiled: Compiled, name: str, remote: Json) -> Json:
     if trust := way.get("TLSCertificates"):  # other CAs must change the filter, which then discards its keys
         cluster += "~" + blake2b(repr(trust).encode(), digest_size=4).hexdigest()
     if is_tls:
-        settings |= tls.to_outside(snake(way.get("TLSCertificates", {}).get("TrustedCA")) or _SYSTEM_ROOTS, host)
+        trusted = snake(way.get("TLSCertificates", {}).get("TrustedCA")) or _SYSTEM_ROOTS
+        settings |= tls.to_outside(tls.add_trusted(compiled, trusted), host)
     issuer = Endpoint(host, url.port or (443 if is_tls else 80))
     cluster = add_cluster(compiled, cluster, ((issuer,),), settings | defaults.pool("http", defaults.NO_REUSE))
     timeout = duration(remote.get("RequestTimeoutMs", 5000) * MILLISECOND)

@@ -84,13 +84,17 @@ def _payload(resource: Encoded) -> bytes:
     Envoy remembers the hash of a secret even if it rejects the secret. If the same bytes were resent, Envoy would
     acknowledge them without loading them: the error would be hidden, and the certificate's files never reread. Envoy
     ignores the password, because the key is not encrypted. The same holds for a JWT filter, which gets a random
-    requirement that no route selects.
+    requirement that no route selects, and for a CA file, which gets a random name in a field that only gRPC reads.
     """
     if resource.is_jwt_filter:
         extension = _MESSAGES[EXTENSIONS].FromString(resource.data)
         extension.typed_config.value += _JWT_FILTER(requirement_map={secrets.token_hex(8): {}}).SerializeToString()
         return bytes(extension.SerializeToString())
-    if not resource.is_certificate:
+    if resource.is_ca_file:
+        ignored = {"ca_certificate_provider_instance": {"instance_name": secrets.token_hex(8)}}
+        unique = _MESSAGES[SECRETS](validation_context=ignored)
+    elif resource.is_certificate:
+        unique = _MESSAGES[SECRETS](tls_certificate={"password": {"inline_string": secrets.token_hex(8)}})
+    else:
         return resource.data
-    unique = _MESSAGES[SECRETS](tls_certificate={"password": {"inline_string": secrets.token_hex(8)}})
     return resource.data + bytes(unique.SerializeToString())  # protobuf merges concatenated messages

@@ -41,12 +41,13 @@ _RBAC = b".rbac.v3."
 
 
 class Encoded(NamedTuple):
-    """A serialized xDS resource. The flags mark a private key and a JWT filter: see `protos._payload`."""
+    """A serialized xDS resource. The flags mark a private key, a JWT filter and a CA file: see `protos._payload`."""
 
     version: str
     data: bytes
     is_certificate: bool = False
     is_jwt_filter: bool = False
+    is_ca_file: bool = False
 
 
 class Asked(NamedTuple):
@@ -190,6 +191,15 @@ class Session:
     def sent_as(self, nonce: str) -> _Sent | None:
         """Return the update that was sent with `nonce`, or None once Envoy has answered it."""
         return self._unanswered.get(nonce)
+
+    def answer_to(self, key: Key) -> str | None:
+        """Return why Envoy rejected the desired version of a resource, "" if it accepted it, or None if unknown."""
+        kind, name = key
+        if name not in self._wanted[kind] or self._sent[kind].get(name) != self._wanted[kind][name].version:
+            return None
+        if any(one.kind == kind and name in one.names for one in self._unanswered.values()):
+            return None
+        return self.refused[key].reason if key in self.refused else ""
 
     def has_all(self, *kinds: str) -> bool:
         """Return whether Envoy has acknowledged or rejected every update of these kinds."""

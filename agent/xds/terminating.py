@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from rostra.agent.xds import clusters, defaults, flows, inbound, rbac, remote, routes, shapes, tls
+from rostra.agent.xds import clusters, defaults, flows, inbound, outside_urls, rbac, remote, routes, shapes, tls
 from rostra.agent.xds.shapes import SECRETS, Compiled, some
 from rostra.agent.xds.traffic import Inbound, Linked
 from rostra.connect_proxy.snapshot import CONNECT_TIMEOUT_MS, Address
@@ -62,7 +62,7 @@ def _of_linked(compiled: Compiled, own: Inbound, linked: Linked, roots: tuple[st
     if "CAFile" in link:
         files = [tls.certificate("filename", link["CertFile"], link["KeyFile"])] if "CertFile" in link else []
         shown = [tls.secret(compiled.add(SECRETS, f"client:{service}", one)) for one in files]
-        settings |= tls.to_outside({"filename": link["CAFile"]}, link.get("SNI", ""), shown)
+        settings |= tls.to_outside(tls.add_trusted(compiled, {"filename": link["CAFile"]}), link.get("SNI", ""), shown)
     action = some(auto_host_rewrite="DisableAutoHostRewrite" not in link, hash_policy=routes.hash_policies(resolver))
     action["retry_policy"] = routes.connect_retries()
     peers = [site.name for site in rbac.admitted_sites(compiled.own, linked.inbound) if site.is_peer]
@@ -72,5 +72,7 @@ def _of_linked(compiled: Compiled, own: Inbound, linked: Linked, roots: tuple[st
         sni = f"{target}.{datacenter}.internal.{compiled.own.trust_domain}"
         to = action | {"cluster": clusters.add_cluster(compiled, sni, priorities, settings)}
         filters = inbound.filters(compiled, linked.inbound, f"upstream.{target}.default.{datacenter}", to)
+        if linked.inbound.protocol != "tcp":
+            outside_urls.rewrite(compiled, linked, to["cluster"], filters[-1]["typed_config"])
         names = [sni, *(external_name(service, subset, peer, compiled.own.trust_domain) for peer in peers)]
         yield secured | {"filter_chain_match": {"server_names": [*map(str.lower, names)]}, "filters": filters}

@@ -101,16 +101,31 @@ def to_mesh(own: Own, sni: str, identity: str) -> Json:
     return _upstream(sni, common_tls_context=context, max_session_keys=0)
 
 
+def add_trusted(compiled: Compiled, source: Json) -> Json:
+    """Return `trusted` for `to_outside`. A CA file is added as a secret, so that its content can change."""
+    if "filename" not in source:
+        return source
+    name = f"ca-file:{source['filename']}"
+    return secret(compiled.add(SECRETS, name, {"validation_context": {"trusted_ca": source}}))
+
+
 def to_outside(trusted: Json, name: str, shown: Iterable[Json] = ()) -> Json:
-    """Return a cluster's TLS settings for a server outside the mesh.
+    """Return a cluster's TLS settings for a server outside the mesh. `trusted` is a data source or a secret.
 
     Unless `name` is empty, the server's certificate must have `name` as a SAN.
     """
-    trust = {"trusted_ca": trusted} | _names(
-        "IP_ADDRESS" if is_address(name) else "DNS", [{"exact": name}] * bool(name)
-    )
-    context = some(tls_params=_parameters({}), validation_context=trust, tls_certificate_sds_secret_configs=[*shown])
-    return _upstream("" if is_address(name) else name, common_tls_context=context)
+    names = _names("IP_ADDRESS" if is_address(name) else "DNS", [{"exact": name}] * bool(name))
+    context = some(tls_params=_parameters({}), tls_certificate_sds_secret_configs=[*shown])
+    if "sds_config" not in trusted:
+        context["validation_context"] = {"trusted_ca": trusted} | names
+        return _upstream("" if is_address(name) else name, common_tls_context=context)
+    context["combined_validation_context"] = {
+        "default_validation_context": names,
+        "validation_context_sds_secret_config": trusted,
+    }
+    # Envoy takes an empty CA file as "verify nothing" unless names are checked. Without SNI, this check always passes.
+    needs_ca = some(auto_sni_san_validation=not name)
+    return _upstream("" if is_address(name) else name, common_tls_context=context, **needs_ca)
 
 
 def from_callers(settings: Json, protocol: str, shown: list[Json], callers: str = "") -> Json:

@@ -1,0 +1,139 @@
+"""Keep the xDS resources of one proxy current with the files that they name. See `file_watches.py`."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable, Iterator, Mapping
+from copy import deepcopy
+from dataclasses import dataclass
+
+from rostra.agent.envoy.file_formats import CA, JWKS, PAIR, expiry
+from rostra.agent.envoy.file_watches import FileWatch, FileWatches, Source, Version
+from rostra.agent.xds import jwt, protos
+from rostra.agent.xds.session import Encoded, Session
+from rostra.agent.xds.shapes import EXTENSIONS, JWT_SUFFIX, SECRETS, Key
+from rostra.mesh.fields import Json
+
+
+@dataclass
+class _Resource:
+    """A compiled resource. `watches` and `sent` have an item for each result of `_references`."""
+
+    body: Json
+    watches: list[FileWatch]
+    sent: list[Version] | None = None
+    is_accepted: bool = False  # with any version of its files
+
+    def versions(self, kind: str) -> list[Version]:
+        found = [watch.version for watch in self.watches]
+        if kind == EXTENSIONS and jwt.remote_providers(self.body):
+            return found  # a filter that is sent again discards the keys that it has fetched
+        return [
+            one if one.texts else one._replace(stamp=f"{one.stamp}.{watch.rereads}")
+            for one, watch in zip(found, self.watches)
+        ]
+
+
+class FileResources:
+    """The resources of one proxy that name files, and its inline certificates, whose expiry is reported too."""
+
+    def __init__(self, watches: FileWatches, wake: Callable[[], None], *, by_hand: bool) -> None:
+        self._watches = watches
+        self._wake = wake
+        self._by_hand = by_hand
+        self._resources: dict[Key, _Resource] = {}
+        #: By secret name: when the certificate that Envoy last accepted expires, or 0 if that is unknown.
+        self.expiries: dict[str, float] = {}
+
+    def __contains__(self, key: Key) -> bool:
+        return key in self._resources
+
+    def follow(self, resources: Mapping[Key, Json]) -> None:
+        """Watch the files that these resources name, and no others."""
+        before, self._resources = self._resources, {}
+        for key, body in resources.items():
+            if key in before and before[key].body == body:
+                self._resources[key] = before[key]
+            elif (references := _references(key, body)) or _is_inline_certificate(key):
+                self._resources[key] = _Resource(body, [self._watch(*one) for one in references])
+        for watch in _watches_of(before):
+            watch.users.discard(self._changed)
+        for watch in _watches_of(self._resources):
+            watch.users.add(self._changed)
+        self.expiries = {name: at for name, at in self.expiries.items() if (SECRETS, name) in self}
+
+    async def changes(self) -> dict[Key, Encoded | None]:
+        """Encode the resources that have changed, or whose files have. New files delay this by at most `READ_S`."""
+        found: dict[Key, Encoded | None] = {}
+        for watch in _watches_of(self._resources):
+            await watch.is_ready.wait()
+        for key, resource in self._resources.items():
+            if (versions := resource.versions(key[0])) != resource.sent:
+                resource.sent = versions
+                found[key] = await asyncio.to_thread(_encode, key, resource.body, versions)
+        return found
+
+    def note_answers(self, session: Session) -> None:
+        """Record which of the last `changes` Envoy has accepted or rejected."""
+        for key, resource in self._resources.items():
+            if resource.sent is None or (rejection := session.answer_to(key)) is None:
+                continue
+            if rejection and not resource.is_accepted and len(set(resource.watches)) > 1:
+                continue  # one bad file must not hold back the others, which other proxies may use
+            for watch, version in zip(resource.watches, resource.sent):
+                watch.answered(version, rejection)
+            if rejection:
+                continue
+            if resource.sent:
+                self.expiries[key[1]] = resource.sent[0].expires
+            elif not resource.is_accepted:
+                chain = resource.body["tls_certificate"]["certificate_chain"]
+                self.expiries[key[1]] = expiry(chain["inline_string"].encode())
+            resource.is_accepted = True
+
+    def is_in_effect(self, key: Key) -> bool:
+        """Return whether Envoy has this resource, although perhaps with a previous version of its files."""
+        return key in self and self._resources[key].is_accepted
+
+    def problems(self) -> list[str]:
+        return sorted({watch.problem for watch in _watches_of(self._resources)} - {""})
+
+    def _watch(self, kind: str, data_sources: list[Json]) -> FileWatch:
+        paths = tuple(one["filename"] for one in data_sources)
+        return self._watches.watch(Source(kind, paths, not self._by_hand and all(map(os.path.isabs, paths))))
+
+    def _changed(self) -> None:
+        """Wake the stream. Its proxies share `_wake`, so that cannot identify a watch's user."""
+        self._wake()
+
+
+def _watches_of(resources: Mapping[Key, _Resource]) -> Iterator[FileWatch]:
+    return (watch for one in resources.values() for watch in one.watches)
+
+
+def _is_inline_certificate(key: Key) -> bool:
+    return key[0] == SECRETS and key[1].startswith("inline-certificate:")
+
+
+def _references(key: Key, body: Json) -> list[tuple[str, list[Json]]]:
+    """Return the kind of each source in a resource, and the `DataSource` messages that name its files."""
+    found = []
+    if key[0] == SECRETS and (pair := body.get("tls_certificate")):
+        found = [(PAIR, [pair["certificate_chain"], pair["private_key"]])]
+    elif key[0] == SECRETS:
+        found = [(CA, [body["validation_context"].get("trusted_ca", {})])]
+    elif key[0] == EXTENSIONS and key[1].endswith(JWT_SUFFIX):
+        found = [(JWKS, [one.get("local_jwks", {})]) for one in body["typed_config"].get("providers", {}).values()]
+    return [(kind, data_sources) for kind, data_sources in found if "filename" in data_sources[0]]
+
+
+def _encode(key: Key, body: Json, versions: list[Version]) -> Encoded:
+    body = deepcopy(body)
+    for (_, data_sources), version in zip(_references(key, body), versions):
+        for data_source, text in zip(data_sources, version.texts):
+            data_source.clear()
+            data_source["inline_string"] = text
+    encoded = protos.encode(key[0], body)
+    stamps = "".join(one.stamp for one in versions)
+    return encoded._replace(version=encoded.version + stamps, is_ca_file="validation_context" in body)

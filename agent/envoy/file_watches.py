@@ -1,0 +1,217 @@
+"""Poll the certificate, key, CA and JWKS files that this host's Envoys use.
+
+Envoy notices only some ways of replacing a file, and a new Envoy process has no previous version to fall back on. So
+for its own Envoys, the agent reads the files as Envoy's user, checks them, and sends their content. It stores the last
+version that Envoy accepted, which stays in service while the files are unusable.
+
+An Envoy that was started by hand has an unknown user and file system, so it never gets content. It gets the paths, and
+is made to read them again every `REREAD_S`. So does any Envoy for files that the agent has never been able to use.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from hashlib import blake2b
+from pathlib import Path
+from typing import NamedTuple
+
+from rostra.agent.envoy import file_formats, file_reader
+from rostra.agent.xds.program import user_ids
+from rostra.runtime import log as _log
+from rostra.runtime.files import write_if_changed
+from rostra.runtime.side_threads import SideThreads
+from rostra.runtime.tasks import Tasks, retry
+
+#: Changed files apply once they have been unchanged for this long.
+POLL_S = 1.0
+#: How often unusable files are read although they look unchanged, because a directory's mode may have been corrected.
+RETRY_S = 10.0
+REREAD_S = 45.0
+READ_S = 5.0
+#: How long a watch and its stored version outlast their last use.
+UNUSED_S = 600.0
+_SUFFIX = ".accepted"
+_THREADS = SideThreads(32, "envoy-files")
+
+_limited = _log.RateLimited(_log.get("agent.envoy"), 60.0)
+
+
+class Source(NamedTuple):
+    """Files that change together. `kind` is from `file_formats`. With `may_send`, Envoy may get their content."""
+
+    kind: str
+    paths: tuple[str, ...]
+    may_send: bool
+
+
+class Version(NamedTuple):
+    """What Envoy gets for a source: the `texts` of its files, or else their paths. `stamp` changes with the files."""
+
+    texts: tuple[str, ...] = ()
+    expires: float = 0.0
+    stamp: str = ""
+
+
+class _Reading(NamedTuple):
+    version: Version = Version()
+    error: Exception | None = None
+
+
+class FileWatch:
+    """The state of one source. `users` are called when `version` has changed, and when a reread is due."""
+
+    def __init__(self, source: Source, stored_at: Path | None) -> None:
+        self.source = source
+        self.stored_at = stored_at
+        self.users: set[Callable[[], None]] = set()
+        self.rereads = 0
+        self.is_ready = asyncio.Event()
+        self._reading = _Reading()
+        self._accepted = self._stored = self._rejected = Version()
+        self._rejection = ""
+
+    @property
+    def version(self) -> Version:
+        read, error = self._reading
+        if self._accepted.texts and (error or read == self._rejected):
+            return self._accepted
+        if isinstance(error, file_reader.Unsafe) and self.source.may_send:
+            return Version(("unusable",) * len(self.source.paths))  # Envoy rejects this, and keeps what it has
+        return read
+
+    @property
+    def problem(self) -> str:
+        error = self._reading.error
+        if self._accepted.texts and (error or self._rejection):
+            return f"{error or self._rejection}. The previous version stays in service until that is corrected"
+        if error and self.source.may_send and not isinstance(error, file_reader.Unreadable):
+            return f"{error}. Correct it; the read is retried"
+        return ""
+
+    def answered(self, version: Version, rejection: str) -> None:
+        """Record Envoy's answer to `version`. `rejection` is its reason, or "" if Envoy accepted the version."""
+        if version != self._reading.version or not version.texts or version == self._accepted:
+            return
+        self._rejection = rejection and f"Envoy rejected {' and '.join(self.source.paths)}: {rejection}"
+        if not rejection:
+            self._accepted = version
+            self._notify()
+        elif self._accepted.texts and version != self._rejected:
+            self._rejected = version
+            self._notify()
+
+    async def poll(self) -> None:
+        """Follow the files until the watch has had no user for `UNUSED_S`."""
+        loop = asyncio.get_running_loop()
+        seen = applied = ""
+        used_at = read_at = started_at = loop.time()
+        while self.users or loop.time() < used_at + UNUSED_S:
+            used_at = loop.time() if self.users else used_at
+            overdue = loop.call_later(READ_S, self._fail, f"it takes more than {READ_S:g} s")
+            try:
+                await self._sync_stored()
+                before, seen = seen, await _THREADS.run(_stamp, self.source)
+                is_due = seen != applied or (self._reading.error and loop.time() > read_at + RETRY_S)
+                if is_due and before in ("", seen):
+                    reading = await _THREADS.run(_read, self.source, seen)
+                    if not before or seen == await _THREADS.run(_stamp, self.source):
+                        applied = seen
+                        read_at = loop.time()
+                        self._apply(reading)
+            except OSError as error:
+                self._fail(str(error))
+            finally:
+                overdue.cancel()
+            if (rereads := int((loop.time() - started_at) / REREAD_S)) != self.rereads:
+                self.rereads = rereads
+                self._rejected = Version()  # the cause may have been another part of the resource
+                self._notify()
+            await asyncio.sleep(POLL_S)
+
+    def _fail(self, reason: str) -> None:
+        error = file_reader.Unsafe(f"cannot read {' and '.join(self.source.paths)}: {reason}")
+        self._apply(self._reading._replace(error=error))
+
+    def _apply(self, reading: _Reading) -> None:
+        if reading.version != self._reading.version:
+            self._rejection = ""
+        self._reading = reading
+        self.is_ready.set()
+        self._notify()
+
+    def _notify(self) -> None:
+        for user in self.users:
+            user()
+
+    async def _sync_stored(self) -> None:
+        """Load the stored version at the first call, and later store each accepted one."""
+        if self.stored_at and not self.is_ready.is_set():
+            with suppress(OSError, ValueError, TypeError, AttributeError):
+                contents = [text.encode() for text in json.loads(await asyncio.to_thread(self.stored_at.read_bytes))]
+                if len(contents) == len(self.source.paths):
+                    self._accepted = self._stored = await asyncio.to_thread(_checked, self.source, contents)
+        elif self.stored_at and (accepted := self._accepted) != self._stored:
+            try:
+                await _THREADS.run(write_if_changed, self.stored_at, json.dumps(accepted.texts).encode())
+                self._stored = accepted
+            except OSError as error:
+                _limited.warn("cannot store a copy of a file for Envoy", file=self.source.paths[0], reason=str(error))
+
+
+class FileWatches:
+    """The watches of this host, one per source. `directory()` holds the stored versions."""
+
+    def __init__(self, tasks: Tasks, directory: Callable[[], Path]) -> None:
+        self._tasks = tasks
+        self._directory = directory
+        self._watches: dict[Source, FileWatch] = {}
+
+    def watch(self, source: Source) -> FileWatch:
+        if source not in self._watches:
+            name = blake2b(json.dumps(source).encode(), digest_size=16).hexdigest() + _SUFFIX
+            watch = self._watches[source] = FileWatch(source, self._directory() / name if source.may_send else None)
+            polling = self._tasks.start(f"watch of {source.paths[0]}", retry("files of Envoy", watch.poll))
+            polling.add_done_callback(lambda _: self._watches.pop(source))
+        return self._watches[source]
+
+    async def remove_unused(self, directory: Path) -> None:
+        """Keep deleting the stored versions that have no watch, until cancelled."""
+        while True:
+            await asyncio.sleep(UNUSED_S)
+            stored = await asyncio.to_thread(lambda: set(directory.glob(f"*{_SUFFIX}")))
+            for path in stored - {one.stored_at for one in self._watches.values()}:
+                path.unlink(missing_ok=True)
+
+
+def _stamp(source: Source) -> str:
+    """Return a value that changes with the files. Unlike the modification time, the ctime cannot be preserved."""
+    found = {}
+    for path in filter(os.path.isabs, source.paths):
+        with suppress(OSError, ValueError):
+            about = os.stat(path)
+            found[path] = about.st_dev, about.st_ino, about.st_size, about.st_mtime_ns, about.st_ctime_ns
+    return blake2b(repr(found).encode(), digest_size=8).hexdigest()
+
+
+def _read(source: Source, stamp: str) -> _Reading:
+    error = None
+    if source.may_send:
+        try:
+            return _Reading(_checked(source, [file_reader.read_as(*user_ids(), path) for path in source.paths]))
+        except (file_reader.Unreadable, file_reader.Unsafe, ValueError) as raised:
+            error = raised.with_traceback(None)
+    expires = 0.0
+    if source.kind == file_formats.PAIR and os.path.isabs(source.paths[0]):
+        # This uses the agent's permissions, but the expiry is shown only once Envoy has loaded the file itself.
+        with suppress(file_reader.Unreadable, file_reader.Unsafe):
+            expires = file_formats.expiry(file_reader.read(source.paths[0]))
+    return _Reading(Version((), expires, stamp), error)
+
+
+def _checked(source: Source, contents: list[bytes]) -> Version:
+    texts = file_formats.checked(source.kind, source.paths, contents)
+    return Version(texts, file_formats.expiry(texts[0].encode()) if source.kind == file_formats.PAIR else 0.0)
