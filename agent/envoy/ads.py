@@ -31,7 +31,7 @@ from rostra.agent.envoy.short_drain import short_drain_of
 from rostra.agent.envoy.stream import Feed, closed_routes
 from rostra.agent.proxycfg.envoy_snapshots import Setting
 from rostra.agent.registration.proxy_choice import service_of
-from rostra.agent.xds import executable_memory, protos
+from rostra.agent.xds import executable_memory, host_names, protos
 from rostra.agent.xds.bootstrap import CONNECTIONS_MAX, MEMORY_BYTES, SHARES_PORTS
 from rostra.agent.xds.program import RESET_OBSTACLE, STARTED
 from rostra.agent.xds.resources import dump
@@ -123,6 +123,7 @@ class Ads(Server):
             feed = _feed_of(envoys, partial(envoys.served_by, name), is_delta, name=name, shares_ports=shares_ports)
             obstacle = request.node.metadata.fields.get(RESET_OBSTACLE)
             feed.name = name
+            feed.host_names = host_names.saved_in(envoys.directory)
             feed.is_sandboxed = executable_memory.DENIED in request.node.metadata.fields
             feed.role_of = partial(envoys.role_of, name)
             feed.started_s = request.node.metadata.fields[STARTED].number_value

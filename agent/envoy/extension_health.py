@@ -20,6 +20,7 @@ from rostra.agent.envoy.admin import ask_admin
 from rostra.agent.envoy.instances import Envoys
 from rostra.agent.xds import scripts
 from rostra.agent.xds.shapes import CLUSTERS, AppliedExtension
+from rostra.connect_proxy.application_probe import listening_address
 from rostra.mesh.kinds.extensions import EXT_AUTHZ, INBOUND, Authorizer
 from rostra.wire.durations import SECOND
 from rostra.wire.errors import Timeout
@@ -140,7 +141,7 @@ async def _test(server: Authorizer, calls: _Calls) -> str:
     try:
         async with asyncio.timeout(timeout_s):
             if is_failing and server.protocol == "grpc":
-                await grpc_authorization.check(server.host, server.port, timeout_s)
+                await grpc_authorization.check(listening_address(server.host, server.port), server.port, timeout_s)
             else:
                 await _connect(server, sends_request=is_failing)
     except ConnectionRefusedError:
@@ -159,7 +160,7 @@ async def _test(server: Authorizer, calls: _Calls) -> str:
 
 async def _connect(server: Authorizer, *, sends_request: bool) -> None:
     """Connect to the server, and optionally expect a verdict on an HTTP request. Raises OSError."""
-    reader, writer = await asyncio.open_connection(server.host, server.port)
+    reader, writer = await asyncio.open_connection(listening_address(server.host, server.port), server.port)
     try:
         if sends_request:
             writer.write(f"GET {server.path_prefix}/ HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n".encode())

@@ -25,6 +25,7 @@ from rostra.agent.proxycfg.envoy_snapshots import EnvoyProxy, Setting, View
 from rostra.agent.proxycfg.placement import Role
 from rostra.agent.proxycfg.snapshots import ProxyConfigs
 from rostra.agent.xds import executable_memory, jwt, older_connections, protos, routes, scripts
+from rostra.agent.xds.host_names import Answers, HostNames, have_changed
 from rostra.agent.xds.resources import Compiler
 from rostra.agent.xds.session import Encoded, Session, Update
 from rostra.agent.xds.shapes import KINDS, LISTENERS, ROUTES, SECRETS, Compiled, Key
@@ -69,13 +70,17 @@ class Fed:
     is_behind: bool = False
     drains: bool = False  # `compiled` has no listeners, because another Envoy has taken over
     unfit: dict[Key, str] = field(default_factory=dict)
+    answers: Answers = field(default_factory=dict)  # for the host names in `compiled`
 
     def __post_init__(self) -> None:
         self._compiler = Compiler(self.scope)
 
-    def compile(self, view: View, drains: bool) -> tuple[Compiled, dict[Key, Encoded | None]]:
+    def compile(
+        self, view: View, drains: bool, host_names: HostNames | None = None
+    ) -> tuple[Compiled, dict[Key, Encoded | None]]:
         """Compile the xDS resources; return them and the encoded changes. Runs in a worker thread."""
         compiled = self._compiler.compile(view.snapshot, view.traffic, is_behind=self.is_behind, drains=drains)
+        self.answers = host_names.resolve(compiled) if host_names else {}
         before = self.compiled.resources if self.compiled else {}
         changes: dict[Key, Encoded | None] = dict.fromkeys(before.keys() - compiled.resources.keys())
         unfit = {key: why for key, why in self.unfit.items() if before.get(key) == compiled.resources.get(key)}
@@ -117,6 +122,8 @@ class Feed:
     memory_bytes: int = 0
     #: True if the Envoy may not create executable memory.
     is_sandboxed: bool = False
+    #: None if the Envoy resolves host names itself.
+    host_names: HostNames | None = None
     role_of: Callable[[str], Role] = field(default=lambda proxy_id: Role.SERVES)
     #: `all_proxies` also has the sidecars that are moving to or from this Envoy, while another one serves them.
     proxies: dict[str, Fed] = field(default_factory=dict)
@@ -184,7 +191,9 @@ class Feed:
                 for update in list(session.updates(now)):
                     await send(update)
                 self._acknowledge()
-                is_waiting = session.unknown or any(fed.followed.closed for fed in self.all_proxies.values())
+                is_waiting = session.unknown or any(
+                    fed.followed.closed or fed.answers for fed in self.all_proxies.values()
+                )
                 due_at = min(session.due_at(now) + 0.002, now + (AGAIN_S if is_waiting else 60))
                 await wait_at_most(due_at - clock(), self._woken.wait())
 
@@ -237,12 +246,12 @@ class Feed:
             is_behind = any(name.removeprefix(fed.scope).startswith(_WITH_INTENTIONS) for name in missing)
             drains = self.role_of(proxy_id) is Role.DRAINS
             is_stale = fed.followed.view is not fed.view or is_behind != fed.is_behind or drains != fed.drains
-            if fed.followed.view is not None and is_stale:
+            if fed.followed.view is not None and (is_stale or have_changed(fed.answers)):
                 fed.is_behind = is_behind
                 before = fed.compiled
                 async with self.compiling:
                     view = fed.followed.view
-                    compiled, changes = await asyncio.to_thread(fed.compile, view, drains)
+                    compiled, changes = await asyncio.to_thread(fed.compile, view, drains, self.host_names)
                 fed.files.follow({key: body for key, body in compiled.resources.items() if key not in fed.unfit})
                 changes |= await fed.files.changes()
                 fed.drains = drains
