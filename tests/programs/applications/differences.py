@@ -1,0 +1,109 @@
+"""The differences that the mesh may cause. Each name is a row of `docs/reference/applications.md`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from tests.programs.applications.client import Seen
+
+
+class Change(NamedTuple):
+    """A field whose value through the mesh is not the direct one. In a rule, each member is a regular expression."""
+
+    field: str
+    direct: str = ".*"
+    mesh: str = ".*"
+    exchange: str = ".*"
+    server: str = ".*"
+    path: str = "(?!builtin).*"
+
+
+def status(mesh: str, exchange: str, **where: str) -> Change:
+    return Change("status", mesh=mesh, exchange=exchange, **where)
+
+
+ABSENT = "None"
+EDGE = "api|ingress"
+NORMALIZED = {
+    "/a/./b/../c": "/a/c",
+    "/a/%2e%2e/b": "/b",
+    "/a/..;/b": "/b",
+    "/a\\b": "/a/b",
+    "/%7Ea%41": "/~aA",
+    "/{a}|[b]^": "/%7Ba%7D%7C[b]%5E",
+}
+
+DIFFERENCES = {
+    "Slow response": [status("504", "/slow")],
+    "Unread request body": [
+        status("(413|503|closed| )+", "unread POST", server="gunicorn", path=".*"),
+        status("413.*", "unread POST", path=".*"),
+    ],
+    "Half-close": [status("closed", "half-close")],
+    "No response": [Change("status", "closed", "503", "crash")],
+    "Malformed response": [status("502", "/chunked-twice|/length-twice|/space-in-name")],
+    "Ambiguous request": [status("400", "length and chunks|target /a#b|target /a%00b|lower-case method")],
+    "Unencoded URL": [status("400", "raw UTF-8")],
+    "Request without a path": [status("404", r"OPTIONS \*|CONNECT")],
+    "Other upgrades": [
+        status("200", "upgrade to SPDY"),
+        Change("request header (upgrade|http2-settings)", mesh=ABSENT, exchange="offer of h2c"),
+    ],
+    "Shared connections": [Change("response body", mesh="alice.*", exchange="state of a connection")],
+    "Concurrent streams": [
+        Change("concurrent streams", mesh="100", path=EDGE),
+        Change("concurrent streams", mesh="10000"),
+    ],
+    "Normalized path": [Change("request target", *map(re.escape, pair)) for pair in NORMALIZED.items()],
+    "Request line": [
+        Change("request version", "1.0", "1.1"),
+        Change("request header host", ABSENT, "none"),
+        Change("request target", mesh="/a", exchange="absolute URL"),
+    ],
+    "Trailing dot": [Change("request header host", r".*\.", "shop.example.com", path=EDGE)],
+    "Forwarding headers": [
+        Change("request header x-forwarded-(proto|port|client-cert)", ABSENT),
+        Change("request (header|spelling) x-forwarded-(for|proto)", path=EDGE),
+    ],
+    "Request ID": [Change("request header x-request-id", ABSENT), Change("request header x-request-id", path=EDGE)],
+    "Envoy's headers": [
+        Change("request header x-envoy-.*", mesh=ABSENT),
+        Change("request header x-envoy-external-address", ABSENT, path=EDGE),
+        Change("response header x-envoy-upstream-service-time", ABSENT),
+    ],
+    "Invalid referer": [Change("request header referer", ".*#.*", ABSENT)],
+    "Repeated headers": [Change(r"\w+ header (accept|vary|cache-control|server)", "[^,]+\n[^,]+", "[^,]+,[^,]+")],
+    "Hop-by-hop headers": [Change(r"\w+ (header|spelling) (connection|keep-alive|te|x-hop)")],
+    "Framing": [
+        Change("request header content-length", ABSENT, "0"),
+        Change("response header content-length", "0", ABSENT, "/reply/204-with-length"),
+        Change("response header transfer-encoding", ABSENT, "chunked", "/until-close|HEAD without a length"),
+    ],
+    "Server, date and reason": [
+        Change("response header (server|date)", ABSENT),
+        Change("response header server", mesh="envoy", path=EDGE),
+        Change("response spelling server", mesh="server"),
+        Change("reason", ""),
+    ],
+    "Interim responses": [Change("interim responses", exchange="/processing")],
+}
+
+
+def changes(direct: Seen, mesh: Seen, *where: str) -> Iterator[Change]:
+    """Compare two outcomes of an exchange. If their statuses differ, that is the only change."""
+    for field in ["status"] if direct.get("status") != mesh.get("status") else direct | mesh:
+        values = [direct.get(field), mesh.get(field)]
+        if values[0] != values[1] and not ("spelling" in field and None in values):
+            texts = ["\n".join(map(str, value)) if isinstance(value, list) else str(value) for value in values]
+            yield Change(field, *texts, *where)
+
+
+def name_of(change: Change) -> str | None:
+    """Return the difference that explains a change."""
+    for name, rules in DIFFERENCES.items():
+        for rule in rules:
+            if all(re.fullmatch(pattern, text, re.DOTALL) for pattern, text in zip(rule, change)):
+                return name
+    return None
