@@ -223,7 +223,6 @@ def test_10000_websockets_pass_one_gateway(processes, stack):
         plain = open_websockets(stack, gateway, plain_count)
         multiplexed = [Multiplexed(stack, gateway) for _ in range((10_000 - plain_count) // 100)]
         reaches(gateway, "one", "two")
-        # PROBE
         assert count_echoes(plain) + sum(one.count_echoes() for one in multiplexed) == 10_000
     assert results.keys() == {"one", "two"}
     assert "LimitsReached" not in status(agent, "edge")
