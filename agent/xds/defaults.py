@@ -74,7 +74,7 @@ _NOT_WEBSOCKET = r"(?i)\C{0,8}|\C{10,}|" + "|".join(rf"\C{{{i}}}[^{char}]\C*" fo
 _CONNECTIONS_MAX = 50_000
 #: For listeners, logs, the admin API and the connection to the agent.
 _RESERVED_FILES = 256
-#: The share of its memory limit at which Envoy refuses new work. The rest is for stacks and for work in progress.
+#: The share of its heap at which Envoy refuses new work. The rest is for work in progress.
 MEMORY_SHARE = 0.8
 
 
@@ -179,6 +179,11 @@ def connections_max(files_max: int) -> int:
     if not files_max:
         return _CONNECTIONS_MAX
     return max(1, min(_CONNECTIONS_MAX, (files_max - _RESERVED_FILES) // 2))
+
+
+def heap_bytes(limit_bytes: int, threads: int) -> int:
+    """Return how much of its memory limit Envoy can allocate. Static data and each thread's stack count against it."""
+    return max(limit_bytes - ((64 + 8 * threads) << 20), 64 << 20)
 
 
 def overload_manager(files_max: int, memory_bytes: int) -> Json:

@@ -27,6 +27,7 @@ import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
 
 from rostra.agent.xds import executable_memory, pinned
@@ -49,6 +50,8 @@ _COUNTS_PENDING = "envoy.reloadable_features.least_request_lb_count_pending_requ
 RESET_OBSTACLE = "rostra_reset_obstacle"
 #: A key of the node metadata: when the process started, in monotonic seconds.
 STARTED = "rostra_started"
+#: Otherwise Envoy warns for each listener that `allow_custom_methods` is marked as work in progress.
+_QUIET = ("--component-log-level", "misc:error")
 _PR_SET_NO_NEW_PRIVS = 38
 _PR_CAP_AMBIENT = 47
 _PR_CAP_AMBIENT_CLEAR_ALL = 4
@@ -174,13 +177,16 @@ def become_envoy(directory: Path, memory_bytes: int, arguments: Sequence[str], l
 
 
 def main(directory: str, memory_bytes: str, start_fd: str, *rest: str) -> None:
+    from rostra.agent.xds import defaults
     from rostra.agent.xds.bootstrap import Start, bootstrap
 
     file = Path(f"/dev/fd/{start_fd}")
     try:
         start = Start(*json.loads(file.read_text()))._replace(features=features_of(find_envoy()), shares_ports=True)
         _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
-        config = bootstrap(start._replace(files_max=files_max, memory_bytes=int(memory_bytes)))
+        threads = int(dict(pairwise(rest)).get("--concurrency", 1))
+        heap_bytes = defaults.heap_bytes(int(memory_bytes), threads)
+        config = bootstrap(start._replace(files_max=files_max, memory_bytes=heap_bytes))
         config["node"]["metadata"][STARTED] = time.monotonic()
         if RESET_OBSTACLE in start.config:
             config["node"]["metadata"][RESET_OBSTACLE] = start.config[RESET_OBSTACLE]
@@ -188,7 +194,7 @@ def main(directory: str, memory_bytes: str, start_fd: str, *rest: str) -> None:
             config = executable_memory.avoid(config)
             config["node"]["metadata"][executable_memory.DENIED] = True
         file.write_text(json.dumps(config))
-        arguments = ["-c", str(file), *rest[:-2]]
+        arguments = ["-c", str(file), *rest[:-2], *_QUIET]
         become_envoy(Path(directory), int(memory_bytes), arguments, int(rest[-1]))
     except (OSError, ValueError) as error:
         sys.exit(f"rostra: cannot start Envoy: {error}")

@@ -1,0 +1,18 @@
+"""How a shared Envoy's connections are divided among its sidecars."""
+
+from rostra.agent.envoy.fair_share import changes, free_connections, listener_limits
+
+
+def test_all_listeners_of_a_sidecar_count_against_one_share():
+    limits = listener_limits([{"public": 5000, "upstream": 4000}, {"other": 0}], free=1000)
+    assert limits == {"public": 5000, "upstream": 4000, "other": 900}
+
+
+def test_small_sidecar_keeps_room_when_another_has_filled_the_memory():
+    free = free_connections(1010, 30_000, memory_used=0.7, memory_bytes=2 << 30)
+    assert listener_limits([{"large": 1000}, {"small": 10}], free) == {"large": 900, "small": 256}
+
+
+def test_only_new_removed_and_noticeably_changed_limits_are_sent():
+    sent = {"same": 1000, "lower": 1000, "removed": 1000}
+    assert changes(sent, {"same": 995, "lower": 900, "new": 1}) == {"lower": 900, "new": 1, "removed": None}
