@@ -11,16 +11,18 @@ from collections.abc import Iterator
 from ipaddress import ip_network
 from typing import Any
 
-from rostra.mesh.fields import Cursor, Decoder, Field, Json, Many, Number, Opaque, Table, Text, Type, snake
+from rostra.mesh.fields import Cursor, Decoder, Field, Json, Many, MapOf, Number, Opaque, Table, Text, Type, snake
 from rostra.mesh.kinds import parts
 from rostra.mesh.kinds.parts import COUNT, LONG_TEXT, NAME, PORT, PROTOCOL, SWITCH, TEXT
 from rostra.mesh.support import (
     ALL_PROXIES,
+    API_GATEWAYS,
     CALLERS,
     CONTROL_PLANE,
     ENVOY_SIDECARS,
     ENVOYS,
     HTTP,
+    INGRESS_GATEWAYS,
     RECEIVERS,
     SIDECARS,
     Case,
@@ -66,6 +68,24 @@ def _networks(networks: list[str]) -> Iterator[str]:
             yield f'"{text[:64]}" is not a network such as 10.0.0.0/8'
 
 
+def _load_balancers(networks: list[str]) -> Iterator[str]:
+    if len(networks) > _ITEMS_MAX:
+        yield f"it may list at most {_ITEMS_MAX} networks"
+    elif errors := list(_networks(networks)):
+        yield from errors
+    elif any("%" in text for text in networks):
+        yield "write IPv6 addresses without a zone"
+    elif not all(ip_network(text, strict=False).prefixlen for text in networks):
+        yield "a /0 network would let every client forge its address: list only the load balancers"
+
+
+def _redirects(ports: Json) -> Iterator[str]:
+    if len(ports) > _ITEMS_MAX:
+        yield f"it may list at most {_ITEMS_MAX} ports"
+    elif not all(re.fullmatch(r"[1-9][0-9]{0,4}", port) for port in ports):
+        yield 'each key must be the port of a listener, as in { "8080" = 443 }'
+
+
 def _tags(tags: list[str]) -> Iterator[str]:
     """Reject reserved and duplicate tags. One duplicate label makes Prometheus refuse the metrics of the whole host."""
     seen = {"le"}
@@ -81,6 +101,11 @@ def _tags(tags: list[str]) -> Iterator[str]:
 
 PAGE = "envoy_prometheus_bind_addr"
 TAGS = "envoy_stats_tags"
+HTTPS_REDIRECTS = "envoy_gateway_https_redirects"
+PROXY_PROTOCOL_SOURCES = "envoy_gateway_proxy_protocol_sources"
+PROXY_PROTOCOL_PORTS = "envoy_gateway_proxy_protocol_ports"
+_ITEMS_MAX = 256
+_EDGE = INGRESS_GATEWAYS | API_GATEWAYS
 _OBJECTS = _Objects()
 _BALANCE = Text("exact_balance")
 PUBLIC_LISTENER = "envoy_public_listener_json"
@@ -125,7 +150,10 @@ PROXY = Table(
         ),
     ),
     *_fields(SWITCH, "envoy_gateway_no_default_bind envoy_gateway_bind_tagged_addresses", Support(~SIDECARS)),
-    *_fields(Number(0, 16), "envoy_gateway_trusted_hops", Support(Proxy.INGRESS_HTTP | Proxy.API_HTTP)),
+    *_fields(Number(0, 16), "envoy_gateway_trusted_hops", Support(_EDGE & HTTP)),
+    Field(HTTPS_REDIRECTS, MapOf(Number(1, 65535)), "", rule=_redirects, support=protective(_EDGE & HTTP)),
+    Field(PROXY_PROTOCOL_SOURCES, Many(NAME), "", rule=_load_balancers, support=protective(_EDGE)),
+    *_fields(Many(Number(1, 65535)), PROXY_PROTOCOL_PORTS, protective(_EDGE)),
     *_fields(COUNT, "connect_timeout_ms", Support(~CALLERS, instead="set ConnectTimeout in a service-resolver")),
     *_fields(COUNT, "local_connect_timeout_ms", Support(SIDECARS)),
     *_fields(COUNT, "local_request_timeout_ms local_idle_timeout_ms", Support(Proxy.ENVOY_HTTP)),

@@ -21,7 +21,7 @@ _READ = {"regex_value_rewrite": {"pattern": {"regex": r"^(?:[^,]*:(?:80|443|(\d{
 #: The empty string as a `google.protobuf.Value`. Envoy adds no header with an empty value.
 _CLEAR = {"value": "GgA=", "type": "PROTOBUF_VALUE", "encode": "BASE64"}
 #: A later rule overrides an earlier one.
-_RULES = [(":authority", _READ), *((name, _CLEAR) for name in _NAMING_A_HOST), (_HOST, _READ)]
+_RULES: list[tuple[str, Json]] = [(":authority", _READ), *((name, _CLEAR) for name in _NAMING_A_HOST), (_HOST, _READ)]
 _FILTER = extension(
     "filters.http.header_to_metadata.v3.Config",
     request_rules=[{"header": name, "on_header_present": _KEY | action} for name, action in _RULES],

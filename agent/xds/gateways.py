@@ -7,7 +7,20 @@ from itertools import groupby
 from operator import itemgetter
 from typing import NamedTuple
 
-from rostra.agent.xds import defaults, domains, flows, forwarded, jwt, limits, rbac, routes, shapes, tls
+from rostra.agent.xds import (
+    defaults,
+    domains,
+    flows,
+    forwarded,
+    https_redirect,
+    jwt,
+    limits,
+    proxy_protocol,
+    rbac,
+    routes,
+    shapes,
+    tls,
+)
 from rostra.agent.xds.routes import Leg, Step
 from rostra.agent.xds.rules import ALL, negated
 from rostra.agent.xds.shapes import DENIED, ROUTES, UNSENT, Compiled, some
@@ -16,6 +29,7 @@ from rostra.connect_proxy.snapshot import Address
 from rostra.mesh import gateways
 from rostra.mesh.fields import Json
 from rostra.mesh.hosts import Host
+from rostra.mesh.proxy_config import HTTPS_REDIRECTS, PROXY_PROTOCOL_PORTS, PROXY_PROTOCOL_SOURCES
 
 #: Keyed by lower-case service name.
 Upstreams = Mapping[str, Outbound]
@@ -32,6 +46,7 @@ _UNAUTHORIZED = shapes.local_reply({"metadata_filter": _LACKS_TOKEN}, shapes.hea
 
 def add_ingress(compiled: Compiled, own: Inbound, binds: tuple[Address, ...], upstreams: Upstreams) -> None:
     entry = own.entry(gateways.INGRESS)
+    compiled.problems += _unused_settings(own.config, entry)
     for listener in entry.get("Listeners", ()):
         protocol = listener.get("Protocol", "tcp")
         services = {one["Name"].lower(): one for one in listener["Services"]}
@@ -126,6 +141,7 @@ def _server_names(compiled: Compiled, listener: Json, services: list[Json]) -> I
 
 def add_api(compiled: Compiled, own: Inbound, binds: tuple[Address, ...], upstreams: Upstreams) -> None:
     entry = own.entry(gateways.API)
+    compiled.problems += _unused_settings(own.config, entry)
     port = itemgetter("Port")
     known = [route for key, route in sorted(own.entries.items()) if key[0] in gateways.ROUTES]
     guards: dict[str, list[Json]] = {}
@@ -343,6 +359,8 @@ def _of_requests(
     hops = own.config.get("envoy_gateway_trusted_hops")
     removal = [forwarded.REMOVAL] if compiled.own.replaces_forwarded and not hops else []
     buffer = defaults.retry_buffer(own.config, defaults.GATEWAY_RETRY_BODY_KB)
+    if https_port := own.config.get(HTTPS_REDIRECTS, {}).get(str(listener["Port"])):
+        hosts = https_redirect.redirecting(hosts, https_port)
     table = some(
         virtual_hosts=[routes.guarded(host) | buffer | {"domains": [name]} for name, host in sorted(hosts.items())],
         ignore_port_in_host_matching=True,
@@ -367,6 +385,20 @@ def _of_requests(
     )
 
 
+def _unused_settings(config: Json, entry: Json) -> Iterator[str]:
+    """Yield a problem for each key of the gateway's `config` that names a port on which it has no effect."""
+    protocols = {one["Port"]: one.get("Protocol", "tcp") for one in entry.get("Listeners", ())}
+    http = {port for port, protocol in protocols.items() if protocol != "tcp"}
+    for key, ports, what in (
+        (HTTPS_REDIRECTS, http, "HTTP listener"),
+        (PROXY_PROTOCOL_PORTS, {*protocols}, "listener"),
+    ):
+        if unused := {*map(int, config.get(key, ()))} - ports:
+            yield f"{key} names port {min(unused)}, which has no {what}: correct the port, or add the listener"
+    if PROXY_PROTOCOL_PORTS in config and PROXY_PROTOCOL_SOURCES not in config:
+        yield f"{PROXY_PROTOCOL_PORTS} has no effect: list the load balancers in {PROXY_PROTOCOL_SOURCES}"
+
+
 def _stat_of(listener: Json) -> str:
     return f"ingress_upstream_{listener['Port']}"
 
@@ -384,7 +416,10 @@ def _listen(
         compiled.problems.append(
             f"port {listener['Port']} needs its SDS.ClusterName in envoy_extra_static_clusters_json"
         )
-    inspects = any("filter_chain_match" in chain for chain in chains) and tls.INSPECTOR
+    inspects = tls.INSPECTOR if any("filter_chain_match" in chain for chain in chains) else []
+    if proxy_protocol.is_enabled(own.config, listener["Port"]):
+        inspects = [proxy_protocol.LISTENER_FILTER, *inspects]
+        chains = proxy_protocol.guarded(compiled.own, own.config, chains)
     addresses = dict.fromkeys(Address(at.host, listener["Port"]) for at in binds)
     for at in addresses:
         compiled.listener("ingress", at, chains, addresses, listener_filters=inspects, **_EDGE)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from functools import cache
 from importlib.resources import files
 
-from rostra.agent.xds import rbac, shapes
+from rostra.agent.xds import proxy_protocol, rbac, shapes
 from rostra.agent.xds.shapes import LISTENERS, ROUTES, Compiled, Own, extension, per_route, some, typed
 from rostra.mesh import log_format
 from rostra.mesh.fields import Json
@@ -68,6 +68,8 @@ def _listener(own: Own, body: Json) -> Json:
     ]
     if logs and "DisableListenerLogs" not in logs and direction:
         test = "connection.transport_failure_reason.contains('CERTIFICATE_VERIFY_FAILED')"
+        if proxy_protocol.LISTENER_FILTER in body.get("listener_filters", ()):
+            test += f" || connection.termination_details.contains('{proxy_protocol.REASON}')"
         refused = typed("access_loggers.filters.cel.v3.ExpressionFilter", expression=test)
         unserved = _any(_flagged("NR"), {"extension_filter": {"name": "cel", "typed_config": refused}})
         body = body | {"access_log": [*body.get("access_log", ()), _logger(own, "log", direction, unserved)]}

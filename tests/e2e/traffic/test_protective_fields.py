@@ -18,7 +18,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from rostra.connect import Service
-from rostra.mesh.support import ENVOY_SIDECARS, NO_PROXY, TERMINATING_GATEWAYS, Proxy
+from rostra.mesh.support import API_GATEWAYS, ENVOY_SIDECARS, INGRESS_GATEWAYS, NO_PROXY, TERMINATING_GATEWAYS, Proxy
 from rostra.mesh.support_table import protective_and_applied
 from tests.support.authorization_server import AuthorizationServer
 from tests.support.every_proxy import HOST_NAME, EveryProxy, restricted
@@ -143,8 +143,12 @@ KEY_SET_CA = "jwt-provider:JSONWebKeySet.Remote.JWKSCluster.TLSCertificates.Trus
 EXTERNAL_CA = "terminating-gateway:Services.CAFile"
 EXTERNAL_NAME = "terminating-gateway:Services.SNI"
 _TRANSPARENT = "mesh/test_transparent.py", "test_destination_is_reached_through_its_gateway_and_only_if_allowed"
+_EDGE = API_GATEWAYS | INGRESS_GATEWAYS, "traffic/test_gateway_edge.py"
 #: Fields that need another topology: the proxies that their test covers, its file, and its name.
 ELSEWHERE = {
+    "proxy-defaults:Config.envoy_gateway_https_redirects": (*_EDGE, "test_http_is_redirected_to_https"),
+    "proxy-defaults:Config.envoy_gateway_proxy_protocol_sources": (*_EDGE, "test_unlisted_proxy_is_refused"),
+    "proxy-defaults:Config.envoy_gateway_proxy_protocol_ports": (*_EDGE, "test_unlisted_proxy_is_refused"),
     "service-defaults:Destination": (ENVOY_SIDECARS | TERMINATING_GATEWAYS, *_TRANSPARENT),
     "mesh:TransparentProxy.MeshDestinationsOnly": (ENVOY_SIDECARS, *_TRANSPARENT),
     "proxy-defaults:Config.local_networks": (
