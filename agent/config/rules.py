@@ -263,7 +263,7 @@ def _settle_recursor(found: LoadState, recursor: str, wait_until: float) -> list
     """Validate a DNS recursor and return its addresses.
 
     A host name is resolved while the configuration loads. Resolving it for each query could loop, because the host's
-    resolver may forward queries to this agent. If that resolver has not answered by the monotonic time `wait_until`,
+    resolver may forward queries to this agent. If that resolver gives no address by the monotonic time `wait_until`,
     the name is returned, and the DNS server resolves it in the background.
     """
     try:
@@ -278,11 +278,9 @@ def _settle_recursor(found: LoadState, recursor: str, wait_until: float) -> list
     if is_name:
         answer = names.recent(host, 0.0, wait_until - time.monotonic())
         if not answer.addresses:
-            is_temporary = answer.code == socket.EAI_AGAIN
-            until = "it resolves" if is_temporary else "a reload resolves it"
-            why = f'cannot resolve "{host}" ({answer.problem}); it is not used until {until}'
+            why = f'cannot resolve "{host}" ({answer.problem}); it is not used until it resolves'
             found.concern(*found.origin("recursors"), why)
-            return [recursor] if is_temporary else []
+            return [recursor]
         hosts = list(answer.addresses[:RECURSORS_PER_NAME_MAX])
     addresses = [host_port(one, port) for one in hosts] if is_name else [recursor]
     if set(hosts) & set(ANY_ADDRESS):

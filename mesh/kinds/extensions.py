@@ -186,7 +186,7 @@ class Extension(NamedTuple):
         if "Service" in target:
             return found._replace(service=target["Service"]["Name"])
         host, _, port = target["URI"].rpartition(":")
-        return found._replace(host="::1" if "::1" in host else "127.0.0.1", port=int(port))
+        return found._replace(host=host.rpartition("/")[2].strip("[]") or "127.0.0.1", port=int(port))
 
     @property
     def fails_closed(self) -> bool:

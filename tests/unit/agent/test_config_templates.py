@@ -180,6 +180,6 @@ def test_recursor_by_name(monkeypatch):
 
     monkeypatch.setattr(socket, "getaddrinfo", resolve)
     config = load([*BASE, "-recursor=dns.example", "-recursor=gone.example:5353", "-recursor=10.0.0.1"])
-    assert config.recursors == ("10.0.0.53:53", "[fd00::53]:53", "10.0.0.1")
+    assert config.recursors == ("10.0.0.53:53", "[fd00::53]:53", "gone.example:5353", "10.0.0.1")
     assert 'cannot resolve "gone.example"' in config.concerns[0]
     assert "this agent's own DNS" in error_of("-recursor=localhost:8600")
