@@ -24,6 +24,7 @@ PENDING = Limit("MaxPendingRequests", "calls were refused", _OF_UPSTREAM)
 REQUESTS = Limit("MaxConcurrentRequests", "requests got 503", _OF_UPSTREAM)
 RETRIES = Limit("RetryBudgetPercent", "requests were not retried", "repair the failing instances, or raise it")
 INBOUND = Limit("MaxInboundConnections", "connections were refused", "raise or remove it, or add instances")
+FLAG = Limit("-max-connections", "connections were refused", "raise or remove this flag of `rostra connect proxy`")
 REQUEST_TIME = Limit("RequestTimeout", "requests were ended", "raise it in a service-resolver or a route")
 IDLE_TIME = Limit("IdleTimeout", "idle streams were closed", "raise it in a route, or send keep-alive messages")
 HEADER_SIZE = Limit("MaxRequestHeadersKB", "requests were refused", "raise it in the destination's service-defaults")
@@ -42,6 +43,6 @@ SHARE = Limit(
 )
 #: Reaching one of these means that the host is too small, whereas the others may be doing their job.
 OF_CAPACITY = (FILES, MEMORY, SHARE)
-_OF_CALLS = (CONNECTIONS, PENDING, REQUESTS, RETRIES, INBOUND)
+_OF_CALLS = (CONNECTIONS, PENDING, REQUESTS, RETRIES, INBOUND, FLAG)
 _OF_REQUESTS = (REQUEST_TIME, IDLE_TIME, HEADER_SIZE, HEADER_COUNT, RETRY_BODY)
 BY_RULE = {limit.rule: limit for limit in (*_OF_CALLS, *_OF_REQUESTS, *OF_CAPACITY)}
