@@ -112,6 +112,7 @@ def _host_probes(config: Config, config_paths: Iterable[str], api: AgentStatus |
         "recursors": lambda: host.ask_recursors(config),
         "listeners": lambda: host.listeners([*(port.number for port in host.ports(config)), *proxies]),
         "https": lambda: host.certificate(config.https_cert_file) if config.https_cert_file else None,
+        "served_certificates": lambda: host.served_certificates(config) if api else (),
     }
 
 

@@ -220,6 +220,7 @@ class Facts:
     server_process: Process | None = None
     api: AgentStatus | None = None
     certificates: tuple[Certificate, ...] = ()
+    served_certificates: tuple[Certificate, ...] = ()
     #: Why this node cannot authenticate to the servers, or "".
     no_identity: str = ""
     join_token_problem: str = ""

@@ -483,14 +483,14 @@ def _node_certificate(facts: Facts) -> Verdict:
 
 
 def _https_certificate(facts: Facts) -> Verdict:
-    if facts.config is None or (facts.config.https_port < 0 and not facts.https_problem):
+    if facts.config is None or (facts.config.https_port < 0 and not (facts.https_problem or facts.served_certificates)):
         return _not_applicable("HTTPS is disabled")
     if facts.https_problem:
         return [Problem(facts.https_problem)]
     own = [one for one in facts.certificates if one.path == facts.config.https_cert_file]
     expired = [one for one in own if one.end < facts.now]
     faults = [Problem(f"{one.path}: the certificate expired {_span(facts.now - one.end)} ago") for one in expired]
-    return faults or _ages(own, facts.now)
+    return faults or _ages(own, facts.now) or _ages(facts.served_certificates, facts.now)
 
 
 def _ages(certificates: Sequence[Certificate], now: float) -> list[Problem]:
@@ -978,7 +978,7 @@ TESTS = (
         "the HTTPS certificate is usable and renewed on time",
         "renew `cert_file`, then `systemctl reload rostra`",
         _https_certificate,
-        needs=("https",),
+        needs=("https", "served_certificates"),
     ),
     Test(
         "join-token",

@@ -11,6 +11,7 @@ import os
 import pwd
 import re
 import socket
+import ssl
 import tempfile
 import time
 from collections.abc import Iterable, Iterator
@@ -27,6 +28,7 @@ CONFIG_BYTES_MAX = 1 << 20
 SYNCS = 5
 SYNCS_S = 1.0
 DNS_S = 1.5
+HANDSHAKE_S = 2.0
 #: Files in the data directory that only the agent's user may read.
 _KEYS = frozenset({"node.key", "acl-tokens.json", "founding.key", "auto-encrypt.json"})
 #: Every agent resolves `HEX.addr.DOMAIN` to that address, whatever is registered and whichever token is used.
@@ -141,6 +143,25 @@ def certificate(path: str) -> Certificate | None:
     except (OSError, ValueError):
         return None
     return Certificate(path, found.not_valid_before_utc.timestamp(), found.not_valid_after_utc.timestamp())
+
+
+def served_certificates(config: Config) -> tuple[Certificate, ...]:
+    """Return what the agent's TLS ports serve from a `cert_file`. Until a reload, that may differ from the file."""
+    from cryptography import x509
+
+    served = []
+    for label, path, hosts, port in (
+        ("HTTPS", config.https_cert_file, config.https_addrs, config.https_port),
+        ("gRPC", config.grpc_cert_file, config.grpc_tls_addrs, config.grpc_tls_port),
+    ):
+        host = next((one for one in hosts if not one.startswith("unix://")), "")
+        if path and host and port > 0:
+            with suppress(OSError, ValueError):  # other tests report an agent that does not respond
+                pem = ssl.get_server_certificate((_reached(host), port), timeout=HANDSHAKE_S)
+                found = x509.load_pem_x509_certificate(pem.encode())
+                period = found.not_valid_before_utc.timestamp(), found.not_valid_after_utc.timestamp()
+                served.append(Certificate(f"the {label} certificate that the agent last loaded from {path}", *period))
+    return tuple(served)
 
 
 # -- processes, addresses and ports ------------------------------------------------------------------------------------

@@ -202,7 +202,7 @@ _LINKED = Table(
     Field(
         "DisableAutoHostRewrite",
         SWITCH,
-        "Do not rewrite the Host header. It is rewritten only if an instance has a host name as its address.",
+        "Keep the caller's Host header. Otherwise it becomes the instance's host name, or else `SNI`, with the port.",
         "1.19",
         support=Support(HTTP),
     ),

@@ -414,6 +414,18 @@ def a_certificate_for_https_that_ends_soon(hosts: Hosts) -> Iterator[Look]:
         yield Look()
 
 
+@fault("https-certificate", "the HTTPS certificate that the agent last loaded")
+def a_renewed_certificate_for_https_without_a_reload(hosts: Hosts) -> Iterator[Look]:
+    reload = f"/v1/agent/reload?token={MANAGEMENT}"
+    with changed(hosts.directory / "https.pem"), changed(hosts.directory / "https.key"):
+        write_certificate(hosts.directory / "https", (-87, 3))
+        hosts.api("c1").done(reload)
+    try:
+        yield Look()
+    finally:
+        hosts.api("c1").done(reload)
+
+
 def joining(hosts: Hosts, name: str, token: str) -> Look:
     settings = hosts.settings(name, join_token=token)
     del settings["encrypt"], settings["retry_join"]
