@@ -2,7 +2,7 @@
 
 A connection is counted when it starts relaying or fails, and its latency is the time from accept until that moment. The
 event loop only increments counters. A separate thread sends the counters to the agent once a second. While the agent is
-down, they accumulate up to a limit.
+down, they accumulate up to a limit. Reached limits are reported even if the flow log is off.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from rostra.connect_proxy.loop import Loop
@@ -24,6 +25,11 @@ EVERY_S: Final = 1.0
 OPEN_EVERY_S: Final = 10.0
 KEPT_MAX: Final = 32_768
 _LINKS_PER_TURN: Final = 256
+#: The limits that the built-in proxy can reach, as `mesh/proxy_limits.py` spells them in a flow's rule.
+MAX_CONNECTIONS: Final = "limit MaxConnections"
+MAX_INBOUND: Final = "limit MaxInboundConnections"
+OPEN_FILES: Final = "limit open files"
+FLAG: Final = "limit -max-connections"
 
 #: By edge, outcome and latency bucket: connections, attempts, the source's bytes sent and received, microseconds.
 _Counted = dict[tuple[Edge, str, int], list[int]]
@@ -44,6 +50,7 @@ class Flows:
         self.records = Records()
         self._counted: _Counted = {}
         self._unsent: list[object] = []
+        self._reached: set[tuple[str, str]] = set()  # rules of limits, each with its upstream or ""
         self._sender: threading.Thread | None = None
         self._is_due = self._is_looking = False
 
@@ -64,8 +71,17 @@ class Flows:
             self._report_later()
         if self.is_on and link.has_relayed:
             self._moved(link)
+        elif reason == "over_limit":
+            self.refused(MAX_INBOUND, link.policy.edge)
         elif link.policy.edge.peer:  # an unidentified peer has no flow
             self.failed(link.policy.edge, link.policy.tries)
+
+    def refused(self, limit: str, edge: Edge | None = None) -> None:
+        """Report that a limit has refused a connection. Without `edge`, the peer is unknown, and there is no flow."""
+        self._reached.add((limit, edge.peer if edge and not edge.decision else ""))
+        self._report_later()
+        if edge:
+            self.failed(edge._replace(rule=limit))
 
     def failed(self, edge: Edge, tries: int = 1) -> None:
         if self.is_on:
@@ -110,15 +126,21 @@ class Flows:
 
     def _report(self) -> None:
         self._is_due = False
-        if not (self.is_on or self.records.ppm >= 0) or not (self._counted or self._unsent or self.records.waiting):
+        has_rows = (self.is_on or self.records.ppm >= 0) and (self._counted or self._unsent or self.records.waiting)
+        if not has_rows and not self._reached:
             return
         self._report_later()
         if self._sender is None or not self._sender.is_alive():
             counted, self._counted = ({}, self._counted) if self._unsent else (self._counted, {})
-            self._sender = threading.Thread(target=self._send, args=(counted,), name="flows", daemon=True)
+            reached = list(self._reached)[:REPORT_ROWS_MAX]
+            self._reached.clear()
+            self._sender = threading.Thread(target=self._send, args=(counted, reached), name="flows", daemon=True)
             self._sender.start()
 
-    def _send(self, counted: _Counted) -> None:
+    def _send(self, counted: _Counted, reached: list[tuple[str, str]]) -> None:
+        if reached and self.tell is not None:
+            with suppress(AgentError):
+                self.tell({"Flows": [], "Limits": reached})
         self._unsent += [(edge, outcome, counts) for (edge, outcome, _), counts in counted.items()]
         for _ in range(0, max(len(self._unsent), len(self.records.waiting)), REPORT_ROWS_MAX):
             records = self.records.report(REPORT_ROWS_MAX)

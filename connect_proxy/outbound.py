@@ -28,6 +28,9 @@ ATTEMPTS_MAX: Final = 4
 ALL_ATTEMPTS_MAX: Final = 16
 #: Further attempts at another site after a closed handshake. Envoy as a mesh gateway passes on one instance's refusal.
 REPEATS_MAX: Final = 3
+#: Concurrent handshakes of one upstream. Further connections wait in the listener's queue, where no timeout runs: in a
+#: burst, thousands of handshakes would share the CPU until all of them time out.
+CONNECTING_MAX: Final = 256
 #: The SNI for a service whose name is not a valid one, because a peer with `require_sni` needs some name.
 _UNNAMED: Final = "unnamed.consul"
 #: The underscore is not valid in a host name, but service names have it, and gateways route by them.
@@ -62,13 +65,14 @@ class Outbound:
     same.
     """
 
-    __slots__ = ("_balancers", "_random", "connections", "routes", "stats", "upstream")
+    __slots__ = ("_balancers", "_random", "connecting", "connections", "routes", "stats", "upstream")
 
     def __init__(self, upstream: Upstream, trust_domain: str, random: Callable[[], float]) -> None:
         self._random = random
         self._balancers: dict[tuple[str, int], Balancer] = {}
         self.stats = ConnectionStats()
         self.connections = 0  # that are open or being made
+        self.connecting: set[OutboundPolicy] = set()
         self.update(upstream, trust_domain)
 
     def update(self, upstream: Upstream, trust_domain: str) -> None:
@@ -89,6 +93,9 @@ class Outbound:
     @property
     def edge(self) -> Edge:
         return self.routes[0].edge
+
+    def is_busy(self) -> bool:
+        return len(self.connecting) >= CONNECTING_MAX
 
     @property
     def is_full(self) -> bool:
@@ -148,6 +155,7 @@ class OutboundPolicy:
         self._in_use = target
         self.tries = len(self._tried) + len(self._repeated)
         self._outbound.connections += 1
+        self._outbound.connecting.add(self)
         self._route = route
         self.edge = route.edge
         at = target.endpoint
@@ -186,6 +194,7 @@ class OutboundPolicy:
         self._failed_at(self._outbound, target.endpoint, reason)
 
     def succeeded(self) -> None:
+        self._outbound.connecting.discard(self)
         if self._in_use is not None:
             self._route.balancer.succeeded(self._in_use)
 
@@ -194,6 +203,7 @@ class OutboundPolicy:
         if self._in_use is not None:
             self._route.balancer.released(self._in_use)
             self._outbound.connections -= 1
+            self._outbound.connecting.discard(self)
             self._in_use = None
 
 

@@ -26,7 +26,7 @@ from queue import SimpleQueue
 from typing import Any, Final
 
 from rostra.connect_proxy import application_probe, unix
-from rostra.connect_proxy.flows import Flows
+from rostra.connect_proxy.flows import FLAG, MAX_CONNECTIONS, OPEN_FILES, Flows
 from rostra.connect_proxy.gateway import liveness
 from rostra.connect_proxy.host_names import HostNames
 from rostra.connect_proxy.hot_restart import (
@@ -43,7 +43,7 @@ from rostra.connect_proxy.log import Log
 from rostra.connect_proxy.loop import LEVEL, Loop
 from rostra.connect_proxy.outbound import Outbound, OutboundPolicy
 from rostra.connect_proxy.relay import CHUNK_BYTES_MAX, Link, tune
-from rostra.connect_proxy.session import ConnectionStats, Dial, Policy
+from rostra.connect_proxy.session import ConnectionStats, Dial, Edge, Policy
 from rostra.connect_proxy.snapshot import Address, Endpoint, Leaf, ProxySnapshot, Site
 from rostra.connect_proxy.stats import of_listeners, of_process
 from rostra.connect_proxy.tls import DECRYPT_SLACK_BYTES, PeerCertificate, TlsContexts, TlsError
@@ -76,6 +76,11 @@ class Limits:
     connections_max: int = 0  # 0: as many as file descriptors allow
     handshake_timeout_s: float = 10.0
     idle_timeout_s: float = 0.0  # 0: never
+
+    @property
+    def rule(self) -> str:
+        """The name under which the connection limit is reported."""
+        return FLAG if self.connections_max else OPEN_FILES
 
 
 @dataclass(slots=True)
@@ -136,6 +141,7 @@ class ListenerOwner(ABC):
 
     log: Log
     loop: Loop
+    flows: Flows
     _listeners: Mapping[Any, Listener]
     _succeeded: Callable[[], None] | None
 
@@ -144,7 +150,7 @@ class ListenerOwner(ABC):
         return 0  # unless its listeners can move to Envoy
 
     @abstractmethod
-    def has_room(self) -> bool: ...
+    def has_room(self, edge: Edge | None = None) -> bool: ...
 
     @abstractmethod
     def _retire(self) -> None: ...
@@ -401,27 +407,27 @@ class Proxy(ListenerOwner):
     def _apply_listeners(self, snapshot: ProxySnapshot) -> None:
         if self._is_retired:
             return
-        wanted: dict[tuple[str, Address], tuple[Accept, str, str, ConnectionStats]] = {}
+        wanted: dict[tuple[str, Address], tuple[Accept, str, str, Outbound | None]] = {}
         if snapshot.public is not None:
             fix = "the sidecar's port (Connect.SidecarService)"
-            wanted["public", snapshot.public] = self._accept_inbound, fix, snapshot.public_handover, self._public
+            wanted["public", snapshot.public] = self._accept_inbound, fix, snapshot.public_handover, None
         for upstream in snapshot.upstreams:
             label = f"upstream:{upstream.name}" + (f"@{upstream.datacenter}" if upstream.datacenter else "")
             fix = f"{'LocalBindSocketPath' if upstream.bind_path else 'LocalBindPort'} of upstream {upstream.name}"
             outbound = self._outbounds[upstream.key]
             accept: Accept = partial(self._accept_outbound, outbound)
-            wanted[label, upstream.bind] = accept, fix, upstream.handover, outbound.stats
+            wanted[label, upstream.bind] = accept, fix, upstream.handover, outbound
         for key in [key for key in self._listeners if key not in wanted]:
             listener = self._listeners.pop(key)
             listener.close()
             if listener.handover == RELEASE:
                 self.loop.call_later(RETIRED_S_MAX, partial(self._end_drain, key, listener.stats, self.loop.now))
             self.log.info("listener closed", listener=key[0], address=key[1])
-        for key, (accept, fix, handover, stats) in wanted.items():
+        for key, (accept, fix, handover, to) in wanted.items():
             if key in self._listeners:
                 self._listeners[key].hand_over(handover)
             else:
-                self._listeners[key] = Listener(self, key, accept, fix, stats, handover)
+                self._listeners[key] = Listener(self, key, accept, fix, to.stats if to else self._public, handover, to)
         self.listening()
 
     def _end_drain(self, key: tuple[str, Address], stats: ConnectionStats, closed_at: float) -> None:
@@ -485,7 +491,7 @@ class Proxy(ListenerOwner):
             outbound.stats.over_limit += 1
             self.counters.over_limit += 1
             self.log.limited("warn", "connection refused: limit reached", name, upstream=name, limit=limit)
-            self.flows.failed(outbound.edge)
+            self.flows.refused(MAX_CONNECTIONS, outbound.edge)
             sock.close()
             return
         self.counters.outbound_total += 1
@@ -499,11 +505,12 @@ class Proxy(ListenerOwner):
         link = self.links[policy] = Link(self, policy, self.contexts, stats)
         return link
 
-    def has_room(self) -> bool:
+    def has_room(self, edge: Edge | None = None) -> bool:
         """Return whether another connection is within the limits. If not, count and log the refusal."""
         if len(self.links) < self._connections_max and self._process.has_room_for(self):
             return True
         self._no_room += 1
+        self.flows.refused(self._limits.rule, edge)
         self.counters.over_limit += 1
         self.log.limited("warn", "connection refused: limit reached", "", limit=self._connections_max)
         return False
@@ -637,6 +644,7 @@ class Listener:
         fix: str,
         stats: ConnectionStats,
         handover: str,
+        outbound: Outbound | None = None,
         *,
         dual_stack: bool = True,
     ) -> None:
@@ -650,6 +658,7 @@ class Listener:
         self.bound = ""
         self._proxy = proxy
         self._accept = accept
+        self._outbound = outbound
         self._fix = fix
         self._dual_stack = dual_stack
         self._socket: socket.socket | None = None
@@ -751,33 +760,35 @@ class Listener:
             listener = self._socket
             if listener is None:
                 return
+            if self._outbound and self._outbound.is_busy():
+                self._pause(listener, 0.005)
+                return
             try:
                 sock, peer = listener.accept()
             except BlockingIOError:
                 return
             except OSError as error:
                 if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
-                    self._pause()
+                    self._proxy.log.limited("warn", "cannot accept: too few file descriptors or memory", self.key[0])
+                    if error.errno == errno.EMFILE:
+                        self._proxy.flows.refused(OPEN_FILES)
+                    self._pause(listener, 0.1)
                     return
                 continue  # the peer is gone already
-            if not self._proxy.has_room():
+            if not self._proxy.has_room(self._outbound.edge if self._outbound else None):
                 sock.close()
                 continue
             sock.setblocking(False)
             self._accept(sock, "127.0.0.1" if self._inode else unmapped(peer[0]))
 
-    def _pause(self) -> None:
-        """Stop accepting briefly when out of descriptors or memory, instead of spinning."""
-        listener = self._socket
-        if listener is None:
-            return
-        self._proxy.log.limited("warn", "cannot accept: too few file descriptors or memory", self.key[0])
+    def _pause(self, listener: socket.socket, pause_s: float) -> None:
+        """Leave new connections in the kernel's queue for a while."""
         self._proxy.loop.remove(listener.fileno())
-        self._proxy.loop.call_later(0.1, self._resume)
+        self._proxy.loop.call_later(pause_s, partial(self._resume, listener))
 
-    def _resume(self) -> None:
-        if self._socket is not None and not self._is_closed:
-            self._proxy.loop.add(self._socket.fileno(), self._on_event, LEVEL)
+    def _resume(self, listener: socket.socket) -> None:
+        if self._socket is listener:
+            self._proxy.loop.add(listener.fileno(), self._on_event, LEVEL)
 
 
 def _certificates(snapshot: ProxySnapshot) -> tuple[Leaf, tuple[str, ...], tuple[Site, ...], tuple[str, ...]]:
@@ -790,4 +801,4 @@ def connections_allowed() -> int:
     soft, _hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
         soft = 1 << 20
-    return max(8, (min(soft, 1 << 17) - _FDS_RESERVED) // 2)
+    return max(8, (soft - _FDS_RESERVED) // 2)

@@ -73,7 +73,7 @@ def bootstrap(start: Start) -> Json:
     static = [agent, _cluster("self_admin", start.admin)]
     runtime = {"re2.max_program_size.error_level": 1 << 20} | dict.fromkeys(start.features, True)
     flush = "envoy_stats_flush_interval" in config and duration(config["envoy_stats_flush_interval"])
-    metadata = {"namespace": "default"} | some(**{SHARES_PORTS: start.shares_ports})
+    metadata: Json = {"namespace": "default"} | some(**{SHARES_PORTS: start.shares_ports})
     adjustable = []
     if start.files_max:  # for `agent/envoy/fair_share.py`
         metadata |= {CONNECTIONS_MAX: defaults.connections_max(start.files_max), MEMORY_BYTES: start.memory_bytes}

@@ -15,6 +15,7 @@ from dataclasses import asdict
 from functools import partial
 from typing import Any, Final
 
+from rostra.connect_proxy.flows import Flows
 from rostra.connect_proxy.gateway.connection import Connection
 from rostra.connect_proxy.gateway.pump import Buffers
 from rostra.connect_proxy.gateway.routes import INBOUND, NOT_EXPORTED, NOT_LOCAL, OUTBOUND, Found, RouteTable, Traffic
@@ -24,7 +25,7 @@ from rostra.connect_proxy.hot_restart import HANDSHAKES_S, RETIRED_S_MAX
 from rostra.connect_proxy.log import Log
 from rostra.connect_proxy.loop import Loop
 from rostra.connect_proxy.serve import HANDSHAKES_MAX, Limits, Listener, ListenerOwner, connections_allowed
-from rostra.connect_proxy.session import ConnectionStats
+from rostra.connect_proxy.session import ConnectionStats, Edge
 from rostra.connect_proxy.snapshot import Address, Endpoint
 from rostra.connect_proxy.stats import of_process
 from rostra.connect_proxy.tunnel.ends import Tunnels
@@ -50,6 +51,8 @@ class Gateway(ListenerOwner):
         self.handshake_timeout_s = limits.handshake_timeout_s
         self.connect_timeout_s = CONNECT_TIMEOUT_MS / 1000
         self._connections_max = limits.connections_max or connections_allowed()
+        self._limits = limits
+        self.flows = Flows(self.loop, {})  # only for reached limits
         self._succeeded = succeeded
         self._table = RouteTable(random.random)
         self.host_names = HostNames(log, self.loop.call_later)
@@ -171,7 +174,7 @@ class Gateway(ListenerOwner):
 
     # -- connections --------------------------------------------------------------------------------------------------
 
-    def has_room(self) -> bool:
+    def has_room(self, edge: Edge | None = None) -> bool:
         """Return whether another connection may be accepted, after evicting one if necessary.
 
         An untrusted client can keep a connection open before its ClientHello, and after the destination has refused it.
@@ -185,6 +188,7 @@ class Gateway(ListenerOwner):
             next(iter(self._unrouted)).close("too_many_handshakes")
         elif is_full:
             self._refused["over_limit"] += 1
+            self.flows.refused(self._limits.rule, edge)
             self.log.limited("warn", "connection refused: limit reached", "", limit=self._connections_max)
             return False
         return True

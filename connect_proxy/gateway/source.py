@@ -19,6 +19,7 @@ class GatewaySource(AgentSource):
             client, gateway.log, lambda _: None, proxy_id=proxy_id, read_token=read_token, obey=gateway.obey
         )
         self._gateway = gateway
+        gateway.flows.tell = self.tell_flows
 
     def _apply(self, document: bytes | bytearray) -> bool:
         snapshot = GatewaySnapshot.from_json(document)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import re
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from rostra.acl.intention import Origin, qualified, split_source
@@ -27,7 +27,7 @@ from rostra.agent.proxycfg.upstreams import entries_in
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.agent.views.api_json import rfc3339
 from rostra.connect_proxy.snapshot import REPORT_ROWS_MAX
-from rostra.mesh import flows, replay
+from rostra.mesh import flows, proxy_limits, replay
 from rostra.mesh.entries import GLOBAL, INTENTIONS, key_of
 from rostra.mesh.fields import Json
 from rostra.mesh.flows import DESTINATION, NAME_CHARS_MAX, SOURCE, Counts, Flow, FlowQuery, Tallies
@@ -120,10 +120,25 @@ async def report(request: Request, agent: Agent) -> Response:
     if type(rows) is not list or len(rows) > REPORT_ROWS_MAX:
         raise BadRequest(f"Flows must be a list of at most {REPORT_ROWS_MAX} rows")
     agent.flows.report([_call(service_of(proxy), row) for row in rows])
+    for limit, upstream in _reached(body.get("Limits", [])):
+        agent.envoys.reached_limits.add(service_of(proxy), limit, upstream)
     match body:
         case {"Records": list(records), "Lost": int(lost)} if len(records) <= REPORT_ROWS_MAX and not lost >> 32:
             agent.telemetry.report(proxy.id, records, lost)
     return Response()
+
+
+def _reached(rows: object) -> Iterator[tuple[proxy_limits.Limit, str]]:
+    """Decode the limits that a proxy has reached. Those of a newer release are left out. Raises BadRequest."""
+    if type(rows) is not list or len(rows) > REPORT_ROWS_MAX:
+        raise BadRequest(f"Limits must be a list of at most {REPORT_ROWS_MAX} rows")
+    for row in rows:
+        match row:
+            case [str(rule), str(upstream), *_] if len(upstream) <= NAME_CHARS_MAX:
+                if rule in proxy_limits.BY_RULE:
+                    yield proxy_limits.BY_RULE[rule], upstream
+            case _:
+                raise BadRequest(f"a row of Limits is [rule, upstream of at most {NAME_CHARS_MAX} characters]")
 
 
 def _call(own: str, row: Row) -> tuple[Flow, Counts]:
