@@ -23,7 +23,7 @@ from rostra.cli.commands import mesh_flows, mesh_sites
 from rostra.cli.commands.local_agent import CONFIG_DIR_FLAG, with_own_token
 from rostra.cli.commands.proxy import of_envoy, proxies_of
 from rostra.cli.commands.refusing_sidecars import refusals_in
-from rostra.cli.diagnosis import FAIL, NOT_APPLICABLE, OK, SKIP, Result
+from rostra.cli.diagnosis import FAIL, NOT_APPLICABLE, NOTE, OK, SKIP, Result
 from rostra.cli.errors import Failed, UsageError
 
 FAILED = 2
@@ -73,6 +73,8 @@ def run_check(call: Call, service: str, upstream: str = "") -> list[Result]:
     is_text = call.flags.get("format") != "json"
     results = []
     for result in _results(call, service, upstream):
+        if result.status == NOTE and result in results:  # a limit can concern several tests
+            continue
         results.append(result)
         if is_text:
             diagnosis.show(result.status, f"{result.name}: {result.found}", result.fix)
@@ -126,8 +128,11 @@ def _guarded(name: str, results: Iterable[Result]) -> Iterator[Result]:
 
 
 def _of_proxy(call: Call, proxy: Json, only: str) -> Iterator[Result]:
+    from rostra.cli.commands.mesh_causes import limits_of
+
     proxy = _once_updated(call, proxy)
     yield from _state(proxy)
+    yield from limits_of(proxy, {""})
     definition = call.client.get(path("agent", "service", proxy["ID"]))
     settings = definition.get("Proxy") or {}
     may_write, may_read_node = _allowed(
@@ -185,7 +190,9 @@ def _state(proxy: Json) -> Iterator[Result]:
         yield Result(FAIL, "certificate", f"the leaf certificate expired at {expires}", fix)
     else:
         yield Result(OK, "certificate", f"the leaf certificate is valid until {expires}")
-    for problem in filterfalse(_OF_OTHER_SITE.match, filterfalse(_OF_AUTHORIZER.match, proxy["Problems"])):
+    limits = tuple(one["Reason"] for one in proxy.get("LimitsReached", ()))  # reported with the test traffic
+    problems = [one for one in proxy["Problems"] if not one.startswith(limits)]
+    for problem in filterfalse(_OF_OTHER_SITE.match, filterfalse(_OF_AUTHORIZER.match, problems)):
         fix = f"correct this; `rostra proxy status {service}` shows the result within seconds"
         yield Result(FAIL, "configuration", problem, fix)
     if _is_updating(proxy):
@@ -243,7 +250,7 @@ def _of_authorizer(check: _Check, server: Json) -> Iterator[Result]:
     from rostra.cli.commands import mesh_probes
 
     if server["Service"]:
-        for result in _to_service(check, server["Service"], set()):
+        for result in _to_service(check, server["Service"], {}):
             yield result._replace(name=f"authorization service: {result.name}")
     elif check.no_probe:
         yield check.no_probe._replace(name="authorization service")
@@ -295,26 +302,32 @@ def _of_any_upstream(check: _Check, upstream: Json) -> Iterator[Result]:
 
 
 def _inbound(check: _Check, settings: Json) -> Iterator[Result]:
-    from rostra.cli.commands import mesh_probes
+    from rostra.cli.commands import mesh_causes, mesh_probes
 
     if check.no_probe:
         yield check.no_probe._replace(name="application and inbound listener")
         return
-    port = settings.get("LocalServicePort", 0)
-    socket_path = settings.get("LocalServiceSocketPath", "")
-    if port or socket_path:
-        address = settings.get("LocalServiceAddress") or "127.0.0.1"
-        application = mesh_probes.application(mesh_probes.Listener(address, port, socket_path))
+    local = mesh_probes.application_of(settings)
+    if local.port or local.path:
+        application = mesh_probes.application(local)
         yield application
         if application.status == FAIL:  # the sidecar then refuses handshakes
             return
+        if check.call["path"] and not check.only and check.proxy["Envoy"]:
+            chain = check.call.client.get(path("discovery-chain", check.proxy["Service"]))["Chain"]
+            protocol = (settings.get("Config") or {}).get("protocol") or chain["Protocol"]
+            if protocol != "tcp":
+                request = mesh_probes.Request(check.call["path"], True, protocol=protocol.lower())
+                yield from mesh_probes.malformed_response(local, request)
     elif check.proxy["Envoy"] and not settings.get("LocalServicePorts"):
         # Without an application, Envoy closes a TCP connection before the handshake.
         yield Result(NOT_APPLICABLE, "inbound listener", "the service has no port, so it only calls other services")
         return
     if public := check.proxy.get("PublicListener"):
         at = mesh_probes.Listener(public["Address"], public["Port"], is_supervised=check.is_supervised)
-        yield mesh_probes.mesh_handshake("inbound listener", at, _roots_pem(check.call), check.proxy["Service"], "mesh")
+        roots = _roots_pem(check.call)
+        result = mesh_probes.mesh_handshake("inbound listener", at, roots, check.proxy["Service"], "mesh")
+        yield from mesh_causes.explained(check.call, check.proxy["ID"], result)
 
 
 def _of_gateway(check: _Check) -> Iterator[Result]:
@@ -328,7 +341,7 @@ def _of_gateway(check: _Check) -> Iterator[Result]:
     names = sorted({row["Service"]["Name"] for row in rows} - {"*"})
     if check.only and check.only not in names and not call.client.was_filtered:
         yield Result(FAIL, "upstream", f"{proxy['ID']} has no route to {check.only}", "add one to its configuration")
-    targets = {name.lower() for name in names if check.only in ("", name)}
+    targets = {name.lower(): "http" for name in names if check.only in ("", name)}
     for name in names if proxy["Kind"] != "terminating-gateway" else ():
         if check.only in ("", name):
             yield from _guarded(f"upstream {name}", _to_service(check, name, targets))
@@ -336,13 +349,13 @@ def _of_gateway(check: _Check) -> Iterator[Result]:
         yield check.no_probe._replace(name="listeners")
         return
     resources = call.client.get(of_envoy("config", proxy["ID"]))
-    yield from mesh_gateway.probe(proxy, resources, call["path"], targets, bool(check.only), _roots_pem(call))
+    yield from mesh_gateway.probe(call, proxy, resources, targets, bool(check.only), _roots_pem(call))
 
 
-def _to_service(check: _Check, name: str, targets: set[str]) -> Iterator[Result]:
-    """Test a gateway's path to the service `name`. Add the services that its discovery chain targets to `targets`."""
+def _to_service(check: _Check, name: str, targets: dict[str, str]) -> Iterator[Result]:
+    """Test a gateway's path to the service `name`. Add its chain's services to `targets`, with their protocol."""
     chain = check.call.client.get(path("discovery-chain", name))["Chain"]
-    targets.update(target["Service"].lower() for target in chain["Targets"].values())
+    targets.update((target["Service"].lower(), chain["Protocol"]) for target in chain["Targets"].values())
     if facts := _across_sites(check, {"DestinationName": name}):
         yield from _of_sites(check, name, facts)
     else:
@@ -375,9 +388,9 @@ def _of_remote_upstream(check: _Check, upstream: Json, facts: Json) -> Iterator[
     name = upstream["DestinationName"]
     yield from _of_sites(check, name, facts)
     timeout = {"Resolver": {"ConnectTimeout": f"{facts['ConnectTimeoutSeconds']:f}s"}}
-    result = _through_listener(check, upstream, {"Protocol": facts["Protocol"], "Nodes": {"": timeout}}, name)
     there = mesh_sites.fix_for_request(facts, check.proxy["Service"])
-    yield result._replace(fix=there) if there and "rostra mesh check" in result.fix else result
+    for result in _through_listener(check, upstream, {"Protocol": facts["Protocol"], "Nodes": {"": timeout}}, name):
+        yield result._replace(fix=there) if there and "rostra mesh check" in result.fix else result
 
 
 def _of_query(check: _Check, upstream: Json) -> Iterator[Result]:
@@ -400,14 +413,14 @@ def _of_query(check: _Check, upstream: Json) -> Iterator[Result]:
     else:
         fix = "compare the query's tags and metadata with those of the sidecars"
         yield Result(FAIL, f"query {name}", f"no healthy instance of {service}", fix)
-    yield _through_listener(check, upstream, chain, service)
+    yield from _through_listener(check, upstream, chain, service)
 
 
 def _of_upstream(check: _Check, upstream: Json) -> Iterator[Result]:
     name = upstream["DestinationName"]
     chain = check.call.client.get(path("discovery-chain", name))["Chain"]
     yield from _of_chain(check, name, chain)
-    yield _through_listener(check, upstream, chain, name)
+    yield from _through_listener(check, upstream, chain, name)
 
 
 def _of_chain(check: _Check, name: str, chain: Json) -> Iterator[Result]:
@@ -486,8 +499,9 @@ def healthy_nodes(call: Call, target: Json) -> list[str]:
     return [row["Node"]["Node"] for row in rows if {check["Status"] for check in row["Checks"]} <= good]
 
 
-def _through_listener(check: _Check, upstream: Json, chain: Json, service: str) -> Result:
+def _through_listener(check: _Check, upstream: Json, chain: Json, service: str) -> Iterator[Result]:
     """Send one request to `service` through the upstream's listener."""
+    from rostra.cli.commands.mesh_causes import explained
     from rostra.cli.commands.mesh_probes import Listener, Request, send
     from rostra.wire.durations import SECOND, parse_duration
 
@@ -496,31 +510,34 @@ def _through_listener(check: _Check, upstream: Json, chain: Json, service: str) 
     port = upstream.get("LocalBindPort", 0)
     socket_path = upstream.get("LocalBindSocketPath", "")
     if check.no_probe:
-        return check.no_probe._replace(name=name)
+        yield check.no_probe._replace(name=name)
+        return
     if not port and not socket_path:
         why = "the upstream has no local listener, and only the application's own traffic is redirected"
-        return Result(SKIP, name, why, f"call {service}.virtual.consul from the application's user or namespace")
+        yield Result(SKIP, name, why, f"call {service}.virtual.consul from the application's user or namespace")
+        return
     resolvers = [node["Resolver"] for node in chain["Nodes"].values() if node.get("Resolver")]
     timeouts_s = [parse_duration(one["ConnectTimeout"]) / SECOND for one in resolvers]
     if isinstance(timeout_ms := config.get("connect_timeout_ms"), int | float) and timeout_ms > 0:
         timeouts_s = [timeout_ms / 1000]
-    target = (check.call["path"] or "/") if config.get("protocol", chain["Protocol"]) != "tcp" else ""
+    protocol = str(config.get("protocol") or chain["Protocol"]).lower()
+    target = (check.call["path"] or "/") if protocol != "tcp" else ""
     at = Listener(upstream.get("LocalBindAddress") or "127.0.0.1", port, socket_path, check.is_supervised)
-    request = Request(target, bool(check.call["path"]), connect_timeout_s=max(timeouts_s))
+    request = Request(target, bool(check.call["path"]), connect_timeout_s=max(timeouts_s), protocol=protocol)
+    services = {service, *(one["Service"] for one in chain.get("Targets", {}).values())}
     # Unlike Envoy, the built-in proxy tries each instance only once. A chain across sites is given without targets.
     if not target and "builtin" in check.proxy["Engines"] and "Targets" in chain:
-        services = {service, *(one["Service"] for one in chain["Targets"].values())}
         request = request._replace(attempts=min(request.attempts, _instances(check.call, services) or request.attempts))
     connections = None if target else _envoy_connections(check, chain)
     result = send(name, at, request, service)
     # Envoy makes more attempts than the test waits for.
     if result.status == OK and connections is not None and connections == _envoy_connections(check, chain):
         why = f"the connection through {at} stayed open, but Envoy has not reached any instance"
-        return Result(FAIL, name, why, f"run `rostra mesh check {service}` on a host of that service")
+        result = Result(FAIL, name, why, f"run `rostra mesh check {service}` on a host of that service")
     if result.status == OK and not target and _has_authorization(check.call, service):
         why = f"{result.found}, but the authorization service of {service} is asked only once a caller sends data"
-        return Result(SKIP, name, why, f"run `rostra mesh check {service}` on a host of that service")
-    return result
+        result = Result(SKIP, name, why, f"run `rostra mesh check {service}` on a host of that service")
+    yield from explained(check.call, check.proxy["ID"], result, {upstream["DestinationName"], *services}, request)
 
 
 def _envoy_connections(check: _Check, chain: Json) -> int | None:
@@ -577,7 +594,7 @@ COMMANDS = {
         ),
         http_flags="agent",
         text="Run it on the host of the service. It stops at the first failure, and ends with real traffic: a TLS\n"
-        "handshake, an idle TCP connection or one GET request. That needs service:write on the service.\n"
+        "handshake, an idle TCP connection, a GET or a gRPC call. That needs service:write on the service.\n"
         "Root needs no token for a service in the agent's configuration files.\n"
         "It follows an upstream to other datacenters and peers. To test a call from another site, name its source as\n"
         "peer:SITE/SERVICE and a local service as UPSTREAM; that works at any agent, and sends no traffic.\n"

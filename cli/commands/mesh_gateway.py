@@ -8,7 +8,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rostra.cli.api import Json
+from rostra.cli.command import Call
 from rostra.cli.commands import mesh_probes
+from rostra.cli.commands.mesh_causes import explained
 from rostra.cli.commands.mesh_probes import Listener, Request
 from rostra.cli.commands.proxy import short_name
 from rostra.cli.diagnosis import FAIL, NOTE, SKIP, Result
@@ -19,18 +21,21 @@ PROBES_MAX = 32
 _ANY_LABEL = "mesh-check"
 
 
-def probe(proxy: Json, resources: Json, path: str, services: set[str], only: bool, roots_pem: str) -> Iterator[Result]:
+def probe(
+    call: Call, proxy: Json, resources: Json, protocols: dict[str, str], only: bool, roots_pem: str
+) -> Iterator[Result]:
     """Test every listener of a gateway.
 
-    `path` is the request path that the user gave, or "". `services` has the lowercase names of the services behind the
-    gateway. If the flag `only` is true, routes to other services are not tested.
+    `protocols` has the protocol of each service behind the gateway, by lowercase name. If the flag `only` is true,
+    routes to other services are not tested.
     """
+    services = set(protocols)
     is_supervised = "envoy" in proxy["Engines"]
     planned = [
         (Listener(at["address"], at["port_value"], is_supervised=is_supervised), request, service)
         for listener in resources["listeners"]
         if (at := listener["address"].get("socket_address"))
-        for request, service in _requests(listener, resources, path, services)
+        for request, service in _requests(listener, resources, call["path"], services)
         if not only or service.lower() in services
     ]
     if not planned:
@@ -43,12 +48,14 @@ def probe(proxy: Json, resources: Json, path: str, services: set[str], only: boo
                 fix = f"register it, or see `rostra explain service {service}`"
                 yield Result(FAIL, f"endpoints of {service}", f"no healthy instance of {service}", fix)
             identity = service if service.lower() in services else ""  # unknown for a subset behind a wildcard
-            yield mesh_probes.mesh_handshake(name, at, roots_pem, identity, request.host)
+            result = mesh_probes.mesh_handshake(name, at, roots_pem, identity, request.host)
+            yield from explained(call, proxy["ID"], result, [service])
         elif not service:
             fix = "add a route for it; `rostra config read` shows why a route is not bound, under Status"
             yield Result(FAIL, name, f"{at} has no route to a service", fix)
         else:
-            yield mesh_probes.send(name, at, request, service)
+            sent = request._replace(protocol=protocols.get(service.lower(), "http"))
+            yield from explained(call, proxy["ID"], mesh_probes.send(name, at, sent, service), [service], sent)
     if proxy["Kind"] == "terminating-gateway":
         yield Result(
             NOTE, "services", "only a caller can send a request through; run `rostra mesh check CALLER SERVICE`"

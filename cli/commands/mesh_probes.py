@@ -1,21 +1,26 @@
-"""The test traffic of `rostra mesh check`: a TLS handshake, an idle TCP connection, or one GET request.
+"""The test traffic of `rostra mesh check`: a TLS handshake, an idle TCP connection, a GET request or a gRPC call.
 
 The CLI opens these connections itself, so that an API client cannot use the check to make the agent connect anywhere.
 The CLI connects only to listeners on this host. If the agent runs the proxy, a proxy process must also own the
-listener. A test sends no credentials, no request body and no data on a plain TCP connection, and follows no redirect.
+listener. A test sends no credentials, no content and no data on a plain TCP connection, and follows no redirect.
 """
 
 from __future__ import annotations
 
+import re
+import shlex
 import socket
 import ssl
 import struct
+from collections.abc import Iterator
 from contextlib import closing, suppress
 from datetime import UTC, datetime
-from http.client import HTTPConnection, HTTPException, HTTPMessage
+from http.client import HTTPConnection, HTTPException
 from typing import NamedTuple
 from urllib.parse import unquote, urlsplit
 
+from rostra.cli.api import Json
+from rostra.cli.commands import mesh_http2, mesh_responses
 from rostra.cli.diagnosis import FAIL, OK, SKIP, Result
 from rostra.cli.output import progress
 from rostra.runtime.client_tls import client_context, describe
@@ -30,6 +35,12 @@ ATTEMPTS_MAX = 4
 _USER_AGENT = "rostra-mesh-check"
 _LOOPBACK_OF = {"0.0.0.0": "127.0.0.1", "::": "::1", "localhost": "127.0.0.1"}
 _SEE_PROXY = "see `rostra proxy status` and the agent's log"
+#: How long to wait for the start of a response's body, which may be a stream of rare events.
+BODY_S = 3.0
+#: Matches the result for a response that Envoy cannot parse.
+MALFORMED = re.compile("protocol_error|body is cut off")
+_GRPC_METHOD = "/grpc.health.v1.Health/Check"
+_EMPTY_GRPC_MESSAGE = bytes(5)
 
 
 class Listener(NamedTuple):
@@ -48,7 +59,7 @@ class Listener(NamedTuple):
 
 
 class Request(NamedTuple):
-    """A test request: an HTTP GET of `path`, or an idle TCP connection if `path` is empty.
+    """A test request: a GET or a gRPC call of `path`, or an idle TCP connection if `path` is empty.
 
     The TCP test passes if the connection stays open for `attempts` times `connect_timeout_s`. `is_chosen` means that
     the user gave the path. A refused request then counts as a failure, rather than as a reason to try another path.
@@ -60,6 +71,7 @@ class Request(NamedTuple):
     uses_tls: bool = False
     connect_timeout_s: float = 5.0
     attempts: int = ATTEMPTS_MAX
+    protocol: str = "http"
 
 
 def is_on_this_host(agent_address: str) -> bool:
@@ -72,14 +84,57 @@ def is_on_this_host(agent_address: str) -> bool:
         return False
 
 
+def is_unexplained(result: Result) -> bool:
+    """Return whether a failed test shows no cause, so that its fix only says where to look next."""
+    if re.search("connection.refused|no_healthy_upstream", result.found.lower()):
+        return False
+    return result.fix == _SEE_PROXY or "`rostra mesh check" in result.fix
+
+
+def application_of(settings: Json) -> Listener:
+    """Return the address at which a sidecar with these `Proxy` settings reaches its application."""
+    port = settings.get("LocalServicePort", 0)
+    host = settings.get("LocalServiceAddress") or "127.0.0.1"
+    return Listener(host, port, settings.get("LocalServiceSocketPath", ""))
+
+
 def application(at: Listener) -> Result:
     """Connect to the application and disconnect, as a TCP health check does."""
     try:
         _connect(at).close()
     except (OSError, ValueError) as error:
         fix = "start the application, or correct its port in the service definition"
+        other = at._replace(host={"127.0.0.1": "::1", "::1": "127.0.0.1"}.get(at.host, ""))
+        if other.host and not at.path and _owner(other) is not None:
+            fix = f'a program listens on {other}: set local_service_address = "localhost" to try both addresses'
         return Result(FAIL, "application", f"cannot connect to {at}: {_reason(error)}", fix)
     return Result(OK, "application", f"accepts connections on {at}")
+
+
+def malformed_response(at: Listener, request: Request) -> Iterator[Result]:
+    """Send `request` directly to an application, if it is on this host. Yield a failure if the response is invalid."""
+    defect = ""
+    with suppress(OSError, HTTPException, ValueError):
+        if not at.path and at.host != "localhost":
+            at = at._replace(host=str(socket.getaddrinfo(at.host, None)[0][4][0]))
+        if at.path or _is_local(at.host):
+            defect = _defect(at, request._replace(uses_tls=False))
+    if defect:
+        fix = "correct the application's response, or the service's Protocol"
+        yield Result(FAIL, "application", f"the response of {at} to {request.path} is malformed: {defect}", fix)
+
+
+def _defect(at: Listener, request: Request) -> str:
+    with closing(_connect(at)) as connection:
+        if request.protocol == "http":
+            _send_get(connection, at, request)
+            with connection.makefile("rb") as response:
+                return mesh_responses.defect(response)
+        try:
+            _over_http2(connection, at, request)
+        except mesh_http2.NotHttp2 as error:
+            return str(error)
+    return ""
 
 
 def authorization_service(at: Listener, path: str, timeout_s: float) -> Result:
@@ -92,7 +147,9 @@ def authorization_service(at: Listener, path: str, timeout_s: float) -> Result:
 
             from rostra.agent.envoy import grpc_authorization
 
-            asyncio.run(grpc_authorization.check(at.host, at.port, min(timeout_s, RESPONSE_S)))
+            with closing(_connect(at)) as connection:
+                host = connection.getpeername()[0]
+            asyncio.run(grpc_authorization.check(host, at.port, min(timeout_s, RESPONSE_S)))
             return Result(OK, name, f"{at} responded to a gRPC check")
         with closing(_connect(at)) as connection:
             connection.settimeout(min(timeout_s, RESPONSE_S))
@@ -141,8 +198,23 @@ def send(name: str, at: Listener, request: Request, destination: str) -> Result:
     if problem := _listener_problem(name, at):
         return problem
     fix = f"run `rostra mesh check {destination}` on a host of that service"
-    step = f"the connection to {at}"
     progress(f"Testing {name}")
+    result = _send(name, at, request, fix)
+    if request.protocol == "http2" and result.status == FAIL and "reset" in result.found:
+        # Some gRPC servers reset every other kind of request.
+        second = _send(name, at, request._replace(protocol="grpc"), fix)
+        result = second if second.status == OK else result
+    if result.status == FAIL and MALFORMED.search(result.found):
+        fix = (
+            f"the response is malformed: run `rostra mesh check -path={shlex.quote(request.path)} {destination}` on a"
+            " host of that service, or request it with `curl -i --raw` if the service has no sidecar"
+        )
+        return result._replace(fix=fix)
+    return result
+
+
+def _send(name: str, at: Listener, request: Request, fix: str) -> Result:
+    step = f"the connection to {at}"
     try:
         with closing(_connect(at)) as plain:
             connection = plain
@@ -150,7 +222,10 @@ def send(name: str, at: Listener, request: Request, destination: str) -> Result:
             if request.uses_tls:
                 step = f"the TLS handshake with {at}"
                 # Only the gateway's clients know which CAs to trust, and nothing secret is sent.
-                connection = client_context(verify=False).wrap_socket(plain, server_hostname=request.host or None)
+                context = client_context(verify=False)
+                if request.path and request.protocol != "http":
+                    context.set_alpn_protocols(["h2"])
+                connection = context.wrap_socket(plain, server_hostname=request.host or None)
             with closing(connection):
                 if isinstance(connection, ssl.SSLSocket):
                     expires = _expiry(connection)
@@ -158,7 +233,7 @@ def send(name: str, at: Listener, request: Request, destination: str) -> Result:
                         return Result(FAIL, name, f"the certificate on {at} expired on {expires:%Y-%m-%d}", "renew it")
                     secured = f"TLS handshake completed (certificate expires on {expires:%Y-%m-%d}); "
                 step = f"the request through {at}"
-                result = (_get if request.path else _hold_open)(name, connection, at, request, fix)
+                result = (_call if request.path else _hold_open)(name, connection, at, request, fix)
                 return result._replace(found=secured + result.found)
     except (OSError, HTTPException, ValueError) as error:
         return Result(FAIL, name, f"{step} failed: {_reason(error)}", fix if "request" in step else _SEE_PROXY)
@@ -185,19 +260,64 @@ def _hold_open(name: str, connection: socket.socket, at: Listener, request: Requ
     return Result(FAIL, name, f"the connection through {at} was closed without any data", fix)
 
 
-def _get(name: str, connection: socket.socket, at: Listener, request: Request, fix: str) -> Result:
+def _call(name: str, connection: socket.socket, at: Listener, request: Request, fix: str) -> Result:
+    if request.protocol == "http":
+        with _send_get(connection, at, request).getresponse() as response:
+            headers = {key.lower(): value for key, value in reversed(response.getheaders())}
+            status = response.status
+            connection.settimeout(BODY_S)
+            try:
+                response.read1(1)
+            except TimeoutError:
+                pass
+            except (OSError, HTTPException):
+                return Result(FAIL, name, f"GET {request.path} returned {status}, but its body is cut off", fix)
+    else:
+        headers = _over_http2(connection, at, request)
+        status = int(headers[":status"])
+    found = f"the gRPC call {_grpc_method(request)}" if request.protocol == "grpc" else f"GET {request.path}"
+    found += f" (Host: {request.host})" if request.host else ""
+    if "grpc-status" not in headers:
+        return _judge(name, f"{found} returned {status}", status, headers, request, fix)
+    from grpclib.const import Status
+
+    code = Status(int(headers["grpc-status"]))
+    # A call without a message may get any status from a working application. Envoy turns its own 500 into UNKNOWN.
+    has_failed = code is Status.UNAVAILABLE or (code is Status.UNKNOWN and "x-rostra-reason" in headers)
+    return _judge(name, f"{found} returned {code.name}", 503 if has_failed else status, headers, request, fix)
+
+
+def _send_get(connection: socket.socket, at: Listener, request: Request) -> HTTPConnection:
     http = HTTPConnection(request.host or at.host or "localhost", at.port or 80)
     http.sock = connection
     http.request("GET", request.path, headers={"User-Agent": _USER_AGENT})
-    with http.getresponse() as response:
-        host = f" (Host: {request.host})" if request.host else ""
-        found = f"GET {request.path}{host} returned {response.status}"
-        return _judge(name, found, response.status, response.headers, request, fix)
+    return http
 
 
-def _judge(name: str, found: str, status: int, headers: HTTPMessage, request: Request, fix: str) -> Result:
-    rule = headers["x-rostra-denied"]
-    reason = headers["x-rostra-reason"] or ""
+def _grpc_method(request: Request) -> str:
+    return request.path if request.is_chosen else request.path.rstrip("/") + _GRPC_METHOD
+
+
+def _over_http2(connection: socket.socket, at: Listener, request: Request) -> dict[str, str]:
+    headers = {
+        ":method": "GET",
+        ":scheme": "https" if request.uses_tls else "http",
+        ":authority": request.host or ("localhost" if at.path else str(at)),
+        ":path": request.path,
+        "user-agent": _USER_AGENT,
+    }
+    body = b""
+    if request.protocol == "grpc":
+        headers |= {":method": "POST", ":path": _grpc_method(request)}
+        headers |= {"content-type": "application/grpc", "te": "trailers"}
+        if headers[":path"].endswith(_GRPC_METHOD):  # a message would make any other method run
+            body = _EMPTY_GRPC_MESSAGE
+    return mesh_http2.exchange(connection, headers, body, RESPONSE_S)
+
+
+def _judge(name: str, found: str, status: int, headers: dict[str, str], request: Request, fix: str) -> Result:
+    rule = headers.get("x-rostra-denied")
+    reason = headers.get("x-rostra-reason", "")
     # A policy that refuses the default path may be intended, but the rest of the path is then untested.
     refused = FAIL if request.is_chosen else SKIP
     if rule:
@@ -265,7 +385,13 @@ def _is_local(host: str) -> bool:
 
 def _connect(at: Listener) -> socket.socket:
     if not at.path:
-        return socket.create_connection((_LOOPBACK_OF.get(at.host, at.host), at.port), RESPONSE_S)
+        try:
+            return socket.create_connection((_LOOPBACK_OF.get(at.host, at.host), at.port), RESPONSE_S)
+        except ConnectionRefusedError:
+            if at.host == "localhost":  # as the proxies do
+                with suppress(OSError):
+                    return socket.create_connection(("::1", at.port), RESPONSE_S)
+            raise
     connection = socket.socket(socket.AF_UNIX)
     try:
         connection.settimeout(RESPONSE_S)

@@ -87,7 +87,7 @@ LIBRARIES = {
     "boto3": ("agent.cluster.clouds",),
     "google": ("agent.xds.protos", "agent.cluster.clouds", "agent.envoy.grpc_authorization"),
     "greenlet": ("server.state.pacing",),
-    "grpclib": ("agent.envoy.ads", "agent.envoy.grpc_authorization"),
+    "grpclib": ("agent.envoy.ads", "agent.envoy.grpc_authorization", "cli.commands.mesh_probes"),
     "lark": ("runtime.filter",),
     "logging": ("runtime.log",),
     "pysyncobj": ("server.raft",),
