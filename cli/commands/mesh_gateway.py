@@ -79,6 +79,8 @@ def _requests(listener: Json, resources: Json, path: str, services: set[str]) ->
     chains = listener.get("filter_chains", ())
     found = dict[tuple[str, str], Request]()
     uses_tls = any("transport_socket" in chain for chain in chains)
+    awaits_header = any(one["name"].endswith(".proxy_protocol") for one in listener.get("listener_filters", ()))
+    redirects = False
     timeouts = {one["name"]: float(one.get("connect_timeout", "5s").rstrip("s")) for one in resources["clusters"]}
     tables = {one["name"]: one for one in resources["routes"]}
     if listener.get("traffic_direction") == "INBOUND":  # a terminating gateway tells its services apart by SNI
@@ -87,11 +89,14 @@ def _requests(listener: Json, resources: Json, path: str, services: set[str]) ->
     for settings in (one.get("typed_config", {}) for chain in chains for one in chain.get("filters", ())):
         for cluster in _clusters(settings)[:1]:
             request = Request(uses_tls=uses_tls, connect_timeout_s=timeouts.get(cluster, 5.0))
-            found["", _service_in(cluster, services)] = request
+            found["", _service_in(cluster, services)] = request._replace(sends_proxy_header=awaits_header)
         for host in tables.get(settings.get("rds", {}).get("route_config_name"), {}).get("virtual_hosts", ()):
             name = host["domains"][0].replace("*", _ANY_LABEL)
+            redirects |= any("redirect" in route for route in host["routes"])
             for target, cluster in _paths(host["routes"], path):
                 found.setdefault((name, _service_in(cluster, services)), Request(target, bool(path), name, uses_tls))
+    if redirects and not uses_tls:
+        return [(Request("/"), "HTTPS")]
     return [(request, service) for (_, service), request in found.items()] or [(Request(), "")]
 
 

@@ -72,6 +72,8 @@ class Request(NamedTuple):
     connect_timeout_s: float = 5.0
     attempts: int = ATTEMPTS_MAX
     protocol: str = "http"
+    #: A listener that accepts the PROXY protocol dials only after the first bytes. The header claims no address.
+    sends_proxy_header: bool = False
 
 
 def is_on_this_host(agent_address: str) -> bool:
@@ -217,6 +219,8 @@ def _send(name: str, at: Listener, request: Request, fix: str) -> Result:
     step = f"the connection to {at}"
     try:
         with closing(_connect(at)) as plain:
+            if request.sends_proxy_header:
+                plain.sendall(b"PROXY UNKNOWN\r\n")
             connection = plain
             secured = ""
             if request.uses_tls:
@@ -318,6 +322,8 @@ def _over_http2(connection: socket.socket, at: Listener, request: Request) -> di
 def _judge(name: str, found: str, status: int, headers: dict[str, str], request: Request, fix: str) -> Result:
     rule = headers.get("x-rostra-denied")
     reason = headers.get("x-rostra-reason", "")
+    if status == 308 and reason == "direct_response":
+        return Result(OK, name, f"{found}, a redirect to HTTPS: {headers.get('location')}")
     # A policy that refuses the default path may be intended, but the rest of the path is then untested.
     refused = FAIL if request.is_chosen else SKIP
     if rule:

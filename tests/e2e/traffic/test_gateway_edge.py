@@ -210,6 +210,13 @@ def test_behind_haproxy(agent: Agent, gateway: Any, module_processes: Processes,
     haproxy.stop()
 
 
+@pytest.mark.nightly
+def test_mesh_check_passes(agent: Agent, gateway: Any) -> None:
+    said = agent.said("mesh", "check", gateway.kind)
+    assert "the application sent data" in said
+    assert said.count("a redirect to HTTPS") == 2
+
+
 def test_rate_limit_counts_each_client_of_a_proxy(agent: Agent, gateway: Any) -> None:
     write(agent, entry("rate-limit", gateway.kind, Sources=[{"Name": "*", "RequestsPerSecond": 1}]))
     eventually("a client is limited", lambda: get(connect(gateway.plain, BALANCER, V1)).status == 429)
