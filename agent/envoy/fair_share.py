@@ -29,7 +29,7 @@ def free_connections(open_count: int, connections_max: int, memory_used: float, 
 
 def listener_limits(sidecars: Iterable[Mapping[str, int]], free: int) -> dict[str, int]:
     """Return the connection limit of each listener. Each item of `sidecars` has the open connections by listener."""
-    limits = {}
+    limits: dict[str, int] = {}
     for listeners in sidecars:
         used = sum(listeners.values())
         room = max(_CONNECTIONS_MIN, int(_SHARE * (free + used))) - used

@@ -12,6 +12,8 @@ from rostra.mesh.proxy_limits import OF_CAPACITY, Limit
 from rostra.runtime import log as _log
 
 REMEMBERED_S = 300.0
+#: Beyond this many, the oldest are forgotten.
+_ENTRIES_MAX = 1024
 
 log = _log.get("agent.proxies")
 
@@ -28,6 +30,8 @@ class ReachedLimits:
         if self._reached_at.pop(key, None) is None:
             log.warn("proxy reached a limit", service=service, limit=limit.name, upstream=upstream, fix=limit.fix)
         self._reached_at[key] = time.monotonic()
+        if len(self._reached_at) > _ENTRIES_MAX:
+            del self._reached_at[next(iter(self._reached_at))]
 
     def of(self, service: str) -> list[Json]:
         """Return the `LimitsReached` of a service's proxies."""
