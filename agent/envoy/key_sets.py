@@ -83,7 +83,7 @@ def key_sets_of(compiled: Compiled) -> list[KeySet]:
             cluster = compiled.resources[CLUSTERS, uri["cluster"]]["alt_stat_name"]
             url = re.sub(r"(?<=//)[^/]*@|\?.*", "", uri["uri"])  # without credentials
             known = found.get(provider, KeySet(provider, url, f"cluster.{cluster}.", ()))
-            found[provider] = known._replace(failures=(*known.failures, jwt.failure_counter(compiled.own, name)))
+            found[provider] = known._replace(failures=(*known.failures, *jwt.failure_counters(compiled.own, name)))
     return list(found.values())
 
 

@@ -131,9 +131,11 @@ def remote_providers(resource: Json) -> dict[str, Json]:
     return {key.partition(" ")[2]: one["remote_jwks"]["http_uri"] for key, one in providers if "remote_jwks" in one}
 
 
-def failure_counter(own: Own, name: str) -> str:
-    """Return the name of Envoy's counter of the failed fetches of the JWT filter `name`."""
-    return f"http.{own.stat(name.removeprefix(own.scope).removesuffix(JWT_SUFFIX))}.jwt_authn.jwks_fetch_failed"
+def failure_counters(own: Own, name: str) -> list[str]:
+    """Return the names of the counter of failed fetches of the JWT filter `name`, in Envoy 1.40 and in 1.36."""
+    stat = own.stat(name.removeprefix(own.scope).removesuffix(JWT_SUFFIX))
+    prefixes = f"http.{stat}", f"extension_config_discovery.http_filter.{name}"
+    return [f"{prefix}.jwt_authn.jwks_fetch_failed" for prefix in prefixes]
 
 
 def _requirement(entries: Mapping[str, Json], providers: Json, consumed: list[str]) -> Json:

@@ -6,7 +6,9 @@ changes no listener or cluster, and closes no connection.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
+from hashlib import blake2b
 
 from rostra.acl.identity import trust_domain_of
 from rostra.agent.xds.shapes import BY_ADS, SECRETS, Compiled, Own, extension, some, typed
@@ -105,7 +107,8 @@ def add_trusted(compiled: Compiled, source: Json) -> Json:
     """Return `trusted` for `to_outside`. A CA file is added as a secret, so that its content can change."""
     if "filename" not in source:
         return source
-    name = f"ca-file:{source['filename']}"
+    label = re.sub(r"[^A-Za-z0-9/-]", "_", source["filename"])  # it becomes one part of stat names
+    name = f"ca-file:{label}~{blake2b(source['filename'].encode(), digest_size=8).hexdigest()}"
     return secret(compiled.add(SECRETS, name, {"validation_context": {"trusted_ca": source}}))
 
 

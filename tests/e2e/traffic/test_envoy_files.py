@@ -28,7 +28,7 @@ from tests.support.processes import ROSTRA, Agent, Process, Processes, eventuall
 from tests.support.traffic import ONE_THREAD, App, At, ask, caller, needs_envoy, over_tls, serve, status, who, write
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_envoy]
-WAIT_S = 60
+WAIT_S = 30
 TRUSTING = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 TRUSTING.check_hostname = False
 TRUSTING.verify_mode = ssl.CERT_NONE
@@ -159,7 +159,6 @@ def test_certificate_is_followed_without_closing_connections(site: Site, files: 
 
 
 @pytest.mark.nightly
-@pytest.mark.timeout(300)
 def test_previous_pair_outlasts_unusable_files_a_restart_and_a_reload(site: Site, files: Path) -> None:
     at = site.edge("kept", issue(files, 30))
     site.serves("kept", at, 30)
@@ -185,7 +184,6 @@ def test_previous_pair_outlasts_unusable_files_a_restart_and_a_reload(site: Site
 
 
 @pytest.mark.nightly
-@pytest.mark.timeout(300)
 def test_envoy_started_by_hand_reads_its_files_again(site: Site, files: Path) -> None:
     hidden = site.edge("hidden", Path("/proc/self/cwd"), issue(files, 30))  # the agent sees other files there
     visible = site.edge("visible", files, files)
@@ -202,7 +200,6 @@ def test_envoy_started_by_hand_reads_its_files_again(site: Site, files: Path) ->
 
 
 @pytest.mark.nightly
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", ["managed", "manual"])
 def test_terminating_gateway_follows_its_files(site: Site, files: Path, name: str) -> None:
     context = serving(issue(files / "server", 30))
@@ -231,7 +228,6 @@ def test_terminating_gateway_follows_its_files(site: Site, files: Path, name: st
 
 
 @pytest.mark.nightly
-@pytest.mark.timeout(300)
 def test_jwt_provider_follows_its_files(site: Site, files: Path) -> None:
     def new_key() -> tuple[Any, str]:
         key = ec.generate_private_key(ec.SECP256R1())
