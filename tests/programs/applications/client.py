@@ -1,4 +1,4 @@
-"""An HTTP/1 client that sends exact bytes, and keeps what libraries hide: interim responses, trailers and spelling."""
+"""An HTTP client that sends exact bytes, and keeps what libraries hide: interim responses, trailers and spelling."""
 
 from __future__ import annotations
 
@@ -8,6 +8,10 @@ import socket
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, BinaryIO
+
+from h2.config import H2Configuration
+from h2.connection import H2Connection
+from h2.events import DataReceived, ResponseReceived, StreamEnded
 
 from tests.support.traffic import At
 
@@ -48,8 +52,26 @@ def send(data: bytes, at: At, *, half_close: bool = False) -> Seen:
         return read_response(reader, has_body=not data.startswith(b"HEAD "))
 
 
+def post_over_http2(at: At) -> Seen:
+    """Send what only an HTTP/2 client can: a body without a length, and one field for each cookie."""
+    client = H2Connection(H2Configuration(header_encoding="latin-1"))
+    client.initiate_connection()
+    target = {":method": "POST", ":scheme": "http", ":authority": HOST_NAME, ":path": "/"}
+    client.send_headers(1, [*target.items(), ("cookie", "a=1"), ("cookie", "b=2")])
+    client.send_data(1, b"data", end_stream=True)
+    events = []
+    with connect(at) as (connection, _):
+        while StreamEnded not in map(type, events):
+            connection.sendall(client.data_to_send())
+            data = connection.recv(65536)
+            assert data, events
+            events += client.receive_data(data)
+    (_, status), *headers = next(event.headers for event in events if isinstance(event, ResponseReceived))
+    body = b"".join(event.data for event in events if isinstance(event, DataReceived))
+    return _with_body({"status": status} | _header_fields("response", headers), body)
+
+
 def read_response(reader: BinaryIO, *, has_body: bool = True) -> Seen:
-    """Read a response. If its body describes the request, add what the application saw."""
     interim = []
     while (seen := read_head(reader))["status"] in ("100", "102", "103"):
         interim.append([seen["status"], seen.get("response header link")])
@@ -61,6 +83,11 @@ def read_response(reader: BinaryIO, *, has_body: bool = True) -> Seen:
         seen["response trailers"] = _read_headers(reader) or None
     else:
         body = reader.read(int(seen.get("response header content-length", [-1])[0]))
+    return _with_body(seen, body)
+
+
+def _with_body(seen: Seen, body: bytes) -> Seen:
+    """Add a response's body. If it describes the request, add what the application saw instead."""
     if seen.get("response header content-type") != ["application/x-request"]:
         return seen | {"response body": digest(body)}
     seen.pop("response header content-length", None)  # the length of the description

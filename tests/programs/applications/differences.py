@@ -51,6 +51,9 @@ DIFFERENCES = {
         status("200", "upgrade to SPDY"),
         Change("request header (upgrade|http2-settings)", mesh=ABSENT, exchange="offer of h2c"),
     ],
+    "No 100 Continue": [
+        Change("was asked|interim responses", exchange="100-continue", server="nginx-http2", path=".*")
+    ],
     "Shared connections": [Change("response body", mesh="alice.*", exchange="state of a connection")],
     "Concurrent streams": [
         Change("concurrent streams", mesh="100", path=EDGE),
@@ -86,6 +89,10 @@ DIFFERENCES = {
         Change("response header server", mesh="envoy", path=EDGE),
         Change("response spelling server", mesh="server"),
         Change("reason", ""),
+    ],
+    "Conversion to HTTP/2": [
+        Change(r"\w+ spelling .*", mesh="[^A-Z]+", server="nginx-http2"),
+        Change("reason|request header cookie", server="nginx-http2"),
     ],
     "Interim responses": [Change("interim responses", exchange="/processing")],
 }

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from selectors import EVENT_READ, DefaultSelector
 from typing import Any
 
 from h2.connection import H2Connection
@@ -22,6 +23,7 @@ from tests.programs.applications.client import (
     chunks,
     connect,
     digest,
+    post_over_http2,
     read_chunk,
     read_head,
     read_response,
@@ -85,12 +87,15 @@ REPLIES = {
 }
 
 
-def expect_continue(at: At) -> Seen:
+def expect_continue(at: At, wait_s: float = TIMEOUT_S) -> Seen:
+    """Send the body when the server asks for it, or after `wait_s`."""
     with connect(at) as (connection, reader):
         connection.sendall(request("POST /", "Expect: 100-continue", "Content-Length: 4"))
-        first = read_head(reader)["status"]
+        with DefaultSelector() as selector:
+            selector.register(connection, EVENT_READ)
+            was_asked = bool(selector.select(wait_s))
         connection.sendall(b"data")
-        return read_response(reader) | {"first status": first}
+        return read_response(reader) | {"was asked": was_asked}
 
 
 def first_response(data: bytes, at: At) -> Seen:
@@ -260,6 +265,7 @@ EXCHANGES: dict[str, dict[str, Exchange]] = {
         **WEB,
         **LARGE,
         "refused 100-continue": partial(first_response, UNWANTED_UPLOAD),
+        "HTTP/2 client": post_over_http2,
         "file": http("GET /static/file"),
         "raw UTF-8": http("HEAD /static/file?café"),
         "HEAD of a file": http("HEAD /static/file"),
@@ -267,6 +273,12 @@ EXCHANGES: dict[str, dict[str, Exchange]] = {
         "range past the end": http("GET /static/file", "Range: bytes=9999999-"),
         "unmodified file": http("GET /static/file", "If-None-Match: *"),
         "directory redirect": http("GET /static/folder"),
+    },
+    "nginx-http2": {
+        **WEB,
+        **LARGE,
+        "HTTP/2 client": post_over_http2,
+        "100-continue": partial(expect_continue, wait_s=2),
     },
     "large-headers": {
         "70 KB cookie": http("GET /", "Cookie: a=" + "b" * 70_000),

@@ -30,5 +30,5 @@ def test_posts_arrive_exactly_once_while_nginx_retires_http2_connections():
     """nginx sends GOAWAY after 1,000 requests, and ignores the rest of that burst. Node.js logs what it forwards."""
     with isolated_network(), processes() as started:
         servers = start_servers(started, ("node", "nginx"), {})
-        nginx = servers["nginx"]._replace(defaults={"Protocol": "http2"}, process=servers["node"].process)
-        check_bursts(Paths(started, [nginx], BURST_PATHS), {"nginx": 0}, 110)
+        nginx = servers["nginx-http2"]._replace(process=servers["node"].process)
+        check_bursts(Paths(started, [nginx], BURST_PATHS), {nginx.name: 0}, 110)

@@ -24,7 +24,7 @@ from tests.support.traffic import needs_envoy
 pytestmark = [pytest.mark.programs, needs_envoy, needs_servers]
 
 CASES = [(server, name) for server in EXCHANGES for name in EXCHANGES[server]]
-EXPENSIVE = ("/slow", "unread POST", "/reply/5-MB", "3 MB POST", "truncated response", "WebSocket", "transaction")
+EXPENSIVE = ("/slow", "unread POST", "/reply/5-MB", "3 MB POST", "truncated response", "transaction")
 #: The exchanges that all web servers have in common go only to Node.js, whose application sees the most details.
 SHORT_FORM = [
     (server, name) for server, name in CASES if name not in EXPENSIVE and (server == "node" or name not in WEB)
