@@ -24,6 +24,7 @@ def check_bursts(paths: Paths, pauses_s: Mapping[str, float], count: int) -> Non
     """Send `count` bursts to each of these services on each path, concurrently. Each POST must arrive exactly once."""
     failures = Counter[str]()
     sent = []
+    connecting = asyncio.Lock()
 
     async def post(session: aiohttp.ClientSession, at: At, label: str) -> None:
         target = f"/order/{uuid4().hex}"
@@ -33,14 +34,19 @@ def check_bursts(paths: Paths, pauses_s: Mapping[str, float], count: int) -> Non
             if response.status != 200:
                 failures[f"{label}: {response.status} {response.headers.get('x-rostra-reason')}"] += 1
 
+    async def burst(session: aiohttp.ClientSession, at: At, label: str) -> None:
+        await asyncio.gather(*(post(session, at, label) for _ in range(BURST_SIZE)))
+
     async def send_bursts(path: str, name: str) -> None:
         label = f"{name.partition('-')[0]}, {path}"
         async with aiohttp.ClientSession() as session:
-            for number in range(count):
-                if number:
-                    # The server's timers started during the previous burst, so the pauses vary around that time.
-                    await asyncio.sleep(pauses_s[name] - number % 5 * 0.01)
-                await asyncio.gather(*(post(session, paths.at[path][name], label) for _ in range(BURST_SIZE)))
+            # All services' TLS handshakes at once would block Envoy's thread for longer than gunicorn's keep-alive.
+            async with connecting:
+                await burst(session, paths.at[path][name], label)
+            for number in range(1, count):
+                # The server's timers started during the previous burst, so the pauses vary around that time.
+                await asyncio.sleep(pauses_s[name] - number % 5 * 0.01)
+                await burst(session, paths.at[path][name], label)
 
     async def send_all() -> None:
         await asyncio.gather(*(send_bursts(path, name) for path in BURST_PATHS for name in pauses_s))
