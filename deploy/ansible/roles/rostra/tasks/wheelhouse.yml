@@ -54,4 +54,5 @@
     src: "{{ rostra_program }}"
     dest: /usr/local/bin/rostra
     state: link
+    follow: false
     force: true
