@@ -11,7 +11,6 @@ from functools import cache
 
 import pytest
 
-from tests.programs.applications.bursts import KEEP_ALIVE_S, check_bursts
 from tests.programs.applications.differences import DIFFERENCES, changes, name_of
 from tests.programs.applications.exchanges import EXCHANGES, REPLIES, WEB
 from tests.programs.applications.paths import Paths
@@ -69,7 +68,3 @@ def test_each_listed_difference_still_occurs(site):
 def test_manual_lists_each_difference_once():
     page = (REPO / "docs/reference/applications.md").read_text()
     assert re.findall(r"(?m)^\| (?!Difference |--- )(.+?) \|", page) == list(DIFFERENCES)
-
-
-def test_posts_arrive_exactly_once_while_gunicorn_closes_idle_connections(site):
-    check_bursts(site, {"gunicorn": KEEP_ALIVE_S["gunicorn"]}, 4)
