@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+HEADERS_MAX = 1000
+RESPONSE_HEADERS_KB = 256
+
 
 class Limit(NamedTuple):
     """A limit, what happened when it was reached, and the remedy."""
@@ -28,7 +31,7 @@ FLAG = Limit("-max-connections", "connections were refused", "raise or remove th
 REQUEST_TIME = Limit("RequestTimeout", "requests were ended", "raise it in a service-resolver or a route")
 IDLE_TIME = Limit("IdleTimeout", "idle streams were closed", "raise it in a route, or send keep-alive messages")
 HEADER_SIZE = Limit("MaxRequestHeadersKB", "requests were refused", "raise it in the destination's service-defaults")
-HEADER_COUNT = Limit("header count", "requests with more than 1,000 headers were refused", "send fewer headers")
+HEADER_COUNT = Limit("header count", f"requests with over {HEADERS_MAX:,} headers were refused", "send fewer headers")
 RETRY_BODY = Limit("max_retry_body_kb", "requests were too large to retry", "raise it in the calling proxy's config")
 FILES = Limit(
     "open files",

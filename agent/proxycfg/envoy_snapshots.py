@@ -449,13 +449,15 @@ class EnvoyProxy(FollowedProxy):
                     authorizer=given.get("authorizer", ""),
                     dialed=given.get("dialed"),
                     is_relayed=source.is_relayed,
-                    headers_kb=0 if self.row.kind == SIDECAR else self._headers_kb(source),
+                    headers_kb=self._headers_kb(source, chain["Protocol"]),
                 )
             )
         return tuple(found)
 
-    def _headers_kb(self, source: Source) -> int:
+    def _headers_kb(self, source: Source, protocol: str) -> int:
         """Return the largest `MaxRequestHeadersKB` of a chain's services, which the chain's own entries omit."""
+        if protocol == "tcp" or (protocol == "http" and self.row.kind == SIDECAR):
+            return 0  # `defaults.for_outbound` does not need it, which saves the watches
         find = entry_finder(self._of_entries)
         entries = (find(key) or {} for key in source.entries if key[0] == "service-defaults")
         return max((int(entry.get("MaxRequestHeadersKB", 0)) for entry in entries), default=0)

@@ -10,7 +10,11 @@ a buffer of 1 MiB, the kernel's accept queue, and 15 s for listener filters.
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
+from rostra.agent.xds.traffic import Outbound
 from rostra.mesh.fields import Json
+from rostra.mesh.proxy_limits import HEADERS_MAX, RESPONSE_HEADERS_KB
 
 UNLIMITED = 2**32 - 1
 #: Envoy's circuit breakers, by the key of `limits` that sets each.
@@ -28,8 +32,6 @@ _RETRY_BUDGET_PERCENT = 20
 REQUEST_HEADERS_KB = 60
 #: Envoy's maximum. A sidecar accepts this much from its own application, so that the destination's limit decides.
 OUTBOUND_HEADERS_KB = 8192
-_RESPONSE_HEADERS_KB = 256
-_HEADER_COUNT = 1000
 
 #: What Envoy buffers for a connection before it stops reading from the other side.
 _BUFFER_BYTES = 1 << 20
@@ -114,7 +116,7 @@ def pool(protocol: str, reuse: Json, pings: Json | None = None) -> Json:
     http1 = {"http_protocol_options": _HTTP1}
     http2 = {"http2_protocol_options": streams | ({"connection_keepalive": pings} if pings else {})}
     message = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
-    headers = {"max_headers_count": _HEADER_COUNT, "max_response_headers_kb": _RESPONSE_HEADERS_KB}
+    headers = {"max_headers_count": HEADERS_MAX, "max_response_headers_kb": RESPONSE_HEADERS_KB}
     options: Json = {"@type": f"type.googleapis.com/{message}", "common_http_protocol_options": headers | reuse}
     if protocol:
         options["explicit_http_config"] = http1 if protocol == "http" else http2
@@ -140,7 +142,7 @@ def connection_manager(config: Json, common: Json) -> Json:
     return {
         "http_protocol_options": _HTTP1 | http1,
         "http2_protocol_options": _HTTP2 | http2,
-        "common_http_protocol_options": {"max_headers_count": _HEADER_COUNT, "idle_timeout": _CLIENT_IDLE} | common,
+        "common_http_protocol_options": {"max_headers_count": HEADERS_MAX, "idle_timeout": _CLIENT_IDLE} | common,
         "max_request_headers_kb": config.get("max_request_headers_kb") or REQUEST_HEADERS_KB,
         "stream_idle_timeout": f"{STREAM_IDLE_S}s",
         "upgrade_configs": [{"upgrade_type": "websocket"}],
@@ -163,9 +165,16 @@ def for_untrusted(config: Json) -> Json:
     }
 
 
-def for_outbound(config: Json) -> Json:
-    """Return a sidecar's `config` with the defaults of its upstream listeners."""
-    return {"max_request_headers_kb": OUTBOUND_HEADERS_KB} | config
+def for_outbound(config: Json, upstreams: Collection[Outbound], *, is_trusted: bool = True) -> Json:
+    """Return a proxy's `config` with the header limit of a listener that leads to these upstreams.
+
+    An HTTP/2 destination would reset an oversized request, or close a connection that others use. So the caller applies
+    that destination's limit, as a gateway always does.
+    """
+    size_kb = max([REQUEST_HEADERS_KB, *(one.headers_kb for one in upstreams)])
+    if is_trusted and all(one.chain["Protocol"] == "http" for one in upstreams):
+        size_kb = OUTBOUND_HEADERS_KB
+    return {"max_request_headers_kb": size_kb} | config
 
 
 def retry_buffer(config: Json, default_kb: int = 0) -> Json:

@@ -77,7 +77,7 @@ def _by_host_header(
     return shapes.http_proxy(
         compiled.own.stat(f"upstream.destinations_{port}"),
         compiled.add(ROUTES, name, table),
-        defaults.for_outbound(config),
+        defaults.for_outbound(config, upstreams.values()),
         strip_trailing_host_dot=True,
     )
 

@@ -141,8 +141,7 @@ def _parts(s: ProxySnapshot, traffic: Traffic) -> Iterator[_Part]:
         yield "the gateway", terminating.add_terminating, (own, traffic.binds, traffic.linked, s.roots)
     elif traffic.kind in (INGRESS, API):
         add = gateways.add_api if traffic.kind == API else gateways.add_ingress
-        headers_kb = max([defaults.REQUEST_HEADERS_KB, *(one.headers_kb for one in upstreams)])
-        own = own._replace(config={"max_request_headers_kb": headers_kb} | own.config)
+        own = own._replace(config=defaults.for_outbound(own.config, upstreams, is_trusted=False))
         yield "the gateway", add, (own, traffic.binds, {one.name.lower(): one for one in upstreams})
     elif s.public is not None:
         # If two upstreams share a cluster, the settings of the later one apply.

@@ -157,7 +157,7 @@ def _to_upstream(compiled: Compiled, outbound: Outbound, config: Json) -> Json:
     return shapes.http_proxy(
         routes.stat_of(compiled, outbound),
         compiled.own.scope + _id(compiled, outbound),
-        defaults.for_outbound(config),
+        defaults.for_outbound(config, [outbound]),
         counting,
         **flows.of_requests(compiled.own, outbound.chain["Protocol"]),
     )

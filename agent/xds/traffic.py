@@ -74,7 +74,7 @@ class Outbound(NamedTuple):
     dialed: Address | None = None
     #: By its config entries, the service's sidecars relay TCP: see `DirectEndpoint`.
     is_relayed: bool = False
-    #: For a gateway: the largest `MaxRequestHeadersKB` of the services that the chain leads to, or 0.
+    #: The largest `MaxRequestHeadersKB` of the services that the chain leads to, or 0.
     headers_kb: int = 0
 
     @property

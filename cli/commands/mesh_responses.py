@@ -9,9 +9,11 @@ import re
 from collections import defaultdict
 from io import BufferedReader
 
+from rostra.mesh.proxy_limits import HEADERS_MAX, RESPONSE_HEADERS_KB
+
 #: How much of a response's headers is examined.
 LINES_MAX = 2000
-LINE_BYTES_MAX = 1 << 17
+LINE_BYTES_MAX = 1 << 19
 _TOKEN = re.compile(r"[!#$%&'*+.^_`|~0-9a-z-]+")
 
 
@@ -24,7 +26,13 @@ def defect(response: BufferedReader) -> str:
         if not (status := re.match(r"HTTP/\d\.\d +([1-9]\d\d)(?: |$)", first)):
             return "its status line is invalid"
         headers: defaultdict[str, list[str]] = defaultdict(list)
+        sizes = []
         while line := next(lines, ""):
+            sizes.append(len(line))
+            if len(sizes) > HEADERS_MAX:
+                return f"it has more than the limit of {HEADERS_MAX:,} headers"
+            if sum(sizes) > RESPONSE_HEADERS_KB << 10:
+                return f"its headers exceed the limit of {RESPONSE_HEADERS_KB} KiB"
             name, colon, value = line.lower().partition(":")
             if line[0] in " \t":  # Envoy accepts a folded line
                 continue

@@ -130,6 +130,8 @@ def _match(match: Json) -> Iterator[str]:
 
 
 def _action(route: Json) -> tuple[str, str, str]:
+    if "redirect" in route:
+        return f"redirect to HTTPS port {route['redirect'].get('port_redirect', 443)}", "-", "-"
     if "route" not in route:
         return f"status {route['direct_response']['status']}", "-", "-"
     action = route["route"]

@@ -6,6 +6,7 @@ from pathlib import Path
 
 REPO = Path(__file__).parents[2]
 PAGES = sorted([*REPO.glob("*.md"), *(p for top in ("docs", "deploy", "bench") for p in (REPO / top).rglob("*.md"))])
+PAGES = [page for page in PAGES if not page.is_relative_to(REPO / "bench/out")]  # reports of `make bench`
 
 
 def prose(page):

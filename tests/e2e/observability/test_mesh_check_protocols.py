@@ -36,6 +36,8 @@ RESPONSES = [
     (f"{OK.replace('200', '204')}{CHUNKED}\r\n", "204, but also Transfer-Encoding"),
     (f"{OK.replace('200', '204')}Content-Length: 2\r\n\r\n", "204, but also Content-Length"),
     (f"{OK}{CHUNKED}\r\nplain text\r\n", "its body is not chunked"),
+    (OK + "A: b\r\n" * 1100 + f"{EMPTY}\r\n", "limit of 1,000 headers"),
+    (f"{OK}A: {'b' * 300_000}\r\n{EMPTY}\r\n", "limit of 256 KiB"),
     ("HTTP/1.1 OK\r\n\r\n", "status line"),
     ("-ERR unknown command\r\n", "not HTTP/1"),
 ]

@@ -215,6 +215,7 @@ def test_mesh_check_passes(agent: Agent, gateway: Any) -> None:
     said = agent.said("mesh", "check", gateway.kind)
     assert "the application sent data" in said
     assert said.count("a redirect to HTTPS") == 2
+    assert "redirect to HTTPS port 8443" in agent.said("proxy", "routes", gateway.kind)
 
 
 def test_rate_limit_counts_each_client_of_a_proxy(agent: Agent, gateway: Any) -> None:

@@ -94,6 +94,13 @@ def test_destinations_header_limit_applies_along_the_path(site):
     wait_for_limit(site.agent, "edge", "MaxRequestHeadersKB")
 
 
+def test_caller_refuses_headers_that_would_close_a_shared_http2_connection(site):
+    write(site.agent, entry("service-defaults", "rpc", Protocol="http2", MaxRequestHeadersKB=96))
+    (at,) = caller(site.agent, "to-rpc", "rpc")
+    reaches(at, 503, large="x" * 70_000)  # it has no instance
+    assert ask(at, large="x" * 120_000).status == 431
+
+
 def test_undelivered_megabyte_is_retried(site):
     def post(at):
         with closing(http.client.HTTPConnection(*at, timeout=60)) as connection:
