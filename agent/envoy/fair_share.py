@@ -16,7 +16,7 @@ _CONNECTIONS_MIN = 256
 #: The share of Envoy's memory that counts as capacity. It is below `xds.defaults.MEMORY_SHARE`, where all are refused.
 _MEMORY_SHARE = 0.6
 #: The memory that a new connection is assumed to need. Each poll replaces the assumption with Envoy's real use.
-_CONNECTION_BYTES = 128 << 10
+_CONNECTION_BYTES = 64 << 10
 #: A limit is sent again only if it has changed by this share.
 _CHANGE_MIN = 0.02
 
@@ -32,7 +32,9 @@ def listener_limits(sidecars: Iterable[Mapping[str, int]], free: int) -> dict[st
     limits: dict[str, int] = {}
     for listeners in sidecars:
         used = sum(listeners.values())
-        room = max(_CONNECTIONS_MIN, int(_SHARE * (free + used))) - used
+        # A call to a service of the same host takes a connection at two sidecars, so each may grow by only half.
+        allowed = min(_SHARE * (free + used), used + _SHARE * free / 2)
+        room = max(_CONNECTIONS_MIN, int(allowed)) - used
         limits |= {name: max(0, count + room) for name, count in listeners.items()}
     return limits
 

@@ -5,7 +5,14 @@ from rostra.agent.envoy.fair_share import changes, free_connections, listener_li
 
 def test_all_listeners_of_a_sidecar_count_against_one_share():
     limits = listener_limits([{"public": 5000, "upstream": 4000}, {"other": 0}], free=1000)
-    assert limits == {"public": 5000, "upstream": 4000, "other": 900}
+    assert limits == {"public": 5000, "upstream": 4000, "other": 450}
+
+
+def test_calls_between_two_sidecars_leave_room_for_a_third():
+    calls = 0
+    for _ in range(5):
+        calls = max(calls, listener_limits([{"web": calls}, {"api": calls}], 10_000 - 2 * calls)["web"])
+        assert 9000 <= 2 * calls < 9950
 
 
 def test_small_sidecar_keeps_room_when_another_has_filled_the_memory():
