@@ -186,6 +186,8 @@ def problems_of(envoys: Envoys, proxy_id: str) -> Iterator[str]:
     elif (row := envoys.proxy(proxy_id)) and row.kind == MESH:
         if row.port > 0:  # without a port, it is only an entry in the catalog
             yield from _of_mesh_gateway(envoys, proxy_id)
+    elif row and row.kind != SIDECAR and not envoys.is_decided:
+        yield "no Envoy has connected for this gateway, and the agent still waits for the settings of its proxies"
     elif row and row.kind != SIDECAR:
         yield "no Envoy has connected for this gateway: start one with `rostra connect envoy`"
     if followed := envoys.configs.followed(proxy_id):

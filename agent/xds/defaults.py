@@ -177,6 +177,18 @@ def for_outbound(config: Json, upstreams: Collection[Outbound], *, is_trusted: b
     return {"max_request_headers_kb": size_kb} | config
 
 
+def for_inbound(config: Json, protocol: str, common: Json) -> Json:
+    """Return the header limits of a listener whose callers are proxies, with room for the headers that they add.
+
+    Otherwise a request just below the caller's limit would be reset in HTTP/2, which counts as the instance's failure.
+    """
+    size_kb = config.get("max_request_headers_kb") or REQUEST_HEADERS_KB
+    if protocol != "http" and size_kb >= REQUEST_HEADERS_KB:  # callers do not apply a lower limit
+        size_kb = min(size_kb + 4, OUTBOUND_HEADERS_KB)
+    count = {"max_headers_count": HEADERS_MAX + 100}
+    return {"max_request_headers_kb": size_kb, "common_http_protocol_options": common | count}
+
+
 def retry_buffer(config: Json, default_kb: int = 0) -> Json:
     """Return the size of a virtual host's request buffer. Without one, it is that of the connection or stream."""
     size_kb = config.get("max_retry_body_kb", default_kb)

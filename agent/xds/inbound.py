@@ -2,7 +2,19 @@
 
 from __future__ import annotations
 
-from rostra.agent.xds import clusters, flows, jwt, jwt_routes, limits, open_connections, rbac, routes, shapes, tls
+from rostra.agent.xds import (
+    clusters,
+    defaults,
+    flows,
+    jwt,
+    jwt_routes,
+    limits,
+    open_connections,
+    rbac,
+    routes,
+    shapes,
+    tls,
+)
 from rostra.agent.xds.shapes import DENIED, ROUTES, UNSENT, Compiled, duration, extension, header, local_reply, some
 from rostra.agent.xds.traffic import Inbound
 from rostra.mesh.fields import Json
@@ -84,6 +96,7 @@ def _of_requests(compiled: Compiled, inbound: Inbound, name: str, action: Json) 
     named = compiled.add(ROUTES, name, {"virtual_hosts": [host], "request_headers_to_remove": [*limits.OWN_HEADERS]})
     tells = "SanitizeXForwardedClientCert" not in http
     plain = http.get("Incoming", {}).get("RequestNormalization", {})
+    underscores = some(headers_with_underscores_action=plain.get("HeadersWithUnderscoresAction"))
     bridge = [extension("filters.http.grpc_http1_bridge.v3.Config")] if inbound.protocol == "grpc" else []
     policy = [
         *verifying,
@@ -105,6 +118,6 @@ def _of_requests(compiled: Compiled, inbound: Inbound, name: str, action: Json) 
         normalize_path="InsecureDisablePathNormalization" not in plain,
         merge_slashes="MergeSlashes" in plain,
         path_with_escaped_slashes_action=plain.get("PathWithEscapedSlashesAction"),
-        common_http_protocol_options=some(headers_with_underscores_action=plain.get("HeadersWithUnderscoresAction")),
+        **defaults.for_inbound(config, inbound.protocol, underscores),
         **flows.of_requests(compiled.own, inbound.protocol, inbound.service),
     )

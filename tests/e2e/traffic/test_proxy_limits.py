@@ -30,6 +30,7 @@ from tests.support.traffic import (
 from tests.support.websockets import Multiplexed, count_echoes, open_websockets
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, needs_envoy]
+DENY_ROOT = {"Action": "deny", "HTTP": {"PathExact": "/"}}
 FILES_MAX = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
 
 
@@ -97,7 +98,11 @@ def test_destinations_header_limit_applies_along_the_path(site):
 def test_caller_refuses_headers_that_would_close_a_shared_http2_connection(site):
     write(site.agent, entry("service-defaults", "rpc", Protocol="http2", MaxRequestHeadersKB=96))
     (at,) = caller(site.agent, "to-rpc", "rpc")
-    reaches(at, 503, large="x" * 70_000)  # it has no instance
+    host = site.agent.host
+    serve(site.agent, "rpc", SimpleNamespace(name="rpc", host=host, port=free_port(host)))
+    write(site.agent, entry("service-intentions", "rpc", Sources=[{"Name": "to-rpc", "Permissions": [DENY_ROOT]}]))
+    reaches(at, 403, large="x" * 70_000)  # the destination's sidecar has read the request
+    assert ask(at, **{f"h{i}": "x" for i in range(995)}).status == 403
     assert ask(at, large="x" * 120_000).status == 431
 
 
