@@ -78,7 +78,7 @@ def test_upstreams_reach_the_site_that_they_name(world: World) -> None:
     ats, _ = call(world.agents["dc1"], "named", *wanted.values())
     for at, app in zip(ats, wanted, strict=True):
         comes_from(at, app)
-    assert ask(ats[2]).headers["server"] == "envoy", "the protocol comes from the peer's entries"
+    assert "x-envoy-upstream-service-time" in ask(ats[2]).headers, "the protocol comes from the peer's entries"
 
 
 @pytest.mark.parametrize("engine", ["builtin", "envoy"])
