@@ -81,8 +81,6 @@ class Scenario:
             mesh.intend(service, web=ALLOW)
         self.allowed = mesh.callers("web")
         self.denied = mesh.callers("reports")
-        # With a second site, the Envoy of 0.3.0.dev0 does not name the source of a refused handshake.
-        self.names_denied = not (mesh.far and self.selection.versions == "old_destination")
 
     def allow(self) -> None:
         for web in self.allowed:
@@ -110,9 +108,6 @@ class Scenario:
         for web in self.allowed:
             for service in SERVICES:
                 flow(server, f"source={web.source}&by=destination,decision", Destination=service, Decision="allowed")
-        if not self.names_denied:
-            flow(server, "denied", Source="(unknown)", Destination="api")
-            return
         for reports in self.denied:
             eventually(f"{reports.source} is named", partial(is_named, reports), 6, 0.3)
             flow(server, f"source={reports.source}", Destination="api", Failed=0, Blocked=True)
@@ -227,7 +222,7 @@ class Scenario:
 
     def deny_everyone(self) -> None:
         """A caller is also named if no service of its site is allowed."""
-        if not (self.mesh.far and self.names_denied):
+        if not self.mesh.far:
             return
         self.mesh.intend("api")
         eventually("web is denied", lambda: self.allowed[-1].request().status in (403, 503))

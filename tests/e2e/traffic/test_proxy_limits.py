@@ -190,13 +190,14 @@ def test_one_sidecar_cannot_take_all_connections_of_a_shared_envoy(processes, st
         with ExitStack() as held:
             for _ in range(1000):
                 held.enter_context(socket.create_connection(greedy, 60))
-            with pytest.raises(ConnectionError):
+            with suppress(ConnectionError):
                 ask(greedy)
+                return False
+            # Until the agent's first poll, only the limit of the whole Envoy applies.
+            assert '"share of Envoy"' in "".join(status(agent, "greedy")["Problems"])
             return ask(modest).status == 200
 
     eventually("the other sidecar keeps working", is_limited, 20, 0.5)
-    wait_for_limit(agent, "greedy", "share of Envoy")
-    assert "proxy.shared" in "".join(status(agent, "greedy")["Problems"])
     reaches(greedy, "app")
 
 
