@@ -49,7 +49,7 @@ class Source(NamedTuple):
 
 
 class Version(NamedTuple):
-    """What Envoy gets for a source: the `texts` of its files, or else their paths. `stamp` changes with the files."""
+    """One version of a source: the `texts` of its files, or else their paths. `stamp` changes with the files."""
 
     texts: tuple[str, ...] = ()
     expires: float = 0.0

@@ -9,7 +9,7 @@ other paths  describe the request in JSON
 import hashlib
 import json
 import os
-import time
+import select
 from pathlib import Path
 
 REPLIES = json.loads(Path("replies.json").read_text())
@@ -29,9 +29,10 @@ def wsgi(environ, start_response):
     target = environ["RAW_URI"]
     if target == "/events":
         start_response("200 OK", EVENTS)
-        while True:
+        has_left = False
+        while not has_left:
             yield TICK
-            time.sleep(0.1)
+            has_left, _, _ = select.select([environ["gunicorn.socket"]], [], [], 0.1)
         return
     names = [name for name in environ if name.startswith(("HTTP_", "CONTENT_"))]
     reply = REPLIES.get(target) or describe(

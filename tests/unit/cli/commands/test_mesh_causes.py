@@ -1,4 +1,4 @@
-"""Which of a proxy's reached limits `mesh check` gives as the cause of a failure."""
+"""`mesh check` blames a failure only on limits that can have caused it."""
 
 from rostra.cli.commands.mesh_causes import limits_of
 
