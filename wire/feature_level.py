@@ -52,7 +52,8 @@ from typing import Any, NamedTuple
 #:    `is_exact` of `history.purge`. A restore keeps the prefixes that have history.
 #:    The templated policy `builtin/nomad-client` without a name.
 #:    `owns_ports` and `moved_ports` in an attached host's `consul-agent.json`.
-LEVEL = 7
+#: 8:
+LEVEL = 8
 #: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2
 #: The lowest value of `max_feature_level`. Tests roll back to every kept release from this level on.
