@@ -5,6 +5,7 @@ docs/internals/adr/0026-each-host-stores-its-flow-log.md.
 
     pipes.py          reads Envoy's access log from a FIFO; `lines.py` parses each line into a flow
     flow_log.py       counts the current minute, enforces limits, and answers queries
+    pair_metrics.py   keeps the metrics of each pair of services until the pair is gone
     files.py          stores past minutes
     collector.py      runs the flow log in one thread, and answers the servers' queries
     record_queue.py   queues the proxies' telemetry records

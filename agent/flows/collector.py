@@ -25,6 +25,7 @@ from rostra.agent.envoy.instances import Envoys
 from rostra.agent.flows.flow_log import Answer, FlowLog
 from rostra.agent.flows.lines import Lines, Served
 from rostra.agent.flows.pipes import Pipes
+from rostra.agent.registration.proxy_choice import service_of
 from rostra.mesh.flows import DENIED, FLOWS_MAX, MINUTE, SOURCE, Counts, Flow, FlowQuery
 from rostra.mesh.proxy_limits import BY_RULE
 from rostra.runtime import log as logging
@@ -73,6 +74,9 @@ class FlowCollector:
         self._warnings = logging.RateLimited(log, 60.0)
         self._text = bytearray()
         self._calls = list[tuple[Flow, Counts]]()
+        self._services: dict[str, str] = {}  # by proxy ID
+        self._proxy_counts = Counter[str]()  # by service
+        self._changed_services = set[str]()
         self._has_news = asyncio.Event()
         self._dropped = self._questions = 0
         self._is_begun = False
@@ -84,6 +88,9 @@ class FlowCollector:
             if self._directory and self._directory.exists():
                 self._begin()
             self._follow()
+            local = self._envoys.local
+            local.on_change(lambda: self._follow_services(local.last_change.proxies))
+            self._follow_services(local.services)
 
     async def stop(self) -> None:
         await self._tasks.stop()
@@ -128,6 +135,23 @@ class FlowCollector:
         except OSError as error:
             self._warn("cannot read Envoy's flows", error=str(error))
 
+    def _follow_services(self, proxy_ids: Iterable[str]) -> None:
+        """Note the services that have gained or lost one of these proxies."""
+        for proxy_id in proxy_ids:
+            row = self._envoys.proxy(proxy_id)
+            old = self._services.pop(proxy_id, "")
+            new = service_of(row).lower() if row else ""
+            if new:
+                self._services[proxy_id] = new
+            for service, step in ((old, -1), (new, 1)):
+                if service and old != new:
+                    self._proxy_counts[service] += step
+                    if not self._proxy_counts[service]:
+                        del self._proxy_counts[service]
+                    if self._is_begun:
+                        self._changed_services.add(service)
+                        self._has_news.set()
+
     def _begin(self) -> None:
         if self._is_on and not self._is_begun and not self._tasks.stopped:
             self._is_begun = True
@@ -159,6 +183,8 @@ class FlowCollector:
         limited = set[Flow]()
         dropped = self._dropped
         self._dropped = 0
+        presence = {service: service in self._proxy_counts for service in self._changed_services}
+        self._changed_services.clear()
 
         def noted(those: Iterable[tuple[Flow, Counts]]) -> Iterator[tuple[Flow, Counts]]:
             for call in those:
@@ -169,6 +195,8 @@ class FlowCollector:
                 yield call
 
         def work() -> None:
+            for service, is_present in presence.items():
+                self._flow_log.pairs.set_present(service, is_present)
             lines = self._lines = self._lines if services == self._lines.services else Lines(services)
             limited.update(flow for flow, _ in calls if flow.rule in BY_RULE)
             self._flow_log.take(calls, time.time())

@@ -16,8 +16,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rostra.agent.flows.files import FlowLogFiles
+from rostra.agent.flows.pair_metrics import Pair, PairMetrics, without_peer
 from rostra.mesh import flows, paths
-from rostra.mesh.flows import DAY, FLOWS_MAX, MINUTE, OTHERS, SOURCE, Counts, Flow, FlowQuery, Tallies, count, joined
+from rostra.mesh.flows import DAY, FLOWS_MAX, MINUTE, Counts, Flow, FlowQuery, Tallies, count, joined
 from rostra.runtime.metrics import Metrics
 from rostra.runtime.trusted_clock import TrustedClock
 
@@ -32,9 +33,6 @@ _FLOW_BYTES = 128
 #: With more flows than this in memory, the current minute is stored early, in parts.
 PRESENT_MAX = 8192
 LIVE_MAX = 2048
-#: Maximum number of series of `rostra_mesh_requests_total`.
-SERIES_MAX = 2000
-_BOUNDS_S = tuple(bound / 1e6 for bound in flows.BOUNDS_US[:-1])
 
 
 class Answer(NamedTuple):
@@ -60,7 +58,7 @@ class FlowLog:
         self._live: deque[tuple[int, Flow, Counts]] = deque(maxlen=LIVE_MAX)
         self._routes: dict[tuple[str, ...], set[str]] = {}
         self._seen: dict[str, set[int]] = {}  # by service, the hashes of today's flows
-        self._totals: Tallies = {}
+        self.pairs = PairMetrics(self._forget)
         self.losses = Counter(dropped=0, damaged=0)
 
     def open(self) -> None:
@@ -83,13 +81,18 @@ class FlowLog:
                 self._routes = {}
                 self._seen = {}
             self._minute = minute
+        self.pairs.expire()
+        batch: Tallies = {}
         for flow, counts in calls:
-            if flow not in present:
+            if flow not in present and flow not in batch:
                 flow = self._within_bounds(flow)
-                if len(present) >= PRESENT_MAX:
-                    self.store(now_s)
-            count(present, flow, counts, now_ms)
+            count(batch, flow, counts, now_ms)
             self._live.append((now_ms, flow, counts))
+        for flow, tally in batch.items():
+            if flow not in present and len(present) >= PRESENT_MAX:
+                self.store(now_s)
+            present[flow] = joined(tally, present.get(flow))
+            self.pairs.add(flow, tally)
 
     def drop(self, calls: int) -> None:
         """Record that this many calls of the current minute could not be counted."""
@@ -104,7 +107,6 @@ class FlowLog:
         except OSError as error:
             self.drop(sum(tally[flows.COUNT] for tally in self._present.values()))
             self._warn("flows cannot be stored", error=str(error), change="free up space in the data directory")
-        self._totals = self._with_present(self._totals)
         self._present.clear()
         try:
             self._files.tidy(now_s if self._clock is None else self._clock.read().earliest_ms / 1000)
@@ -143,22 +145,8 @@ class FlowLog:
         return Answer(found, is_partial)
 
     def metrics(self) -> Metrics:
-        """Return the metrics of each pair of services, accumulated since the agent started."""
-        found = Metrics("rostra")
-        pairs = dict[tuple[str, str, str], flows.Tally]()
-        for flow, tally in self._with_present(dict(self._totals)).items():
-            labels = dict(zip(("reporter", "source", "destination", "protocol", "class", "decision"), flow[:6]))
-            found.count("mesh.requests_total", tally[flows.COUNT], labels | _site_label(flow))
-            pairs[flow[:3]] = joined(tally, pairs.get(flow[:3]))
-        for pair, tally in pairs.items():
-            labels = dict(zip(Flow._fields, pair)) | _site_label(Flow(*pair))
-            found.count("mesh.bytes_total", tally[flows.SENT], labels | {"direction": "sent"})
-            found.count("mesh.bytes_total", tally[flows.RECEIVED], labels | {"direction": "received"})
-            times = found.histogram("mesh.request_seconds", labels)
-            buckets = tally[flows.BUCKETS :]
-            buckets += [0] * (len(flows.BOUNDS_US) - len(buckets))
-            times.bounds = _BOUNDS_S
-            times.follow({"buckets": dict(enumerate(buckets)), "sum_s": tally[flows.TOOK_US] / 1e6})
+        """Return the metrics of each pair of services, and of the flow log itself."""
+        found = self.pairs.metrics()
         found.gauge("ledger.bytes", sum(self._files.sizes.values()))
         for name, n in self.losses.items():
             found.count(f"ledger.{name}_total", n)
@@ -181,29 +169,19 @@ class FlowLog:
             has_room = route in routes or len(routes) < ROUTES_MAX + WIDER_MAX
             flow = flow._replace(route=route if has_room else paths.ANY_PATH)
         if hash(flow) not in seen and len(seen) >= OF_SERVICE_MAX:
-            return _without_peer(flow)
+            return without_peer(flow)
         seen.update(range(hash(flow), hash(flow) + 1 + flow.text_bytes // _FLOW_BYTES))
         if flow.route:
             self._routes.setdefault(flow[:3], routes).add(flow.route)
         return flow
 
-    def _with_present(self, totals: Tallies) -> Tallies:
-        for flow, tally in self._present.items():
-            series = Flow(*flow[:6])
-            series = series if series in totals or len(totals) < SERIES_MAX else _without_peer(series)
-            totals[series] = joined(tally, totals.get(series))
-        return totals
+    def _forget(self, pair: Pair) -> None:
+        """Release what the daily limits keep for a pair that is gone."""
+        self._routes.pop(pair, None)
+        service = Flow(*pair).own
+        if not self.pairs.has_service(service):
+            self._seen.pop(service, None)
 
     def _damaged(self, file: str, why: str) -> None:
         self.losses["damaged"] += 1
         self._warn("flow log file is damaged; renamed and skipped", file=file, error=why)
-
-
-def _site_label(flow: Flow) -> dict[str, str]:
-    """Return the label `site` for a call that crosses a link. Local traffic has no such label."""
-    return {"site": flow.site} if flow.site else {}
-
-
-def _without_peer(flow: Flow) -> Flow:
-    ends = (flow.source, OTHERS) if flow.reporter == SOURCE else (OTHERS, flow.destination)
-    return Flow(flow.reporter, *ends, *flow[3:6], tls=flow.tls)
