@@ -103,7 +103,12 @@ class Tasks:
 
     def _ended(self, task: asyncio.Task[object]) -> None:
         name = self._running.pop(task, task.get_name())
-        if not task.cancelled() and (error := task.exception()) is not None:
+        try:
+            error = task.exception()
+        except asyncio.CancelledError:
+            # A task keeps this exception until it is retrieved. Its traceback leads to the task's owner: a cycle.
+            return
+        if error is not None:
             conditions.report_defect(name, error)
 
 

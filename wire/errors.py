@@ -8,7 +8,7 @@ is for code: see `reasons.py`.
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, Self
 
 from rostra.wire.reasons import Reason, received_reason
 
@@ -22,6 +22,14 @@ class RostraError(Exception):
         super().__init__(message)
         self.message = message
         self.reason = reason
+
+    def detached(self) -> Self:
+        """Return a copy without a traceback. Store and raise such copies: a traceback leads back to whoever stores the
+        error, which makes a reference cycle, and it grows each time that the error is raised.
+        """
+        copy = type(self).__new__(type(self), *self.args)
+        vars(copy).update(vars(self))
+        return copy
 
     def to_wire(self) -> tuple[str, str, str]:
         """Return the arguments of `from_wire`."""

@@ -58,7 +58,7 @@ class Response:
         self._also = also
         self._data = bytearray()
         self._searched = 0  # `_data` has no line feed before this offset
-        self._next: Callable[[], bool] = self._status_line
+        self._next: Callable[[Response], bool] = Response._status_line  # a bound method would be a reference cycle
         self._head_left = HEAD_BYTES_MAX
         self._left = 0  # unread bytes of the body or its current chunk
         self._body_left = self._shown_left = body_bytes_max
@@ -76,7 +76,7 @@ class Response:
 
         Raises Malformed for an invalid status line or header. An invalid body only ends the response.
         """
-        return not self.ended and self._next()
+        return not self.ended and self._next(self)
 
     def end_of_stream(self) -> None:
         """Signal the end of the stream, after `step` has consumed all bytes."""
@@ -127,7 +127,7 @@ class Response:
         self.status_text = rest.lstrip(b" ").decode("latin-1")  # the code and the reason phrase
         self._name = ""
         self.fields.clear()
-        self._next = self._field
+        self._next = Response._field
         return True
 
     def _field(self) -> bool:
@@ -164,7 +164,7 @@ class Response:
             if self._interim > _INTERIM_MAX:
                 raise Malformed("net/http: too many 1xx informational responses")
             self.status = 0
-            self._next = self._status_line
+            self._next = Response._status_line
             return
         encoding = self.fields.get("transfer-encoding")
         length = self.fields.get("content-length")
@@ -180,14 +180,14 @@ class Response:
         if not self._has_body or self.status in (101, 204, 304):
             self._end()
         elif encoding is not None:
-            self._next = self._chunk_size
+            self._next = Response._chunk_size
         elif length is None:
             self._ends_by_close = True
             self._left = self._body_left
-            self._next = self._rest
+            self._next = Response._rest
         else:
             self._left = int(length)
-            self._next = self._rest
+            self._next = Response._rest
             if not self._left:
                 self._end()
 
@@ -260,7 +260,7 @@ class Response:
             self.ended = True
             return True
         self._left = int(digits, 16)
-        self._next = self._chunk if self._left else self._trailer
+        self._next = Response._chunk if self._left else Response._trailer
         return True
 
     def _chunk(self) -> bool:
@@ -270,7 +270,7 @@ class Response:
         if line is None:
             return False
         self.ended = self.ended or bool(line)
-        self._next = self._chunk_size
+        self._next = Response._chunk_size
         return True
 
     def _trailer(self) -> bool:

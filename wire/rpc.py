@@ -160,7 +160,7 @@ class Taking(_End):
         """
         while not self._chunks:
             if self.error is not None:
-                raise self.error
+                raise self.error.detached()
             if self.is_over:
                 return None
             await self._wait()

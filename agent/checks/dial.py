@@ -26,4 +26,8 @@ async def dial(host: str, port: int, targets: Targets) -> socket.socket:
     allowed = [info for info, refusal in zip(infos, refusals, strict=True) if not refusal]
     if not allowed:
         raise Refused(refusals[0] if refusals else f"{host} has no address")
-    return await start_connection(allowed, happy_eyeballs_delay=HAPPY_EYEBALLS_S)
+    try:
+        return await start_connection(allowed, happy_eyeballs_delay=HAPPY_EYEBALLS_S)
+    except OSError as error:
+        error.__traceback__ = None  # the library's frame refers to the error: a reference cycle
+        raise

@@ -84,3 +84,4 @@ class Deadline:
 
     def stop(self) -> None:
         self._handle.cancel()
+        self._expired = lambda: None  # it refers to this timer's owner: a reference cycle

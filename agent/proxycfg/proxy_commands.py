@@ -14,6 +14,8 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+from rostra.runtime.weak import weakly
+
 #: A proxy that has not reported within this time is stopped, or too old to support commands.
 REPORT_S = 3.0
 
@@ -30,7 +32,7 @@ class ProxyCommands:
     """The commands for one proxy, which run one at a time."""
 
     def __init__(self, wake: Callable[[], None]) -> None:
-        self._wake = wake
+        self._wake = weakly(wake)
         self._turn = asyncio.Lock()
         self._looking = asyncio.Lock()  # at most one read-only command queues before one that closes connections
         self._open: _Command | None = None

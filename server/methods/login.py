@@ -279,6 +279,9 @@ class Logins:
             raise Denied(f"the identity provider of {method.name} cannot be reached: {e}") from None
         finally:
             self._waiting[method.name] -= 1
+            if not self._waiting[method.name]:
+                del self._waiting[method.name]
+                del self._turns[method.name]
 
     async def _token(
         self, method: MethodRow, settings: Settings, claims: dict[str, Any], meta: object, userinfo_error: str = ""
