@@ -219,6 +219,7 @@ class RunningAgent:
         self._tasks.supervise("push to statsd", partial(push_to_statsd, agent))
         self._tasks.supervise("tell systemd", systemd.run_watchdog)
         self._tasks.supervise("garbage collection", tuning.collect_periodically)
+        self._tasks.supervise("leak collection", partial(tuning.collect_leaks, agent.results.size_in_rows))
         tuning.freeze_startup_objects()
         log.info("agent is running", node=config.node_name, http=http_url, dns=dns_port, server=is_server)
 
@@ -295,6 +296,7 @@ class RunningAgent:
         link.on_connected.append(sync.trigger)
         token_watches = TokenWatches(link if config.acl_enabled else None)
         leaves = Leaves(link, results, datacenter=config.datacenter, wall=self._wall, watches=token_watches)
+        leaves.registered = lambda: (service.row.name for service in local.services.values())
         proxies = ProxyConfigs(
             local,
             leaves,

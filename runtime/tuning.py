@@ -1,9 +1,10 @@
 """All settings of Python's garbage collector and thread scheduler, for the agent, the server process and the proxy.
 
 A garbage collection blocks the event loop. It is rarely needed, because requests and state changes create no reference
-cycles, so reference counting frees their objects (tests/attack/test_cycles.py). So the agent collects rarely. The
-server process scans only young objects, because a scan of a large state would last longer than an election timeout. It
-scans all objects only if it uses far more memory than its state explains.
+cycles, and neither do ended watches, tasks and connections, so reference counting frees their objects
+(tests/attack/test_cycles.py, tests/churn). So the agent and the server process scan only young objects: a scan of full
+caches would stall DNS, and one of a large state would last longer than an election timeout. They scan all objects only
+if they use far more memory than their data explains. An agent also does so while it is small.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from typing import NamedTuple
 #: Maximum time that one thread runs Python while another waits. Shorter than any time slice of wire/scheduler.py.
 THREAD_SWITCH_INTERVAL_S = 0.0001
 YOUNG_INTERVAL_S = 0.1
+AGENT_YOUNG_INTERVAL_S = 0.25
 MEMORY_CHECK_INTERVAL_S = 5.0
 #: With up to this many allocated blocks, a full collection takes about 0.15 s, well under an election timeout.
 QUICK_BLOCKS_MAX = 600_000
@@ -26,7 +28,7 @@ QUICK_BLOCKS_MAX = 600_000
 LONG_COLLECTION_DELAY_S = (60.0, 300.0)
 PERIODIC_INTERVAL_S = 120.0
 #: An agent that has allocated more blocks than this since its start skips periodic collections, which would be long.
-PERIODIC_BLOCKS_MAX = 400_000
+PERIODIC_BLOCKS_MAX = 200_000
 
 
 def shorten_thread_switch_interval() -> None:
@@ -42,9 +44,9 @@ def collect_rarely() -> None:
     """Raise the garbage collector's thresholds, so that short-lived objects do not trigger a collection.
 
     A collection scans all young objects while the event loop is blocked: 300 blocking queries hold 40,000 objects,
-    which take 8 ms. Imports, too, create many objects but little garbage.
+    which take 8 ms. Imports, too, create many objects but little garbage. Full collections are never automatic.
     """
-    gc.set_threshold(100_000, 20, 1000)
+    gc.set_threshold(100_000, 20, 2**31 - 1)
 
 
 def freeze_startup_objects(*, collect_first: bool = True) -> None:
@@ -55,16 +57,18 @@ def freeze_startup_objects(*, collect_first: bool = True) -> None:
 
 
 async def collect_periodically() -> None:
-    """Run a full collection every `PERIODIC_INTERVAL_S` while it is short, until cancelled.
+    """Free an agent's young cycles, as `collect_young_objects` does, until cancelled.
 
-    Ended watches, checks and proxies leave reference cycles. They have often reached an older generation, which the
-    thresholds of `collect_rarely` leave unscanned for hours. Start this just before `freeze_startup_objects`.
+    Also run a full collection every `PERIODIC_INTERVAL_S` while it is short. A larger agent relies on `collect_leaks`.
+    Start this just before `freeze_startup_objects`.
     """
     import asyncio  # here, because the proxy imports this module, and loads neither asyncio nor logging
 
     at_start = sys.getallocatedblocks()
     while True:
-        await asyncio.sleep(PERIODIC_INTERVAL_S)
+        for _ in range(max(1, round(PERIODIC_INTERVAL_S / AGENT_YOUNG_INTERVAL_S))):
+            await asyncio.sleep(AGENT_YOUNG_INTERVAL_S)
+            gc.collect(1)
         if sys.getallocatedblocks() - at_start <= PERIODIC_BLOCKS_MAX:
             gc.collect()
 
@@ -141,7 +145,7 @@ async def collect_young_objects() -> None:
         gc.collect(1)
 
 
-async def collect_leaks(rows: Callable[[], int], step_down: Callable[[], Awaitable[None]]) -> None:
+async def collect_leaks(rows: Callable[[], int], step_down: Callable[[], Awaitable[None]] | None = None) -> None:
     """Run a full collection whenever a `LeakDetector` suspects a leak, until cancelled.
 
     This frees the cycles that outlived `collect_young_objects`. It pauses the process for about 6 µs per service
@@ -160,7 +164,8 @@ async def collect_leaks(rows: Callable[[], int], step_down: Callable[[], Awaitab
             is_due = detector.suspects_leak()
             if is_due and sys.getallocatedblocks() > QUICK_BLOCKS_MAX:
                 await asyncio.sleep(random.uniform(*LONG_COLLECTION_DELAY_S))  # noqa: S311 - guards nothing
-                if is_due := detector.suspects_leak():
+                is_due = detector.suspects_leak()
+                if is_due and step_down is not None:
                     await step_down()
             if is_due:
                 started = time.perf_counter()

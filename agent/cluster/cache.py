@@ -15,7 +15,7 @@ invalidated since the previous barrier.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -26,6 +26,7 @@ from rostra.agent.cluster.interface import Barrier, Mode, R, Servers
 from rostra.agent.cluster.live import Live
 from rostra.agent.cluster.read_batches import ReadBatches
 from rostra.agent.cluster.watch_views import WatchViews
+from rostra.runtime.eviction import EvictionQueue
 from rostra.runtime.metrics import Metrics
 from rostra.runtime.tasks import Tasks
 from rostra.server.state.acl import token_digest, token_hash
@@ -36,6 +37,7 @@ from rostra.wire.errors import NoLeader, RostraError
 #: Size limit of the cache. One entry may take half of it, which a list of 100,000 keys needs.
 BYTES_MAX = 64 << 20
 LIVES_MAX = 4096
+TOKEN_KEYS_MAX = 1024
 #: Size limit of the long queries of all watches. Beyond it, unused watches with a long query end.
 LIVE_QUERY_BYTES_MAX = 4 << 20
 #: An unused watch whose token is refused ends this soon, so that it does not keep retrying.
@@ -79,7 +81,8 @@ class Results:
         self._awaiting_servers: asyncio.Task[None] | None = None  # since a barrier of `check_permissions` was late
         self._reads: dict[_CacheKey, _Read] = {}
         self._lives: dict[_CacheKey, Live[Any]] = {}
-        self._live_query_bytes = 0
+        self._evictions: EvictionQueue[_CacheKey] = EvictionQueue(LIVES_MAX)
+        self._long_evictions: EvictionQueue[_CacheKey] = EvictionQueue(LIVE_QUERY_BYTES_MAX)
         self.watch_views = WatchViews()
         self._token_keys: dict[str, bytes] = {"": b""}
         self._janitor: asyncio.Task[None] | None = None
@@ -106,6 +109,10 @@ class Results:
         metrics.gauge("cache.bytes", lambda: self.entries.bytes_used)
         metrics.gauge("cache.entries_count", lambda: len(self.entries))
         metrics.gauge("cache.watches", lambda: len(self._lives))
+
+    def size_in_rows(self) -> int:
+        """Estimate the memory of all results and watches, in the unit of `tuning.MEMORY_PER_ROW`."""
+        return self.entries.bytes_used // 1024 + sum(8 + 2 * len(live.rows) for live in self._lives.values())
 
     async def fetch(self, query: Query[R], *, mode: Mode = "default", token: str = "") -> Entry[R]:
         """Return the rows of `query`, as fresh as the consistency `mode` requires. Raises RostraError."""
@@ -184,7 +191,7 @@ class Results:
     def _token_key(self, token: str) -> bytes:
         found = self._token_keys.get(token)
         if found is None:
-            if len(self._token_keys) > 1024:
+            if len(self._token_keys) > TOKEN_KEYS_MAX:
                 self._token_keys = {"": b""}
             found = token_digest(token)
             if len(token) <= TOKEN_CHARS_MAX:  # the servers refuse a longer one
@@ -198,18 +205,17 @@ class Results:
         key = (query, self._token_key(token))
         found = self._lives.get(key)
         if found is None:
-            if len(self._lives) >= LIVES_MAX:
-                self._end_one(self._lives.items())
-            found = self._new_live(query, token)
-            self._live_query_bytes += found.long_query_bytes
-            while found.long_query_bytes and self._live_query_bytes > LIVE_QUERY_BYTES_MAX:
-                if not self._end_one(item for item in self._lives.items() if item[1].long_query_bytes):
-                    break
-            self._lives[key] = found
+            found = self._lives[key] = self._new_live(query, token)
+            for unused in self._evictions.add(key, found):
+                self._end_live(unused)
+            if found.long_query_bytes:
+                for unused in self._long_evictions.add(key, found, found.long_query_bytes):
+                    self._end_live(unused)
             self.on_new_watch(query, token)
             if self._janitor is None:
                 self._janitor = self.tasks.supervise("watch janitor", self._sweep)
-        found.touch()
+        else:
+            found.touch()
         return found
 
     def _new_live(self, query: Query[R], token: str) -> Live[R]:
@@ -282,20 +288,14 @@ class Results:
             for key, live in list(self._lives.items()):
                 idle_s = self.idle_s if live.refusal is None else min(self.idle_s, REFUSED_IDLE_S)
                 if not live.held and now - live.last_used > idle_s and self._lives.get(key) is live:
-                    self._pop_live(key)
+                    self._end_live(key)
                     await live.close()
 
-    def _end_one(self, among: Iterable[tuple[_CacheKey, Live[Any]]]) -> bool:
-        """End the least recently used of these watches that nobody holds. Return False if all are held."""
-        idle = [(live.last_used, i, key) for i, (key, live) in enumerate(among) if not live.held]
-        if idle:
-            self._pop_live(min(idle)[2])._task.cancel()
-        return bool(idle)
-
-    def _pop_live(self, key: _CacheKey) -> Live[Any]:
+    def _end_live(self, key: _CacheKey) -> None:
         live = self._lives.pop(key)
-        self._live_query_bytes -= live.long_query_bytes
-        return live
+        self._evictions.discard(live)
+        self._long_evictions.discard(live)
+        live.cancel()
 
     async def close(self) -> None:
         """End every watch and read."""
@@ -305,6 +305,6 @@ class Results:
             task.cancel()
         closing = [part.close() for part in self._batches.values()] + [live.close() for live in self._lives.values()]
         await asyncio.gather(*tasks, *closing, return_exceptions=True)
-        self._lives.clear()
-        self._live_query_bytes = 0
+        for key in list(self._lives):
+            self._end_live(key)
         self.entries.invalidate(0, None)

@@ -53,7 +53,7 @@ class Entry(RowSet[R]):
         self.reader = reader
         self.requires = answer.requires
         self.valid = True
-        self.is_borrowed = False  # another token than `reader` has used it
+        self.key: CacheKey | None = None  # set while it is stored
         self.permissions_version = -1  # that of `Entries` when the result was read
         self.bytes_used = max(_ENTRY_BYTES_MIN, 256 + _estimate(answer.rows))
         self.on_grown: Callable[[int], None] | None = None
@@ -126,6 +126,7 @@ class Entries:
         self.token_changes = TokenChanges()
         self._borrowers: dict[int, bytes] = {}  # the tokens whose rules are or were known, by `_barrier_hash`
         self._entries: OrderedDict[CacheKey, Entry[Any]] = OrderedDict()  # least recently used first
+        self._borrowed: dict[Entry[Any], CacheKey] = {}  # the entries that another token than their reader has used
         self._by_watch_key: dict[int, dict[CacheKey, None]] = {}
         self._invalidated: dict[int, int] = {}  # watch key → index at or after its last invalidation; oldest first
         self._floor = 0  # any other watch key may have been invalidated up to this index
@@ -161,7 +162,8 @@ class Entries:
         can = self._authorizers.get(reader)
         if can is None or entry.requires is None or not has_permissions(can, entry.requires):
             return False
-        entry.is_borrowed = True
+        if entry.key:
+            self._borrowed[entry] = entry.key
         return True
 
     def needs_rules(self, query: Query[object], reader: bytes) -> bool:
@@ -210,6 +212,7 @@ class Entries:
             entry.valid = False
             return
         self._entries[key] = entry
+        entry.key = key
         entry.on_grown = self._grow
         for watch_key in _dependencies(entry):
             self._by_watch_key.setdefault(watch_key, {})[key] = None
@@ -247,7 +250,8 @@ class Entries:
     def _drop(self, key: CacheKey) -> None:
         entry = self._entries.pop(key)
         entry.valid = False
-        entry.on_grown = None
+        entry.on_grown = entry.key = None
+        self._borrowed.pop(entry, None)
         self.bytes_used -= entry.bytes_used
         for watch_key in _dependencies(entry):
             keys = self._by_watch_key.get(watch_key)
@@ -257,13 +261,14 @@ class Entries:
                     del self._by_watch_key[watch_key]
 
     def _drop_borrowed(self) -> None:
-        for key in [key for key, entry in self._entries.items() if entry.is_borrowed]:
+        for key in list(self._borrowed.values()):
             self._drop(key)
 
     def _drop_all(self) -> None:
         for entry in self._entries.values():
             entry.valid = False
-            entry.on_grown = None
+            entry.on_grown = entry.key = None
+        self._borrowed.clear()
         self._entries.clear()
         self._by_watch_key.clear()
         self._forget_rules()

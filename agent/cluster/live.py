@@ -63,6 +63,7 @@ class WatchedRows(RowSet[R]):
         self._loop = asyncio.get_running_loop()
         self.is_ready = False
         self._ready_or_error = asyncio.Event()
+        self._loading_for = 0  # the number of callers that wait in `ready`
         self.error: RostraError | None = None
         self.refusal: Denied | None = None  # set while the token is denied; the rows stay unchanged
         self.last_used = self._loop.time()
@@ -85,14 +86,17 @@ class WatchedRows(RowSet[R]):
         self.touch()
         if self.is_ready:
             return True
+        self._loading_for += 1
         try:
             async with asyncio.timeout(timeout_s):
                 while not self.is_ready:
                     if self.error is not None:
-                        raise self.error
+                        raise self.error.detached()
                     await self._ready_or_error.wait()
         except TimeoutError:
             return False
+        finally:
+            self._loading_for -= 1
         return True
 
     def on_change(self, callback: Callable[[], None]) -> Callable[[], None]:
@@ -208,7 +212,7 @@ class Live(WatchedRows[R]):
         if self.version != version:
             return True
         if self.error is not None:
-            raise self.error
+            raise self.error.detached()
         waiter: asyncio.Future[bool] = self._loop.create_future()
         timer = self._loop.call_later(max(0.0, timeout_s), _resolve, waiter, False)
         self._waiters[waiter] = version
@@ -219,7 +223,7 @@ class Live(WatchedRows[R]):
             self._waiters.pop(waiter, None)
             self.touch()
         if moved and self.version == version and self.error is not None:
-            raise self.error
+            raise self.error.detached()
         return moved
 
     def _adding_view(self, key: Hashable) -> None:
@@ -227,7 +231,7 @@ class Live(WatchedRows[R]):
 
     @property
     def held(self) -> bool:
-        return bool(self._callbacks or self._waiters)
+        return bool(self._callbacks or self._waiters or self._loading_for)
 
     # -- the watch ------------------------------------------------------------------------------------------------
 
@@ -250,10 +254,10 @@ class Live(WatchedRows[R]):
                     if was_refused and delta.done and self.version == version:
                         self._tell()
             except RostraError as e:
-                self.error = e
+                self.error = e.detached()
                 self._ready_or_error.set()
                 self._schedule_wake()
-                before, self.refusal = self.refusal, e if isinstance(e, Denied) else self.refusal
+                before, self.refusal = self.refusal, self.error if isinstance(self.error, Denied) else self.refusal
                 if not self.is_ready or (self.refusal and not before):
                     self._tell()
             self._building = None
@@ -357,10 +361,13 @@ class Live(WatchedRows[R]):
         if self._waking:
             self._loop.call_soon(self._wake)
 
-    async def close(self) -> None:
+    def cancel(self) -> None:
         self._task.cancel()
         for waiter in list(self._waiters):
             _resolve(waiter, False)
+
+    async def close(self) -> None:
+        self.cancel()
         await asyncio.gather(self._task, return_exceptions=True)
 
 

@@ -10,6 +10,7 @@ is never mistaken for a refusal of the token.
 from __future__ import annotations
 
 import asyncio
+from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -103,7 +104,6 @@ class _Watched:
     state: TokenState | None = None
     is_confirmed: bool = False  # `state` is from the servers, and not from the store
     listeners: dict[object, Listener] = field(default_factory=dict)
-    lingering: asyncio.TimerHandle | None = None
 
 
 class TokenWatches:
@@ -116,6 +116,7 @@ class TokenWatches:
         self._servers = servers
         self.store: TokenStore | None = None
         self._watched: dict[str, _Watched] = {}
+        self._lingering: OrderedDict[str, asyncio.TimerHandle] = OrderedDict()  # without followers; oldest first
         self._resolver = TokenResolver(ASK_S)
         self._tasks = Tasks("agent.tokens")
 
@@ -148,17 +149,20 @@ class TokenWatches:
     def follow(self, token: str, listener: Listener, *, of_proxy: bool = False) -> Callable[[], None]:
         """Call `listener` with the token's state each time the token is resolved, even if the state is unchanged.
 
-        Return a function that unsubscribes. Once `TOKENS_MAX` tokens are watched, further tokens are ignored. The
+        Return a function that unsubscribes. Once `TOKENS_MAX` tokens have followers, further tokens are ignored. The
         tokens of proxies (`of_proxy=True`) are exempt from that limit.
         """
         watched = self._watched.get(token)
         if watched is None:
+            while len(self._watched) >= TOKENS_MAX and self._lingering:
+                unused = next(iter(self._lingering))
+                self._forget(unused, self._watched[unused])
             if len(self._watched) >= TOKENS_MAX and not of_proxy:
                 return lambda: None
             watched = self._watched[token] = _Watched(state=self.store.recall(token) if self.store else None)
             self._start(token, watched)
-        if watched.lingering is not None:
-            watched.lingering.cancel()
+        if token in self._lingering:
+            self._lingering.pop(token).cancel()
         handle = object()
         watched.listeners[handle] = listener
         return partial(self._unfollow, token, watched, handle)
@@ -224,10 +228,12 @@ class TokenWatches:
         if watched.task is None or (watched.state is not None and not watched.state.exists):
             self._forget(token, watched)
         else:
-            watched.lingering = asyncio.get_running_loop().call_later(LINGER_S, self._forget, token, watched)
+            self._lingering[token] = asyncio.get_running_loop().call_later(LINGER_S, self._forget, token, watched)
 
     def _forget(self, token: str, watched: _Watched) -> None:
         if self._watched.get(token) is watched:
             del self._watched[token]
+            if token in self._lingering:
+                self._lingering.pop(token).cancel()
             if watched.task is not None:
                 watched.task.cancel()

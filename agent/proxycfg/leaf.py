@@ -8,6 +8,8 @@ clock is set back to before the leaf became valid. A leaf that nobody has reques
 instead. If the servers refuse a leaf's token, the leaf is evicted at once: no caller could fetch it any more, and a CA
 rotation would wait for it to be renewed.
 
+A leaf that no proxy or request uses also ends soon after its service has left this agent, or when the cache is full.
+
 With `offline_start.mesh`, the leaf of a proxy is stored, and renewed between 20 % and 30 % of its lifetime.
 
 A new leaf that is not valid by this host's clock never replaces a valid one, and is requested again with backoff.
@@ -18,7 +20,8 @@ from __future__ import annotations
 import asyncio
 import math
 import random as _random
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
@@ -30,7 +33,9 @@ from rostra.agent.cluster.token_watches import TokenState, TokenWatches
 from rostra.runtime import conditions
 from rostra.runtime import log as _log
 from rostra.runtime.backoff import Backoff
+from rostra.runtime.eviction import EvictionQueue
 from rostra.runtime.metrics import Metrics
+from rostra.runtime.slices import each_in_slices
 from rostra.runtime.tasks import Tasks
 from rostra.runtime.tls.validity import Renewal, Validity, validity_of
 from rostra.runtime.wall_clock import WallClock
@@ -51,7 +56,9 @@ ROOTS_TIMEOUT_S = 10.0
 INVALID_RETRY_S = 15.0
 #: The shortest time between two early renewals.
 EARLY_RENEWAL_MIN_MS = 600_000
-_LEAVES_MAX = 4096
+#: The unused leaf of a removed service ends after about this time, so that a redeployment can reuse it.
+LINGER_S = 30.0
+LEAVES_MAX = 4096
 _ALWAYS = Validity(-math.inf, math.inf)
 
 log = _log.get("agent.leaf")
@@ -106,17 +113,23 @@ class _Held:
         self.wanted = True  # requested since the last renewal
         self.is_outdated = False
         self.holders = 0
+        self.last_used = time.monotonic()
+        self.had_service = False  # a client may also fetch the leaf of a service that is not registered here
         self.failures = 0
         self.failure = ""
         self.task: asyncio.Task[None] | None = None
         self.changed = asyncio.Event()  # replaced after each change
-        self.callbacks: list[Callable[[], None]] = []
+        self.callbacks: dict[object, Callable[[], None]] = {}
         self.hurry = asyncio.Event()
+
+    @property
+    def held(self) -> bool:
+        return self.holders > 0
 
     def tell(self) -> None:
         self.changed.set()
         self.changed = asyncio.Event()
-        for callback in list(self.callbacks):
+        for callback in list(self.callbacks.values()):
             callback()
 
 
@@ -132,9 +145,13 @@ class Leaves:
     root_change_spread_s: float = ROOT_CHANGE_SPREAD_S
     watches: TokenWatches = field(default_factory=TokenWatches)
     store: LeafStore | None = None
+    #: Returns the names of the services that are registered with this agent.
+    registered: Callable[[], Iterable[str]] = tuple
 
     def __post_init__(self) -> None:
         self._held: dict[tuple[str, str], _Held] = {}
+        self._evictions: EvictionQueue[tuple[str, str]] = EvictionQueue(LEAVES_MAX)
+        self._sweeper: asyncio.Task[None] | None = None
         self._tasks = Tasks("agent.leaf")
         self._roots: Live[object] | None = None
         self._root_id = ""
@@ -153,12 +170,14 @@ class Leaves:
         After `timeout_s` seconds, return the current certificate instead. Raises RostraError.
         """
         held = self._hold(service, token)
+        if held.leaf is None and not held.had_service:
+            held.had_service = service in self.registered()
         held.holders += 1
         deadline = asyncio.get_running_loop().time() + timeout_s
         try:
             while held.leaf is None or held.leaf.index <= index:
                 if held.leaf is None and held.error is not None:
-                    raise held.error
+                    raise held.error.detached()
                 try:
                     async with asyncio.timeout_at(deadline):
                         await held.changed.wait()
@@ -182,13 +201,14 @@ class Leaves:
         """
         held = self._hold(service, token)
         held.holders += 1
+        held.had_service = True
         self._restore((service, token), held)
-        held.callbacks.append(callback)
+        handle = object()
+        held.callbacks[handle] = callback
         held.hurry.set()  # it may now be due earlier
 
         def stop() -> None:
-            if callback in held.callbacks:
-                held.callbacks.remove(callback)
+            if held.callbacks.pop(handle, None) is not None:
                 held.holders -= 1
 
         return stop
@@ -266,23 +286,47 @@ class Leaves:
         key = (service, token)
         held = self._held.get(key)
         if held is None:
-            if len(self._held) >= _LEAVES_MAX:
-                raise BadRequest(f"this agent holds {_LEAVES_MAX} leaf certificates, which is its limit")
             held = self._held[key] = _Held()
+            for unused in self._evictions.add(key, held):
+                self._end(unused)
+            if self._sweeper is None:
+                self._sweeper = self._tasks.supervise("end unused leaves", self._sweep)
+        else:
+            held.last_used = time.monotonic()
         held.wanted = True
         if held.task is None or held.task.done():
             held.error = None
             held.task = self._tasks.start(f"leaf {service}", self._keep_while_allowed(key, held))
         return held
 
+    def _end(self, key: tuple[str, str]) -> None:
+        if (held := self._held.pop(key, None)) is not None:
+            self._evictions.discard(held)
+            if held.task is not None:
+                held.task.cancel()
+
+    async def _sweep(self) -> None:
+        """End the unused leaves of removed services, except during an outage, when they could not be replaced."""
+        while True:
+            await asyncio.sleep(LINGER_S / 3)
+            now = time.monotonic()
+            registered = set(self.registered())
+            async for key in each_in_slices(list(self._held)):
+                if (held := self._held.get(key)) is None:
+                    continue
+                held.had_service |= key[0] in registered
+                if held.held or key[0] in registered:
+                    held.last_used = now
+                elif held.had_service and now - held.last_used > LINGER_S and self.servers.connected:
+                    self._end(key)
+
     async def _keep_while_allowed(self, key: tuple[str, str], held: _Held) -> None:
         with self.watches.following(key[1], partial(self._token_changed, key, held)):
             await self._keep(key, held)
 
     def _token_changed(self, key: tuple[str, str], held: _Held, state: TokenState) -> None:
-        if (reason := state.cannot_act_as(key[0])) and self._held.get(key) is held and held.task is not None:
-            del self._held[key]
-            held.task.cancel()
+        if (reason := state.cannot_act_as(key[0])) and self._held.get(key) is held:
+            self._end(key)
             held.leaf = None
             held.error = Denied(f"{DENIED}: {reason}") if state.exists else Denied(reason, Reason.UNKNOWN_TOKEN)
             held.tell()
@@ -309,10 +353,10 @@ class Leaves:
                 held.failure = type(error).__name__
                 if held.leaf is None or self._now_ms() >= held.leaf.valid_before_ms:
                     held.leaf = None
-                    held.error = error
-                    self._held.pop(key, None) if not held.callbacks else None
+                    held.error = error.detached()
                     held.tell()
                     if not held.callbacks:
+                        self._end(key)
                         return
                 log.warn("cannot renew a leaf certificate, trying again", service=key[0], error=error.message)
                 await self._pause(key, delays)
@@ -342,7 +386,7 @@ class Leaves:
                 if held.renewal_problem and not leaf.validity.problem(self.wall.now()):
                     continue  # do not evict a valid leaf that cannot be replaced
             if not held.wanted and not held.holders:
-                self._held.pop(key, None)
+                self._end(key)
                 return
 
     def _choose(self, held: _Held, issued: Leaf, roots: Live[object]) -> Leaf:

@@ -192,6 +192,7 @@ def lighten(dials_at_once: int = 0) -> None:
     wiring.LoopSteps = lambda *_: SimpleNamespace(start=lambda: None)
     tuning.freeze_startup_objects = lambda: None
     tuning.collect_periodically = lambda: asyncio.Event().wait()  # or each agent would scan the heap of all
+    tuning.collect_leaks = lambda rows: asyncio.Event().wait()
     wiring.data_dir = lambda config: ""
     # Housekeeping that no server notices: once a second, for 2,000 agents, it takes a third of a core.
     DnsServer._tick = lambda self: None

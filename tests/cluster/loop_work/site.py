@@ -57,8 +57,8 @@ class Site:
     async def forget(self):
         """Empty the agent's cache and end its unused watches, so that no case depends on an earlier one."""
         results = self.api.agent.results
-        while results._end_one(results._lives.items()):
-            pass
+        for key in [key for key, live in results._lives.items() if not live.held]:
+            results._end_live(key)
         results.entries.invalidate(0, None)
         await self.settle()
 

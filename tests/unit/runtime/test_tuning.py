@@ -111,7 +111,9 @@ async def test_periodic_collection_skips_a_large_heap(monkeypatch):
         return readings.pop(0) if readings else 1 << 62
 
     monkeypatch.setattr(tuning, "sys", SimpleNamespace(getallocatedblocks=blocks))
-    monkeypatch.setattr(tuning, "gc", SimpleNamespace(collect=lambda: collected_at.append(len(readings))))
+    monkeypatch.setattr(
+        tuning, "gc", SimpleNamespace(collect=lambda young=0: young or collected_at.append(len(readings)))
+    )
     monkeypatch.setattr(tuning, "PERIODIC_INTERVAL_S", 0)
     task = asyncio.create_task(tuning.collect_periodically())
     await eventually(lambda: not readings)

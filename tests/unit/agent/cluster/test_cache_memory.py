@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import tracemalloc
+import weakref
 
 import pytest
 
@@ -13,6 +14,7 @@ from rostra.agent.cluster.cache import Results
 from rostra.agent.cluster.row_set import Rendering
 from rostra.server.state.kv import GetKey, ListKeys, SetKey
 from tests.support.store_servers import StoreServers
+from tests.support.waiting import eventually
 
 LIMIT = 300_000
 LONG = "x" * 15_000
@@ -81,3 +83,17 @@ async def test_distinct_requests_stay_within_the_limit(ask, count, monkeypatch):
         tracemalloc.stop()
         await results.close()
     assert kept < 2 * LIMIT
+
+
+async def test_evicted_watch_needs_no_garbage_collection(monkeypatch):
+    monkeypatch.setattr(cache, "LIVES_MAX", 1)
+    results = Results(StoreServers())
+    gc.disable()
+    try:
+        first = weakref.ref(results.live(GetKey("first")))
+        await first().ready(30)
+        results.live(GetKey("second"))
+        await eventually(lambda: first() is None)
+    finally:
+        gc.enable()
+        await results.close()

@@ -189,7 +189,7 @@ async def test_cached_response_is_invalidated_when_its_token_is_refused(api, cli
 
 
 async def test_cached_response_is_invalidated_when_its_watch_ends(api, client, watch):
-    api.agent.results._end_one(api.agent.results._lives.items())
+    api.agent.results._end_live(*api.agent.results._lives)
     await eventually(lambda: not api.servers._watches)
     api.servers.apply(web(81))
     assert b'"Port":81' in (await client.ask(CACHED))[1]

@@ -16,6 +16,7 @@ from rostra.agent.cluster import token_watches
 from rostra.agent.cluster.cache import Results
 from rostra.agent.cluster.token_watches import TokenWatches
 from rostra.agent.proxycfg import closed_snapshot
+from rostra.agent.proxycfg import leaf as leaf_module
 from rostra.agent.proxycfg.leaf import Leaves
 from rostra.agent.proxycfg.snapshots import ProxyConfigs
 from rostra.agent.registration.local import LocalAgent
@@ -206,6 +207,39 @@ async def test_unused_token_is_no_longer_watched(monkeypatch):
         w.servers.set("second-secret", None)
         await w.local.deregister_service("db")
         await eventually(lambda: len(w.watches) == 0)
+
+
+async def test_unused_token_yields_its_watch_to_a_new_one(monkeypatch):
+    monkeypatch.setattr(token_watches, "TOKENS_MAX", 1)
+    async with world() as w:
+        w.watches.follow("first-secret", lambda state: None)()
+        w.watches.follow("second-secret", lambda state: None)
+        await w.knows("second-secret")
+        assert len(w.watches) == 1
+
+
+async def test_full_cache_evicts_unused_leaves_and_refuses_none(monkeypatch):
+    monkeypatch.setattr(leaf_module, "LEAVES_MAX", 2)
+    async with world() as w:
+        w.servers.set("any", [Grant("service", "", True, "write")])
+        w.leaves.follow("a", lambda: None, token="any")
+        for name in "abcd":
+            await w.leaves.get(name, token="any")
+        assert [leaf.service for leaf, _, _ in w.leaves.held()] == ["a", "d"]
+
+
+async def test_leaf_ends_with_its_service(monkeypatch):
+    monkeypatch.setattr(leaf_module, "LINGER_S", 0.01)
+    async with world() as w:
+        w.servers.set("any", [Grant("service", "", True, "write")])
+        registered = {"stays", "draining", "removed"}
+        w.leaves.registered = lambda: registered
+        w.leaves.follow("draining", lambda: None, token="any")
+        for name in ("never-registered", *registered):
+            await w.leaves.get(name, token="any")
+        registered -= {"draining", "removed"}
+        await eventually(lambda: len(w.leaves.held()) < 4)
+        assert {leaf.service for leaf, _, _ in w.leaves.held()} == {"stays", "draining", "never-registered"}
 
 
 async def test_proxies_are_watched_beyond_the_limit_of_tokens(monkeypatch):
