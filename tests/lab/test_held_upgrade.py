@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,7 @@ from tests.lab import hosts
 from tests.lab.conftest import Ansible, installed, wheels_of
 from tests.lab.test_site import TOKEN
 from tests.support.processes import eventually
-from tests.support.releases import LEVELS, PREVIOUS_LEVEL_VERSION, RELEASES
+from tests.support.releases import LEVELS, PREVIOUS_LEVEL_VERSION, release
 
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(1800)]
 
@@ -21,7 +22,15 @@ pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(1800)]
 def released_wheelhouse(lab: hosts.Lab, version: str) -> Path:
     wheels = wheels_of(lab, version)
     (ours,) = wheels.glob("rostra-*.whl")
-    ours.write_bytes((RELEASES / ours.name).read_bytes())
+    with zipfile.ZipFile(ours) as wheel:
+        metadata = {name: wheel.read(name) for name in wheel.namelist() if not name.startswith("rostra/")}
+    released = Path(release(version, lab.directory)["PYTHONPATH"])
+    with zipfile.ZipFile(ours, "w") as wheel:
+        for name, content in metadata.items():
+            wheel.writestr(name, content)
+        for path in (released / "rostra").rglob("*"):
+            if path.is_file() and path.suffix != ".pyc":
+                wheel.write(path, path.relative_to(released))
     archive = lab.directory / f"rostra-{version}.tar.gz"
     hosts.run("tar", "-C", str(wheels), "-chzf", str(archive), ".")
     return archive

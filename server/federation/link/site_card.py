@@ -20,7 +20,7 @@ CARD_BYTES_MAX = 256 << 10
 #: Linked sites may be this many feature levels apart.
 LEVELS_APART_MAX = 1
 #: Feature levels that count as a lower one for that limit, because they changed nothing about links.
-_LINKS_AS = {7: 6}
+_LINKS_AS = {7: 6, 8: 6}
 #: The limit on the mesh gateways that a site announces as addresses of its links.
 GATEWAYS_MAX = 8
 #: The optional key of a card with which a site asks to be dialled only through its gateways.
