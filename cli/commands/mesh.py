@@ -19,7 +19,7 @@ from rostra.acl.intention import split_source
 from rostra.cli import diagnosis
 from rostra.cli.api import ApiError, Json, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
-from rostra.cli.commands import mesh_flows, mesh_sites
+from rostra.cli.commands import mesh_flows, mesh_sites, mesh_wait
 from rostra.cli.commands.local_agent import CONFIG_DIR_FLAG, with_own_token
 from rostra.cli.commands.proxy import of_envoy, proxies_of
 from rostra.cli.commands.refusing_sidecars import refusals_in
@@ -578,6 +578,7 @@ def _instances(call: Call, services: Iterable[str]) -> int:
 
 COMMANDS = {
     **mesh_flows.OF_MESH,
+    **mesh_wait.COMMANDS,
     "check": Command(
         "mesh check [options] SERVICE [UPSTREAM]",
         "Test the path from a service or gateway to its upstreams",

@@ -8,11 +8,13 @@ listener. A test sends no credentials, no content and no data on a plain TCP con
 from __future__ import annotations
 
 import re
+import select
 import shlex
 import socket
 import ssl
 import struct
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from datetime import UTC, datetime
 from http.client import HTTPConnection, HTTPException
@@ -74,6 +76,8 @@ class Request(NamedTuple):
     protocol: str = "http"
     #: A listener that accepts the PROXY protocol dials only after the first bytes. The header claims no address.
     sends_proxy_header: bool = False
+    #: Asks the proxy whether it has reached an instance, which ends the TCP test early.
+    is_relayed: Callable[[], bool] | None = None
 
 
 def is_on_this_host(agent_address: str) -> bool:
@@ -250,7 +254,12 @@ def _hold_open(name: str, connection: socket.socket, at: Listener, request: Requ
     """
     gives_up_s = request.attempts * request.connect_timeout_s
     wait_s = min(gives_up_s + 1, SILENCE_S)
-    connection.settimeout(wait_s)
+    deadline = time.monotonic() + wait_s
+    if request.is_relayed:
+        while time.monotonic() < deadline and _is_silent(connection):
+            if request.is_relayed() and _is_silent(connection):  # a denial follows the handshake
+                return Result(OK, name, f"the connection through {at} has reached an instance")
+    connection.settimeout(max(deadline - time.monotonic(), 0.01))
     try:
         if connection.recv(1):
             return Result(OK, name, f"the application sent data through {at}")
@@ -262,6 +271,13 @@ def _hold_open(name: str, connection: socket.socket, at: Listener, request: Requ
             return Result(SKIP, name, why, fix)
         return Result(OK, name, f"the connection through {at} stayed open for {wait_s:g} s, past all connect timeouts")
     return Result(FAIL, name, f"the connection through {at} was closed without any data", fix)
+
+
+def _is_silent(connection: socket.socket) -> bool:
+    """Return whether a connection stays open and without data for half a second."""
+    poller = select.poll()
+    poller.register(connection, select.POLLIN)
+    return not poller.poll(500)
 
 
 def _call(name: str, connection: socket.socket, at: Listener, request: Request, fix: str) -> Result:

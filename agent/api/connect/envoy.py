@@ -11,6 +11,7 @@ from rostra.agent.definitions.proxy_kinds import PROXIES
 from rostra.agent.envoy.admin import ask_admin
 from rostra.agent.envoy.ads_ports import load_ads
 from rostra.agent.envoy.health import status_of
+from rostra.agent.envoy.upstream_status import upstreams_status
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.permissions import agent_write, holds_key_of_proxy, row_by_row
 from rostra.agent.http.read_headers import acl_filtered_header, anonymous
@@ -26,12 +27,14 @@ _LEVELS = ("info", "warning", "error", "critical", "off", "debug", "trace")
 
 async def proxies(request: Request, agent: Agent) -> Response:
     """Lists this host's sidecars and gateways, the process that serves each, and any configuration that Envoy rejected.
+    `Upstreams` has each upstream's listener and number of endpoints, or is null while the proxy awaits an update.
     It needs no token on the socket in the agent's data directory.
 
     Beyond Consul: Consul has no equivalent.
     """
     rows = [one.row for _, one in sorted(agent.local.services.items()) if one.row.kind in PROXIES]
-    shown = [status_of(agent.envoys, row) for row in rows if request.can.service_read(service_of(row))]
+    readable = [row for row in rows if request.can.service_read(service_of(row))]
+    shown = [status_of(agent.envoys, row) | {"Upstreams": upstreams_status(agent.envoys, row)} for row in readable]
     for one in shown:
         one |= {"Traces": seen} if (seen := agent.telemetry.propagation(one["ID"])) else {}
     return json_response(
