@@ -27,6 +27,7 @@ from rostra.agent.definitions.proxy_kinds import BUILTIN, PROXIES, SIDECAR
 from rostra.agent.envoy.admin import ADMIN_SOCKET, ADS_SOCKET, any_listens
 from rostra.agent.envoy.file_watches import FileWatches
 from rostra.agent.envoy.handover import Handover
+from rostra.agent.envoy.leftover_files import remove_leftover_files
 from rostra.agent.envoy.reached_limits import ReachedLimits
 from rostra.agent.proxycfg.placement import Placement, Role, Step, wanted_by
 from rostra.agent.proxycfg.snapshots import ProxyConfigs
@@ -187,6 +188,15 @@ class Envoys:
         if self.config().data_dir and not self.config().dev:
             stored_in = Path(self.config().data_dir).absolute() / "envoy"
             self.tasks.supervise("stored files of Envoy", partial(self.files.remove_unused, stored_in))
+        self.tasks.supervise("files of ended Envoys", self._remove_leftover_files)
+
+    async def _remove_leftover_files(self) -> None:
+        config = self.config()
+        directory = Path(config.data_dir, "envoy")
+        if config.dev or not config.data_dir or not directory.exists():
+            await self.is_in_use.wait()
+            directory = self.directory
+        await remove_leftover_files(directory, lambda name: not self.is_decided or name in self.names)
 
     def resume(self, handovers: dict[str, Json], processes: dict[str, Json]) -> None:
         """Adopt the proxies that an earlier agent process has left running. Call this right after `start`."""

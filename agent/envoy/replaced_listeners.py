@@ -18,6 +18,9 @@ from rostra.wire.errors import Timeout
 POLL_S = 30.0
 #: The share of the memory limit by which Envoy may grow while it keeps replaced listeners.
 GROWTH_MAX = 0.25
+#: How many removed listeners Envoy may keep. Their stats slow down every request for stats.
+REMOVED_MAX = 512
+_REMOVED = "listener_manager.total_listeners_draining"
 _ALLOCATED = "server.memory_allocated"
 _GAUGES = r"^(server\.memory_allocated|listener_manager\.total_(listeners|filter_chains)_draining)$"
 
@@ -35,7 +38,7 @@ async def reload_when_grown(directory: Path, limit_bytes: Callable[[], int], rel
             allocated = gauges.pop(_ALLOCATED, 0)
             if not (any(gauges.values()) and 0 < baseline <= allocated):
                 baseline = allocated
-            elif allocated - baseline > GROWTH_MAX * limit_bytes():
+            if gauges.get(_REMOVED, 0) > REMOVED_MAX or allocated - baseline > GROWTH_MAX * limit_bytes():
                 log.info("reloading Envoy to free its replaced listeners", envoy=directory.name, bytes=allocated)
                 baseline = allocated
                 reload()

@@ -79,12 +79,12 @@ class Page:
     def text(self) -> bytes:
         return b"".join([b"".join(lines) for lines in self._families.values()])
 
-    def add_envoy(self, process: str, text: bytes, shared_by: Sequence[str]) -> None:
-        """Add an Envoy's Prometheus page. `text` is empty if that Envoy did not respond."""
-        self._add("rostra_proxy_up", "gauge", {PROCESS: process, "engine": "envoy"}, bool(text))
+    def add_envoy(self, process: str, texts: Sequence[bytes], shared_by: Sequence[str]) -> None:
+        """Add an Envoy's Prometheus pages, which may overlap. There are none if that Envoy did not respond."""
+        self._add("rostra_proxy_up", "gauge", {PROCESS: process, "engine": "envoy"}, bool(texts))
         own = _opening({PROCESS: process})
         lines = list[bytes]()
-        for line in io.BytesIO(text):
+        for line in _distinct_lines(texts):
             if line.startswith(b"# TYPE "):
                 lines = self._families.setdefault(line.split()[2], [line])
             elif shared_by and line.startswith(_FOR_EACH):
@@ -143,6 +143,20 @@ class Page:
     def _add(self, name: str, kind: str, labels: Mapping[str, str], value: int) -> None:
         lines = self._families.setdefault(name.encode(), [f"# TYPE {name} {kind}\n".encode()])
         lines.append(f"{name}{format_labels(tuple(labels.items()))} {value:d}\n".encode())
+
+
+def _distinct_lines(texts: Sequence[bytes]) -> Iterator[bytes]:
+    """Yield the lines of these pages, with only the first sample of each series."""
+    if len(texts) == 1:
+        yield from io.BytesIO(texts[0])
+        return
+    seen = set[int]()  # hashes, because the names would double the memory
+    for text in texts:
+        for line in io.BytesIO(text):
+            series = hash(line.rpartition(b" ")[0])
+            if series not in seen or line.startswith(b"#"):
+                seen.add(series)
+                yield line
 
 
 def _opening(labels: Mapping[str, str]) -> bytes:

@@ -13,8 +13,8 @@ import socket
 from collections.abc import Iterable
 from contextlib import suppress
 
-from rostra.agent.envoy.admin import ask_admin
 from rostra.agent.envoy.instances import Envoys
+from rostra.agent.envoy.live_stats import live_stats
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.agent.telemetry.envoy_names import Page
 from rostra.mesh.proxy_config import PAGE, TAGS
@@ -47,11 +47,11 @@ async def text_of(envoys: Envoys, proxy_ids: Iterable[str]) -> bytes:
         served.setdefault(envoys.name_of(row.id), set()).add(service_of(row))
 
     async def of_envoy(name: str) -> None:
-        text = b""
+        texts = []
         with suppress(RostraError):
-            text = await ask_admin(envoys.directory / name, "stats/prometheus")
+            texts = await live_stats(envoys.directory / name, envoys.feed_named(name))
         async with adding:
-            await asyncio.to_thread(page.add_envoy, name, text, sorted(served[name]) if envoys.is_shared(name) else ())
+            await asyncio.to_thread(page.add_envoy, name, texts, sorted(served[name]) if envoys.is_shared(name) else ())
 
     async def of_builtin(proxy_id: str) -> None:
         if (gateway := envoys.configs.gateways.by_id.get(proxy_id)) and (snapshot := gateway.followed.snapshot):

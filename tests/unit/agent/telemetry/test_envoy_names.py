@@ -26,7 +26,7 @@ def test_proxy_with_a_malformed_report_is_down(report):
 def test_a_name_has_one_type_and_the_memory_of_a_shared_envoy_is_counted_once():
     page = Page()
     name = "envoy_server_memory_allocated"
-    page.add_envoy("shared", f'# TYPE {name} gauge\n{name}{{a="b"}} 100\n'.encode(), ["api", "web"])
+    page.add_envoy("shared", [f'# TYPE {name} gauge\n{name}{{a="b"}} 100\n'.encode()] * 2, ["api", "web"])
     page.add_builtin(WEB, (), ['{"": {"uptime": 900, "memory": 9}}', '{"": {"uptime": 1, "memory": 7}}'])
     assert values(page, name) == [50, 50, 7]
     assert page.text().decode().count(f"# TYPE {name} ") == 1
