@@ -116,6 +116,7 @@ class Succession(Generic[G]):
 
     async def close(self) -> None:
         """Stop the draining processes."""
+        vars(self).pop("_create", None)  # it refers to this object: a reference cycle
         await self._tasks.stop()
         for generation in self._draining:  # its task was cancelled before it began
             await generation.resources.aclose()
