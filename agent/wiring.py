@@ -67,6 +67,7 @@ from rostra.agent.offline.state_file import Owner
 from rostra.agent.own_address import AddressWatch
 from rostra.agent.proxies.connections import serve_connection_commands
 from rostra.agent.proxies.denied_connections import close_denied_connections
+from rostra.agent.proxies.draining import Drainer
 from rostra.agent.proxies.sidecars import Sidecars
 from rostra.agent.proxies.site_trust_report import report_site_roots
 from rostra.agent.proxies.supervisor import find_processes, left_running
@@ -269,6 +270,7 @@ class RunningAgent:
             sidecar_ports=(config.sidecar_min_port, config.sidecar_max_port),
             expose_ports=(config.expose_min_port, config.expose_max_port),
             socket_dirs=config.proxy_socket_dirs,
+            drain_timeout_s=config.drain_timeout_s,
             check_update_interval_s=config.check_update_interval_s,
             output_bytes_max=config.check_output_bytes_max,
             discard_output=config.discard_check_output,
@@ -406,6 +408,7 @@ class RunningAgent:
         self._stop_steps += [("envoys", envoys.stop), ("flows", agent.flows.stop), ("ads", ports.stop)]
         await self._listen_grpc(ports, reload)
         self._tasks.supervise("denied connections of Envoy", partial(close_denied_connections, envoys))
+        self._tasks.supervise("draining proxies", Drainer(envoys).run)
         self._tasks.start("try Envoy", envoys.try_program())
         self._tasks.supervise("problems of Envoy", partial(report_problems, envoys))
         self._tasks.supervise("refusing sidecars", partial(report_refusing_sidecars, envoys))
@@ -550,6 +553,7 @@ class RunningAgent:
         sync = agent.sync
         local.check_update_interval_s = config.check_update_interval_s
         local.disable_flap_damping = config.disable_flap_damping
+        local.drain_timeout_s = config.drain_timeout_s
         local.limit(Targets(config.check_targets))
         local.output_bytes_max = config.check_output_bytes_max
         local.discard_output = config.discard_check_output

@@ -350,9 +350,13 @@ class Proxy(ListenerOwner):
         self.flows.records.ppm = snapshot.records_ppm
         self.contexts.require_sni(snapshot.requires_sni, has_ports=bool(snapshot.ports))
         self._guests.rules = Inbound(snapshot)
-        if snapshot.is_closed:
+        if snapshot.is_closed and snapshot.denial_cause:
+            self._close_all(snapshot.denial_cause)
+        elif snapshot.is_closed:
             self._close_for_token()
-        elif old is not None and old.is_closed:
+        elif old is not None and not old.is_closed and old.service.lower() != snapshot.service.lower():
+            self._close_all("its ID now belongs to another service")
+        elif old is not None and old.is_closed and not old.denial_cause:
             self.log.info("proxy reopened: its token is accepted again")
         self._cut_off_denied()
         self._apply_upstreams(snapshot, is_renamed=old is not None and old.trust_domain != snapshot.trust_domain)
@@ -385,6 +389,11 @@ class Proxy(ListenerOwner):
         self.counters.cut_off += len(policies)
         for policy in policies:
             self.links[policy].close("denied")
+
+    def _close_all(self, reason: str) -> None:
+        self.log.info("all connections of the proxy closed", reason=reason, connections=len(self.links))
+        for link in list(self.links.values()):
+            link.close("stopping")
 
     def _close_for_token(self) -> None:
         fix = "`rostra proxy status` names the token and says what to do"
@@ -685,14 +694,20 @@ class Listener:
             self._open()
 
     def hand_over(self, handover: str) -> None:
-        """Perform one step of moving this listener to or from Envoy.
+        """Perform one step of moving this listener to or from Envoy, or from a draining proxy to its successor.
 
         `handover` names the step: SHARE, RELEASE or JOIN (see `hot_restart.py`). It is "" if the listener is not being
         moved.
         """
+        if handover == JOIN and self._socket is not None and not self.handover:
+            return  # it has the port to itself
         if handover != self.handover:
+            may_be_free = JOIN in (handover, self.handover)
             self.handover = handover
-            if self._socket is not None and not self._inode:
+            if self._socket is None and may_be_free:
+                self._open(retries=False)
+                self._proxy.loop.call_later(_BIND_RETRY_S[0], partial(self._open, retries=False))
+            elif self._socket is not None and not self._inode:
                 self._share_with_envoy(self._socket)
                 if handover == RELEASE:
                     with suppress(OSError):  # Envoy could not join, and binds the port once it is free
@@ -703,8 +718,8 @@ class Listener:
             give_to(sock, self._proxy.envoy_user_id if self.handover else os.geteuid())
         share(sock, bool(self.handover) or self._proxy.is_succeeding)
 
-    def _open(self) -> None:
-        if self._is_closed:
+    def _open(self, *, retries: bool = True) -> None:
+        if self._is_closed or self._socket is not None:
             return
         name, address = self.key
         log = self._proxy.log
@@ -719,6 +734,8 @@ class Listener:
         except OSError as error:
             if sock is not None:
                 sock.close()
+            if not retries:
+                return
             if self._attempts == 0:
                 why = "the address is in use" if error.errno == errno.EADDRINUSE else error.strerror
                 log.error(

@@ -56,6 +56,8 @@ FILES = (
     # The mesh
     DataFile("sidecar-ports", kind="directory"),
     DataFile("sidecar-ports/*.json"),
+    DataFile("draining", kind="directory"),
+    DataFile("draining/*.json"),
     DataFile("proxies.json"),
     DataFile("proxies.lock", kind="lock"),
     DataFile("proxies.sock", kind="socket"),

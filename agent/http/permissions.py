@@ -93,7 +93,7 @@ def holds_key_of_service(can: Authorizer, request: Request, agent: Agent) -> boo
 
 def holds_key_of_proxy(can: Authorizer, request: Request, agent: Agent) -> bool:
     """Require `service:write` on the proxied service, because the proxy's snapshot contains that service's key."""
-    found = agent.local.services.get(request.params["id"])
+    found = agent.local.with_draining.get(request.params["id"])
     if found is None:
         return can.node_write(agent.node_name)
     return can.service_write(service_of(found.row))

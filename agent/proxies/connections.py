@@ -49,7 +49,7 @@ class Host(NamedTuple):
 
 
 def local_proxies(agent: Agent) -> list[ServiceRow]:
-    return [one.row for _, one in sorted(agent.local.services.items()) if one.row.kind in _KINDS]
+    return [one.row for _, one in sorted(agent.local.with_draining.items()) if one.row.kind in _KINDS]
 
 
 async def ask_proxies(agent: Agent, source: str, destination: str, ends: bool, may: Callable[[str], bool]) -> Host:
@@ -89,12 +89,12 @@ async def serve_connection_commands(agent: Agent) -> None:
     local = agent.local
 
     def look_at(service_ids: Iterable[str]) -> None:
-        if any(i in local.services and local.services[i].row.kind in _KINDS for i in service_ids):
+        if any(i in local.with_draining and local.with_draining[i].row.kind in _KINDS for i in service_ids):
             has_proxy.set()
 
     remove = local.on_change(lambda: look_at(local.last_change.proxies))
     try:
-        look_at(local.services)
+        look_at(local.with_draining)
         await has_proxy.wait()
     finally:
         remove()

@@ -78,7 +78,7 @@ async def close_denied_connections(envoys: Envoys) -> None:
                     closed = await reset(envoys, Selection(batch.keys()))
                     for cause, count in Counter(batch[ends] for ends in closed or ()).items():
                         log.warn("connections of Envoy closed", **cause._asdict(), connections=count)
-                authorizer.forget(envoys.local.services, clock())
+                authorizer.forget(envoys.local.with_draining, clock())
                 _report_short_drain(envoys)
     finally:
         envoys.on_change.remove(follow)

@@ -74,8 +74,10 @@ class Sidecars:
         envoys = self.envoys
         if envoys is not None and not envoys.is_decided:
             return
-        for proxy_id in [*self._builtin, *self._gateways, *self.local.services] if proxy_ids is None else proxy_ids:
-            service = self.local.services.get(proxy_id)
+        for proxy_id in (
+            [*self._builtin, *self._gateways, *self.local.with_draining] if proxy_ids is None else proxy_ids
+        ):
+            service = self.local.with_draining.get(proxy_id)
             can_run = service is not None and service.row.kind in BUILTIN
             if service and can_run and (envoys.runs_builtin(proxy_id) if envoys else wants_supervision(service)):
                 is_gateway = service.row.kind == MESH

@@ -1,4 +1,4 @@
-"""Stop a built-in proxy from serving when the servers refuse its ACL token.
+"""Stop a built-in proxy from serving when the servers refuse its ACL token, or when its drain has ended.
 
 A 403 response is not enough: the proxy only rereads its token file and keeps its current configuration snapshot. So the
 agent first responds with 403, in case the file has a new token. Then it sends the "closed snapshot", which has no
@@ -48,7 +48,7 @@ class Closer:
             return False  # otherwise the servers are asked anyway, so that `rostra proxy status` can name the token
         if not await self.revocations.must_close(proxy_id, token) or not is_serving:
             return False
-        if self.revocations.is_closed_with(proxy_id, token):
+        if self.revocations.is_closed_with(proxy_id, token) or proxy_id in self.revocations.local.drains.ended:
             return True  # no other token of the process would help
         now = time.monotonic()
         refused_at = self._refused_at
@@ -61,7 +61,7 @@ class Closer:
 
 
 @cache
-def closed_snapshot() -> bytes:
+def closed_snapshot(has_drained: bool = False) -> bytes:
     """Return the JSON of the snapshot that has no listeners and denies every source. It is the same for every proxy."""
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
@@ -74,4 +74,8 @@ def closed_snapshot() -> bytes:
     builder = x509.CertificateBuilder(name, name, key.public_key(), 1, long_ago, long_ago)
     cert_pem = builder.sign(key, hashes.SHA256()).public_bytes(pem).decode()
     key_pem = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()).decode()
-    return ProxySnapshot("-", "-", "closed.invalid", "", Leaf(cert_pem, key_pem), (cert_pem,), is_closed=True).to_json()
+    leaf = Leaf(cert_pem, key_pem)
+    cause = "it was deregistered" if has_drained else ""
+    return ProxySnapshot(
+        "-", "-", "closed.invalid", "", leaf, (cert_pem,), is_closed=True, denial_cause=cause
+    ).to_json()

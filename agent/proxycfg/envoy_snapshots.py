@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple
 
@@ -206,7 +206,12 @@ class EnvoyProxy(FollowedProxy):
         if traffic.kind == SIDECAR:  # a gateway's entries name its upstreams, so both must change together
             traffic = traffic._replace(own=own._replace(config=traffic.own.config))
         traffic = traffic._replace(telemetry=answers.resolved.telemetry, records=self.setting.records)
-        view = View(self._snapshot(answers, leaf), traffic, self._holder(answers, leaf))
+        plan = self._owner.plan_of(self.row.id)
+        traffic = traffic._replace(refuses_inbound=plan.refuses_inbound, released=plan.released)
+        snapshot = self._snapshot(answers, leaf)
+        if plan.lost_application:
+            snapshot = replace(snapshot, local=Address("127.0.0.1", 0))
+        view = View(snapshot, traffic, self._holder(answers, leaf))
         if view != self.view:
             self.view = view
             self._tell()
@@ -324,7 +329,7 @@ class EnvoyProxy(FollowedProxy):
         is_registered = bool((self.row.proxy or {}).get("expose", {}).get("paths"))
         for path in proxy.get("expose", {}).get("paths", ()):
             port = path.get("listener_port")
-            rows = (one.row for one in self._owner.services.values())
+            rows = (one.row for one in self._owner.local.services.values())
             if not port or "path" not in path:
                 self._problems.append("an exposed path needs a Path and a ListenerPort")
             elif not is_registered and path.get("local_path_port") not in (None, proxy.get("local_service_port")):

@@ -16,6 +16,7 @@ from enum import Enum, auto
 from rostra.agent.definitions.proxy_kinds import uses_envoy
 from rostra.agent.proxycfg.upstreams import bind_of, upstreams_of
 from rostra.connect_proxy.hot_restart import JOIN, RELEASE, SHARE
+from rostra.connect_proxy.snapshot import Address
 from rostra.mesh.fields import Json
 
 #: The key of the public listener. An upstream's key is its address or socket path.
@@ -99,6 +100,13 @@ def key_of(proxy: Json, listener: Json) -> str:
         return PUBLIC
     bind = bind_of(listener)
     return "" if bind is None else bind.path or f"{bind.host}:{bind.port}"
+
+
+def bind_key(at: Address) -> tuple[str, int]:
+    """Return a listener's host and port as they are bound, or its socket path and 0."""
+    if at.path:
+        return at.path, 0
+    return "127.0.0.1" if at.host == "localhost" else at.host, at.port
 
 
 def wanted_by(proxy: Json) -> Placement:

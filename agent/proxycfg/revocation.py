@@ -68,7 +68,7 @@ class Revocations:
 
     def compare(self, service_id: str) -> None:
         """Re-evaluate a service's token. Call this after its registration or the agent's tokens have changed."""
-        service = self.local.services.get(service_id)
+        service = self.local.with_draining.get(service_id)
         if service is None or service.row.kind not in PROXIES:
             if service_id in self._token_of:
                 self._unfollow.pop(service_id)()
@@ -85,7 +85,7 @@ class Revocations:
         self._set(service_id, self._problem(service, token) or self._problem_of_all)
 
     def compare_all(self) -> None:
-        for service_id in {*self._token_of, *self.local.services}:
+        for service_id in {*self._token_of, *self.local.with_draining}:
             self.compare(service_id)
 
     def problem_of(self, proxy_id: str) -> TokenProblem | None:
@@ -94,7 +94,7 @@ class Revocations:
         The registration's token is checked first. The process's own token is considered only if the user runs the
         process.
         """
-        service = self.local.services.get(proxy_id)
+        service = self.local.with_draining.get(proxy_id)
         is_users = service is not None and not wants_supervision(service)
         return self.closed.get(proxy_id) or (self._process_problems.get(proxy_id) if is_users else None)
 
@@ -116,9 +116,9 @@ class Revocations:
         """Return whether the proxy process that presents `token` must stop serving.
 
         While the servers are unreachable, return True only if they are already known to refuse the token of the proxy's
-        registration.
+        registration, or if the proxy's drain has ended.
         """
-        if self.is_closed_with(proxy_id, token):
+        if self.is_closed_with(proxy_id, token) or proxy_id in self.local.drains.ended:
             return True
         if (state := await self.watches.ask(token)) is None:
             return False
@@ -133,7 +133,7 @@ class Revocations:
 
         If so, also record the reason, which `problem_of` reports later.
         """
-        if (proxy := self.local.services.get(proxy_id)) is None:
+        if (proxy := self.local.with_draining.get(proxy_id)) is None:
             return False
         service = service_of(proxy.row)
         reason = state.cannot_act_as(service)

@@ -29,7 +29,7 @@ from rostra.agent.proxycfg.closed_snapshot import Closer
 from rostra.agent.proxycfg.leaf import Leaf as OwnLeaf
 from rostra.agent.proxycfg.leaf import Leaves
 from rostra.agent.proxycfg.mesh_gateway import BuiltinGateways
-from rostra.agent.proxycfg.placement import Placement, Step, step_of
+from rostra.agent.proxycfg.placement import Placement, Step, bind_key, step_of
 from rostra.agent.proxycfg.proxy_commands import ProxyCommands
 from rostra.agent.proxycfg.revocation import Revocations
 from rostra.agent.proxycfg.site_access import SiteAccess, anchors_of, issuers_of, site_access
@@ -45,10 +45,12 @@ from rostra.agent.proxycfg.upstreams import (
     within_size_limit,
 )
 from rostra.agent.proxycfg.watch_set import WatchSet
+from rostra.agent.registration.drains import ListenerPlan
 from rostra.agent.registration.local import LocalAgent
 from rostra.agent.registration.proxy_choice import service_of, wants_supervision, with_tcp_engine
 from rostra.agent.registration.registered import LocalService
 from rostra.agent.xds.program import user_ids
+from rostra.connect_proxy.hot_restart import JOIN, SHARE
 from rostra.connect_proxy.mesh_tls import tls_problems, tls_settings
 from rostra.connect_proxy.snapshot import (
     CONNECT_TIMEOUT_MS,
@@ -153,6 +155,18 @@ class Resolved(NamedTuple):
     public_refusal: str = ""
 
 
+def _as_planned(resolved: Resolved, plan: ListenerPlan) -> Resolved:
+    """Close and share the built-in proxy's listeners as a drain requires."""
+    upstreams = []
+    for upstream, instances in resolved.upstreams:
+        bind = bind_key(upstream.bind)
+        if bind in plan.joined or plan.is_draining:
+            upstream = replace(upstream, handover=upstream.handover or (SHARE if plan.is_draining else JOIN))
+        if bind not in plan.released:
+            upstreams.append((upstream, instances))
+    return resolved._replace(upstreams=upstreams, has_public=resolved.has_public and not plan.refuses_inbound)
+
+
 class _Answers(NamedTuple):
     """The query results that a proxy's snapshot is built from."""
 
@@ -187,7 +201,7 @@ class FollowedProxy:
         self._leave_leaf = owner.leaves.follow(self._destination, self._changed, token=self.token)
         self._woken = asyncio.Event()  # replaced after each change
         self.commands = ProxyCommands(self._wake)
-        self._is_due = False
+        self.is_due = False
         self._changed()
 
     def close(self) -> None:
@@ -254,12 +268,12 @@ class FollowedProxy:
 
     def _changed(self) -> None:
         """Schedule a rebuild: at most one per iteration of the event loop."""
-        if not self._is_due and not self.closed:
-            self._is_due = True
+        if not self.is_due and not self.closed:
+            self.is_due = True
             asyncio.get_running_loop().call_soon(self._build)
 
     def _build(self) -> None:
-        self._is_due = False
+        self.is_due = False
         if self.closed:
             return
         try:
@@ -383,6 +397,7 @@ class FollowedProxy:
         leaf = self.leaf()
         if answers is None or leaf is None:
             return None
+        answers = answers._replace(resolved=_as_planned(answers.resolved, self._owner.plan_of(self.row.id)))
         snapshot = self._snapshot(answers, leaf)
         instances = {id(upstream): those for upstream, those in answers.resolved.upstreams}
 
@@ -412,6 +427,8 @@ class FollowedProxy:
         address = listener_address(row._replace(proxy={"config": merged}), owner.bind_address)
         local_ms = whole_in(merged, "local_connect_timeout_ms", most=CONNECT_TIMEOUT_MS_MAX)
         denies_all = answers.resolved.denies_all
+        shares_port = any(step.order for step in answers.resolved.placement.values())
+        shares_port |= any(upstream.handover for upstream, _ in answers.resolved.upstreams)
         return ProxySnapshot(
             proxy_id=row.id,
             service=self._destination,
@@ -438,7 +455,7 @@ class FollowedProxy:
             counts_flows=owner.counts_flows,
             records_ppm=max(round(part["Sampling"] * 10_000) if part else -1 for part in answers.resolved.telemetry),
             public_handover=answers.resolved.public_handover,
-            envoy_user_id=user_ids()[0] if any(step.order for step in answers.resolved.placement.values()) else 0,
+            envoy_user_id=user_ids()[0] if shares_port else 0,
             sites=answers.access.sites,
             site_anchors=anchors_of(issuers_of(roots), answers.access.sites),
             peer_intentions=() if denies_all else answers.access.rules,
@@ -484,7 +501,7 @@ class ProxyConfigs:
 
     async def start(self) -> None:
         self._remover = self.local.on_change(lambda: self._compare(self.local.last_change.proxies))
-        self.tokens.on_change.append(lambda: self._compare(list(self.local.services)))
+        self.tokens.on_change.append(lambda: self._compare(list(self.local.with_draining)))
         self.revocations.on_change.append(self._end_closed)
         self.revocations.compare_all()
 
@@ -502,8 +519,8 @@ class ProxyConfigs:
         return self.local.targets
 
     @property
-    def services(self) -> dict[str, LocalService]:
-        return self.local.services
+    def services(self) -> Mapping[str, LocalService]:
+        return self.local.with_draining
 
     def divide(self, has_envoy: bool) -> None:
         """Record whether this host has a usable Envoy.
@@ -556,6 +573,18 @@ class ProxyConfigs:
             if sent_hash == used_hash:
                 self._held[proxy_id] = holder
                 self._used[proxy_id] = (used_hash, placement)
+
+    def plan_of(self, proxy_id: str) -> ListenerPlan:
+        return self.local.drains.plan_of(proxy_id)
+
+    def has_process(self, proxy_id: str) -> bool:
+        """Return whether a built-in proxy has acknowledged a snapshot, and its watches still run."""
+        return proxy_id in self._used and proxy_id in self._proxies
+
+    def is_current(self, proxy_id: str) -> bool:
+        """Return whether a proxy that `has_process` has acknowledged its latest snapshot."""
+        proxy = self._proxies[proxy_id]
+        return not proxy.is_due and proxy.served is not None and proxy.served.hash == self._used[proxy_id][0]
 
     def uses_placement(self, proxy_id: str) -> bool:
         """Return whether the built-in proxy has acknowledged a snapshot with the current handover step of every
@@ -616,7 +645,7 @@ class ProxyConfigs:
     def _of(self, proxy_id: str) -> FollowedProxy:
         if self._stopped:  # a waiting proxy gets this error, keeps its snapshot and retries
             raise Timeout("this agent is stopping")
-        service = self.local.services.get(proxy_id)
+        service = self.local.with_draining.get(proxy_id)
         if service is None:
             raise NotFound(f"unknown service ID: {proxy_id}")
         if service.row.kind != "connect-proxy":
@@ -633,7 +662,7 @@ class ProxyConfigs:
         for proxy_id in proxy_ids:
             self.revocations.compare(proxy_id)
             self.gateways.compare(proxy_id)
-            service = self.local.services.get(proxy_id)
+            service = self.local.with_draining.get(proxy_id)
             if service is None:
                 self._sent.pop(proxy_id, None)
                 self._held.pop(proxy_id, None)

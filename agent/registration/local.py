@@ -16,6 +16,7 @@ import asyncio
 import math
 import random as _random
 import time
+from collections import ChainMap
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import asdict, dataclass, field, replace
@@ -48,6 +49,7 @@ from rostra.agent.definitions.proxy_support import unapplied_in_registration
 from rostra.agent.registration.bounds import refuse_reserved, refuse_taken_ports, refuse_too_large, renamed
 from rostra.agent.registration.changes import ChangeFeed
 from rostra.agent.registration.check_runner import CheckRunner
+from rostra.agent.registration.drains import Drains
 from rostra.agent.registration.inventory import Inventory, upstream_listeners
 from rostra.agent.registration.local_files import read_kept
 from rostra.agent.registration.proxy_choice import wants_supervision
@@ -128,6 +130,7 @@ class LocalAgent:
     sidecar_ports: tuple[int, int] = (21000, 21255)
     expose_ports: tuple[int, int] = (21500, 21755)
     socket_dirs: tuple[str, ...] = ()  # see sockets.py
+    drain_timeout_s: float = 0.0
     check_update_interval_s: float = CHECK_UPDATE_INTERVAL_S
     output_bytes_max: int = OUTPUT_BYTES_MAX
     discard_output: bool = False
@@ -147,6 +150,9 @@ class LocalAgent:
         self.withheld: set[str] = set()
         self._changes = ChangeFeed()
         self._store = RegistrationStore(self.data_dir)
+        self.drains = Drains(self._store, self._changes, self.wall)
+        #: The registered services and the draining proxies. `last_change.proxies` announces the end of a drain.
+        self.with_draining: Mapping[str, LocalService] = ChainMap(self.services, self.drains.proxies)
         self._ports = SidecarPorts(self._store, self.sidecar_ports, self.port_is_busy)
         self.exposed_checks = ExposedChecks(self.expose_ports, self.checks, self._is_port_taken)
         self._tasks = Tasks("agent.checks")
@@ -160,6 +166,7 @@ class LocalAgent:
         """Restore the stored registrations. Register the services of configuration files afterwards."""
         await self._store.load_states()
         await self._ports.load()
+        await self.drains.load(self.drain_timeout_s)
         for kept in await self._store.load_services():
             self._restore("service", kept, self._restore_service)
         for kept in await self._store.load_checks():
@@ -167,6 +174,7 @@ class LocalAgent:
         await self._store.rename_files()
         self._tasks.supervise("reap critical services", self._reap)
         self._tasks.supervise("store local changes", self._store.keep_retrying)
+        self._tasks.supervise("store draining proxies", self.drains.keep_stored)
         self._runner.refresh_aliases("")
         self._started.set()
 
@@ -304,7 +312,7 @@ class LocalAgent:
 
     @_uncancellable
     async def deregister_service(self, service_id: str) -> None:
-        """Remove a service, its checks, and the sidecar that came with it. Raises NotFound."""
+        """Remove a service, its checks, and the sidecar that came with it. A proxy then drains. Raises NotFound."""
         async with self._change(f"service {service_id}", f"service {service_id + SIDECAR_SUFFIX}"):
             if service_id not in self.services:
                 raise NotFound(
@@ -318,13 +326,14 @@ class LocalAgent:
                 for check in self.checks_of(each):
                     files += self._runner.drop(check)
                 service = self.inventory.remove_service(each)
+                self.drains.begin(service, self.drain_timeout_s)
                 self.withheld.discard(each)
                 self._changes.note_service(service.row)
                 if not service.from_file:
                     files.append(("services", each))
             self._runner.refresh_aliases(*gone)
             self._changes.announce()
-            await self._store.remove(*files)
+            await asyncio.gather(self.drains.store(), self._store.remove(*files))
 
     @_uncancellable
     async def service_maintenance(self, service_id: str, enable: bool, reason: str = "", *, token: str = "") -> None:
@@ -580,6 +589,7 @@ class LocalAgent:
         row = service.row = with_ip_addresses(service.row)
         if (before := self.services.get(row.id)) is not None:
             self._changes.note_service(before.row)  # it may have been a proxy
+        self.drains.cancel(row)
         self.inventory.put_service(service)
         self._changes.note_service(row)
         for spec in specs:
@@ -620,7 +630,9 @@ class LocalAgent:
         if not port:
             own = {port for _, port in upstream_listeners(row)}
             others = self.inventory.services_by_port
-            port = self._ports.choose(row.id, row.address or self.bind_address, lambda p: p in own or p in others)
+            draining = {one.row.port for one in self.drains.proxies.values()}
+            address = row.address or self.bind_address
+            port = self._ports.choose(row.id, address, lambda p: p in own or p in others, draining)
         sidecar = replace(sidecar, row=row._replace(port=port))
         if not sidecar.default_sidecar_checks:
             return sidecar
@@ -738,7 +750,7 @@ class LocalAgent:
         """Restrict the networks that proxies (immediately) and checks (from their next run) may connect to."""
         if targets.networks != self.targets.networks:
             self.targets = targets
-            self._changes.pending.proxies.update(i for i, service in self.services.items() if service.row.kind)
+            self._changes.pending.proxies.update(i for i, service in self.with_draining.items() if service.row.kind)
             self._changes.announce()
 
 

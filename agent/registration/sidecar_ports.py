@@ -7,7 +7,7 @@ only if no other is free.
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Container
+from collections.abc import Callable, Collection, Container
 
 from rostra.agent.registration.local_files import Files
 from rostra.mesh.fields import Json
@@ -32,18 +32,23 @@ class SidecarPorts:
             self._remembered.update(_ports_in(kept))
         await self._files.set_aside("sidecar-ports")
 
-    def choose(self, sidecar_id: str, address: str, is_taken: Callable[[int], bool]) -> int:
+    def choose(
+        self, sidecar_id: str, address: str, is_taken: Callable[[int], bool], draining: Collection[int] = ()
+    ) -> int:
         """Return a port for the sidecar. `is_taken` tests whether a registration uses a port. Raises Conflict if none
-        is free.
+        is free. The ports of `draining` proxies come last, and are closed when they are needed.
         """
         known = self._remembered.get(sidecar_id, 0)
         if self._low <= known <= self._high and not is_taken(known):
             return known
         others = {p for i, p in self._remembered.items() if i != sidecar_id}
-        for avoided in (others, ()):
+        for avoided in ({*others, *draining}, draining):
             for port in range(self._low, self._high + 1):
                 if port not in avoided and not is_taken(port) and not self._is_busy(address, port):
                     return port
+        for port in draining:
+            if self._low <= port <= self._high and not is_taken(port):
+                return port
         raise Conflict(
             f"no free port for a sidecar between {self._low} and {self._high} "
             "(ports.sidecar_min_port, sidecar_max_port)"

@@ -434,6 +434,8 @@ class Config:
         "Do not run commands from 'rostra exec'.")
     proxy_shared: bool | None = setting(None, SWITCH, "proxy.shared", "",
         "Serve all sidecars of this host from one process. Default: one shared Envoy, separate built-in proxies.")
+    drain_timeout_s: float = reloadable(30.0, duration_up_to(3600, 30, may_be_zero=True), "proxy.drain_timeout", "",
+        "How long a deregistered sidecar or gateway keeps its connections and upstreams. At most 1h; 0s disables it.")
     proxy_escape_hatches: bool = setting(False, SWITCH, "proxy.escape_hatches", "",
         "Apply envoy_*_json and envoy_*_url. Anyone who can register a service can then run code in Envoy.")
     proxy_socket_dirs: tuple[str, ...] = setting((), shaped(TEXTS, "/.*", "/run/mesh"), "proxy.socket_dirs", "",

@@ -31,8 +31,10 @@ from rostra.runtime.tracebacks import describe
 
 #: A part's name, the function that adds its resources, and that function's arguments.
 _Part = tuple[str, Callable[..., object], tuple[object, ...]]
+#: The parts whose listeners a sidecar's own application calls.
+_UPSTREAMS = (sidecar.add_upstream, sidecar.add_redirected)
 #: The parts through which requests enter the mesh.
-_OUTBOUND = (sidecar.add_upstream, sidecar.add_redirected, gateways.add_api, gateways.add_ingress)
+_OUTBOUND = (*_UPSTREAMS, gateways.add_api, gateways.add_ingress)
 
 
 class Compiler:
@@ -85,7 +87,8 @@ class Compiler:
                     if add is sidecar.add_public:
                         compiled.public_refusal = compiled.problems[0]
             self._parts[name] = (given, extensions), compiled
-            if drains or compiled.drains:
+            is_closed = compiled.addresses & traffic.released if add in _UPSTREAMS else traffic.refuses_inbound
+            if drains or compiled.drains or is_closed:
                 whole.resources |= {key: body for key, body in compiled.resources.items() if key[0] != LISTENERS}
             else:
                 whole.resources |= compiled.resources

@@ -244,6 +244,8 @@ class Session:
         sent = self._sent[kind]
         asked = self._asked[kind]
         removed = self._removed(kind, now)
+        if self._is_delta and kind == LISTENERS and (heirs := self._heirs(removed)):
+            yield self._update(kind, heirs, now, removed)
         due = self._changed[kind] if kind in _WHOLE else self._changed[kind] & asked
         names = sorted(name for name in due if name in wanted and sent.get(name) != wanted[name].version)
         self._changed[kind] = {name for name in names if self._must_wait(kind, name, now)}
@@ -262,6 +264,14 @@ class Session:
             yield self._update(kind, together, now, removed)
         for name in alone:
             yield self._update(kind, [name], now)
+
+    def _heirs(self, removed: tuple[str, ...]) -> list[str]:
+        """Return the rejected listeners that have the address of a removed one. A name ends with its address.
+
+        If one update has both, Envoy passes the listening socket on, and refuses no connection.
+        """
+        addresses = {name.partition(":")[2] for name in removed} - {""}
+        return [name for kind, name in self.refused if kind == LISTENERS and name.partition(":")[2] in addresses]
 
     def _must_wait(self, kind: str, name: str, now: float) -> bool:
         if kind == EXTENSIONS and name.endswith(JWT_SUFFIX) and now < self._warm_at():

@@ -18,9 +18,9 @@ _WITHOUT_SERVERS = (
 )
 
 
-def proxies_of(client: Client, name: str = "") -> list[Json]:
+def proxies_of(client: Client, name: str = "", *, draining: bool = False) -> list[Json]:
     """Return the agent's proxies that match a proxy ID, service name or service ID; all for "". Raises Failed."""
-    there = client.get(path("agent", "connect", "proxies"))
+    there = client.get(path("agent", "connect", "proxies"), {"draining": "" if draining else None})
     found = [one for one in there if name in ("", one["ID"], one["Service"], one["ID"].removesuffix("-sidecar-proxy"))]
     if name and not found:
         hint = did_you_mean(name, {one["Service"]: 0 for one in there}) or "; use -http-addr to ask another agent"
@@ -34,7 +34,7 @@ def of_envoy(what: str, proxy_id: str) -> str:
 
 def _status(call: Call) -> int:
     try:
-        found = proxies_of(call.client, *call.args)
+        found = proxies_of(call.client, *call.args, draining=True)
     except ApiError as e:
         if "No cluster leader" not in e.text:
             raise
@@ -46,6 +46,8 @@ def _status(call: Call) -> int:
             if gateway := one.get("MeshGateway"):
                 sites = ", ".join(f"{site} ({count} healthy gateways)" for site, count in gateway["Sites"].items())
                 say(f"Routes of {one['ID']}: local services: {gateway['Services']}; other sites: {sites or 'none'}")
+            if until := one.get("DrainsUntil"):
+                say(f"Note of {one['ID']}: it was deregistered, and keeps its connections and upstreams until {until}")
             for word in ("Problem", "Note"):
                 for text in one[word + "s"]:
                     say(f"{word} of {one['ID']}: {text}")
@@ -65,7 +67,8 @@ def _status_table(proxies: list[Json]) -> str:
 
 
 def _engines(proxy: Json) -> str:
-    return "closed" if proxy.get("TokenProblem") else " + ".join(proxy["Engines"]) or "-"
+    engines = "closed" if proxy.get("TokenProblem") else " + ".join(proxy["Engines"]) or "-"
+    return f"{engines} (draining)" if proxy.get("DrainsUntil") else engines
 
 
 def _state(proxy: Json) -> str:

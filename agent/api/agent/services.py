@@ -105,6 +105,7 @@ async def register_service(request: Request, agent: Agent) -> Response:
     found += [text for proxy in proxies for text in warnings(proxy)]
     found += [str(field) for one in those for field in unapplied_in_registration(one.row)]
     response = await settled(agent, service_id)
+    await _listeners_settled(agent, service_id)
     found += await _site_warnings(request, agent, [one for proxy in proxies for one in upstreams_of(proxy)])
     if request.can.node_read(agent.node_name):
         headers[NODE_HEADER] = quote(agent.node_name)
@@ -164,13 +165,22 @@ def _service_in(request: Request, agent: Agent) -> Json:
 
 
 async def deregister_service(request: Request, agent: Agent) -> Response:
-    """Deregisters a service and its checks from this agent."""
+    """Deregisters a service and its checks from this agent.
+
+    Beyond Consul: its proxy drains for `proxy.drain_timeout`. The response waits until that accepts no new connections.
+    """
     service_id = request.params["id"]
     if not service_id:
         raise HttpError(500, "ServiceID missing")
     with suppress(NotFound):
         await agent.local.deregister_service(service_id)
+    await _listeners_settled(agent, service_id)
     return await settled(agent, service_id)
+
+
+async def _listeners_settled(agent: Agent, service_id: str) -> None:
+    if wait := agent.local.drains.settled:
+        await wait({service_id, service_id + SIDECAR_SUFFIX})
 
 
 async def register_check(request: Request, agent: Agent) -> Response:

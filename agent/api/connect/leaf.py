@@ -118,11 +118,13 @@ async def proxy(request: Request, agent: Agent) -> Response:
     known = request.query.get("hash")
     last_order = next(iter(request.query.all("order")), None)
     proxy_id = request.require("id", "Missing proxy ID")
+    if proxy_id in agent.local.drains.ended and (closing := await close_proxy(request, agent)):
+        return closing
     if last_order is not None:
         agent.proxies.revocations.accepted(proxy_id, request.token)
     agent.proxies.acknowledge(proxy_id, request.query.get("uses", known))
     wait_s = blocking_wait_s(request, agent) if known else 10.0
-    service = agent.local.services.get(proxy_id)
+    service = agent.local.with_draining.get(proxy_id)
     served = await (
         agent.proxies.gateways.wait(service, known, wait_s, last_order)
         if service is not None and service.row.kind == MESH
@@ -135,7 +137,7 @@ async def proxy(request: Request, agent: Agent) -> Response:
 
 
 async def close_proxy(request: Request, agent: Agent) -> Response | None:
-    """Tell a running proxy to stop serving, after its request for a configuration snapshot was denied.
+    """Tell a running proxy to stop serving, because its request for a snapshot was denied or its drain has ended.
 
     Return a snapshot that closes the proxy, to be sent instead of the 403. Return None if the 403 should be sent. A
     running proxy is recognized by the parameter `?order`, which no other client sends.
@@ -145,7 +147,8 @@ async def close_proxy(request: Request, agent: Agent) -> Response | None:
     known_hash = query.get("hash") or query.get("uses")
     if not query.has("order") or not await agent.proxies.closer.is_due(request.params["id"], request.token, known_hash):
         return None
-    return Response(200, closed_snapshot(), {"Content-Type": "application/json", "X-Consul-ContentHash": CLOSED_HASH})
+    snapshot = closed_snapshot(request.params["id"] in agent.local.drains.ended)
+    return Response(200, snapshot, {"Content-Type": "application/json", "X-Consul-ContentHash": CLOSED_HASH})
 
 
 _CONNECTIONS = Table(
