@@ -132,14 +132,14 @@ def for_older_agents(part: Json) -> Json:
 
     An agent that does not know `Peer` then finds no endpoint, rather than the local service of the same name.
     """
-
-    def marked(to: Json) -> Json:
-        targets = {"Targets": tuple(map(marked, to["Targets"]))} if "Targets" in to else {}
-        return to | targets | ({"Datacenter": f"peer--{to['Peer']}"} if "Peer" in to else {})
-
-    redirect = {"Redirect": marked(part["Redirect"])} if "Redirect" in part else {}
-    failover = {subset: marked(section) for subset, section in part.get("Failover", {}).items()}
+    redirect = {"Redirect": _marked(part["Redirect"])} if "Redirect" in part else {}
+    failover = {subset: _marked(section) for subset, section in part.get("Failover", {}).items()}
     return part | redirect | ({"Failover": failover} if failover else {})
+
+
+def _marked(to: Json) -> Json:
+    targets = {"Targets": tuple(map(_marked, to["Targets"]))} if "Targets" in to else {}
+    return to | targets | ({"Datacenter": f"peer--{to['Peer']}"} if "Peer" in to else {})
 
 
 def protocol_of(service: str, find: Find) -> tuple[str, str]:
