@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from ipaddress import ip_network
 from typing import TYPE_CHECKING, NamedTuple, Protocol
@@ -25,6 +25,7 @@ from rostra.agent.proxycfg.proxy_commands import ProxyCommands
 from rostra.agent.proxycfg.revocation import Revocations
 from rostra.agent.proxycfg.upstreams import with_defaults
 from rostra.agent.proxycfg.watch_set import WatchSet
+from rostra.agent.registration.drains import ListenerPlan
 from rostra.agent.registration.proxy_choice import settings_of
 from rostra.agent.registration.registered import LocalService
 from rostra.connect_proxy.gateway.snapshot import (
@@ -67,7 +68,9 @@ class Owner(Protocol):
     def targets(self) -> Targets: ...
 
     @property
-    def services(self) -> dict[str, LocalService]: ...
+    def services(self) -> Mapping[str, LocalService]: ...
+
+    def plan_of(self, proxy_id: str) -> ListenerPlan: ...
 
     def token_of(self, proxy: LocalService) -> str: ...
 
@@ -164,9 +167,10 @@ class FollowedGateway:
         local = (endpoint for destination in now.by_key.values() for endpoint in destination.endpoints)
         of_sites = [one.endpoints for one in self._routes] + [one.endpoints for one in self._tunnels.sites.dialled]
         networks = tuple(str(ip_network(one, strict=False)) for one in self.config.get("local_networks", ()))
+        binds = binds_of(self.row, self.config, self._owner.bind_address)[:LISTENERS_MAX]
         return GatewaySnapshot(
             proxy_id=self.row.id,
-            listeners=binds_of(self.row, self.config, self._owner.bind_address)[:LISTENERS_MAX],
+            listeners=() if self._owner.plan_of(self.row.id).refuses_inbound else binds,
             routes=self._routes,
             destinations=now.by_key,
             local_sources=networks or self._sources,
