@@ -480,6 +480,7 @@ def _shown(row: _Sum, seconds: float, now_ms: int) -> dict[str, object]:
     allowed_tries = tries - row.denied_tries
     denials = [flow for flow in row.flows if flow.decision == DENIED]
     timed_by = [flow for flow in denials if flow.reporter == DESTINATION] or denials
+    failed_ms = [one[LAST] for flow, one in row.flows.items() if flow.decision != DENIED and flow.outcome in _FAILURES]
     return {
         "Protocol": min(flow.protocol for flow in row.flows),
         "Requests": requests,
@@ -498,6 +499,7 @@ def _shown(row: _Sum, seconds: float, now_ms: int) -> dict[str, object]:
         "DeniedBy": sorted({flow.rule for flow in denials if flow.rule}),
         "LimitedBy": sorted({BY_RULE[flow.rule].name for flow in row.flows if flow.rule in BY_RULE}),
         "LastDenied": min(max(row.flows[flow][LAST] for flow in timed_by), now_ms) if denials else None,
+        "LastFailed": min(max(failed_ms), now_ms) if row.failed else None,
         "First": min(tally[FIRST], tally[LAST], now_ms),
         "Last": min(tally[LAST], now_ms),
         "CountedBy": "both" if len(reporters) > 1 else min(reporters),

@@ -42,7 +42,7 @@ from rostra.wire.methods.mesh import FLOWS_GATHER
 GATHER_S = 40.0
 #: How long a query waits for the denials of other datacenters.
 REMOTE_S = 3.0
-_TIMES = ("Time", "First", "Last", "LastDenied")
+_TIMES = ("Time", "First", "Last", "LastDenied", "LastFailed")
 
 
 class _Gathered(NamedTuple):

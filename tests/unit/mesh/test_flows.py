@@ -58,6 +58,12 @@ def test_errors_of_the_application_stay_errors_beside_earlier_denials() -> None:
     ]
 
 
+def test_later_successes_do_not_move_the_time_of_the_last_failure() -> None:
+    (row,) = rows((SERVED._replace(outcome="5xx"), 1, 1), (REFUSED, 1, 1), (SERVED, 1, 1))
+    assert (row["LastFailed"], row["LastDenied"], row["Last"]) == (1000, 1001, 1002)
+    assert rows((SERVED, 1, 1))[0]["LastFailed"] is None
+
+
 def test_an_edge_is_blocked_by_its_latest_decision_and_not_by_a_denied_path() -> None:
     forbidden = SERVED._replace(outcome="4xx", decision=DENIED, rule="reports => api: Permissions[0]")
     for first, last, is_blocked in ((REFUSED, SERVED, False), (SERVED, REFUSED, True), (SERVED, forbidden, False)):
