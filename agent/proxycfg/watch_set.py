@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from rostra.agent.cluster.interface import Key, Row
+from rostra.runtime.weak import weakly
 from rostra.server.state.protocols import Query
 from rostra.wire.errors import BadRequest, Denied
 
@@ -34,7 +35,7 @@ class WatchSet:
 
     def __init__(self, results: Watches, changed: Callable[[], None], *, token: str = "") -> None:
         self._results = results
-        self._tell = changed
+        self._tell = weakly(changed)
         #: Whether a result has changed since the last `gather`.
         self.is_stale = True
         self._token = token
@@ -83,7 +84,7 @@ class WatchSet:
         """Return `rows(query)`, or no rows if the servers are too old for the query."""
         live = self._watch(query, is_optional=True).live
         if live.refusal is not None:
-            raise live.refusal
+            raise live.refusal.detached()
         return live.rows
 
     def each(self, query: Query[object], make: Callable[[Row], T | None]) -> tuple[T, ...]:
@@ -117,9 +118,9 @@ class WatchSet:
             live = self._results.live(query, token=self._token)
             watch = self._held[query, make] = _Watch(live, live.on_change(self._changed))
         if watch.live.error is not None and not watch.live.is_ready and not (is_optional and watch.is_refused):
-            raise watch.live.error
+            raise watch.live.error.detached()
         if watch.live.refusal is not None and not is_optional:
-            raise watch.live.refusal  # its rows are no longer updated
+            raise watch.live.refusal.detached()  # its rows are no longer updated
         return watch
 
 
