@@ -84,6 +84,7 @@ from rostra.server.methods.login import Logins
 from rostra.server.methods.members import MemberMethods
 from rostra.server.methods.metrics import measured
 from rostra.server.methods.migration import Migrations
+from rostra.server.methods.own_node import OwnNodeMethods
 from rostra.server.methods.raft import RaftMethods
 from rostra.server.methods.recovery_key import RecoveryKeys
 from rostra.server.methods.reports import ReportMethods
@@ -427,6 +428,7 @@ class Server:
                 **RaftMethods(node, self._roster, self._autopilot).table,
                 **SessionMethods(node, self._leader).table,
                 **StatusMethods(node, self._servers, self.metrics, self.settings, self._startup).table,
+                **OwnNodeMethods(node).table,
                 **ReportMethods(node).table,
                 **self._certificates.table,
                 **self._clock_monitor.table,

@@ -8,7 +8,7 @@ REPORT_EVERY_S = 10.0
 OF_NODE_MAX = 64
 TEXT_CHARS_MAX = 512
 
-#: The service's ID, its name, and the reason.
+#: The service's ID, its name, and the reason. For the node and its own checks, the ID and name are empty.
 Row = tuple[str, str, str]
 
 

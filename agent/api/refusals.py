@@ -1,24 +1,40 @@
-"""`/v1/internal/refused-registrations`: services that an agent has registered and the servers do not accept."""
+"""The routes that list the registrations that an agent has and the servers do not accept."""
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 
+from rostra.agent.api.agent.conditions import may_diagnose
 from rostra.agent.context import Agent
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.permissions import row_by_row
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.registration.refusals import refused_rows
-from rostra.wire.errors import BadRequest, NoLeader, Timeout
+from rostra.agent.registration.registered import LocalService
+from rostra.runtime.slices import each_in_slices
+from rostra.wire.caller import Caller
+from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError, Timeout
 from rostra.wire.methods.mesh import REFUSALS_LIST
 
-_FIELDS = ("Node", "ServiceID", "ServiceName", "Reason")
+_FIELDS = ("Node", "ServiceID", "ServiceName", "Reason", "State")
+#: `rostra doctor` waits 2 s for the response.
+RETRY_WITHIN_S = 0.5
+TEST_TOKENS_S = 1.0
+_EFFECTS = {
+    "absent": "is absent from the catalog, because the servers refuse to register it",
+    "outdated": "is outdated in the catalog, because the servers refuse its updates",
+    "withdrawn": "is withdrawn from service and cannot return, because the servers refuse its updates",
+    "": "is refused by the servers",
+}
+_AT_RISK = "cannot be updated in the catalog, so it would not recover from a failed check"
 
 
 async def refused_registrations(request: Request, agent: Agent) -> Response:
     """Lists the service instances that the servers refuse to register, each with the reason. The list has at most 64
     instances per node, and at most 256 in total from other nodes. An instance is shown only to callers with
-    `service:read` and `node:read` on it.
+    `service:read` and `node:read` on it. An empty `ServiceID` stands for the node and its own checks. `State` is
+    `absent`, `outdated` or `withdrawn`; with older servers it can be empty or missing.
 
     Beyond Consul: Consul shows the reason only in the log of the instance's agent.
     """
@@ -28,13 +44,78 @@ async def refused_registrations(request: Request, agent: Agent) -> Response:
         reported = await agent.servers.call(REFUSALS_LIST, {"service": service}, caller=request.caller)
         return json_response([dict(zip(_FIELDS, row)) for row in sorted(reported)])
     own = refused_rows(agent.sync) if agent.sync is not None and request.can.node_read(node) else []
-    rows = [(node, *row) for row in own if service.lower() in ("", row[1].lower()) and request.can.service_read(row[1])]
+    wanted = (row for row in own if service.lower() in ("", row[1].lower()))
+    rows: list[tuple[str, ...]] = [(node, *row) for row in wanted if not row[0] or request.can.service_read(row[1])]
     with suppress(BadRequest, NoLeader, Timeout):  # older server, or no leader: list only this node's
         reported = await agent.servers.call(REFUSALS_LIST, {"service": service}, caller=request.caller)
         rows += [row for row in reported if row[0] != node]
     return json_response([dict(zip(_FIELDS, row)) for row in sorted(rows)])
 
 
+async def registration_problems(request: Request, agent: Agent) -> Response:
+    """Lists this agent's refused registrations, and the services whose token could not write their next update, each
+    with a remedy. `IsComplete` is false if not all tokens could be tested within 1 s. It needs `operator:read`, or
+    `agent:read` on the agent's node, except on the socket in the agent's data directory.
+    """
+    if agent.sync is not None and agent.sync.refusals():  # the operator may just have granted a permission
+        agent.sync.trigger()
+        await agent.sync.settled(within_s=RETRY_WITHIN_S)
+    refusals = agent.sync.refusals() if agent.sync is not None else []
+    found = {
+        one.step.token_of: _problem(agent, one.step.token_of, _EFFECTS[one.state], one.reason, one.is_denied)
+        async for one in each_in_slices(refusals)
+    }
+    is_complete = False
+    with suppress(RostraError, TimeoutError):
+        async with asyncio.timeout(TEST_TOKENS_S):
+            async for service in each_in_slices(list(agent.local.services.values())):
+                if service.row.id not in found and (reason := await _token_problem(agent, service)):
+                    found[service.row.id] = _problem(agent, service.row.id, _AT_RISK, reason, True)
+        is_complete = True
+    return json_response({"Problems": list(found.values()), "IsComplete": is_complete})
+
+
+async def _token_problem(agent: Agent, service: LocalService) -> str:
+    """Return why the servers would deny an update of this service, or ""."""
+    if agent.authorize is None:
+        return ""
+    try:
+        known = await agent.authorize(Caller(agent.tokens.of_service(service.token, from_file=bool(service.from_file))))
+    except Denied as error:
+        return error.message
+    name = service.row.name
+    return "" if known.can.service_write(name) else f"its token lacks service:write on {name}"
+
+
+def _problem(agent: Agent, service_id: str, effect: str, reason: str, is_denied: bool) -> dict[str, str]:
+    what = f"instance {service_id}" if service_id else f"node {agent.node_name}"
+    remedy = _token_remedy(agent, service_id) if is_denied else "correct what the message names; the agent retries"
+    return {"ServiceID": service_id, "Problem": f"{what} {effect}: {reason}", "Remedy": remedy}
+
+
+def _token_remedy(agent: Agent, service_id: str) -> str:
+    service = agent.local.services.get(service_id)
+    if service is None:
+        create = f"rostra acl token create -node-identity {agent.node_name}:{agent.datacenter}"
+        return f"`{create}`, then `rostra acl set-agent-token agent TOKEN`"
+    row = agent.local.services.get(service.sidecar_of, service).row
+    if row.kind:  # a service identity is not enough for every proxy or gateway
+        return f"grant its token the missing permission, or register {row.id} again with a token that has it"
+    if service.from_file:
+        create = f"rostra acl token create -service-identity {row.name}"
+        return f"`{create}`, set it as `token` in the service definition, then `rostra reload`"
+    return f"register {row.id} again with a working token, such as with `rostra services register -create-token FILE`"
+
+
 ROUTES = (
+    Route(
+        "GET",
+        "/v1/internal/registration-problems",
+        registration_problems,
+        may_diagnose,
+        query=parameters(),
+        datacenter=False,
+        trusts_owner=True,
+    ),
     Route("GET", "/v1/internal/refused-registrations", refused_registrations, row_by_row, query=parameters("name")),
 )

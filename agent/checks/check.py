@@ -40,6 +40,11 @@ class Thresholds:
     def of(cls, spec: CheckSpec) -> Thresholds:
         return cls(spec.success_before_passing, spec.failures_before_warning, spec.failures_before_critical)
 
+    @property
+    def has_failed(self) -> bool:
+        """True if the latest result was critical."""
+        return self._failures > 0
+
     def observe(self, status: str) -> str | None:
         """Count a result. Return the check's new status, or None while no threshold is reached."""
         if status != CRITICAL:

@@ -159,6 +159,9 @@ class AgentStatus(NamedTuple):
     #: Whether the servers know the agent's token, and the missing permissions, such as `node:write on n1`.
     token_is_known: bool | None = None
     lacks: tuple[str, ...] = ()
+    #: The registrations that the servers refuse, as (problem, fix), and why the list may be incomplete.
+    refusals: tuple[tuple[str, str], ...] = ()
+    refusals_skipped: str = ""
     #: Why the tokens could not be tested, and why not all proxies could be read; or "".
     tokens_skipped: str = ""
     proxies_skipped: str = ""

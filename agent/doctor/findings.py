@@ -89,6 +89,7 @@ _NO_DATA = _not_applicable("there is no data directory")
 _API_ONLY = (
     *("http-fast-path", "consul-api", "proxy-tokens", "envoy", "config-entries", "leader", "offline-start", "parts"),
     *("links", "imports", "mesh-gateways", "link-levels", "replication", "local-overrides", "migration"),
+    "agent-rights",
 )
 
 
@@ -541,17 +542,25 @@ def _agent_token(facts: Facts) -> Verdict:
 
 
 def _agent_permissions(facts: Facts) -> Verdict:
-    if facts.api is None or facts.api.token_is_known is None:
+    api = facts.api
+    if api is None:
         return _tokens_untested(facts)
-    if not facts.api.token_is_known:
+    if api.token_is_known is False:
         return NotRun("it depends on agent-token, which failed")
-    return [_lacking(permission) for permission in facts.api.lacks]
+    problems = [_lacking(one, facts.config.datacenter if facts.config else "DATACENTER") for one in api.lacks]
+    fixes = {one.fix for one in problems}
+    problems += [Problem(found, fix) for found, fix in api.refusals if fix not in fixes]
+    if problems:
+        return problems
+    if api.token_is_known is None:
+        return _UNKNOWN_CONFIG if api.is_config_unknown else _tokens_untested(facts)
+    return NotRun(api.refusals_skipped) if api.refusals_skipped else []
 
 
-def _lacking(permission: str) -> Problem:
+def _lacking(permission: str, datacenter: str) -> Problem:
     resource, _, name = permission.partition(":write on ")
     if resource == "node":
-        create = f"rostra acl token create -node-identity {name}:DATACENTER"
+        create = f"rostra acl token create -node-identity {name}:{datacenter}"
         return Problem(
             f"the agent's token lacks {permission}", f"`{create}`, then `rostra acl set-agent-token agent TOKEN`"
         )

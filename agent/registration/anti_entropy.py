@@ -12,6 +12,9 @@ A normal round compares only the services and checks that changed (its *scope*),
 others exist. A *full* round compares everything. Full rounds run at startup, every minute, after an error or a
 reconnection, and to retry writes that the servers refused. Everything is also compared if the watches contradict one of
 the agent's recent writes.
+
+A refused token must not keep a failed instance in service. If a write is refused, its failed checks and deregistrations
+are sent with the node's key instead (`own_node.py`). The same key reads the rows that the agent's token cannot read.
 """
 
 from __future__ import annotations
@@ -21,21 +24,25 @@ import heapq
 import random as _random
 import time
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from rostra.agent.checks.check import CRITICAL, PASSING
 from rostra.agent.cluster.interface import Key, Row, Servers
 from rostra.agent.cluster.tokens import Tokens
 from rostra.agent.definitions.fields import frozen
+from rostra.agent.registration import own_node
 from rostra.agent.registration.bounds import SERVERS_SERVICE, check_fields, in_commands, service_fields
 from rostra.agent.registration.inventory import Index
 from rostra.runtime import conditions
 from rostra.runtime import log as _log
 from rostra.runtime.metrics import Histogram, Metrics
 from rostra.runtime.tasks import Tasks, wait_at_most
-from rostra.server.state.catalog import SERF_HEALTH, Deregister, NodeServices, Register
+from rostra.server.state.catalog import REPORTED, SERF_HEALTH, Deregister, NodeServices, Register, refusal_state
 from rostra.server.state.health import NodeChecks
+from rostra.server.state.normalize import is_worse
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow, read_row
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Conflict, Denied, RostraError
@@ -74,7 +81,7 @@ class NodeIdentity:
     meta: Mapping[str, str] = field(default_factory=dict)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class NodeView:
     """The services and checks of one node, in the agent or in the catalog. `node` is None if it is not registered."""
 
@@ -94,6 +101,14 @@ class NodeView:
             {c.id: c for c in checks},
         )
 
+    def lists(self, service_id: str) -> bool:
+        """Return whether this instance is present, in any letter case. "" stands for the node."""
+        return service_id.lower() in self._folded_ids if service_id else self.node is not None
+
+    @cached_property
+    def _folded_ids(self) -> set[str]:
+        return set(map(str.lower, self.services))
+
 
 @dataclass(frozen=True, slots=True)
 class Step:
@@ -111,6 +126,16 @@ class Step:
         if isinstance(self.command, Register):
             return tuple(check["id"] for check in self.command.checks)
         return self.removed_checks
+
+
+class Refusal(NamedTuple):
+    """A refused write for an instance, or for the node if `step.token_of` is ""."""
+
+    step: Step
+    reason: str
+    is_denied: bool  # by ACLs
+    service_name: str = ""
+    state: str = ""  # see `refusal_state`; "" if the catalog cannot be read
 
 
 @dataclass(slots=True)
@@ -264,7 +289,7 @@ def _without_indexes(row: tuple[object, ...]) -> tuple[object, ...]:
 def _same_check(ours: CheckRow, theirs: CheckRow | None, *, ignore_output: bool) -> bool:
     if theirs is None:
         return False
-    if ignore_output:
+    if ignore_output and not theirs.output.endswith(REPORTED):
         theirs = theirs._replace(output=ours.output)
     return _without_indexes(ours) == _without_indexes(theirs)
 
@@ -294,10 +319,20 @@ class _Watches:
             remove()
 
     async def ready(self, timeout_s: float) -> bool:
-        return await self._services.ready(timeout_s) and await self._checks.ready(timeout_s)
+        """Wait until both watches have a result, or one is denied. Return False on timeout."""
+        try:
+            return await self._services.ready(timeout_s) and await self._checks.ready(timeout_s)
+        except Denied:
+            return True
+
+    @property
+    def is_denied(self) -> bool:
+        return self._services.refusal is not None or self._checks.refusal is not None
 
     def picture(self, scope: Scope) -> NodeView:
         """Return the node, and the services and checks in `scope`."""
+        if self.is_denied:  # the rows are no longer updated
+            return NodeView(None, {}, {})
         node_rows = self._services.rows
         check_rows = self._checks.rows
         keys = [("",), *(("s", i) for folded in scope.services for i in self._service_ids[folded])]
@@ -424,6 +459,13 @@ class _Written:
             elif hidden_s is not None and (what, folded) not in shown:
                 self._put(what, row_id, row, hidden_s)
 
+    def remember(self, rows: NodeView, visible: NodeView, for_s: float) -> None:
+        """Treat those of `rows` that are not `visible` to the watches like recent writes, for `for_s` seconds."""
+        shown = _by_folded_id(visible)
+        for key, row in _by_folded_id(rows).items():
+            if key not in shown:
+                self._put(key[0], "" if isinstance(row, NodeRow) else row.id, row, for_s)
+
     def due_at(self) -> float | None:
         """Return the monotonic time at which `expire` should be called next."""
         return self._due[0][0] if self._due else None
@@ -468,8 +510,8 @@ class AntiEntropy:
         self._through = -1  # value of `_changes` at the start of the last completed round
         self._scope = Scope()  # of the next round
         #: By service ID in lower case ("": the node): the steps that were refused when it was last compared, and why.
-        self._refusals: dict[str, list[tuple[Step, str]]] = {}
-        #: Set when `refused_services` may have changed.
+        self._refusals: dict[str, list[Refusal]] = {}
+        #: Set when `refusals` may have changed.
         self.refusals_changed = asyncio.Event()
         self._retry_at: float | None = None  # monotonic; set while there are refusals
         self._in_grace: set[str] = set()  # IDs of the expired TTL checks that keep their status in the catalog
@@ -477,6 +519,8 @@ class AntiEntropy:
         self._failing_since: float | None = None
         self._failure = ""
         self._omits_locality = False  # until the next full round, see `_send`
+        self._is_token_denied = False  # the agent's token, by the watches
+        self._sees_all = True  # False if the last direct read may have lacked rows
         self._written = _Written()
         self._rounds = Histogram()
         self._tasks = Tasks("agent.sync")
@@ -534,17 +578,21 @@ class AntiEntropy:
                 if self._failing_since is None:
                     self._failing_since = began
                 return self._failure or "the servers did not answer in time"
-        return next((why for i in service_ids for _, why in self._refusals.get(i.lower(), ())), "")
+        return next((one.reason for i in service_ids for one in self._refusals.get(i.lower(), ())), "")
 
-    def refused_services(self) -> list[tuple[ServiceRow, str]]:
-        """Return this node's services whose registration the servers refused last time, each with the reason."""
-        return [
-            (service.row, why)
-            for folded, refused in sorted(self._refusals.items())
-            for step, why in refused[:1]
-            if isinstance(step.command, Register)
-            for service in self.local.inventory.services_like(folded)
-        ]
+    def refusals(self) -> list[Refusal]:
+        """Return one current refusal for the node and for each instance that has any.
+
+        A removal is included only if ACLs deny it, because the servers refuse removals during a normal live migration.
+        """
+        found = []
+        for _, refused in sorted(self._refusals.items()):
+            found += [one for one in refused if one.is_denied or isinstance(one.step.command, Register)][:1]
+        return found
+
+    def refused_services(self) -> list[Refusal]:
+        """Return the refusals to register an instance or its checks."""
+        return [one for one in self.refusals() if one.step.token_of and isinstance(one.step.command, Register)]
 
     async def _wait_through(self, change: int, within_s: float) -> bool:
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -587,7 +635,8 @@ class AntiEntropy:
 
     async def _round(self, watches: _Watches) -> None:
         is_retry = self._retry_at is not None and self._retry_at <= time.monotonic()
-        is_full = self._full_due or is_retry
+        is_full = self._full_due or is_retry or watches.is_denied != self._is_token_denied
+        self._is_token_denied = watches.is_denied
         self._full_due = False
         scope, self._scope = self._scope, Scope()
         if is_full or not self._written.expire(watches):
@@ -616,7 +665,7 @@ class AntiEntropy:
             scope.add(check.row.service_id for folded in scope.checks for check in inventory.checks_like(folded))
             catalog = self._written.laid_over(watches.picture(scope), scope)
             size = len(scope)
-            refused = [step for folded in scope.services for step, _ in self._refusals.get(folded, ())]
+            refused = [one.step for folded in scope.services for one in self._refusals.get(folded, ())]
             scope.add(
                 (row.service_id for row in catalog.checks.values()), (i for one in refused for i in one.check_ids)
             )
@@ -643,16 +692,32 @@ class AntiEntropy:
     async def _read(self, is_full: bool) -> NodeView:
         """Read this node's rows directly from the servers.
 
-        ACLs may hide rows from the agent's token. With `is_full`, hidden rows count as missing, so they are written
-        again. Otherwise the agent's recent writes are applied to the result, so that a sync shortly after a full one
-        can remove hidden rows that are obsolete.
+        If ACLs hide rows from the agent's token, they are read with the node's key. An older server cannot do that.
+        With `is_full`, hidden rows then count as missing, so they are written again. Otherwise the agent's recent
+        writes are applied to the result, so that a sync shortly after a full one can remove obsolete hidden rows.
         """
         token = self.tokens.agent
-        services = await self.results.fetch(NodeServices(self.identity.name), token=token)
-        checks = await self.results.fetch(NodeChecks(self.identity.name), token=token)
-        read = NodeView.of(services.rows, checks.rows)
+        read = NodeView(None, {}, {})
+        self._sees_all = False
+        with suppress(Denied):
+            services = await self.results.fetch(NodeServices(self.identity.name), token=token)
+            checks = await self.results.fetch(NodeChecks(self.identity.name), token=token)
+            read = NodeView.of(services.rows, checks.rows)
+            self._sees_all = not (services.hides or checks.hides)
+        watched = NodeView(None, {}, {}) if self._is_token_denied else read
+        if not self._sees_all:
+            with own_node.unless_refused():
+                nodes = await own_node.read_table(self.servers, "nodes", NodeRow)
+                read = NodeView(
+                    next(iter(nodes.values()), None),
+                    await own_node.read_table(self.servers, "services", ServiceRow),
+                    await own_node.read_table(self.servers, "checks", CheckRow),
+                )
+                self._sees_all = True
         hidden_s = WATCH_LAG_S if is_full else self.full_every_s
-        self._written.confirm(read, hidden_s if services.hides or checks.hides else None)
+        self._written.confirm(read, None if self._sees_all else hidden_s)
+        if watched is not read:
+            self._written.remember(read, watched, self.full_every_s)
         return read if is_full else self._written.laid_over(read)
 
     async def _compare(self, catalog: NodeView, *, scope: Scope, is_full: bool) -> bool:
@@ -675,12 +740,15 @@ class AntiEntropy:
         if self._omits_locality:
             ours = replace(ours, services={i: row._replace(locality={}) for i, row in ours.services.items()})
         deferred = local.deferred_outputs(checks)
-        steps = plan(self.identity, ours.services, ours.checks, catalog, is_server=self.is_server, deferred=deferred)
-        refusals: dict[str, list[tuple[Step, str]]] = {}
+        # A denied agent token is shown as a refusal for the node, even if the node's row is up to date.
+        compared = replace(catalog, node=None) if self._is_token_denied else catalog
+        steps = plan(self.identity, ours.services, ours.checks, compared, is_server=self.is_server, deferred=deferred)
+        refusals: dict[str, list[Refusal]] = {}
 
         async def write(step: Step) -> None:
             if refusal := await self._write(step):
-                refusals.setdefault(step.token_of.lower(), []).append((step, refusal))
+                refusals.setdefault(step.token_of.lower(), []).append(refusal)
+                await self._report_failures(refusal, ours, catalog)
             else:
                 self._written.note(step, ours)
 
@@ -692,16 +760,54 @@ class AntiEntropy:
                 for error in done:
                     if error is not None:
                         raise error
-        before = {step.what for i in scope.services for step, _ in self._refusals.pop(i, ())}
-        for what in before - {step.what for refused in refusals.values() for step, _ in refused}:
+        before = {one.step.what for i in scope.services for one in self._refusals.pop(i, ())}
+        for what in before - {one.step.what for refused in refusals.values() for one in refused}:
             self._refused.pop(what, None)  # the write is no longer needed
-        self._refusals |= refusals
+        self._refusals |= {folded: self._described(refused, ours, catalog) for folded, refused in refusals.items()}
         if before or refusals:
             self.refusals_changed.set()
         for service in new:
             service.is_new = service.row.id.lower() in refusals
         self._settle(change)
         return not self._refusals
+
+    async def _report_failures(self, refusal: Refusal, ours: NodeView, catalog: NodeView) -> None:
+        """Report the checks of a refused write that are worse than in the catalog.
+
+        If the server does not accept a critical check, deregister its instance, for which the agent's token suffices.
+        """
+        refused = refusal.step
+        service_id = refused.token_of
+        if not isinstance(refused.command, Register) or (self._sees_all and not catalog.lists(service_id)):
+            return
+        for row in (ours.checks[check_id] for check_id in refused.check_ids):
+            listed = catalog.checks.get(row.id)
+            before = listed.status if listed is not None and listed.service_id == row.service_id else PASSING
+            if not is_worse(row.status, before) or self._awaits_probe(row):
+                continue
+            with own_node.unless_refused():
+                if await own_node.fail_check(self.servers, row):
+                    self._full_due = True  # the watches may not show the new row
+                    self._wake.set()
+                continue
+            if refusal.is_denied and service_id and row.status == CRITICAL:
+                with own_node.unless_refused():
+                    await self._send(Deregister(self.identity.name, service_id), Caller(self.tokens.agent))
+                return
+
+    def _awaits_probe(self, row: CheckRow) -> bool:
+        """Return True if a check is critical although no probe says so, as a new check is."""
+        check = self.local.checks.get(row.id)
+        return check is None or (row.status == CRITICAL and check.task is not None and not check.thresholds.has_failed)
+
+    def _described(self, refused: list[Refusal], ours: NodeView, catalog: NodeView) -> list[Refusal]:
+        """Add the service's name and its state in the catalog to the refusals of one instance."""
+        service_id = refused[0].step.token_of
+        service = ours.services.get(service_id) or catalog.services.get(service_id)
+        is_listed = catalog.lists(service_id)
+        checks = (catalog.checks[i] for one in refused for i in one.step.check_ids if i in catalog.checks)
+        state = refusal_state(is_listed, checks) if is_listed or self._sees_all else ""
+        return [one._replace(service_name=service.name if service else "", state=state) for one in refused]
 
     def _check_rows(self, checks: Mapping[str, LocalCheck], catalog: NodeView) -> dict[str, CheckRow]:
         """Return the rows to sync. An expired TTL check keeps the catalog's status during its grace period."""
@@ -712,8 +818,8 @@ class AntiEntropy:
                 self._in_grace.add(check_id)
         return rows
 
-    async def _write(self, step: Step) -> str:
-        """Send the command of `step` to the servers. Return the reason if they refuse it, or "".
+    async def _write(self, step: Step) -> Refusal | None:
+        """Send the command of `step` to the servers. Return None unless they refuse it.
 
         If there is no leader or the write times out, raise the error, because it affects all other writes too.
         """
@@ -729,23 +835,27 @@ class AntiEntropy:
                 self._refused[step.what] = why
                 write = log.warn if isinstance(error, Denied) else log.err
                 write("the servers refuse a registration", what=step.what, error=why)
-            return why or error.code
+            return Refusal(step, why or error.code, isinstance(error, Denied))
         except Exception as error:  # a row that cannot even be sent must not keep the others from the catalog
             conditions.report_defect("anti-entropy", error, what=step.what)
-            return "it cannot be written, see the agent's log"
+            return Refusal(step, "it cannot be written, see the agent's log", False)
         log.debug("wrote to the catalog", what=step.what)
         if self._refused.pop(step.what, None) is not None:
             log.info("the servers accept a registration that they refused before", what=step.what)
-        return ""
+        return None
 
     async def _send(self, command: Register | Deregister, caller: Caller) -> None:
         """Send one command to the servers. If they refuse a service that has a `locality`, retry without that field.
 
         Older servers do not support the field, and older agents silently dropped it. The retry keeps such services
-        registered during an upgrade.
+        registered during an upgrade. A denied deregistration of an instance is retried with the node's key.
         """
         try:
             await self.servers.write(command, caller=caller)
+        except Denied:
+            service_id = command.service_id if isinstance(command, Deregister) else None
+            if not service_id or not await own_node.deregister(self.servers, service_id):
+                raise
         except Conflict:
             if not isinstance(command, Register) or not command.service or "locality" not in command.service:
                 raise

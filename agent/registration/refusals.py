@@ -8,13 +8,14 @@ from rostra.agent.registration.anti_entropy import AntiEntropy
 from rostra.runtime.tasks import wait_at_most
 from rostra.wire.errors import RostraError
 from rostra.wire.methods.mesh import REFUSALS_REPORT
-from rostra.wire.refusals import OF_NODE_MAX, REPORT_EVERY_S, TEXT_CHARS_MAX, Row
+from rostra.wire.refusals import OF_NODE_MAX, REPORT_EVERY_S, TEXT_CHARS_MAX
 
 
-def refused_rows(sync: AntiEntropy) -> list[Row]:
-    """Return (ID, name, reason) of this node's refused services, truncated to the limits of a report."""
+def refused_rows(sync: AntiEntropy) -> list[tuple[str, str, str, str]]:
+    """Return (service ID, name, reason, state) of this node's refusals, truncated to the limits of a report."""
     end = TEXT_CHARS_MAX
-    return [(row.id[:end], row.name[:end], why[:end]) for row, why in sync.refused_services()[:OF_NODE_MAX]]
+    refusals = sync.refusals()[:OF_NODE_MAX]
+    return [(one.step.token_of[:end], one.service_name[:end], one.reason[:end], one.state) for one in refusals]
 
 
 async def report_refusals(sync: AntiEntropy) -> None:
@@ -27,7 +28,7 @@ async def report_refusals(sync: AntiEntropy) -> None:
         await sync.refusals_changed.wait()
         sync.refusals_changed.clear()
         while True:
-            rows = refused_rows(sync)
+            rows = [row[:3] for row in refused_rows(sync)]
             with suppress(RostraError):  # an older server, or no leader: the previous report expires by itself
                 await sync.servers.call(REFUSALS_REPORT, {"rows": rows})
             if not rows:

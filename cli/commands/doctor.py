@@ -142,6 +142,7 @@ def _ask_agent(
         pass  # no server answers the agent
     api = _with_conditions(api._replace(leader=leader), client)
     api = _with_offline_status(api, client)
+    api = _with_refusals(api, client)
     if config.server and leader:
         api = _with_refusing_sidecars(api, client)
     # While the agent is down, any program may listen on its port, so send tokens only to its Unix socket.
@@ -249,6 +250,19 @@ def _with_conditions(api: AgentStatus, client: Client) -> AgentStatus:
         return api._replace(conditions_skipped=f"the conditions could not be read: {e}")
     describe = "{Process} {Node}, {Part}: {Problem}".format_map
     return api._replace(conditions=tuple((describe(one), one["Remedy"], one["Status"] == "critical") for one in found))
+
+
+def _with_refusals(api: AgentStatus, client: Client) -> AgentStatus:
+    try:
+        found = client.get(path("internal", "registration-problems"))
+    except Failed as e:
+        if isinstance(e, ApiError) and e.code == 404:
+            return api  # an older agent
+        return api._replace(refusals_skipped=f"the refused registrations could not be read: {e}")
+    return api._replace(
+        refusals=tuple((one["Problem"], one["Remedy"]) for one in found["Problems"]),
+        refusals_skipped="" if found["IsComplete"] else "the agent could not test the tokens of all services in time",
+    )
 
 
 def _with_offline_status(api: AgentStatus, client: Client) -> AgentStatus:

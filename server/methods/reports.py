@@ -12,7 +12,7 @@ from functools import partial
 from rostra.acl.authorizer import Authorizer
 from rostra.server.methods import canary_stats
 from rostra.server.methods.members import calling_node
-from rostra.server.methods.refusals import Refusals
+from rostra.server.methods.refusals import Refusals, with_states
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import Arguments, by_node_key, checked_by_handler, handle, method_table, text_in
@@ -61,9 +61,8 @@ class ReportMethods:
         take = partial(self._refusals.take, member["name"], rows, time.monotonic())
         await self._node.forwarder.call(REFUSALS_REPORT, NodeReport(**member, rows=rows), caller, take, timeout_s=2.0)
 
-    async def list_refusals(
-        self, peer: Peer, args: ServiceName, caller: Caller | None
-    ) -> Sequence[tuple[str, str, str, str]]:
+    async def list_refusals(self, peer: Peer, args: ServiceName, caller: Caller | None) -> Sequence[tuple[str, ...]]:
         service = "" if args.get("service") == "" else text_in(args, "service", refusals.TEXT_CHARS_MAX)
         show = partial(self._refusals.listed, self._node.can(caller), service, time.monotonic())
-        return await self._node.forwarder.call(REFUSALS_LIST, args, caller, show, timeout_s=2.0)
+        rows = await self._node.forwarder.call(REFUSALS_LIST, args, caller, show, timeout_s=2.0)
+        return await self._node.read(partial(with_states, rows))

@@ -450,16 +450,16 @@ class ServerNode:
         """
         return await AwaitedWrite(self, origin, kind, args, actor, source, caller, hold_s).start()
 
-    async def own_write(self, command: Command[Result_co], *, hold_s: float = HOLD_S) -> Result_co:
+    async def own_write(self, command: Command[Result_co], *, hold_s: float = HOLD_S, for_node: str = "") -> Result_co:
         """Apply a command that this server itself issues, for example to enrol a node, and return its value. ACLs do
-        not apply.
+        not apply. The audit log names `for_node` as the author, if it is given.
         """
         self._sequence += 1
         sequence = self._sequence
         self._outstanding[sequence] = None
         kind, args = encode_value(command)
         accessor, subject = _acting_for.get()
-        actor = token_actor(accessor, self.name, subject) if accessor else "server"
+        actor = token_actor(accessor, for_node or self.name, subject) if accessor else for_node or "server"
         try:
             first = next(iter(self._outstanding))
             result: Result_co = await self.write(

@@ -32,6 +32,9 @@ from rostra.wire.feature_level import Since
 from rostra.wire.reasons import Reason
 
 SERF_HEALTH = "serfHealth"
+#: The servers append this to the output of a check that a node reports without a token. The check then differs from
+#: the agent's, so the agent retries its own write, and shows it as refused, until it has a working token.
+REPORTED = " [The servers refuse updates of this check, so it cannot recover. Run `rostra doctor` on its node.]"
 
 _UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
 
@@ -624,6 +627,17 @@ def _is_reserved_for(check_id: str, service_id: str) -> bool:
     """Return True if `check_id` is a built-in check of this service, which an agent writes with the service's token."""
     own = (SERVICE_MAINTENANCE + service_id, PROXY_PROBLEM + service_id, f"{PROXY_PROBLEM}{service_id}-sidecar-proxy")
     return check_id.lower() in map(str.lower, own)
+
+
+def refusal_state(is_listed: bool, checks: Iterable[CheckRow]) -> str:
+    """Describe an instance or node whose updates are refused, from its own checks in the catalog.
+
+    It is "absent" from the catalog, "withdrawn" because its node has reported it as critical, or else "outdated".
+    """
+    if not is_listed:
+        return "absent"
+    is_withdrawn = any(check.status == "critical" and check.output.endswith(REPORTED) for check in checks)
+    return "withdrawn" if is_withdrawn else "outdated"
 
 
 def mesh_destination(row: ServiceRow) -> str:

@@ -20,6 +20,10 @@ _SHARED_MAX = 4096
 _SHARED_CHARS_MAX = 64
 
 
+def is_worse(status: str, other: str) -> bool:
+    return STATUSES.index(status) > STATUSES.index(other)
+
+
 def service_fields(node: str, given: Mapping[str, object]) -> dict[str, Any]:
     """Validate a service's fields and return those of its ServiceRow, without the indexes. Raises BadRequest."""
     name = given.get("name")

@@ -27,6 +27,7 @@ WIRE_NAMES = """
     lock.why log.configure member.force-leave member.leave member.other-instances member.restart
     member.revoke node.certificate node.join node.report ping probe.ask probe.orders probe.proof raft.add-peer
     raft.configuration raft.moved raft.remove-peer raft.transfer-leader raft.waiting recovery-key.set
+    own-node.deregister own-node.fail-check own-node.rows
     recovery-key.status refusals.list refusals.report seal-key.give seal-key.take server.log server.metrics
     server.conditions status.heavy-client server.telemetry servers session.held session.renew snapshot.preview
     snapshot.restore snapshot.save status.leader status.peers status.time

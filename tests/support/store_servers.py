@@ -27,7 +27,7 @@ from rostra.server.state.store import Store
 from rostra.server.state.txn import Looks
 from rostra.server.state.watch_keys import watch_key_hash
 from rostra.wire.caller import ANONYMOUS, Caller
-from rostra.wire.errors import Denied, NoLeader, RostraError, from_wire
+from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError, from_wire
 from rostra.wire.feature_level import LEVEL
 from rostra.wire.fetch import ROWS_MAX
 from rostra.wire.outcome import Outcome
@@ -235,6 +235,8 @@ class StoreServers:
         if kind == "txn.read":
             outcome = Looks(over_the_wire(args["parts"])).outcome(self.store.tables)
             return over_the_wire({"outcome": outcome, "known_leader": True, "last_contact_ms": self.last_contact_ms})
+        if kind.startswith("own-node."):  # as a server below feature level 8
+            raise BadRequest(f"unknown act {kind}")
         raise AssertionError(kind)
 
     async def download(

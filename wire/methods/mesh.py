@@ -63,5 +63,6 @@ CANARY_REPORT = Method[NodeReport, None]("traffic.report")
 CANARY_STATS = ReadMethod[ServiceName, Sequence[tuple[str, str, str, tuple[int, ...]]]]("traffic.figures")
 #: Report (service ID, service name, reason) of the calling node's refused registrations.
 REFUSALS_REPORT = Method[NodeReport, None]("refusals.report")
-#: List (node, service ID, service name, reason) of the refusals that the caller may read. "" is any service.
-REFUSALS_LIST = ReadMethod[ServiceName, Sequence[tuple[str, str, str, str]]]("refusals.list")
+#: List (node, service ID, service name, reason, state) of the refusals that the caller may read. "" is any service.
+#: An older server omits the state.
+REFUSALS_LIST = ReadMethod[ServiceName, Sequence[tuple[str, ...]]]("refusals.list")

@@ -52,7 +52,7 @@ def _as_json(node: str, process: str, condition: Condition) -> dict[str, object]
     }
 
 
-def _may_read(can: Authorizer, request: Request, agent: Agent) -> bool:
+def may_diagnose(can: Authorizer, request: Request, agent: Agent) -> bool:
     return can.operator_read() or can.agent_read(agent.node_name)
 
 
@@ -61,7 +61,7 @@ ROUTES = (
         "GET",
         "/v1/agent/conditions",
         list_conditions,
-        _may_read,
+        may_diagnose,
         query=parameters(),
         datacenter=False,
         trusts_owner=True,

@@ -1,23 +1,50 @@
-// Service instances that an agent has, but that the servers refuse to register. They are not in the catalog.
+// Instances and nodes whose registration or updates the servers refuse. A row without a ServiceID is about a node.
 
 import { withQuery } from "./address.js";
 import { usePolled } from "./api.js";
-import { html, nodeLink, serviceLink } from "./parts.js";
+import { html, nodeLink, serviceLink, toned } from "./parts.js";
 import { Table } from "./table.js";
 
+const STATES = new Map([
+  ["absent", "It is not in the catalog."],
+  ["outdated", "The catalog shows its last accepted registration and health."],
+  ["withdrawn", "Its node has taken it out of service, and it cannot return until its updates are accepted."],
+]);
+
+const stateBadge = (state) => toned(state === "outdated" ? "warn" : "bad", state || "refused");
+
 const COLUMNS = [
-  ["Service", "ServiceName", serviceLink], ["Instance", "ServiceID"], ["Node", "Node", nodeLink], ["Reason"],
+  ["Service", "ServiceName", serviceLink],
+  ["Instance", (row) => row.ServiceID || "(the node)"],
+  ["Node", "Node", nodeLink],
+  ["State", "State", stateBadge],
+  ["Reason"],
 ];
 
 export const useRefused = (name) => usePolled(withQuery("internal/refused-registrations", { name }), 5000);
 
+/** Wrap the renderer of a status, so that it shows no "passing" for a row that one of the refusals `isAbout`. */
+export const unlessRefused = (refusals, isAbout, render) => (status, row) => {
+  const refusal = status === "passing" && refusals?.find((one) => isAbout(one, row));
+  if (!refusal) return render(status, row);
+  return toned("warn", refusal.State === "absent" ? "incomplete" : "outdated");
+};
+
+/** Return the columns of a table of checks, with `unlessRefused` applied to the status. */
+export function checkColumns(columns, refusals) {
+  const isAbout = (one, check) =>
+    one.Node === check.Node && one.ServiceID === check.ServiceID && check.CheckID !== "serfHealth";
+  return columns.map((one) => (one[1] === "Status" ? one.with(2, unlessRefused(refusals, isAbout, one[2])) : one));
+}
+
 export function Refused({ rows }) {
   if (!rows?.length) return null;
-  const lacksPermission = rows.some((row) => /service:write|ACL not found/.test(row.Reason));
+  const meanings = [...STATES].filter(([state]) => rows.some((row) => row.State === state));
   return html`
     <${Table} title="Refused registrations" rows=${rows} columns=${COLUMNS} size=${10}>
-      <p class="note bad">These instances are not in the catalog.${lacksPermission && html`
-        ${" "}To give a service a token, run <code>rostra services register -create-token FILE</code> on its node.`}
+      <p class="note bad">
+        ${meanings.map(([state, meaning]) => html`<b>${state}:</b> ${meaning}<br />`)}
+        For the remedy, run <code>rostra doctor</code> on the node.
       </p>
     <//>`;
 }

@@ -304,22 +304,25 @@ async def test_missing_leader_is_logged_once(
 
 async def test_an_agent_whose_token_is_refused_waits_before_it_tries_again(monkeypatch: pytest.MonkeyPatch) -> None:
     async with world() as w:
+        assert await w.sync.settled(within_s=60) == ""
+        w.sync.retry_s = 600
         tries = 0
-        fail = w.sync._fail
+        run_round = w.sync._round
 
-        def count(why: str) -> None:
+        async def count(watches: Any) -> None:
             nonlocal tries
             tries += 1
-            fail(why)
+            await run_round(watches)
 
-        monkeypatch.setattr(w.sync, "_fail", count)
-        w.servers.refuse["catalog.node"] = Denied("ACL not found")
+        monkeypatch.setattr(w.sync, "_round", count)
+        w.servers.refuse["catalog.node"] = w.servers.refuse["catalog.register"] = Denied("ACL not found")
         w.sync.tokens.agent = "unknown"
         w.sync.trigger()
-        await eventually(lambda: tries)
+        await eventually(w.sync.refusals)
+        tries = 0
         for _ in range(500):
             await asyncio.sleep(0)
-        assert tries < 5
+        assert tries < 20
         w.servers.refuse.clear()
         await w.local.register_service({"Name": "web"})
         await eventually(lambda: "web" in w.services())
@@ -510,6 +513,21 @@ async def test_a_withheld_service_leaves_the_catalog_and_comes_back_with_its_che
         w.local.withhold("web", False)
         assert await w.sync.settled("web", within_s=60) == ""
         assert w.checks() == {"service:web": "passing"}
+
+
+async def test_with_older_servers_a_refused_instance_is_deregistered_once_it_is_critical() -> None:
+    async with world() as w:
+        await w.local.register_service({"Name": "web", "Check": {"TTL": "1h", "Status": "passing"}})
+        assert await w.sync.settled(within_s=60) == ""
+        w.servers.refuse["catalog.register"] = Denied("no")
+        await w.local.set_ttl_status("service:web", "warning")
+        assert await w.sync.settled("web", within_s=60)
+        assert [one.state for one in w.sync.refusals()] == ["outdated"]
+        await w.local.set_ttl_status("service:web", "critical")
+        await eventually(lambda: [one.state for one in w.sync.refusals()] == ["absent"])
+        assert w.services() == {}
+        w.servers.refuse.clear()
+        await eventually(lambda: w.checks() == {"service:web": "critical"})
 
 
 async def test_a_foreign_service_in_another_spelling_of_one_just_removed_is_removed_too() -> None:
