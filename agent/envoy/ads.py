@@ -135,8 +135,8 @@ class Ads(Server):
             token_check = _TokenCheck(envoys, name, token)
             try:
                 service = await token_check.authorize_stream()
-            except Denied:
-                # It may have been served before its token was refused, or before this agent restarted.
+            except (Denied, NotFound):
+                # It may have been served before its token was refused, its drain ended, or this agent restarted.
                 was_served = request.initial_resource_versions if is_delta else request.version_info
                 if was_served and await token_check.must_close():
                     await _close_listeners(stream, Session(is_delta), is_delta, request)

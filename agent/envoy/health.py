@@ -84,6 +84,8 @@ def status_of(envoys: Envoys, row: ServiceRow) -> Json:
         status["Problems"] += envoys.reached_limits.problems_of(service_of(row))
     if invalid := leaf_problem(envoys.configs, row.id):
         status["LeafProblem"] = {"Reason": invalid, "Fix": CLOCK_REMEDY}
+    if row.id in envoys.local.drains.proxies:  # nothing is left to fix
+        status |= {"DrainsUntil": show_time(envoys.local.drains.ends_at(row.id)), "Problems": [], "Notes": []}
     return status | ({"MeshGateway": _routes_of(gateway)} if gateway else {})
 
 

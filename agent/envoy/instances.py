@@ -375,7 +375,7 @@ class Envoys:
         return feed.proxies[proxy_id].view if feed else None
 
     def proxy(self, proxy_id: str) -> ServiceRow | None:
-        found = self.local.services.get(proxy_id)
+        found = self.local.with_draining.get(proxy_id)
         return found.row if found is not None and found.row.kind in PROXIES else None
 
     async def rights_of(self, caller: Caller) -> Known:
@@ -440,13 +440,13 @@ class Envoys:
             one.place()
 
     def _compare_all(self) -> None:
-        self._compare(list(self.local.services))
+        self._compare(list(self.local.with_draining))
 
     def _compare(self, proxy_ids: Collection[str]) -> None:
         """Start, replace or stop the watches of these proxy IDs to match their registrations."""
         is_other = False
         for proxy_id in proxy_ids:
-            service = self.local.services.get(proxy_id)
+            service = self.local.with_draining.get(proxy_id)
             before = self._divided.get(proxy_id)
             if service is not None and wants_supervision(service):
                 token = self.configs.token_of(service)

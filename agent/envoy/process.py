@@ -48,7 +48,7 @@ class Envoy(Succession["_Process"]):
     """One Envoy and its hot restarts. `python()` returns the interpreter of the Rostra version installed now."""
 
     def __init__(self, name: str, wanted: dict[str, Any], python: Callable[[], str]) -> None:
-        super().__init__(envoy_name(name), lambda: _Process(self))
+        super().__init__(envoy_name(name), _Process)
         self.wanted = wanted
         self.python = python
         self.directory = Path(wanted["directory"])

@@ -78,7 +78,7 @@ G = TypeVar("G", bound=Generation)
 class Succession(Generic[G]):
     """All processes of one proxy. Supervise `serve`, and call `close` after it has been cancelled."""
 
-    def __init__(self, name: str, create: Callable[[], G]) -> None:
+    def __init__(self, name: str, create: Callable[[Any], G]) -> None:
         self.name = name
         self.serving: G | None = None
         self._create = create
@@ -94,7 +94,7 @@ class Succession(Generic[G]):
     async def serve(self) -> None:
         """Run the proxy. Raises TaskExited if the serving process exits, which leaves the draining ones running."""
         self._is_stale.clear()
-        self.serving = self._create()
+        self.serving = self._create(self)
         backoff = Backoff(RETRY_S, RETRY_S_MAX)
         try:
             await self.serving.start(None)
@@ -116,7 +116,6 @@ class Succession(Generic[G]):
 
     async def close(self) -> None:
         """Stop the draining processes."""
-        vars(self).pop("_create", None)  # it refers to this object: a reference cycle
         await self._tasks.stop()
         for generation in self._draining:  # its task was cancelled before it began
             await generation.resources.aclose()
@@ -130,7 +129,7 @@ class Succession(Generic[G]):
 
     async def _replace(self, serving: G) -> bool:
         """Try one successor, and return whether it has taken over. No failure of it ends `serving`."""
-        successor = self._create()
+        successor = self._create(self)
         try:
             await _while_running(serving, successor.start(serving))
             attempt = _first(successor.take_over(serving), self._until_superseded(successor), serving.child.wait())

@@ -40,7 +40,7 @@ class Builtin(Succession["_Process"]):
     """One built-in proxy and its hot restarts. `command(path)` returns its command line for a token file."""
 
     def __init__(self, proxy_id: str, command: Callable[[str], list[str]]) -> None:
-        super().__init__(builtin_name(proxy_id), lambda: _Process(self))
+        super().__init__(builtin_name(proxy_id), _Process)
         self.proxy_id = proxy_id
         self.command = command
         self.secret = b""

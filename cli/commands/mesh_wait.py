@@ -106,10 +106,7 @@ class _Waiter:
 
     def _upstreams(self) -> Iterator[tuple[Json, Json]]:
         """Yield each selected upstream with its proxy. Raises Failed while a proxy has no configuration."""
-        proxies = [one for one in proxies_of(self._call.client, self.service) if not one.get("Draining")]
-        if not proxies:
-            raise Failed(f"{self.service} has been deregistered: register it first")
-        for proxy in proxies:
+        for proxy in proxies_of(self._call.client, self.service):
             if "Upstreams" not in proxy:
                 raise UsageError("this agent is too old for `mesh wait`: upgrade it")
             if proxy["Upstreams"] is None:

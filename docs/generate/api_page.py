@@ -97,6 +97,7 @@ MEANINGS = {
     "prune": "also remove the node from the member list",
     "raw": "return only the value, without JSON",
     "reason": "free text that explains the maintenance",
+    "draining": "also list the deregistered proxies that still drain",
     "recurse": "all keys with this prefix",
     "relay-factor": "a number up to 5; has no effect",
     "release": "ID of the session that releases the lock on the key",

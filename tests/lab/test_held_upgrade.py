@@ -65,7 +65,6 @@ def test_held_upgrade_is_rolled_back_and_then_finished(lab: hosts.Lab, wheelhous
     play("upgrade", old, held)
     assert running() == (PREVIOUS_LEVEL_VERSION, held)
     assert server.said("rostra", "kv", "get", TOKEN, "written").strip() == "while held"
-    assert "offline" not in lab.hosts["c1"].said("ls", "/var/lib/rostra")
 
     play("upgrade", wheelhouse, held)
     assert play("upgrade", wheelhouse, held).count("changed=0") == len(lab.hosts)

@@ -28,11 +28,13 @@ _LEVELS = ("info", "warning", "error", "critical", "off", "debug", "trace")
 async def proxies(request: Request, agent: Agent) -> Response:
     """Lists this host's sidecars and gateways, the process that serves each, and any configuration that Envoy rejected.
     `Upstreams` has each upstream's listener and number of endpoints, or is null while the proxy awaits an update.
-    It needs no token on the socket in the agent's data directory.
+    It needs no token on the socket in the agent's data directory. With `?draining`, it also lists the deregistered
+    proxies that still drain, with `DrainsUntil`.
 
     Beyond Consul: Consul has no equivalent.
     """
-    rows = [one.row for _, one in sorted(agent.local.services.items()) if one.row.kind in PROXIES]
+    services = agent.local.with_draining if request.query.flag("draining") else agent.local.services
+    rows = [one.row for _, one in sorted(services.items()) if one.row.kind in PROXIES]
     readable = [row for row in rows if request.can.service_read(service_of(row))]
     shown = [status_of(agent.envoys, row) | {"Upstreams": upstreams_status(agent.envoys, row)} for row in readable]
     for one in shown:
@@ -122,7 +124,13 @@ def _clusters_in(page: bytes, names: dict[str, str]) -> list[Json]:
 _ENVOY = "/v1/agent/connect/envoy"
 ROUTES = (
     Route(
-        "GET", "/v1/agent/connect/proxies", proxies, row_by_row, query=parameters(), datacenter=False, trusts_owner=True
+        "GET",
+        "/v1/agent/connect/proxies",
+        proxies,
+        row_by_row,
+        query=parameters("draining"),
+        datacenter=False,
+        trusts_owner=True,
     ),
     Route("GET", _ENVOY + "/config/{id}", resources, holds_key_of_proxy, query=parameters(), datacenter=False),
     Route("GET", _ENVOY + "/clusters/{id}", clusters, holds_key_of_proxy, query=parameters(), datacenter=False),

@@ -13,7 +13,7 @@ from tests.support.traffic import ONE_THREAD, App, needs_envoy, reaches, serve, 
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_envoy]
 
-NO_DRAIN = "-hcl=proxy { }"
+NO_DRAIN = '-hcl=proxy { drain_timeout = "0s" }'
 
 
 def deploy(agent, app, service, instance, *more):
