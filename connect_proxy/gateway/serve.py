@@ -132,6 +132,8 @@ class Gateway(ListenerOwner):
             self.tunnels.configure(snapshot.tunnels)
         if self._table.update(snapshot):
             self._close_revoked()
+        if not snapshot.is_closed:
+            self._keep_counters_of({"", *(route.site for route in snapshot.routes)})
         for address in self._listeners.keys() - snapshot.listeners:
             self._listeners.pop(address).close()
             self.log.info("listener closed", listener="gateway", address=address)
@@ -146,6 +148,12 @@ class Gateway(ListenerOwner):
         self.listening()
         if old is None:
             self.log.info("ready", proxy=snapshot.proxy_id, destinations=len(snapshot.destinations))
+
+    def _keep_counters_of(self, sites: set[str]) -> None:
+        """Drop the counters of all other sites, whose links have ended."""
+        for key in [key for key in self._traffic if key[1] not in sites]:
+            del self._traffic[key]
+        self.tunnels.keep_counters_of(sites)
 
     def _close_revoked(self) -> None:
         allows = self._table.still_allows

@@ -30,6 +30,14 @@ class Tunnels:
         self.pools.configure(self._contexts, config.accepted if config else ())
         self._dial_out.configure(self._contexts, config)
 
+    def keep_counters_of(self, sites: set[str]) -> None:
+        """Drop the counters of all other sites, unless a tunnel is configured for them."""
+        if self._config:
+            sites = sites | {site.name for site in (*self._config.accepted, *self._config.dialled)}
+        for events in (self.pools.events, self._dial_out.events):
+            for key in [key for key in events if key[0] not in sites]:
+                del events[key]
+
     def stop_accepting(self) -> None:
         """Close the tunnels that end here, so that their gateways connect to this process's successor."""
         self.pools.configure(None, ())

@@ -172,6 +172,8 @@ def test_each_kind_of_name_reaches_its_destination(running: Running) -> None:
         running.open(name, greeting)
     numbers = running.numbers()
     assert [numbers[key]["open"] for key in ("inbound ", "inbound shop", "outbound far")] == [1, 1, 1]
+    running.use(Routes=[{"Suffix": LOCAL, "Kind": "services", "Exported": ["*"]}])
+    assert [key for key in running.numbers() if " " in key] == ["inbound "]  # counters end with their link
 
 
 @pytest.mark.parametrize(

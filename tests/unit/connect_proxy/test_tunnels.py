@@ -198,6 +198,9 @@ def test_new_leaf_replaces_the_tunnel_and_the_end_of_the_link_closes_it(world: W
     world.hub.use(replace(world.hub.snapshot, tunnels=None))
     eventually("the tunnel is closed", lambda: hidden.numbers()["dialled hub"]["idle"] == 0)
     assert not world.reaches()
+    assert world.count("paired")
+    world.hub.use(replace(world.hub.snapshot, routes=()))
+    assert not world.count("paired")
 
 
 @pytest.mark.parametrize("server_name", [LINK_REQUEST_NAME, "0123.link.rostra"])
