@@ -48,8 +48,10 @@ def _show_refused(refused: list[dict[str, str]], candidates: list[dict[str, Any]
     listed = {(one["Node"], one["ServiceID"]) for one in candidates}
     for one in refused:
         say(f"The servers refuse to register {one['ServiceID']} on node {one['Node']}: {one['Reason']}")
-        if (one["Node"], one["ServiceID"]) in listed:
-            say("Its status above is outdated: the catalog keeps the last accepted one, even if the instance stops.")
+        if one.get("State") == "withdrawn":
+            say("Its node has withdrawn it from service. It cannot return until the servers accept its updates.")
+        elif (one["Node"], one["ServiceID"]) in listed:
+            say("Its status above is outdated: the catalog keeps the last accepted one.")
     if any("Permission denied" in one["Reason"] or "ACL not found" in one["Reason"] for one in refused):
         say(
             "To fix it, give the service a token with service:write. On its node:",
