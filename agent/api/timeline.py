@@ -120,6 +120,8 @@ def _json(entry: Entry, token_description: str) -> dict[str, object]:
 
 
 def _summary(entry: Entry) -> str:
+    if entry.is_expired:
+        return "expired"
     if entry.kind in ("instance", "node"):
         return _OF_INSTANCES.get(entry.action, entry.action)
     if entry.kind != "check":

@@ -58,6 +58,8 @@ class Entry(NamedTuple):
     accessor: str = ""
     subject: str = ""  # of the login that created the token `accessor`
     changes: tuple[FieldChange, ...] = ()
+    #: Whether a removed token had expired. It is no `action`, because all releases must derive the same action.
+    is_expired: bool = False
 
     def by(self, actor: str) -> Entry:
         """Return this entry with the actor of a Raft log entry as its author."""
@@ -155,6 +157,7 @@ def _object_entries(tx: Tx, table: str, old: Any, new: Any) -> Iterator[Filed]:
         entry = entry_of("token", "blocked" if new else "unblocked", row.accessor)
     elif table == "tokens":
         entry = entry_of("token", action, row.accessor, output=(row.subject or row.description)[:OUTPUT_CHARS_MAX])
+        entry = entry._replace(is_expired=new is None and 0 < row.expires_ms <= tx.at_ms)
     else:
         entry = entry_of(ACL_KINDS[table], action, row.id if table == "binding_rules" else row.name)
     if action != "changed" and changes:  # the entry already names the object
