@@ -128,6 +128,14 @@ def test_client_secret_is_never_shown_and_survives_an_update(site, provider):
     assert log_in(site, provider, "confidential", "ann")[0].popen.returncode == 0
 
 
+@pytest.mark.nightly
+def test_web_ui_shows_an_auth_method_without_its_client_secret(site, provider):
+    with chromium() as browser:
+        tab = Visit(browser, site.agent.api.address, site.management_token)
+        tab.open("dc1/acls/auth-methods/confidential", provider.issuer, "OIDCClientSecret<hidden>")
+        assert "s3cr" not in tab.page.content()
+
+
 def test_web_ui_login_returns_to_the_view_and_logout_deletes_the_token(site, provider):
     def tokens():
         return len(site.api.get("acl/tokens?authmethod=confidential"))

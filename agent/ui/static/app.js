@@ -134,7 +134,7 @@ const NotFound = () => html`
 function viewInUrl() {
   const path = location.pathname.replace(/^\/ui\/|\/$/g, "");
   if (["login", "oidc/callback"].includes(path)) return "login";
-  return ["", "settings", sites.local].includes(path) ? "overview" : VIEWS.find(([name]) => name === path)?.[0];
+  return ["", sites.local].includes(path) ? "overview" : VIEWS.find(([name]) => name === path)?.[0];
 }
 
 function Content({ view, subject }) {
@@ -156,7 +156,8 @@ function show() {
   // Without a token, it is not yet known whether the login form comes first.
   if (me.isUnknown && (!token() || !viewInUrl())) return;
   const view = needsLogin() ? "login" : viewInUrl();
-  const subject = `${view} ${asked().name}`;
+  if (!view) document.title = "Page not found · Rostra";
+  const subject = `${view} ${asked().name} ${view === "services" && asked().id}`;
   render(html`
     <${Menu} view=${view} />
     <main id="main" tabindex="-1">

@@ -42,7 +42,7 @@ export const CHECKS = [
   ["Status", "Status", (status, check) => (isProxyProblem(check) ? toned("warn", "problem") : health(status, check))],
   ["Service", "ServiceName", serviceLink],
   ["Node", "Node", nodeLink],
-  ["Check", "Name"],
+  ["Check", (check) => check.Name || check.CheckID],
   ["Output", (check) => check.Output || check.Notes, code],
 ];
 

@@ -10,12 +10,35 @@ function decoded(segment) {
   }
 }
 
-function service([name, tab], query) {
+/** Whether the rest of a path is empty, or one of these tabs. */
+const isTab = (rest, ...tabs) => ["", ...tabs].includes(rest.join("/"));
+
+/** The slashes of an ID need not be escaped. */
+function instance(name, [node, ...rest]) {
+  const tabs = ["health-checks", "upstreams", "exposed-paths", "addresses", "metadata"];
+  const id = (rest.length > 1 && tabs.includes(rest.at(-1)) ? rest.slice(0, -1) : rest).join("/");
+  return id && to("services", { name, node, id });
+}
+
+function service([name, ...rest], query) {
+  const [tab, ...below] = rest;
   if (!name) return to("services", { services: query.get("filter") });
-  if (tab === "topology") return to("topology", { service: name });
-  if (tab === "intentions") return to("intentions", { intentions: name });
-  const isGateway = ["upstreams", "services"].includes(tab);
-  return to("services", { name, tab: (tab === "routing" || isGateway) && "routing" });
+  if (isTab(rest, "instances", "tags")) return to("services", { name });
+  if (isTab(rest, "routing", "upstreams", "services")) return to("services", { name, tab: "routing" });
+  if (isTab(rest, "topology")) return to("topology", { service: name });
+  if (tab === "intentions") return below.length ? intention(below) : to("intentions", { intentions: name });
+  return tab === "instances" && instance(name, below);
+}
+
+function node([name, ...rest]) {
+  if (isTab(rest, "health-checks", "service-instances", "round-trip-time", "metadata")) return to("nodes", { name });
+  return isTab(rest, "lock-sessions") && to("nodes", { name, tab: "lock-sessions" });
+}
+
+function acls([tab, id, ...rest]) {
+  if (tab === "auth-methods") return isTab(rest, "auth-method", "binding-rules") && to("acl", { tab, id });
+  const isKnown = isTab([tab, ...rest], "tokens", "policies", "roles");
+  return isKnown && to("acl", { tab, id: id === "create" ? "new" : id });
 }
 
 /** A folder ends with a slash, a key with /edit. */
@@ -28,26 +51,31 @@ function keys(steps) {
 }
 
 /** An intention is named by its ID, or by source and destination, each with its partition and namespace. */
-function intention([id = ""]) {
+function intention([id = "", ...rest]) {
+  if (rest.length) return undefined;
   const parts = id.split(":");
   if (parts.length < 2) return to("intentions", id === "create" ? { new: true } : { id });
   return to("intentions", { source: parts[parts.length / 2 - 1], destination: parts.at(-1) });
 }
 
+const overview = (rest) =>
+  isTab(rest, "catalog-health") ? to("overview") : isTab(rest, "server-status") && to("servers");
+
 const SECTIONS = new Map([
-  ["overview", ([tab]) => to(tab === "server-status" ? "servers" : "overview")],
+  ["overview", overview],
   ["services", service],
-  ["nodes", ([name]) => to("nodes", { name })],
+  ["nodes", node],
   ["kv", keys],
   ["intentions", intention],
-  ["acls", ([tab, id]) => to("acl", { tab, id: id === "create" ? "new" : id })],
-  ["routing-config", ([name]) => to("services", { name, tab: "routing" })],
+  ["acls", acls],
+  ["routing-config", ([name, ...rest]) => name && !rest.length && to("services", { name, tab: "routing" })],
 ]);
 
 /** Returns {datacenter, address}, or undefined if the URL is not one of Consul's. */
 export function fromConsul({ pathname, search }) {
   const segments = pathname.replace(/^\/ui\/([_~][^/]+\/)*/, "").split("/").map(decoded);
   const [datacenter, section, ...rest] = segments;
+  if (section !== "kv" && rest.at(-1) === "") rest.pop();
   const address = SECTIONS.get(section)?.(rest, new URLSearchParams(search));
-  return address && { datacenter, address };
+  return address ? { datacenter, address } : undefined;
 }

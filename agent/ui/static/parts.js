@@ -3,7 +3,7 @@
 import { h } from "./vendor/preact.js";
 import { useId, useLayoutEffect, useRef, useState } from "./vendor/hooks.js";
 import htm from "./vendor/htm.js";
-import { here, to, watchNavigation } from "./address.js";
+import { asked, here, to, watchNavigation } from "./address.js";
 import { announce, refresh } from "./api.js";
 
 export const html = htm.bind(h);
@@ -12,6 +12,7 @@ export const number = (value) => String(Math.round(10 * value) / 10).replace(/\B
 export const counted = (count, noun) => `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
 export const cut = (text, most) => (text.length > most ? `${[...text].slice(0, most - 1).join("")}…` : text);
 export const pairs = (map) => Object.entries(map ?? {}).map(([key, value]) => `${key}=${value}`);
+export const hostPort = (host, port) => (port ? `${host.includes(":") ? `[${host}]` : host}:${port}` : host);
 export const sum = (rows, field) => rows.reduce((total, row) => total + row[field], 0);
 
 export function bytes(count) {
@@ -49,6 +50,7 @@ export const code = (value) => html`<div class="mono">${text(value)}</div>`;
 export const hash = (value) => html`<span class="mono" title=${value}>${cut(value || "–", 18)}</span>`;
 export const link = (address, name) => html`<a href=${address}><bdi>${cut(name, 80)}</bdi></a>`;
 export const nodeLink = (name) => (name ? link(to("nodes", { name }), name) : text(""));
+export const instanceLink = (name, node, id) => (id ? link(to("services", { name, node, id }), id) : text(""));
 /** `object`: {key}, {prefix}, {entry}, {source, destination} or {policy}. */
 export const versionsLink = (object, label = "Versions") => html`
   <div class="row"><a class="button" href=${to("history", object)}>${label}</a></div>`;
@@ -83,8 +85,10 @@ export const Facts = ({ of }) => html`
 
 export const Tabs = ({ names, chosen }) => html`
   <nav class="tabs" aria-label="Tabs">${names.map((tab) => html`
-    <a href=${here({ tab })} aria-current=${tab === chosen ? "page" : null}>${tab}</a>`)}
-  </nav>`;
+    <a href=${here({ tab, id: "" })} aria-current=${tab === chosen ? "page" : null}>${tab.replace("-", " ")}</a>`)}
+  </nav>
+  ${asked().tab && !names.includes(asked().tab) && html`
+    <p class="note warn" role="status">This page has no tab "${cut(asked().tab, 64)}".</p>`}`;
 
 export const Problem = ({ error }) => error && html`
   <p class="note ${error.isNotice ? "" : error.status === 403 ? "warn" : "bad"}"

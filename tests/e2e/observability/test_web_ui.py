@@ -14,6 +14,7 @@ import shlex
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -47,6 +48,7 @@ VIEWS = {
     "services?name=api&tab=traffic": ("mobile", "mTLS", "api v2", "p99 latency"),
     "services?name=mail&tab=history": ("passing → critical", "connection refused", "registered"),
     "services?name=edge&tab=routing": ("shop.example.com", "CN=shop", "Bound"),
+    "services?name=api&node=c1&id=api": ("api-sidecar-proxy", "orders", "version=v1", "Serf Health Status"),
     "topology": ("reports", "2/2 passing", "mTLS"),
     "topology?service=billing&source=reports&destination=billing": ("Decisiondenied", "Error rate"),
     "flows?by=decisions": ("reports", "allowed"),
@@ -59,11 +61,14 @@ VIEWS = {
     "config?entry=http-route/shop": ("Hostnames", "Bound"),
     "nodes": ("client", "legacy"),
     "nodes?name=c1": ("Expires20", "Mesh roots", "billing"),
+    "nodes?name=s1&tab=lock-sessions": ("scheduler", "15s", "Invalidate"),
     "kv?key=shop/leader": ("Locked by", "scheduler", "Valid JSON"),
     "history?kind=config": ("service-splitter/api",),
     "acl": ("global-management",),
     "acl?id=new": ("Service identities", "read-only"),
     "acl?tab=explain&on=web": ("Result: allowed", "global-management"),
+    "acl?tab=auth-methods": ("pipeline", "Build jobs"),
+    "acl?tab=auth-methods&id=pipeline": ("value.team == post", "BoundIssuer", "group → team", "5m"),
     "ca": ("active", "c1"),
     "servers": ("leader", "healthy", "B of"),
     "audit?kind=kv": ("key=shop/leader",),
@@ -100,6 +105,12 @@ class Shop:
             self.register("mail", status, "connection refused", Tags=["relay"], Meta={"team": "post"})
         session = self.api.put("/v1/session/create", {"Name": "scheduler", "Checks": [], "NodeChecks": []}).json()["ID"]
         self.api.done(f"/v1/kv/shop/leader?acquire={session}", {"host": "c1"})
+        public_key = run(["openssl", "pkey", "-in", "shop.key", "-pubout"], cwd=processes.directory).out
+        config = {"JWTValidationPubKeys": [public_key], "BoundIssuer": "ci", "ClaimMappings": {"group": "team"}}
+        self.method = {"Type": "jwt", "Description": "Build jobs", "MaxTokenTTL": "5m", "Config": config}
+        self.api.done("/v1/acl/auth-method", self.method | {"Name": "pipeline"})
+        rule = {"AuthMethod": "pipeline", "Selector": "value.team == post", "BindType": "service", "BindName": "mail"}
+        self.api.done("/v1/acl/binding-rule", rule)
 
     def _serve(self, app: App, sidecar_port: int) -> None:
         name, _, version = app.name.partition("-")
@@ -673,7 +684,12 @@ def test_a_link_survives_the_login_and_new_tabs_share_the_login_until_logout(vis
 def test_consuls_urls_open_the_matching_view(tab: Visit) -> None:
     urls = {
         "dc1/services/api/instances": "services?name=api",
-        "dc1/services/api/instances/c1/api-2/health-checks": "services?name=api",
+        "dc1/services/api/instances/c1/api-2/health-checks": "services?name=api&node=c1&id=api-2",
+        "dc1/services/api/instances/c1/a/b/": "services?name=api&node=c1&id=a%2Fb",
+        "dc1/nodes/c1/lock-sessions": "nodes?name=c1&tab=lock-sessions",
+        "dc1/acls": "acl",
+        "dc1/acls/auth-methods": "acl?tab=auth-methods",
+        "dc1/acls/auth-methods/create/binding-rules": "acl?tab=auth-methods&id=create",
         "_default/~default/dc1/services/api/routing": "services?name=api&tab=routing",
         "dc1/services/api/topology": "topology?service=api",
         "dc1/services/kv/intentions": "intentions?intentions=kv",
@@ -687,7 +703,108 @@ def test_consuls_urls_open_the_matching_view(tab: Visit) -> None:
     translate = "async (pathname) => (await import('/ui/consul.js')).fromConsul({ pathname, search: '' }).address"
     tab.open("dc2/services/mail/instances", "team=post", "The link was for the datacenter dc2")
     assert {url: tab.page.evaluate(translate, f"/ui/{url}").removeprefix("/ui/") for url in urls} == urls
-    tab.open("dc1/peers", "Page not found")
+    for path in ("peers", "acls/x", "acls/roles/a/x", "nodes/c1/x", "services/api/x", "overview/license"):
+        tab.open(f"dc1/{path}", "Page not found")
+    tab.open("acl?tab=x", 'This page has no tab "x"')
+
+
+def test_instance_with_an_unusual_id_is_followed_until_it_is_gone(tab: Visit, shop: Shop) -> None:
+    name = "eu/1 <b>ü🙂.%41?#"
+    node = {"Node": "rack 1/é", "Address": "2001:db8::1"}
+    upstreams = [{"DestinationName": "ledger", "LocalBindPort": 9191, "Datacenter": "dc9"}]
+    proxy = {"DestinationServiceName": "till", "DestinationServiceID": name, "Upstreams": upstreams}
+    for service in (
+        {"ID": name, "Service": "till", "Port": 80, "Tags": ["<i>"]},
+        {"Service": "till-proxy", "Port": 81, "Kind": "connect-proxy", "Proxy": proxy},
+    ):
+        shop.api.done("/v1/catalog/register", node | {"Service": service})
+    path = f"dc1/services/till/instances/{quote(node['Node'], safe='')}/{quote(name, safe='')}/upstreams"
+    tab.page.goto(f"{tab.origin}/ui/{path}")
+    tab.sees(name, "<i>", "[2001:db8::1]:80", "ledger127.0.0.1:9191dc9")
+    for parent in ("till", node["Node"]):
+        tab.page.get_by_role("link", name=parent, exact=True).first.press("Enter")
+        tab.page.locator("td").get_by_role("link", name=name).first.press("Enter")
+        tab.sees(name, within="h1")
+    check = {"CheckID": "up", "ServiceID": "till-proxy", "Status": "critical", "Output": "no listener"}
+    shop.api.done("/v1/catalog/register", node | {"Check": check})
+    tab.sees("criticalproxy", "no listener", within="tr")
+    shoot(tab, "instance")
+    shop.api.done("/v1/catalog/deregister", {"Node": node["Node"]})
+    tab.sees("This instance is not registered on the node rack 1/é.")
+
+
+def test_session_is_invalidated_after_a_confirmation(tab: Visit, shop: Shop) -> None:
+    body = {"Name": "<b>stuck", "Node": "s2", "Behavior": "delete", "Checks": [], "NodeChecks": []}
+    session = shop.api.put("/v1/session/create", body).json()["ID"]
+    shop.api.done(f"/v1/kv/stuck?acquire={session}", b"x")
+    questions: list[str] = []
+    tab.page.once("dialog", lambda dialog: questions.append(dialog.message))
+    tab.open("kv?key=stuck")
+    tab.page.get_by_role("link", name="<b>stuck").press("Enter")
+    assert tab.command("Invalidate") == f"rostra session destroy {session}"
+    tab.press("Invalidate")
+    tab.sees("This node has no lock sessions")
+    assert questions == [f'Invalidate the session "<b>stuck" ({session})? The keys that it has locked are deleted.']
+    assert shop.api.get("/v1/kv/stuck").status == 404
+
+
+@pytest.mark.nightly
+def test_restricted_token_is_not_told_that_hidden_objects_are_absent(browser: Any, shop: Shop) -> None:
+    rules = " ".join(f'{what} {{ policy = "read" }}' for what in ('service "api"', 'node "c1"', 'session "s1"'))
+    shop.api.done("/v1/acl/policy", {"Name": "onlooker", "Rules": rules})
+    secret = shop.api.put("/v1/acl/token", {"Policies": [{"Name": "onlooker"}]}).json()["SecretID"]
+    tab = Visit(browser, shop.api.address, secret)
+    with tab.context:
+        tab.open("dc1/services/api/instances/c1/api", "No sidecar proxy is visible to you")
+        tab.open("dc1/services/web/instances/c1/web", "or you may not read it")
+        tab.open("dc1/acls/auth-methods", "You need acl:read to see auth methods")
+        tab.open("dc1/nodes/c1/lock-sessions", "You need session:read")
+        tab.open("dc1/nodes/s1/lock-sessions", "scheduler")
+        tab.press("Invalidate")
+        tab.sees("scheduler", "Permission denied", within="tr")
+        shoot(tab, "invalidate-denied")
+    assert tab.faults == []
+
+
+@pytest.mark.nightly
+def test_sessions_need_no_permission_without_acls(browser: Any, module_processes: Processes) -> None:
+    tab = Visit(browser, module_processes.dev("open").api.address)
+    with tab.context:
+        tab.open("dc1/nodes/open/lock-sessions", "This node has no lock sessions")
+
+
+@pytest.mark.nightly
+def test_auth_method_is_followed_until_it_is_deleted(tab: Visit, shop: Shop) -> None:
+    tab.open("dc1/acls/auth-methods", "pipeline")
+    shop.api.done("/v1/acl/auth-method", shop.method | {"Name": "new", "DisplayName": "<b>x"})
+    tab.page.get_by_role("link", name="new", exact=True).press("Enter")
+    tab.sees("<b>x", "has no binding rules")
+    shop.api.request("DELETE", "/v1/acl/auth-method/new")
+    tab.sees("The auth method new does not exist")
+
+
+@pytest.mark.nightly
+def test_timeline_tells_an_expired_token_from_a_deleted_one(tab: Visit, shop: Shop) -> None:
+    revoked = shop.api.put("/v1/acl/token", {"Description": "revoked", "ExpirationTTL": "1h"}).json()["AccessorID"]
+    shop.api.request("DELETE", f"/v1/acl/token/{revoked}")
+    soon = datetime.now(UTC) + timedelta(seconds=8)
+    shop.api.done("/v1/acl/token", {"Description": "brief", "ExpirationTime": soon.isoformat()})
+    tab.open("history?kind=token", "deletedrevoked", "expiredbrief")
+    shop.shell("rostra history list -kind=token -deleted | grep 'expired: brief'")
+
+
+@pytest.mark.nightly
+def test_last_seen_ignores_later_successful_calls(tab: Visit, shop: Shop) -> None:
+    def counted() -> Any:
+        return shop.api.get("/v1/connect/flows?destination=fax").json()["Flows"]
+
+    for calls, outcome in enumerate(("failed", "ok"), 1):
+        rows = [[["fax", "", "", "", 0], outcome, [1, 1, 0, 0, 0]]]
+        shop.local.done("/v1/agent/connect/flows/web-sidecar-proxy", {"Flows": rows})
+        eventually("the call is counted", lambda: sum(row["Requests"] for row in counted()) == calls, 60)  # noqa: B023
+    tab.open("overview")
+    shown = tab.page.locator("tr", has_text="fax").locator("time").get_attribute("datetime")
+    assert datetime.fromisoformat(shown) == datetime.fromisoformat(counted()[0]["First"])
 
 
 def test_subsets_show_their_traffic_beside_their_weights_and_in_charts(tab: Visit, shop: Shop) -> None:

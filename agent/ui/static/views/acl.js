@@ -1,4 +1,4 @@
-// Tokens, policies and roles, and why a token may do something.
+// Tokens, policies, roles and auth methods, and why a token may do something.
 
 import { useState } from "../vendor/hooks.js";
 import { amend, go, here, withQuery } from "../address.js";
@@ -9,6 +9,7 @@ import {
 } from "../parts.js";
 import { CodeField } from "../editor.js";
 import { Table } from "../table.js";
+import { AuthMethod, AuthMethods } from "./auth-methods.js";
 
 const RESOURCES = "service node key intention agent session event query operator mesh acl keyring".split(" ");
 const idOf = (row) => row.AccessorID ?? row.ID;
@@ -108,8 +109,9 @@ function List({ tab, id, mayWrite }) {
       actions=${kind === "token" && explains} />
     ${id && html`
       <${Drawer} key=${id} title="${id === "new" ? "New" : "Edit"} ${kind}" close=${close}>
-        <${Loaded} of=${id === "new" ? [] : one}>${(stored) => html`
-          <${Editor} kind=${kind} stored=${stored ?? {}} mayWrite=${mayWrite} />`}
+        <${Loaded} of=${id === "new" ? [] : one}>${(stored) => (stored === null
+          ? html`<p class="note" role="status">This ${kind} does not exist.</p>`
+          : html`<${Editor} kind=${kind} stored=${stored ?? {}} mayWrite=${mayWrite} />`)}
         <//>
       <//>`}`;
 }
@@ -144,8 +146,14 @@ function Explain({ query: { accessor, resource = "service", verb = "read", on = 
 export default function Acl({ query, me }) {
   if (me.isUnknown) return html`<${Loaded} of=${{}} />`;
   const [mayRead, mayWrite] = [me.may("read", "acl"), me.may("write", "acl")];
-  const names = [...(mayRead ? KINDS.keys() : []), "explain"];
-  const tab = names.includes(query.tab) ? query.tab : names[0];
+  const names = [...KINDS.keys(), "auth-methods", "explain"];
+  const tab = names.includes(query.tab) ? query.tab : mayRead ? "tokens" : "explain";
+  function content() {
+    if (tab === "explain") return html`<${Explain} query=${query} mayRead=${mayRead} />`;
+    if (!mayRead) return html`<p class="note warn">You need acl:read to see ${tab.replace("-", " ")}.</p>`;
+    if (KINDS.has(tab)) return html`<${List} key=${tab} tab=${tab} id=${query.id} mayWrite=${mayWrite} />`;
+    return query.id ? html`<${AuthMethod} name=${query.id} />` : html`<${AuthMethods} />`;
+  }
   if (!me.hasAcls) {
     return html`
       <${Heading} title="ACLs" />
@@ -156,7 +164,5 @@ export default function Acl({ query, me }) {
       <a class="button primary" href=${here({ id: "new" })}>New ${KINDS.get(tab)[0]}</a>`}
     <//>
     <${Tabs} names=${names} chosen=${tab} />
-    ${KINDS.has(tab)
-      ? html`<${List} key=${tab} tab=${tab} id=${query.id} mayWrite=${mayWrite} />`
-      : html`<${Explain} query=${query} mayRead=${mayRead} />`}`;
+    ${content()}`;
 }

@@ -26,7 +26,9 @@ function Lock({ name }) {
   const { Holder, LastHold } = usePolled(`kv/${part(name)}?why`).data ?? {};
   return html`
     <${Facts} of=${{
-      "Locked by": Holder && html`${text(Holder.Name || Holder.Session)} on ${nodeLink(Holder.Node)}`,
+      "Locked by": Holder && html`
+        ${link(to("nodes", { name: Holder.Node, tab: "lock-sessions" }), Holder.Name || Holder.Session)}
+        ${" "}on ${nodeLink(Holder.Node)}`,
       Since: Holder && time(Holder.Since),
       "Expires in": Holder?.EndsIn,
       "Previous holder": LastHold && html`${text(LastHold.Name || LastHold.Session)}: ${text(LastHold.Reason)}`,

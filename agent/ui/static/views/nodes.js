@@ -1,18 +1,21 @@
-// All nodes, and one with its checks, services, certificates and distances.
+// All nodes, and one with its checks, services, certificates, distances and lock sessions.
 
 import { h } from "../vendor/preact.js";
 import { to } from "../address.js";
 import { part, useLive, usePolled } from "../api.js";
 import { CHECKS, overall, parseChecks, useProblems, worst, worstFirst } from "../catalog.js";
 import {
-  Card, Facts, Heading, Loaded, badge, code, html, link, nodeLink, pairs, serviceLink, tags, text, time,
+  Card, Facts, Heading, Loaded, Tabs, badge, code, html, instanceLink, link, nodeLink, pairs, serviceLink, tags, text,
+  time,
 } from "../parts.js";
 import { TimeRange, sinceOr } from "../range.js";
+import { seesAll } from "../session.js";
 import { Table } from "../table.js";
+import { LockSessions } from "./lock-sessions.js";
 import { Changes } from "./timeline.js";
 import { latency } from "../traffic.js";
 
-export default ({ query: { name }, me }) => h(name ? Node : Nodes, { name, me });
+export default ({ query: { name, tab }, me }) => h(name ? Node : Nodes, { name, tab, me });
 
 const byNode = (found) => new Map(found.data?.map((one) => [one.Node, one]));
 
@@ -71,18 +74,21 @@ function Certificates({ member, me }) {
     }} /><//>`;
 }
 
-const SERVICES = [
-  ["Service", "Service", serviceLink], ["Instance", "ID"], ["Port", "Port", String], ["Tags", "Tags", tags],
+const serviceColumns = (node) => [
+  ["Service", "Service", serviceLink],
+  ["Instance", "ID", (id, one) => instanceLink(one.Service, node, id)],
+  ["Port", "Port", String],
+  ["Tags", "Tags", tags],
 ];
 
-function Node({ name, me }) {
-  const node = useLive(`catalog/node/${part(name)}`);
+function Details({ Node, Services, me }) {
+  const name = Node.Node;
   const checks = useLive(`health/node/${part(name)}`, { parse: parseChecks });
   const member = byNode(useLive("internal/page/members")).get(name);
   const places = byNode(usePolled("coordinate/nodes", 10_000));
   const others = [...places.keys()].filter((other) => other !== name && places.has(name));
   const trips = others.map((other) => [other, roundTripMs(places.get(name), places.get(other))]);
-  const shown = ({ Node, Services }) => html`
+  return html`
     <div class="beside">
       <${Card} title="Node"><${Facts} of=${{
         Address: text(Node.Address),
@@ -93,12 +99,25 @@ function Node({ name, me }) {
       ${member && html`<${Certificates} member=${member} me=${me} />`}
     </div>
     <${Table} title="Checks" of=${checks} rows=${worstFirst(checks.data)} columns=${CHECKS.toSpliced(2, 1)} />
-    <${Table} title="Services" rows=${Object.values(Services ?? {})} columns=${SERVICES} />
+    <${Table} title="Services" rows=${Object.values(Services ?? {})} columns=${serviceColumns(name)} />
     <${Table} title="Round-trip times" rows=${trips.sort((a, b) => a[1] - b[1])} size=${10}
       columns=${[["To", 0, nodeLink], ["Estimate", 1, latency]]} empty="No estimates yet." />`;
-  const nothing = html`<p class="empty">Node not found.</p>`;
+}
+
+function Node({ name, tab, me }) {
+  const node = useLive(`catalog/node/${part(name)}`);
+  const showsSessions = tab === "lock-sessions";
+  function shown(found) {
+    // A token may be able to read the sessions of a node that it cannot see.
+    if (showsSessions && (found || !seesAll("node"))) return html`<${LockSessions} node=${found?.Node.Node ?? name} />`;
+    if (found) return html`<${Details} ...${found} me=${me} />`;
+    return html`<p class="empty">Node not found${seesAll("node") ? "" : ", or you may not read it"}.</p>`;
+  }
   return html`
-    <${Heading} title=${name} above=${link(to("nodes"), "Nodes")}><${TimeRange} since=${sinceOr("24h")} /><//>
-    <${Loaded} of=${node}>${(found) => (found ? shown(found) : nothing)}<//>
-    <${Changes} node=${name} since=${sinceOr("24h")} />`;
+    <${Heading} title=${name} above=${link(to("nodes"), "Nodes")}>
+      ${!showsSessions && html`<${TimeRange} since=${sinceOr("24h")} />`}
+    <//>
+    <${Tabs} names=${["overview", "lock-sessions"]} chosen=${showsSessions ? tab : "overview"} />
+    <${Loaded} of=${node}>${shown}<//>
+    ${!showsSessions && html`<${Changes} node=${name} since=${sinceOr("24h")} />`}`;
 }

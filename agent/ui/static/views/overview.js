@@ -16,9 +16,11 @@ const CONDITIONS = [
   ["Status", "Status", badge], ["Node", "Node", nodeLink], ["Process"], ["Part"],
   ["Problem", "Problem", withCode], ["Remedy", "Remedy", withCode],
 ];
+const lastProblem = ({ LastDenied, LastFailed }) =>
+  new Date(LastFailed ?? 0) > new Date(LastDenied ?? 0) ? LastFailed : LastDenied;
 const CALLS = [
   ...ENDS, ["Errors", errorShare, errors], ["Failed"], ["Denied"], ["Denied by", "DeniedBy", tags],
-  ["Last seen", "Last", time],
+  ["Last seen", lastProblem, time],
 ];
 
 /** The note of a tile. It is green only if `found` is current and the token may read all of `resources`. */

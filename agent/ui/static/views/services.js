@@ -7,8 +7,8 @@ import {
   CHECKS, health, isPartial, isProxyProblem, overall, useServices, withMaintenance, worst, worstFirst,
 } from "../catalog.js";
 import {
-  Field, Heading, Lazy, Tabs, Tile, badge, counted, html, lines, link, nodeLink, number, pairs, serviceLink, tags,
-  toned,
+  Field, Heading, Lazy, Tabs, Tile, badge, counted, hostPort, html, instanceLink, lines, link, nodeLink, number, pairs,
+  serviceLink, tags, toned,
 } from "../parts.js";
 import { MONTH, TimeRange, sinceOr } from "../range.js";
 import { Refused, useRefused } from "../refused.js";
@@ -37,7 +37,8 @@ const matches = (service, { health, kind, source }) =>
   (!source || service.Sources.includes(source));
 
 export default function View({ query }) {
-  const { name, tab } = query;
+  const { name, tab, node, id } = query;
+  if (name && node && id) return h(Lazy, { load: () => import("./instance.js"), part: "Instance", name, node, id });
   return name ? h(Service, { name, tab }) : h(Services, { query });
 }
 
@@ -137,13 +138,13 @@ function Instances({ name, instances }) {
     ...Service,
     ...candidates.get(`${Node.Node}/${Service.ID}`),
     Node: Node.Node,
-    Address: [Service.Address || Node.Address, Service.Port].filter(Boolean).join(":"),
+    Address: hostPort(Service.Address || Node.Address, Service.Port),
     Status: worst(withMaintenance(Checks)),
     GuardedStatus: Checks.find((check) => check.GuardedStatus)?.GuardedStatus,
     FlapScore: Checks.find((check) => check.FlapScore)?.FlapScore,
   }));
   const columns = [
-    ["Instance", "ID"],
+    ["Instance", "ID", (id, one) => instanceLink(name, one.Node, id)],
     ["Health", "Status", health],
     ["Node", "Node", nodeLink],
     ["Address"],
@@ -154,10 +155,11 @@ function Instances({ name, instances }) {
     ["Meta", (one) => pairs(one.Meta), tags],
   ];
   const checks = [instances, proxies].flatMap((found) => found.data ?? []).flatMap((one) => one.Checks);
+  const toInstance = (id, check) => instanceLink(check.ServiceName, check.Node, id);
   const distinct = new Map(withMaintenance(checks).map((check) => [`${check.Node}/${check.CheckID}`, check]));
   return html`
     <${Table} title="Instances" of=${[instances, explained]} rows=${worstFirst(rows)} columns=${columns}
       empty="No instances found." />
     <${Table} title="Checks" of=${proxies} rows=${worstFirst([...distinct.values()])}
-      columns=${CHECKS.with(1, ["Instance", "ServiceID"])} />`;
+      columns=${CHECKS.with(1, ["Instance", "ServiceID", toInstance])} />`;
 }
