@@ -21,6 +21,7 @@ from rostra.mesh.flows import ALLOWED, DENIED, DESTINATION, GRPC_FAILURES, NAME_
 from rostra.mesh.kinds.parts import METHODS
 from rostra.mesh.paths import CHARS_MAX, class_of
 from rostra.mesh.server_names import parse_server_name
+from rostra.runtime.weak import weakly
 
 _KEPT_MAX = 4096
 _NAMES_BYTES_MAX = 4 * NAME_CHARS_MAX
@@ -73,8 +74,8 @@ class Lines:
         #: The services whose proxy has refused a request at a limit before routing it. Such a request has no flow.
         self.unrouted = set[tuple[str, proxy_limits.Limit]]()
         self._origins = {domain: origin for one in services.values() for domain, origin in one.origins.items()}
-        self._of_line = lru_cache(_KEPT_MAX)(self._flow)
-        self._of_head = lru_cache(_KEPT_MAX)(self._head)
+        self._of_line = lru_cache(_KEPT_MAX)(weakly(self._flow))
+        self._of_head = lru_cache(_KEPT_MAX)(weakly(self._head))
 
     def calls(self, lines: bytes) -> Iterator[tuple[Flow, Counts]]:
         for line in lines.split(b"\n")[:-1]:
