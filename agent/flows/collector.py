@@ -90,7 +90,7 @@ class FlowCollector:
             self._follow()
             local = self._envoys.local
             local.on_change(lambda: self._follow_services(local.last_change.proxies))
-            self._follow_services(local.services)
+            self._follow_services(local.with_draining)
 
     async def stop(self) -> None:
         await self._tasks.stop()

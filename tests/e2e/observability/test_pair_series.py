@@ -11,7 +11,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 
 def test_series_yield_once_the_last_proxy_of_their_service_has_left(processes: Processes) -> None:
-    api = processes.dev().api
+    api = processes.dev("dev", '-hcl=proxy { drain_timeout = "0s" }').api
 
     def call(proxy_id: str, *upstreams: str) -> None:
         rows = [[[upstream, "", "", "", 0], "ok", [1, 1, 0, 0, 0]] for upstream in upstreams]
