@@ -133,13 +133,7 @@ def _ask_agent(
         counts = consul_api["Differences"]
         differences = tuple((one["Count"], one["Route"], one["UserAgent"], one["Difference"]) for one in counts)
         api = api._replace(consul_api=consul_api["Setting"], api_differences=differences)
-    leader = ""
-    peers: tuple[str, ...] = ()
-    try:
-        leader = str(client.get(path("status", "leader")))
-        peers = tuple(map(str, client.get(path("status", "peers"))))
-    except Failed:
-        pass  # no server answers the agent
+    leader, peers = _leader_and_peers(client)
     api = _with_conditions(api._replace(leader=leader), client)
     api = _with_offline_status(api, client)
     api = _with_refusals(api, client)
@@ -157,6 +151,15 @@ def _ask_agent(
     api = _with_site(api, client.with_token(tokens.agent), *([client] if client.secret else []))
     found = _with_proxies(api, client.with_token(tokens.agent))
     return _with_proxies(api, client) if found.proxies_skipped and client.secret else found, peers
+
+
+def _leader_and_peers(client: Client) -> tuple[str, tuple[str, ...]]:
+    try:
+        return str(client.get(path("status", "leader"))), tuple(map(str, client.get(path("status", "peers"))))
+    except Failed as e:
+        if isinstance(e, ApiError) and e.code == 403 and client.secret:  # an unknown token is no outage
+            return _leader_and_peers(client.with_token(""))
+        return "", ()  # no server answers the agent
 
 
 def _client(config: Config, flags: Mapping[str, Any]) -> Client | None:

@@ -60,8 +60,11 @@ class Site:
         eventually(f"{service_id} is {state}", lambda: seen(self.client) == seen(self.server) == state, 60)
 
     def doctor(self) -> str:
-        done = self.client.rostra("doctor", f"-config-dir={self.client.directory}/config", "-format=json")
+        done = self.client.rostra(
+            "doctor", f"-config-dir={self.client.directory}/config", "-format=json", token="unknown"
+        )
         findings = json.loads(done.out)["Findings"]
+        assert [one["Status"] for one in findings if one["Name"] == "leader"] == ["healthy"]
         return str([one for one in findings if one["Name"] == "agent-rights" and one["Status"] == "fault"])
 
     def wait_for_client(self) -> None:
