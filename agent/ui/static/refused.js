@@ -2,6 +2,7 @@
 
 import { withQuery } from "./address.js";
 import { usePolled } from "./api.js";
+import { CHECKS } from "./catalog.js";
 import { html, nodeLink, serviceLink, toned } from "./parts.js";
 import { Table } from "./table.js";
 
@@ -23,19 +24,25 @@ const COLUMNS = [
 
 export const useRefused = (name) => usePolled(withQuery("internal/refused-registrations", { name }), 5000);
 
-/** Wrap the renderer of a status, so that it shows no "passing" for a row that one of the refusals `isAbout`. */
-export const unlessRefused = (refusals, isAbout, render) => (status, row) => {
-  const refusal = status === "passing" && refusals?.find((one) => isAbout(one, row));
+const isSame = (a, b) => a.toLowerCase() === b.toLowerCase();
+
+/** Each of these tells whether a refusal concerns a row. Instances and services depend on their sidecars. */
+export const ofService = (one, { Name }) => isSame(one.ServiceName.replace(/-sidecar-proxy$/, ""), Name);
+export const ofInstance = (one, { Node, ID }) =>
+  isSame(one.Node, Node) && [ID, `${ID}-sidecar-proxy`].includes(one.ServiceID);
+const ofCheck = (one, { Node, ServiceID, CheckID }) =>
+  isSame(one.Node, Node) && one.ServiceID === ServiceID && CheckID !== "serfHealth";
+
+/** Wrap the renderer of a status, so that it shows no "passing" for a row that one of the refusals `concerns`. */
+export const unlessRefused = (refusals, concerns, render) => (status, row) => {
+  const refusal = status === "passing" && refusals?.find((one) => concerns(one, row));
   if (!refusal) return render(status, row);
   return toned("warn", refusal.State === "absent" ? "incomplete" : "outdated");
 };
 
 /** Return the columns of a table of checks, with `unlessRefused` applied to the status. */
-export function checkColumns(columns, refusals) {
-  const isAbout = (one, check) =>
-    one.Node === check.Node && one.ServiceID === check.ServiceID && check.CheckID !== "serfHealth";
-  return columns.map((one) => (one[1] === "Status" ? one.with(2, unlessRefused(refusals, isAbout, one[2])) : one));
-}
+export const checkColumns = (refusals) =>
+  CHECKS.with(0, CHECKS[0].with(2, unlessRefused(refusals, ofCheck, CHECKS[0][2])));
 
 export function Refused({ rows }) {
   if (!rows?.length) return null;

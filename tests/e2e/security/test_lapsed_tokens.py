@@ -95,6 +95,8 @@ def test_dead_instance_is_withdrawn_and_returns_with_a_new_token(site: Site) -> 
     assert not site.ask("GET", f"session/info/{session}")
     assert site.status("service:healthy") == "passing"
     site.refuses("web", "withdrawn")
+    audit = Api(site.server.address, PORTS.http).get(f"/v1/operator/audit?token={site.management}").text
+    assert re.search('"Actor": "c1".*"catalog.register"', audit)
     both = "web is withdrawn.*-create-token.*healthy cannot be updated"
     eventually("doctor names both", lambda: re.search(both, site.doctor()), 60)
     site.register("healthy")
