@@ -47,6 +47,7 @@ from rostra.agent.cluster.tokens import Tokens
 from rostra.agent.cluster.wan_join import ConfiguredLinks
 from rostra.agent.cluster.wanted_imports import WantedImports
 from rostra.agent.config import Config
+from rostra.agent.config.reconnect import SHORT_TIMEOUT_REMEDY, short_timeout
 from rostra.agent.config.tls import GRPC, HTTPS, Listener
 from rostra.agent.context import Agent, CurrentConfig
 from rostra.agent.definitions.definition import Scripts
@@ -79,6 +80,7 @@ from rostra.agent.registration.anti_entropy import AntiEntropy
 from rostra.agent.registration.anti_entropy import NodeIdentity as AboutNode
 from rostra.agent.registration.local import LocalAgent
 from rostra.agent.registration.refusals import report_refusals
+from rostra.agent.registration.usage_report import UsageReport
 from rostra.agent.reload import Reload
 from rostra.agent.routes import all_routes
 from rostra.agent.settings.table import GRPC_PORT
@@ -194,6 +196,7 @@ class RunningAgent:
         await sync.start()
         self._sync = sync
         self._stop_steps.append(("sync", sync.stop))
+        self._report_usage(agent)
         self._tasks.supervise("report refused registrations", partial(report_refusals, sync))
         self._tasks.supervise("report held check changes", partial(sync.local.held_changes.report, sync.servers))
         if agent.offline is not None:
@@ -459,6 +462,14 @@ class RunningAgent:
         except (OSError, Conflict) as e:
             remedy = f'Free the port, or list IPv4 addresses beside "::" in addresses.{name}. Then restart the agent.'
             conditions.report(f"addresses.{name} on IPv4", f'"::" serves only IPv6: {e}', remedy)
+
+    def _report_usage(self, agent: Agent) -> None:
+        config = self.config
+        if problem := short_timeout(config.server, config.reconnect_timeout_s, config.advertise_reconnect_timeout_s):
+            conditions.record("reconnect timeout", problem, SHORT_TIMEOUT_REMEDY)
+        usage = UsageReport(self._link, agent.local, agent.tokens, lambda: agent.config, agent.creating_token)
+        self._link.on_connected.append(usage.repeat)
+        self._tasks.supervise("report tokens in use", usage.keep)
 
     def _connect_to_cluster(self, tokens: Tokens) -> None:
         link = self._link

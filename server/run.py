@@ -55,6 +55,7 @@ from rostra.server.ca.seal_keys import SealKeys
 from rostra.server.ca.vault_tokens import keep_tokens
 from rostra.server.federation.parts import Federation
 from rostra.server.leader.bootstrap_entries import BootstrapEntries
+from rostra.server.leader.departures import Departures
 from rostra.server.leader.duties import LeaderDuties
 from rostra.server.leader.health_guard import keep_guard
 from rostra.server.leader.history_pruning import HistoryPruning
@@ -114,6 +115,7 @@ from rostra.server.state.effects import (
     Effects,
     JoinTokensChanged,
     KeyRevoked,
+    MemberRemoved,
     NameBound,
     SnapshotAdopted,
     TrustChanged,
@@ -150,7 +152,7 @@ FOUND_MAX = 32
 GREETING_S = 30.0
 #: How long after its expiry a join token still passes TLS, so that its holder can be told that it has expired.
 EXPIRED_JOIN_TOKEN_MS = 3_600_000
-_KEY_EFFECTS: set[type[Effect]] = {NameBound, KeyRevoked}
+_KEY_EFFECTS: set[type[Effect]] = {NameBound, KeyRevoked, MemberRemoved}
 
 
 class Server:
@@ -290,7 +292,6 @@ class Server:
         )
         self._migrations = Migrations(node, s, self._seal_keys, self._mesh_ca)
         self._probing = Probing(node, self._identity.client_context, self._agents.is_heard)
-        self._leader = self._make_leader_duties(acls, cluster_ca)
         self._startup = Startup(
             node,
             is_prepared=lambda: self._leader.has_prepared and self._mesh_ca.has_tried_first_root,
@@ -305,6 +306,7 @@ class Server:
             probe=self._probing.answers,
             on_enrolled=self._wake_duties,
         )
+        self._leader = self._make_leader_duties(acls, cluster_ca)
         self._member_methods = MemberMethods(node, self._leader, learn_candidates=self.learn, holds=self._agents.holds)
         self._certificates = NodeCertificates(node)
         self._own_certificate = OwnCertificate(self._identity, node, self._certificates, s.node_name, s.version)
@@ -347,6 +349,7 @@ class Server:
             duties={
                 "cluster CA rotation": cluster_ca.care,
                 "bootstrap entries": entries.report,
+                "departed nodes": Departures(node, s.reconnect_timeout_s, self._enrolment.sign_of_life).run_once,
                 "history pruning": HistoryPruning(node).run_once,
             },
         )
@@ -718,13 +721,15 @@ class Server:
         self._roster.note_serf_port(server_id, said)
 
     def _follow_node_keys(self, effects: Effects) -> None:
-        """Disconnect the nodes whose key was revoked, or whose name was assigned to another key."""
+        """Disconnect the nodes that were removed, whose key was revoked, or whose name went to another key."""
         if not may_include(effects, _KEY_EFFECTS):
             return  # most batches have only the effects of sessions
         for effect in effects:
             if isinstance(effect, NameBound):
                 self._enrolment.bound(effect.name, effect.key_hash, effect.previous_key_hash, effect.at_ms)
                 self._agents.close_displaced(effect.name, effect.key_hash)
+            elif isinstance(effect, MemberRemoved):
+                self._agents.close_removed(effect.name)
             elif isinstance(effect, KeyRevoked):
                 self._endpoint.cut_off(effect.key_hash)
             elif isinstance(effect, SnapshotAdopted):

@@ -34,6 +34,7 @@ class ServerSettings:
     node_id: str = ""
     dev: bool = False
     retry_interval_s: float = 30.0
+    reconnect_timeout_s: float = 0.0  # 0: absent clients are never removed
     election_min_s: float = 0.4
     election_max_s: float = 0.7
     heartbeat_s: float = 0.1

@@ -54,6 +54,7 @@ from typing import Any, NamedTuple
 #:    `owns_ports` and `moved_ports` in an attached host's `consul-agent.json`.
 #: 8:
 #:    The RPC methods `own-node.*`, and the state of each row of `refusals.list`.
+#:    The commands `departure.*`, a member's reconnect timeout and absence, and the RPC method `member.usage`.
 LEVEL = 8
 #: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2

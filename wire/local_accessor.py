@@ -1,9 +1,17 @@
-"""The AccessorID of a service's token at a follower, on which agents and servers must agree."""
+"""The AccessorID of a service's token, on which agents and servers must agree."""
 
 from __future__ import annotations
 
 import uuid
 from contextlib import suppress
+
+#: Never change it: instances would get a second token.
+_ACCESSORS = uuid.UUID("5b0c8a52-7c1e-4f0b-9d53-2e6f41a7c9d8")
+
+
+def service_accessor(node: str, service_id: str) -> str:
+    """Return the AccessorID of the token that `-create-token` creates for a service instance."""
+    return str(uuid.uuid5(_ACCESSORS, f"{node}/{service_id}".lower()))
 
 
 def local_accessor(accessor: str) -> str:

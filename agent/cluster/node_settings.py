@@ -59,6 +59,7 @@ def server_settings(config: Config) -> dict[str, object]:
         "secrets_are_local": not config.encrypt.reveal(),
         "dev": config.dev,
         "retry_interval_s": config.retry_interval_s,
+        "reconnect_timeout_s": config.reconnect_timeout_s,
         "heartbeat_s": 0.1 * scale,
         "election_min_s": 0.4 * scale,
         "election_max_s": 0.7 * scale,

@@ -59,6 +59,11 @@ class Tokens:
         """The tokens that were set over HTTP, by name."""
         return dict(self._given)
 
+    @property
+    def secrets(self) -> list[str]:
+        """All tokens, including the configured ones that are overridden."""
+        return [*self._configured.values(), *self._given.values()]
+
     def follow(self, config: Config) -> None:
         """Apply the tokens of `config`."""
         self._configured = {

@@ -125,8 +125,6 @@ IGNORED: tuple[Ignored, ...] = (
         "only Consul Enterprise acts on it"),
 
     # Membership and Raft
-    unsupported("reconnect_timeout advertise_reconnect_timeout",
-        "a failed node is not removed after this time: use `rostra force-leave -prune`"),
     unsupported("server_rejoin_age_max", "a server can rejoin after any length of downtime"),
     unsupported("leave_drain_time", "write it as `performance.leave_drain_time`"),
     harmless("rejoin_after_leave -rejoin", "an agent always joins its cluster when it starts"),

@@ -17,6 +17,7 @@ from functools import partial
 
 from rostra.agent.config.node_name import default_node_name
 from rostra.agent.config.problems import BAD, LoadState
+from rostra.agent.config.reconnect import check_reconnect_timeouts
 from rostra.agent.config.secret_sources import resolve
 from rostra.agent.config.tls import settle_tls
 from rostra.agent.config.upgrade import refuse_if_new
@@ -51,6 +52,7 @@ def settle(found: LoadState) -> None:
     _settle_acls(found)
     _settle_staleness(found)
     _settle_rest(found)
+    check_reconnect_timeouts(found)
     if found.values["node_networks"] and not found.problems:
         _check_own_network(found)
     if found.watches or not found.values["disable_remote_exec"]:

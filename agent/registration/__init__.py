@@ -7,5 +7,6 @@ store.py           persists registrations, in the files of `local_files.py` and 
 anti_entropy.py    finds and removes differences from the catalog; `refusals.py` reports refused writes
 bounds.py          splits a registration into commands, and refuses one that is too large
 service_token.py   creates a token for a service on request
+usage_report.py    tells the servers which tokens this node uses
 proxy_choice.py    chooses Envoy or the built-in proxy for each listener; `sidecar_ports.py` assigns ports
 """

@@ -24,11 +24,8 @@ from rostra.server.state.catalog import mesh_destination
 from rostra.server.state.rows import read_row
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, NotFound
-from rostra.wire.local_accessor import local_accessor
+from rostra.wire.local_accessor import local_accessor, service_accessor
 from rostra.wire.methods.acl import ACL_EXPLAIN, ACL_TOKEN, Permission
-
-#: Never change it: instances would get a second token.
-_ACCESSORS = uuid.UUID("5b0c8a52-7c1e-4f0b-9d53-2e6f41a7c9d8")
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,8 +54,7 @@ class ServiceToken:
                     f"cannot create a token for {name!r}: a service identity's name has only lower-case letters,"
                     " digits, - and _. Create a token with a policy, and put it in the definition"
                 )
-        accessor = uuid.uuid5(_ACCESSORS, f"{node}/{row.id}".lower())
-        return cls(str(accessor), f"service {row.id} on node {node}", row.id, names)
+        return cls(service_accessor(node, row.id), f"service {row.id} on node {node}", row.id, names)
 
     @property
     def local_accessor(self) -> str:

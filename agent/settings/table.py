@@ -54,6 +54,7 @@ from rostra.agent.settings.writers import Writer
 from rostra.runtime.consul_version import ANNOUNCED, default_consul_api
 from rostra.runtime.listeners import covering
 from rostra.wire.feature_level import Hold
+from rostra.wire.reconnect_timeout import RECONNECT_TIMEOUT_MAX_S
 
 #: The default port on which Envoy connects to its agent.
 GRPC_PORT = 8502
@@ -455,6 +456,12 @@ class Config:
         "Store the proxies' configuration and private keys, so that they start while no server responds.")
     offline_max_age_s: float = setting(168 * 3600.0, duration_up_to(8760 * 3600.0, 168 * 3600.0),
         "offline_start.max_age", "", "Maximum age of the stored state, and how long an unused DNS name is kept.")
+    reconnect_timeout_s: float = setting(0.0, duration_up_to(RECONNECT_TIMEOUT_MAX_S, 0, may_be_zero=True),
+        "reconnect_timeout", "",
+        "On servers: how long a client may be failed or left before it is removed. Default: 0, for ever.")
+    advertise_reconnect_timeout_s: float = setting(0.0, duration_up_to(RECONNECT_TIMEOUT_MAX_S, 0, may_be_zero=True),
+        "advertise_reconnect_timeout", "",
+        "On a client: its own timeout, in place of the servers' reconnect_timeout.")
     leave_on_terminate: bool = reloadable(False, SWITCH, "leave_on_terminate", "",
         "Leave the cluster on SIGTERM, instead of only stopping.")
     skip_leave_on_interrupt: bool = reloadable(True, QUOTABLE_SWITCH, "skip_leave_on_interrupt", "",

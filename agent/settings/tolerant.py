@@ -31,7 +31,7 @@ IGNORED_IF_MALFORMED = frozenset(
     tls.internal_rpc.key_file -log-rotate-bytes -log-rotate-duration -log-rotate-max-files -serf-lan-bind
     acl.tokens.replication acl_replication_token ports.serf_wan retry_interval_wan translate_wan_addrs
     retry_join_wan start_join_wan -join-wan -retry-join-wan -retry-interval-wan -serf-wan-port
-    dns_config.allow_stale dns_config.max_stale
+    dns_config.allow_stale dns_config.max_stale reconnect_timeout advertise_reconnect_timeout
     primary_gateways connect.enable_mesh_gateway_wan_federation -primary-gateway
     """.split()  # noqa: SIM905
 )

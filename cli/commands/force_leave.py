@@ -25,7 +25,8 @@ COMMANDS = {
             Flag("wan", "NODE is NAME.DATACENTER, a server of this datacenter. See also `link remove`.", "switch"),
         ),
         http_flags="agent",
-        text="A live node is refused. If the node comes back later, it becomes a member again. A server is also"
+        text="A live node is refused. The ACL tokens that Rostra created for a client and its services stop working."
+        " If the node comes back later, it becomes a member again and gets them back. A server is also"
         " removed from the Raft configuration, and must be admitted again.",
         example="rostra force-leave web-3 -prune",
     )

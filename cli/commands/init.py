@@ -37,6 +37,8 @@ FILE_NAME = "rostra.hcl"
 OFFLINE_START = "offline_start {\n  mesh = true # proxies start without servers; their keys are stored in data_dir\n}"
 #: Nor must an upgrade change the headers that applications get.
 PROXY = "proxy {\n  replace_forwarded_headers = true # gateways discard their clients' X-Forwarded-* headers\n}"
+#: Nor must it begin to remove nodes.
+RECONNECT_TIMEOUT = 'reconnect_timeout = "168h" # clients that are failed or left for a week are removed'
 READY_S = 60.0
 _RPC_PORT = 8300
 #: What an interrupted join leaves behind. The next attempt resumes with it, because the node's key must stay.
@@ -346,6 +348,8 @@ def _write(file: Path, call: Call, data_dir: Path, node: str, datacenter: str, *
     common["client_addr"] = call["client"]
     common["consul_api"] = call["consul-api"] or (CURRENT if is_called_consul() else "")
     lines = [f"{name} = {json.dumps(value)}" for name, value in {**common, **settings}.items() if value]
+    if settings["server"]:
+        lines.append(RECONNECT_TIMEOUT)
     lines += [OFFLINE_START, PROXY]
     acl = '\nacl {\n  enabled = true\n  default_policy = "deny"\n  enable_token_persistence = true\n}\n'
     try:

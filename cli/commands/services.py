@@ -204,6 +204,7 @@ COMMANDS = {
         http_flags="server",
         text="FILE is a JSON or HCL file with service definitions. Without a file, the flags describe one service.\n"
         "With -create-token, the agent keeps the token's secret, and a repeated registration reuses the token."
+        " The token is deleted when nothing uses it any more."
         " The registration ignores -datacenter, but -wait queries that datacenter.",
         example="rostra services register -create-token -wait=30s web.hcl\n"
         "rostra services register -name=web -port=8080",

@@ -21,6 +21,7 @@ from rostra.server.raft.configuration import REPLICA, voters
 from rostra.server.state.acl import DeleteTokens, TokenRow
 from rostra.server.state.catalog import SERF_HEALTH, Deregister, Register
 from rostra.server.state.cluster import ForgetNode, SetMemberStatus
+from rostra.server.state.departure import ForgetHolders, RemoveMember
 from rostra.server.state.join_token import RevokeJoinToken, of_agent
 from rostra.server.state.local_override import BlockToken
 from rostra.server.state.primary_owned import is_own_token
@@ -185,7 +186,8 @@ class NodeHealth:
         node = self._node
         member = node.store.tables.members.get(name)
         if member is None:
-            raise NotFound(f"no member is called {name!r}")
+            await self._revoke_removed(name)
+            return
         await node.own_write(RevokeKey(name, member.key_hash), hold_s=2)
         tables = node.store.tables
         names = [one for one in tables.members.rows.values() if one.key_hash == member.key_hash]
@@ -194,6 +196,17 @@ class NodeHealth:
         for one in names:
             await self._take_out(one, prune=True)
         log.warn("node revoked permanently", node=name, key=member.key_hash)
+
+    async def _revoke_removed(self, name: str) -> None:
+        """Revoke the keys of the removed nodes that could return under this name. Raises NotFound."""
+        node = self._node
+        holders = await node.read(lambda tables: tuple(tables.holders_named.get(name, ())))
+        if not holders:
+            raise NotFound(f"no member is called {name!r}")
+        for _, key_hash in holders:
+            await node.own_write(RevokeKey(name, key_hash), hold_s=2)
+            log.warn("node revoked permanently", node=name, key=key_hash)
+        await node.own_write(ForgetHolders(holders), hold_s=2)
 
     def _is_agent_token(self, token: TokenRow, name: str) -> bool:
         """Return whether a join, `rostra init`, a rebuild or Ansible created this token for the agent of `name`."""
@@ -249,7 +262,13 @@ class NodeHealth:
                 for token_id, row in list(self._node.store.tables.join_tokens.rows.items()):
                     if row.role == "server" and any(key == member.key_hash for key, _, _ in row.keys):
                         await self._node.own_write(RevokeJoinToken(token_id), hold_s=2)  # it would admit it again
-                await self._node.own_write(ForgetNode(name=member.name), hold_s=2)
+                await self._remove(member)
+
+    async def _remove(self, member: MemberRow) -> None:
+        if self._node.level.in_force >= RemoveMember.since:
+            await self._node.own_write(RemoveMember(member.name, member.key_hash), hold_s=2)
+        else:
+            await self._node.own_write(ForgetNode(name=member.name), hold_s=2)
 
     async def report(self, now: float) -> None:
         if now - self._last_report < REPORT_EVERY_S:
@@ -493,7 +512,7 @@ class NodeHealth:
 
     async def _forget(self, member: MemberRow) -> None:
         await self._node.deregister(member.name, member.node_id)
-        await self._node.own_write(ForgetNode(name=member.name), hold_s=2)
+        await self._remove(member)
 
     async def remove_restored_nodes(self, now: float) -> None:
         """After a snapshot restore, deregister the catalog nodes that are not members of this cluster.

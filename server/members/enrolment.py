@@ -31,6 +31,7 @@ from rostra.server.state.catalog import SERF_HEALTH, Register
 from rostra.server.state.cluster import BindNode, SetMemberStatus
 from rostra.server.state.lookups import Lookups
 from rostra.server.state.rows import MemberRow
+from rostra.server.state.token_holders import PRESENT, REPLACED
 from rostra.wire.errors import BadRequest, Conflict, RostraError
 from rostra.wire.methods.members import IS_AGENT_CONNECTED, AgentKey
 from rostra.wire.rpc import RpcClient
@@ -131,8 +132,11 @@ class Enrolment:
             if seen == (peer.node_id, role, about.address, about.serf_port, about.version):
                 return
         await self._node.barrier("default")
+        holder = self._node.tables.holders.get((peer.name, peer.key_hash))
         try:
             known = self._node.store.tables.members.get(peer.name)
+            if problem := self._why_replaced(peer):
+                raise Conflict(problem)
             if problem := enrolment_problem(self._node.store.tables, peer.name, peer.node_id, peer.key_hash):
                 raise Conflict(self._why_taken(peer, known) or problem)
             if known is None or known.key_hash != peer.key_hash:
@@ -162,6 +166,8 @@ class Enrolment:
                 address=about.address,
                 peer=peer.address,
             )
+        if holder is not None and holder.state != PRESENT:
+            await self._node.barrier("default")  # the agent's first requests need its resumed tokens
         self._on_enrolled()
 
     async def displace_holder(self, peer: Peer) -> str:
@@ -197,7 +203,7 @@ class Enrolment:
 
         The takeover is refused if that member (`known`) is alive, or if `peer` conflicts with another live node.
         """
-        if where := await self._sign_of_life(known, SILENT_S):  # a host without power leaves connections open
+        if where := await self.sign_of_life(known, SILENT_S):  # a host without power leaves connections open
             return _in_use(known, where)
         return _clash(self._node.store.tables, peer.name, peer.node_id, peer.key_hash)
 
@@ -214,7 +220,7 @@ class Enrolment:
         if known is not None and known.key_hash == peer.key_hash and known.status == "alive":
             return ""
         problem = enrolment_problem(tables, peer.name, peer.node_id, peer.key_hash)
-        return problem and (self._why_taken(peer, known) or problem)
+        return self._why_replaced(peer) or (problem and (self._why_taken(peer, known) or problem))
 
     def _about(self, peer: Peer) -> About:
         own = self._settings.datacenter
@@ -245,11 +251,11 @@ class Enrolment:
                 f"{BURST} new node names have come from {peer.address} in a short time, and server {self._node.name}"
                 f" accepts at most {EACH_SECOND:.0f} per second from one address: this node tries again by itself"
             )
-        if known is not None and (where := await self._sign_of_life(known)):
+        if known is not None and (where := await self.sign_of_life(known)):
             raise Conflict(_in_use(known, where))
         self._unused += 1
 
-    async def _sign_of_life(self, member: MemberRow, within_s: float = math.inf) -> str:
+    async def sign_of_life(self, member: MemberRow, within_s: float = math.inf) -> str:
         """Return a phrase that says how `member` is known to be alive, or "" if there is no sign of life.
 
         A node that is marked failed can still be alive: its agent may have stalled, or its server may be unable to
@@ -283,6 +289,15 @@ class Enrolment:
         self._taken.pop((name, key_hash), None)
         if key_before:
             self._taken[name, key_before] = (key_hash, at_ms)
+
+    def _why_replaced(self, peer: Peer) -> str:
+        holder = self._node.tables.holders.get((peer.name, peer.key_hash))
+        if holder is None or holder.state != REPLACED or peer.join_token:
+            return ""
+        return (
+            f"this node was removed, and {_of(peer.name)} has since gone to another node key: empty this node's data"
+            " directory, and join it as a new node"
+        )
 
     def _why_taken(self, peer: Peer, known: MemberRow | None) -> str:
         key_hash, at_ms = self._taken.get((peer.name, peer.key_hash), ("", 0))

@@ -7,12 +7,16 @@ from collections.abc import Callable
 from functools import partial
 
 from rostra.acl.authorizer import Authorizer
+from rostra.runtime.slices import each_in_slices
 from rostra.server.ca.node_certificates import bound_member
 from rostra.server.leader.duties import LeaderDuties
+from rostra.server.node.authorizers import secret_hash
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer, coordinate_in
 from rostra.server.rpc.method import Arguments, by_node_key, handle, method_table, operator_write, text_in
+from rostra.server.state.departure import RecordUsage
 from rostra.server.state.lookups import Lookups
+from rostra.server.state.token_holders import reported_changes
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied
 from rostra.wire.methods import Done
@@ -24,6 +28,7 @@ from rostra.wire.methods.members import (
     MEMBER_LEAVE,
     MEMBER_RESTART,
     MEMBER_REVOKE,
+    MEMBER_USAGE,
     REPORT_AGENTS,
     AgentKey,
     CallingNode,
@@ -32,9 +37,12 @@ from rostra.wire.methods.members import (
     JoinAddresses,
     MemberName,
     NodeCoordinate,
+    Usage,
 )
+from rostra.wire.reconnect_timeout import RECONNECT_TIMEOUT_MAX_S
 
 REPORTED_AGENTS_MAX = 65_536
+USED_TOKENS_MAX = 65_536
 
 
 def calling_node(node: ServerNode, peer: Peer, args: Arguments) -> CallingNode:
@@ -73,6 +81,7 @@ class MemberMethods:
             handle(MEMBER_FORCE_LEAVE, self.force_leave, operator_write),
             handle(MEMBER_LEAVE, self.leave, by_node_key),
             handle(MEMBER_RESTART, self.restart, by_node_key),
+            handle(MEMBER_USAGE, self.usage, by_node_key),
             handle(MEMBER_REVOKE, self.revoke, operator_write),
             handle(JOIN_FOUND, self.join_found, by_node_key),
         )
@@ -136,6 +145,23 @@ class MemberMethods:
         member = calling_node(self._node, peer, args)
         expect = partial(self._leader.health.expect_restart, member["key_hash"])
         await self._node.forwarder.call(MEMBER_RESTART, member, caller, expect, timeout_s=2.0)
+
+    async def usage(self, peer: Peer, args: Usage, caller: Caller | None) -> Done:
+        node = self._node
+        secrets = args["tokens"]
+        timeout_ms = args["reconnect_timeout_ms"]
+        if len(secrets) > USED_TOKENS_MAX or any(type(secret) is not str for secret in secrets):
+            raise BadRequest(f"tokens must be a list of at most {USED_TOKENS_MAX} strings")
+        if type(timeout_ms) is not int or not 0 <= timeout_ms <= RECONNECT_TIMEOUT_MAX_S * 1000:
+            raise BadRequest(f"reconnect_timeout_ms must be between 0 and {RECONNECT_TIMEOUT_MAX_S * 1000}")
+        await node.barrier("default")
+        member = node.tables.members.rows[calling_node(node, peer, args)["name"]]
+        keys = [*(row.key for row in node.tables.acl.rows.values()), *node.tables.hash_keys.rows]
+        used = {secret_hash(key, secret) async for secret in each_in_slices(secrets) for key in keys}
+        gained, released = await node.read(partial(reported_changes, member=member, used=used))
+        if gained or released or timeout_ms != member.reconnect_timeout_ms:
+            await node.own_write(RecordUsage(member.name, member.key_hash, timeout_ms, tuple(gained), tuple(released)))
+        return ()
 
     async def join_found(self, peer: Peer, args: JoinAddresses, caller: Caller | None) -> bool:
         return self._learn([a for a in args["addresses"] if isinstance(a, str) and len(a) <= 300][:64])

@@ -8,6 +8,7 @@ from typing import Any
 from rostra.runtime import conditions
 from rostra.runtime import log as logging
 from rostra.runtime.read_queue import Usage
+from rostra.server.leader.departures import long_failed
 from rostra.server.leader.startup import Startup
 from rostra.server.node.heavy_clients import HeavyClient
 from rostra.server.node.server_node import ServerNode
@@ -91,6 +92,8 @@ class StatusMethods:
     ) -> dict[str, Sequence[RowFields]]:
         names_tokens = args.get("tokens") is True and self._node.can(caller).acl_read()
         own = conditions.current() + self._node.heavy_clients.conditions(names_tokens=names_tokens)
+        if self._node.is_leader:
+            own += long_failed(self._node.tables, self._settings.reconnect_timeout_s)
         found: dict[str, Sequence[RowFields]] = {self._node.name: [tuple(each) for each in own]}
         if not args.get("own"):
             others = [(each["id"], client) for each in self._servers() if (client := self._node.peer(each["id"]))]

@@ -110,8 +110,14 @@ class Agents:
                 )
                 served.connection.abort("the node's name belongs to another key")
 
+    def close_removed(self, name: str) -> None:
+        """Close the connections of a node that is no member any more, so that its agent enrols again."""
+        for served, peer in list(self._of.get(name, {}).items()):
+            if not peer.local:
+                served.connection.abort("the node was removed from the cluster")
+
     def close_all_displaced(self, members: Mapping[str, MemberRow]) -> None:
-        """Close every agent connection whose node name belongs to a different key in `members`.
+        """Close every agent connection whose node name is missing from `members`, or has another key there.
 
         Call this after a snapshot has replaced the whole state.
         """
@@ -119,3 +125,5 @@ class Agents:
             row = members.get(name)
             if row is not None:
                 self.close_displaced(name, row.key_hash)
+            else:
+                self.close_removed(name)

@@ -420,6 +420,10 @@ class SetToken(AclCommand):
             if row.method and row.method not in tables.methods.rows:
                 raise BadRequest("its auth method is gone")
         _check_links(tables, row)
+        if old is None:  # it replaces a suspended token with the same AccessorID or secret
+            for accessor in (row.accessor, tables.suspended_accessors.get(row.hash, "")):
+                if accessor in tables.suspended_tokens.rows and accessor not in tables.tokens.rows:
+                    delete_token(tx, accessor)
         tx.put(tables.tokens, row.accessor, row)
         if old is None or old.hash == self.token.get("hash"):  # another token may have taken its place meanwhile
             _keep_secret(tx, row.accessor, self.sealed)
@@ -724,9 +728,10 @@ def check_rules_size(rules: str) -> None:
 
 
 def delete_token(tx: Tx, accessor: str) -> bool:
-    """Remove a token and its encrypted secret. Return True if the token existed."""
+    """Remove a valid or suspended token and its encrypted secret. Return True if the token existed."""
     tx.delete(tx.tables.token_secrets, accessor)
-    return tx.delete(tx.tables.tokens, accessor) is not None
+    was_suspended = tx.delete(tx.tables.suspended_tokens, accessor) is not None
+    return tx.delete(tx.tables.tokens, accessor) is not None or was_suspended
 
 
 def _keep_secret(tx: Tx, accessor: str, sealed: str) -> None:

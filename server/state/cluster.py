@@ -21,6 +21,7 @@ from rostra.server.state.normalize import shared_fields
 from rostra.server.state.pacing import paced
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.rows import ClusterRow, MemberRow
+from rostra.server.state.token_holders import member_is_alive
 from rostra.server.state.transaction import PublicQuery, ServerCommand, Tx, View
 from rostra.wire.codec import Unknown
 from rostra.wire.errors import BadRequest, Conflict, NotFound
@@ -32,6 +33,8 @@ CLUSTER_CA_KEY = "cluster-ca"
 NEXT_CA_KEY = "cluster-ca:next"
 #: During a rotation, the secret that holds the key of the previous CA.
 FORMER_CA_KEY = "cluster-ca:former"
+#: The feature level from which tokens end and return with their node (`departure.py`).
+DEPARTURE_LEVEL = 8
 STATUSES = ("alive", "failed", "left")
 ROLES = ("server", "client")
 
@@ -67,7 +70,7 @@ class Bootstrap(ServerCommand):
         if self.cluster_ca_key_pem:
             tx.put(tables.secrets, CLUSTER_CA_KEY, self.cluster_ca_key_pem)
         for node_id, name, address, key_hash in self.members:
-            _put(tx, MemberRow(name, node_id, "server", address, key_hash, voter=True))
+            put_member(tx, MemberRow(name, node_id, "server", address, key_hash, voter=True))
         return True
 
 
@@ -109,7 +112,7 @@ class BindNode(ServerCommand):
                 )
             old = None
         row = old or MemberRow(self.name, self.node_id, self.role, self.address, self.key_hash)
-        _put(
+        put_member(
             tx,
             row._replace(
                 node_id=self.node_id or row.node_id,
@@ -145,7 +148,7 @@ class SetMemberStatus(ServerCommand):
             raise NotFound(f"no member is called {self.name!r}")
         if self.key_hash and self.key_hash != old.key_hash:
             return False
-        _put(tx, old._replace(status=self.status))
+        put_member(tx, old._replace(status=self.status))
         return True
 
 
@@ -163,7 +166,7 @@ class SetVoter(ServerCommand):
             raise NotFound(f"no member is called {self.name!r}")
         if self.voter and old.role != "server":
             raise Conflict(f"{self.name!r} is a client and cannot vote")
-        _put(tx, old._replace(voter=self.voter))
+        put_member(tx, old._replace(voter=self.voter))
         return True
 
 
@@ -201,7 +204,7 @@ class NodeReports(ServerCommand):
             old = tx.tables.members.get(name)
             if old is not None:
                 issuer = self.issuers[at] if at < len(self.issuers) else old.issuer
-                _put(tx, old._replace(version=version, anchors=anchors, issuer=issuer))
+                put_member(tx, old._replace(version=version, anchors=anchors, issuer=issuer))
 
 
 @dataclass(frozen=True, slots=True)
@@ -354,9 +357,12 @@ class ClusterResource(
             table.width = width_at(table.make, self.level)
 
 
-def _put(tx: Tx, row: MemberRow) -> None:
+def put_member(tx: Tx, row: MemberRow) -> None:
     row = MemberRow(**shared_fields(row._asdict()))
     old = tx.tables.members.get(row.name)
+    if row.status == "alive" and tx.tables.level >= DEPARTURE_LEVEL:
+        row = row._replace(absent_since_ms=0)
+        member_is_alive(tx, old, row)
     if old is None:
         row = row._replace(create_index=tx.index, modify_index=tx.index)
     else:

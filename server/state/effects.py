@@ -70,6 +70,13 @@ class NameBound:
 
 
 @dataclass(slots=True)
+class MemberRemoved:
+    """A node was removed from the member list."""
+
+    name: str
+
+
+@dataclass(slots=True)
 class KeyRevoked:
     """A node's key was revoked."""
 
@@ -179,6 +186,7 @@ Effect = (
     | TreeDeleted
     | PermissionsChanged
     | NameBound
+    | MemberRemoved
     | KeyRevoked
     | TrustChanged
     | JoinTokensChanged

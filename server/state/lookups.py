@@ -56,6 +56,7 @@ if TYPE_CHECKING:
         SessionRow,
     )
     from rostra.server.state.site_trust import NodeSiteRootsRow, SiteReportRow, SiteTrustRow
+    from rostra.server.state.token_holders import HolderRow
 
 K = TypeVar("K")
 K_contra = TypeVar("K_contra", contravariant=True)
@@ -108,6 +109,7 @@ class Lookups:
     history_gaps: KeyedTable[tuple[str, int], GapRow]
     history_scopes: KeyedTable[Pair, ScopeRow]
     history_settings: KeyedTable[str, LimitsRow]
+    holders: KeyedTable[Pair, HolderRow]
     holds: KeyedTable[str, HoldRow]
     imported: KeyedTable[tuple[str, ...], ImportedRow]
     intention_indexes: KeyedTable[str, IntentionIndexRow]
@@ -127,12 +129,14 @@ class Lookups:
     services: KeyedTable[Pair, ServiceRow]
     sessions: KeyedTable[str, SessionRow]
     staged: KeyedTable[tuple[str, int], bytes]
+    suspended_tokens: KeyedTable[str, TokenRow]
     token_secrets: KeyedTable[str, TokenSecretRow]
     tokens: KeyedTable[str, TokenRow]
     tombstones: KeyedTable[str, int]
     wanted_imports: KeyedTable[Pair, WantedRow]
     watch_keys: KeyedTable[str, int]
 
+    absence_clock: SmallTable[str, int]
     acl: SmallTable[str, AclRow]
     attached_hosts: SmallTable[str, bool]
     autopilot: SmallTable[str, AutopilotRow]

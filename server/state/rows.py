@@ -248,6 +248,8 @@ class MemberRow(NamedTuple):
     modify_index: int = 0
     voter: bool = False  # in the replicated member list of Raft
     issuer: Annotated[str, Since(3)] = ""  # hash of the CA that issued its certificate, if reported
+    reconnect_timeout_ms: Annotated[int, Since(8)] = 0  # its `advertise_reconnect_timeout`; 0: the leader's setting
+    absent_since_ms: Annotated[int, Since(8)] = 0  # on the absence clock (`departure.py`); 0: alive, or not counted
 
 
 class ClusterRow(NamedTuple):

@@ -14,6 +14,7 @@ from rostra.server.state.cluster import ClusterResource
 from rostra.server.state.cluster_ca import ClusterCaResource
 from rostra.server.state.config_entry import ConfigEntryResource
 from rostra.server.state.coordinate import CoordinateResource
+from rostra.server.state.departure import DepartureResource
 from rostra.server.state.event import EventResource
 from rostra.server.state.export_targets import ExportTargetResource
 from rostra.server.state.exports import ExportResource
@@ -98,5 +99,6 @@ class Tables(
     SiteTrustResource,
     PeerIntentionResource,
     HistoryResource,
+    DepartureResource,
 ):
     """All replicated tables and their derived data."""

@@ -80,6 +80,7 @@ NODE_METHODS = {
         "own-node.deregister",
         "own-node.fail-check",
         "own-node.rows",
+        "member.usage",
         "refusals.report",
         "timeline.copy",
         "timeline.report",

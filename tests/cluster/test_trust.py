@@ -583,7 +583,7 @@ async def test_malformed_requests_get_errors_and_server_survives(tmp_path: Path)
         harmless |= {"recovery-key.status", "migration.status", "server.conditions"}
         harmless |= {"status.defaults", "link.site-state", "override.offered", "primary.position"}
         harmless |= {"replication.status", "replication.behind", "peering.streams", "status.time"}
-        harmless |= {"member.leave", "member.restart"}  # whatever is said with them: of the node that asks
+        harmless |= {"member.leave", "member.restart", "member.usage"}  # they concern only the calling node
         harmless |= {"raft.configuration", "raft.waiting", "raft.transfer-leader", "autopilot.health", "feature.list"}
         async with line(server, enrolled(cluster, "c1")) as caller:
             for request in requests:

@@ -17,12 +17,13 @@ ROLE = REPO / "deploy/ansible/roles/rostra"
 ON = {"offline_start": {"mesh": True}}
 OFF = {"offline_start": {"mesh": False}}
 REPLACES = {"proxy": {"replace_forwarded_headers": True}}
+DAY = {"reconnect_timeout": "24h"}
 OLD_RELEASE = "#!/bin/sh\nprintf '/dev/stdin:1:2: %s: unknown configuration key\\n' offline_start proxy >&2; exit 1\n"
 #: The host's files, `rostra_offline_mesh`, and the expected setting.
 HOSTS: dict[str, tuple[dict[str, Any], bool | None, dict[str, Any]]] = {
-    "new": ({}, None, ON | REPLACES),
-    "new-declined": ({}, False, OFF | REPLACES),
-    "rerun": ({"rostra.json": ON | REPLACES, "node-id": ""}, None, ON | REPLACES),
+    "new": ({}, None, ON | REPLACES | DAY),
+    "new-declined": ({}, False, OFF | REPLACES | DAY),
+    "rerun": ({"rostra.json": ON | REPLACES | DAY, "node-id": ""}, None, ON | REPLACES | DAY),
     "upgraded": ({"rostra.json": {}, "node-id": ""}, None, {}),
     "upgraded-enabled": ({"rostra.json": {}, "node-id": ""}, True, ON),
     "set-up-by-hand": ({"node-id": ""}, None, {}),
@@ -62,3 +63,4 @@ def test_only_new_hosts_store_mesh_keys_and_replace_forwarded_headers_by_default
         written = json.loads((tmp_path / name / "rostra.json").read_text())
         assert written.get("offline_start") == expected.get("offline_start"), name
         assert written.get("proxy") == expected.get("proxy"), name
+        assert written.get("reconnect_timeout") == expected.get("reconnect_timeout"), name

@@ -33,6 +33,7 @@ ALLOWED = {
         "wire.own_server",
         "wire.reasons",
         "wire.durations",
+        "wire.local_accessor",
     ),
     "server": ("acl", "mesh", "runtime", "wire"),
     "agent": ("acl", "mesh", "connect_proxy", "dns", "runtime", "server.state", "wire"),

@@ -15,6 +15,10 @@ MEMBER_LEAVE = Method[CallingNode, Done]("member.leave")
 #: Announce a restart of the calling agent, so that its node is not marked failed meanwhile.
 MEMBER_RESTART = Method[CallingNode, None]("member.restart")
 
+Usage = TypedDict("Usage", {"tokens": Sequence[str], "reconnect_timeout_ms": int})
+#: Report the secrets of all ACL tokens that the calling agent uses, and its `advertise_reconnect_timeout` (0: unset).
+MEMBER_USAGE = Method[Usage, Done]("member.usage")
+
 ForceLeave = TypedDict("ForceLeave", {"name": str, "prune": bool})
 MEMBER_FORCE_LEAVE = Method[ForceLeave, Done]("member.force-leave")
 

@@ -89,6 +89,17 @@ def take_out(api, name, until):
             api.ask("DELETE", ["acl", "token", token["AccessorID"]])
 
 
+def revoke_removed(api, name):
+    """Revoke a node that is no member any more, but could return. Return whether there was one. Raises Refused."""
+    try:
+        api.ask("PUT", ["operator", "node", name, "revoke"])
+    except Refused as e:
+        if "no member is called" not in str(e):
+            raise
+        return False
+    return True
+
+
 def main():
     module = AnsibleModule(
         argument_spec={
@@ -112,9 +123,12 @@ def main():
                 )
             time.sleep(0.5)
             found = member(api, name)
-        if (found or listed) and not module.check_mode:
+        changed = bool(found or listed)
+        if changed and not module.check_mode:
             take_out(api, name, until)
-    module.exit_json(changed=bool(found or listed), was_server=bool(listed))
+        elif not module.check_mode:
+            changed = revoke_removed(api, name)
+    module.exit_json(changed=changed, was_server=bool(listed))
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 ---
 # Registers rostra_host_defaults for rostra.json.j2: the settings that only a new host gets by default, because an upgrade
-# must not put keys on disk or change the headers that applications get. Any other host keeps its values. A setting that the
-# installed release would refuse is left out.
+# must not put keys on disk, change the headers that applications get, or remove nodes. Any other host keeps its values.
+# A setting that the installed release would refuse is left out.
 - name: Find this host's default settings
   ansible.builtin.command:
     argv:
@@ -24,6 +24,13 @@
                 found[key] = None if os.path.exists(data_dir + "/node-id") else True
             except (ValueError, KeyError, TypeError):
                 found[key] = None
+        try:
+            found["reconnect_timeout"] = json.load(open(config_dir + "/rostra.json"))["reconnect_timeout"]
+        except FileNotFoundError:
+            if os.path.exists(data_dir + "/node-id"):
+                found["reconnect_timeout"] = None
+        except (ValueError, KeyError, TypeError):
+            found["reconnect_timeout"] = None
         print(json.dumps(found))
       - "{{ rostra_program }}"
       - "{{ rostra_config_dir }}"

@@ -1,0 +1,93 @@
+"""Tells the servers which ACL tokens this node uses, and for how long it may be absent.
+
+The servers end a token that Rostra created once no node uses it: see `server/state/token_holders.py`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from rostra.agent.cluster.interface import Servers
+from rostra.agent.cluster.tokens import Tokens
+from rostra.agent.registration.local import LocalAgent
+from rostra.agent.settings.table import Config
+from rostra.runtime import log as logging
+from rostra.runtime.backoff import Backoff
+from rostra.runtime.tasks import wait_at_most
+from rostra.wire.errors import RostraError
+from rostra.wire.methods.members import MEMBER_USAGE, Usage
+
+log = logging.get("agent.sync")
+
+#: The interval at which the tokens in use are compared with the last report.
+COMPARE_EVERY_S = 2.0
+RETRY_MAX_S = 60.0
+RECENT_MAX = 1024
+
+
+@dataclass(eq=False, repr=False)
+class UsageReport:
+    """`creating_token` is locked from the creation of a service's token until the service is registered with it."""
+
+    servers: Servers
+    local: LocalAgent
+    tokens: Tokens
+    config: Callable[[], Config]
+    creating_token: asyncio.Lock
+
+    def __post_init__(self) -> None:
+        #: The tokens of recent registrations. Each is reported once, so that it ends even if its service is gone.
+        self._recent: set[str] = set()
+        self._reported: set[str] | None = None
+        self._is_due = asyncio.Event()
+        self.local.on_change(self._note_registrations)
+
+    def repeat(self) -> None:
+        """Send the report again. Call it after each new connection, because the node may have been removed."""
+        self._is_due.set()
+
+    async def keep(self) -> None:
+        """Report each change until cancelled. Start it only after all registrations have been loaded."""
+        backoff = Backoff(COMPARE_EVERY_S, RETRY_MAX_S)
+        while True:
+            try:
+                async with self.creating_token:
+                    await self._report()
+            except RostraError as e:  # there is no leader, or the cluster is below feature level 8
+                log.debug("cannot report the tokens in use", reason=e.message)
+                await wait_at_most(backoff.next_s(), self._is_due.wait())
+            else:
+                backoff.reset()
+                await wait_at_most(COMPARE_EVERY_S, self._is_due.wait())
+
+    def _note_registrations(self) -> None:
+        if len(self._recent) < RECENT_MAX:  # an unreported token still ends with its node
+            services = map(self.local.services.get, self.local.last_change.services)
+            self._recent.update(service.token for service in services if service is not None)
+
+    def _used(self) -> set[str]:
+        """Return the secrets that the agent, its registrations and the definitions on its disk use."""
+        config = self.config()
+        used = set(self.tokens.secrets)
+        used.update(service.token for service in self.local.services.values())
+        used.update(check.token for check in self.local.checks.values())
+        used.update(one.value.get("token") or "" for one in (*config.services, *config.checks, *config.watches))
+        return used
+
+    async def _report(self) -> None:
+        if self._is_due.is_set():
+            self._reported = None
+            self._is_due.clear()
+        if not self.servers.connected:
+            return
+        tokens = self._used() | self._recent | {""}
+        if tokens != self._reported:
+            config = self.config()
+            timeout_ms = 0 if config.server else math.ceil(config.advertise_reconnect_timeout_s * 1000)
+            self._reported = None
+            await self.servers.call(MEMBER_USAGE, Usage(tokens=list(tokens - {""}), reconnect_timeout_ms=timeout_ms))
+            self._reported = tokens
+        self._recent -= tokens

@@ -1,0 +1,213 @@
+"""Absent clients are removed, and generated tokens end and return with their nodes."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from rostra.server.leader import departures, duties, failure_detector
+from rostra.server.node.authorizers import stored_hash
+from rostra.server.run import Server
+from rostra.server.state.acl import DeleteToken, SetToken
+from rostra.server.state.cluster import BindNode, SetMemberStatus
+from rostra.server.state.departure import CountAbsence, RecordUsage, RemoveMember, SettleTokens
+from rostra.server.state.local_override import BlockToken
+from rostra.server.state.primary import PrimaryRow
+from rostra.server.state.token_holders import reported_changes
+from rostra.wire.errors import BadRequest
+from rostra.wire.local_accessor import service_accessor
+from rostra.wire.methods.members import MEMBER_USAGE
+from tests.support.servers import Cluster
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+
+WEEK_MS = 7 * 86_400_000
+
+
+class WeekCluster(Cluster):
+    async def start(self, name: str, **changed: Any) -> Server:
+        return await super().start(name, acl_enabled=True, reconnect_timeout_s=WEEK_MS / 1000, **changed)
+
+
+@dataclass
+class Site:
+    cluster: Cluster
+    server: Server
+
+    @property
+    def tables(self) -> Any:
+        return self.server.node.tables
+
+    async def write(self, command: Any) -> Any:
+        return await self.server.node.own_write(command)
+
+    async def join(self, name: str, key: str = "", role: str = "client") -> None:
+        await self.write(BindNode(name, key or name, role, "127.0.0.1", serf_port=1))
+
+    async def remove(self, name: str) -> None:
+        assert await self.write(RemoveMember(name, self.tables.members.rows[name].key_hash))
+
+    async def token(self, description: str, accessor: str = "", **fields: object) -> str:
+        """Create a token, and return its hash."""
+        secret = str(uuid.uuid4())
+        await self.write(SetToken(accessor or str(uuid.uuid4()), {"description": description, **fields}, secret=secret))
+        return stored_hash(self.tables, secret)
+
+    async def agent_token(self, name: str, origin: str = ", by join token 1") -> str:
+        return await self.token(f"agent of {name}{origin}", identities=(("node", name, ("dc1",)),))
+
+    async def service_token(self, name: str, service: str = "web") -> str:
+        return await self.token(f"service {service} on node {name}", service_accessor(name, service))
+
+    async def uses(self, name: str, *hashes: str) -> None:
+        member = self.tables.members.rows[name]
+        gained, released = reported_changes(self.tables, member, hashes)
+        await self.write(RecordUsage(name, member.key_hash, 0, tuple(gained), tuple(released)))
+
+    def valid(self) -> set[str]:
+        return set(self.tables.accessors)
+
+
+@pytest.fixture
+async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
+    monkeypatch.setattr(duties, "TICK_S", 0.02)
+    monkeypatch.setattr(departures, "ROUND_S", 0.0)
+    monkeypatch.setattr(departures, "RECONNECT_S", 0.0)
+    monkeypatch.setattr(failure_detector, "GRACE_S", 3600.0)
+    async with WeekCluster(tmp_path, 1) as cluster:
+        server = await cluster.leading()
+        await eventually(lambda: server.node.tables.acl.rows)
+        yield Site(cluster, server)
+
+
+async def test_count_survives_a_new_leader_and_spares_servers_and_returned_nodes(site: Site) -> None:
+    names = ("gone", "patient", "returned", "server")
+    for name in names:
+        await site.join(name, role="server" if name == "server" else "client")
+        await site.write(SetMemberStatus(name, "failed"))
+    await site.write(RecordUsage("patient", "patient", 2 * WEEK_MS))
+    await site.write(CountAbsence(0, names))
+    await site.write(CountAbsence(WEEK_MS // 2))
+    await site.join("returned")
+    await site.write(SetMemberStatus("returned", "failed"))
+    await site.cluster.stop("s1")
+    await site.cluster.start("s1")
+    site.server = await site.cluster.leading()
+    await site.write(CountAbsence(WEEK_MS // 2))
+    await eventually(lambda: "gone" not in site.tables.members.rows)
+    assert set(site.tables.members.rows) == {"s1", "patient", "returned", "server"}
+    assert "gone" not in site.tables.nodes.rows
+    assert "failed for more than an hour" in departures.long_failed(site.tables, 0)[0].problem
+
+    await site.write(RecordUsage("returned", "returned", 100))
+    await eventually(lambda: "returned" not in site.tables.members.rows)
+
+
+def test_gaps_and_the_start_of_a_term_are_not_counted() -> None:
+    node: Any = SimpleNamespace(raft=SimpleNamespace())
+    duty = departures.Departures(node, 60, None)
+    counted = []
+    for term, now in ((1, 0), (1, 1), (1, 20), (1, 21), (1, 9000), (1, 9001), (2, 9002), (2, 9003)):
+        node.raft.term = term
+        node.clock = lambda now=now: now
+        duty._measure()
+        counted.append(duty._uncounted_s)
+    assert counted == [0, 0, 0, 1, 1, 2, 0, 0]
+
+
+async def test_only_generated_tokens_leave_and_return_with_a_node_that_never_reported(site: Site) -> None:
+    await site.join("a")
+    generated = {await site.agent_token("a"), await site.service_token("a")}
+    await site.service_token("a", "deleted")
+    blocked = await site.service_token("a", "blocked")
+    await site.write(BlockToken(service_accessor("a", "blocked")))
+    clone = await site.agent_token("a")
+    kept = {blocked, clone, await site.agent_token("a", ""), await site.token("service db on node a")}
+    await site.write(SetMemberStatus("a", "left"))
+    await eventually(lambda: site.valid() == kept)
+    assert await site.write(DeleteToken(service_accessor("a", "deleted")))
+    await site.remove("a")
+    await site.join("a")
+    assert site.valid() == kept | generated
+    assert not site.tables.suspended_tokens.rows
+
+
+async def test_shared_token_ends_with_its_last_user(site: Site) -> None:
+    await site.join("a")
+    await site.join("b")
+    token = await site.service_token("a")
+    await site.uses("b", token)
+    await site.uses("b")
+    assert site.valid() == {token}  # its owner may be too old to report
+    await site.uses("a", token)
+    await site.uses("b", token)
+    await site.remove("a")
+    assert site.valid() == {token}
+    await site.uses("b")
+    await site.uses("b", token)
+    assert not site.valid()
+    await site.join("a")
+    assert site.valid() == {token}
+    await site.uses("a")
+    assert not site.valid()
+    assert not site.tables.suspended_tokens.rows
+
+
+async def test_other_key_inherits_nothing_and_removed_nodes_are_forgotten(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in "abcd":
+        await site.join(name)
+        await site.agent_token(name)
+        await site.remove(name)
+    await site.join("a", "another key")
+    assert not site.valid()
+    await site.server._leader.health.revoke("d")
+    assert "d" in site.tables.revoked.rows
+    monkeypatch.setattr(departures, "REMEMBERED_MAX", 1)
+    await eventually(lambda: set(site.tables.holders.rows) == {("c", "c")})
+    await site.write(CountAbsence(departures.REMEMBERED_MS + 1))
+    await eventually(lambda: not site.tables.holders.rows)
+    assert not site.tables.suspended_tokens.rows
+    assert not site.tables.holders_of
+    assert not site.tables.tokens_for_node
+
+
+async def test_restored_token_of_a_removed_node_is_suspended_again(site: Site) -> None:
+    await site.join("a")
+    await site.service_token("a")
+    await site.remove("a")
+    accessor = service_accessor("a", "web")
+    site.tables.tokens.put(accessor, site.tables.suspended_tokens.remove(accessor))
+    await site.write(SettleTokens())
+    assert not site.valid()
+
+
+async def test_secondary_keeps_global_tokens_and_resumes_its_own_as_local(site: Site) -> None:
+    await site.join("a")
+    await site.join("b")
+    own = await site.agent_token("a")
+    copy = await site.agent_token("b")
+    await site.remove("a")
+    site.tables.primary.put("", PrimaryRow(datacenter="dc2", epoch=1, federation_id="f"))
+    await site.remove("b")
+    await site.join("a")
+    assert site.valid() == {own, copy}
+    assert site.tables.tokens.rows[site.tables.accessors[own]].is_local
+
+
+async def test_connected_agent_enrols_again_after_its_removal_and_bad_reports_are_refused(site: Site) -> None:
+    link = site.cluster.session(site.server, "a")
+    await eventually(lambda: link.connected)
+    for tokens, timeout_ms in (([1], 0), ([], -1), ([], 1 << 60)):
+        with pytest.raises(BadRequest):
+            await link.call(MEMBER_USAGE, {"tokens": tokens, "reconnect_timeout_ms": timeout_ms})
+    await site.remove("a")
+    await eventually(lambda: "a" in site.tables.members.rows, 30)
