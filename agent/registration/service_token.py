@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from rostra.acl.templates import NAME
 from rostra.agent.cluster.interface import Servers
 from rostra.agent.cluster.replication import replication_status
-from rostra.agent.definitions.definition import ServiceDefinition
+from rostra.agent.definitions.definition import SIDECAR_SUFFIX, ServiceDefinition
 from rostra.agent.registration.local import LocalAgent
 from rostra.server.state.acl import DeleteToken, SetToken, TokenRow
 from rostra.server.state.catalog import mesh_destination
@@ -61,11 +61,11 @@ class ServiceToken:
         return local_accessor(self.accessor)
 
     async def present_secret(self, local: LocalAgent, servers: Servers) -> str:
-        """Return the secret with which the instance is registered, if it can be reused, or else "".
+        """Return the secret with which the instance is registered or draining, if it can be reused, or else "".
 
         It can be reused if its token still exists, has this AccessorID, and has all the required service identities.
         """
-        service = local.services.get(self.service_id)
+        service = local.with_draining.get(self.service_id) or local.drains.proxies.get(self.service_id + SIDECAR_SUFFIX)
         if service is None or not service.token:
             return ""
         await servers.barrier("default")  # a follower may not have heard of a new or deleted token yet

@@ -38,6 +38,13 @@ def test_tokens_end_and_return_with_their_host(processes: Processes) -> None:
     assert site.at_client("services", "register", "-name=changed").status == 0
     eventually("unused tokens are deleted", works, 60)
 
+    meshed = client.directory / "meshed.hcl"
+    meshed.write_text('service { name = "meshed", port = 1, connect { sidecar_service {} } }')
+    for outcome in ("created", "kept"):  # a draining sidecar still needs its token
+        assert f"({outcome} token" in site.at_client("services", "register", "-create-token", str(meshed)).out
+        assert site.at_client("services", "deregister", "-id=meshed").status == 0
+    eventually("the token ends with the drain", works, 90)
+
     assert site.at_client("leave").status == 0
     agent.wait(30)
     eventually("the tokens are suspended", lambda: not tokens(), 60)
