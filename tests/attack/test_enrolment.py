@@ -142,7 +142,7 @@ async def test_name_takeover_ends_the_old_keys_connection_and_writes(
         async def nobody(_member: Any) -> str:
             return ""
 
-        monkeypatch.setattr(first._enrolment, "_sign_of_life", nobody)  # the server that has it could not be asked
+        monkeypatch.setattr(first._enrolment, "sign_of_life", nobody)  # the server that has it could not be asked
         stolen = await enter(first, thief)
         await eventually(lambda: not session.open)
         with pytest.raises(RostraError):
