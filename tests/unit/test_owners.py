@@ -30,6 +30,7 @@ SEEN = {
     ("cli.jobs.handlers", "start"): "the thread's hook ends the process",
     ("cli.jobs.handlers", "_run_jobs"): "the thread's hook ends the process",
     ("cli.commands.lock", "_hold"): "its last act is to end the program that needs the lock",
+    ("cli.commands.mesh_wait", "_in_background"): "its future gets the outcome, whatever fails",
     ("agent.run", "_serve"): "waited for by the same function",
     ("agent.doctor.examine", "_within"): "what it has not found in time is not known",
     ("agent.cluster.row_set", "render"): "waited for by all who asked for the body",
