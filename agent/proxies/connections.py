@@ -24,6 +24,7 @@ from rostra.wire.methods.mesh import CONNECTIONS_QUERIES, CONNECTIONS_RESPOND, H
 
 if TYPE_CHECKING:
     from rostra.agent.context import Agent
+    from rostra.agent.envoy.instances import Envoys
 
 #: A mesh gateway is left out, because it cannot see who calls.
 _KINDS = (SIDECAR, *GATEWAYS)
@@ -57,9 +58,15 @@ async def ask_proxies(agent: Agent, source: str, destination: str, ends: bool, m
 
     Only proxies for which `may(service_name)` is true are asked.
     """
-    envoys = agent.envoys
-    named = {source.lower(), destination.lower()} - {"", "*"}
     proxies = [row for row in local_proxies(agent) if may(service_of(row))]
+    return await connections_of(agent.envoys, proxies, source, destination, ends)
+
+
+async def connections_of(
+    envoys: Envoys, proxies: list[ServiceRow], source: str = "", destination: str = "", ends: bool = False
+) -> Host:
+    """List or close the connections of these proxies, as `ask_proxies` does."""
+    named = {source.lower(), destination.lower()} - {"", "*"}
     sidecars = [row for row in proxies if row.kind == SIDECAR]
     ids = [row.id for row in sidecars if envoys.runs_builtin(row.id) or not envoys.feed_of(row.id)]
     feeds = {row.id: feed for row in proxies if (feed := envoys.feed_of(row.id))}
@@ -68,7 +75,7 @@ async def ask_proxies(agent: Agent, source: str, destination: str, ends: bool, m
     of_envoy = [proxy_id for proxy_id in concerned if proxy_id in feeds and proxy_id not in reporting]
 
     async def ask(proxy_id: str) -> list[dict[str, Any]] | None:
-        commands = agent.proxies.commands(proxy_id)
+        commands = envoys.configs.commands(proxy_id)
         return await commands.give({"Source": source, "Destination": destination, "End": ends}) if commands else None
 
     of_builtin = asyncio.gather(*map(ask, ids))

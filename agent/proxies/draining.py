@@ -3,6 +3,9 @@
 Inbound listeners close once callers have had time to hear of the deregistration. An upstream listener stays open until
 another registration claims its address. A *successor* is a claimant with the same identity and the same upstream: it
 listens beside the draining proxy first, so that the port never closes. Any other claimant gets the address at once.
+
+A successor's application may have connected through the draining proxy before that. So a proxy *lingers* after its
+timeout, without listeners, while all of its connections lead to upstreams that a successor has.
 """
 
 from __future__ import annotations
@@ -13,11 +16,13 @@ from time import monotonic
 
 from rostra.agent.definitions.proxy_kinds import SIDECAR
 from rostra.agent.envoy.instances import Envoys
+from rostra.agent.proxies.connections import connections_of
 from rostra.agent.proxycfg.placement import bind_key
 from rostra.agent.proxycfg.upstreams import bind_of, upstreams_of, variant_of
 from rostra.agent.registration.drains import Bind, Drain, ListenerPlan
 from rostra.agent.registration.proxy_choice import NOMAD_PREFIX, service_of, wants_supervision
 from rostra.agent.registration.registered import LocalService
+from rostra.connect_proxy.hot_restart import RETIRED_S_MAX
 from rostra.runtime import log as _log
 from rostra.runtime.tasks import wait_at_most
 
@@ -29,6 +34,9 @@ OVERLAP_S = 0.1
 SETTLE_S = 3.0
 LOOK_S = 0.25
 LOOK_WHILE_WAITING_S = 0.02
+LOOK_WHILE_LINGERING_S = 5.0
+#: How long a lingering proxy may take to report its connections. It also has this long to find a restarted agent.
+SILENT_S = 35.0
 _TRANSPARENT = ("transparent",)
 
 log = _log.get("agent.proxies")
@@ -42,6 +50,7 @@ class Drainer:
         self._local = envoys.local
         self._drains = envoys.local.drains
         self._woken = asyncio.Event()
+        self._started_s = monotonic()
         self._applied: dict[str, ListenerPlan] = {}
 
     async def run(self) -> None:
@@ -91,9 +100,10 @@ class Drainer:
         drains = self._drains
         drains.joins = {}
         for proxy_id, drain in list(drains.progress.items()):
+            if drain.lingers:
+                continue
             if monotonic() >= drain.ends_s:
-                log.info("drain ended", proxy=proxy_id)
-                drains.end(proxy_id)
+                self._time_out(drains.proxies[proxy_id], drain)
             elif (plan := self._plan(drains.proxies[proxy_id], drain)) != drain.plan:
                 drains.set_plan(proxy_id, plan)
         before = self._applied
@@ -103,6 +113,51 @@ class Drainer:
             self._envoys.moved(proxy_id)
             for feed in self._envoys.feeds:
                 feed.retry_listeners()
+
+    def _time_out(self, proxy: LocalService, drain: Drain) -> None:
+        if not self._inherited(proxy) or self._envoys.tasks.stopped:
+            self._end(proxy.row.id)
+            return
+        drain.lingers = True
+        released = drain.plan.released.union(self._upstreams(proxy))
+        plan = drain.plan._replace(refuses_inbound=True, lost_application=True, released=released)
+        self._drains.set_plan(proxy.row.id, plan)
+        self._envoys.tasks.start(f"drain {proxy.row.id}", self._linger(proxy, drain))
+
+    async def _linger(self, proxy: LocalService, drain: Drain) -> None:
+        proxy_id = proxy.row.id
+        envoys = self._envoys
+        heard_s = self._started_s
+        while self._drains.progress.get(proxy_id) is drain:
+            lacks_envoy = not envoys.is_decided or (envoys.name_of(proxy_id) and not envoys.view_of(proxy_id))
+            found = await connections_of(envoys, [proxy.row])
+            inherited = self._inherited(proxy)
+            own = {target[0].lower() for target in self._upstreams(proxy).values()} - inherited
+            if found.silent or lacks_envoy:
+                is_needed = monotonic() < heard_s + SILENT_S
+            else:
+                heard_s = monotonic()
+                is_needed = bool(found.rows)
+            has_own = any(way == "inbound" or to.lower() in own for _, way, _, to, *_ in found.rows)
+            if is_needed and inherited and not has_own and monotonic() < drain.ends_s + RETIRED_S_MAX:
+                await asyncio.sleep(LOOK_WHILE_LINGERING_S)
+            elif self._drains.progress.get(proxy_id) is drain:
+                self._end(proxy_id)
+
+    def _end(self, proxy_id: str) -> None:
+        log.info("drain ended", proxy=proxy_id)
+        self._drains.end(proxy_id)
+
+    def _inherited(self, proxy: LocalService) -> set[str]:
+        """Return the names of a proxy's upstreams that a successor has, which is registered or within its timeout."""
+        upstreams = self._upstreams(proxy).items()
+        found = set[str]()
+        for other_id, other in self._local.with_draining.items() if upstreams else ():
+            drain = self._drains.progress.get(other_id)
+            is_live = drain is None or monotonic() < drain.ends_s
+            if is_live and service_of(other.row) == service_of(proxy.row) and _share_network(proxy, other):
+                found |= {target[0].lower() for _, target in upstreams & self._upstreams(other).items()}
+        return found
 
     def _plan(self, proxy: LocalService, drain: Drain) -> ListenerPlan:
         """Return a draining proxy's next plan, and tell its successors which listeners to join."""

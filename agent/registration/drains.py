@@ -17,6 +17,7 @@ from rostra.agent.registration.changes import ChangeFeed
 from rostra.agent.registration.local_files import Files, read_kept, validate_kept
 from rostra.agent.registration.proxy_choice import NOMAD_PREFIX, service_of
 from rostra.agent.registration.registered import LocalService
+from rostra.connect_proxy.hot_restart import RETIRED_S_MAX
 from rostra.mesh.fields import Json
 from rostra.runtime import log as _log
 from rostra.runtime.limited_map import LimitedMap
@@ -39,7 +40,7 @@ class ListenerPlan(NamedTuple):
     is_draining: bool = False
     #: All listeners are closed, except those for upstreams.
     refuses_inbound: bool = False
-    #: Another service has registered the application's port, so open HTTP connections must not reach that port.
+    #: Open HTTP connections must not reach the application's port: another service has it, or the time is up.
     lost_application: bool = False
     #: The upstream listeners that it has left to another proxy.
     released: frozenset[Bind] = frozenset()
@@ -54,6 +55,8 @@ class Drain:
     began_s: float
     ends_s: float
     plan: ListenerPlan
+    #: Its time is up, but it may still carry connections of a successor.
+    lingers: bool = False
     #: When a successor was first seen to have each upstream listener.
     taken_s: dict[Bind, float] = field(default_factory=dict)
 
@@ -123,8 +126,9 @@ class Drains:
         self._store_soon(proxy_id)
 
     def ends_at(self, proxy_id: str) -> float:
-        """Return the Unix time at which a drain ends."""
-        return self._wall() + self.progress[proxy_id].ends_s - monotonic()
+        """Return the Unix time at which a drain ends at the latest."""
+        drain = self.progress[proxy_id]
+        return self._wall() + drain.ends_s - monotonic() + (RETIRED_S_MAX if drain.lingers else 0)
 
     async def store(self) -> None:
         """Store the changed drains, now or when the disk allows it."""
@@ -160,7 +164,7 @@ class Drains:
             "token": proxy.token,
             "sidecar_of": proxy.sidecar_of,
             "from_file": proxy.from_file,
-            "ends_at": self.ends_at(proxy_id),
+            "ends_at": self._wall() + self.progress[proxy_id].ends_s - monotonic(),
             "released": sorted(self.progress[proxy_id].plan.released),
         }
 

@@ -47,7 +47,7 @@ def _status(call: Call) -> int:
                 sites = ", ".join(f"{site} ({count} healthy gateways)" for site, count in gateway["Sites"].items())
                 say(f"Routes of {one['ID']}: local services: {gateway['Services']}; other sites: {sites or 'none'}")
             if until := one.get("DrainsUntil"):
-                say(f"Note of {one['ID']}: it was deregistered, and keeps its connections and upstreams until {until}")
+                say(f"Note of {one['ID']}: it was deregistered, and finishes its connections by {until}")
             for word in ("Problem", "Note"):
                 for text in one[word + "s"]:
                     say(f"{word} of {one['ID']}: {text}")

@@ -207,11 +207,11 @@ def test_an_api_that_is_critical_gets_no_traffic(mesh: Mesh) -> None:
 
 
 def test_deregistering_a_service_removes_its_sidecar(processes: Processes) -> None:
-    agent = processes.dev()
+    agent = processes.dev("dev", '-hcl=proxy { drain_timeout = "1s" }')
     agent.api.done("/v1/agent/service/register", {"Name": "gone", "Port": 1, "Connect": {"SidecarService": {}}})
     [pid] = eventually("its sidecar runs", agent.proxy_pids, 5)
     agent.api.done("/v1/agent/service/deregister/gone")
-    eventually("its sidecar ended", lambda: not is_alive(pid), 3)
+    eventually("its sidecar ended", lambda: not is_alive(pid))
     assert list(agent.api.get("/v1/agent/services").json()) == []
 
 
@@ -260,7 +260,7 @@ def test_proxies_in_their_own_unit_keep_serving_while_the_agent_is_replaced(
     directory = processes.directory / "s1"
     unit = processes.start([*ROSTRA, "connect", "proxies", f"-data-dir={directory}"])
     eventually("it waits for the agent", (directory / "proxies.lock").exists, 10)
-    agent = processes.server("s1", f"-hcl=proxy {{ shared = {shared} }}", data_dir=directory)
+    agent = processes.server("s1", f'-hcl=proxy {{ shared = {shared}, drain_timeout = "0s" }}', data_dir=directory)
     api = EchoServer(agent.host, "api")
     mesh = register(agent, api)
     eventually("web reaches api", mesh.greeted, 15)

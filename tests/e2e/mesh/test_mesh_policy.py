@@ -28,7 +28,7 @@ SUBSETS = {"new": {"Filter": "Service.Meta.version == v2"}, "none": {"Filter": "
 @pytest.fixture(scope="module")
 def running(module_processes: Processes) -> Iterator[Mesh]:
     """web calls api. That has a second instance, which greets with `v2`; and there is a service `spare`."""
-    agent = module_processes.dev("policy", "-hcl=proxy { shared = true }")
+    agent = module_processes.dev("policy", '-hcl=proxy { shared = true, drain_timeout = "0s" }')
     api, v2, spare = (EchoServer(agent.host, name) for name in ("api", "v2", "spare"))
     mesh = register(agent, api)
     for name, version, server in (("api", "v2", v2), ("spare", "v1", spare)):

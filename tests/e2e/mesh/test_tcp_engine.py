@@ -134,7 +134,7 @@ def test_refused_token_closes_inbound_and_outbound_connections(processes: Proces
 
 @pytest.mark.nightly
 def test_connection_reaches_the_application_from_its_handshake_until_the_deregistration(processes, stack) -> None:
-    site = site_of(processes.dev("slow", TCP_ENGINE, ONE_THREAD), stack)
+    site = site_of(processes.dev("slow", TCP_ENGINE, ONE_THREAD, '-hcl=proxy { drain_timeout = "1s" }'), stack)
     agent = site.agent
     at = serve(agent, "db", SimpleNamespace(name="db", host=site.db.host, port=site.db.port))
     (of_batch,) = caller(agent, "batch", "db")

@@ -44,7 +44,7 @@ class Host(NamedTuple):
 
 @pytest.fixture(scope="module")
 def host(module_processes: Processes) -> Iterator[Host]:
-    agent = module_processes.dev()
+    agent = module_processes.dev("dev", '-hcl=proxy { drain_timeout = "1s" }')
     found = Host(agent, (agent.host, free_port(agent.host)))
     with closing(Database(agent.host, "hello")) as database:
         serve(agent, "db", database, Config=found.config())
