@@ -29,7 +29,7 @@ class OwnServices:
         local = self._local
         results: dict[Query[object], Rows] = defaultdict(dict)
         node_checks = tuple(check.row for check in local.checks_of(""))
-        for service_id in local.services.keys() - local.withheld:
+        for service_id in local.services:
             service = local.services[service_id].row
             instance = node, service, node_checks + tuple(check.row for check in local.checks_of(service_id))
             results[ServiceInstances(service.name.lower())][node.name, service_id] = instance

@@ -163,6 +163,9 @@ class Revocations:
         return TokenProblem(reason, f"{fix}, or give the agent such a token with `rostra acl set-agent-token`")
 
     def _set(self, proxy_id: str, problem: TokenProblem | None) -> None:
+        if problem is not None or proxy_id in self.closed:  # even without a change: a registration can drop the check
+            # The call is deferred, because this may run inside a callback for a registration change.
+            asyncio.get_running_loop().call_soon(lambda: self.local.report_closed(proxy_id, proxy_id in self.closed))
         if problem == self.closed.get(proxy_id):
             return
         if problem is not None:
@@ -172,9 +175,6 @@ class Revocations:
             del self.closed[proxy_id]
             if proxy_id in self._token_of:
                 log.info("proxy reopens: its token is no longer refused", proxy=proxy_id)
-        # Callers must not choose a closed proxy, and its token cannot report a failed check. The call is deferred,
-        # because this may run inside a callback for a registration change.
-        asyncio.get_running_loop().call_soon(lambda: self.local.withhold(proxy_id, proxy_id in self.closed))
         self._tell()
 
     def _tell(self) -> None:

@@ -728,8 +728,6 @@ class AntiEntropy:
         local = self.local
         services = {one.row.id: one for i in sorted(scope.services) for one in local.inventory.services_like(i)}
         checks = {one.row.id: one for i in sorted(scope.checks) for one in local.inventory.checks_like(i)}
-        services = {i: service for i, service in services.items() if i not in local.withheld}
-        checks = {i: check for i, check in checks.items() if check.row.service_id not in local.withheld}
         new = [service for service in services.values() if service.is_new]
         for service_id, tags in tags_to_adopt(_rows(services), catalog).items():
             if is_full or not services[service_id].is_new:
@@ -823,7 +821,7 @@ class AntiEntropy:
 
         If there is no leader or the write times out, raise the error, because it affects all other writes too.
         """
-        service = None if step.token_of in self.local.withheld else self.local.services.get(step.token_of)
+        service = self.local.services.get(step.token_of)
         token = self._token_for(service)
         try:
             await self._send(step.command, Caller(token))
@@ -864,7 +862,7 @@ class AntiEntropy:
             self._omits_locality = True
 
     def _token_for(self, service: LocalService | None) -> str:
-        if service is None:  # the node itself, or a service that is gone or withheld: the agent may write its node
+        if service is None:  # the node itself, or a service that is gone: the agent may write its node
             return self.tokens.agent
         return self.tokens.of_service(service.token, from_file=bool(service.from_file))
 

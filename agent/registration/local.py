@@ -146,8 +146,6 @@ class LocalAgent:
         self.inventory = Inventory(self.node)
         self.services = self.inventory.services
         self.checks = self.inventory.checks
-        #: IDs of services that are kept out of the catalog, see `withhold`.
-        self.withheld: set[str] = set()
         self._changes = ChangeFeed()
         self._store = RegistrationStore(self.data_dir)
         self.drains = Drains(self._store, self._changes, self.wall)
@@ -327,7 +325,6 @@ class LocalAgent:
                     files += self._runner.drop(check)
                 service = self.inventory.remove_service(each)
                 self.drains.begin(service, self.drain_timeout_s)
-                self.withheld.discard(each)
                 self._changes.note_service(service.row)
                 if not service.from_file:
                     files.append(("services", each))
@@ -364,6 +361,11 @@ class LocalAgent:
         """Give a sidecar that refuses all calls a critical check. An empty `output` removes the check."""
         self._fail_sidecar(proxy_id, f"_refusing:{proxy_id}", "Sidecar refuses all calls", output)
 
+    def report_closed(self, proxy_id: str, is_closed: bool) -> None:
+        """Give a closed proxy a critical check, or remove that check."""
+        output = "The proxy is closed. `rostra proxy status` on its node shows the reason." if is_closed else ""
+        self._fail_sidecar(proxy_id, f"_closed:{proxy_id}", "Proxy is closed", output)
+
     def _fail_sidecar(self, proxy_id: str, check_id: str, name: str, output: str) -> None:
         proxy = self.services.get(proxy_id) if output else None
         self._show(check_id, critical_sidecar_check(self.node, check_id, name, proxy, output) if proxy else None)
@@ -377,18 +379,6 @@ class LocalAgent:
                 self._changes.announce()
         elif before is not None:
             self._runner.drop(before)
-            self._changes.announce()
-
-    def withhold(self, service_id: str, is_withheld: bool) -> None:
-        """Keep a service and its checks out of the catalog if `is_withheld` is true, or allow them into the catalog
-        again.
-
-        The service stays registered with this agent. Its removal from the catalog uses the agent's token, not the
-        service's token. The setting survives a re-registration of the service, but not a restart of the agent.
-        """
-        if service_id in self.services and is_withheld != (service_id in self.withheld):
-            self.withheld ^= {service_id}
-            self._changes.pending.services.add(service_id)
             self._changes.announce()
 
     def adopt_tags(self, service_id: str, tags: tuple[str, ...]) -> None:

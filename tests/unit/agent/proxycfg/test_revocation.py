@@ -145,13 +145,13 @@ async def test_a_refused_proxy_is_closed_and_reopens_with_the_intentions_written
         w.servers.set("first-secret", left)
         with pytest.raises(Denied):
             await waiting
-        await eventually(lambda: PROXY in w.local.withheld)
+        await eventually(lambda: f"_closed:{PROXY}" in w.local.checks)
         assert reason in w.closed[PROXY].reason
         assert ("grant the token that permission" in w.closed[PROXY].fix) == (left is not None)
         assert "first-secret" not in str(w.closed[PROXY])
         w.servers.apply(SetIntention("web", "db", "deny"))
         w.servers.set("first-secret", grants())
-        await eventually(lambda: not w.local.withheld)
+        await eventually(lambda: f"_closed:{PROXY}" not in w.local.checks)
         served = await eventually(w.served)
         assert [(rule.source, rule.action) for rule in served.snapshot.intentions] == [("web", "deny")]
 

@@ -501,20 +501,6 @@ async def test_a_refusal_is_still_reported_after_changes_of_other_services(monke
         assert w.checks() == {"service:web:1": "passing", "service:web:2": "passing"}
 
 
-async def test_a_withheld_service_leaves_the_catalog_and_comes_back_with_its_checks() -> None:
-    async with world() as w:
-        await w.local.register_service({"Name": "web", "Check": {"TTL": "1h"}})
-        assert await w.sync.settled(within_s=60) == ""
-        w.local.withhold("web", True)
-        await w.local.set_ttl_status("service:web", "passing")
-        assert await w.sync.settled("web", within_s=60) == ""
-        assert w.services() == {}
-        assert w.checks() == {}
-        w.local.withhold("web", False)
-        assert await w.sync.settled("web", within_s=60) == ""
-        assert w.checks() == {"service:web": "passing"}
-
-
 async def test_with_older_servers_a_refused_instance_is_deregistered_once_it_is_critical() -> None:
     async with world() as w:
         await w.local.register_service({"Name": "web", "Check": {"TTL": "1h", "Status": "passing"}})
