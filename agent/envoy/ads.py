@@ -11,6 +11,7 @@ because Envoy would otherwise keep serving them.
 from __future__ import annotations
 
 import asyncio
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
@@ -101,6 +102,8 @@ class Ads(Server):
             connection.transport.abort()
 
     async def _serve(self, is_delta: bool, stream: Stream[Any, object]) -> None:
+        if task := asyncio.current_task():
+            task.add_done_callback(partial(_break_cycles, stream))
         try:
             async with asyncio.timeout(HELLO_S):
                 first = await stream.recv_message()
@@ -170,6 +173,14 @@ class Ads(Server):
             except* Denied:
                 await _close_listeners(stream, feed.session, is_delta)
                 raise
+
+
+def _break_cycles(stream: Any, _: object) -> None:
+    """Free an ended stream. grpclib keeps its error, whose traceback leads to the stream and to all its resources."""
+    error = getattr(stream._stream.wrapper, "_error", None)
+    while error is not None:
+        error.__traceback__ = None
+        error = error.__context__
 
 
 async def _close_listeners(stream: Stream[Any, object], session: Session, is_delta: bool, request: Any = None) -> None:
@@ -304,7 +315,7 @@ def _feed_of(
         # Envoy refuses a listener whose log it cannot open.
         flow_log = f"../{name}.flows" if name in envoys.counted else ""
         records = f"../{name}.records" if name in envoys.recorded else ""
-        connections = f"../{name}.connections" if name in envoys.reporting and feed.resets else ""
+        connections = f"../{name}.connections" if name in envoys.reporting and weak_feed.resets else ""
         address = config.advertise_addr or config.bind_addr
         return Setting(
             by_hand,
@@ -320,6 +331,7 @@ def _feed_of(
 
     session = Session(is_delta, envoys.updates.add)
     feed = Feed(envoys.configs, session, proxy_ids, setting, envoys.compiling, envoys.files, is_shared)
+    weak_feed: Feed = weakref.proxy(feed)  # the feed holds `setting`
     return feed
 
 

@@ -29,6 +29,7 @@ from rostra.runtime import log as _log
 from rostra.runtime import syscalls
 from rostra.runtime.lifeline import child_process
 from rostra.runtime.tasks import TaskExited
+from rostra.runtime.weak import weakly
 from rostra.wire.errors import Timeout
 
 #: How long connections drain after their listener changes.
@@ -53,7 +54,7 @@ class Envoy(Succession["_Process"]):
         self.python = python
         self.directory = Path(wanted["directory"])
         self.base_id = 1 + secrets.randbelow(1 << 27)
-        self.resetter = Resetter(self.reload)
+        self.resetter = Resetter(weakly(self.reload))
         self._resources = AsyncExitStack()
 
     @property

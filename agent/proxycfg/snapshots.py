@@ -558,7 +558,7 @@ class ProxyConfigs:
                     raise proxy.named(error) from None
             await proxy.wait(known_hash, deadline, last_order)
             if proxy.failure is not None:
-                raise proxy.failure
+                raise proxy.failure.detached()
             if proxy.closed:
                 continue  # re-registered meanwhile, or deregistered: then `_of` raises
             if proxy.served is None:
@@ -639,7 +639,7 @@ class ProxyConfigs:
     def failed(self, proxy: FollowedProxy, error: RostraError) -> None:
         """Pass `error` to the requests that wait for the proxy, and end its watches. The next request restarts them."""
         log.warn("cannot build the proxy's configuration", proxy=proxy.row.id, error=error.message)
-        proxy.failure = error
+        proxy.failure = error.detached()
         self._end(proxy.row.id)
 
     def _of(self, proxy_id: str) -> FollowedProxy:
