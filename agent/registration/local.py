@@ -146,6 +146,8 @@ class LocalAgent:
         self.inventory = Inventory(self.node)
         self.services = self.inventory.services
         self.checks = self.inventory.checks
+        #: The tokens of stored registrations that could not be restored, and that a later start may need.
+        self.unrestored_tokens: set[str] = set()
         self._changes = ChangeFeed()
         self._store = RegistrationStore(self.data_dir)
         self.drains = Drains(self._store, self._changes, self.wall)
@@ -683,6 +685,7 @@ class LocalAgent:
             restore(kept)
         except (KeyError, TypeError, ValueError, AttributeError, BadRequest, ScriptsDisabled) as error:
             log.err(f"cannot restore a {what}, its file is left as it is", error=f"{type(error).__name__}: {error}")
+            self.unrestored_tokens.add(str(kept.get("token", "")))
             problem = f"a {what} in {self.data_dir}/{what}s was not restored"
             remedy = f"Find the reason in the process log, and register the {what} again."
             conditions.record(f"stored {what}s", problem, remedy, for_s=conditions.EVENT_S)

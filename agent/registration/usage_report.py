@@ -71,7 +71,7 @@ class UsageReport:
     def _used(self) -> set[str]:
         """Return the secrets that the agent, its registrations and the definitions on its disk use."""
         config = self.config()
-        used = set(self.tokens.secrets)
+        used = {*self.tokens.secrets, *self.local.unrestored_tokens}
         used.update(service.token for service in self.local.with_draining.values())
         used.update(check.token for check in self.local.checks.values())
         used.update(one.value.get("token") or "" for one in (*config.services, *config.checks, *config.watches))
