@@ -88,6 +88,7 @@ from rostra.agent.telemetry.loader import Telemetry
 from rostra.agent.telemetry.proxy_metrics import serve_proxy_metrics
 from rostra.agent.telemetry.statsd import push_to_statsd
 from rostra.agent.views.dns_source import CatalogSource, dns_config
+from rostra.agent.views.row_filters import mesh_rule
 from rostra.dns.serve import DnsServer
 from rostra.runtime import conditions, stored_sockets, systemd, tuning
 from rostra.runtime import log as logging
@@ -312,6 +313,7 @@ class RunningAgent:
             counts_flows=config.ledger_mb > 0,
             tcp_engine=config.tcp_engine,
             replaces_forwarded=config.replace_forwarded_headers,
+            mesh_rule=mesh_rule(config.consul_api),
             takes_hatches=config.proxy_escape_hatches,
             tokens=tokens,
         )
@@ -566,6 +568,7 @@ class RunningAgent:
         local.disable_flap_damping = config.disable_flap_damping
         local.drain_timeout_s = config.drain_timeout_s
         local.limit(Targets(config.check_targets))
+        agent.proxies.use_rule(mesh_rule(config.consul_api))
         local.output_bytes_max = config.check_output_bytes_max
         local.discard_output = config.discard_check_output
         assert sync is not None

@@ -34,6 +34,7 @@ from rostra.connect_proxy.source import AgentClient, AgentError
 from rostra.connect_proxy.tls import TlsError, parse_certificate, restrict, tls_context, trust_also
 from rostra.runtime.client_settings import address_from, choose_token
 from rostra.runtime.inputs import InputError
+from rostra.wire.serving import PREFERRED, USABLE
 
 #: An asyncio stream handler that also receives the name of the calling service.
 Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter, str], Awaitable[None]]
@@ -196,7 +197,8 @@ class Service:
     # -- from the agent -------------------------------------------------------------------------------------------
 
     def _instances(self, upstream: str) -> list[tuple[str, int]]:
-        rows = self._ask(f"/v1/health/connect/{quote(upstream, safe='')}?passing&cached")
+        where = f"/v1/health/connect/{quote(upstream, safe='')}?passing&cached&mesh="  # older agents apply `passing`
+        rows = self._ask(where + PREFERRED) or self._ask(where + USABLE)
         drawn = random.sample(rows, min(len(rows), ATTEMPTS_MAX))
         return [(row["Service"]["Address"] or row["Node"]["Address"], row["Service"]["Port"]) for row in drawn]
 

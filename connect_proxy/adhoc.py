@@ -21,6 +21,7 @@ from rostra.connect_proxy.mesh_tls import tls_settings
 from rostra.connect_proxy.snapshot import Address, Endpoint, Leaf, ProxySnapshot, Rule, SnapshotError, Upstream
 from rostra.connect_proxy.source import AgentClient, AgentError, Forbidden, Source
 from rostra.runtime.tracebacks import describe
+from rostra.wire.serving import PREFERRED, USABLE, worst_status
 
 EVERY_S: Final = 2.0
 #: An impossible service name, checked to learn the default policy when no intention has the source '*'.
@@ -116,7 +117,8 @@ class AdHocSource(Source):
 
     def _upstream(self, name: str, bind: Address, uri_prefix: str) -> Upstream:
         try:
-            instances = self._get(f"/v1/health/connect/{quote(name, safe='')}?passing=1")
+            where = f"/v1/health/connect/{quote(name, safe='')}?passing=1&mesh="  # older agents apply `passing`
+            instances = self._get(where + PREFERRED) or self._get(where + USABLE)
         except Forbidden as error:
             if "Permission denied" not in str(error):
                 raise
@@ -125,7 +127,9 @@ class AdHocSource(Source):
             Endpoint(
                 entry["Service"]["Address"] or entry["Node"]["Address"],
                 entry["Service"]["Port"],
-                (entry["Service"].get("Weights") or {}).get("Passing", 1),
+                (entry["Service"].get("Weights") or {}).get(
+                    worst_status(one["Status"] for one in entry.get("Checks", ())).title(), 1
+                ),
             )
             for entry in instances
         )

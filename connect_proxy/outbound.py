@@ -65,7 +65,7 @@ class Outbound:
     same.
     """
 
-    __slots__ = ("_balancers", "_random", "connecting", "connections", "routes", "stats", "upstream")
+    __slots__ = ("_balancers", "_random", "connecting", "connections", "routes", "stale", "stats", "upstream")
 
     def __init__(self, upstream: Upstream, trust_domain: str, random: Callable[[], float]) -> None:
         self._random = random
@@ -82,6 +82,7 @@ class Outbound:
         """
         only = Priority(upstream.identity, upstream.server_name, upstream.endpoints, upstream.connect_timeout_ms)
         self.upstream = upstream
+        self.stale = frozenset((one.address, one.port) for one in upstream.stale)
         before = self._balancers
         self._balancers = {}
         self.routes: list[Route] = []
@@ -136,6 +137,12 @@ class OutboundPolicy:
     def identity(self) -> str:
         """The identity that the connection leads to."""
         return self._route.identity
+
+    @property
+    def is_stale(self) -> bool:
+        """True if `CloseStaleConnections` applies to the instance that the connection leads to."""
+        target = self._in_use
+        return target is not None and (target.endpoint.address, target.endpoint.port) in self._outbound.stale
 
     def admit(self, certificate: PeerCertificate) -> Refusal | None:
         if _comparable(certificate.uri) != self._route.identity:

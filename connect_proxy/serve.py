@@ -404,14 +404,21 @@ class Proxy(ListenerOwner):
 
     def _apply_upstreams(self, snapshot: ProxySnapshot, *, is_renamed: bool) -> None:
         outbounds: dict[tuple[str, str, Address], Outbound] = {}
+        has_new_stale = False
         for upstream in snapshot.upstreams:
             outbound = self._outbounds.get(upstream.key)
             if outbound is None:
                 outbound = Outbound(upstream, snapshot.trust_domain, self._chance)
             elif is_renamed or outbound.upstream != upstream:
+                has_new_stale |= upstream.stale != outbound.upstream.stale
                 outbound.update(upstream, snapshot.trust_domain)
             outbounds[upstream.key] = outbound
         self._outbounds = outbounds
+        if has_new_stale and (stale := [one for one in self.links if isinstance(one, OutboundPolicy) and one.is_stale]):
+            names = ",".join(sorted({one.peer_service for one in stale}))
+            self.log.warn("connections to stale instances closed", service=names, connections=len(stale))
+            for policy in stale:
+                self.links[policy].close("stale_instance")
 
     def _apply_listeners(self, snapshot: ProxySnapshot) -> None:
         if self._is_retired:

@@ -416,6 +416,8 @@ class Upstream(Part):
     handover: Annotated[str, "Handover", NOTE] = ""  # while its listener moves to or from Envoy: see hot_restart.py
     priorities: Annotated[tuple[Priority, ...], "Priorities", Many(Object(Priority), PRIORITIES_MAX)] = ()
     problem: Annotated[str, "Problem", Text(URI_CHARS_MAX, may_be_empty=True)] = ""  # why a target cannot be reached
+    #: The instances to which `CloseStaleConnections` closes open connections.
+    stale: Annotated[tuple[Endpoint, ...], "Stale", Many(Object(Endpoint), ENDPOINTS_MAX)] = ()
 
     @property
     def bind(self) -> Address:

@@ -37,6 +37,7 @@ from rostra.dns.message import (
 )
 from rostra.dns.name import Labels, Lookup, parse_zone
 from rostra.dns.source import Instance, Node, PreparedQuery
+from rostra.wire.serving import serves
 
 NAME_SERVERS_MAX = 3
 #: Limit of records in one plan.
@@ -146,9 +147,7 @@ def plan_nothing(rcode: int, soa: bytes, *, is_cacheable: bool = False) -> Answe
 
 def select_instances(instances: Sequence[Instance], tag: str, *, only_passing: bool) -> list[Instance]:
     """Return the healthy instances that have `tag` (lower case, or "" for any)."""
-    if only_passing:
-        return [i for i in instances if i.status == "passing" and (not tag or tag in i.tags)]
-    return [i for i in instances if i.status != "critical" and (not tag or tag in i.tags)]
+    return [i for i in instances if serves(i.status, only_passing) and (not tag or tag in i.tags)]
 
 
 def plan_service(

@@ -11,12 +11,11 @@ Each linked datacenter has a `Source` of its own, which `Source.datacenters` sup
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Literal, Protocol
+from typing import Any, Protocol
 
 from rostra.dns.message import Subnet
 from rostra.wire.address import pack_address
-
-Status = Literal["passing", "warning", "critical"]
+from rostra.wire.serving import Status
 
 
 def _packed_ips(address: str, ipv4: object, ipv6: object) -> tuple[bytes, ...]:

@@ -14,7 +14,7 @@ from typing import NamedTuple, TypeVar
 from rostra.mesh.entries import GLOBAL, EntryKey, Find, title
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.parts import HTTP_PROTOCOLS
-from rostra.mesh.kinds.routing import HASHING, ROUTE
+from rostra.mesh.kinds.routing import CLOSE_STALE, HASHING, ROUTE
 from rostra.mesh.server_names import internal_name
 from rostra.wire.durations import SECOND, format_duration
 from rostra.wire.errors import BadRequest
@@ -264,13 +264,11 @@ class _Compiler:
         if resolver.keys() <= {"Kind", "Name", "Meta"}:
             shown["Default"] = True
             self._because(name, f"no service-resolver configures {target.service}, so all its instances are used")
-        for field in ("ConnectTimeout", "RequestTimeout", "LoadBalancer"):
+        for field in ("ConnectTimeout", "RequestTimeout", "LoadBalancer", CLOSE_STALE):
             if field in resolver:
                 self._because(name, f"{title(resolver)} sets {field}")
-        if "RequestTimeout" in resolver:
-            shown["RequestTimeout"] = resolver["RequestTimeout"]
-        if "PrioritizeByLocality" in resolver:
-            shown["PrioritizeByLocality"] = resolver["PrioritizeByLocality"]
+        copied = ("RequestTimeout", "PrioritizeByLocality", CLOSE_STALE)
+        shown |= {field: resolver[field] for field in copied if field in resolver}
         if others := [self._resolved(other)[0].id for other in _failovers(target, resolver) if other != target]:
             shown["Failover"] = {"Targets": others}
             self._because(name, f"{title(resolver)} fails over to {', '.join(others)}")

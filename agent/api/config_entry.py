@@ -27,7 +27,8 @@ from rostra.agent.http.parameters import note_unknown, parameters, read_paramete
 from rostra.agent.http.permissions import anybody, at_servers
 from rostra.agent.http.revocations import SOME_ACCESS
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
-from rostra.agent.proxycfg.upstreams import Subset, entries_in
+from rostra.agent.proxycfg.subsets import Subset
+from rostra.agent.proxycfg.upstreams import entries_in
 from rostra.agent.views.api_json import Shape
 from rostra.connect_proxy.mesh_tls import tls_problems
 from rostra.mesh import entries

@@ -28,13 +28,15 @@ from rostra.agent.views.api_json import (
     guard_header,
     instance_json,
 )
-from rostra.agent.views.row_filters import Among, InState, NodeWith, guarded, pairs, rules_for
+from rostra.agent.views.row_filters import Among, InMesh, InState, NodeWith, guarded, mesh_rule, pairs, rules_for
 from rostra.server.state.catalog import Nodes
 from rostra.server.state.gateway import GatewayInstances
 from rostra.server.state.health import Checks, ConnectInstances, NodeChecks, ServiceInstances
 from rostra.server.state.protocols import Query
 from rostra.server.state.resource import Pair
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow, read_row
+from rostra.wire.errors import BadRequest
+from rostra.wire.serving import MESH_SELECTIONS, USABLE, MeshRule
 from rostra.wire.sized_cache import sized_cache
 
 _SERVICE_ID = CheckRow._fields.index("service_id")
@@ -74,13 +76,20 @@ async def service(request: Request, agent: Agent) -> Response:
 
 async def connect(request: Request, agent: Agent) -> Response:
     """Lists the sidecars and native instances that accept mesh connections for a service, with their checks."""
-    return await _answer_instances(partial(ConnectInstances, node_meta=selected_meta(request)), request, agent)
+    rule = None
+    if request.query.has("mesh"):
+        if request.query.get("mesh") not in MESH_SELECTIONS:
+            raise BadRequest(f"Invalid value for ?mesh: use {' or '.join(MESH_SELECTIONS)}")
+        rule = mesh_rule(agent.config.consul_api)._replace(accepts_warning=request.query.get("mesh") == USABLE)
+    return await _answer_instances(partial(ConnectInstances, node_meta=selected_meta(request)), request, agent, rule)
 
 
-async def _answer_instances(of: Callable[[str], Query[object]], request: Request, agent: Agent) -> Response:
+async def _answer_instances(
+    of: Callable[[str], Query[object]], request: Request, agent: Agent, rule: MeshRule | None = None
+) -> Response:
     name = request.require("service", "Missing service name")
     query = request.query
-    view = _instances(query.flag("passing"), tuple(query.all("tag")), tuple(query.all("node-meta")))
+    view = _instances(query.flag("passing"), tuple(query.all("tag")), tuple(query.all("node-meta")), rule)
     if query.get("dc") == ALL_DATACENTERS:
         response = await answer_all(request.reads, of(name), view)
     else:
@@ -136,7 +145,9 @@ async def nodes_with(request: Request, metas: list[str]) -> dict[Key, Row]:
 
 
 @sized_cache(1 << 20)
-def _instances(passing: bool, tags: tuple[str, ...], metas: tuple[str, ...]) -> Rendering:
+def _instances(passing: bool, tags: tuple[str, ...], metas: tuple[str, ...], rule: MeshRule | None) -> Rendering:
+    if rule is not None:
+        return _INSTANCE.view(rule, tags, metas, rules=(InMesh(rule), *rules_for(tags=tags, metas=metas)))
     return _INSTANCE.view(passing, tags, metas, rules=rules_for(passing=passing, tags=tags, metas=metas))
 
 
@@ -153,7 +164,12 @@ ROUTES = (
         shares_responses=True,
     ),
     Route(
-        "GET", "/v1/health/connect/{service}", connect, at_servers, query=_OF_INSTANCES - {"tag"}, all_datacenters=True
+        "GET",
+        "/v1/health/connect/{service}",
+        connect,
+        at_servers,
+        query=_OF_INSTANCES - {"tag"} | {"mesh"},
+        all_datacenters=True,
     ),
     Route("GET", "/v1/health/ingress/{service}", ingress, at_servers, query=_OF_INSTANCES - {"explain"}),
     Route("GET", "/v1/health/node/{node}", node, at_servers, query=read_parameters("explain filter ns peer")),

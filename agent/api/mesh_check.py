@@ -13,6 +13,7 @@ from rostra.agent.proxycfg.site_paths import gateway_counts, linked_sites, upstr
 from rostra.agent.proxycfg.upstreams import is_query, upstreams_of, with_defaults
 from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.registration.proxy_choice import service_of, settings_of
+from rostra.agent.views.row_filters import mesh_rule
 from rostra.mesh.chain import Options
 from rostra.mesh.fields import Json
 from rostra.mesh.flows import NAME_CHARS_MAX
@@ -46,7 +47,8 @@ async def mesh_check(request: Request, agent: Agent) -> Response:
         if proxy is None or not domain:
             return found
         here = Options(agent.datacenter, domain, agent.datacenter)
-        return found | upstream_path(watched, _upstream(request, proxy, watched), here, service_of(proxy))
+        upstream = _upstream(request, proxy, watched)
+        return found | upstream_path(watched, upstream, here, service_of(proxy), mesh_rule(agent.config.consul_api))
 
     found = await _gathered(agent, request.token, compute)
     if not (can.operator_read() or (proxy is not None and can.service_write(service_of(proxy)))):

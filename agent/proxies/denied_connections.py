@@ -18,6 +18,7 @@ from rostra.agent.envoy.resets import request_reset
 from rostra.agent.envoy.sockets import Address, Ends, Selection, covers
 from rostra.agent.flows.pipes import Pipes
 from rostra.agent.proxies.connection_rules import MALFORMED, Authorizer, Cause, Configuration, ends_of, parse_reports
+from rostra.agent.proxies.stale_connections import stale_connections
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.agent.xds.open_connections import Chain
 from rostra.connect_proxy.hot_restart import DRAIN_S
@@ -50,7 +51,9 @@ async def close_denied_connections(envoys: Envoys) -> None:
         reports = parse_reports(lines)
         for observer in envoys.on_reports:
             observer(reports)
-        if len(due) < BATCH_MAX and (denied := authorizer.denied(reports, clock())):
+        if len(due) < BATCH_MAX and (
+            denied := stale_connections(envoys, reports) | authorizer.denied(reports, clock())
+        ):
             due.update(denied)
             is_due.set()
 

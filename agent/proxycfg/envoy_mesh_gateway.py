@@ -49,5 +49,8 @@ class EnvoyMeshGateway(EnvoyProxy):
         elif gateway.snapshot is not None and gateway.snapshot.tunnels is not None:
             sites = ", ".join(site.name for site in gateway.snapshot.tunnels.accepted)
             problems += (f"Envoy cannot call {sites}, whose gateways dial out: let the agent run this gateway",)
+        destinations = gateway.snapshot.destinations.values() if gateway.snapshot else ()
+        if name := next((one.service for one in destinations if one.stale), ""):
+            problems += (f"CloseStaleConnections of {name} has no effect in Envoy: let the agent run this gateway",)
         traffic = Traffic(self.row.kind, own, problems=problems, mesh_gateway=gateway.snapshot)
         return Resolved(gateway.config, [], True, traffic)

@@ -21,27 +21,23 @@ from rostra.agent.cluster.interface import Row
 from rostra.agent.definitions.definition import SIDECAR_SUFFIX, listener_address
 from rostra.agent.definitions.proxy_kinds import SIDECAR, uses_envoy
 from rostra.agent.definitions.proxy_support import HATCH_IS_OFF, ProxySettings
+from rostra.agent.proxycfg import envoy_endpoints
 from rostra.agent.proxycfg.destinations import (
     destinations_in,
-    endpoints_by_subset,
     linked_destinations,
     upstreams_by_address,
     with_address_subset,
 )
 from rostra.agent.proxycfg.gateway_binds import binds_of
-from rostra.agent.proxycfg.locality import Located, by_priority
 from rostra.agent.proxycfg.placement import Step, step_of
 from rostra.agent.proxycfg.site_access import site_access
 from rostra.agent.proxycfg.sites import Sites
 from rostra.agent.proxycfg.snapshots import FollowedProxy, ProxyConfigs, Resolved, Served, as_given
 from rostra.agent.proxycfg.upstreams import (
     Source,
-    Subset,
     bind_of,
-    endpoints_of,
     entries_in,
     entry_finder,
-    instances_of,
     options_of,
     source_of,
     upstreams_of,
@@ -53,8 +49,7 @@ from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.registration.bounds import ports_of
 from rostra.agent.registration.proxy_choice import settings_of
 from rostra.agent.registration.registered import LocalService
-from rostra.agent.xds.clusters import targets_of
-from rostra.agent.xds.traffic import Inbound, Linked, Outbound, Priorities, Traffic
+from rostra.agent.xds.traffic import Inbound, Linked, Outbound, Traffic
 from rostra.connect_proxy.snapshot import UPSTREAMS_MAX, Address, ProxySnapshot
 from rostra.mesh import gateways, proxy_config
 from rostra.mesh.authorizers import recursion_of
@@ -70,7 +65,6 @@ from rostra.mesh.virtual import OUTBOUND_PORT, virtual_address
 from rostra.server.state.authority import Holder
 from rostra.server.state.catalog import BARE_SERVICE_NAMES
 from rostra.server.state.config_entry import ConfigEntries, ProxyEntries
-from rostra.server.state.health import ServiceInstances
 from rostra.server.state.intention import Intentions, IntentionsFor
 from rostra.server.state.rows import IntentionRow, read_row
 from rostra.wire.address import is_address
@@ -124,7 +118,7 @@ class _Instances:
 
     watched: WatchSet
     made_of: tuple[Json, Json] | None = None
-    found: dict[str, Priorities] | None = None
+    found: envoy_endpoints.ChainEndpoints | None = None
 
 
 class EnvoyProxy(FollowedProxy):
@@ -476,9 +470,11 @@ class EnvoyProxy(FollowedProxy):
             its = self._instances[one.name, one.bind or one.drained]
             if its.watched.is_stale or its.made_of != (one.chain, general):
                 its.made_of = one.chain, general
-                its.found = its.watched.gather(partial(self._endpoints, its.watched, *its.made_of))
+                locality = self.setting.node_meta | self.row.locality
+                select = partial(envoy_endpoints.of_chain, its.watched, *its.made_of, locality, self._rule)
+                its.found = its.watched.gather(select)
             if its.found is not None:
-                whole.append(one._replace(endpoints=its.found))
+                whole.append(one._replace(endpoints=its.found[0], switchover=its.found[1]))
         return traffic._replace(outbound=tuple(whole)) if len(whole) == len(traffic.outbound) else None
 
     def _follow_instances(self, upstreams: Iterable[tuple[str, Address | None]]) -> None:
@@ -487,20 +483,6 @@ class EnvoyProxy(FollowedProxy):
         self._instances = {key: before.pop(key) if key in before else _Instances(new()) for key in upstreams}
         for gone in before.values():
             gone.watched.close()
-
-    def _endpoints(self, watched: WatchSet, chain: Json, general: Json) -> dict[str, Priorities]:
-        found = {}
-        for node in (node for node in chain["Nodes"].values() if "Resolver" in node):
-            is_near = (general | node["Resolver"]).get("PrioritizeByLocality", {}).get("Mode") == "failover"
-            routes = {route.id: route for route in node.get("SiteRoutes", ())}
-            for key in targets_of(node):
-                if key in routes and routes[key].site:
-                    found[key] = by_priority((0, one) for one in endpoints_of(routes[key], watched))
-                else:
-                    query, subset = instances_of(routes[key].target if routes else chain["Targets"][key], watched)
-                    located = Located.near(subset, self.setting.node_meta | self.row.locality if is_near else {})
-                    found[key] = by_priority(watched.each(query, located))
-        return found
 
     def _meshed(self) -> list[str]:
         """Return the names of the services for which a `<name>-sidecar-proxy` service is in the catalog."""
@@ -553,7 +535,9 @@ class EnvoyProxy(FollowedProxy):
             if (leaf := leaves.current(name, token=self.token)) is not None:
                 inbound = self._inbound(name, self._of_entries)
                 inbound = inbound._replace(config=of_gateway | inbound.config)
-                yield Linked(inbound, as_given(leaf), link, self._outside(inbound))
+                yield Linked(
+                    inbound, as_given(leaf), link, *envoy_endpoints.of_linked(self._of_entries, inbound, self._rule)
+                )
             elif error := leaves.failure(name, token=self.token):
                 self._problems.append(
                     f"{name} is closed because it has no leaf certificate: {self.named(error).message}"
@@ -566,14 +550,6 @@ class EnvoyProxy(FollowedProxy):
         if self._process_token and not self._process_token.can.service_write(service):
             return f"Envoy's {self._process_token.who} lacks service:write on {service}"
         return self._token_state.cannot_proxy(service) if self._token_state else ""
-
-    def _outside(self, service: Inbound) -> dict[str, Priorities]:
-        if given := service.entry("service-defaults").get("Destination"):
-            return endpoints_by_subset(given)
-        named = service.entry("service-resolver").get("Subsets", {})
-        subsets = {"": Subset()} | {name: Subset.of(given) for name, given in named.items()}
-        query = ServiceInstances(service.service)
-        return {name: by_priority(self._of_entries.each(query, Located(subset))) for name, subset in subsets.items()}
 
     def _expanded(self, named: dict[str, Json], all_names: Callable[[], Iterable[str]]) -> dict[str, Json]:
         """Return a copy of `named`, a dict keyed by service name, in which `*` is replaced by one item per service.

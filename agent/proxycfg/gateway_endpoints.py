@@ -8,6 +8,7 @@ from rostra.agent.cluster.interface import Row
 from rostra.connect_proxy.snapshot import Endpoint, SnapshotError
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow, read_row
 from rostra.wire.link_routing import dials_out
+from rostra.wire.serving import serves
 
 
 class Gateway(NamedTuple):
@@ -37,5 +38,5 @@ def gateway_of(row: Row) -> Gateway | None:
         wan = endpoint("wan", node.tagged_addresses.get("wan") or node.address)
     except (SnapshotError, AttributeError):  # the row may come from another site
         return None
-    is_healthy = all(read_row(CheckRow, check).status != "critical" for check in row[2])
+    is_healthy = all(serves(read_row(CheckRow, check).status) for check in row[2])
     return Gateway(lan, wan, is_healthy, service.name, dials_out(service.meta))

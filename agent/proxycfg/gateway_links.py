@@ -18,6 +18,7 @@ from rostra.server.state.health import ServiceInstances
 from rostra.server.state.imported import ImportedGateways
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow, read_row
 from rostra.wire.link_routing import dials_out
+from rostra.wire.serving import serves
 
 SERVERS_MAX = 64
 _SERVERS = "consul"  # the reserved name and ID under which the leader registers each server
@@ -31,7 +32,7 @@ def servers_of(watched: WatchSet) -> tuple[Endpoint, ...]:
 def _server_of(row: Row) -> Endpoint | None:
     node = read_row(NodeRow, row[0])
     service = read_row(ServiceRow, row[1])
-    is_healthy = all(read_row(CheckRow, check).status != "critical" for check in row[2])
+    is_healthy = all(serves(read_row(CheckRow, check).status) for check in row[2])
     with suppress(SnapshotError):
         return Endpoint(node.address, service.port, int(is_healthy)) if service.id == _SERVERS else None
     return None

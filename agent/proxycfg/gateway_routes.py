@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from ipaddress import ip_address
 from itertools import chain, zip_longest
@@ -16,7 +16,9 @@ from typing import NamedTuple
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.proxycfg.gateway_endpoints import gateway_of
 from rostra.agent.proxycfg.site_access import sites_of
-from rostra.agent.proxycfg.upstreams import Subset, endpoint_of, entries_in
+from rostra.agent.proxycfg.subsets import Subset
+from rostra.agent.proxycfg.switchover import Standing, StandingIn, switchover_of
+from rostra.agent.proxycfg.upstreams import entries_in
 from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.connect_proxy.gateway.snapshot import (
     HOST_NAMES_MAX,
@@ -29,6 +31,7 @@ from rostra.connect_proxy.gateway.snapshot import (
 )
 from rostra.connect_proxy.snapshot import ENDPOINTS_MAX, NAME_CHARS_MAX, Endpoint, port_server_name
 from rostra.mesh.gateways import TERMINATING
+from rostra.mesh.kinds.routing import CLOSE_STALE
 from rostra.mesh.server_names import external_name, internal_name
 from rostra.server.state.catalog import BARE_SERVICE_NAMES, Nodes, mesh_destination
 from rostra.server.state.cluster import Members
@@ -39,6 +42,7 @@ from rostra.server.state.mesh_gateway import MeshGateways, MeshInstances, SiteEx
 from rostra.server.state.outdated_nodes import outdated_name
 from rostra.server.state.rows import NodeRow, ServiceRow, read_row
 from rostra.wire.address import is_address
+from rostra.wire.serving import DEFAULT_RULE, MeshRule
 
 #: The limit on the size of a gateway's destinations as JSON, which must fit into a snapshot with its other parts.
 DESTINATIONS_BYTES_MAX = 6 << 20
@@ -57,6 +61,22 @@ class Destinations(NamedTuple):
     addresses: frozenset[str]
 
 
+class _Place(NamedTuple):
+    """An instance in one subset. An endpoint is None if the instance does not serve there."""
+
+    preferred: Endpoint | None
+    usable: Endpoint | None
+    standing: tuple[Endpoint, Standing] | None  # only with `CloseStaleConnections`
+
+    @classmethod
+    def of(cls, row: Row, subset: Subset, closes_stale: bool = False) -> _Place:
+        standing = StandingIn(subset)(row) if closes_stale else None
+        if not subset.selects(row):
+            return cls(None, None, standing)
+        preferred = subset.endpoint(row)
+        return cls(preferred, preferred or replace(subset, rule=subset.rule.lenient).endpoint(row), standing)
+
+
 class _Member(NamedTuple):
     """One instance. `name` is its service in lower case, or the name of its terminating gateway."""
 
@@ -64,8 +84,8 @@ class _Member(NamedTuple):
     is_terminating: bool
     node: str
     address: str
-    #: For each subset and named port that it belongs to: its endpoint, or None if it is unhealthy.
-    endpoints: dict[tuple[str, str], Endpoint | None]
+    #: By subset and named port.
+    places: dict[tuple[str, str], _Place]
 
 
 @dataclass(frozen=True)
@@ -73,6 +93,8 @@ class _Members:
     """A callable that converts a row of `MeshInstances`. It is equal to another one while the subsets are equal."""
 
     subsets: Mapping[str, Mapping[str, Subset]]  # by service and name
+    rule: MeshRule
+    closing: frozenset[str]  # the services with `CloseStaleConnections`
 
     def __hash__(self) -> int:
         return len(self.subsets)
@@ -81,66 +103,79 @@ class _Members:
         service = read_row(ServiceRow, row[1])
         address = _canonical(service.address)
         if service.kind == TERMINATING:
-            return _Member(service.name.lower(), True, service.node, address, {_UNNAMED: endpoint_of(row)})
+            return _Member(
+                service.name.lower(), True, service.node, address, {_UNNAMED: _Place.of(row, Subset(rule=self.rule))}
+            )
         name = mesh_destination(service).lower()
         try:
             named = [port_server_name(one["name"]) for one in (service.proxy or {}).get("local_service_ports", ())]
         except (TypeError, KeyError, AttributeError):  # a hostile agent can register a row of any shape
             return None
-        endpoints = {
-            (subset_name, port): subset.endpoint(row) if subset.selects(row) else None
-            for subset_name, subset in {"": Subset(), **self.subsets.get(name, {})}.items()
+        places = {
+            (subset_name, port): _Place.of(row, subset, name in self.closing)
+            for subset_name, subset in {"": Subset(rule=self.rule), **self.subsets.get(name, {})}.items()
             for port in ("", *named)
         }
-        return _Member(name, False, service.node, address, endpoints)
+        return _Member(name, False, service.node, address, places)
 
 
-def destinations(watched: WatchSet, previous: Mapping[str, Destination]) -> Destinations:
+def destinations(watched: WatchSet, previous: Mapping[str, Destination], rule: MeshRule = DEFAULT_RULE) -> Destinations:
     """Return this site's destinations. Unchanged ones are the objects in `previous`. Call this within `gather`."""
     resolvers = entries_in(watched.rows(ConfigEntries("service-resolver")))
     subsets = {
-        name: {subset.lower(): Subset.of(given) for subset, given in entry["Subsets"].items()}
+        name: {subset.lower(): Subset.of(given, rule) for subset, given in entry["Subsets"].items()}
         for (_, name), entry in resolvers.items()
         if "Subsets" in entry
     }
-    members = watched.each(MeshInstances(), _Members(subsets))
+    closing = frozenset(name for (_, name), entry in resolvers.items() if CLOSE_STALE in entry)
+    members = watched.each(MeshInstances(), _Members(subsets, rule, closing))
+    closing = frozenset() if closing and watched.is_restored else closing
     outdated = set(watched.each(Members(), outdated_name))
-    inside: dict[str, dict[tuple[str, str], list[Endpoint]]] = {}
-    terminating: dict[str, dict[tuple[str, str], list[Endpoint]]] = {}
+    inside: dict[str, dict[tuple[str, str], list[_Place]]] = {}
+    terminating: dict[str, dict[tuple[str, str], list[_Place]]] = {}
     for member in members:
         its = (terminating if member.is_terminating else inside).setdefault(member.name, {})
-        for variant, endpoint in member.endpoints.items():
-            its.setdefault(variant, []).extend([endpoint] if endpoint and member.node not in outdated else ())
-    for service, endpoints in _outside(watched, terminating).items():  # such a gateway applies subsets itself
-        inside.setdefault(service, {(subset, ""): endpoints for subset in ("", *subsets.get(service, ()))})
+        for variant, place in member.places.items():
+            its.setdefault(variant, []).extend([place] if member.node not in outdated else ())
+    for service, places in _outside(watched, terminating).items():  # such a gateway applies subsets itself
+        inside.setdefault(service, {(subset, ""): places for subset in ("", *subsets.get(service, ()))})
     found = dict[str, Destination]()
     room = DESTINATIONS_BYTES_MAX
     left_out = 0
     for service, variants in inside.items():
         if service == NEVER_EXPORTED or not (service.isascii() and service.isprintable()) or len(service) > 200:
             continue  # no server name can name it
-        size = sum(2 * len(service) + 140 + sum(len(e.address) + 44 for e in those) for those in variants.values())
+        chosen = {variant: _choose(those, rule, service in closing) for variant, those in variants.items()}
+        size = sum(2 * len(service) + 150 + sum(len(e.address) + 44 for e in chain(*both)) for both in chosen.values())
         if size > room:
             left_out += 1
             continue
         room -= size
-        for (subset, port), those in variants.items():
+        for (subset, port), (kept, stale) in chosen.items():
             labels = f"{subset}.{service}" if subset else service
             if subset and labels in inside:
                 continue  # a service of that name comes first
             key = destination_key(labels, port)
-            kept = tuple(those[:ENDPOINTS_MAX])
             known = previous.get(key)
-            is_same = known is not None and (known.service, known.endpoints) == (service, kept)
-            found[key] = known if known is not None and is_same else Destination(service, kept)
+            is_same = known is not None and (known.service, known.endpoints, known.stale) == (service, kept, stale)
+            found[key] = known if known is not None and is_same else Destination(service, kept, stale)
     return Destinations(found, left_out, frozenset(member.address for member in members if member.address))
 
 
+def _choose(
+    places: list[_Place], rule: MeshRule, closes_stale: bool
+) -> tuple[tuple[Endpoint, ...], tuple[Endpoint, ...]]:
+    """Return the endpoints of one destination, and its stale instances."""
+    serving = rule.choose(lambda rule: [one.usable if rule.accepts_warning else one.preferred for one in places])
+    stale = switchover_of([("", (one.standing for one in places if one.standing))]).listed if closes_stale else ()
+    return tuple(filter(None, serving))[:ENDPOINTS_MAX], stale
+
+
 def _outside(
-    watched: WatchSet, gateways: Mapping[str, Mapping[tuple[str, str], list[Endpoint]]]
-) -> dict[str, list[Endpoint]]:
-    """Return the endpoints of the terminating gateways that lead to each service."""
-    found: dict[str, list[Endpoint]] = {}
+    watched: WatchSet, gateways: Mapping[str, Mapping[tuple[str, str], list[_Place]]]
+) -> dict[str, list[_Place]]:
+    """Return the instances of the terminating gateways that lead to each service."""
+    found: dict[str, list[_Place]] = {}
     for (_, gateway), entry in entries_in(watched.rows(ConfigEntries(TERMINATING))).items() if gateways else ():
         names = {service["Name"].lower() for service in entry.get("Services", ())}
         if "*" in names:

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from rostra.agent.cluster.interface import Row
-from rostra.agent.proxycfg.upstreams import Subset
+from rostra.agent.proxycfg.subsets import Subset
 from rostra.agent.xds.traffic import DirectEndpoint, Priorities
 from rostra.connect_proxy.snapshot import ENDPOINTS_MAX, Endpoint
 from rostra.mesh.proxy_config import config_of, relays_tcp

@@ -43,6 +43,7 @@ from rostra.runtime import log as _log
 from rostra.runtime.tracebacks import describe
 from rostra.server.state.ca import Roots
 from rostra.wire.errors import BadRequest, Denied, Internal, RostraError, Timeout
+from rostra.wire.serving import MeshRule
 from rostra.wire.targets import Targets
 
 if TYPE_CHECKING:
@@ -63,6 +64,7 @@ class Owner(Protocol):
     revocations: Revocations
     datacenter: str
     bind_address: str
+    mesh_rule: MeshRule
 
     @property
     def targets(self) -> Targets: ...
@@ -87,6 +89,7 @@ class FollowedGateway:
         self.row = service.row
         self.token = owner.token_of(service)
         self.targets = owner.targets
+        self._rule = owner.mesh_rule
         self.snapshot: GatewaySnapshot | None = None
         self.failure: RostraError | None = None
         self.closed = False
@@ -115,7 +118,7 @@ class FollowedGateway:
     def is_of(self, service: LocalService | None) -> bool:
         """Return whether the registration, its token and the networks that may be dialed are unchanged."""
         now = (service.row, self._owner.token_of(service), self._owner.targets) if service is not None else None
-        return now == (self.row, self.token, self.targets)
+        return now == (self.row, self.token, self.targets) and self._rule == self._owner.mesh_rule
 
     def problems(self) -> list[str]:
         """Return the problems that an operator has to fix."""
@@ -155,7 +158,7 @@ class FollowedGateway:
         before = self._destinations
         if self._of_instances.is_stale:
             known = before.by_key if before else {}
-            made = self._of_instances.gather(lambda: gateway_routes.destinations(self._of_instances, known))
+            made = self._of_instances.gather(lambda: gateway_routes.destinations(self._of_instances, known, self._rule))
             self._destinations = made or before
         if (now := self._destinations) is None:
             return None

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from rostra.agent.cluster.interface import Row
 from rostra.agent.proxycfg.gateway_endpoints import gateway_of
 from rostra.agent.proxycfg.sites import EXPORTED_AS, Sites
-from rostra.agent.proxycfg.upstreams import endpoints_of, instances_of, options_of, source_of
+from rostra.agent.proxycfg.upstreams import endpoints_of, instances_of, options_of, routes_of, source_of
 from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.xds.traffic import CLOSED, Route
 from rostra.mesh.chain import Options
@@ -24,6 +24,7 @@ from rostra.server.state.rows import NodeRow, ServiceRow, read_row
 from rostra.server.state.site_trust import SiteTrustRow, SiteTrusts
 from rostra.wire.address import host_port
 from rostra.wire.durations import parse_duration
+from rostra.wire.serving import DEFAULT_RULE, MeshRule
 
 LISTED_MAX = 64
 
@@ -62,7 +63,7 @@ def _gateway(row: Row) -> Json | None:
     return names | {"LAN": lan, "WAN": wan, "Healthy": found.is_healthy}
 
 
-def upstream_path(watched: WatchSet, upstream: Json, here: Options, caller: str) -> Json:
+def upstream_path(watched: WatchSet, upstream: Json, here: Options, caller: str, rule: MeshRule = DEFAULT_RULE) -> Json:
     """Return where an upstream leads. Raises BadRequest if its chain is invalid.
 
     "Routes" has one list for each route of the chain, which has one list of targets for each split, in failover order.
@@ -79,7 +80,7 @@ def upstream_path(watched: WatchSet, upstream: Json, here: Options, caller: str)
             name = route["NextNode"]
             splits = nodes[name].get("Splits", [{"NextNode": name, "Weight": 100}])
             resolvers = [nodes[split["NextNode"]] for split in splits if split.get("Weight")]
-            routes.append([list(_targets(watched, chain, node, here)) for node in resolvers])
+            routes.append([list(_targets(watched, chain, node, here, rule)) for node in resolvers])
             timeouts_ns += map(_longest_timeout_ns, resolvers)
     return {
         "Protocol": chain["Protocol"],
@@ -94,33 +95,35 @@ def _longest_timeout_ns(node: Json) -> int:
     return max(timeouts_ns, default=parse_duration(node["Resolver"]["ConnectTimeout"]))
 
 
-def _targets(watched: WatchSet, chain: Json, node: Json, here: Options) -> Iterator[Json]:
+def _targets(watched: WatchSet, chain: Json, node: Json, here: Options, rule: MeshRule) -> Iterator[Json]:
     """Yield the targets of a resolver node. A target that has no route, because its site is unusable, has no "Via"."""
     resolver = node["Resolver"]
     ways = dict[tuple[str, str, str], list[Route]]()
     named = [chain["Targets"][one] for one in (resolver["Target"], *resolver.get("Failover", {}).get("Targets", ()))]
     sites = [one.get("Peer") or one["Datacenter"] * (one["Datacenter"] != here.datacenter) for one in named]
-    routes = node.get("SiteRoutes") or [Route(one, "", "", "", "", "", 0) for one in named]
+    routes = routes_of(chain, node).values()
+    if not any(endpoints_of(route, watched, rule) for route in routes):
+        rule = rule.lenient
     for route in (one for one in routes if one.via != CLOSED):
         ways.setdefault((route.site, route.target["Service"], route.target.get("ServiceSubset", "")), []).append(route)
     reached = {(route.site, "Peer" in route.target) for those in ways.values() for route in those}
     for target, site in zip(named, sites):
         if site and (site, "Peer" in target) not in reached:
-            yield _target(watched, target, site, [])
+            yield _target(watched, target, site, [], rule)
     for those in ways.values():
-        yield _target(watched, those[0].target, those[0].site, those)
+        yield _target(watched, those[0].target, those[0].site, those, rule)
 
 
-def _target(watched: WatchSet, target: Json, site: str, routes: list[Route]) -> Json:
+def _target(watched: WatchSet, target: Json, site: str, routes: list[Route], rule: MeshRule) -> Json:
     service = target["Service"]
     found = {"Site": site, "IsPeer": "Peer" in target, "Service": service, "Subset": target.get("ServiceSubset", "")}
     found["Via"] = [route.via or "direct" for route in routes]
     if not site:
-        query, subset = instances_of(target, watched)
+        query, subset = instances_of(target, watched, rule)
         return found | {"Healthy": len(watched.each(query, subset)), "Total": len(watched.rows(query))}
     for row in watched.rows_if_any(ImportedServices(site, target.get(EXPORTED_AS) or service)).values():
         imported = read_row(ImportedService, row)
         found |= {"Import": imported.state, "ImportReason": imported.reason}
-    healthy = endpoints_of(routes[0]._replace(via=""), watched) if routes else ()
+    healthy = endpoints_of(routes[0]._replace(via=""), watched, rule) if routes else ()
     total = watched.rows_if_any(ImportedInstances(site, service, connect=True))
     return found | {"Healthy": len(healthy), "Total": len(total)}

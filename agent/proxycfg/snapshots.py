@@ -34,8 +34,8 @@ from rostra.agent.proxycfg.proxy_commands import ProxyCommands
 from rostra.agent.proxycfg.revocation import Revocations
 from rostra.agent.proxycfg.site_access import SiteAccess, anchors_of, issuers_of, site_access
 from rostra.agent.proxycfg.sites import Sites
+from rostra.agent.proxycfg.subsets import Instance
 from rostra.agent.proxycfg.upstreams import (
-    Instance,
     bind_of,
     entries_in,
     resolve,
@@ -90,6 +90,7 @@ from rostra.server.state.intention import IntentionsFor
 from rostra.server.state.rows import IntentionRow, RootRow, read_row
 from rostra.server.state.site_trust import SITE_ROOT, fingerprint_of
 from rostra.wire.errors import BadRequest, Denied, Internal, NotFound, RostraError, Timeout
+from rostra.wire.serving import DEFAULT_RULE, MeshRule
 from rostra.wire.targets import Targets
 
 if TYPE_CHECKING:
@@ -186,6 +187,7 @@ class FollowedProxy:
         #: Adds the origin of the token to an ACL error.
         self.named = partial(owner.tokens.named, token=self.token, of=service.row.id if service.token else "")
         self.targets = owner.targets
+        self._rule = owner.mesh_rule
         self.served: Served | None = None
         self.failure: RostraError | None = None  # why it was closed, unless by a registration change
         self.closed = False
@@ -257,7 +259,7 @@ class FollowedProxy:
         It is valid while the registration, its token and the networks that the proxy may connect to are unchanged.
         """
         now = (service.row, self._owner.token_of(service), self._owner.targets) if service is not None else None
-        return now == (self.row, self.token, self.targets)
+        return now == (self.row, self.token, self.targets) and self._rule == self._owner.mesh_rule
 
     def _fail(self, error: RostraError) -> None:
         self._owner.failed(self, error)
@@ -345,7 +347,7 @@ class FollowedProxy:
         for given in upstreams_of(proxy):
             step, refusal = self._builtin_step(placement, proxy, given)
             refusals.append((step, refusal))
-            if step.builtin_listens and (found := resolve(given, self._of_entries, here, sites)):
+            if step.builtin_listens and (found := resolve(given, self._of_entries, here, sites, self._rule)):
                 upstream, instances = found
                 if refusal:
                     upstream = replace(upstream, endpoints=(), priorities=(), problem=refusal)
@@ -483,6 +485,7 @@ class ProxyConfigs:
     tcp_engine: str = "builtin"
     takes_hatches: bool = False
     replaces_forwarded: bool = False
+    mesh_rule: MeshRule = DEFAULT_RULE
     on_page: list[Callable[[], None]] = field(default_factory=list)
     with_page: set[FollowedProxy] = field(default_factory=set)  # the proxies whose `metrics_config` is not empty
     #: Which proxy has each listener of a supervised sidecar. `envoy/instances.py` sets it.
@@ -532,6 +535,12 @@ class ProxyConfigs:
             self.has_envoy = has_envoy
             for proxy_id in list(self._proxies):
                 self._end(proxy_id)
+
+    def use_rule(self, rule: MeshRule) -> None:
+        """Apply a reloaded `consul_api` to the endpoints of all proxies."""
+        if rule != self.mesh_rule:
+            self.mesh_rule = rule
+            self.local.reconfigure_proxies()
 
     def with_agent_settings(self, proxy: Json) -> Json:
         """Add to a merged `proxy` block the agent's settings that decide which listeners Envoy serves."""

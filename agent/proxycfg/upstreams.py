@@ -11,22 +11,21 @@ therefore never prevent the caller's snapshot from being built.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
+from collections.abc import Mapping
+from dataclasses import replace
 from itertools import accumulate
 from typing import Any, NamedTuple
-
-import orjson
 
 from rostra.acl.identity import BadIdentity, ServiceIdentity
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.definitions.proxy_kinds import EXEMPT, EXTENSIONS
 from rostra.agent.proxycfg.gateway_endpoints import gateway_of
 from rostra.agent.proxycfg.sites import EXPORTED_AS, Sites
+from rostra.agent.proxycfg.subsets import Instance, Subset
+from rostra.agent.proxycfg.switchover import watch_switchover
 from rostra.agent.proxycfg.watch_set import WatchSet
-from rostra.agent.views.api_json import INSTANCE_FIELDS, instance_json
-from rostra.agent.views.prepared_query import Definitions, chooser
-from rostra.agent.xds.traffic import CLOSED, Route
+from rostra.agent.views.prepared_query import Definitions
+from rostra.agent.xds.traffic import CLOSED, Route, Switchover
 from rostra.connect_proxy.snapshot import (
     CONNECT_TIMEOUT_MS_MAX,
     DOCUMENT_BYTES_MAX,
@@ -35,134 +34,45 @@ from rostra.connect_proxy.snapshot import (
     NO_HOST,
     SOCKET_MODE,
     URI_CHARS_MAX,
-    WEIGHT_MAX,
     Address,
     Balancing,
     Ejection,
     Endpoint,
     Priority,
-    SnapshotError,
     Upstream,
     port_server_name,
-    write,
 )
 from rostra.mesh.authorizers import exempt_extensions
 from rostra.mesh.chain import Options, compile_chain, protocol_of
 from rostra.mesh.entries import GLOBAL, EntryKey, Find, key_of
 from rostra.mesh.fields import Json
-from rostra.mesh.gateways import TERMINATING
 from rostra.mesh.kinds.extensions import extensions_in
 from rostra.mesh.kinds.parts import can_be_service
-from rostra.mesh.kinds.routing import HASHING
+from rostra.mesh.kinds.routing import CLOSE_STALE, HASHING
 from rostra.mesh.merge import has_listener, merged
 from rostra.mesh.proxy_config import UPSTREAM, relays_tcp, usable
 from rostra.runtime import log as _log
-from rostra.runtime.filter import compiled
-from rostra.runtime.tracebacks import describe
 from rostra.server.state.config_entry import ChainEntries, ConfigEntries
 from rostra.server.state.gateway import GatewayInstances
 from rostra.server.state.health import ConnectInstances
 from rostra.server.state.imported import ImportedChain, ImportedGateways, ImportedInstances
 from rostra.server.state.mesh_gateway import MeshGateways
 from rostra.server.state.prepared_query import QueriesToRun, QueryRow
-from rostra.server.state.rows import CheckRow, ConfigEntryRow, NodeRow, ServiceRow, read_row
+from rostra.server.state.protocols import Query
+from rostra.server.state.rows import ConfigEntryRow, read_row
 from rostra.wire.durations import MILLISECOND, parse_duration
 from rostra.wire.errors import BadRequest
+from rostra.wire.serving import DEFAULT_RULE, MeshRule
 
-# Fields are read by position, for speed: a thousand instances have thousands of rows.
-_STATUS = CheckRow._fields.index("status")
-_CHECK_ID = CheckRow._fields.index("id")
-_PROXY = ServiceRow._fields.index("proxy")
-_KIND = ServiceRow._fields.index("kind")
-_PORT = ServiceRow._fields.index("port")
-_WEIGHT = ServiceRow._fields.index("weight_passing")
-_WARNING_WEIGHT = ServiceRow._fields.index("weight_warning")
-_SERVICE_ADDRESS = ServiceRow._fields.index("address")
-_NODE_ADDRESS = NodeRow._fields.index("address")
 _MODES = ("none", "local", "remote")
 #: The part of a snapshot that the endpoints of other sites may take.
 REMOTE_BYTES_MAX = DOCUMENT_BYTES_MAX // 2
+#: The part that stale instances may take.
+STALE_BYTES_MAX = DOCUMENT_BYTES_MAX // 8
 #: An endpoint's size besides its address.
 _ENDPOINT_BYTES = 48
 
 _limited = _log.RateLimited(_log.get("agent.proxycfg"), 60.0)
-
-
-class Instance(NamedTuple):
-    """An endpoint with its cached JSON, so that rebuilding a snapshot does not encode unchanged endpoints again."""
-
-    endpoint: Endpoint
-    encoded: orjson.Fragment
-
-
-@dataclass(frozen=True, slots=True)
-class Subset:
-    """A callable that converts a catalog row to an `Instance`, or to None if it is unhealthy or outside the subset.
-
-    If `port` is set, the subset has only the instances whose proxy serves that named port.
-    """
-
-    filter: str = ""
-    only_passing: bool = True
-    port: str = ""
-    ignored_checks: tuple[str, ...] = ()
-    #: For a prepared query: its text, which makes equal subsets compare equal, and its row predicate.
-    query: str = ""
-    chooses: Callable[[Row], bool] | None = field(default=None, compare=False)
-    #: Imported rows include terminating gateways, which apply the service's subsets themselves.
-    passes_gateways: bool = False
-
-    @classmethod
-    def of_query(cls, query: QueryRow | None, port: str) -> Subset:
-        """Return the subset that a prepared query selects, which is empty if there is no query."""
-        if query is None:
-            return cls(query="none", chooses=lambda row: False)
-        return cls("", query.only_passing, port, tuple(query.ignore_check_ids or ()), repr(query), chooser(query))
-
-    @classmethod
-    def of(cls, given: Json) -> Subset:
-        """Return the subset for one value of a service resolver's `Subsets`."""
-        return cls(given.get("Filter", ""), "OnlyPassing" in given)
-
-    def __call__(self, row: Row) -> Instance | None:
-        found = self.endpoint(row)
-        return Instance(found, orjson.Fragment(orjson.dumps(write(found)))) if found and self.selects(row) else None
-
-    def endpoint(self, row: Row) -> Endpoint | None:
-        if self.ignored_checks:
-            row = (row[0], row[1], [check for check in row[2] if check[_CHECK_ID] not in self.ignored_checks])
-        return endpoint_of(row, self.only_passing)
-
-    def selects(self, row: Row) -> bool:
-        try:
-            ports = (row[1][_PROXY] or {}).get("local_service_ports", ()) if self.port else ()
-            if self.port and not any(one["name"].lower() == self.port for one in ports):
-                return False
-            if self.chooses is not None:
-                return self.chooses(row)
-            if self.passes_gateways and row[1][_KIND] == TERMINATING:
-                return True
-            return not self.filter or compiled(self.filter, INSTANCE_FIELDS)(instance_json(row))
-        except Exception as error:  # a hostile agent can register a row of any shape
-            _limited.warn(
-                "subset filter failed; it selects no instances", key="filter", filter=self.filter, why=describe(error)
-            )
-            return False
-
-
-def endpoint_of(row: Row, only_passing: bool = True) -> Endpoint | None:
-    """Return the endpoint of an upstream instance, or None if it is unhealthy or its address is invalid."""
-    node, service, checks = row
-    weight = service[_WEIGHT]
-    for check in checks:
-        if check[_STATUS] != "passing":
-            if only_passing or check[_STATUS] != "warning":
-                return None
-            weight = service[_WARNING_WEIGHT]
-    try:
-        return Endpoint(service[_SERVICE_ADDRESS] or node[_NODE_ADDRESS], service[_PORT], min(weight, WEIGHT_MAX))
-    except SnapshotError:
-        return None
 
 
 class Source(NamedTuple):
@@ -292,7 +202,7 @@ def entry_finder(watched: WatchSet) -> Find:
 
 
 def resolve(
-    given: Json, watched: WatchSet, here: Options, sites: Sites
+    given: Json, watched: WatchSet, here: Options, sites: Sites, rule: MeshRule = DEFAULT_RULE
 ) -> tuple[Upstream, tuple[Instance, ...]] | None:
     """Resolve an upstream to its snapshot entry and its healthy endpoints. Call this within `watched.gather`.
 
@@ -312,10 +222,14 @@ def resolve(
         node = chain["Nodes"][chain["StartNode"]]
         resolver = node["Resolver"]
         targets = [chain["Targets"][t] for t in (resolver["Target"], *resolver.get("Failover", {}).get("Targets", ()))]
-        healthy = ((t, found) for t in targets if t["Datacenter"] == here.datacenter if (found := _of(t, watched)))
-        target, instances = next(healthy, (targets[0], ()))
+        routes = node.get("SiteRoutes", ())
+        served = rule.choose(lambda rule: [endpoints_of(route, watched, rule) for route in routes])
+        local = [one for one in targets if one["Datacenter"] == here.datacenter]
+        found = rule.choose(lambda rule: _until_served(local, watched, rule))
+        target, instances = (local[len(found) - 1], found[-1]) if any(found) else (targets[0], ())
         identity = ServiceIdentity(here.trust_domain, here.datacenter, target["Service"]).uri
-        priorities = tuple(_priority(route, watched) for route in node.get("SiteRoutes", ()))
+        priorities = tuple(map(_priority, routes, served))
+        switchover = switchover_in(chain, watched, rule)
     except (BadIdentity, BadRequest) as error:
         _limited.warn("upstream is not a valid mesh service", key=name, upstream=name, error=str(error))
         return None
@@ -336,6 +250,7 @@ def resolve(
         ejection=_ejection(config["passive_health_check"]) if "passive_health_check" in config else None,
         connections_max=whole_in(config.get("limits"), "max_connections"),
         priorities=priorities,
+        stale=switchover.listed if switchover else (),
         problem="; ".join(problems)[:URI_CHARS_MAX],
     )
     return upstream, instances
@@ -347,8 +262,10 @@ def within_size_limit(
     """Cut the longest lists of endpoints at other sites, if all of them together exceed REMOTE_BYTES_MAX.
 
     A proxy refuses a snapshot that is too large, so another site could otherwise keep new intentions and certificates
-    from reaching it.
+    from reaching it. The lists of stale instances are cut likewise.
     """
+    if count := sum(bool(upstream.stale) for upstream, _ in resolved):
+        resolved = [(replace(one, stale=_fitting(one.stale, STALE_BYTES_MAX // count)), its) for one, its in resolved]
     remote = [one for upstream, _ in resolved for one in upstream.priorities if one.site and one.endpoints]
     if sum(_size_bytes(endpoint) for one in remote for endpoint in one.endpoints) <= REMOTE_BYTES_MAX:
         return resolved
@@ -356,8 +273,7 @@ def within_size_limit(
     def cut(priority: Priority) -> Priority:
         if not priority.site:
             return priority
-        count = bisect_right(list(accumulate(map(_size_bytes, priority.endpoints))), REMOTE_BYTES_MAX // len(remote))
-        return replace(priority, endpoints=priority.endpoints[: max(1, count)])
+        return replace(priority, endpoints=_fitting(priority.endpoints, REMOTE_BYTES_MAX // len(remote)))
 
     def limited(upstream: Upstream) -> Upstream:
         if (priorities := tuple(map(cut, upstream.priorities))) == upstream.priorities:
@@ -369,16 +285,45 @@ def within_size_limit(
     return [(limited(upstream), instances) for upstream, instances in resolved]
 
 
+def _fitting(endpoints: tuple[Endpoint, ...], bytes_max: int) -> tuple[Endpoint, ...]:
+    return endpoints[: max(1, bisect_right(list(accumulate(map(_size_bytes, endpoints))), bytes_max))]
+
+
 def _size_bytes(endpoint: Endpoint) -> int:
     return len(endpoint.address) + _ENDPOINT_BYTES
 
 
-def endpoints_of(route: Route, watched: WatchSet) -> tuple[Endpoint, ...]:
-    """Return the endpoints of a route to another site. Gateways count only while an instance behind them is healthy."""
+def switchover_in(chain: Json, watched: WatchSet, rule: MeshRule) -> Switchover | None:
+    """Return the stale instances of a chain, or None if none of its resolvers has `CloseStaleConnections`."""
+    found = []
+    for node in chain["Nodes"].values():
+        if CLOSE_STALE in node.get("Resolver", ()):
+            routes = (one for one in routes_of(chain, node).values() if one.via != CLOSED)
+            found.append(watch_switchover(watched, ((one.site, *_behind(one, watched, rule)) for one in routes)))
+    return Switchover.merged(found)
+
+
+def routes_of(chain: Json, node: Json) -> dict[str, Route]:
+    """Return the routes of a resolver node in failover order, by their keys in `Outbound.endpoints`."""
+    if "SiteRoutes" in node:
+        return {route.id: route for route in node["SiteRoutes"]}
+    keys = node["Resolver"]["Target"], *node["Resolver"].get("Failover", {}).get("Targets", ())
+    return {key: Route(chain["Targets"][key], "", "", "", "", "", 0) for key in keys}
+
+
+def _behind(route: Route, watched: WatchSet, rule: MeshRule) -> tuple[Query[object], Subset]:
+    """Return the query for the instances at the end of a route, and the subset that filters its rows."""
+    if not route.site:
+        return instances_of(route.target, watched, rule)
+    query = ImportedInstances(route.site, route.target["Service"], connect=True)
+    return query, replace(_subset_of(route.target, rule), passes_gateways=True)
+
+
+def endpoints_of(route: Route, watched: WatchSet, rule: MeshRule = DEFAULT_RULE) -> tuple[Endpoint, ...]:
+    """Return the endpoints of a route. Mesh gateways count only while an instance behind them serves."""
     if route.via == CLOSED:
         return ()
-    query = ImportedInstances(route.site, route.target["Service"], connect=True)
-    instances = watched.each(query, replace(_subset_of(route.target), passes_gateways=True))[:ENDPOINTS_MAX]
+    instances = watched.each(*_behind(route, watched, rule))[:ENDPOINTS_MAX]
     if not route.via:
         return tuple(one.endpoint for one in instances)
     healthy = (one for one in watched.each(ImportedGateways(route.site), gateway_of) if one.is_healthy)
@@ -388,8 +333,7 @@ def endpoints_of(route: Route, watched: WatchSet) -> tuple[Endpoint, ...]:
     return gateways[:ENDPOINTS_MAX] if instances and theirs else ()
 
 
-def _priority(route: Route, watched: WatchSet) -> Priority:
-    found = endpoints_of(route, watched) if route.site else tuple(one.endpoint for one in _of(route.target, watched))
+def _priority(route: Route, found: tuple[Endpoint, ...]) -> Priority:
     name = route.server_name[:NAME_CHARS_MAX]
     return Priority(route.identity, name, found, _timeout_ms(route.connect_timeout_ns), route.site[:NAME_CHARS_MAX])
 
@@ -398,7 +342,9 @@ def _timeout_ms(timeout_ns: int) -> int:
     return max(1, min(timeout_ns // MILLISECOND, CONNECT_TIMEOUT_MS_MAX))
 
 
-def instances_of(target: Json, watched: WatchSet) -> tuple[ConnectInstances | GatewayInstances, Subset]:
+def instances_of(
+    target: Json, watched: WatchSet, rule: MeshRule = DEFAULT_RULE
+) -> tuple[ConnectInstances | GatewayInstances, Subset]:
     """Return the query for the instances of a chain's target, and the subset that filters its rows.
 
     If the service has no instance in the mesh, return the query for its terminating gateways instead. Their rows are
@@ -407,15 +353,15 @@ def instances_of(target: Json, watched: WatchSet) -> tuple[ConnectInstances | Ga
     own = ConnectInstances(target["Service"])
     outside = GatewayInstances(target["Service"])
     if "Query" not in target and "Port" not in target and watched.is_empty(own) and watched.rows_if_any(outside):
-        return outside, Subset()
-    return own, _subset_of(target)
+        return outside, Subset(only_passing="OnlyPassing" in target["Subset"], rule=rule)
+    return own, _subset_of(target, rule)
 
 
-def _subset_of(target: Json) -> Subset:
+def _subset_of(target: Json, rule: MeshRule) -> Subset:
     port = target.get("Port", "")
     if "Query" in target:
-        return Subset.of_query(target["Query"], port)
-    return replace(Subset.of(target["Subset"]) if "ServiceSubset" in target else Subset(), port=port)
+        return Subset.of_query(target["Query"], port, rule)
+    return replace(Subset.of(target["Subset"], rule) if "ServiceSubset" in target else Subset(rule=rule), port=port)
 
 
 def whole_in(config: object, key: str, default: int = 0, most: int = 2**32 - 1) -> int:
@@ -431,8 +377,14 @@ def _value(config: object, key: str) -> Any:
     return config.get(key) if isinstance(config, dict) else None
 
 
-def _of(target: Json, watched: WatchSet) -> tuple[Instance, ...]:
-    return watched.each(*instances_of(target, watched))[:ENDPOINTS_MAX]
+def _until_served(targets: list[Json], watched: WatchSet, rule: MeshRule) -> list[tuple[Instance, ...]]:
+    """Return the instances of each target, up to the first that has any. Later targets need no watch."""
+    found = []
+    for target in targets:
+        found.append(watched.each(*instances_of(target, watched, rule))[:ENDPOINTS_MAX])
+        if found[-1]:
+            break
+    return found
 
 
 def _balancing(given: Json) -> Balancing:

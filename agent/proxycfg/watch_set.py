@@ -67,6 +67,11 @@ class WatchSet:
         """Make the current `gather` return None, because something other than a query result is missing."""
         self._is_lacking = True
 
+    @property
+    def is_restored(self) -> bool:
+        """True if a result comes from the offline state, which may be older than what a running proxy has seen."""
+        return any(getattr(watch.live, "restored_index", 0) for watch in self._held.values())
+
     def is_empty(self, query: Query[object]) -> bool:
         """Return whether the query's result has arrived and has no rows."""
         live = self._watch(query).live

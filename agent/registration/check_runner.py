@@ -19,13 +19,14 @@ from rostra.agent.checks.exposed import ExposedChecks
 from rostra.agent.checks.flaps import Flaps
 from rostra.agent.checks.periodic import Deadline, run_periodically
 from rostra.agent.checks.spec import CheckSpec
+from rostra.agent.registration import following
 from rostra.agent.registration.alias_check import alias_result, follow
 from rostra.agent.registration.bounds import check_bytes
 from rostra.agent.registration.changes import ChangeFeed
 from rostra.agent.registration.held_changes import HeldChanges
 from rostra.agent.registration.inventory import Inventory
 from rostra.agent.registration.local_files import STATES
-from rostra.agent.registration.registered import LocalCheck
+from rostra.agent.registration.registered import LocalCheck, LocalService
 from rostra.agent.registration.store import RegistrationStore
 from rostra.mesh.fields import Json
 from rostra.runtime import log as _log
@@ -159,15 +160,35 @@ class CheckRunner:
         self.keep_state(check)
 
     def refresh_aliases(self, *service_ids: str) -> None:
-        """Recompute the alias checks that mirror these services.
+        """Recompute the alias checks that mirror these services, and make their sidecars follow them.
 
         The ID "" stands for the node and recomputes all local alias checks, because each of them includes the node's
         checks.
         """
+        for service_id in service_ids:
+            for proxy in self._inventory.proxies_around(service_id):
+                self._follow(proxy)
         aliases = self._inventory.aliases
         targets = aliases.keys() if "" in service_ids else service_ids
         for check in [self._inventory.checks[check_id] for target in targets for check_id in aliases[target]]:
             self.refresh_alias(check)
+
+    def _follow(self, proxy: LocalService) -> None:
+        """Give a sidecar the maintenance mode and the overridden tags of its service."""
+        inventory = self._inventory
+        service = following.service_behind(inventory, proxy)
+        if service and following.follows_tags(inventory, proxy, service) and proxy.row.tags != service.row.tags:
+            proxy.row = proxy.row._replace(tags=service.row.tags)
+            for check in inventory.checks_of(proxy.row.id):
+                check.row = check.row._replace(service_tags=service.row.tags)
+            self._changes.note_service(proxy.row)
+        before = inventory.checks.get(following.FOLLOWED_MAINTENANCE + proxy.row.id)
+        wanted = following.maintenance_check(inventory, proxy, service) if service else None
+        # A sidecar does not return to the mesh because its service is deregistered, but only if it is registered again.
+        if before and (service or proxy.is_new):
+            self.drop(before)
+        if wanted:
+            self.add(wanted)
 
     def refresh_alias(self, check: LocalCheck) -> None:
         """Recompute a check if it is an alias of this node or of one of its services."""

@@ -53,6 +53,9 @@ class Inventory:
         self.services_by_port: Index[int] = Index()
         self.services_by_upstream_port: Index[int] = Index()
         self.aliases: Index[str] = Index()  # alias checks of this node's services, by target; "": the node itself
+        #: By service ID: the tags of its definition, which `enable_tag_override` does not change.
+        self.defined_tags: dict[str, tuple[str, ...]] = {}
+        self._proxies: Index[str] = Index()  # by the ID of the service that they represent
         #: By service ID ("": the node): the sum of `size_bytes` of its checks.
         self.check_bytes: Counter[str] = Counter()
         self._checks_by_service: Index[str] = Index()
@@ -69,14 +72,24 @@ class Inventory:
         """Return the checks of a service, or for "" those of the node."""
         return [self.checks[i] for i in self._checks_by_service[service_id]]
 
+    def proxies_around(self, service_id: str) -> list[LocalService]:
+        """Return the sidecars that name this service or have this ID, or for "" all that name a service."""
+        if not service_id:
+            return [self.services[i] for key in tuple(self._proxies.keys()) for i in self._proxies[key]]
+        own = self.services.get(service_id)
+        return [own] if own and own.row.kind else [self.services[i] for i in self._proxies[service_id]]
+
     def check_count(self, service_id: str) -> int:
         return len(self._checks_by_service[service_id])
 
     def put_service(self, service: LocalService) -> None:
         row = service.row
         if (before := self.services.get(row.id)) is not None:
-            self._unindex_ports(before.row)
+            self._unindex_service(before.row)
         self.services[row.id] = service
+        self.defined_tags[row.id] = row.tags
+        if destination := destination_id(row):
+            self._proxies.add(destination, row.id)
         self.service_spellings.add(row.id.lower(), row.id)
         self.services_by_port.add(row.port, row.id)
         for _, port in upstream_listeners(row):
@@ -85,7 +98,7 @@ class Inventory:
     def remove_service(self, service_id: str) -> LocalService:
         service = self.services.pop(service_id)
         self.service_spellings.discard(service_id.lower(), service_id)
-        self._unindex_ports(service.row)
+        self._unindex_service(service.row)
         return service
 
     def put_check(self, check: LocalCheck) -> None:
@@ -104,7 +117,9 @@ class Inventory:
             self.check_spellings.discard(check_id.lower(), check_id)
             self._unindex_check(check)
 
-    def _unindex_ports(self, row: ServiceRow) -> None:
+    def _unindex_service(self, row: ServiceRow) -> None:
+        del self.defined_tags[row.id]
+        self._proxies.discard(destination_id(row), row.id)
         self.services_by_port.discard(row.port, row.id)
         for _, port in upstream_listeners(row):
             self.services_by_upstream_port.discard(port, row.id)
@@ -117,6 +132,11 @@ class Inventory:
             del self.check_bytes[row.service_id]
         if (target := check.alias_target(self._node)) is not None:
             self.aliases.discard(target, row.id)
+
+
+def destination_id(row: ServiceRow) -> str:
+    """Return the ID of the service that a sidecar represents, or ""."""
+    return str((row.proxy or {}).get("destination_service_id", "")) if row.kind == "connect-proxy" else ""
 
 
 def upstream_listeners(row: ServiceRow) -> list[tuple[str, int]]:

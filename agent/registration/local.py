@@ -266,7 +266,7 @@ class LocalAgent:
             if before is None:
                 found.append(f"service {row.id}")
             else:
-                if row.enable_tag_override:  # others may have changed them
+                if row.enable_tag_override or row.tags == self.inventory.defined_tags[row.id]:  # overridden since
                     row = row._replace(tags=before.row.tags)
                 names = [name for name, new, old in zip(row._fields, row, before.row, strict=True) if new != old]
                 found += [f"{name} of service {row.id}" for name in names]
@@ -392,6 +392,7 @@ class LocalAgent:
         for check in self.checks_of(service_id):
             check.row = check.row._replace(service_tags=tags)
         self._changes.note_service(service.row)
+        self._runner.refresh_aliases(service_id)
         self._changes.announce()
 
     def checks_of(self, service_id: str) -> list[LocalCheck]:
@@ -562,7 +563,7 @@ class LocalAgent:
         else:
             checks = (c for c in self.checks_of(service_id) if c.row.id in service.saved_checks)
             specs = [c.spec for c in checks if c.spec is not None and not c.from_file]
-            await self._store.save_service(service, specs, retry=True)
+            await self._store.save_service(service, specs, retry=True, tags=self.inventory.defined_tags[service_id])
 
     def _refuse_too_large(self, service: ServiceRow | None, specs: Sequence[CheckSpec]) -> None:
         """Raise BadRequest if adding the checks `specs` to its existing checks would make a service too large.
@@ -582,7 +583,11 @@ class LocalAgent:
         if (before := self.services.get(row.id)) is not None:
             self._changes.note_service(before.row)  # it may have been a proxy
         self.drains.cancel(row)
+        has_same_tags = row.tags == self.inventory.defined_tags.get(row.id)
         self.inventory.put_service(service)
+        if before is not None and service.from_file and row.enable_tag_override and has_same_tags:
+            row = service.row = row._replace(tags=before.row.tags)  # a reload keeps overridden tags
+            service.is_new = before.is_new
         self._changes.note_service(row)
         for spec in specs:
             self._runner.put(replace(spec, token=spec.token or service.token), service.from_file)
@@ -743,8 +748,12 @@ class LocalAgent:
         """Restrict the networks that proxies (immediately) and checks (from their next run) may connect to."""
         if targets.networks != self.targets.networks:
             self.targets = targets
-            self._changes.pending.proxies.update(i for i, service in self.with_draining.items() if service.row.kind)
-            self._changes.announce()
+            self.reconfigure_proxies()
+
+    def reconfigure_proxies(self) -> None:
+        """Announce that a setting has changed which all proxies depend on."""
+        self._changes.pending.proxies.update(i for i, service in self.with_draining.items() if service.row.kind)
+        self._changes.announce()
 
 
 def _renamed(spec: CheckSpec) -> CheckSpec:

@@ -76,13 +76,21 @@ class RegistrationStore(Files):
         was_set_aside = os.path.lexists(f"{self._path('services', service_id)}{SET_ASIDE_SUFFIX}")
         return was_set_aside or self.is_damaged("services", service_id)
 
-    async def save_service(self, service: LocalService, specs: Sequence[CheckSpec], *, retry: bool = False) -> None:
+    async def save_service(
+        self,
+        service: LocalService,
+        specs: Sequence[CheckSpec],
+        *,
+        retry: bool = False,
+        tags: tuple[str, ...] | None = None,
+    ) -> None:
+        """Store a service with these checks. `tags` are those of its definition, if they may have been overridden."""
         save = self.save_or_retry if retry else self.save
         await save(
             "services",
             service.row.id,
             {
-                "service": service.row._asdict(),
+                "service": service.row._asdict() | ({} if tags is None else {"tags": tags}),
                 "token": service.token,
                 "sidecar_of": service.sidecar_of,
                 "checks": [asdict(spec) for spec in specs],

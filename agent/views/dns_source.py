@@ -29,7 +29,7 @@ from rostra.agent.views.prepared_query import chooser, definitions_in, failover_
 from rostra.agent.views.translate import tagged_addresses, wan_address, wan_service
 from rostra.dns.answer import DnsConfig
 from rostra.dns.message import Subnet
-from rostra.dns.source import AddressesView, Instance, LiveRows, Node, PreparedQuery, QueriesView, Status
+from rostra.dns.source import AddressesView, Instance, LiveRows, Node, PreparedQuery, QueriesView
 from rostra.mesh.virtual import virtual_address
 from rostra.server.state.catalog import BARE_SERVICE_NAMES, Nodes, ServiceAddresses
 from rostra.server.state.config_entry import ConfigEntries
@@ -43,6 +43,7 @@ from rostra.server.state.rows import CheckRow, ConfigEntryRow, NodeRow, ServiceR
 from rostra.wire.address import pack_address
 from rostra.wire.durations import SECOND, parse_duration
 from rostra.wire.errors import BadRequest, Denied, RostraError
+from rostra.wire.serving import worst_status
 
 if TYPE_CHECKING:
     from rostra.agent.cluster.live import WatchedRows, Watches
@@ -605,7 +606,7 @@ def make_instance(row: Row, place: Place) -> Instance:
         port=service.port,
         ports=_named_ports(service) if service.ports else _NO_PORTS,
         tags=service.tags,
-        status=worst_status(row[2]),
+        status=worst_status(check[_STATUS_AT] for check in row[2]),
         weight_passing=service.weight_passing,
         weight_warning=service.weight_warning,
         row=row,
@@ -622,11 +623,3 @@ def _named_ports(service: ServiceRow) -> dict[str, int]:
 
 _NO_PORTS: dict[str, int] = {}
 _STATUS_AT = CheckRow._fields.index("status")
-
-
-def worst_status(checks: Sequence[Sequence[object]]) -> Status:
-    """Return the worst status of the checks: critical, warning or passing. An unknown status counts as critical."""
-    found = {check[_STATUS_AT] for check in checks}
-    if found <= {"passing"}:
-        return "passing"
-    return "warning" if found <= {"passing", "warning"} else "critical"

@@ -21,6 +21,7 @@ from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow, read_row
 from rostra.wire.durations import parse_duration
 from rostra.wire.errors import BadRequest
 from rostra.wire.pattern import groups
+from rostra.wire.serving import serves
 
 #: Maximum length of a query's name, and of a name that is looked up. DNS allows 253.
 NAME_CHARS_MAX = 255
@@ -236,14 +237,13 @@ def chooser(query: QueryRow) -> Callable[[Row], bool]:
     unwanted = {tag[1:] for tag in tags if tag.startswith("!")}
     node_meta = (query.node_meta or {}).items()
     service_meta = (query.service_meta or {}).items()
-    is_well = ("passing",) if query.only_passing else ("passing", "warning")
     ignored = query.ignore_check_ids or ()
 
     def chooses(row: Row) -> bool:
         node, service, checks = row
         found = {tag.lower() for tag in service[_TAGS]} if tags else wanted
         return (
-            all(check[_STATUS] in is_well or check[_CHECK_ID] in ignored for check in checks)
+            all(serves(check[_STATUS], query.only_passing) or check[_CHECK_ID] in ignored for check in checks)
             and wanted <= found
             and not unwanted & found
             and node_meta <= node[_NODE_META].items()

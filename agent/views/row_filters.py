@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from rostra.agent.cluster.interface import Key, Row
+from rostra.runtime.consul_version import CURRENT
 from rostra.server.state.catalog import SERF_HEALTH
 from rostra.server.state.rows import (
     GUARDED,
@@ -21,13 +22,16 @@ from rostra.server.state.rows import (
     is_maintenance,
     read_row,
 )
+from rostra.wire.serving import MeshRule, serves
 
 #: Maximum length of the quoted first line of a check's output.
 OUTPUT_CHARS_SHOWN = 200
+_LAST_RESORT = "it serves in subsets without OnlyPassing, or if no passing instance or failover target is left"
 
 _STATUS = CheckRow._fields.index("status")
 _DEFINITION = CheckRow._fields.index("definition")
 _SERVICE_TAGS = ServiceRow._fields.index("tags")
+_WARNING_WEIGHT = ServiceRow._fields.index("weight_warning")
 _NODE_META = NodeRow._fields.index("meta")
 
 
@@ -84,7 +88,7 @@ class Passing(NamedTuple):
     """Selects instances whose checks all pass, including their node's."""
 
     def against(self, key: Key, row: Row) -> Collection[Row]:
-        return [check for check in row[2] if check[_STATUS] != "passing"]
+        return [check for check in row[2] if not serves(check[_STATUS], only_passing=True)]
 
     def objection(self, found: Row) -> Reason:
         return about_check(found)
@@ -105,6 +109,34 @@ class Passing(NamedTuple):
         else:
             text = "no checks"
         return Reason("passing", text)
+
+
+def mesh_rule(consul_api: str) -> MeshRule:
+    return MeshRule(as_consul=consul_api == CURRENT)
+
+
+class InMesh(NamedTuple):
+    """Selects the instances that this agent's proxies use."""
+
+    rule: MeshRule
+
+    def against(self, key: Key, row: Row) -> Collection[Row]:
+        return [check for check in row[2] if not self.rule.serves(check[_STATUS], row[1][_WARNING_WEIGHT])]
+
+    def objection(self, found: Row) -> Reason:
+        if not serves(found[_STATUS]):
+            return about_check(found)
+        return self._about_warning(found, "its warning weight is 0" if self.rule.as_consul else _LAST_RESORT)
+
+    def consent(self, row: Row) -> Reason:
+        for check in Passing().against("", row):
+            return self._about_warning(
+                check, "it serves with its warning weight" if self.rule.as_consul else _LAST_RESORT
+            )
+        return Passing().consent(row)
+
+    def _about_warning(self, check: Row, consequence: str) -> Reason:
+        return Reason("warning", f"{about_check(check).text}; {consequence}")
 
 
 def guarded(checks: Sequence[Row]) -> list[Row]:

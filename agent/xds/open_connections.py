@@ -14,6 +14,7 @@ also through an upgrade of the agent, so keys may be added but not changed.
     caller                   inbound: the URIs of the caller's certificate
     method, path, jwt, tries inbound HTTP: the request, its verified tokens, and the attempts to forward it
     callee, from, to         outbound: the URI of the upstream's certificate, and the addresses of the dialed socket
+    host                     with `CloseStaleConnections`: the dialed host name; terminating gateways add from and to
 """
 
 from __future__ import annotations
@@ -26,7 +27,9 @@ from functools import lru_cache
 from hashlib import blake2b
 from typing import NamedTuple
 
+from rostra.agent.xds import switchover
 from rostra.agent.xds.shapes import BY_ADS, EXTENSIONS, LISTENERS, Compiled, share, typed
+from rostra.agent.xds.traffic import Traffic
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.extensions import API_GATEWAY, Extension
 
@@ -45,7 +48,8 @@ _REQUEST = {
     "jwt": " %METADATA(DYNAMIC:envoy.filters.http.jwt_authn):4096%",  # Envoy 1.36 cannot limit DYNAMIC_METADATA
     "tries": "%UPSTREAM_REQUEST_ATTEMPT_COUNT%",
 }
-_OUTBOUND = {"callee": "%UPSTREAM_PEER_URI_SAN%", "from": "%UPSTREAM_LOCAL_ADDRESS%", "to": "%UPSTREAM_REMOTE_ADDRESS%"}
+_DIALED = {"from": "%UPSTREAM_LOCAL_ADDRESS%", "to": "%UPSTREAM_REMOTE_ADDRESS%"}
+_OUTBOUND = {"callee": "%UPSTREAM_PEER_URI_SAN%"} | _DIALED
 _PERIODIC = {"types": ["TcpPeriodic", "DownstreamPeriodic"]}
 #: All logs of a filter share one interval. The flow log needs only one periodic line a minute, so it gets a sample.
 _SAMPLED = {"runtime_filter": {"runtime_key": "-", "percent_sampled": share(20), "use_independent_randomness": True}}
@@ -100,16 +104,18 @@ def discovered(compiled: Compiled, name: str, network_filter: Json) -> Json:
     return {"name": compiled.add(EXTENSIONS, name, {"typed_config": config}), "config_discovery": source}
 
 
-def add_reports(compiled: Compiled, extensions: tuple[Extension, ...]) -> None:
+def add_reports(compiled: Compiled, extensions: tuple[Extension, ...], traffic: Traffic) -> None:
     """Add the periodic access log to each compiled filter chain, and list the chains in `compiled.chains`."""
     for key, body in compiled.resources.items():
         # Escape hatches, exposed paths and stats pages stay unchanged.
         if key[0] == LISTENERS and body.get("enable_reuse_port") is False and "traffic_direction" in body:
-            chains = [_reporting(compiled, extensions, body, chain) for chain in body["filter_chains"]]
+            chains = [_reporting(compiled, extensions, traffic, body, chain) for chain in body["filter_chains"]]
             compiled.resources[key] = body | {"filter_chains": chains}
 
 
-def _reporting(compiled: Compiled, extensions: tuple[Extension, ...], listener: Json, filter_chain: Json) -> Json:
+def _reporting(
+    compiled: Compiled, extensions: tuple[Extension, ...], traffic: Traffic, listener: Json, filter_chain: Json
+) -> Json:
     if not filter_chain.get("filters"):
         return filter_chain
     own = compiled.own
@@ -125,6 +131,9 @@ def _reporting(compiled: Compiled, extensions: tuple[Extension, ...], listener: 
     fields = {"chain": chain.encode()} | _COMMON | (_INBOUND if destination else _OUTBOUND)
     if destination and is_http and not any(map(_may_rewrite, _applying(extensions, direction))):
         fields |= _REQUEST
+    if found := switchover.of_filter_chain(own, traffic, listener["name"], config["stat_prefix"], is_http):
+        compiled.switchovers[chain_id] = found
+        fields |= _DIALED | {"host": "%UPSTREAM_HOST_NAME_WITHOUT_PORT%"}
     file = typed("access_loggers.file.v3.FileAccessLog", path=own.connections_log, log_format={"json_format": fields})
     logs = [_sampled(one, is_http) for one in config.get("access_log", ())]
     logs.append({"name": "rostra.connections", "filter": {"log_type_filter": _PERIODIC}, "typed_config": file})

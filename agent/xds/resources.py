@@ -17,6 +17,7 @@ from rostra.agent.xds import (
     older_connections,
     open_connections,
     sidecar,
+    switchover,
     telemetry,
     terminating,
     tls,
@@ -62,7 +63,7 @@ class Compiler:
             own = own._replace(connections_log=traffic.connections_log, proxy_id=s.proxy_id)
         if is_observed := any(traffic.telemetry):
             own = own._replace(telemetry=traffic.telemetry, records=traffic.records, proxy_id=s.proxy_id)
-        whole = Compiled(own, problems=list(traffic.problems))
+        whole = Compiled(own, problems=[*traffic.problems, *switchover.unapplied(traffic)])
         before = self._parts
         self._parts = {}
         extensions = Extensions.of(traffic)
@@ -75,7 +76,7 @@ class Compiler:
                     if add in _OUTBOUND:
                         forwarded.send_port(compiled)
                     if own.connections_log:
-                        open_connections.add_reports(compiled, extensions.items)
+                        open_connections.add_reports(compiled, extensions.items, traffic)
                     if extensions.items:
                         extend(compiled, extensions)
                     if is_observed:
@@ -98,6 +99,7 @@ class Compiler:
             whole.public_refusal = whole.public_refusal or compiled.public_refusal
             whole.required_marks |= compiled.required_marks
             whole.chains |= compiled.chains
+            whole.switchovers |= compiled.switchovers
             whole.addresses |= compiled.addresses
         self._require_marks(whole)
         if is_observed and not traffic.records:

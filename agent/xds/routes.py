@@ -201,8 +201,7 @@ def of_connections(compiled: Compiled, outbound: Outbound) -> Json:
 
 
 def stat_of(compiled: Compiled, outbound: Outbound) -> str:
-    site = outbound.chain.get("Peer") or outbound.chain["Datacenter"]
-    return compiled.own.stat(f"upstream.{outbound.name}.default.default.{site}")
+    return compiled.own.upstream_stat(outbound.name, outbound.site)
 
 
 def hash_policies(resolver: Json) -> list[Json]:

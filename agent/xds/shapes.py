@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from rostra.agent.xds import defaults
+from rostra.agent.xds.traffic import Switchover
 from rostra.connect_proxy.snapshot import Address
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.extensions import Extension
@@ -76,6 +77,10 @@ class Own(NamedTuple):
     #: The agent's setting `proxy.replace_forwarded_headers`.
     replaces_forwarded: bool = False
 
+    def upstream_stat(self, target: str, site: str) -> str:
+        """Return the stat prefix of a filter chain that leads to `[SUBSET.]SERVICE`."""
+        return self.stat(f"upstream.{target}.default.default.{site}")
+
     def stat(self, name: str) -> str:
         """Return the stat prefix for `name`.
 
@@ -115,6 +120,8 @@ class Compiled:
     destinations: dict[str, str] = field(default_factory=dict)
     #: By `open_connections.Chain.id`: whether the filter chain serves HTTP.
     chains: dict[str, bool] = field(default_factory=dict)
+    #: By the same ID, for the chains to which `CloseStaleConnections` applies.
+    switchovers: dict[str, Switchover] = field(default_factory=dict)
     #: The host and port of each listener, or its path and 0.
     addresses: set[tuple[str, int]] = field(default_factory=set)
     #: The listeners of this part are left out, but their open connections still need its other resources.

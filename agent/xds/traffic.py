@@ -13,7 +13,7 @@ from typing import NamedTuple
 from rostra.acl.intention import UNLINKED, Origin
 from rostra.acl.permission import HttpIntention
 from rostra.connect_proxy.gateway.snapshot import GatewaySnapshot
-from rostra.connect_proxy.snapshot import Address, Endpoint, Leaf, Site
+from rostra.connect_proxy.snapshot import ENDPOINTS_MAX, Address, Endpoint, Leaf, Site
 from rostra.mesh.authorizers import Recursion
 from rostra.mesh.entries import GLOBAL, EntryKey
 from rostra.mesh.fields import Json
@@ -50,6 +50,32 @@ class Route(NamedTuple):
         return f"{self.via or 'direct'}~{self.name}"
 
 
+class Switchover(NamedTuple):
+    """The instances whose open connections are kept or closed, all with weight 1. See `proxycfg/switchover.py`."""
+
+    kept: frozenset[Endpoint] = frozenset()
+    stale: frozenset[Endpoint] = frozenset()
+    #: No sidecar drains a deregistered instance, so its connections are closed once it has a replacement.
+    closes_unlisted: bool = False
+
+    @staticmethod
+    def merged(those: list[Switchover]) -> Switchover | None:
+        """Combine the switchovers of one listener's routes. An instance is kept if any of them keeps it."""
+        if len(those) < 2:
+            return those[0] if those else None
+        kept = frozenset(at for one in those for at in one.kept)
+        return Switchover(kept, frozenset(at for one in those for at in one.stale) - kept)
+
+    @property
+    def listed(self) -> tuple[Endpoint, ...]:
+        """The stale instances, as the snapshot of a built-in proxy or gateway has them."""
+        return tuple(sorted(self.stale, key=lambda one: (one.address, one.port)))[:ENDPOINTS_MAX]
+
+    def closes(self, names: set[Endpoint]) -> bool:
+        """Return whether to close a connection, given its instance's IP address and any host name."""
+        return not names & self.kept and bool(names & self.stale or (self.closes_unlisted and self.kept))
+
+
 class Outbound(NamedTuple):
     """One upstream: its discovery chain (mesh/chain.py), its config (mesh/proxy_config.py), and its endpoints by
     target.
@@ -76,6 +102,11 @@ class Outbound(NamedTuple):
     is_relayed: bool = False
     #: The largest `MaxRequestHeadersKB` of the services that the chain leads to, or 0.
     headers_kb: int = 0
+    switchover: Switchover | None = None
+
+    @property
+    def site(self) -> str:
+        return str(self.chain.get("Peer") or self.chain["Datacenter"])
 
     @property
     def name(self) -> str:
@@ -131,6 +162,7 @@ class Linked(NamedTuple):
     leaf: Leaf
     link: Json
     endpoints: Mapping[str, Priorities]
+    switchovers: Mapping[str, Switchover] = {}
 
 
 class Traffic(NamedTuple):

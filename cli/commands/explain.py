@@ -6,8 +6,10 @@ from typing import Any
 
 from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag, did_you_mean
+from rostra.cli.commands.serving import still_serving
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import columns, note, say
+from rostra.wire.serving import PREFERRED, USABLE
 
 
 def _service(call: Call) -> int:
@@ -15,6 +17,7 @@ def _service(call: Call) -> int:
     query = {
         "explain": "1",
         "passing": "1" if call["passing"] else None,
+        "mesh": PREFERRED if call["passing"] and call["connect"] else None,
         "tag": call["tag"] or None,
         "node-meta": [f"{key}:{value}" for key, value in call["node-meta"].items()] or None,
         "filter": call["filter"] or None,
@@ -22,6 +25,8 @@ def _service(call: Call) -> int:
     with failing(f"Error explaining service {name!r}"):
         call.client.notes_datacenters = False
         response = call.client.get(path("health", "connect" if call["connect"] else "service", name), query)
+        if query["mesh"] and not any(one["In"] for one in response["Candidates"]):
+            response = call.client.get(path("health", "connect", name), query | {"mesh": USABLE})
         sites = response["Source"].get("Datacenters", ())
         is_partial = any(site["Data"] != "current" for site in sites)
         refused = [] if is_partial or call.client.datacenter == "*" else _refused(call, name)
@@ -31,7 +36,17 @@ def _service(call: Call) -> int:
     if not call.print_if_json(response | {"Refused": refused} if refused else response):
         _show_candidates(response)
         _show_refused(refused, response["Candidates"])
+        if not call["connect"] and not sites:
+            _show_other_clients(call, name, response["Candidates"])
     return 0 if response["Candidates"] else 1
+
+
+def _show_other_clients(call: Call, name: str, candidates: list[dict[str, Any]]) -> None:
+    """Say where DNS or the mesh uses instances that the health API omits."""
+    if call["passing"] and any(one["Status"] == "warning" for one in candidates):
+        note(f"DNS and the mesh can use instances with a warning: see `rostra explain service -connect {name}`")
+    for text in still_serving(call, name, candidates):
+        note(f"Warning: {text}")
 
 
 def _refused(call: Call, name: str) -> list[dict[str, str]]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag
+from rostra.cli.commands.serving import unattached_proxies
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import note, say
 
@@ -32,6 +33,8 @@ def _maint(call: Call) -> None:
         reply = call.client.put(where, query=query)
     if reply.warning:
         note(f"Warning: {reply.warning}")
+    for text in unattached_proxies(call, service) if service and enable else ():
+        note(f"Warning: {text}")
     if call.print_if_json({"Enabled": enable, "Service": service}):
         return
     say(f"{what.capitalize()} maintenance is now {done}" + (f' for "{service}"' if service else ""))
@@ -63,7 +66,7 @@ COMMANDS = {
         (
             Flag(
                 "enable",
-                "Enable maintenance mode: a critical check removes the target from ?passing queries and DNS.",
+                "Enable maintenance mode: a critical check removes the target from ?passing queries, DNS and the mesh.",
                 "switch",
             ),
             Flag("disable", "Disable maintenance mode.", "switch"),

@@ -23,8 +23,10 @@ from rostra.cli.commands import mesh_flows, mesh_sites, mesh_wait
 from rostra.cli.commands.local_agent import CONFIG_DIR_FLAG, with_own_token
 from rostra.cli.commands.proxy import of_envoy, proxies_of
 from rostra.cli.commands.refusing_sidecars import refusals_in
+from rostra.cli.commands.serving import status_of, usable_instances
 from rostra.cli.diagnosis import FAIL, NOT_APPLICABLE, NOTE, OK, SKIP, Result
 from rostra.cli.errors import Failed, UsageError
+from rostra.wire.serving import serves
 
 FAILED = 2
 PATH_CHARS_MAX = 2048
@@ -239,9 +241,16 @@ def _health(check: _Check) -> Result:
     checks = check.call.client.get(path("agent", "checks")).values()
     own = [one for one in checks if one["ServiceID"] in ("", check.proxy["ID"])]
     for one in own:
-        if one["Status"] != "passing":
+        if not serves(one["Status"]):
             fix = "fix what the check reports; the instance gets no traffic until it passes"
             return Result(FAIL, "health", f"the check {one['Name']} is {one['Status']}: {one['Output'][:200]}", fix)
+    if warning := next((one for one in own if one["Status"] == "warning"), None):
+        service = check.proxy["Service"]
+        found = f"the check {warning['Name']} is warning: {warning['Output'][:200]}"
+        usable = {(row["Node"]["Node"].lower(), row["Service"]["ID"]) for row in usable_instances(check.call, service)}
+        if (check.proxy["Node"].lower(), check.proxy["ID"]) not in usable and not check.call.client.was_filtered:
+            return Result(FAIL, "health", found, "fix what the check reports, or give the sidecar a warning weight")
+        return Result(OK, "health", f"{found}; `rostra explain service -connect {service}` says when it gets traffic")
     return Result(OK, "health", f"{len(own)} of {len(own)} checks passing" if own else "no checks are defined")
 
 
@@ -489,14 +498,13 @@ def healthy_nodes(call: Call, target: Json) -> list[str]:
     client = call.client
     service = target["Service"]
     subset = target["Subset"]
-    rows = client.get(path("health", "connect", service), {"filter": subset.get("Filter")})
+    rows = usable_instances(call, service, subset.get("Filter"))
     for gateway in (
         () if client.get(path("health", "connect", service)) else client.get(path("config", "terminating-gateway"))
     ):
         if any(one["Name"].lower() in ("*", service.lower()) for one in gateway["Services"] or ()):
             rows += client.get(path("health", "service", gateway["Name"]))
-    good = {"passing", "warning"} if "ServiceSubset" in target and not subset.get("OnlyPassing") else {"passing"}
-    return [row["Node"]["Node"] for row in rows if {check["Status"] for check in row["Checks"]} <= good]
+    return [row["Node"]["Node"] for row in rows if serves(status_of(row), bool(subset.get("OnlyPassing")))]
 
 
 def _through_listener(check: _Check, upstream: Json, chain: Json, service: str) -> Iterator[Result]:

@@ -14,6 +14,7 @@ import os
 import select
 import socket
 import struct
+from collections.abc import Container
 from contextlib import suppress
 from enum import Enum
 from typing import Final, Protocol
@@ -100,6 +101,11 @@ class Connection:
     def moved(self) -> tuple[int, int]:
         """Return the bytes relayed from the client, and to it."""
         return (self._pumps[0].moved, self._pumps[1].moved) if self._pumps else (0, 0)
+
+    def leads_to(self, instances: Container[tuple[object, str, int]]) -> bool:
+        """Return whether the connection's cluster, address and port are among `instances`."""
+        at = self._target and self._target.endpoint
+        return bool(at and self.found and (self.found.cluster, at.address, at.port) in instances)
 
     def expired(self) -> None:
         """Handle the deadline of the current state. The loop calls this."""

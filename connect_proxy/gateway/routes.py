@@ -100,6 +100,15 @@ class RouteTable:
         route = self._match(server_name)[0]
         return route is not None and (route.kind != SERVICES or self._is_exported(route, found.cluster.name))
 
+    def stale(self) -> set[tuple[Cluster, str, int]]:
+        """Return the address and port of each stale instance of the destinations that have been used."""
+        found = set[tuple[Cluster, str, int]]()
+        for key, cluster in self._services.items():
+            with suppress(SnapshotError, AttributeError):
+                if (given := self._snapshot.destinations[key]).get("Stale"):
+                    found |= {(cluster, one.address, one.port) for one in Destination.read(given).stale}
+        return found
+
     def _kinds(self) -> dict[str, Callable[[Route, str, str], Found | str]]:
         return {SERVICES: self._to_service, SITE: self._to_site}
 

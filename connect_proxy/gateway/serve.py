@@ -134,6 +134,7 @@ class Gateway(ListenerOwner):
             self._close_revoked()
         if not snapshot.is_closed:
             self._keep_counters_of({"", *(route.site for route in snapshot.routes)})
+        self._close_stale()
         for address in self._listeners.keys() - snapshot.listeners:
             self._listeners.pop(address).close()
             self.log.info("listener closed", listener="gateway", address=address)
@@ -162,6 +163,13 @@ class Gateway(ListenerOwner):
             self.log.limited("warn", "connections closed: export or link ended", "", name=name, connections=count)
         for connection in revoked:
             connection.close("revoked")
+
+    def _close_stale(self) -> None:
+        if (instances := self._table.stale()) and (stale := [one for one in self._routed if one.leads_to(instances)]):
+            names = ",".join(sorted({one.found.cluster.name for one in stale if one.found}))
+            self.log.warn("connections to stale instances closed", service=names, connections=len(stale))
+            for connection in stale:
+                connection.close("stale_instance")
 
     def _retire(self) -> None:
         self._is_retired = True

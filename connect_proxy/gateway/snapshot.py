@@ -57,6 +57,7 @@ class Destination(Part):
 
     service: Annotated[str, "Service", NAME]
     endpoints: Annotated[tuple[Endpoint, ...], "Endpoints", Many(Object(Endpoint), ENDPOINTS_MAX)] = ()
+    stale: Annotated[tuple[Endpoint, ...], "Stale", Many(Object(Endpoint), ENDPOINTS_MAX)] = ()  # as in `Upstream`
 
 
 @dataclass(frozen=True, slots=True)

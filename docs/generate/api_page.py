@@ -77,6 +77,8 @@ MEANINGS = {
     " `warn`, and also `critical` and `off`",
     "name": "only objects with this name (repeatable for intentions); ACLs: the name of the resource to check",
     "merge-central-config": "merge proxy-defaults and service-defaults into the returned proxies",
+    "mesh": "instead of `passing`, only the instances that [serve in the mesh](health.md#which-instances-serve):"
+    " `preferred`, or `usable`, which adds the last resort",
     "method": "HTTP method of the request to explain; default: `GET`",
     "path": "path of the request to explain; default: `/`",
     "near": "sort by round-trip time from this node; `_agent` is the agent's own, and for prepared queries `_ip`"

@@ -10,6 +10,7 @@ from rostra.mesh.kinds import parts
 from rostra.mesh.kinds.kind import OF_SERVICE, Kind
 from rostra.mesh.kinds.parts import COUNT, NAME, SWITCH, TEXT, how_many
 from rostra.mesh.support import (
+    ALL_PROXIES,
     CALLERS,
     ENVOYS,
     HTTP,
@@ -181,6 +182,8 @@ def _resolver(entry: Json) -> Iterator[str]:
     if (redirect := entry.get("Redirect")) is not None:
         if "Failover" in entry:
             yield "Redirect and Failover cannot both be set"
+        if CLOSE_STALE in entry and ("Peer" in redirect or str(redirect.get("Service", name)).lower() != name.lower()):
+            yield f"{CLOSE_STALE} has no effect with this Redirect: set it in the resolver of the target"
         if not redirect:
             yield "Redirect is empty"
         elif "ServiceSubset" in redirect and "Service" not in redirect:
@@ -273,6 +276,7 @@ def ring_sizes(balancer: Json) -> tuple[int, int]:
 #: Limited because each caller's Envoy rebuilds the ring whenever the instances change.
 _RING_MAX = 1 << 18
 HASHING = ("ring_hash", "maglev")
+CLOSE_STALE = "CloseStaleConnections"
 _COOKIE = Table(
     Subfield("Session", SWITCH, "Generate a session cookie, without an expiry time."),
     Subfield("TTL", Duration(as_number=True), "Lifetime of the generated cookie."),
@@ -354,7 +358,7 @@ RESOLVER = Kind(
     Field(
         "DefaultSubset",
         NAME,
-        "Subset for requests that select none. Default: all instances with the status `passing`.",
+        "Subset for requests that select none. Default: all instances that [serve](health.md#which-instances-serve).",
         support=Support(CALLERS),
     ),
     Field(
@@ -402,6 +406,14 @@ RESOLVER = Kind(
         support=Support(CALLERS | TERMINATING_GATEWAYS),
     ),
     parts.LOCALITY,
+    Field(
+        CLOSE_STALE,
+        SWITCH,
+        "Close open connections to an instance that has failed or left the subset, so that connection pools follow a "
+        "[switchover](health.md#stale-connections).",
+        "Rostra",
+        support=Support(ALL_PROXIES),
+    ),
     since="1.6",
     permissions=OF_SERVICE,
     rule=_resolver,

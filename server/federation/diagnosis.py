@@ -20,6 +20,7 @@ from rostra.server.state.transaction import Tables, View
 from rostra.wire.caller import Caller
 from rostra.wire.methods import NoArguments
 from rostra.wire.methods.link_diagnosis import LINK_SITE_STATE, SiteState
+from rostra.wire.serving import serves
 
 #: At most this many mesh gateways of a site are counted, because another site chooses how many it announces.
 COUNTED_MAX = 64
@@ -66,7 +67,7 @@ def gateway_counts(tables: Tables) -> dict[str, tuple[int, int]]:
         query = ImportedGateways(site) if site else MeshGateways()
         rows = [row for key in islice(query.keys(view), COUNTED_MAX) if (row := query.row(view, key))]
         if rows:
-            found[site] = sum(all(check.status != "critical" for check in row[2]) for row in rows), len(rows)
+            found[site] = sum(all(serves(check.status) for check in row[2]) for row in rows), len(rows)
     return found
 
 

@@ -23,7 +23,7 @@ from rostra.mesh.gateways import API, GATEWAYS, OF_GATEWAYS, ROUTES, conditions,
 from rostra.mesh.graph import contradictions, needs
 from rostra.mesh.kinds.intentions import drain_ms, open_connections, with_sources
 from rostra.mesh.kinds.parts import is_name
-from rostra.mesh.kinds.routing import routing_field_of_level_5
+from rostra.mesh.kinds.routing import CLOSE_STALE, routing_field_of_level_5
 from rostra.server.state.cursors import merge, scan, scan_group
 from rostra.server.state.intention import DeleteIntention, SetIntention, invalidate_entry, refuse_site_in_name
 from rostra.server.state.lookups import Lookups
@@ -108,18 +108,18 @@ class ChangeEntries:
         for entry in writes:
             for source in entry["Sources"] if entry["Kind"] == INTENTIONS else ():
                 refuse_site_in_name(leader.tables, source["Name"], entry["Name"])
-            if (field := field_of_level_4(entry)) and leader.tables.level < 4:
-                raise Conflict(
-                    f"{entry['Kind']}/{entry['Name']}: {field} needs level 4, this cluster is at {leader.tables.level}:"
-                    " upgrade all servers first (rostra operator feature list)",
-                    Reason.LEVEL_TOO_LOW,
-                )
-            if (field := routing_field_of_level_5(entry)) and leader.tables.level < 5:
-                raise Conflict(
-                    f"{entry['Kind']}/{entry['Name']}: {field} needs level 5, this cluster is at {leader.tables.level}:"
-                    " upgrade all servers first (rostra operator feature list)",
-                    Reason.LEVEL_TOO_LOW,
-                )
+            newer = {
+                4: field_of_level_4(entry),
+                5: routing_field_of_level_5(entry),
+                8: CLOSE_STALE if CLOSE_STALE in entry else "",
+            }
+            for level, field in newer.items():
+                if field and leader.tables.level < level:
+                    raise Conflict(
+                        f"{entry['Kind']}/{entry['Name']}: {field} needs level {level}, this cluster is at"
+                        f" {leader.tables.level}: upgrade all servers first (rostra operator feature list)",
+                        Reason.LEVEL_TOO_LOW,
+                    )
         return replace(self, writes=writes)
 
     def _check_peer_sources(self, writes: Iterable[Json], keys: Iterable[EntryKey]) -> None:

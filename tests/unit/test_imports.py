@@ -38,7 +38,7 @@ ALLOWED = {
     "server": ("acl", "mesh", "runtime", "wire"),
     "agent": ("acl", "mesh", "connect_proxy", "dns", "runtime", "server.state", "wire"),
     "connect_proxy": ("acl", "runtime", "wire"),
-    "connect": ("acl", "connect_proxy", "runtime.client_settings", "runtime.inputs"),
+    "connect": ("acl", "connect_proxy", "runtime.client_settings", "runtime.inputs", "wire.serving"),
     "dns": ("acl", "runtime", "wire"),
     "cli": (
         "acl",
@@ -66,6 +66,7 @@ ALLOWED = {
         "wire.reasons",
         "wire.methods.migration",
         "wire.policy_fence",
+        "wire.serving",
         "wire.site_changes",
     ),
 }

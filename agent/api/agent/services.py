@@ -36,6 +36,7 @@ from rostra.agent.http.read_options import blocking_wait_s, compile_filter
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
 from rostra.agent.proxycfg.upstreams import upstreams_of, with_defaults
 from rostra.agent.proxycfg.watch_set import WatchSet
+from rostra.agent.registration import following
 from rostra.agent.registration.local import LocalAgent
 from rostra.agent.registration.proxy_choice import settings_of
 from rostra.agent.registration.service_token import ServiceToken
@@ -104,6 +105,7 @@ async def register_service(request: Request, agent: Agent) -> Response:
     proxies = [one.row.proxy for one in those if one.row.proxy]
     found += [text for proxy in proxies for text in warnings(proxy)]
     found += [str(field) for one in those for field in unapplied_in_registration(one.row)]
+    found += following.differences(agent.local.inventory, service_id)
     response = await settled(agent, service_id)
     await _listeners_settled(agent, service_id)
     found += await _site_warnings(request, agent, [one for proxy in proxies for one in upstreams_of(proxy)])

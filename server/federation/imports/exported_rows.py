@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from rostra.mesh.fields import Json
+from rostra.mesh.kinds.routing import CLOSE_STALE
 from rostra.server.state.health import Instance
 from rostra.server.state.imported import GATEWAYS, SERVICE
 from rostra.server.state.normalize import STATUSES
@@ -60,7 +61,10 @@ def instance_data(part: str, instance: Instance) -> bytes | None:
 
 def entry_data(entry: Json, datacenter: str) -> bytes:
     """Encode an entry of a discovery chain as `ImportedRow.data`."""
-    return pack(local_entry(entry, datacenter))
+    entry = local_entry(entry, datacenter)
+    if entry.pop(CLOSE_STALE, False):  # a peer below feature level 8 refuses the field, but ignores `Meta`
+        entry["Meta"] = {CLOSE_STALE: "true"}
+    return pack(entry)
 
 
 def local_entry(entry: Json, datacenter: str) -> Json:

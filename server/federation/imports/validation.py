@@ -14,6 +14,7 @@ import msgpack
 
 from rostra.mesh.chain import chain_part
 from rostra.mesh.entries import decode, key_of, lines
+from rostra.mesh.kinds.routing import CLOSE_STALE
 from rostra.server.federation.imports.exported_rows import MESH_GATEWAY, NODE_FIELDS, SERVICE_FIELDS, without_sites
 from rostra.server.federation.imports.protocol import NAME_CHARS_MAX, ROW_BYTES_MAX, digest_of
 from rostra.server.federation.replication.validation import printable, require
@@ -105,6 +106,8 @@ def _entry(place: Place, given: Any) -> object:
     require(given["Kind"] in _ENTRY_KINDS, "entries of this kind are not imported")
     entry, errors = decode(given)
     require(not errors, lines(errors))
+    if entry["Kind"] == "service-resolver" and CLOSE_STALE in entry.get("Meta", ()):  # see `entry_data`
+        entry = entry | {CLOSE_STALE: True}
     entry = canonical(chain_part(entry))
     require(key_of(entry) == place[2:], "it has another key")
     require(without_sites(entry) == entry and "ExternalSNI" not in entry, "it sends calls to another site")

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from rostra.agent.proxycfg.upstreams import endpoint_of
+from rostra.agent.proxycfg.subsets import Subset
 from rostra.cli.main import main
 from rostra.server.state.catalog import Register
 from rostra.server.state.health import ServiceInstances
@@ -46,7 +46,7 @@ async def test_a_held_instance_is_in_every_answer_and_marked(held: Api) -> None:
         assert [one["Why"] for one in told["Candidates"] if one["In"]] == [[{"Rule": "guard", "Text": WHY}]]
     assert [record["Data"] for record in told["Answer"]] == ["10.0.0.4"]
     rows = (await held.agent.results.fetch(ServiceInstances("web"))).rows
-    assert [key for key, row in rows.items() if endpoint_of(row)] == [("n4", "web")]
+    assert [key for key, row in rows.items() if Subset().endpoint(row)] == [("n4", "web")]
     assert len((await held.get("/v1/health/state/critical")).json) == 4
     assert [event["Name"] for event in (await held.get("/v1/event/list")).json] == ["rostra:guard"]
     report(held, "passing", 4)

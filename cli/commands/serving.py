@@ -1,0 +1,52 @@
+"""Ask the agent which instances serve in the mesh, and describe sidecars that serve although their service does not."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+from rostra.cli.api import path
+from rostra.cli.command import Call
+from rostra.cli.errors import Failed
+from rostra.wire.serving import USABLE, serves, worst_status
+
+
+def status_of(row: dict[str, Any]) -> str:
+    return worst_status(check["Status"] for check in row["Checks"])
+
+
+def usable_instances(call: Call, service: str, expression: str | None = None) -> list[dict[str, Any]]:
+    """Return the instances that the mesh can use, at least as the last resort."""
+    rows = call.client.get(path("health", "connect", service), {"mesh": USABLE, "filter": expression})
+    return [row for row in rows if serves(status_of(row))]  # an older agent ignores `mesh`
+
+
+def still_serving(call: Call, service: str, candidates: list[dict[str, Any]]) -> Iterator[str]:
+    """Yield a warning for each sidecar that gets calls for one of `explain`'s candidates that has failed."""
+    failed = {(one["Node"], one["ServiceID"]) for one in candidates if not serves(one["Status"])}
+    with suppress(Failed):
+        for row in usable_instances(call, service) if failed else ():
+            node = row["Node"]["Node"]
+            behind = (row["Service"].get("Proxy") or {}).get("DestinationServiceID")
+            if (node, behind) in failed:
+                yield (
+                    f"the mesh still sends calls to {behind} on node {node}:"
+                    f' give {row["Service"]["ID"]} a check with alias_service = "{behind}"'
+                )
+
+
+def unattached_proxies(call: Call, service_id: str) -> Iterator[str]:
+    """Yield a warning for each of this agent's proxies for the service that names none of its instances."""
+    with suppress(Failed):
+        services = call.client.get(path("agent", "services"))
+        name = services.get(service_id, {}).get("Service", "").lower()
+        instances = {key for key, one in services.items() if one["Service"].lower() == name}
+        for proxy_id, one in services.items():
+            proxy = one.get("Proxy") or {}
+            is_for_it = name and proxy.get("DestinationServiceName", "").lower() == name
+            if is_for_it and proxy.get("DestinationServiceID") not in instances:
+                yield (
+                    f'{proxy_id} stays in the mesh: register it with destination_service_id = "{service_id}",'
+                    f" or run `rostra maint -enable -service={proxy_id}`"
+                )
