@@ -246,7 +246,7 @@ def _health(check: _Check) -> Result:
             return Result(FAIL, "health", f"the check {one['Name']} is {one['Status']}: {one['Output'][:200]}", fix)
     if warning := next((one for one in own if one["Status"] == "warning"), None):
         service = check.proxy["Service"]
-        found = f"the check {warning['Name']} is warning: {warning['Output'][:200]}"
+        found = f"the check {warning['Name']} is warning: {warning['Output'][:200]}".removesuffix(": ")
         usable = {(row["Node"]["Node"].lower(), row["Service"]["ID"]) for row in usable_instances(check.call, service)}
         if (check.proxy["Node"].lower(), check.proxy["ID"]) not in usable and not check.call.client.was_filtered:
             return Result(FAIL, "health", found, "fix what the check reports, or give the sidecar a warning weight")

@@ -10,13 +10,14 @@ import dnslib
 import pytest
 
 from rostra.agent.cluster.cache import Results
-from rostra.agent.views.dns_source import NODES_AHEAD_MAX, SLICE_ROWS, CatalogSource, Place, make_instance, worst_status
+from rostra.agent.views.dns_source import NODES_AHEAD_MAX, SLICE_ROWS, CatalogSource, Place, make_instance
 from rostra.dns.answer import DnsConfig
 from rostra.dns.resolver import Resolver, Wait
 from rostra.dns.source import Instance
 from rostra.server.state.catalog import Deregister, Nodes, Register
 from rostra.server.state.coordinate import Coordinates, UpdateCoordinates
 from rostra.server.state.prepared_query import SetQuery
+from rostra.wire.serving import worst_status
 from tests.support.store_servers import StoreServers
 from tests.support.waiting import eventually
 
@@ -174,7 +175,7 @@ async def test_a_large_service_is_converted_in_slices_and_then_only_where_it_cha
     ],
 )
 def test_the_worst_check_decides(statuses: Any, worst: Any) -> None:
-    assert worst_status([("n", "id", "name", status) for status in statuses]) == worst
+    assert worst_status(statuses) == worst
 
 
 def test_a_row_of_an_older_server_makes_an_instance() -> None:

@@ -26,7 +26,7 @@ def test_a_service_is_explained_as_most_clients_ask_for_it(rostra_cli: Any, agen
         "n2    web-n2      critical  no     check c is critical; x\n",
         "",
     )
-    assert agent.asked[-2].query == {"explain": "1", "passing": "1"}
+    assert agent.asked[-3].query == {"explain": "1", "passing": "1"}
     done = rostra_cli("explain", "service", "-format=json", "-passing=false", "-tag=a", "-node-meta=b=c", "web")
     assert json.loads(done.out) == told
     assert agent.asked[-2].query == {"explain": "1", "tag": "a", "node-meta": "b:c"}
