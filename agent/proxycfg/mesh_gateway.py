@@ -41,6 +41,7 @@ from rostra.mesh.fields import Json
 from rostra.runtime import conditions
 from rostra.runtime import log as _log
 from rostra.runtime.tracebacks import describe
+from rostra.runtime.weak import weakly
 from rostra.server.state.ca import Roots
 from rostra.wire.errors import BadRequest, Denied, Internal, RostraError, Timeout
 from rostra.wire.serving import MeshRule
@@ -85,7 +86,7 @@ class FollowedGateway:
 
     def __init__(self, owner: Owner, service: LocalService, changed: Callable[[], None]) -> None:
         self._owner = owner
-        self._tell = changed
+        self._tell = weakly(changed)
         self.row = service.row
         self.token = owner.token_of(service)
         self.targets = owner.targets
@@ -100,7 +101,7 @@ class FollowedGateway:
         self._of_hosts = WatchSet(owner.results, self._changed, token=self.token)
         self._routes: tuple[Route, ...] | None = None
         self._servers: tuple[Endpoint, ...] = ()
-        self._tunnels = GatewayTunnels(owner.leaves, self.row, self.token, self._changed)
+        self._tunnels = GatewayTunnels(owner.leaves, self.row, self.token, weakly(self._changed))
         self._destinations: gateway_routes.Destinations | None = None
         self._sources: tuple[str, ...] | None = None
         self._due: asyncio.Handle | None = None
@@ -142,7 +143,7 @@ class FollowedGateway:
         try:
             snapshot = self._make()
         except Exception as error:
-            self.failure = _as_rostra_error(error, self.row.id)
+            self.failure = _as_rostra_error(error, self.row.id).detached()
             self.close()
             self._tell()
             return
@@ -273,7 +274,7 @@ class BuiltinGateways:
             if self.failures.get(proxy_id) != failure.message:
                 log.warn("cannot build the proxy's configuration", proxy=proxy_id, error=failure.message)
             self.failures[proxy_id] = failure.message
-            raise failure
+            raise failure.detached()
         if gateway.served is None:
             raise Timeout(f"the configuration of {proxy_id} is not complete yet")
         self.failures.pop(proxy_id, None)
