@@ -19,7 +19,13 @@ from tests.support.releases import HELD_VERSIONS, LEVELS, release, run_in
 pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.parametrize("version", HELD_VERSIONS)]
 
 #: The fields, format markers and essential files that a held node does not write, each with its feature level.
-GATED = {"TokenRow.subject": 7, "consul-agent.json": 6, "Attachment.owns_ports": 7, "Attachment.moved_ports": 7}
+GATED = {
+    "TokenRow.subject": 7,
+    "consul-agent.json": 6,
+    "Attachment.owns_ports": 7,
+    "Attachment.moved_ports": 7,
+    "service-resolver.CloseStaleConnections": 8,
+}
 #: The fields that a held node does write, because the releases skip unknown keys of `proxies.json`.
 IGNORED = {"Wanted.handovers"}
 MARKER = re.compile(r"^(?:FORMAT|MAGIC) = .*", re.MULTILINE)

@@ -34,6 +34,7 @@ VERSIONS = [
     (GOLDEN / "proxy-snapshot-10.json", ("web", "*"), ("10.0.0.0/8",)),
     (GOLDEN / "proxy-snapshot-11.json", ("web", "*"), ("10.0.0.0/8",)),
     (GOLDEN / "proxy-snapshot-12.json", ("web", "*"), ("10.0.0.0/8",)),
+    (GOLDEN / "proxy-snapshot-13.json", ("web", "*"), ("10.0.0.0/8",)),
 ]
 
 
