@@ -118,13 +118,14 @@ async def _ask(
                 server_hostname=(spec.tls_server_name or host) if use_tls else None,
                 limit=_PIECE_BYTES,
             )
+            connection = H2Connection(H2Configuration(client_side=True, header_encoding="utf-8"))
             try:
-                connection = H2Connection(H2Configuration(client_side=True, header_encoding="utf-8"))
                 connection.initiate_connection()
                 async with aclosing(_events(connection, reader, writer)) as events:
                     return Result(PASSING, await asked(connection, events))
             finally:
                 writer.transport.abort()
+                vars(connection).clear()  # h2 stores its own bound methods: a reference cycle
     except ssl.SSLError as error:
         return Result(CRITICAL, f"tls: {describe(error)}")
     except (OSError, TimeoutError) as error:

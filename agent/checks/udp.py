@@ -19,14 +19,13 @@ async def run(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
     """Send one datagram, and wait up to the timeout for a refusal. Errors become a critical result."""
     host = ""
     port = 0
-    refused: OSError | ValueError
     try:
         host, name = tcp.split_address(spec.udp)
         port = tcp.port_number(name) or 0
         async with asyncio.timeout(spec.timeout_s):
             found = await event_loop.address_infos(host, port, type=socket.SOCK_DGRAM)
     except (OSError, ValueError) as error:
-        refused = error
+        reason = tcp.describe(error, host, port) if isinstance(error, OSError) else str(error)
     else:
         for family, _, _, _, place in found:
             if refusal := targets.refusal(str(place[0])):
@@ -35,8 +34,7 @@ async def run(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
                 await _send(family, place, spec.timeout_s)
                 return Result(PASSING, f"UDP connect {spec.udp}: Success")
             except OSError as error:
-                refused = error  # a service may listen at another address of this name
-    reason = tcp.describe(refused, host, port) if isinstance(refused, OSError) else str(refused)
+                reason = tcp.describe(error, host, port)  # a service may listen at another address of this name
     return Result(CRITICAL, reason.replace("tcp", "udp", 1))
 
 
