@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import defaultdict
 
 from rostra.acl.authorizer import Authorizer
-from rostra.agent.checks.check import CRITICAL
 from rostra.agent.offline.record import Rows
 from rostra.agent.registration.local import LocalAgent
 from rostra.dns.resolver import SERVERS_SERVICE
@@ -13,6 +12,7 @@ from rostra.server.state.catalog import mesh_destination
 from rostra.server.state.health import ConnectInstances, ServiceInstances
 from rostra.server.state.protocols import Query
 from rostra.server.state.rows import NodeRow
+from rostra.wire.serving import serves
 
 
 class OwnServices:
@@ -54,7 +54,7 @@ class OwnServices:
         own = self._visible(query, known or {})
         if known is None:
             # Other hosts may have healthy instances, so the answer must not be that there are none.
-            has_healthy = any(all(check.status != CRITICAL for check in checks) for _, _, checks in own.values())
+            has_healthy = any(all(serves(check.status) for check in checks) for _, _, checks in own.values())
             return own if has_healthy else None
         others = {key: row for key, row in known.items() if key[0] != self._local.node}
         return others | own if own or len(others) < len(known) else known
