@@ -265,6 +265,7 @@ class Feed:
             elif changes := await fed.files.changes():
                 self._want(changes, clock())
         await self._close_routes(clock)
+        self.session.draining = tuple(map(self._scope_of, self.configs.local.drains.proxies)) if self.is_shared else ()
         late = [fed for proxy_id, fed in self.all_proxies.items() if fed.view is None and proxy_id not in closed]
         is_early = any(clock() < fed.since + ALL_KNOWN_S and not fed.followed.closed for fed in late)
         if "" not in self.session.unknown or not (is_early or len(late) == len(self.all_proxies)):

@@ -11,11 +11,16 @@ timeout, without listeners, while all of its connections lead to upstreams that 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Iterator
+from contextlib import suppress
 from time import monotonic
 
 from rostra.agent.definitions.proxy_kinds import SIDECAR
+from rostra.agent.envoy.admin import active_listeners
 from rostra.agent.envoy.instances import Envoys
+from rostra.agent.envoy.resets import request_reset
+from rostra.agent.envoy.sockets import Selection
 from rostra.agent.proxies.connections import connections_of
 from rostra.agent.proxycfg.placement import bind_key
 from rostra.agent.proxycfg.upstreams import bind_of, upstreams_of, variant_of
@@ -97,6 +102,8 @@ class Drainer:
                     yield proxy_id, is_successor
 
     def _advance(self) -> None:
+        if self._envoys.tasks.stopped:
+            return
         drains = self._drains
         drains.joins = {}
         for proxy_id, drain in list(drains.progress.items()):
@@ -115,7 +122,7 @@ class Drainer:
                 feed.retry_listeners()
 
     def _time_out(self, proxy: LocalService, drain: Drain) -> None:
-        if not self._inherited(proxy) or self._envoys.tasks.stopped:
+        if not self._inherited(proxy):
             self._end(proxy.row.id)
             return
         drain.lingers = True
@@ -138,8 +145,13 @@ class Drainer:
             else:
                 heard_s = monotonic()
                 is_needed = bool(found.rows)
-            has_own = any(way == "inbound" or to.lower() in own for _, way, _, to, *_ in found.rows)
-            if is_needed and inherited and not has_own and monotonic() < drain.ends_s + RETIRED_S_MAX:
+            builtin = envoys.configs.followed(proxy_id)
+            stale = builtin.stale_hosts if builtin else ()  # its snapshot no longer has these upstreams
+            must_close = any(
+                direction == "inbound" or destination.lower() in own or peer in stale
+                for _, direction, _, destination, peer, *_ in found.rows
+            )
+            if is_needed and inherited and not must_close and monotonic() < drain.ends_s + RETIRED_S_MAX:
                 await asyncio.sleep(LOOK_WHILE_LINGERING_S)
             elif self._drains.progress.get(proxy_id) is drain:
                 self._end(proxy_id)
@@ -170,19 +182,33 @@ class Drainer:
             else:
                 released.add(bind)
         joins = self._drains.joins
-        is_current = self._is_current(proxy.row.id)
+        shares_ports = proxy.row.id in self._applied and self._builtin_is_current(proxy.row.id)
         for bind in successors.keys() - released:
             successor = successors[bind]
             has_joined = bind in self._applied.get(successor, ListenerPlan()).joined
-            if has_joined and self._listens(successor, bind) and now >= drain.taken_s.setdefault(bind, now) + OVERLAP_S:
+            if has_joined and bind not in drain.taken_s and self._listens(successor, bind):
+                drain.taken_s[bind] = math.inf
+                self._envoys.tasks.start(f"hand over a port of {proxy.row.id}", self._steer(drain, bind, successor))
+            if now >= drain.taken_s.get(bind, math.inf) + OVERLAP_S:
                 released.add(bind)
-            elif has_joined or (is_current and proxy.row.id in self._applied):  # it shares the port by now
+            elif has_joined or shares_ports:
                 joins[successor] = joins.get(successor, frozenset()) | {bind}
         application_port = (proxy.row.proxy or {}).get("local_service_port", 0)
         lost = any(service_of(one.row) != service_of(proxy.row) for one in self._users(proxy, application_port))
         is_due = lost or now >= drain.began_s + NOTICE_S or any(self._users(proxy, proxy.row.port))
         refuses = drain.plan.refuses_inbound or is_due
         return drain.plan._replace(refuses_inbound=refuses, lost_application=lost, released=frozenset(released))
+
+    async def _steer(self, drain: Drain, bind: Bind, successor: str) -> None:
+        """Send a port's new connections to the successor's Envoy once it is ready. A built-in proxy takes them."""
+        if name := self._envoys.name_of(successor):
+            directory = self._envoys.directory / name
+            if await active_listeners(directory) is None:
+                del drain.taken_s[bind]
+                return
+            with suppress(OSError):  # then the kernel divides new connections between both proxies
+                await request_reset(directory, Selection(released={bind}))
+        drain.taken_s[bind] = monotonic()
 
     def _users(self, proxy: LocalService, port: int) -> Iterator[LocalService]:
         """Yield the registered services on a proxy's network that have this port."""
@@ -233,6 +259,9 @@ class Drainer:
         feed = self._envoys.feed_of(proxy_id)
         if feed and (feed.proxies[proxy_id].followed.is_due or not feed.is_current(proxy_id)):
             return False
+        return self._builtin_is_current(proxy_id)
+
+    def _builtin_is_current(self, proxy_id: str) -> bool:
         return not self._has_builtin(proxy_id) or self._envoys.configs.is_current(proxy_id)
 
     def _has_identity(self, proxy_id: str) -> bool:

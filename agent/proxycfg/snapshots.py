@@ -241,6 +241,12 @@ class FollowedProxy:
         return self._resolved.telemetry if self._resolved else Policy()
 
     @property
+    def stale_hosts(self) -> set[str]:
+        """The addresses of the upstreams' instances to which `CloseStaleConnections` applies."""
+        upstreams = self._resolved.upstreams if self._resolved else ()
+        return {one.address for upstream, _ in upstreams for one in upstream.stale}
+
+    @property
     def public_refusal(self) -> str:
         return self._resolved.public_refusal if self._resolved else ""
 

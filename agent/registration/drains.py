@@ -57,7 +57,7 @@ class Drain:
     plan: ListenerPlan
     #: Its time is up, but it may still carry connections of a successor.
     lingers: bool = False
-    #: When a successor was first seen to have each upstream listener.
+    #: Since when a successor gets the new connections of each upstream listener; infinite while that is arranged.
     taken_s: dict[Bind, float] = field(default_factory=dict)
 
 

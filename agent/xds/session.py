@@ -112,6 +112,9 @@ class Session:
         self.refused: dict[Key, Refusal] = {}
         #: The name prefixes of proxies whose configuration is not known yet. Envoy keeps their resources.
         self.unknown: tuple[str, ...] = ("",)
+        #: The name prefixes of draining proxies. A new listener with the address of one of theirs waits for it.
+        self.draining: tuple[str, ...] = ()
+        self._parked: set[str] = set()
 
     def want(self, changes: Mapping[Key, Encoded | None], now: float) -> None:
         """Set the desired content of each resource in `changes`. A value of None schedules the resource's removal."""
@@ -246,6 +249,8 @@ class Session:
         removed = self._removed(kind, now)
         if self._is_delta and kind == LISTENERS and (heirs := self._heirs(removed)):
             yield self._update(kind, heirs, now, removed)
+        if self._is_delta and kind == LISTENERS:
+            self._park()
         due = self._changed[kind] if kind in _WHOLE else self._changed[kind] & asked
         names = sorted(name for name in due if name in wanted and sent.get(name) != wanted[name].version)
         self._changed[kind] = {name for name in names if self._must_wait(kind, name, now)}
@@ -265,13 +270,22 @@ class Session:
         for name in alone:
             yield self._update(kind, [name], now)
 
+    def _park(self) -> None:
+        """Hold back the new listeners that Envoy would reject, because a draining proxy still has their address."""
+        sent = self._sent[LISTENERS]
+        held = {_address(name) for name in sent if name.startswith(self.draining)} if self.draining else ()
+        due = self._changed[LISTENERS] | self._parked
+        self._parked = {name for name in due if name not in sent and _address(name) in held}
+        self._changed[LISTENERS] = due - self._parked
+
     def _heirs(self, removed: tuple[str, ...]) -> list[str]:
-        """Return the rejected listeners that have the address of a removed one. A name ends with its address.
+        """Return the parked or rejected listeners that have the address of a removed one.
 
         If one update has both, Envoy passes the listening socket on, and refuses no connection.
         """
-        addresses = {name.partition(":")[2] for name in removed} - {""}
-        return [name for kind, name in self.refused if kind == LISTENERS and name.partition(":")[2] in addresses]
+        addresses = set(map(_address, removed))
+        waiting = self._parked | {name for kind, name in self.refused if kind == LISTENERS}
+        return sorted(name for name in waiting if name in self._wanted[LISTENERS] and _address(name) in addresses)
 
     def _must_wait(self, kind: str, name: str, now: float) -> bool:
         if kind == EXTENSIONS and name.endswith(JWT_SUFFIX) and now < self._warm_at():
@@ -307,6 +321,11 @@ class Session:
                 self._again(ENDPOINTS, name)
         shown = wanted if kind in _WHOLE and not self._is_delta else names
         return Update(kind, nonce, {name: wanted[name] for name in shown}, removed)
+
+
+def _address(listener: str) -> str:
+    """Return the address with which a listener's name ends."""
+    return listener.split(":", 1)[-1]
 
 
 def _shortened(reason: str) -> str:
