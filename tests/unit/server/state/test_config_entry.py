@@ -212,3 +212,9 @@ def test_newer_fields_of_gateways_wait_for_level_4(early_log, log):
     with pytest.raises(Conflict, match="tcp-route/r: Limits needs level 4"):
         ChangeEntries((route,)).before_log(SimpleNamespace(tables=early_log.store.tables))
     assert log.do(ChangeEntries((route,)).before_log(SimpleNamespace(tables=log.store.tables)))
+
+
+def test_closing_stale_connections_waits_for_level_8(early_log):
+    resolver = {"Kind": "service-resolver", "Name": "db", "CloseStaleConnections": True}
+    with pytest.raises(Conflict, match="service-resolver/db: CloseStaleConnections needs level 8"):
+        ChangeEntries((resolver,)).before_log(SimpleNamespace(tables=early_log.store.tables))
