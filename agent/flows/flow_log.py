@@ -178,9 +178,9 @@ class FlowLog:
     def _forget(self, pair: Pair) -> None:
         """Release what the daily limits keep for a pair that is gone."""
         self._routes.pop(pair, None)
-        service = Flow(*pair).own
-        if not self.pairs.has_service(service):
-            self._seen.pop(service, None)
+        for service in pair[1:]:  # both ends may be on this host
+            if not self.pairs.has_service(service):
+                self._seen.pop(service, None)
 
     def _damaged(self, file: str, why: str) -> None:
         self.losses["damaged"] += 1
