@@ -948,6 +948,25 @@ def test_a_refused_registration_shows_its_reason(browser: Any, module_processes:
             tab.sees(
                 "billing", "Permission denied", "not in the catalog", within='[aria-label="Refused registrations"]'
             )
+        token = api.put("/v1/acl/token", {"ServiceIdentities": [{"ServiceName": "web"}]}).json()
+        web = {"Name": "web", "Token": token["SecretID"], "Check": {"TTL": "1h", "Status": "passing"}}
+        api.done("/v1/agent/service/register", web)
+        eventually("web is listed", lambda: api.passing("web"))
+        api.request("DELETE", f"/v1/acl/token/{token['AccessorID']}")
+        api.done("/v1/agent/service/register", web | {"Port": 81})
+        for view, part, said in (
+            ("overview", "Failing checks", "lacks the refused updates"),
+            ("services", "Services", "outdated"),
+            ("services?name=web", "Instances", "outdated"),
+            ("services?name=web&node=refusing&id=web", "Checks", "outdated"),
+            ("nodes", "Nodes", "incomplete"),
+            ("nodes?name=refusing", "Checks", "outdated"),
+        ):
+            tab.open(view)
+            tab.sees(said, within=f'[aria-label="{part}"]')
+            shoot(tab, f"refused-{view}")
+        api.done("/v1/agent/check/fail/service:web")
+        tab.sees("withdrawn", within='[aria-label="Refused registrations"]')
         shoot(tab, "refused")
     assert tab.faults == []
 

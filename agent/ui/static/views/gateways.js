@@ -4,6 +4,7 @@ import { to } from "../address.js";
 import { part, usePolled } from "../api.js";
 import { isProxyProblem, overall, useServices } from "../catalog.js";
 import { Heading, html, link, tags, toned } from "../parts.js";
+import { ofService, unlessRefused, useRefused } from "../refused.js";
 import { Table } from "../table.js";
 import { errorShare, errors, rate, useFlows } from "../traffic.js";
 
@@ -12,8 +13,9 @@ const KINDS = ["api-gateway", "ingress-gateway", "terminating-gateway"];
 
 function Health({ name, status }) {
   const { data, error } = usePolled(status === "passing" && `health/checks/${part(name)}`, 5000);
+  const shown = unlessRefused(useRefused(name).data, ofService, overall);
   if (status === "passing" && (!data || error)) return toned("plain", "unknown");
-  return data?.some(isProxyProblem) ? toned("warn", "proxy problem") : overall(status);
+  return data?.some(isProxyProblem) ? toned("warn", "proxy problem") : shown(status, { Name: name });
 }
 
 export default function Gateways() {

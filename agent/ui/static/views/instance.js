@@ -2,11 +2,11 @@
 
 import { to } from "../address.js";
 import { part, useLive } from "../api.js";
-import { CHECKS, health, overall, parseChecks, worst, worstFirst } from "../catalog.js";
+import { health, overall, parseChecks, worst, worstFirst } from "../catalog.js";
 import {
   Card, Facts, Heading, Loaded, code, hostPort, html, instanceLink, lines, link, nodeLink, pairs, serviceLink, text,
 } from "../parts.js";
-import { Refused, useRefused } from "../refused.js";
+import { Refused, checkColumns, unlessRefused, useRefused } from "../refused.js";
 import { seesAll } from "../session.js";
 import { Table } from "../table.js";
 
@@ -35,19 +35,20 @@ const EXPOSED_PATHS = [
 ];
 
 /** The status of an instance, which includes the checks of its node. */
-function healthOf(instance, checks) {
+function healthOf(instance, checks, refused) {
   const own = checks.filter((check) => ["", instance.ID].includes(check.ServiceID));
   const GuardedStatus = own.find((check) => check.GuardedStatus)?.GuardedStatus;
-  return GuardedStatus ? health(worst(own), { GuardedStatus }) : overall(worst(own));
+  const shown = unlessRefused(refused, (one) => ["", instance.ID].includes(one.ServiceID), overall);
+  return GuardedStatus ? health(worst(own), { GuardedStatus }) : shown(worst(own));
 }
 
-function ProxyFacts({ node, proxy, checks }) {
+function ProxyFacts({ node, proxy, checks, refused }) {
   const { DestinationServiceName: name, DestinationServiceID: id, ...settings } = proxy.Proxy;
   const target = settings.LocalServiceSocketPath ||
     (settings.LocalServicePort && hostPort(settings.LocalServiceAddress || "127.0.0.1", settings.LocalServicePort));
   return html`<${Facts} of=${{
     ID: instanceLink(proxy.Service, node.Node, proxy.ID),
-    Health: healthOf(proxy, checks),
+    Health: healthOf(proxy, checks, refused),
     Address: text(addressOf(node, proxy)),
     "Proxy for": id ? instanceLink(name, node.Node, id) : serviceLink(name),
     "Forwards to": text(target || ""),
@@ -61,7 +62,7 @@ function withoutProxy({ Kind, Service, Connect }) {
   return seesAll("service") ? "This instance has no sidecar proxy." : "No sidecar proxy is visible to you.";
 }
 
-function Details({ node, instance, neighbors, checks }) {
+function Details({ node, instance, neighbors, checks, refused }) {
   const proxies = instance.Kind === "connect-proxy" ? [instance] : neighbors.filter((one) => isProxyOf(instance, one));
   const ids = ["", instance.ID, ...proxies.map((proxy) => proxy.ID)];
   const owner = ({ ServiceID }) => (ServiceID === instance.ID ? "instance" : ServiceID ? "proxy" : "node");
@@ -71,7 +72,7 @@ function Details({ node, instance, neighbors, checks }) {
   return html`
     <div class="beside even">
       <${Card} title="Instance"><${Facts} of=${{
-        Health: healthOf(instance, checks),
+        Health: healthOf(instance, checks, refused),
         Node: nodeLink(node.Node),
         Kind: instance.Kind,
         Address: lines([addressOf(node, instance), ...tagged]),
@@ -80,12 +81,12 @@ function Details({ node, instance, neighbors, checks }) {
         Meta: listed(pairs(instance.Meta)),
       }} /><//>
       <${Card} title="Proxy">
-        ${proxies.map((proxy) => html`<${ProxyFacts} ...${{ node, proxy, checks }} />`)}
+        ${proxies.map((proxy) => html`<${ProxyFacts} ...${{ node, proxy, checks, refused }} />`)}
         ${!proxies.length && html`<p class="empty">${withoutProxy(instance)}</p>`}
       <//>
     </div>
     <${Table} title="Checks" rows=${worstFirst(checks.filter((check) => ids.includes(check.ServiceID)))}
-      columns=${CHECKS.toSpliced(1, 2, ["Applies to", owner])} empty="No checks found." />
+      columns=${checkColumns(refused).toSpliced(1, 2, ["Applies to", owner])} empty="No checks found." />
     ${proxies.length > 0 && html`
       <${Table} title="Upstreams" rows=${proxies.flatMap((proxy) => proxy.Proxy.Upstreams ?? [])}
         columns=${upstreamColumns(node.Datacenter)} empty="The proxy's registration lists no upstreams." />`}
@@ -95,11 +96,12 @@ function Details({ node, instance, neighbors, checks }) {
 export function Instance({ name, node, id }) {
   const catalog = useLive(`catalog/node/${part(node)}`);
   const nodeChecks = useLive(`health/node/${part(node)}`, { parse: parseChecks });
-  const refused = useRefused(name).data?.filter((one) => sameName(one.Node, node) && one.ServiceID === id);
+  const ids = ["", id, `${id}-sidecar-proxy`];
+  const refused = useRefused().data?.filter((one) => sameName(one.Node, node) && ids.includes(one.ServiceID));
   function shown(found, checks) {
     const neighbors = Object.values(found?.Services ?? {});
     const instance = neighbors.find((one) => one.ID === id && sameName(one.Service, name));
-    if (instance) return html`<${Details} node=${found.Node} ...${{ instance, neighbors, checks }} />`;
+    if (instance) return html`<${Details} node=${found.Node} ...${{ instance, neighbors, checks, refused }} />`;
     const orHidden = seesAll("service", "node") ? "" : ", or you may not read it";
     return html`
       <p class="note" role="status">This instance is not registered on the node ${nodeLink(node)}${orHidden}.</p>`;

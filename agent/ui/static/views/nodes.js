@@ -3,12 +3,13 @@
 import { h } from "../vendor/preact.js";
 import { to } from "../address.js";
 import { part, useLive, usePolled } from "../api.js";
-import { CHECKS, overall, parseChecks, useProblems, worst, worstFirst } from "../catalog.js";
+import { overall, parseChecks, useProblems, worst, worstFirst } from "../catalog.js";
 import {
   Card, Facts, Heading, Loaded, Tabs, badge, code, html, instanceLink, link, nodeLink, pairs, serviceLink, tags, text,
   time,
 } from "../parts.js";
 import { TimeRange, sinceOr } from "../range.js";
+import { Refused, checkColumns, unlessRefused, useRefused } from "../refused.js";
 import { seesAll } from "../session.js";
 import { Table } from "../table.js";
 import { LockSessions } from "./lock-sessions.js";
@@ -43,10 +44,13 @@ function Nodes() {
     const known = servers.map((one) => roundTripMs(places.get(Node), places.get(one.Node))).filter(Boolean);
     return known.length ? Math.min(...known) : null;
   }
+  const refused = useRefused().data;
+  const status = (isOwn) =>
+    unlessRefused(refused, (one, row) => one.Node === row.Node && !one.ServiceID === isOwn, overall);
   const columns = [
     ["Node", "Node", nodeLink],
-    ["Health", "Status", overall],
-    ["Its services", "Services", overall],
+    ["Health", "Status", status(true)],
+    ["Its services", "Services", status(false)],
     ["Agent", "Agent", badge],
     ["Role"],
     ["Address"],
@@ -86,6 +90,7 @@ function Details({ Node, Services, me }) {
   const checks = useLive(`health/node/${part(name)}`, { parse: parseChecks });
   const member = byNode(useLive("internal/page/members")).get(name);
   const places = byNode(usePolled("coordinate/nodes", 10_000));
+  const refused = useRefused().data?.filter((one) => one.Node === name);
   const others = [...places.keys()].filter((other) => other !== name && places.has(name));
   const trips = others.map((other) => [other, roundTripMs(places.get(name), places.get(other))]);
   return html`
@@ -98,7 +103,9 @@ function Details({ Node, Services, me }) {
       }} /><//>
       ${member && html`<${Certificates} member=${member} me=${me} />`}
     </div>
-    <${Table} title="Checks" of=${checks} rows=${worstFirst(checks.data)} columns=${CHECKS.toSpliced(2, 1)} />
+    <${Refused} rows=${refused} />
+    <${Table} title="Checks" of=${checks} rows=${worstFirst(checks.data)}
+      columns=${checkColumns(refused).toSpliced(2, 1)} />
     <${Table} title="Services" rows=${Object.values(Services ?? {})} columns=${serviceColumns(name)} />
     <${Table} title="Round-trip times" rows=${trips.sort((a, b) => a[1] - b[1])} size=${10}
       columns=${[["To", 0, nodeLink], ["Estimate", 1, latency]]} empty="No estimates yet." />`;

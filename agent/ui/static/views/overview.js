@@ -65,17 +65,22 @@ export default function Overview({ me }) {
   const conditions = usePolled(me.may("read", "operator") && !isRemote() && "agent/conditions", 5000).data?.Conditions;
   const flows = useFlows();
   const refused = useRefused().data;
+  const { refusedInstances = [], refusedNodes = [] } =
+    Object.groupBy(refused ?? [], (one) => (one.ServiceID ? "refusedInstances" : "refusedNodes"));
   const calls = flows.rows?.filter((flow) => flow.Denied || isFailing(flow));
   const [names, ailing, instances, passing, maintenance = 0] = services.data ?? [];
   const { failing = [], planned = [] } =
     Object.groupBy(problems.data ?? [], (check) => (check.Status === "maintenance" ? "planned" : "failing"));
   const nodesOf = (checks) => problems.data && new Set(checks.filter((one) => !one.ServiceID).map((c) => c.Node)).size;
-  const ofNodes = verdict(problems, nodesOf(failing), "with problems", "all passing", "node");
+  const ofNodes = refusedNodes.length && !nodesOf(failing)
+    ? verdict(problems, refusedNodes.length, "refused")
+    : verdict(problems, nodesOf(failing), "with problems", "all passing", "node");
   const unplanned = instances && instances - passing - maintenance;
   const ofServices = (count, what, refusals) => (refusals && !count
     ? verdict(services, refusals, "refused")
     : verdict(services, count, what, maintenance ? "no problems" : "all passing", "service", "node"));
-  const allPass = planned.length ? "No checks fail outside of maintenance." : "All checks are passing.";
+  const noneFails = planned.length ? "No checks fail outside of maintenance." : "All checks are passing.";
+  const allPass = refused?.length ? "The catalog has no failing checks, but it lacks the refused updates." : noneFails;
   return html`
     <${Heading} title="Overview" />
     <${Problem} error=${!problems.error && (services.error ?? flows.error)} />
@@ -85,9 +90,9 @@ export default function Overview({ me }) {
     <${Gaps} of=${flows.data} />
     <div class="tiles" aria-busy=${[services, nodes, flows].some((one) => one.data === undefined && !one.error)}>
       <${Tile} label="Services" href=${to("services")} value=${names}
-        ...${ofServices(ailing, "with problems", new Set(refused?.map((one) => one.ServiceName)).size)} />
+        ...${ofServices(ailing, "with problems", new Set(refusedInstances.map((one) => one.ServiceName)).size)} />
       <${Tile} label="Instances" href=${to("services")} value=${instances}
-        ...${andPlanned(ofServices(unplanned, "not passing", refused?.length), maintenance)} />
+        ...${andPlanned(ofServices(unplanned, "not passing", refusedInstances.length), maintenance)} />
       <${Tile} label="Nodes" href=${to("nodes")} value=${nodes.data?.length}
         ...${andPlanned(ofNodes, nodesOf(planned))} />
       ${me.may("read", "operator") && html`<${ServersTile} />`}

@@ -4,14 +4,14 @@ import { h } from "../vendor/preact.js";
 import { amend, asked, to } from "../address.js";
 import { part, useLive } from "../api.js";
 import {
-  CHECKS, health, isPartial, isProxyProblem, overall, useServices, withMaintenance, worst, worstFirst,
+  health, isPartial, isProxyProblem, overall, useServices, withMaintenance, worst, worstFirst,
 } from "../catalog.js";
 import {
   Field, Heading, Lazy, Tabs, Tile, badge, counted, hostPort, html, instanceLink, lines, link, nodeLink, number, pairs,
   serviceLink, tags, toned,
 } from "../parts.js";
 import { MONTH, TimeRange, sinceOr } from "../range.js";
-import { Refused, useRefused } from "../refused.js";
+import { Refused, checkColumns, ofInstance, ofService, unlessRefused, useRefused } from "../refused.js";
 import { Table } from "../table.js";
 import { errorShare, errors, latency, percent, rate, useFlows } from "../traffic.js";
 import { Changes } from "./timeline.js";
@@ -42,8 +42,8 @@ export default function View({ query }) {
   return name ? h(Service, { name, tab }) : h(Services, { query });
 }
 
-function share(passing, { Instances, Maintenance }) {
-  const color = isPartial("passing") ? "var(--wire)" : "#2fa56d";
+function share(passing, { Instances, Maintenance }, isRefused) {
+  const color = isRefused || isPartial("passing") ? "var(--wire)" : "#2fa56d";
   const upTo = (count) => `${(100 * count) / (Instances || 1)}%`;
   const stops = `${color} ${upTo(passing)}, #5b93d6 0 ${upTo(passing + Maintenance)}, #e0566a 0`;
   return html`<span class="share" style=${{ background: `linear-gradient(90deg, ${stops})` }} />${passing}`;
@@ -60,9 +60,9 @@ function Services({ query }) {
   const idle = (service) => (service.Mesh && isComplete(counts) ? idleNote(service.Mesh) : "–");
   const columns = [
     ["Service", "Name", serviceLink],
-    ["Health", "Status", overall],
+    ["Health", "Status", unlessRefused(refused.data, ofService, overall)],
     ["Instances"],
-    ["Passing", "Passing", share],
+    ["Passing", "Passing", (count, row) => share(count, row, refused.data?.some((one) => ofService(one, row)))],
     ["Mesh"],
     ["Rate", (service) => flowOf(service)?.Rate, (each, service) => (each ? rate(each) : idle(service))],
     ["Errors", (service) => errorShare(flowOf(service)), errors],
@@ -97,7 +97,7 @@ function Service({ name, tab = "instances" }) {
   const held = instances.data?.filter((one) => one.Guarded).length;
   // The modules for charts and graphs are loaded only when their tab is opened.
   const tabs = new Map([
-    ["instances", () => html`<${Instances} name=${name} instances=${instances} />`],
+    ["instances", () => html`<${Instances} ...${{ name, instances, refused }} />`],
     ["traffic", () => html`
       <${Lazy} key="traffic" load=${() => import("./metrics.js")} part="Traffic" ...${{ name, end, since }} />`],
     ["routing", () => html`
@@ -130,7 +130,7 @@ function Service({ name, tab = "instances" }) {
     ${tabs.get(chosen)()}`;
 }
 
-function Instances({ name, instances }) {
+function Instances({ name, instances, refused }) {
   const explained = useLive(`health/service/${part(name)}?passing&explain`);
   const proxies = useLive(`health/connect/${part(name)}`);
   const candidates = new Map(explained.data?.Candidates.map((one) => [`${one.Node}/${one.ServiceID}`, one]));
@@ -143,13 +143,16 @@ function Instances({ name, instances }) {
     GuardedStatus: Checks.find((check) => check.GuardedStatus)?.GuardedStatus,
     FlapScore: Checks.find((check) => check.FlapScore)?.FlapScore,
   }));
+  function inResults(word, row) {
+    if (word && row.Status === "maintenance") return toned("info", word);
+    return row.In && refused.some((one) => ofInstance(one, row)) ? toned("warn", word) : badge(word);
+  }
   const columns = [
     ["Instance", "ID", (id, one) => instanceLink(name, one.Node, id)],
-    ["Health", "Status", health],
+    ["Health", "Status", unlessRefused(refused, ofInstance, health)],
     ["Node", "Node", nodeLink],
     ["Address"],
-    ["In healthy results", (one) => one.Why && (one.In ? "included" : "excluded"),
-      (word, one) => (word && one.Status === "maintenance" ? toned("info", word) : badge(word))],
+    ["In healthy results", (one) => one.Why && (one.In ? "included" : "excluded"), inResults],
     ["Reason", (one) => one.Why?.map((why) => why.Text) ?? [], lines],
     ["Tags", "Tags", tags],
     ["Meta", (one) => pairs(one.Meta), tags],
@@ -161,5 +164,5 @@ function Instances({ name, instances }) {
     <${Table} title="Instances" of=${[instances, explained]} rows=${worstFirst(rows)} columns=${columns}
       empty="No instances found." />
     <${Table} title="Checks" of=${proxies} rows=${worstFirst([...distinct.values()])}
-      columns=${CHECKS.with(1, ["Instance", "ServiceID", toInstance])} />`;
+      columns=${checkColumns(refused).with(1, ["Instance", "ServiceID", toInstance])} />`;
 }
