@@ -11,7 +11,7 @@ WITHOUT_JSON = {
     "runs a program": "agent, server, connect envoy, connect proxies, connect proxy, exec, lock, snapshot agent",
     "prints or writes a file in its own format": """audit export, completion, completion words, connect ca csr, debug,
         intention suggest, keygen, login, snapshot save, tls ca create, tls cert create, tls seal, tls unseal""",
-    "only succeeds or fails": "config validate, keyring, validate",
+    "only succeeds or fails": "config validate, keyring, mesh wait, validate",
     "makes a change": """config apply, config delete, config write, connect ca import, connect ca rotate,
         connect ca set-config, connect expose, force-leave, init, intention create, intention delete, join,
         acl policy purge, config purge, intention purge, kv purge, history disable, history enable, history limits,
