@@ -107,6 +107,9 @@ torture-sites: compiled  ## Run three datacenters under link cuts, leader kills 
 soak: venv  ## Check that no process of a lightly loaded cluster grows; MINUTES=120
 	@$(VENV)/bin/python -m tests.soak --minutes $(or $(MINUTES),120)
 
+churn: compiled  ## Replace every kind of object under new names, and check that nothing is left behind
+	@$(VENV)/bin/pytest -q -m long tests/churn
+
 fuzz-http: compiled  ## Send unusual but valid HTTP; N=20000 SEED=
 	@$(VENV)/bin/python -m tests.fuzz.http -n $(or $(N),20000) $(if $(SEED),--seed $(SEED))
 
