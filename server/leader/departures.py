@@ -44,10 +44,13 @@ def absent_ms(tables: Lookups, member: MemberRow) -> int:
     return (tables.absence_clock.get("") or 0) - member.absent_since_ms if member.absent_since_ms else 0
 
 
-def long_failed(tables: Lookups, timeout_s: float) -> list[Condition]:
+async def long_failed(node: ServerNode, timeout_s: float) -> list[Condition]:
     """Return a warning if clients have been failed for long. It names none, because reading it needs no `node:read`."""
-    ages_ms = [absent_ms(tables, member) for member in tables.members.rows.values() if member.status == "failed"]
-    count = sum(age_ms >= LONG_FAILED_MS for age_ms in ages_ms)
+    ages_ms: list[int] = []
+    async for members in in_slices(list(node.tables.members.rows.values())):
+        failed = (absent_ms(node.tables, member) for member in members if member.status == "failed")
+        ages_ms += [age_ms for age_ms in failed if age_ms >= LONG_FAILED_MS]
+    count = len(ages_ms)
     if not count:
         return []
     problem = f"{count} {'node has' if count == 1 else 'nodes have'} been failed for more than an hour"

@@ -93,7 +93,7 @@ class StatusMethods:
         names_tokens = args.get("tokens") is True and self._node.can(caller).acl_read()
         own = conditions.current() + self._node.heavy_clients.conditions(names_tokens=names_tokens)
         if self._node.is_leader:
-            own += long_failed(self._node.tables, self._settings.reconnect_timeout_s)
+            own += await long_failed(self._node, self._settings.reconnect_timeout_s)
         found: dict[str, Sequence[RowFields]] = {self._node.name: [tuple(each) for each in own]}
         if not args.get("own"):
             others = [(each["id"], client) for each in self._servers() if (client := self._node.peer(each["id"]))]

@@ -104,7 +104,7 @@ async def test_count_survives_a_new_leader_and_spares_servers_and_returned_nodes
     await eventually(lambda: "gone" not in site.tables.members.rows)
     assert set(site.tables.members.rows) == {"s1", "patient", "returned", "server"}
     assert "gone" not in site.tables.nodes.rows
-    assert "failed for more than an hour" in departures.long_failed(site.tables, 0)[0].problem
+    assert "failed for more than an hour" in (await departures.long_failed(site.server.node, 0))[0].problem
 
     await site.write(RecordUsage("returned", "returned", 100))
     await eventually(lambda: "returned" not in site.tables.members.rows)
