@@ -16,7 +16,6 @@ from functools import cache
 from typing import Any, TypeVar
 
 from rostra.runtime import names
-from rostra.runtime.weak import weakly
 
 T = TypeVar("T")
 AddressInfo = tuple[int, int, int, str, Any]
@@ -75,13 +74,6 @@ def _socket_address(address: str, port: int) -> tuple[object, ...]:
 
 class _SelectorLoop(asyncio.SelectorEventLoop):
     getaddrinfo: Any = staticmethod(address_infos)
-
-    def _make_socket_transport(self, *args: Any, **named: Any) -> Any:
-        """Create a transport without the reference cycle that early releases of Python 3.11 leave after `close`."""
-        transport = super()._make_socket_transport(*args, **named)  # type: ignore[misc]
-        if callback := getattr(transport, "_read_ready_cb", None):
-            transport._read_ready_cb = weakly(callback)
-        return transport
 
 
 @cache
