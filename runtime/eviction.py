@@ -27,11 +27,13 @@ class EvictionQueue(Generic[K]):
     """Chooses the entries to evict in constant time, by the second-chance algorithm. A cache hit costs nothing here.
 
     The oldest entry is evicted, unless it is held or was used since it was queued: then it is queued again. Nothing is
-    ever refused, so the cache exceeds `limit` until later additions have found enough unused entries.
+    ever refused, so the cache exceeds `limit` until later additions have found enough unused entries. Once it
+    is about an eighth too large, only held entries are spared.
     """
 
     def __init__(self, limit: int) -> None:
         self._room = limit
+        self._excess_max = limit // 8 + SKIPPED_MAX
         self._queue: OrderedDict[Evictable, tuple[K, int, float]] = OrderedDict()  # → key, size, `last_used`
 
     def add(self, key: K, entry: Evictable, size: int = 1) -> list[K]:
@@ -41,7 +43,7 @@ class EvictionQueue(Generic[K]):
         self._room -= size
         while self._room < 0 and self._queue and skipped < SKIPPED_MAX:
             oldest, (its_key, its_size, last_used) = self._queue.popitem(last=False)
-            if oldest.held or oldest.last_used != last_used:
+            if oldest.held or (oldest.last_used != last_used and -self._room <= self._excess_max):
                 self._queue[oldest] = its_key, its_size, oldest.last_used
                 skipped += 1
             else:

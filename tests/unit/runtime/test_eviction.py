@@ -21,6 +21,18 @@ def test_held_and_recently_used_entries_stay():
     assert queue.add("large", Entry(), 2) == ["used", "new"]
 
 
+def test_constant_use_does_not_lift_the_limit():
+    queue = EvictionQueue(80)
+    cache = {}
+    for key in range(300):
+        for entry in cache.values():
+            entry.last_used += 1
+        cache[key] = Entry()
+        for evicted in queue.add(key, cache[key]):
+            del cache[evicted]
+    assert len(cache) <= 80 + 10 + SKIPPED_MAX
+
+
 def test_discarded_entry_makes_room_once():
     queue = EvictionQueue(1)
     entry = Entry()
