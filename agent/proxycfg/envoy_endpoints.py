@@ -13,6 +13,7 @@ from rostra.agent.proxycfg.switchover import watch_switchover
 from rostra.agent.proxycfg.upstreams import endpoints_of, instances_of, routes_of, switchover_in
 from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.xds.traffic import Inbound, Priorities, Route, Switchover
+from rostra.connect_proxy.snapshot import Endpoint
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.routing import CLOSE_STALE
 from rostra.server.state.health import ServiceInstances
@@ -33,7 +34,19 @@ def of_chain(
         chosen = rule.choose(partial(_of_routes, watched, list(routes.values()), locality if is_near else {}))
         for key, priorities in zip(routes, chosen):
             found[key] = priorities or found.get(key, ())  # it may be the last resort of another node
-    return found, switchover_in(chain, watched, rule)
+    switchover = switchover_in(chain, watched, rule)
+    if switchover and switchover.stale:
+        found = {key: _without_stale(priorities, switchover) for key, priorities in found.items()}
+    return found, switchover
+
+
+def _without_stale(priorities: Priorities, switchover: Switchover) -> Priorities:
+    """Remove the instances whose connections would be closed, so that an ejection cannot fail over to them."""
+
+    def is_kept(one: Endpoint) -> bool:
+        return Endpoint(one.address, one.port) not in switchover.stale
+
+    return tuple(kept for group in priorities if (kept := tuple(filter(is_kept, group))))
 
 
 def _of_routes(watched: WatchSet, routes: list[Route], locality: Mapping[str, str], rule: MeshRule) -> list[Priorities]:

@@ -171,6 +171,7 @@ COMMANDS = {
         text="Run it on the service's host before the application starts, for example as ExecStartPre. SERVICE is a\n"
         "name or an instance's ID. The command waits for the agent, the registration and the proxy, and then until a\n"
         "test call reaches each upstream: a GET of /, a gRPC health check, or an idle TCP connection.\n"
+        "The test of a silent TCP server takes one to three seconds.\n"
         "An upstream of a transparent proxy or gateway is awaited only if it is named, until it has an instance.\n"
         "It needs service:read on the service. Root needs no token.\n"
         "Exit status: 0 if the upstreams work, 2 after the timeout.",

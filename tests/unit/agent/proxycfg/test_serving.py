@@ -54,6 +54,8 @@ def decided(rows: list[Any], fields: Any, as_consul: bool = False, remote: str =
     chain, _ = sites.extended(source_of(given, world).chain(HERE))
     targets, switchover = envoy_endpoints.of_chain(world, chain, {}, {}, rule)
     found.append((next((one[0] for one in targets.values() if one), ()), (switchover or Switchover()).stale))
+    dialable = {one for priorities in targets.values() for group in priorities for one in group}
+    assert not dialable & found[-1][1]  # after an ejection, Envoy would open connections that the agent then closes
     if "Failover" not in fields:
         subset = fields.get("DefaultSubset", "")
         linked, switchovers = envoy_endpoints.of_linked(
