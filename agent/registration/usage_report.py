@@ -24,6 +24,10 @@ log = logging.get("agent.sync")
 
 #: The interval at which the tokens in use are compared with the last report.
 COMPARE_EVERY_S = 2.0
+#: A new token is reported after this time, together with those that follow it.
+BATCH_S = 0.2
+#: How long a token stays in the report after its last use, so that a node to which it has moved can report it first.
+GRACE_S = 5.0
 RETRY_MAX_S = 60.0
 RECENT_MAX = 1024
 
@@ -42,11 +46,14 @@ class UsageReport:
         #: The tokens of recent registrations. Each is reported once, so that it ends even if its service is gone.
         self._recent: set[str] = set()
         self._reported: set[str] | None = None
+        self._last_used_s: dict[str, float] = {}
+        self._must_repeat = False
         self._is_due = asyncio.Event()
         self.local.on_change(self._note_registrations)
 
     def repeat(self) -> None:
         """Send the report again. Call it after each new connection, because the node may have been removed."""
+        self._must_repeat = True
         self._is_due.set()
 
     async def keep(self) -> None:
@@ -61,12 +68,15 @@ class UsageReport:
                 await wait_at_most(backoff.next_s(), self._is_due.wait())
             else:
                 backoff.reset()
-                await wait_at_most(COMPARE_EVERY_S, self._is_due.wait())
+                if await wait_at_most(COMPARE_EVERY_S, self._is_due.wait()) and not self._must_repeat:
+                    await asyncio.sleep(BATCH_S)
 
     def _note_registrations(self) -> None:
         if len(self._recent) < RECENT_MAX:  # an unreported token still ends with its node
             services = map(self.local.services.get, self.local.last_change.services)
             self._recent.update(service.token for service in services if service is not None)
+            if self._reported is not None and not self._recent <= self._reported:
+                self._is_due.set()
 
     def _used(self) -> set[str]:
         """Return the secrets that the agent, its registrations and the definitions on its disk use."""
@@ -78,12 +88,16 @@ class UsageReport:
         return used
 
     async def _report(self) -> None:
-        if self._is_due.is_set():
+        self._is_due.clear()
+        if self._must_repeat:
             self._reported = None
-            self._is_due.clear()
+            self._must_repeat = False
         if not self.servers.connected:
             return
-        tokens = self._used() | self._recent | {""}
+        now = asyncio.get_running_loop().time()
+        self._last_used_s = {token: at for token, at in self._last_used_s.items() if now - at < GRACE_S}
+        self._last_used_s |= dict.fromkeys(self._used() | self._recent | {""}, now)
+        tokens = set(self._last_used_s)
         if tokens != self._reported:
             config = self.config()
             timeout_ms = 0 if config.server else math.ceil(config.advertise_reconnect_timeout_s * 1000)
