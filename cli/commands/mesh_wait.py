@@ -106,19 +106,20 @@ class _Waiter:
 
     def _upstreams(self) -> Iterator[tuple[Json, Json]]:
         """Yield each selected upstream with its proxy. Raises Failed while a proxy has no configuration."""
-        for proxy in proxies_of(self._call.client, self.service):
+        proxies = proxies_of(self._call.client, self.service)
+        names = set[str]()
+        for proxy in [one for one in proxies if one["ID"] == f"{self.service}-sidecar-proxy"] or proxies:
             if "Upstreams" not in proxy:
                 raise UsageError("this agent is too old for `mesh wait`: upgrade it")
             if proxy["Upstreams"] is None:
                 why = next(iter(proxy["Problems"]), "it is starting, or waits for its configuration")
                 raise Failed(f"{proxy['ID']} is not ready: {why}")
-            names = {upstream["Name"] for upstream in proxy["Upstreams"]}
-            if unknown := self._selected - names:
-                known = ", ".join(sorted(names)) or "none"
-                raise Failed(f"{proxy['ID']} has no upstream {min(unknown)}; it has: {known}")
+            names.update(upstream["Name"] for upstream in proxy["Upstreams"])
             for upstream in proxy["Upstreams"]:
                 if upstream["Name"] in self._selected or (upstream["Listener"] and not self._selected):
                     yield proxy, upstream
+        if unknown := self._selected - names:
+            raise Failed(f"{self.service} has no upstream {min(unknown)}; it has: {', '.join(sorted(names)) or 'none'}")
 
     def _problem_of(self, proxy: Json, upstream: Json) -> str:
         from rostra.cli.commands.mesh_probes import Listener, Request, send
@@ -137,7 +138,8 @@ class _Waiter:
             return ""
         if not upstream["Endpoints"]:
             return no_instance
-        return f"{result.found}; see `rostra intention check {proxy['Service']} {name}` and `rostra mesh flows`"
+        command = f"rostra intention check {proxy['Service']} {name}"
+        return f"{result.found}; the instance is unreachable or the call is denied: see `{command}`"
 
     def _has_connection(self, proxy: Json, destination: str) -> bool:
         query = {"local": "1", "source": proxy["Service"], "destination": destination}

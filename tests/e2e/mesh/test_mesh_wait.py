@@ -52,6 +52,8 @@ def test_refused_test_path_and_unselected_upstreams_do_not_block(agent):
         app.status = lambda: 500
         serve(agent, "orders", app)
         at, _ = caller(agent, "shop", "orders", "optional")
+        app.name = "shop-without-upstreams"
+        serve(agent, "shop", app)
         reaches(at, 500)
         assert "work: orders" in agent.said("mesh", "wait", "shop", "orders")
         write(agent, intentions("orders", Permissions=[{"Action": "deny", "HTTP": {"PathExact": "/"}}]))
