@@ -165,8 +165,8 @@ async def test_unusable_tokens_and_requests_get_clear_errors(tmp_path: Path, mon
         context = token_context(token, server._identity)
         greeter = server._federation.linking._greeter
         card = await connections(server).card()
-        for bad in (None, [1], {**card, "servers": [[1]]}, {**card, "ca_pems": ["x"]}, {**card, "level": 9}):
-            with pytest.raises((BadRequest, Conflict), match=r"dc1 refused the link: .*(card|feature level 9)"):
+        for bad in (None, [1], {**card, "servers": [[1]]}, {**card, "ca_pems": ["x"]}, {**card, "level": 99}):
+            with pytest.raises((BadRequest, Conflict), match=r"dc1 refused the link: .*(card|feature level 99)"):
                 async with reach(*token.addresses[0], context, greeter, token.keys) as asked:
                     await asked.request(LinkRequest(bad))
         assert at.states("dc1") == {"dc2": "pending"}

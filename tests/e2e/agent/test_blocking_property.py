@@ -48,6 +48,7 @@ PARAMETERS = {
     "role": "{role}",
     "segment": "",
     "separator": "/&keys",
+    "mesh": "preferred",
     "servicename": "web",
     "tag": "v0",
     **dict.fromkeys(("cached", "expanded", "explain", "keys", "merge-central-config", "passing"), "true"),
