@@ -55,7 +55,8 @@ def give_a_past(consul: Ask) -> None:
 
 
 def checks(ask: Ask) -> dict[str, tuple[str, str, str]]:
-    rows = ask("GET", "/v1/health/node/o")
+    """Return the node's checks, except those by which Rostra's sidecars follow their service's maintenance mode."""
+    rows = [row for row in ask("GET", "/v1/health/node/o") if not row["CheckID"].startswith("_maintenance:")]
     return {row["CheckID"]: (row["Name"], row["Status"], row["Notes"]) for row in rows}
 
 

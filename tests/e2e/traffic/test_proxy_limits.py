@@ -19,6 +19,7 @@ from tests.support.traffic import (
     ask,
     caller,
     calling,
+    counted,
     envoys_below,
     flow,
     needs_envoy,
@@ -235,7 +236,7 @@ def test_10000_websockets_pass_one_gateway(processes, stack):
     with calling(gateway, 0.05, "POST") as results:
         plain = open_websockets(stack, gateway, plain_count)
         multiplexed = [Multiplexed(stack, gateway) for _ in range((10_000 - plain_count) // 100)]
-        reaches(gateway, "one", "two")
+        assert counted(gateway, 35).keys() <= {"one", "two"}  # the one with fewer WebSockets may get all
         assert count_echoes(plain) + sum(one.count_echoes() for one in multiplexed) == 10_000
     assert results.keys() == {"one", "two"}
     assert "LimitsReached" not in status(agent, "edge")
