@@ -261,6 +261,7 @@ def test_with_a_record_consuls_revocations_apply_and_local_writes_stay(sides: Si
 
 @pytest.mark.nightly
 def test_services_keep_their_health_when_our_agent_takes_over(sides: Sides) -> None:
+    sides.copy()  # the services need their token, also if no other test has run
     up = HealthPage("127.0.0.1")
     down = HealthPage("127.0.0.1")
     down.status = 500
