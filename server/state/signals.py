@@ -1,0 +1,29 @@
+"""Signals: updates that raise a watch's index although its rows stay the same.
+
+Some Consul clients wait on one list, and read others when it returns. `docs/internals/reads.md` names them. A signal is
+sent as a delta that changes nothing, so mirrors and older agents accept it as any other delta.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sized
+
+#: The feature level from which signals raise indexes. All servers must report the same indexes.
+SIGNALS_SINCE = 8
+
+
+class Listing:
+    """A query of the KV keys with a prefix. While there are none, a write nearby is a signal."""
+
+    __slots__ = ()
+    prefix: str
+
+
+def repeats_rows(query: object) -> bool:
+    """Return True if a watch of `query` sends every invalidated row, also an unchanged one."""
+    return getattr(query, "repeats_rows", False)
+
+
+def gets_signals(query: object, rows: Sized) -> bool:
+    """Return True if a higher index of a watch with these rows must wake its blocking queries."""
+    return not rows if isinstance(query, Listing) else repeats_rows(query)
