@@ -28,6 +28,7 @@ from rostra.runtime.tasks import Tasks
 from rostra.server.state.acl import token_hash
 from rostra.server.state.protocols import Query
 from rostra.server.state.rows import WireRow
+from rostra.server.state.signals import gets_signals
 from rostra.wire.errors import Denied, RostraError
 
 #: Waiters are resumed in batches of at most this many, and of at most so many bytes of bodies, per turn of the loop.
@@ -320,12 +321,13 @@ class Live(WatchedRows[R]):
         is_older = delta.index < self.index or (delta.index == self.index and bool(changed))
         went_back = is_full and self.is_ready and is_older
         self.epoch += went_back
+        is_signal = not changed and self.is_ready and delta.index > self.index and gets_signals(self._query, self.rows)
         self.error = self.refusal = None
         self.index = max(1, delta.index)
         self.watch_keys = delta.watch_keys or self.watch_keys
         if is_full:
             self.hides = delta.hides
-        if changed or went_back:
+        if changed or went_back or is_signal:
             self.changed_keys = changed
             self._outdated += changed
             self._changed()
