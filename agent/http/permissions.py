@@ -71,19 +71,30 @@ def acl_write(can: Authorizer, request: Request, agent: Agent) -> bool:
 
 
 def writes_service(can: Authorizer, request: Request, agent: Agent) -> bool:
-    """Require `service:write` on the local service whose ID is in the path.
-
-    If the agent has no service with that ID, require `node:write` on the agent's node instead.
-    """
+    """Require `service:write` on the local service whose ID is in the path."""
     found = agent.local.services.get(request.params["id"])
-    return can.service_write(found.row.name) if found is not None else can.node_write(agent.node_name)
+    if found is None:
+        return _writes_unknown(can, agent, f'Unknown service {{"{request.params["id"]}" {{}}}}')
+    return can.service_write(found.row.name)
 
 
 def writes_check(can: Authorizer, request: Request, agent: Agent) -> bool:
     found = agent.local.checks.get(request.params["id"])
-    if found is None or not found.row.service_name:
+    if found is None:
+        return _writes_unknown(can, agent, f'Unknown check "{request.params["id"]}"')
+    if not found.row.service_name:
         return can.node_write(agent.node_name)
     return can.service_write(found.row.service_name)
+
+
+def _writes_unknown(can: Authorizer, agent: Agent, message: str) -> bool:
+    """Leave an unknown ID to the handler if the caller has `node:write`. Otherwise raise Consul's 500 with `message`.
+
+    A library that has lost its registration registers again after a 500, but not after a 403.
+    """
+    if not can.node_write(agent.node_name):
+        raise HttpError(500, message)
+    return True
 
 
 def holds_key_of_service(can: Authorizer, request: Request, agent: Agent) -> bool:
