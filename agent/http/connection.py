@@ -35,6 +35,8 @@ from rostra.wire.scheduler import SLICE_S, get_scheduler
 #: A connection stops reading when it has buffered more input than this.
 BUFFER_BYTES_MAX = 64 << 10
 KEEPALIVE_S = 300.0
+#: How long a new connection may take to begin its first request, before it has to make room for others.
+FIRST_REQUEST_S = 1.0
 #: How long input is discarded after an early response. Closing with unread input would reset the connection, and the
 #: client could lose the response.
 LINGER_S = 2.0
@@ -94,7 +96,8 @@ class Connection(asyncio.Protocol):
         self._is_idle = False  # it waits for the first byte of a request
         self._is_on_fast_path = False  # it must keep waiting until the fast path has responded
         self._is_shutting_down = False
-        self._last_response_at = self._loop.time()
+        self._has_had_input = False
+        self.last_response_at = self._loop.time()
 
     # -- calls from the transport ----------------------------------------------------------------------------------
 
@@ -126,6 +129,7 @@ class Connection(asyncio.Protocol):
             del self._idle_timer
 
     def data_received(self, data: bytes) -> None:
+        self._has_had_input = True
         if self._is_idle:
             self._is_idle = False
             if not self.is_writing_paused and self._take_fast_path(data):
@@ -201,11 +205,26 @@ class Connection(asyncio.Protocol):
 
     def _unsent_bytes(self) -> int:
         with suppress(OSError, ValueError, TypeError):  # the socket is closed
-            queued = fcntl.ioctl(self.transport.get_extra_info("socket"), termios.TIOCOUTQ, bytes(4))
-            return int.from_bytes(queued, sys.byteorder) + self.transport.get_write_buffer_size()
+            return self._queued_bytes(termios.TIOCOUTQ) + self.transport.get_write_buffer_size()
         return 0
 
+    def _queued_bytes(self, queue: int) -> int:
+        """Return the size of the kernel's send queue (TIOCOUTQ) or receive queue (FIONREAD)."""
+        return int.from_bytes(fcntl.ioctl(self.transport.get_extra_info("socket"), queue, bytes(4)), sys.byteorder)
+
     # -- calls from `OpenConnections` -------------------------------------------------------------------------------
+
+    def is_unused(self) -> bool:
+        """Return whether the connection can be aborted without the loss of a request or a response."""
+        if not self._is_idle or self.transport.is_closing():
+            return False
+        if not self._has_had_input and self._loop.time() - self.last_response_at < FIRST_REQUEST_S:
+            return False
+        with suppress(OSError, ValueError, TypeError):  # the socket is closed
+            # A TLS transport does not report the buffer below it, which is empty if the kernel's queue is.
+            unsent = self._unsent_bytes() if self._is_tls() else self.transport.get_write_buffer_size()
+            return not unsent and not self._queued_bytes(termios.FIONREAD)
+        return False
 
     def time_out_head(self) -> None:
         self._is_head_late = True
@@ -236,7 +255,7 @@ class Connection(asyncio.Protocol):
         if self.transport.is_closing():
             return
         self.transport.write(data)
-        self._last_response_at = self._loop.time()
+        self.last_response_at = self._loop.time()
         if self._buffer or self._has_eof or self._is_shutting_down:
             self._wake()
         else:
@@ -271,7 +290,7 @@ class Connection(asyncio.Protocol):
                 if skips_body and (head.body_bytes or 0) > SKIPPED_BYTES_MAX:
                     head.keep_alive = False
                 await write_response(self, head, response, server.write_scheduler)
-                self._last_response_at = self._loop.time()
+                self.last_response_at = self._loop.time()
                 if (skips_body and not await self._skip_body()) or not head.keep_alive:
                     break
                 del head, response  # an idle connection must not hold them
@@ -372,7 +391,7 @@ class Connection(asyncio.Protocol):
 
     def _close_if_unused(self) -> None:
         """Abort the connection `KEEPALIVE_S` after its last response, if it is idle or still cannot finish closing."""
-        left_s = self._last_response_at + KEEPALIVE_S - self._loop.time()
+        left_s = self.last_response_at + KEEPALIVE_S - self._loop.time()
         if left_s <= 0 and self.transport.is_closing():
             self.abort()
             return

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import select
-from collections.abc import Container
+from collections.abc import Container, Iterable
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Protocol
 
 #: Time limit for receiving a request head, from its first byte.
@@ -14,6 +15,9 @@ HEAD_S = 30.0
 
 class OpenConnection(Protocol):
     remote: str  # the client's IP address, or "" on a Unix socket
+    last_response_at: float  # or when it was opened
+
+    def is_unused(self) -> bool: ...
 
     def time_out_head(self) -> None: ...
 
@@ -34,7 +38,7 @@ class OpenConnections:
     head_s: float = HEAD_S
     check_s: float = 1.0
     all: set[OpenConnection] = field(default_factory=set)
-    _per_client: dict[str, int] = field(default_factory=dict)
+    _per_client: dict[str, dict[OpenConnection, None]] = field(default_factory=dict)  # oldest first
     _heads: dict[OpenConnection, float] = field(default_factory=dict)  # the deadlines, earliest first
     _half_closed: dict[OpenConnection, int] = field(default_factory=dict)  # the file descriptors, oldest first
     _timer: asyncio.TimerHandle | None = None
@@ -43,15 +47,13 @@ class OpenConnections:
     def admit(self, connection: OpenConnection) -> bool:
         """Add a new connection, unless its client is at the limit. A Unix socket has no limit.
 
-        At the limit, the client's oldest half-closed connection is aborted to make room.
+        At the limit, the client's oldest half-closed connection makes room, or else its longest idle one.
         """
         if remote := connection.remote:
-            count = self._per_client.get(remote, 0)
-            if 0 < self.per_client_max <= count:
-                own = {other for other in self._half_closed if other.remote == remote}
-                if not self.evict_half_closed_among(own):
-                    return False
-            self._per_client[remote] = count + 1
+            own = self._per_client.setdefault(remote, {})
+            if 0 < self.per_client_max <= len(own) and not (self.evict_half_closed_among(own) or _evict_idle(own)):
+                return False
+            own[connection] = None
         self.all.add(connection)
         return True
 
@@ -60,7 +62,7 @@ class OpenConnections:
         self._heads.pop(connection, None)
         self._half_closed.pop(connection, None)
         if remote := connection.remote:
-            self._per_client[remote] -= 1
+            del self._per_client[remote][connection]
             if not self._per_client[remote]:
                 del self._per_client[remote]
         if not self.all:
@@ -126,3 +128,12 @@ class OpenConnections:
             by_fd[fd].abort()
         if self._heads or self._half_closed:
             self._arm()
+
+
+def _evict_idle(connections: Iterable[OpenConnection]) -> bool:
+    """Abort the longest idle one of `connections`. Return False if all are in use."""
+    for connection in sorted(connections, key=attrgetter("last_response_at")):
+        if connection.is_unused():
+            connection.abort()
+            return True
+    return False

@@ -212,6 +212,8 @@ async def test_a_request_that_takes_too_long_is_ended_with_500(monkeypatch):
 async def test_connection_limit_per_client_is_enforced_and_released():
     api = await make_api(config=Config(http_max_conns_per_client=2))
     held = [await asyncio.open_connection(api.host, api.port) for _ in range(2)]
+    for _, writer in held:
+        writer.write(b"GET /")
     got = await api.raw(b"")
     assert got.startswith(b"HTTP/1.1 429 Too Many Requests")
     assert b"\r\nRetry-After: 1\r\n" in got

@@ -432,3 +432,37 @@ def test_empty_lines_before_a_request_are_skipped_in_large_pieces() -> None:
         pieces += 1
     assert (head.target, at) == ("/a", len(data))
     assert pieces < 100
+
+
+async def _idle_after(api, request):
+    reader, writer = await asyncio.open_connection(api.host, api.port)
+    writer.write(request)
+    assert (await reader.readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 404 ")
+    return reader, writer
+
+
+async def test_longest_idle_connection_makes_room_and_a_waiting_request_does_not():
+    api, entered, left = await _with_parked(Config(http_max_conns_per_client=3))
+    _, waiting = await asyncio.open_connection(api.host, api.port)
+    waiting.write(PARKED)
+    await asyncio.wait_for(entered.wait(), 20)
+    idle = [await _idle_after(api, GET) for _ in range(10)]
+    assert [await reader.read() for reader, _ in idle[:8]] == [b""] * 8
+    assert len(api.server.connections.all) == 3
+    assert not left.is_set()
+    for _, writer in idle:
+        writer.close()
+    waiting.close()
+    await api.server.close(0.1)
+
+
+async def test_new_connection_is_idle_only_if_its_first_request_is_late(serve, monkeypatch):
+    monkeypatch.setattr("rostra.agent.http.connection.FIRST_REQUEST_S", 600.0)
+    api = await serve(config=Config(http_max_conns_per_client=1))
+    reader, silent = await asyncio.open_connection(api.host, api.port)
+    assert (await api.raw(b"")).startswith(b"HTTP/1.1 429 ")
+    monkeypatch.setattr("rostra.agent.http.connection.FIRST_REQUEST_S", 0.0)
+    _, writer = await _idle_after(api, GET)
+    assert await reader.read() == b""
+    silent.close()
+    writer.close()

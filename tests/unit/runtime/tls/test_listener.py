@@ -212,7 +212,8 @@ async def test_a_client_that_has_too_many_connections_cannot_keep_those_that_are
     node = NodeIdentity.open(tmp_path, "a", [Secret(os.urandom(32))])
     api = await make_api(config=Config(http_max_conns_per_client=1))
     address = await api.server.listen_tcp("127.0.0.1", 0, tls=node.server_context())
-    with socket.create_connection((api.host, api.port)):
+    with socket.create_connection((api.host, api.port)) as busy:
+        busy.sendall(b"GET /")
         await eventually(lambda: api.server.connections.all)
         with await asyncio.to_thread(node.client_context().wrap_socket, socket.create_connection(address, 60)) as more:
             assert await asyncio.to_thread(more.recv, 12) == b"HTTP/1.1 429"
