@@ -15,6 +15,7 @@ from rostra.agent.cluster.authorizers import Known
 from rostra.agent.cluster.datacenters import Datacenters, Site
 from rostra.agent.cluster.known_locks import KnownLocks
 from rostra.agent.cluster.remote_policy import RemotePolicy
+from rostra.agent.cluster.start_index import StartIndex
 from rostra.agent.cluster.token_watches import TokenWatches
 from rostra.agent.cluster.tokens import Tokens
 from rostra.agent.fast_path import FastPath
@@ -96,6 +97,7 @@ class Agent:
     authorize: Callable[[Caller], Awaitable[Known]] | None = None
     #: Returns the seconds since the agent last heard from a server that had a leader.
     without_leader_s: Callable[[], float] = field(default=lambda: 0.0)
+    start_index: StartIndex = field(default_factory=StartIndex)
     known_locks: KnownLocks = field(default_factory=KnownLocks)
     fast_path: FastPath = field(default_factory=FastPath)
     front: FrontHooks = field(default_factory=FrontHooks)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from functools import partial
+from typing import Any
 
 from rostra.agent.cluster.tokens import Tokens
 from rostra.agent.config import Config
@@ -30,20 +31,28 @@ class Handlers:
         self._http_addr = http_addr
         self._tasks = Tasks("agent.handlers")
         self._running: asyncio.Task[None] | None = None
-        self._settings: dict[str, object] = {}
+        self._settings: dict[str, Any] = {}
+        #: For each watch, the `LTime` of the last event that its handler got. It outlives the child process.
+        self._delivered: list[int] = []
+        self._last_delivered = 0  # to any handler; a new or edited watch continues from there
 
     def follow(self, config: Config) -> None:
         """Start, restart or stop the child process to match `config`."""
+        watches = [definition.value for definition in config.watches]
         settings = {
             "http_addr": self._http_addr,
             "node": config.node_name,
-            "watches": [definition.value for definition in config.watches],
+            "watches": watches,
             "remote_exec": not config.disable_remote_exec,
             # A blocking query keeps its token, so one that began without a token would miss jobs for a minute.
             "exec_has_token": not config.disable_remote_exec and bool(self._tokens.default),
         }
         if settings == self._settings or self._tasks.stopped:
             return
+        previous = self._settings.get("watches", [])
+        self._delivered = [
+            self._delivered[previous.index(watch)] if watch in previous else self._last_delivered for watch in watches
+        ]
         self._settings = settings
         if self._running is not None:
             self._running.cancel()
@@ -58,10 +67,14 @@ class Handlers:
     async def _run_once(self, settings: dict[str, object]) -> None:
         """Run the child process and relay its log. Raise TaskExited when it exits."""
         async with child_process(COMMAND, STOP_WITHIN_S) as child:
-            await child.send(settings)
+            await child.send(settings | {"delivered": self._delivered})
             try:
                 while True:
-                    level, event, fields = await child.receive()
-                    log.write(level, event, fields)
+                    match await child.receive():
+                        case ["log", level, event, fields]:
+                            log.write(level, event, fields)
+                        case ["delivered", number, ltime]:
+                            self._delivered[number] = ltime
+                            self._last_delivered = max(self._last_delivered, ltime)
             except LifelineClosed:
                 raise TaskExited(f"exit status {await child.wait()}") from None

@@ -186,6 +186,7 @@ class RunningAgent:
         reload.parts.append(partial(self._follow, agent))
         http_url, own_url = await self._serve_http(agent, reload)
         self._connect_to_cluster(agent.tokens)
+        self._tasks.start("learn the start index", agent.start_index.learn(link))
         local = agent.local
         sync = agent.sync
         assert sync is not None

@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import re
+import sys
 import uuid
 import zlib
 from base64 import b64encode
 
 from rostra.agent.cluster.interface import Key, Row
+from rostra.agent.cluster.row_set import Rendering
 from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError, as_status_500, write
 from rostra.agent.http.parameters import parameters, read_parameters
 from rostra.agent.http.permissions import at_servers
-from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.agent.http.reads import Reads
+from rostra.agent.http.routing import JSON_TYPE, Request, Response, Route, json_response
 from rostra.agent.views.api_json import Shape
+from rostra.runtime.consul_version import CURRENT
 from rostra.server.state.event import EventRow, Events, FireEvent
 from rostra.server.state.rows import read_row
-from rostra.wire.errors import BadRequest
+from rostra.wire.errors import BadRequest, NoLeader
 from rostra.wire.pattern import pattern
 from rostra.wire.sized_cache import sized_cache
 
@@ -36,6 +40,8 @@ async def fire(request: Request, agent: Agent) -> Response:
     if tag and not service:
         raise HttpError(500, "Cannot provide tag filter without service filter")
     event = EventRow(str(uuid.uuid4()), name, request.body, node, service, tag)
+    if not agent.is_remote:
+        await agent.start_index.ensure_known(agent.servers)  # it must precede this event
     await write(agent.servers, FireEvent(*event[:6]), request.caller)
     return json_response(_json(event))
 
@@ -45,8 +51,14 @@ async def every(request: Request, agent: Agent) -> Response:
 
     As in Consul, `X-Consul-Index` is computed from the newest event's ID, so it may also decrease.
 
-    Beyond Consul: it includes events from before the agent started.
+    Beyond Consul: unless `consul_api` is "1.22", it includes events from before the agent started. Their `LTime` is at
+    most `X-Rostra-Start-Index`.
     """
+    reads = request.reads
+    if reads.options.mode != "stale":
+        await agent.start_index.ensure_known(agent.servers)
+    start_index = agent.start_index.index  # until it is known, all events are earlier ones
+    after = (start_index or sys.maxsize) if agent.config.consul_api == CURRENT else 0
     name = request.query.get("name")
     node = agent.node_name
     services = tuple(sorted((service_id, service.row.tags) for service_id, service in agent.local.services.items()))
@@ -54,16 +66,33 @@ async def every(request: Request, agent: Agent) -> Response:
     def keep(key: Key, row: Row) -> bool:
         event = read_row(EventRow, row)
         is_asked = event.name == name if name else event.name != _OF_EXEC
-        return is_asked and _is_meant(event, node, services)
+        return is_asked and event.create_index > after and _is_meant(event, node, services)
 
-    reads = request.reads
     reads.untracked()  # this node's services
-    response = await reads.answer(Events(), _EVENTS.view(name, services, keep=keep))
+    response = await _answer(reads, _EVENTS.view(name, services, after, keep=keep))
+    response.headers["X-Rostra-Start-Index"] = str(start_index or reads.index)
     index = _index_of(response.body)
     response.headers["X-Consul-Index"] = str(index)
     if index == reads.options.index or not 1 < reads.options.index < _STATE_INDEX_MAX:
         reads.own_index = index
     return response
+
+
+async def _answer(reads: Reads, view: Rendering) -> Response:
+    """Respond with the events. Without a leader, a blocking query gets those that its watch has received.
+
+    It must not fail: after an error, Consul's Go client passes all events to its handler again.
+    """
+    try:
+        return await reads.answer(Events(), view)
+    except NoLeader:
+        read = reads.begin_read(reads.source, Events())
+        if read.watch is None or read.watch.refusal is not None or reads.options.mode == "consistent":
+            raise
+    read.result = await reads.source.read(read.query, reads.request.token, reads.options, read.watch)
+    reads.dependencies.append(read)
+    rendered, _ = await read.watch.render(view)
+    return Response(200, rendered.body, {"Content-Type": JSON_TYPE})
 
 
 def _index_of(events: bytes) -> int:

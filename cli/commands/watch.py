@@ -9,7 +9,7 @@ from contextlib import suppress
 from rostra.agent.definitions.watch import TYPES, read_watch
 from rostra.cli.command import ALWAYS_JSON, Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError
-from rostra.cli.jobs.follow import WatchUpdate, key_changes, watch_updates
+from rostra.cli.jobs.follow import WatchUpdate, key_changes, new_events, watch_updates
 from rostra.cli.jobs.program import by_shell
 from rostra.cli.output import as_json, flush, note, say
 from rostra.runtime.flags import BOOLEANS
@@ -44,6 +44,8 @@ def _watch(call: Call) -> int:
         updates = key_changes(call.client, call["prefix"], call["cursor"], failed)
     else:
         updates = watch_updates(call.client, watch, failed)
+    if watch.type == "event" and call.args:
+        updates = new_events(updates)
     with suppress(KeyboardInterrupt):  # the normal way to stop
         for change in updates:
             has_come = True
@@ -106,6 +108,7 @@ COMMANDS = {
         " change, one run at a time. Changes during a run are combined into the next run."
         " It gets the data as one line of JSON on stdin, and the index in"
         " CONSUL_INDEX (0 for agent_service). If it fails, the watch exits with status 1."
+        " With -type=event, CHILD gets each event once, and none from before the agent started."
         " The types event and agent_service ignore -datacenter.\n\n"
         "Flags must come before CHILD. For a permanent watch, use `watches` in the agent's configuration.",
         example="rostra watch -type=service -service=web ./update-upstreams.sh",

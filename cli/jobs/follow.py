@@ -24,10 +24,11 @@ _LEAST_S = 1.0
 
 
 class WatchUpdate(NamedTuple):
-    """A result of a watch, and its index (0 if it has none)."""
+    """A result of a watch, and its index (0 if it has none). Only a list of events has the agent's `start_index`."""
 
     at_index: int
     value: Any
+    start_index: int = 0
 
     @property
     def json(self) -> bytes:
@@ -67,10 +68,24 @@ def watch_updates(client: Client, watch: Watch, failed: Callable[[Failed, float]
         else:
             since = {"index": str(index), **_WAIT}
         if last is None or value != last.value:
-            last = WatchUpdate(index, value)
+            last = WatchUpdate(index, value, int(answer.headers.get("X-Rostra-Start-Index") or 0))
             yield last
         elif time.monotonic() - asked_at < _LEAST_S:
             time.sleep(_LEAST_S)
+
+
+def new_events(updates: Iterator[WatchUpdate], after: int = 0) -> Iterator[WatchUpdate]:
+    """Reduce the updates of an event watch so that each event appears once. Only the first update may be empty.
+
+    Events from before the agent started are left out, and so are those with an `LTime` of at most `after`.
+    """
+    for number, update in enumerate(updates):
+        after = max(after, update.start_index)
+        events = [event for event in update.value if event["LTime"] > after]
+        if events:
+            after = events[-1]["LTime"]
+        if events or number == 0:
+            yield update._replace(value=events)
 
 
 def key_changes(

@@ -1,12 +1,12 @@
 """`python -m rostra.cli.jobs.handlers`: the process that runs an agent's `watches` and remote exec jobs.
 
 The agent (`agent/handlers.py`) starts it if either is configured, and it exits with the agent. It is an HTTP client
-like any command, with one thread per watch. It sends its log lines to the agent as [level, event, fields].
+like any command, with one thread per watch. It sends the agent two kinds of message: ["log", level, event, fields], and
+["delivered", number, ltime] before the watch with that number passes the events up to `ltime` to its handler.
 """
 
 from __future__ import annotations
 
-import math
 import signal
 import ssl
 import sys
@@ -22,7 +22,7 @@ from typing import Any
 from rostra.agent.definitions.watch import Watch, read_watch
 from rostra.cli.api import Client
 from rostra.cli.errors import Failed
-from rostra.cli.jobs.follow import WatchUpdate, watch_updates
+from rostra.cli.jobs.follow import WatchUpdate, new_events, watch_updates
 from rostra.cli.jobs.program import by_shell, end_all, started
 from rostra.cli.jobs.remote_job import EVENT, run_job
 from rostra.cli.output import note
@@ -42,25 +42,28 @@ _JOBS_MAX = 16
 class HandlersProgram:
     """The runner of an agent's watches and remote exec jobs.
 
-    `settings` has the keys http_addr, node, watches and remote_exec. The callback `send` passes a log line to the
-    agent.
+    `settings` has the keys http_addr, node, watches, remote_exec, and delivered: for each watch, the `LTime` of the
+    last event that an earlier process passed to its handler. The callback `send` passes a message to the agent.
     """
 
     def __init__(self, settings: Mapping[str, Any], send: Callable[[list[object]], None]) -> None:
         self._settings = settings
         self._send = send
-        self._log_lock = threading.Lock()
+        self._send_lock = threading.Lock()
         self._jobs = threading.Semaphore(_JOBS_MAX)
 
     def start(self) -> None:
-        for given in self._settings["watches"]:
-            threading.Thread(target=self._watch, args=(given,), daemon=True).start()
+        for number, given in enumerate(self._settings["watches"]):
+            threading.Thread(target=self._watch, args=(number, given), daemon=True).start()
         if self._settings["remote_exec"]:
             threading.Thread(target=self._run_jobs, daemon=True).start()
 
     def log(self, level: str, event: str, **fields: object) -> None:
-        with self._log_lock:
-            self._send([level, event, fields])
+        self._tell_agent("log", level, event, fields)
+
+    def _tell_agent(self, *message: object) -> None:
+        with self._send_lock:
+            self._send(list(message))
 
     def _client(self, watch: Watch) -> Client:
         address = self._settings["http_addr"]
@@ -71,9 +74,14 @@ class HandlersProgram:
 
     # -- watches
 
-    def _watch(self, given: Mapping[str, Any]) -> None:
+    def _watch(self, number: int, given: Mapping[str, Any]) -> None:
         watch = read_watch(given)
-        for change in watch_updates(self._client(watch), watch, partial(self._failed, watch.title)):
+        updates = watch_updates(self._client(watch), watch, partial(self._failed, watch.title))
+        if watch.type == "event":
+            updates = new_events(updates, self._settings["delivered"][number])
+        for change in updates:
+            if watch.type == "event" and change.value:
+                self._tell_agent("delivered", number, change.value[-1]["LTime"])
             http = given.get("http_handler_config")
             if http:
                 problem, output = post(http, change)
@@ -113,11 +121,10 @@ class HandlersProgram:
     def _run_jobs(self) -> None:
         watch = read_watch({"type": "event", "name": EVENT})
         client = self._client(watch)
-        last = math.inf  # ignore events from before this process started
-        for change in watch_updates(client, watch, partial(self._failed, "exec")):
-            new = [event for event in change.value if event["LTime"] > last]
-            last = max((event["LTime"] for event in change.value), default=0)
-            for event in new:
+        updates = new_events(watch_updates(client, watch, partial(self._failed, "exec")))
+        next(updates)  # ignore events from before this process started
+        for change in updates:
+            for event in change.value:
                 self._jobs.acquire()
                 threading.Thread(target=self._run_job, args=(client, event), daemon=True).start()
 

@@ -5,10 +5,14 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
+from rostra.agent.config import Config
+from rostra.server.state.event import Events
 from rostra.server.state.rows import ServiceRow
+from rostra.wire.errors import NoLeader
 from tests.unit.agent.http.test_reads import parked
 
 
@@ -117,3 +121,23 @@ async def test_index_of_the_newest_event_blocks_and_so_does_an_index_of_the_stat
     assert not (await asyncio.wait([waiting], timeout=0.1))[0]
     await api.put("/v1/event/fire/deploy")
     assert len((await waiting).json) == 4
+
+
+@pytest.mark.parametrize(("consul_api", "names"), [("1.8", ["before", "after"]), ("1.22", ["after"])])
+async def test_events_from_before_the_agent_started(api, serve, consul_api, names):
+    await api.put("/v1/event/fire/before")
+    restarted = await serve(config=Config(consul_api=consul_api), servers=api.servers)
+    await restarted.put("/v1/event/fire/after")
+    reply = await restarted.get("/v1/event/list")
+    assert [event["Name"] for event in reply.json] == names
+    start_index = int(reply.headers["x-rostra-start-index"])
+    assert [event["Name"] for event in reply.json if event["LTime"] > start_index] == ["after"]
+
+
+async def test_event_watch_does_not_fail_without_a_leader(api, monkeypatch):
+    await api.put("/v1/event/fire/deploy")
+    before = await api.get("/v1/event/list")
+    assert await api.agent.results.live(Events()).ready(30)
+    monkeypatch.setattr(api.agent.results, "fetch_with_barrier", AsyncMock(side_effect=NoLeader("No cluster leader")))
+    during = await api.get(f"/v1/event/list?index={before.index}&wait=10ms")
+    assert (during.status, during.index, during.json) == (200, before.index, before.json)

@@ -100,7 +100,7 @@ def followed(monkeypatch: pytest.MonkeyPatch, *answers: Any) -> tuple[list[Any],
     seen: list[Any] = []
     follow = watch_updates(client, read_watch({"type": "nodes"}), lambda why, again_s: None)  # type: ignore[arg-type]
     with contextlib.suppress(Over):
-        seen.extend(map(tuple, follow))
+        seen.extend((update.at_index, update.value) for update in follow)
     assert not client.answers
     return seen, client.asked, pauses
 
