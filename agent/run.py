@@ -1,5 +1,5 @@
-"""Entry point of the agent: read the configuration, spawn the server process on a server, and run until a signal
-arrives.
+"""Runs the agent that `main.py` has configured: lock the data directory, spawn the server process on a server, and
+serve until a signal arrives.
 
 `wiring.py` builds the agent's parts. That module is imported only after the server process is spawned, so that the slow
 imports overlap with the server's startup.
@@ -45,18 +45,8 @@ FDS_NEEDED = 4096
 FDS_LEAST = 64  # with fewer, the event loop cannot be created and the process aborts
 
 
-def main(argv: Sequence[str]) -> int:
-    """Run `rostra agent`. Return the exit status: 0 after a stop signal, non-zero if the agent could not start."""
-    log_queue.protect_streams()
-    core_dumps.disable()
-    stored_sockets.take_over()
-    tuning.collect_rarely()
-    try:
-        config = load(argv)
-    except ConfigErrors as e:
-        for problem in e.problems:
-            print(escape(f"rostra agent: {problem}"), file=sys.stderr)
-        return 1
+def run_agent(config: Config, read: Callable[[Config | None], Config]) -> int:
+    """Run the agent, and return its exit status. `read` loads the configuration again."""
     logging.configure(config.log_level, as_json=config.log_json)
     open_outputs(log_outputs(config))
     try:
@@ -64,7 +54,7 @@ def main(argv: Sequence[str]) -> int:
         _check_bind(config.bind_addr)
         for warning in config.warnings:
             log.warn(warning)
-        return _run(config, partial(load, argv))
+        return _run(config, read)
     except RostraError as e:
         print(escape(f"rostra agent: {e.message}"), file=sys.stderr)
         return _status(e)

@@ -1,6 +1,6 @@
 """Builds, connects, starts and stops all parts of an agent. They start in this order:
 
-    HTTP  →  connection to a server  →  local state, anti-entropy, DNS, join port  →  sidecars
+    join port  →  connection to a server  →  local state  →  HTTP  →  anti-entropy, DNS  →  sidecars
 
 Parts stop in reverse order, within two seconds. On a server, `run.py` spawns the server process before it imports this
 module, because that process takes longer to start.
@@ -184,7 +184,9 @@ class RunningAgent:
         agent, reload = self._agent(node_id, metrics)
         await self._start_offline_state(agent)
         reload.parts.append(partial(self._follow, agent))
-        http_url, own_url = await self._serve_http(agent, reload)
+        http = self._build_http(agent, reload)
+        if not config.dev:
+            await self._open_join_port()
         self._connect_to_cluster(agent.tokens)
         self._tasks.start("learn the start index", agent.start_index.learn(link))
         local = agent.local
@@ -195,6 +197,7 @@ class RunningAgent:
         self._stop_steps.append(("local state", local.stop))
         await reload.begin()
         await local.forget_orphans()
+        http_url, own_url = await self._serve_http(http, reload)  # waiting requests must find the local services
         await sync.start()
         self._sync = sync
         self._stop_steps.append(("sync", sync.stop))
@@ -380,23 +383,24 @@ class RunningAgent:
         node = f"{self.config.datacenter} {identity.node_id} {identity.key_hash}"
         return Owner(node, tuple(identity.cluster_cas))
 
-    async def _serve_http(self, agent: Agent, reload: Reload) -> tuple[str, str]:
-        """Start the HTTP listeners and the join port. Return two URLs of the HTTP API.
-
-        The first is the ordinary URL. The second is for clients that send the agent's own tokens: it names the Unix
-        socket in the data directory if there is one, and otherwise equals the first.
-        """
+    def _build_http(self, agent: Agent, reload: Reload) -> HttpServer:
         http = HttpServer(agent, routes=all_routes())
         reload.parts.append(http.follow)
         # Stopped after HTTP and before the server process, so that no task looks for a process that is exiting.
         self._stop_steps.append(("background tasks", lambda: self._tasks.stop(0.5)))
         self._stop_steps.append(("http", lambda: http.close(0.3)))
+        return http
+
+    async def _serve_http(self, http: HttpServer, reload: Reload) -> tuple[str, str]:
+        """Start the HTTP listeners. Return two URLs of the HTTP API.
+
+        The first is the ordinary URL. The second is for clients that send the agent's own tokens: it names the Unix
+        socket in the data directory if there is one, and otherwise equals the first.
+        """
         url = await self._listen_http(http)
         own = await self._listen_local_socket(http) or url
         if self.config.https_port >= 0:
             await self._listen_https(http, reload)
-        if not self.config.dev:
-            await self._open_join_port()
         return url, own
 
     async def _serve_mesh(self, agent: Agent, reload: Reload, own_url: str) -> AdsPorts:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import re
 
-from rostra.agent.config.check_entries import errors_of_new_write, read_entry
 from rostra.agent.config.problems import LoadState, Problem
 from rostra.agent.config.upgrade import refuse_if_new
 from rostra.agent.definitions.values import Secret
@@ -25,6 +24,14 @@ def validate_bootstrap(found: LoadState) -> None:
     v = found.values
     if v["ca_config"] or v["ca_provider"] != "consul":
         _settle_ca(found)
+    if v["first_entries"]:
+        _settle_entries(found)
+
+
+def _settle_entries(found: LoadState) -> None:
+    from rostra.agent.config.check_entries import read_entry  # large, and the HTTP port is not open yet
+
+    v = found.values
     entries: dict[EntryKey, Json] = {}
     for n, block in enumerate(_blocks(v["first_entries"])):
         entry, errors = read_entry(block)
@@ -48,6 +55,8 @@ def validate_bootstrap(found: LoadState) -> None:
 
 
 def _report_unapplied(found: LoadState, entries: dict[EntryKey, Json]) -> None:
+    from rostra.agent.config.check_entries import errors_of_new_write
+
     for entry in entries.values():
         errors = errors_of_new_write(entry)
         for error in errors:

@@ -9,9 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shutil
 import ssl
-import stat
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
@@ -22,6 +20,7 @@ from urllib.parse import unquote
 
 from rostra.agent.cluster.node_settings import api_socket, data_dir
 from rostra.agent.context import Agent
+from rostra.agent.http import sockets
 from rostra.agent.http.access import READS, AccessRules
 from rostra.agent.http.auth_throttle import DENIED_PER_SECOND, AuthThrottle
 from rostra.agent.http.compression import BYTES_MIN as COMPRESSED_BYTES_MIN
@@ -70,12 +69,11 @@ from rostra.runtime.metrics import Histogram
 from rostra.runtime.slices import each_in_slices, joined, work_queue
 from rostra.runtime.tasks import Tasks
 from rostra.runtime.tls import listener as tls_port
-from rostra.wire.errors import BadRequest, Denied
+from rostra.wire.errors import Denied
 from rostra.wire.reasons import Reason
 
 log = get("http")
 
-BACKLOG = 1024
 REQUEST_S = 30.0
 #: The time that a typical read takes until it first waits.
 READ_STEP_S = 0.00005
@@ -171,7 +169,7 @@ class HttpServer:
         """Listen on `host:port` (0: any free port), or on the bound socket `sock`. Return the bound address."""
         loop = asyncio.get_running_loop()
         sock = sock or stored_sockets.claim("http", host, port)
-        sock = sock or tls_port.listen("http", host, port, BACKLOG)
+        sock = sock or sockets.listen_tcp(host, port)
         if tls is not None:
             serving = self._tls_ports.supervise(
                 f"HTTPS on {host}:{port}", lambda: tls_port.serve(sock, tls, self._new_connection, handshake_s)
@@ -180,7 +178,7 @@ class HttpServer:
             self._closers[host, port] = serving.cancel
             bound: tuple[str, int] = sock.getsockname()[:2]
             return bound
-        listener = await loop.create_server(self._new_connection, sock=sock, backlog=BACKLOG)
+        listener = await loop.create_server(self._new_connection, sock=sock, backlog=sockets.BACKLOG)
         self._listeners.append(listener)
         self._closers[host, port] = listener.close
         bound = listener.sockets[0].getsockname()
@@ -191,31 +189,11 @@ class HttpServer:
         self._closers.pop((host, port))()
 
     async def listen_unix(self, path: str, *, mode: int = 0o660, owner: tuple[str, str] = ("", "")) -> None:
-        """Listen on a Unix socket. A stale socket at `path` is replaced; any other file is not.
-
-        `owner` is the user and group, by name or number. Raises OSError, or BadRequest if that owner cannot be set.
-        """
-        with suppress(FileNotFoundError):
-            if stat.S_ISSOCK(os.stat(path).st_mode):
-                os.unlink(path)
-        before = os.umask(0o777 & ~mode)
-        try:
-            listener = await asyncio.get_running_loop().create_unix_server(self._new_connection, path, backlog=BACKLOG)
-        finally:
-            os.umask(before)
-        self._listeners.append(listener)
+        """Listen on a Unix socket. Raises like `sockets.listen_unix`."""
+        sock = stored_sockets.claim("http", path, 0) or sockets.listen_unix(path, mode, owner)
+        loop = asyncio.get_running_loop()
+        self._listeners.append(await loop.create_unix_server(self._new_connection, sock=sock, backlog=sockets.BACKLOG))
         self._unix_paths.append(path)
-        if any(owner):
-            user, group = (int(one) if one.isdecimal() else one or None for one in owner)
-            try:
-                shutil.chown(path, user, group)  # type: ignore[arg-type]
-            except LookupError as e:
-                raise BadRequest(f"unix_sockets: {e}") from None
-            except PermissionError:
-                raise BadRequest(
-                    "unix_sockets: the agent may not set this owner. Another user needs root, a group needs membership,"
-                    " and a sandboxed systemd unit also needs SystemCallFilter=@chown",
-                ) from None
 
     async def close(self, timeout_s: float = 5.0) -> None:
         """Stop accepting, give responses in flight `timeout_s` to finish, and close all connections."""

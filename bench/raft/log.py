@@ -26,7 +26,8 @@ from pathlib import Path
 import structlog
 import uvloop
 
-from rostra.server.raft import Member, RaftLog
+from rostra.server.raft.configuration import Member
+from rostra.server.raft.log import RaftLog
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import RostraError
 

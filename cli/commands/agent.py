@@ -8,9 +8,12 @@ _ABOUT = "Run the agent of this host until it is interrupted. With -server or -d
 
 
 def _run(argv: list[str]) -> int:
-    from rostra.agent import run
+    from rostra.runtime import tuning
 
-    return run.main(argv)
+    tuning.collect_rarely()  # before the imports
+    from rostra.agent.main import main
+
+    return main(argv)
 
 
 def help_with_settings(noun: str, about: str) -> str:

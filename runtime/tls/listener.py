@@ -13,7 +13,6 @@ import ssl
 from collections.abc import Callable
 from weakref import WeakValueDictionary
 
-from rostra.runtime import listeners, stored_sockets
 from rostra.runtime.accept import accept
 from rostra.runtime.tasks import Tasks
 from rostra.runtime.tls.contexts import Handshakes, Pace
@@ -25,14 +24,6 @@ HANDSHAKE_S = 10.0
 PACE = Pace(at_once=1, place_s=0.002, gives_way=False)
 #: Time that a client has to read the last response before its connection is closed.
 CLOSING_S = 30.0
-
-
-def listen(what: str, host: str, port: int, backlog: int) -> socket.socket:
-    """Open a listening socket that stays open across a planned restart. Raises OSError."""
-    listener = listeners.listen(host, port, backlog)
-    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # accepted sockets inherit it
-    stored_sockets.register(what, host, port, listener.fileno())
-    return listener
 
 
 async def serve(

@@ -19,23 +19,3 @@ amnesia.py               detects servers that lost acknowledged entries; `peer_h
 
 H1 to H24 in comments are the hazards of pysyncobj that docs/internals/raft.md lists.
 """
-
-from rostra.server.raft.configuration import Member
-from rostra.server.raft.log import RaftLog
-from rostra.server.raft.persistence.disk import DirectoryInUse
-from rostra.server.raft.persistence.journal_format import DamagedJournal, NewerFormat, WrongJournal, has_journal
-from rostra.server.raft.pysyncobj_adapter import Timing
-from rostra.server.raft.snapshotting import Limits, StateMachine
-
-__all__ = [
-    "DamagedJournal",
-    "DirectoryInUse",
-    "Limits",
-    "Member",
-    "NewerFormat",
-    "RaftLog",
-    "StateMachine",
-    "Timing",
-    "WrongJournal",
-    "has_journal",
-]

@@ -17,8 +17,9 @@ from rostra.server.members.bootstrap_file import FILE_NAME, Membership, ServerIn
 from rostra.server.members.bootstrap_protocol import JOIN, MEMBER, WAITING
 from rostra.server.members.introduction import introduce
 from rostra.server.members.rediscovery import Rediscovery
-from rostra.server.raft import Limits, Member, RaftLog
-from rostra.server.raft.configuration import LEARNER, Members
+from rostra.server.raft.configuration import LEARNER, Member, Members
+from rostra.server.raft.log import RaftLog
+from rostra.server.raft.snapshotting import Limits
 from rostra.server.rpc.arguments import Peer
 from rostra.server.run import FOUND_MAX, Server, UnusableData
 from rostra.server.state.cluster import CLUSTER_CA_KEY, BindNode

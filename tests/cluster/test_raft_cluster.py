@@ -14,8 +14,10 @@ from typing import Any
 import pytest
 import uvloop
 
-from rostra.server.raft import Limits, Member, RaftLog, Timing
-from rostra.server.raft.configuration import LEARNER, VOTER, Members
+from rostra.server.raft.configuration import LEARNER, VOTER, Member, Members
+from rostra.server.raft.log import RaftLog
+from rostra.server.raft.pysyncobj_adapter import Timing
+from rostra.server.raft.snapshotting import Limits
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import Conflict, NoLeader, RostraError, Timeout
 from tests.support.raft_peers import propose

@@ -18,7 +18,7 @@ from tests.support.processes import REPO, eventually
 LAUNCHER = """#!/usr/bin/python3
 import os, signal, sys, time
 if sys.argv[1] == "agent" and os.path.exists("/opt/fault.py"):
-    from rostra.agent import run
+    from rostra.agent import main as entry
     exec(open("/opt/fault.py").read())
 from rostra.cli.main import main
 sys.exit(main())

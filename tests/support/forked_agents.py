@@ -15,7 +15,7 @@ import time
 import traceback
 from pathlib import Path
 
-from rostra.agent import run
+from rostra.agent.main import main as run_agent
 
 AT_ONCE = 3
 RUNNING = "agent is running"
@@ -38,13 +38,14 @@ def start(directory, flags):
         if ctypes.CDLL(None).unshare(CLONE_NEWNET):
             raise OSError("cannot make a network namespace")
         subprocess.run(["ip", "-batch", "-"], input=NETWORK, text=True, check=True)
-        run.main(flags)
+        run_agent(flags)
     except BaseException:
         traceback.print_exc()
     os._exit(1)
 
 
 def main():
+    import rostra.agent.run
     import rostra.agent.wiring  # noqa: F401 (once, before the forks)
 
     waiting = json.loads(Path(sys.argv[1]).read_text())

@@ -7,8 +7,10 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from rostra.server.raft import Member, RaftLog, Timing
+from rostra.server.raft.configuration import Member
+from rostra.server.raft.log import RaftLog
 from rostra.server.raft.messages import Message, decode, encode
+from rostra.server.raft.pysyncobj_adapter import Timing
 from tests.support.raft_state import AppliedEntries
 
 TIMING = Timing(heartbeat_s=0.02, election_min_s=0.1, election_max_s=0.2)

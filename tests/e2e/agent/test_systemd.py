@@ -160,7 +160,7 @@ def test_requests_during_an_agent_restart_wait_and_are_served(processes: Process
 
 
 def test_waiting_client_gets_an_error_if_the_start_outlasts_the_deadline() -> None:
-    hangs = "import signal; from rostra.agent import run; run.load = lambda _: signal.pause(); run.main([])"
+    hangs = "import signal; from rostra.agent import main; main.load = lambda _: signal.pause(); main.main([])"
     with (
         socket.create_server(("127.0.0.1", 0)) as listener,
         socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as deadline,

@@ -19,7 +19,7 @@ def test_the_ca_configuration_is_printed_with_tabs(rostra_cli: Any, agent: Any) 
 @pytest.mark.parametrize(
     ("words", "module", "function"),
     [
-        (["agent"], "rostra.agent.run", "main"),
+        (["agent"], "rostra.agent.main", "main"),
         (["server"], "rostra.agent.run", "main_server"),
         (["connect", "proxy"], "rostra.connect_proxy.run", "main"),
     ],
@@ -33,6 +33,7 @@ def test_programs_get_their_flags_untouched_and_give_the_exit_status(
         seen.append(argv)
         return 70
 
+    monkeypatch.setattr("rostra.runtime.tuning.collect_rarely", lambda: None)
     stand_in = ModuleType(module)
     setattr(stand_in, function, program)
     monkeypatch.setitem(sys.modules, module, stand_in)

@@ -13,7 +13,9 @@ from typing import Any
 
 import pytest
 
-from rostra.server.raft import RaftLog, Timing, driver, pysyncobj_adapter, stalls
+from rostra.server.raft import driver, pysyncobj_adapter, stalls
+from rostra.server.raft.log import RaftLog
+from rostra.server.raft.pysyncobj_adapter import Timing
 from rostra.wire.errors import Internal, NoLeader, RostraError, Timeout, TooLarge
 from tests.support.raft_peers import STEADY, TIMING, Machine, Peer, propose
 from tests.support.raft_state import Applying

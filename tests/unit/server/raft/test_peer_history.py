@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from rostra.server.raft import Member
+from rostra.server.raft.configuration import Member
 from rostra.server.raft.log import RaftLog
 from rostra.server.raft.peer_history import FILE_NAME, PeerHistory
 from rostra.server.raft.persistence.disk import DirectoryDisk

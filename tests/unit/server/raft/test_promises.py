@@ -10,9 +10,10 @@ from typing import Any
 
 import pytest
 
-from rostra.server.raft import RaftLog, Timing
 from rostra.server.raft.configuration import LEARNER, Member, encode_members
 from rostra.server.raft.elections import LEASE, boottime_ns
+from rostra.server.raft.log import RaftLog
+from rostra.server.raft.pysyncobj_adapter import Timing
 from rostra.wire.errors import NoLeader, Timeout
 from tests.support.raft_peers import STEADY, Machine, Peer, propose
 

@@ -15,12 +15,16 @@ from typing import Any
 import msgpack
 import pytest
 
-from rostra.server.raft import DamagedJournal, Limits, Member, RaftLog, snapshotting
+from rostra.server.raft import snapshotting
+from rostra.server.raft.configuration import Member
+from rostra.server.raft.log import RaftLog
 from rostra.server.raft.message_filter import FULL_ASKS_EVERY
 from rostra.server.raft.messages import Message
 from rostra.server.raft.persistence.disk import JOURNAL, DirectoryDisk
+from rostra.server.raft.persistence.journal_format import DamagedJournal
 from rostra.server.raft.persistence.snapshots import Snapshot, SnapshotWriter
 from rostra.server.raft.pysyncobj_adapter import BATCH, NO_OP, Timing
+from rostra.server.raft.snapshotting import Limits
 from tests.support.raft_peers import Machine, Peer, propose
 from tests.support.raft_state import AppliedEntries, Applying, Loading
 from tests.support.waiting import eventually

@@ -1,0 +1,32 @@
+"""Entry point of the agent: read the configuration and open the HTTP ports, and only then import the rest (`run.py`).
+
+Clients are refused until the ports are open, so keep the imports of this module and of `config/` small.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from functools import partial
+
+from rostra.agent.config import ConfigErrors, load
+from rostra.agent.http import sockets
+from rostra.runtime import core_dumps, log_queue, stored_sockets
+from rostra.runtime.escape import escape
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run `rostra agent`. Return the exit status: 0 after a stop signal, non-zero if the agent could not start."""
+    log_queue.protect_streams()
+    core_dumps.disable()
+    stored_sockets.take_over()
+    try:
+        config = load(argv)
+    except ConfigErrors as e:
+        for problem in e.problems:
+            print(escape(f"rostra agent: {problem}"), file=sys.stderr)
+        return 1
+    sockets.open_early(config)
+    from rostra.agent.run import run_agent
+
+    return run_agent(config, partial(load, argv))
