@@ -14,6 +14,7 @@ from rostra.agent.api_differences import ApiDifferences
 from rostra.agent.cluster.authorizers import Known
 from rostra.agent.cluster.datacenters import Datacenters, Site
 from rostra.agent.cluster.known_locks import KnownLocks
+from rostra.agent.cluster.listing_indexes import ListingIndexes
 from rostra.agent.cluster.remote_policy import RemotePolicy
 from rostra.agent.cluster.start_index import StartIndex
 from rostra.agent.cluster.token_watches import TokenWatches
@@ -99,6 +100,7 @@ class Agent:
     without_leader_s: Callable[[], float] = field(default=lambda: 0.0)
     start_index: StartIndex = field(default_factory=StartIndex)
     known_locks: KnownLocks = field(default_factory=KnownLocks)
+    listing_indexes: ListingIndexes = field(default_factory=ListingIndexes)
     fast_path: FastPath = field(default_factory=FastPath)
     front: FrontHooks = field(default_factory=FrontHooks)
     api_differences: ApiDifferences = field(default_factory=ApiDifferences)

@@ -10,7 +10,7 @@ from typing import Any
 import orjson
 
 from rostra.agent.api.central_config import answer_services
-from rostra.agent.api.health import named_instance, nodes_with, selected_meta
+from rostra.agent.api.health import answer_with_signals, named_instance, nodes_with, selected_meta
 from rostra.agent.checks import kinds
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.cluster.row_set import Rendering
@@ -119,7 +119,7 @@ async def services(request: Request, agent: Agent) -> Response:
         return await answer_all(request.reads, ServiceNames(), _NAME.all, _merge_names)
     if request.query.get("filter") or request.query.has("node-meta"):
         return await _filtered_services(request)
-    return await request.reads.answer(ServiceNames(), _NAME.all)
+    return await answer_with_signals(request, ServiceNames(), _NAME.all)
 
 
 async def _merge_names(bodies: Sequence[bytes]) -> bytes:

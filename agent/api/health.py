@@ -41,6 +41,8 @@ from rostra.wire.sized_cache import sized_cache
 
 _SERVICE_ID = CheckRow._fields.index("service_id")
 _NAME = NodeRow._fields.index("name")
+_ADDRESS = NodeRow._fields.index("address")
+_MODIFY_INDEX = ServiceRow._fields.index("modify_index")
 _ID = ServiceRow._fields.index("id")
 
 
@@ -67,6 +69,11 @@ _CHECKS = Shape(
     fields=CHECK_FIELDS,
     named=_named_check,
 )
+#: Changes when an instance that has a check changes or moves.
+_VERSIONS = Shape(
+    lambda key, row: [(row[0][_ADDRESS], row[1][_MODIFY_INDEX]) for check in row[2] if check[_SERVICE_ID]],
+    dump=lambda key, shown: dump_json(shown)[1:-1],
+).all
 
 
 async def service(request: Request, agent: Agent) -> Response:
@@ -105,7 +112,7 @@ async def ingress(request: Request, agent: Agent) -> Response:
 
 async def node(request: Request, agent: Agent) -> Response:
     """Lists the checks of a node and of its services."""
-    return await request.reads.answer(NodeChecks(request.require("node", "Missing node name")), _CHECK.all)
+    return await answer_with_signals(request, NodeChecks(request.require("node", "Missing node name")), _CHECK.all)
 
 
 async def checks(request: Request, agent: Agent) -> Response:
@@ -113,7 +120,12 @@ async def checks(request: Request, agent: Agent) -> Response:
     name = request.require("service", "Missing service name")
     metas = request.query.all("node-meta")
     view = _CHECKS.view(*metas, rules=rules_for(metas=metas))
-    return await request.reads.answer(ServiceInstances(name, selected_meta(request)), view)
+    reads = request.reads
+    response = await reads.answer(ServiceInstances(name, selected_meta(request)), view)
+    if _waits_for_signals(request):
+        versions, index = await reads.results[-1].rows.render(_VERSIONS)
+        reads.content = reads.content, versions.body if index == reads.index else reads.index
+    return response
 
 
 async def state(request: Request, agent: Agent) -> Response:
@@ -128,7 +140,22 @@ async def state(request: Request, agent: Agent) -> Response:
         rules.append(InState(wanted))
     status = "" if wanted == "any" or request.query.flag("explain") else wanted
     view = _CHECK.view(wanted, dump_json(names), *metas, rules=tuple(rules))
-    return await request.reads.answer(Checks(status, selected_meta(request)), view)
+    return await answer_with_signals(request, Checks(status, selected_meta(request)), view)
+
+
+async def answer_with_signals(request: Request, query: Query[object], view: Rendering) -> Response:
+    """Respond with a list whose blocking queries also return for a signal: see `server/state/signals.py`."""
+    reads = request.reads
+    response = await reads.answer(query, view)
+    if _waits_for_signals(request):
+        reads.content = reads.content, reads.index
+    return response
+
+
+def _waits_for_signals(request: Request) -> bool:
+    """Return True for a blocking query, unless it narrows the list, because a signal may be about any row."""
+    query = request.query
+    return bool(request.reads.options.index) and not any(map(query.get, ("filter", "node-meta", "peer")))
 
 
 def selected_meta(request: Request) -> tuple[Pair, ...]:

@@ -6,17 +6,20 @@ Check-and-set and locking are implemented in the servers' state machine.
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 
 from rostra.agent.api.lock import why
 from rostra.agent.cluster.interface import Key, Row
+from rostra.agent.cluster.row_set import Rendering
 from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.parameters import parameters, read_parameters
 from rostra.agent.http.permissions import at_servers
+from rostra.agent.http.reads import Stage
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.views.api_json import Shape, as_array, dump_kv
 from rostra.server.state.kv import DeleteKey, DeleteTree, GetKey, KeyNames, ListKeys, SetKey
-from rostra.wire.errors import BadRequest
+from rostra.wire.errors import BadRequest, RostraError
 from rostra.wire.sized_cache import sized_cache
 
 VALUE_BYTES_MAX = 512 * 1024
@@ -28,6 +31,7 @@ _RAW = Shape(
 ).all
 _DIGITS = re.compile(r"[0-9]{1,20}")
 _UUID_LENGTH = 36
+_WATCH_START_S = 1.0
 _OF_READS = read_parameters("recurse raw keys separator why ns")
 
 
@@ -41,13 +45,9 @@ async def read(request: Request, agent: Agent) -> Response:
     if query.has("keys"):
         separator = query.get("separator")
         view = _names(len(prefix) if separator else 0, separator).all
-        names = KeyNames(prefix, separator)
-        request.key_read = agent.results, names
-        return await request.reads.answer(names, view, missing="" if prefix else None)
+        return await _list(request, agent, KeyNames(prefix, separator), view, missing="" if prefix else None)
     if query.has("recurse"):
-        tree = ListKeys(prefix)
-        request.key_read = agent.results, tree
-        return await request.reads.answer(tree, _ROWS, missing="")
+        return await _list(request, agent, ListKeys(prefix), _ROWS, missing="")
     key = request.require("key", "Missing key name")
     if query.has("why"):
         return await why(request, agent, key)
@@ -56,6 +56,30 @@ async def read(request: Request, agent: Agent) -> Response:
     if query.has("raw"):
         return await request.reads.answer(one_key, _RAW, missing="", headers=_RAW_HEADERS)
     return await request.reads.answer(one_key, _ROWS, missing="")
+
+
+async def _list(
+    request: Request, agent: Agent, listing: ListKeys | KeyNames, view: Rendering, *, missing: str | None
+) -> Response:
+    """Respond with a listing. If it is empty, a higher index ends a blocking query: see `listing_indexes.py`."""
+    request.key_read = agent.results, listing
+    reads = request.reads
+    given = reads.options.index
+    if given and reads.stage is Stage.ARRIVED:
+        watch = agent.results.live_if_ready(listing, token=request.token)
+        if agent.listing_indexes.is_recent(listing.prefix, given):
+            with suppress(RostraError):  # the read reports the error
+                await agent.results.live(listing, token=request.token).ready(min(reads.options.wait_s, _WATCH_START_S))
+        elif watch is not None and watch.is_current and not watch.rows:
+            reads.stage = Stage.FINAL  # only a server knows of distant writes
+    response = await reads.answer(listing, view, missing=missing)
+    if response.status == 404:
+        reads.content = reads.index
+        if not given:
+            agent.listing_indexes.discard(listing.prefix, reads.index)
+        elif reads.index > given:
+            agent.listing_indexes.add(listing.prefix, reads.index)
+    return response
 
 
 async def put(request: Request, agent: Agent) -> Response:

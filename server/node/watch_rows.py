@@ -12,6 +12,7 @@ from itertools import islice
 from rostra.runtime.slices import SLICE_ROWS, LargeDict
 from rostra.server.state.evaluation import Evaluation, row_key
 from rostra.server.state.protocols import Query
+from rostra.server.state.signals import Listing, repeats_rows
 from rostra.server.state.store import Store
 
 #: Steps grow up to this many rows while writes invalidate rows faster than the steps read them.
@@ -65,10 +66,12 @@ class WatchRows:
         if self._is_lent:
             yield from self._copy()
         size = SLICE_ROWS
+        repeats = self.is_filled and repeats_rows(self._query)
         while self._dirty_all or self._dirty:
             if self._dirty_all:
                 self._dirty_all = False
-                self._dirty = LargeDict()
+                if not repeats:
+                    self._dirty = LargeDict()
                 evaluation = self._store.evaluate(self._query)
                 on_evaluation(evaluation)
                 yield from self._read_all(evaluation)
@@ -76,9 +79,14 @@ class WatchRows:
                 continue
             backlog = len(self._dirty)
             view = self._store.view()
+            had_rows = bool(self.rows)
             for _ in range(min(size, backlog)):
                 key, _ = self._dirty.popitem()
                 self._put(key, self._query.row(view, key))
+                if repeats and key in self.rows:
+                    self.before.setdefault(key, self.rows[key])
+            if had_rows and not self.rows and isinstance(self._query, Listing):
+                self._dirty_all = True  # an empty listing has other watch keys
             if self._dirty:
                 yield
                 if len(self._dirty) >= backlog:

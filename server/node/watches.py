@@ -32,8 +32,9 @@ from rostra.server.state.acl import PERMISSIONS_KEY
 from rostra.server.state.evaluation import Evaluation, for_reader
 from rostra.server.state.isolation import PartlyApplied
 from rostra.server.state.protocols import Query
+from rostra.server.state.signals import SIGNALS_SINCE
 from rostra.server.state.store import Invalidations, Store
-from rostra.server.state.transaction import CatalogQuery
+from rostra.server.state.transaction import CatalogQuery, View
 from rostra.server.state.watch_keys import parent_directories, watch_key_hash
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Internal, NoLeader, RostraError, Timeout
@@ -57,6 +58,8 @@ MaySee = Callable[[Query[object], Caller], Authorizer]
 
 
 _UNEXPECTED = "unexpected error in a watch: retry the request"
+#: The previous value of a row that never existed. Its removal is the signal of an empty listing (`signals.py`).
+_SIGNAL = object()
 _PERMISSIONS_HASH = watch_key_hash(PERMISSIONS_KEY)
 
 
@@ -161,6 +164,7 @@ class SharedWatch:
         self.broad_keys: tuple[str, ...] = ()
         self.index = 0
         self._invalidated_index = 0
+        self._signal_key: str | None = None  # set if the current refresh ends with the signal of an empty listing
         self.subscribers: dict[_Subscriber, None] = {}
         self._busy = False
         self._sending: Iterator[None] | None = None  # the next refresh waits until this change is sent
@@ -301,11 +305,28 @@ class SharedWatch:
 
     def _follow(self, evaluation: Evaluation[object]) -> None:
         self._hub.begin_reading(self)
-        self._set_watch_keys(evaluation.watch_keys)
-        self.broad_keys = evaluation.view.broad_keys
         if not self._result.is_filled:
             self.index = evaluation.index
         self._invalidated_index = max(self._invalidated_index, evaluation.index)
+        view = evaluation.view
+        if view.empty_prefix is not None:
+            view = self._follow_neighbourhood(view.empty_prefix)
+        self._set_watch_keys(view.watch_keys)
+        self.broad_keys = view.broad_keys
+
+    def _follow_neighbourhood(self, prefix: str) -> View:
+        """Return the dependencies of an empty listing's watch, for which only nearby writes are signals."""
+        view = self._hub.store.view()
+        if view.tables.level < SIGNALS_SINCE:
+            view.reads_prefix(prefix)
+            view.reads_broadly("table:cluster")  # for the feature level
+        elif directory := view.tables.neighbourhood(prefix):
+            view.reads_broadly("kvdir:" + directory)
+            if view.index > self.index:
+                self._signal_key = prefix
+        else:
+            view.reads("kvdir:")
+        return view
 
     def _answer_waiting(self) -> None:
         self._revision = object()
@@ -325,8 +346,11 @@ class SharedWatch:
         """Send the changed and removed rows to the subscribers that may see them.
 
         The delta is encoded once per group of subscribers that see the same rows. The watch's index advances only when
-        a row changes, so a KV write just outside a watched prefix does not advance it.
+        a row changes or with a signal, so a KV write just outside a prefix that has keys does not advance it.
         """
+        if self._signal_key is not None and not self._result.rows:
+            self._result.before[self._signal_key] = _SIGNAL
+        self._signal_key = None
         if not self._result.before:
             return
         self.index = max(self.index, self._invalidated_index)
@@ -407,7 +431,7 @@ class SharedWatch:
             row = self._result.rows.get(key)
             if row is not None and (can is EVERYTHING or visible(can, key, row)):
                 shown[key] = row
-            elif old is not None and (can is EVERYTHING or visible(can, key, old)):
+            elif old is not None and (can is EVERYTHING or old is _SIGNAL or visible(can, key, old)):
                 gone.append(key)
         return shown, gone
 
@@ -641,8 +665,9 @@ class Watches:
                     for watch in by_watch_key.get("kv:" + key, ()):
                         watch.invalidate(key, index)
                     for directory in parent_directories(key):
-                        for watch in by_watch_key.get("kvdir:" + directory, ()):
-                            watch.invalidate(key, index)
+                        watch_key = "kvdir:" + directory
+                        for watch in by_watch_key.get(watch_key, ()):
+                            watch.invalidate(None if watch_key in watch.broad_keys else key, index)
 
     def touch_all(self) -> None:
         """Re-evaluate every watch and send the differences, after the whole state was replaced."""

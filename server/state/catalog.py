@@ -26,6 +26,7 @@ from rostra.server.state.normalize import canonical, check_fields, service_field
 from rostra.server.state.resource import Pair, Resource, Table, add, discard, move, take
 from rostra.server.state.rows import PROXY_PROBLEM, SERVICE_MAINTENANCE, CheckRow, NodeRow, ServiceRow, is_maintenance
 from rostra.server.state.session import end_session, end_sessions_of_check
+from rostra.server.state.signals import SIGNALS_SINCE
 from rostra.server.state.transaction import CatalogQuery, PublicQuery, Tables, Tx, View
 from rostra.wire.errors import BadRequest, Conflict
 from rostra.wire.feature_level import Since
@@ -36,6 +37,8 @@ SERF_HEALTH = "serfHealth"
 #: the agent's, so the agent retries its own write, and shows it as refused, until it has a working token.
 REPORTED = " [The servers refuse updates of this check, so it cannot recover. Run `rostra doctor` on its node.]"
 
+#: The watch key that names a service when any of its instances changes. `BARE_SERVICE_NAMES` does not depend on it.
+_SERVICE_SIGNALS_KEY = "table:service-signals"
 _UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
 
 R = TypeVar("R", NodeRow, ServiceRow, CheckRow)
@@ -196,6 +199,9 @@ class Register:
             invalidate_node(tx, name)
             if old is not None and old.meta != row.meta:
                 _invalidate_selections(tx, name)
+            if old is not None and old.address != row.address:
+                for service_id in tables.services_on.get(name, ()):
+                    _signal_instance(tx, tables.services.rows[name, service_id])
         return name
 
 
@@ -286,8 +292,14 @@ class ServiceNames(CatalogQuery):
     kind: ClassVar[str] = "catalog.services"
     with_tags: bool = True
 
+    @property
+    def repeats_rows(self) -> bool:
+        return self.with_tags
+
     def keys(self, view: View) -> Iterable[str]:
         view.reads("table:service-names")
+        if self.with_tags:
+            view.reads(_SERVICE_SIGNALS_KEY)
         return scan(view.tables.service_name_order)
 
     def row(self, view: View, key: str) -> tuple[tuple[str, ...]] | None:
@@ -709,6 +721,8 @@ def put_service(tx: Tx, fields: dict[str, Any]) -> None:
         pair = (one.node, one.id)
         checks += tables.checks_for(pair)
         invalidate_instance(tx, one)
+        if one.name != row.name:
+            _signal_instance(tx, one)
         if pair != key or one.name.lower() != row.name.lower():
             forget_loss(tx, pair)
         if pair != key:  # the same service ID in another letter case
@@ -826,6 +840,16 @@ def invalidate_service(tx: Tx, row: ServiceRow) -> None:
     tx.invalidate("node:" + row.node.lower(), ("s", row.id))
     if tx.tables.level >= SERVICES_SINCE:
         tx.invalidate("table:services", (row.node, row.id))
+    _signal_instance(tx, row)
+
+
+def _signal_instance(tx: Tx, row: ServiceRow) -> None:
+    """Wake the lists that have an instance's name or checks, because clients read the instance again only then."""
+    if tx.tables.level >= SIGNALS_SINCE:
+        tx.invalidate(_SERVICE_SIGNALS_KEY, row.name)
+        for check_id in tx.tables.check_ids.get((row.node, row.id), ()):
+            tx.invalidate("node:" + row.node.lower(), check_id)
+            tx.invalidate("table:checks", (row.node, check_id))
 
 
 def invalidate_check(tx: Tx, row: CheckRow) -> None:

@@ -96,6 +96,7 @@ class NodeChecks(CheckQuery, PublicQuery):
     """Query {check id: CheckRow} of all checks on a node, including those of its services."""
 
     kind: ClassVar[str] = "health.node"
+    repeats_rows: ClassVar[bool] = True
     node: str
 
     def keys(self, view: View) -> Iterable[str]:
@@ -113,6 +114,7 @@ class Checks(CheckQuery, CatalogQuery):
     """Query {(node, check id): CheckRow} of all checks, or of those with this status."""
 
     kind: ClassVar[str] = "health.state"
+    repeats_rows: ClassVar[bool] = True
     status: str = ""
     node_meta: tuple[Pair, ...] = ()
 

@@ -25,6 +25,7 @@ from rostra.server.state.pacing import paced
 from rostra.server.state.range_max import RangeMax
 from rostra.server.state.resource import Deletions, Resource, Table
 from rostra.server.state.rows import KVRow, WireRow
+from rostra.server.state.signals import Listing
 from rostra.server.state.transaction import Leader, Tables, Tx, UnfilteredQuery, View
 from rostra.server.state.watch_keys import after_prefix, directory_of, parent_directories
 from rostra.wire.errors import BadRequest
@@ -173,7 +174,7 @@ class GetKey(UnfilteredQuery):
 
 
 @dataclass(frozen=True, slots=True)
-class ListKeys:
+class ListKeys(Listing):
     """Query {key: KVRow} of all keys that begin with `prefix`."""
 
     kind: ClassVar[str] = "kv.list"
@@ -194,7 +195,7 @@ class ListKeys:
 
 
 @dataclass(frozen=True, slots=True)
-class KeyNames:
+class KeyNames(Listing):
     """Query {key: (key,)} of all keys that begin with `prefix`.
 
     With a `separator`, a server may send a common prefix in place of keys that are equal up to the separator. The
@@ -251,6 +252,19 @@ class KVResource(Resource, commands=(SetKey, DeleteKey, DeleteTree), queries=(Ge
         start = prefix if after is None else after + "\0"
         end = after_prefix(prefix)
         return merge(self.kv_names.irange(start, end, (True, False)), self.tombstone_names.names(start, end))
+
+    def has_keys(self, prefix: str) -> bool:
+        """Return True if any key begins with `prefix`."""
+        first = next(self.kv_names.irange(prefix), None)
+        return first is not None and first.startswith(prefix)
+
+    def neighbourhood(self, prefix: str) -> str:
+        """Return the nearest directory around `prefix` that has keys, or else its top-level directory.
+
+        The result is the root only if `prefix` has no slash.
+        """
+        around = parent_directories(prefix)
+        return next(filter(self.has_keys, around[:1:-1]), around[:2][-1])
 
     def prefix_index(self, prefix: str) -> int:
         """Return the X-Consul-Index for a listing of `prefix`.

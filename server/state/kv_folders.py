@@ -16,12 +16,13 @@ from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.required_permissions import RecordingAuthorizer
 from rostra.server.state.cursors import scan_prefix
 from rostra.server.state.lookups import Lookups
+from rostra.server.state.signals import Listing
 from rostra.server.state.transaction import View
 from rostra.server.state.watch_keys import after_prefix
 
 
 @dataclass(frozen=True, slots=True)
-class Folders:
+class Folders(Listing):
     """The form in which a server evaluates `KeyNames` with a separator. It is never sent.
 
     A row is one key, or a *group*: a prefix that stands for all keys that begin with it. A group is normally a folder.

@@ -18,6 +18,7 @@ from rostra.server.state.lookups import Lookups
 from rostra.server.state.pacing import spend
 from rostra.server.state.resource import Table
 from rostra.server.state.rows import KVRow
+from rostra.server.state.signals import SIGNALS_SINCE
 from rostra.server.state.watch_keys import directory_of
 
 if TYPE_CHECKING:  # `Tables` is made of the resources, whose commands and queries import this module
@@ -249,12 +250,13 @@ class View:
     `watch_keys` and the result's `index` are complete once `query.keys(view)` has returned.
     """
 
-    __slots__ = ("watch_keys", "broad_keys", "index", "tables")
+    __slots__ = ("watch_keys", "broad_keys", "empty_prefix", "index", "tables")
 
     def __init__(self, tables: Tables) -> None:
         self.tables = tables
         self.watch_keys: list[str] = []
         self.broad_keys: tuple[str, ...] = ()
+        self.empty_prefix: str | None = None  # that of a KV listing without keys
         self.index = tables.replaced.rows.get("", 1)
 
     def reads(self, watch_key: str) -> None:
@@ -270,7 +272,14 @@ class View:
         self.broad_keys += (watch_key,)
 
     def reads_prefix(self, prefix: str) -> None:
-        """Record that the result depends on all current and future KV keys that begin with `prefix`."""
+        """Record that the result depends on all current and future KV keys that begin with `prefix`.
+
+        As in Consul, an empty listing has the index of the last write to any key.
+        """
+        if not self.tables.has_keys(prefix):
+            self.empty_prefix = prefix
+            if self.tables.level >= SIGNALS_SINCE:
+                prefix = ""
         self.watch_keys.append("kvdir:" + directory_of(prefix))
         self.index = max(self.index, self.tables.prefix_index(prefix))
 

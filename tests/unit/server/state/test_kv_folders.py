@@ -79,4 +79,6 @@ def test_index_of_a_prefix_is_that_of_its_last_write_or_deletion(log, monkeypatc
         indexes = tables.tombstones.rows | {row.key: row.modify_index for row in tables.kv.rows.values()}
         names = sorted(one for one in indexes if one.startswith(prefix))
         assert list(tables.names_under(prefix)) == names
+        if tables.kv.rows.keys().isdisjoint(names):  # an empty listing has the index of the whole store
+            names = list(indexes)
         assert log.index_of(KeyNames(prefix)) == max([tables.floors.rows["kv"], *map(indexes.get, names)])

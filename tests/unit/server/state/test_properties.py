@@ -337,7 +337,8 @@ def test_watch_keys_cover_every_change_of_a_result(make_log, commands):
             rows = dict(evaluation.rows())
             assert list(rows) == sorted(rows)
             assert evaluation.index >= before.index, "indexes never fall"
-            assert evaluation.watch_keys == before.watch_keys
+            if evaluation.view.empty_prefix == before.view.empty_prefix:
+                assert evaluation.watch_keys == before.watch_keys
             touches = [(watch_key, key) for watch_key, key in applied.invalidated if watch_key in before.watch_keys]
             if rows != answers[query]:
                 assert touches, f"{query} changed without a touch by {command}"
