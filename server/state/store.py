@@ -165,6 +165,11 @@ class Store:
         return results, invalidations, effects
 
     @property
+    def applied_at_ms(self) -> int:
+        """The leader's time of the last applied command, or 0 if there was none since a snapshot was loaded."""
+        return self._tx.at_ms
+
+    @property
     def is_partly_applied(self) -> bool:
         """Return True while a command is partly applied."""
         return self._resume is not None
