@@ -8,6 +8,7 @@ that wait to be admitted, and `AutoAdmitServers`.
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -61,6 +62,7 @@ CHANGE_S = 14.0
 LOOK_S = 7.5
 #: After this long without a leader, a request for the list of servers fails at once. An election takes less.
 LEADERLESS_MS = 3000
+FIND_LEADER_S = 2.0
 _NEVER = "0001-01-01T00:00:00Z"
 _DIGITS = re.compile(r"[0-9]{1,20}")
 
@@ -89,7 +91,11 @@ async def raft_configuration(request: Request, agent: Agent) -> Response:
     if not stale and not agent.is_remote:
         known = await agent.servers.barrier("stale")
         if not known.known_leader and known.last_contact_ms > LEADERLESS_MS:
-            raise NoLeader("No cluster leader: use ?stale for this server's last known list")  # fail fast
+            try:  # fail fast, but let a server that has just started find its leader
+                async with asyncio.timeout(FIND_LEADER_S):
+                    await agent.servers.barrier("default")
+            except (NoLeader, TimeoutError):
+                raise NoLeader("No cluster leader: use ?stale for this server's last known list") from None
     answer = await agent.servers.call(RAFT_CONFIGURATION, {"stale": stale}, caller=request.caller)
     waiting = () if stale else await agent.servers.call(RAFT_WAITING, {}, caller=request.caller)
     last_index: dict[str, int] = {}  # by server ID; only the leader knows them
