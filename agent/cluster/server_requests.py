@@ -74,13 +74,17 @@ class ServerRequests:
         """Do the same as `connected_by`, but wait for a server that can serve this request: see `OwnServer`."""
         return await self.connected_by(deadline)
 
-    async def _connected_for(
-        self, kind: str, token: str, deadline: float, *, args: object = None, is_resumed: bool = False
-    ) -> RpcClient:
-        """Do the same as `connected_by`, but also wait while the server is behind and could undo an earlier result."""
+    async def _connected_for(self, kind: str, token: str, deadline: float, *, args: object = None) -> RpcClient:
+        """Do the same as `connected_by`, but also wait while the server is behind and could undo an earlier result.
+
+        `args` are those of an RPC method, and None for a query.
+        """
         while True:
             client = await self._connected_to_serve(kind, args, deadline)
-            if not self.lag.is_behind or not (is_resumed or self.lag.was_refused(kind, token)):
+            if not self.lag.is_behind:
+                return client
+            is_read = args is None or (isinstance(args, dict) and args.get("mode") == "stale")
+            if not is_read and not self.lag.was_refused(kind, token):
                 return client
             await self.lag.caught_up_by(deadline)
 
@@ -171,10 +175,9 @@ class ServerRequests:
         while True:
             offer = await held.offer()
             try:
-                client = await self._connected_for(kind, token, time.monotonic() + 60.0, is_resumed=offer is not None)
+                client = await self._connected_for(kind, token, time.monotonic() + 60.0)
             except NoLeader:
                 continue
-            was_behind = self.lag.is_behind
             if not seen and not has_timed_out:
                 seen = self.restored_index(query, token)
             seen = min(seen, self.lag.highest_index)  # it is lower if a leader has confirmed an older state
@@ -208,9 +211,7 @@ class ServerRequests:
                 # for example because the token has other permissions now.
                 await asyncio.sleep(self._jitter(0.05, 0.2) if full else 0)
             except Denied:
-                self.lag.refused(kind, token)
-                if was_behind:
-                    continue
+                self.lag.index_wanted.set()
                 if present or not (seen and full):
                     raise
                 try:

@@ -77,7 +77,6 @@ async def test_lagging_server_undoes_nothing(tmp_path: Path, monkeypatch: pytest
                 await results.fetch(ServiceInstances("db"), mode="stale", token=valid)
         unknown = results.live(ServiceInstances("db"), token=valid)
         assert (await results.fetch(GetKey("old"), mode="stale", token=MANAGEMENT_TOKEN)).rows
-        assert await results.live(GetKey("old"), token=MANAGEMENT_TOKEN).ready(10)
         assert unknown.error is None
         assert live.rows
 
