@@ -30,7 +30,17 @@ from rostra.agent.api import (
 )
 from rostra.agent.api.agent import conditions, dns, info, members, metrics, monitor, offline, reload, services
 from rostra.agent.api.agent import migration as host_migration
-from rostra.agent.api.connect import ca, connections, envoy, flows, intention_check, intentions, leaf, source_sites
+from rostra.agent.api.connect import (
+    ca,
+    connections,
+    envoy,
+    flows,
+    host_denies,
+    intention_check,
+    intentions,
+    leaf,
+    source_sites,
+)
 from rostra.agent.api.history import retention, undo, versions
 from rostra.agent.api.operator import (
     audit,
@@ -67,6 +77,7 @@ _MODULES = (
     gateway_summary,
     health,
     health_guard,
+    host_denies,
     info,
     intention_check,
     source_sites,

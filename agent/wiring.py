@@ -69,6 +69,7 @@ from rostra.agent.own_address import AddressWatch
 from rostra.agent.proxies.connections import serve_connection_commands
 from rostra.agent.proxies.denied_connections import close_denied_connections
 from rostra.agent.proxies.draining import Drainer
+from rostra.agent.proxies.maintenance import enforce_maintenance
 from rostra.agent.proxies.sidecars import Sidecars
 from rostra.agent.proxies.site_trust_report import report_site_roots
 from rostra.agent.proxies.supervisor import find_processes, left_running
@@ -182,6 +183,8 @@ class RunningAgent:
         if data_dir(config):
             await self._own_identity()
         agent, reload = self._agent(node_id, metrics)
+        if data_dir(config):
+            await agent.proxies.host_denies.load(Path(config.data_dir))
         await self._start_offline_state(agent)
         reload.parts.append(partial(self._follow, agent))
         http = self._build_http(agent, reload)
@@ -203,6 +206,8 @@ class RunningAgent:
         self._stop_steps.append(("sync", sync.stop))
         self._report_usage(agent)
         self._tasks.supervise("report refused registrations", partial(report_refusals, sync))
+        self._tasks.supervise("report host denies", partial(agent.proxies.host_denies.report, link))
+        self._tasks.supervise("maintenance without servers", partial(enforce_maintenance, agent.proxies, sync))
         self._tasks.supervise("report held check changes", partial(sync.local.held_changes.report, sync.servers))
         if agent.offline is not None:
             self._tasks.supervise("offline state", agent.offline.run)

@@ -16,10 +16,12 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 from urllib.parse import quote
 
+from rostra.acl.host_deny import HostDeny
+from rostra.connect_proxy.host_denies import with_host_denies
 from rostra.connect_proxy.log import Log
 from rostra.connect_proxy.mesh_tls import tls_settings
 from rostra.connect_proxy.snapshot import Address, Endpoint, Leaf, ProxySnapshot, Rule, SnapshotError, Upstream
-from rostra.connect_proxy.source import AgentClient, AgentError, Forbidden, Source
+from rostra.connect_proxy.source import AgentClient, AgentError, Forbidden, Source, read_host_denies
 from rostra.runtime.tracebacks import describe
 from rostra.wire.serving import PREFERRED, USABLE, worst_status
 
@@ -63,23 +65,16 @@ class AdHocSource(Source):
         self._plan = plan
         self._tls: dict[str, Any] = {}  # of the `mesh` entry
         self._asking = threading.Lock()
+        self._last: ProxySnapshot | None = None  # without the host denies
+        self._used: ProxySnapshot | None = None
+        self._denies: list[HostDeny] = []
 
     def _run(self, _failed: Callable[[str], None]) -> None:
-        last: ProxySnapshot | None = None
         complaint = ""
         while not self._is_stopped:
             try:
                 with self._asking:
-                    try:
-                        snapshot = self._resolved(self._ask())
-                    except Forbidden:
-                        if last is not None and not last.is_closed:
-                            last = _closed(last)
-                            self._use(last)
-                        raise
-                    if snapshot != last:
-                        last = snapshot
-                        self._use(snapshot)
+                    self._update()
                     if self._plan.register_as and not self._is_stopped:
                         self._stay_registered()
                 complaint = ""
@@ -89,6 +84,21 @@ class AdHocSource(Source):
                     complaint = reason
                     self._log.warn("no snapshot from the agent", error=complaint)
             time.sleep(EVERY_S)
+
+    def _update(self) -> None:
+        """Pass on a changed snapshot. Host denies apply even if the rest cannot be read."""
+        try:
+            self._last = self._resolved(self._ask())
+        except Forbidden:
+            self._last = _closed(self._last) if self._last else None
+            raise
+        finally:
+            if self._last is not None:
+                if self._last.public:
+                    self._denies = read_host_denies(self._client, self._plan.service, self._denies)
+                if (snapshot := with_host_denies(self._last, self._denies)) != self._used:
+                    self._used = snapshot
+                    self._use(snapshot)
 
     def _ask(self) -> ProxySnapshot:
         plan = self._plan

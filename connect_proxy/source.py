@@ -24,6 +24,8 @@ from queue import Empty
 from typing import Any, Final
 from urllib.parse import quote, urlencode, urlsplit
 
+from rostra.acl.host_deny import HostDeny
+from rostra.connect_proxy.host_denies import with_host_denies
 from rostra.connect_proxy.log import Log
 from rostra.connect_proxy.snapshot import DOCUMENT_BYTES_MAX, Address, Endpoint, ProxySnapshot, SnapshotError
 from rostra.runtime import names
@@ -190,6 +192,14 @@ class AgentClient:
         return context.wrap_socket(sock, server_hostname=self._server_name or self._host)
 
 
+def read_host_denies(client: AgentClient, service: str, known: list[HostDeny]) -> list[HostDeny]:
+    """Return the agent's host denies for a service, or `known` if it does not list them."""
+    with suppress(AgentError, LookupError, TypeError):
+        rows = client.ask("GET", f"/v1/connect/host-denies?local&destination={quote(service, safe='')}")["Denies"]
+        return [HostDeny(row["SourceName"], row["DestinationName"]) for row in rows]
+    return known
+
+
 class Source:
     """Base class of the sources of configuration snapshots.
 
@@ -268,6 +278,8 @@ class AgentSource(Source):
         self._complaint = ""
         self._is_closed = False  # by the last snapshot
         self._is_gone = False  # the last response was 404
+        self._last: ProxySnapshot | None = None
+        self._denies: list[HostDeny] = []  # applied on top of `_last`
 
     def tell_flows(self, body: dict[str, object]) -> None:
         """Send a report of connection counts to the agent's flow log. Raises AgentError.
@@ -324,6 +336,8 @@ class AgentSource(Source):
         query |= {"uses": self._used_hash or "none"} if self._used_hash != self._hash else {}
         asked_at = time.monotonic()
         answer = self._client.get(f"{path}?{urlencode(query)}" if query else path, WAIT_S * 17 / 16 + TIMEOUT_S)
+        if answer.status >= 500:
+            self._follow_host_denies()
         self._expect_ok(answer)
         new_hash = answer.fields.get(_HASH, "")
         if not new_hash or new_hash != self._hash:
@@ -353,8 +367,20 @@ class AgentSource(Source):
         """Pass a snapshot to the proxy, and return whether the proxy uses it. Raises SnapshotError or queue.Empty."""
         snapshot = self._resolved(ProxySnapshot.from_json(document))
         self._use(snapshot)
+        self._last = snapshot
+        self._denies = []
         self._is_closed = snapshot.is_closed
         return self._uses(snapshot)
+
+    def _follow_host_denies(self) -> None:
+        """Apply host denies while the agent has no snapshot, as after it has restarted without servers."""
+        if self._last is None or self._is_closed:
+            return
+        denies = read_host_denies(self._client, self._last.service, self._denies)
+        if denies != self._denies:
+            self._hash = ""  # so that the agent's next snapshot replaces this one
+            self._use(with_host_denies(self._last, denies))
+            self._denies = denies
 
     def _expect_ok(self, answer: Response) -> None:
         if answer.status == 200:

@@ -23,6 +23,8 @@ from rostra.wire.errors import BadRequest, Conflict
 
 #: The version of the data directory that this program writes.
 FORMAT = 1
+#: The same layout while the host has denies, which an older release would ignore.
+FORMAT_WITH_DENIES = 2
 #: A lock file starts with its holder's process ID. What follows is kept: see `agent/offline/stamp.py`.
 LOCK_PID_BYTES = 32
 #: Entries checked per directory at startup; a node may have thousands of registered services.
@@ -76,7 +78,7 @@ class DataDirectory:
             check_format(directory)  # again: another may have upgraded it before we had the lock
             try:
                 if not (directory / "format").exists():
-                    write_durably(directory / "format", json.dumps({"format": FORMAT}).encode() + b"\n")
+                    write_format(directory, FORMAT)
             except OSError as e:
                 raise BadRequest(f"data directory {directory}: {e.strerror}") from None
             check_access(directory.parent if holder == "lock" else directory, directory, os.geteuid())
@@ -114,8 +116,12 @@ def is_locked(directory: Path, holder: str) -> bool:
     return False
 
 
-def check_format(directory: Path) -> None:
-    """Raise UnusableData unless this version can use the layout of `directory`."""
+def write_format(directory: Path, version: int) -> None:
+    write_durably(directory / "format", json.dumps({"format": version}).encode() + b"\n")
+
+
+def check_format(directory: Path) -> int | None:
+    """Return the format of `directory`, if it has one. Raises UnusableData unless this version can use it."""
     path = directory / "format"
     try:
         os.close(os.open(path, os.O_RDONLY | os.O_NONBLOCK))
@@ -127,11 +133,12 @@ def check_format(directory: Path) -> None:
         pass  # reading it says more
     remedy = f'write {{"format": {FORMAT}}} into it if this version wrote the directory'
     found = read_essential(path, lambda data: int(json.loads(data)["format"]), remedy)
-    if found is not None and found > FORMAT:
+    if found is not None and found > FORMAT_WITH_DENIES:
         raise NewerFormat(
-            f"data directory {directory} has format {found} of a newer Rostra; this one knows up to {FORMAT}."
-            " Nothing was changed; install the newer version that wrote it"
+            f"data directory {directory} has format {found} of a newer Rostra;"
+            f" this one knows up to {FORMAT_WITH_DENIES}. Nothing was changed; install the newer version that wrote it"
         )
+    return found
 
 
 def check_access(root: Path, directory: Path, uid: int) -> None:

@@ -54,6 +54,7 @@ FILES = (
     DataFile("agent.log", kind="output"),
     DataFile("agent.pid", kind="output"),
     # The mesh
+    DataFile("host-denies.json", is_essential=True, caveat="the host denies all mesh callers instead"),
     DataFile("sidecar-ports", kind="directory"),
     DataFile("sidecar-ports/*.json"),
     DataFile("draining", kind="directory"),

@@ -57,6 +57,7 @@ from typing import Any, NamedTuple
 #:    The commands `departure.*`, a member's reconnect timeout and absence, and the RPC method `member.usage`.
 #:    `CloseStaleConnections` of a service-resolver.
 #:    Signals raise the indexes of empty KV listings, and of the lists of services and checks.
+#:    The RPC methods `host-denies.*`.
 LEVEL = 8
 #: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2

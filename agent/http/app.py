@@ -18,7 +18,6 @@ from functools import partial
 from typing import Any
 from urllib.parse import unquote
 
-from rostra.agent.cluster.node_settings import api_socket, data_dir
 from rostra.agent.context import Agent
 from rostra.agent.http import sockets
 from rostra.agent.http.access import READS, AccessRules
@@ -49,6 +48,7 @@ from rostra.agent.http.open_connections import OpenConnections
 from rostra.agent.http.parameters import add_warning, check_parameters, warning
 from rostra.agent.http.parser import MalformedRequest, RequestHead
 from rostra.agent.http.permissions import May, anybody, at_servers, check_permissions, owner
+from rostra.agent.http.private_socket import for_peer
 from rostra.agent.http.rate_limit import BlockingQueryLimit, RequestRateLimit, RpcRateLimit, TooManyRequests
 from rostra.agent.http.reply import WRITE_BYTES, WriteScheduler, encode_response
 from rostra.agent.http.revocations import warn_of_followers
@@ -283,8 +283,6 @@ class HttpServer:
         route = match.routes.get(method)
         if route is None:
             return other_method(method, match), "unknown"
-        if route.trusts_owner and self._is_on_private_socket(connection):
-            route = replace(route, may=owner)
         is_streamed = route.streams == "body"
         body = b"" if head.body_bytes == 0 or is_streamed else await self._come(_read_body(connection, head, route))
         request = Request(
@@ -298,6 +296,8 @@ class HttpServer:
             large_reads=self._large_reads if method in READS else None,
             connection=connection,
         )
+        if route.trusts_owner or route.root:
+            route = for_peer(route, request, self._agent.config)
         if is_streamed:
             request.pieces = self._pieces(connection, head, route)
         serving = self._serve(connection, request, route)
@@ -308,10 +308,6 @@ class HttpServer:
     def _needs_servers(self, request: Request, route: Route) -> bool:
         """Return whether a request about keys or sessions depends on this cluster's servers."""
         return True
-
-    def _is_on_private_socket(self, connection: Connection) -> bool:
-        directory = data_dir(self._agent.config)
-        return bool(directory) and connection.transport.get_extra_info("sockname") == str(api_socket(directory))
 
     async def _serve(self, connection: Connection, request: Request, route: Route) -> Response:
         """Apply the limits on clients, choose the datacenter, and run the route."""

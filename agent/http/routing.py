@@ -68,6 +68,8 @@ class Route:
       may then send it to other tokens that pass the same check.
     - `trusts_owner`: `may` is skipped on the socket in the data directory, which only root and the agent's user can
       open. The route then works while no server can resolve a token.
+    - `root`: `may` is skipped for root on that socket: "always", or only with the parameter "local". With "only",
+      everybody else is refused.
     """
 
     method: str
@@ -83,6 +85,7 @@ class Route:
     all_datacenters: bool = False
     shares_responses: bool = False
     trusts_owner: bool = False
+    root: Literal["", "always", "local", "only"] = ""
 
     def accepts(self, parameter: str) -> bool:
         return self.query is None or parameter in self.query
@@ -270,6 +273,10 @@ class Request:
     large_reads: Any = None  # the `LargeReads` in which it waits if its result is large
     connection: Any = None  # the `Connection` on which it arrived
     key_read: tuple[Results, KeyQuery] | None = None  # what a read of keys depends on, see lock_clients.py
+    source: Any = None  # the `StoredSource` while the handler reads from it, see offline_reads.py
+    last_query: Any = None  # the query that the handler began last
+    is_stored: bool = False  # the stored state has an answer
+    waited_s: float = 0.0  # the part of a blocking query's time that was spent at another source
     reads: Reads = field(init=False)  # set while the handler runs
     _token: str | None = None
     _caller: Caller | None = None

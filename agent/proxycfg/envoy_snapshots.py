@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple
 
+from rostra.acl.host_deny import HostDeny, overruled
 from rostra.acl.intention import decide
 from rostra.acl.permission import HttpIntention
 from rostra.agent.checks.spec import CheckSpec
@@ -108,6 +109,11 @@ def _intention(row: Row) -> HttpIntention:
     )
 
 
+def _with_host_denies(inbound: Inbound, denies: tuple[HostDeny, ...]) -> Inbound:
+    deny_of = partial(HttpIntention, destination=inbound.service, action="deny", is_local_deny=True)
+    return inbound._replace(intentions=overruled(inbound.intentions, denies, inbound.service, deny_of))
+
+
 @dataclass(eq=False)
 class _Instances:
     """The endpoints of one upstream's discovery chain.
@@ -183,23 +189,34 @@ class EnvoyProxy(FollowedProxy):
         self.close()
         self._tell()
 
-    def _make(self) -> Served | None:
+    def _update_inputs(self) -> bool:
         own = self._of_own.gather(lambda: self._inbound(self._destination, self._of_own))
         if own is None:
-            return None
+            return False
         self._of_entries.is_stale |= own.entries != self._own.entries or bool(self._linked)
         self._of_entries.is_stale |= own.recursion != self._own.recursion
         self._own = own
         answers = self._ask()
         leaf = self.leaf()
         if answers is None or leaf is None:
-            return None
+            return False
         traffic = self._whole = self._with_endpoints(answers.resolved.traffic) or self._whole
         if traffic is None:
-            return None
+            return False
         if traffic.kind == SIDECAR:  # a gateway's entries name its upstreams, so both must change together
             traffic = traffic._replace(own=own._replace(config=traffic.own.config))
         traffic = traffic._replace(telemetry=answers.resolved.telemetry, records=self.setting.records)
+        self._inputs = answers._replace(resolved=answers.resolved._replace(traffic=traffic)), leaf
+        return True
+
+    def _make(self) -> Served | None:
+        if self._inputs is None:
+            return None
+        answers, leaf = self._inputs
+        traffic: Traffic = answers.resolved.traffic
+        if denies := self._owner.host_denies.current:
+            linked = tuple(one._replace(inbound=_with_host_denies(one.inbound, denies)) for one in traffic.linked)
+            traffic = traffic._replace(own=_with_host_denies(traffic.own, denies), linked=linked)
         plan = self._owner.plan_of(self.row.id)
         traffic = traffic._replace(refuses_inbound=plan.refuses_inbound, released=plan.released)
         snapshot = self._snapshot(answers, leaf)

@@ -26,6 +26,7 @@ from rostra.agent.definitions.definition import listener_address
 from rostra.agent.definitions.proxy_kinds import SIDECAR, TAKES_HATCHES, protective_extension, uses_envoy
 from rostra.agent.definitions.proxy_support import ProxySettings
 from rostra.agent.proxycfg.closed_snapshot import Closer
+from rostra.agent.proxycfg.host_denies import HostDenies
 from rostra.agent.proxycfg.leaf import Leaf as OwnLeaf
 from rostra.agent.proxycfg.leaf import Leaves
 from rostra.agent.proxycfg.mesh_gateway import BuiltinGateways
@@ -50,6 +51,7 @@ from rostra.agent.registration.local import LocalAgent
 from rostra.agent.registration.proxy_choice import service_of, wants_supervision, with_tcp_engine
 from rostra.agent.registration.registered import LocalService
 from rostra.agent.xds.program import user_ids
+from rostra.connect_proxy.host_denies import with_host_denies
 from rostra.connect_proxy.hot_restart import JOIN, SHARE
 from rostra.connect_proxy.mesh_tls import tls_problems, tls_settings
 from rostra.connect_proxy.snapshot import (
@@ -204,10 +206,14 @@ class FollowedProxy:
         self._woken = asyncio.Event()  # replaced after each change
         self.commands = ProxyCommands(self._wake)
         self.is_due = False
+        self._inputs: tuple[_Answers, OwnLeaf] | None = None  # the last complete ones
+        self._has_host_changed = False
+        owner.all_followed.add(self)
         self._changed()
 
     def close(self) -> None:
         self.closed = True
+        self._owner.all_followed.discard(self)
         self._leave_leaf()
         self._watched.close()
         self._of_entries.close()
@@ -231,6 +237,10 @@ class FollowedProxy:
 
     def placement_changed(self) -> None:
         self._of_entries.is_stale = True
+        self._changed()
+
+    def host_changed(self) -> None:
+        self._has_host_changed = True
         self._changed()
 
     def leaf(self) -> OwnLeaf | None:
@@ -285,7 +295,8 @@ class FollowedProxy:
         if self.closed:
             return
         try:
-            served = self._make()
+            served = self._make() if self._update_inputs() or self._has_host_changed else None
+            self._has_host_changed = False
         except RostraError as error:
             if isinstance(error, Denied):
                 self._owner.leaves.watches.enable(self._owner.leaves.servers)
@@ -396,17 +407,25 @@ class FollowedProxy:
         rows = self._of_entries.rows_if_any
         return policy_of(self._destination, lambda key: next(iter(entries_in(rows(ConfigEntries(*key))).values()), {}))
 
-    def _make(self) -> Served | None:
-        """Build the snapshot, or return None while a query result, the CA or the leaf certificate is missing.
+    def _update_inputs(self) -> bool:
+        """Gather the inputs of `_make`. Return False while a query result, the CA or the leaf certificate is missing.
 
         The arrival of the missing part triggers another build.
         """
         answers = self._ask()
         leaf = self.leaf()
         if answers is None or leaf is None:
+            return False
+        self._inputs = answers, leaf
+        return True
+
+    def _make(self) -> Served | None:
+        """Build the snapshot from the last complete inputs, so that a host deny never waits for a server."""
+        if self._inputs is None:
             return None
+        answers, leaf = self._inputs
         answers = answers._replace(resolved=_as_planned(answers.resolved, self._owner.plan_of(self.row.id)))
-        snapshot = self._snapshot(answers, leaf)
+        snapshot = with_host_denies(self._snapshot(answers, leaf), self._owner.host_denies.current)
         instances = {id(upstream): those for upstream, those in answers.resolved.upstreams}
 
         def written(part: Part) -> dict[str, object]:
@@ -496,6 +515,9 @@ class ProxyConfigs:
     with_page: set[FollowedProxy] = field(default_factory=set)  # the proxies whose `metrics_config` is not empty
     #: Which proxy has each listener of a supervised sidecar. `envoy/instances.py` sets it.
     placement_of: Callable[[str], Placement] = field(default=lambda proxy_id: {})
+    all_followed: set[FollowedProxy] = field(default_factory=set)  # including those of Envoy
+    #: The IDs of the proxies that accept no new calls: see `proxies/maintenance.py`.
+    paused: frozenset[str] = frozenset()
     _proxies: dict[str, FollowedProxy] = field(default_factory=dict)
     _used: dict[str, tuple[str, Placement]] = field(default_factory=dict)  # by proxy: its acknowledged snapshot
     _sent: dict[str, deque[tuple[str, Holder, Placement]]] = field(default_factory=dict)  # by proxy: last few sent
@@ -507,6 +529,7 @@ class ProxyConfigs:
         self.revocations = Revocations(self.local, self.tokens, self.leaves.watches)
         self.closer = Closer(self.revocations)
         self.gateways = BuiltinGateways(self)
+        self.host_denies = HostDenies(self.host_changed)
 
     async def start(self) -> None:
         self._remover = self.local.on_change(lambda: self._compare(self.local.last_change.proxies))
@@ -541,6 +564,11 @@ class ProxyConfigs:
             self.has_envoy = has_envoy
             for proxy_id in list(self._proxies):
                 self._end(proxy_id)
+
+    def host_changed(self) -> None:
+        """Apply a change of `host_denies` or `paused` to all proxies."""
+        for proxy in self.all_followed:
+            proxy.host_changed()
 
     def use_rule(self, rule: MeshRule) -> None:
         """Apply a reloaded `consul_api` to the endpoints of all proxies."""
@@ -590,7 +618,8 @@ class ProxyConfigs:
                 self._used[proxy_id] = (used_hash, placement)
 
     def plan_of(self, proxy_id: str) -> ListenerPlan:
-        return self.local.drains.plan_of(proxy_id)
+        plan = self.local.drains.plan_of(proxy_id)
+        return plan._replace(refuses_inbound=True) if proxy_id in self.paused else plan
 
     def has_process(self, proxy_id: str) -> bool:
         """Return whether a built-in proxy has acknowledged a snapshot, and its watches still run."""

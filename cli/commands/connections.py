@@ -6,7 +6,9 @@ from typing import Any
 
 from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag
+from rostra.cli.commands.local_agent import SOCKET_FLAG, as_root
 from rostra.cli.errors import UsageError, failing
+from rostra.cli.outage import without_servers
 from rostra.cli.output import columns, note, say
 
 _COLUMNS = ("Node", "Proxy", "Direction", "Source", "Destination", "Peer", "Open", "BytesSent", "BytesReceived")
@@ -41,7 +43,9 @@ def _kill(call: Call) -> int:
 def _ask(call: Call, method: str) -> Any:
     query = {"source": call["source"], "destination": call["destination"], "host": call["node"]}
     query |= {"local": ""} if call["local"] else {}
-    with failing("Error querying the proxies"):
+    call = as_root(call) if call["local"] else call
+    advice = f"without servers, run this as root on each host with -local, and with {SOCKET_FLAG}"
+    with failing("Error querying the proxies"), without_servers(advice):
         return call.client.decoded(call.client.request(method, path("connect", "connections"), query))
 
 
@@ -61,10 +65,17 @@ _FLAGS = (
     Flag("source", "Only connections from this service."),
     Flag("destination", "Only connections to this service."),
     Flag("node", "Only connections at the proxies of this node."),
-    Flag("local", "Only connections at the proxies of the queried agent. Works without a server.", "switch"),
+    Flag(
+        "local",
+        "Only connections at the proxies of the queried agent. Works without a server.",
+        "switch",
+    ),
     FORMAT,
 )
-_TEXT = "Each proxy reports its own end of a connection. Exit status 2: a host or a proxy did not respond."
+_TEXT = (
+    "Each proxy reports its own end of a connection. With -local, root needs no token."
+    " Exit status 2: a host or a proxy did not respond."
+)
 
 COMMANDS = {
     "list": Command(

@@ -16,8 +16,9 @@ from typing import Any
 from rostra.acl.intention import LOCAL_DENY, is_local_deny, qualified, split_source
 from rostra.cli.api import ApiError, Client, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
-from rostra.cli.commands import intention_check, mesh_flows, versions
+from rostra.cli.commands import host_denies, intention_check, mesh_flows, versions
 from rostra.cli.errors import Failed, failing
+from rostra.cli.outage import without_servers
 from rostra.cli.output import columns, note, paint, say
 from rostra.runtime.inputs import InputError, parse_json, read_text
 
@@ -32,7 +33,8 @@ def _create(call: Call) -> None:
         source = _source(wanted)
         destination = wanted["DestinationName"]
         title = f"{source} => {destination} ({_action(wanted)})"
-        with failing(f'Error creating intention "{title}"'):
+        advice = host_denies.WITHOUT_SERVERS if _action(wanted) == "deny" else ""
+        with failing(f'Error creating intention "{title}"'), without_servers(advice):
             old = _find(call.client, source, destination)
             _warn_of_local_deny(old)
             if old and not call["replace"]:
@@ -111,9 +113,13 @@ def _check(call: Call) -> int:
     if len(call.args) != 2:
         raise Failed("Error: command requires exactly two arguments: src and dst", 2)
     query = {"source": call.args[0], "destination": call.args[1], "source-type": "consul"}
+    blocked = host_denies.blocked(call, *call.args)
     with failing("Error checking the connection", 2):
-        allowed = call.client.get(path("connect", "intentions", "check"), query)["Allowed"]
-    if not call.print_if_json({"Allowed": allowed}):
+        is_blocked = blocked and blocked.applies
+        allowed = not is_blocked and call.client.get(path("connect", "intentions", "check"), query)["Allowed"]
+    if blocked:
+        note(f"Note: {blocked.reason}. To remove it, run {blocked.remedy}")
+    if not call.print_if_json({"Allowed": allowed} | ({"HostDenies": blocked.rows} if blocked else {})):
         say(paint("Allowed", "green") if allowed else paint("Denied", "red"))
     return 0 if allowed else 1
 
@@ -242,6 +248,7 @@ def _rfc850(text: str) -> str:
 
 
 COMMANDS = {
+    **host_denies.COMMANDS,
     **intention_check.COMMANDS,
     **mesh_flows.OF_INTENTION,
     "create": Command(

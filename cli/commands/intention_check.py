@@ -11,6 +11,7 @@ from rostra.acl.permission import HttpRequest
 from rostra.cli import findings
 from rostra.cli.api import Client, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
+from rostra.cli.commands import host_denies
 from rostra.cli.entry_files import OWNERSHIP, applied, decoded, in_cluster, read_cluster, read_files, read_snapshot
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.findings import Finding, report
@@ -31,6 +32,11 @@ def _explain(call: Call) -> int:
     if len(call.args) != 2:
         raise Failed("Error: command requires exactly two arguments: src and dst", 2)
     source, destination = call.args
+    if blocked := host_denies.blocked(call, source, destination):
+        if blocked.applies:
+            winner = f"{blocked.rules} (host deny)"
+            return _show(call, False, {"Winner": winner, "Because": [blocked.reason], "Change": blocked.remedy})
+        note(f"Note: {blocked.reason}")
     with failing("Error explaining the call", 2):
         keys = [(INTENTIONS, destination), (INTENTIONS, ANY), ("service-defaults", destination), GLOBAL]
         entries = {key_of(one): decoded(one) for key in keys if (one := call.client.find(path("config", *key)))}
@@ -39,14 +45,18 @@ def _explain(call: Call) -> int:
         policy = Policy(entries, default_allows(call.client), _local_denies(matched.get(destination)), origins)
         request = _request(call, providers_of(entries.get((INTENTIONS, destination.lower()), {})))
     response = explain_call(policy, source, destination, request)
-    allowed = response.pop("Allowed")
+    status = _show(call, response.pop("Allowed"), response)
+    if not isinstance(policy.ruling(source, destination), bool):
+        note(f"Warning: {ONLY_TCP}")
+    return status
+
+
+def _show(call: Call, allowed: bool, response: Json) -> int:
     if not call.print_if_json({"Allowed": allowed} | response):
         say(paint("Allowed", "green") if allowed else paint("Denied", "red"))
         for label, value in response.items():
             for i, line in enumerate(value if isinstance(value, list) else [value]):
                 say(f"  {'' if i else label + ':':<11}{line}")
-    if not isinstance(policy.ruling(source, destination), bool):
-        note(f"Warning: {ONLY_TCP}")
     return 0 if allowed else 1
 
 

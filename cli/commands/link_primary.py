@@ -7,7 +7,9 @@ from typing import Any
 
 from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag
+from rostra.cli.commands.host_denies import WITHOUT_SERVERS
 from rostra.cli.errors import Failed, UsageError, failing
+from rostra.cli.outage import without_servers
 from rostra.cli.output import columns, note, say
 from rostra.wire.site_changes import SiteChanges, describe, to_json
 
@@ -82,7 +84,7 @@ def _target(call: Call) -> tuple[str, dict[str, str], str]:
 
 def _block(call: Call) -> None:
     where, query, what = _target(call)
-    with failing("Error blocking"):
+    with failing("Error blocking"), without_servers(WITHOUT_SERVERS):
         is_new = call.client.decoded(call.client.put(where, None, query))
     say(f"{what} {'is now' if is_new else 'was already'} blocked in this datacenter only.")
 

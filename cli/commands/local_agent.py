@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from rostra.agent.config import Config
 
 CONFIG_DIR = "/etc/rostra.d"
+SOCKET_FLAG = f"-http-addr=unix://DATA_DIR/agent.sock unless the agent's configuration is in {CONFIG_DIR}"
 CONFIG_DIR_FLAG = Flag(
     "config-dir", f"The agent's configuration. If no token is given, the service's is used. Default: {CONFIG_DIR}."
 )
@@ -30,23 +31,42 @@ def with_own_token(call: Call, service: str) -> Call:
     given = call.flags.get("config-dir")
     if call.client.secret or not (given or os.access(CONFIG_DIR, os.R_OK)):
         return call
-    from rostra.agent.cluster.node_settings import api_socket
     from rostra.agent.doctor.examine import read_configuration
-    from rostra.agent.doctor.host import listens
 
     config, problems, _ = read_configuration([f"-config-dir={given or CONFIG_DIR}"])
     if config is None and given:
         raise Failed(f"cannot use -config-dir: {'; '.join(problems)}")
-    if config is None or not config.acl_enabled:
+    if config is None or not config.acl_enabled or not (address := _socket_of(config, call)):
         return call
+    return Call({**call.flags, "http-addr": address, "token": _token_of(config, service)}, call.args, call.given)
+
+
+def as_root(call: Call) -> Call:
+    """Return a call that uses the agent's Unix socket, on which root needs no token to act on this host.
+
+    Return `call` itself for another user or agent. It keeps its token, which an older agent needs.
+    """
+    if os.geteuid() != 0 or call.client.address.startswith("unix://") or not os.path.isdir(CONFIG_DIR):
+        return call
+    from rostra.agent.doctor.examine import read_configuration
+
+    config = read_configuration([f"-config-dir={CONFIG_DIR}"])[0]
+    if config is None or not (address := _socket_of(config, call)):
+        return call
+    return Call({**call.flags, "http-addr": address}, call.args, call.given)
+
+
+def _socket_of(config: Config, call: Call) -> str:
+    """Return the address of the agent's socket, or "" if it is unusable or the call names another agent."""
+    from rostra.agent.cluster.node_settings import api_socket
+    from rostra.agent.doctor.host import listens
+
     socket = api_socket(config.data_dir)
-    own_address = f"unix://{socket}"
+    address = f"unix://{socket}"
     has_address = call["http-addr"] or address_from(os.environ)
-    if has_address and call.client.address != own_address and not is_address_of(config, call.client.address):
-        return call
-    if not (os.access(socket, os.W_OK) and listens(socket)):
-        return call
-    return Call({**call.flags, "http-addr": own_address, "token": _token_of(config, service)}, call.args, call.given)
+    if has_address and call.client.address != address and not is_address_of(config, call.client.address):
+        return ""
+    return address if os.access(socket, os.W_OK) and listens(socket) else ""
 
 
 def _token_of(config: Config, service: str) -> str:

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag
+from rostra.cli.commands.local_agent import SOCKET_FLAG, as_root
 from rostra.cli.commands.serving import unattached_proxies
 from rostra.cli.errors import Failed, failing
+from rostra.cli.outage import without_servers
 from rostra.cli.output import note, say
 
 _NODE_CHECK = "_node_maintenance"
 _SERVICE_CHECK = "_service_maintenance:"
+_ADVICE = f"without servers, run this as root on the agent's host, with {SOCKET_FLAG}"
 
 
 def _maint(call: Call) -> None:
@@ -22,6 +25,7 @@ def _maint(call: Call) -> None:
         raise Failed("Reason may only be provided with -enable")
     if service and not enable and not disable:
         raise Failed("Service requires either -enable or -disable")
+    call = as_root(call)
     if not enable and not disable:
         _show(call)
         return
@@ -29,7 +33,7 @@ def _maint(call: Call) -> None:
     query = {"enable": "true" if enable else "false", "reason": call["reason"] or None}
     what = "service" if service else "node"
     where = path("agent", "service", "maintenance", service) if service else path("agent", "maintenance")
-    with failing(f"Error {doing} {what} maintenance"):
+    with failing(f"Error {doing} {what} maintenance"), without_servers(_ADVICE):
         reply = call.client.put(where, query=query)
     if reply.warning:
         note(f"Warning: {reply.warning}")
@@ -41,10 +45,11 @@ def _maint(call: Call) -> None:
 
 
 def _show(call: Call) -> None:
-    with failing("Error getting checks"):
+    with failing("Error getting checks"), without_servers(_ADVICE):
         checks = call.client.get(path("agent", "checks"))
-        name = call.client.get(path("agent", "self"))["Config"]["NodeName"] if _NODE_CHECK in checks else ""
-    node = {"Name": name, "Reason": checks[_NODE_CHECK]["Notes"]} if _NODE_CHECK in checks else None
+    node = (
+        {"Name": checks[_NODE_CHECK]["Node"], "Reason": checks[_NODE_CHECK]["Notes"]} if _NODE_CHECK in checks else None
+    )
     services = [
         {"ID": check["ServiceID"], "Reason": check["Notes"]}
         for check_id, check in sorted(checks.items())
@@ -76,7 +81,7 @@ COMMANDS = {
         ),
         http_flags="agent",
         text="Without flags, lists what is in maintenance mode. The mode survives a restart of the agent,"
-        " except with -dev.",
+        " except with -dev. On the agent's host, root needs no token and no server.",
         max_args=0,
         example="rostra maint -enable -service=web -reason='kernel upgrade'\nrostra maint -disable -service=web",
     )

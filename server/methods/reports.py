@@ -1,4 +1,4 @@
-"""Handlers that receive and list agents' reports of canary request counters and of refused service registrations.
+"""Handlers that receive and list agents' reports of canary request counters, refused registrations and host denies.
 
 All requests are forwarded to the leader, which keeps the reports in memory.
 """
@@ -10,7 +10,9 @@ from collections.abc import Sequence
 from functools import partial
 
 from rostra.acl.authorizer import Authorizer
+from rostra.acl.host_deny import NAME_BYTES_MAX, parse_denies
 from rostra.server.methods import canary_stats
+from rostra.server.methods.host_denies import ReportedDenies
 from rostra.server.methods.members import calling_node
 from rostra.server.methods.refusals import Refusals, with_states
 from rostra.server.node.server_node import ServerNode
@@ -22,10 +24,13 @@ from rostra.wire.caller import Caller
 from rostra.wire.methods.mesh import (
     CANARY_REPORT,
     CANARY_STATS,
+    HOST_DENIES_LIST,
+    HOST_DENIES_REPORT,
     REFUSALS_LIST,
     REFUSALS_REPORT,
     NodeReport,
     ServiceName,
+    ServicePair,
 )
 
 
@@ -38,11 +43,14 @@ class ReportMethods:
         self._node = node
         self._stats = canary_stats.CanaryStats()
         self._refusals = Refusals()
+        self._denies = ReportedDenies()
         self.table = method_table(
             handle(CANARY_REPORT, self.report_stats, by_node_key),
             handle(CANARY_STATS, self.list_stats, _service_read),
             handle(REFUSALS_REPORT, self.report_refusals, by_node_key),
             handle(REFUSALS_LIST, self.list_refusals, checked_by_handler),
+            handle(HOST_DENIES_REPORT, self.report_denies, by_node_key),
+            handle(HOST_DENIES_LIST, self.list_denies, checked_by_handler),
         )
 
     async def report_stats(self, peer: Peer, args: NodeReport, caller: Caller | None) -> None:
@@ -66,3 +74,15 @@ class ReportMethods:
         show = partial(self._refusals.listed, self._node.can(caller), service, time.monotonic())
         rows = await self._node.forwarder.call(REFUSALS_LIST, args, caller, show, timeout_s=2.0)
         return await self._node.read(partial(with_states, rows))
+
+    async def report_denies(self, peer: Peer, args: NodeReport, caller: Caller | None) -> None:
+        member = calling_node(self._node, peer, args)
+        take = partial(self._denies.take, member["name"], parse_denies(args.get("rows")), time.monotonic())
+        report = NodeReport(**member, rows=args["rows"])
+        await self._node.forwarder.call(HOST_DENIES_REPORT, report, caller, take, timeout_s=2.0)
+
+    async def list_denies(self, peer: Peer, args: ServicePair, caller: Caller | None) -> Sequence[tuple[str, str, str]]:
+        source = text_in(args, "source", NAME_BYTES_MAX) if args.get("source") else ""
+        destination = text_in(args, "destination", NAME_BYTES_MAX) if args.get("destination") else ""
+        show = partial(self._denies.listed, self._node.can(caller), source, destination, time.monotonic())
+        return await self._node.forwarder.call(HOST_DENIES_LIST, args, caller, show, timeout_s=2.0)

@@ -66,3 +66,10 @@ REFUSALS_REPORT = Method[NodeReport, None]("refusals.report")
 #: List (node, service ID, service name, reason, state) of the refusals that the caller may read. "" is any service.
 #: An older server omits the state.
 REFUSALS_LIST = ReadMethod[ServiceName, Sequence[tuple[str, ...]]]("refusals.list")
+
+ServicePair = TypedDict("ServicePair", {"source": str, "destination": str})
+#: Report (source, destination) of the calling node's host denies.
+HOST_DENIES_REPORT = Method[NodeReport, None]("host-denies.report")
+#: List (node, source, destination) of the host denies of a call that the caller may read. "" is any service.
+HOST_DENIES_LIST = ReadMethod[ServicePair, Sequence[tuple[str, str, str]]]("host-denies.list")
+HOST_DENIES_LISTED_MAX = 1024

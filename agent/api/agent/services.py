@@ -503,6 +503,7 @@ ROUTES = tuple(
         may,
         query=parameters(names),
         datacenter=False,
+        root="always" if handler in (services, checks, service_maintenance, node_maintenance) else "",
     )
     for path, (method, handler, names, may) in _TABLE.items()
 )

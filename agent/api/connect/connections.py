@@ -100,6 +100,6 @@ def _body(hosts: _Hosts, hides: bool) -> bytes:
 
 _QUERY = parameters("source destination host local")
 ROUTES = not_forwarded(
-    Route("GET", "/v1/connect/connections", read, row_by_row, query=_QUERY),
-    Route("DELETE", "/v1/connect/connections", end, row_by_row, query=_QUERY),
+    Route("GET", "/v1/connect/connections", read, row_by_row, query=_QUERY, root="local"),
+    Route("DELETE", "/v1/connect/connections", end, row_by_row, query=_QUERY, root="local"),
 )

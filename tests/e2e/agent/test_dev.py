@@ -336,7 +336,7 @@ def test_a_newer_data_directory_is_refused_and_not_touched(processes: Processes)
     assert agent.process.wait(10) == 78
     [line] = agent.process.log.splitlines()
     assert line == (
-        f"rostra agent: data directory {agent.data_dir} has format 99 of a newer Rostra; this one knows up to 1."
+        f"rostra agent: data directory {agent.data_dir} has format 99 of a newer Rostra; this one knows up to 2."
         " Nothing was changed; install the newer version that wrote it"
     )
     assert _contents(agent.data_dir) == before

@@ -5,6 +5,7 @@
 import { useState } from "../vendor/hooks.js";
 import { withQuery } from "../address.js";
 import { entryChange, part, useAsked, usePolled } from "../api.js";
+import { HostDenies } from "../host-denies.js";
 import {
   Action, Facts, Field, Loaded, Overtaken, Problem, badge, counted, html, lines, text, time, versionsLink,
 } from "../parts.js";
@@ -38,6 +39,7 @@ export function IntentionEditor(props) {
   const [round, setRound] = useState(0);
   const none = { Kind: "service-intentions", Name: props.destination, Sources: [] };
   return html`
+    <${HostDenies} source=${props.source} destination=${props.destination} />
     <${Loaded} of=${found}>${(stored) => html`
       <${Draft} key=${round} ...${props} stored=${stored ?? none} reload=${() => setRound(round + 1)} />`}
     <//>

@@ -4,6 +4,7 @@ import { useState } from "../vendor/hooks.js";
 import { amend, go, here } from "../address.js";
 import { part, usePolled } from "../api.js";
 import { useIntentions } from "../decisions.js";
+import { HostDenies } from "../host-denies.js";
 import { Card, Drawer, Field, Heading, Loaded, Tabs, badge, cut, html, link, toneOf } from "../parts.js";
 import { Exports, Table } from "../table.js";
 import { ENDS } from "../traffic.js";
@@ -73,6 +74,7 @@ export default function Intentions({ query }) {
       <a class="button primary" href=${here({ new: true })}>New intention</a>
     <//>
     ${(byId.error || byId.data === null) && html`<p class="note warn">No intention with this ID was found.</p>`}
+    <${HostDenies} />
     <${Tabs} names=${["list", "matrix"]} chosen=${tab} />
     ${tab === "matrix" ? html`<${Loaded} of=${entries}>${matrix}<//>` : html`
       <${Table} title="Intentions" of=${entries} rows=${rows} columns=${COLUMNS}

@@ -6,6 +6,7 @@ import { usePolled } from "../api.js";
 import { isPartial, useServices } from "../catalog.js";
 import { sourceOf, useIntentions } from "../decisions.js";
 import { Graph } from "../graph.js";
+import { HostDenies } from "../host-denies.js";
 import { shownSite, useAllSites } from "../other-sites.js";
 import {
   Drawer, Facts, Field, Heading, Loaded, Switch, badge, bytes, counted, html, link, number, tags, time, toneOf, toned,
@@ -166,6 +167,7 @@ function Call({ source, destination, since, flow }) {
       The intentions of ${site} decide this call. To test it, run <code>rostra mesh check ${source}</code> on a host
       of ${source}, and look for the steps of ${remote}.
     </p>` : html`
+    <${HostDenies} source=${source} destination=${destination} />
     <h3>Current decision${request.path && ` for ${request.method} ${request.path}`}</h3>
     <${Loaded} of=${[why, denied]}>${(told) => html`
       <${Explanation} of=${told} />

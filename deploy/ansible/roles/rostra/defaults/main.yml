@@ -135,3 +135,8 @@ rostra_recovery_key_dir: "."
 rostra_replace_recovery_key: false # whether site.yml replaces the cluster's key; set it with -e, for one run
 # For rebuild.yml: the recovery key's file on the controller. rostra_snapshot names the snapshot's.
 rostra_recovery_key: ""
+
+# The play `block`: the caller that all hosts deny, the service that it may not call, and `present` or `absent`.
+rostra_block_source: ""
+rostra_block_destination: "*"
+rostra_block_state: present

@@ -150,6 +150,16 @@ argument_specs:
       rostra_backup_fetch_to:
         type: path
         description: Directory on the controller to which C(backup.yml) copies the snapshot.
+      rostra_block_source:
+        type: str
+        description: Service whose calls C(block.yml) denies on all hosts, or C(*).
+      rostra_block_destination:
+        type: str
+        description: Service that C(rostra_block_source) may not call, or C(*).
+      rostra_block_state:
+        type: str
+        choices: [present, absent]
+        description: Whether C(block.yml) sets or removes the deny.
       rostra_snapshot:
         type: str
         description: Snapshot that C(restore.yml) restores, as a name in C(rostra_backup_dir) or a file on the controller.

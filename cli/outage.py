@@ -1,0 +1,21 @@
+"""Tell the user what still works when a command has failed because no server responds."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from rostra.cli.api import ApiError
+from rostra.cli.errors import Failed
+from rostra.cli.output import joined
+
+
+@contextmanager
+def without_servers(advice: str) -> Iterator[None]:
+    """Append `advice`, unless it is empty, to an error in the block that an outage has caused."""
+    try:
+        yield
+    except ApiError as error:
+        if advice and any(cause in error.text for cause in ("No cluster leader", "acl.down_policy")):
+            raise Failed(joined([error.message, advice], "; ")) from error
+        raise
