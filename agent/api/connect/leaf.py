@@ -72,6 +72,8 @@ async def authorize(request: Request, agent: Agent) -> Response:
         raise BadRequest("Bad request: ClientCertURI not a valid Connect identifier") from None
     if not isinstance(client, ServiceIdentity):
         raise BadRequest("Bad request: ClientCertURI not a valid Service identifier")
+    if deny := agent.proxies.host_denies.find(client.service, target):
+        return json_response({"Authorized": False, "Reason": f"Matched host deny: {deny}"})
     trust = (await agent.results.fetch(Roots(), token=request.token)).rows.get("", ("", ""))
     is_local = not trust[0] or client.trust_domain == trust[0]
     default_allow = agent.config.intentions_default_allow
