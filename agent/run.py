@@ -254,6 +254,7 @@ async def _serve(
     loop.add_signal_handler(signal.SIGHUP, hang_up.set)
     from rostra.agent.wiring import RunningAgent
 
+    tuning.end_imports()
     running = RunningAgent(config, server_process, stop.set, read=read, hang_up=hang_up, given_tokens=given_tokens)
     starting = asyncio.ensure_future(running.start())
     stopping = asyncio.ensure_future(stop.wait())

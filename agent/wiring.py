@@ -36,8 +36,9 @@ from rostra.agent.cluster.discovery import Discovery
 from rostra.agent.cluster.enrolment import Certificate, follow_server_certificate, follow_server_trust
 from rostra.agent.cluster.indirect_probe import serve_indirect_probes
 from rostra.agent.cluster.join import AgentInfo, JoinListener, ServerHint, discover
-from rostra.agent.cluster.known_servers import EVERY_AT_SERVER_S, EVERY_S, FILE_NAME, KnownServers
+from rostra.agent.cluster.known_servers import EVERY_AT_SERVER_S, EVERY_S, KnownServers
 from rostra.agent.cluster.node_settings import api_socket, data_dir, keeps_tokens, secrets
+from rostra.agent.cluster.saved_servers import FILE_NAME
 from rostra.agent.cluster.server_fallback import ServerFallback
 from rostra.agent.cluster.server_link import ServerAddress, ServerLink
 from rostra.agent.cluster.server_order import go_to_replicas, in_order

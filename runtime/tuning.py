@@ -40,11 +40,25 @@ def shorten_thread_switch_interval() -> None:
     sys.setswitchinterval(THREAD_SWITCH_INTERVAL_S)
 
 
+def begin_imports() -> None:
+    """Postpone garbage collection until `end_imports`, because imports create many objects but little garbage.
+
+    The collector stays enabled, since a node may wait for its enrollment meanwhile, for any length of time.
+    """
+    gc.set_threshold(1_000_000)
+
+
+def end_imports() -> None:
+    """Exclude the imported modules from collections without scanning them, and collect rarely from now on."""
+    gc.freeze()
+    collect_rarely()
+
+
 def collect_rarely() -> None:
     """Raise the garbage collector's thresholds, so that short-lived objects do not trigger a collection.
 
     A collection scans all young objects while the event loop is blocked: 300 blocking queries hold 40,000 objects,
-    which take 8 ms. Imports, too, create many objects but little garbage. Full collections are never automatic.
+    which take 8 ms. Full collections are never automatic.
     """
     gc.set_threshold(100_000, 20, 2**31 - 1)
 

@@ -6,7 +6,7 @@ N is the file descriptor of the lifeline: a socket to the agent, whose closing m
 from rostra.runtime import tuning
 
 if __name__ == "__main__":
-    tuning.collect_rarely()  # before the imports
+    tuning.begin_imports()
     from rostra.server.run import main_child
 
     main_child()

@@ -909,6 +909,7 @@ def run(
     logging.configure(settings.log_level, as_json=settings.log_json)
     open_outputs(LogOutputs(**settings.log_outputs or {}))
     exit_on_thread_crash()
+    tuning.end_imports()
     tuning.shorten_thread_switch_interval()
     core_dumps.disable()
     hide_watch_keys(os.urandom(16))

@@ -12,10 +12,10 @@ import json
 from collections.abc import Callable
 from pathlib import Path
 
+from rostra.agent.cluster import saved_servers
 from rostra.agent.cluster.interface import Servers
 from rostra.agent.cluster.server_link import ServerAddress
 from rostra.runtime import damaged_files
-from rostra.wire.address import host_port
 from rostra.wire.errors import RostraError
 from rostra.wire.methods.status import LIST_SERVERS
 
@@ -27,16 +27,6 @@ EVERY_AT_SERVER_S = 2.0
 REDUNDANT_SERVERS = 3
 #: The refresh interval in such a cluster. It is shorter than the default time until a new server votes.
 EVERY_WHILE_GROWING_S = 5.0
-
-FILE_NAME = "servers.json"
-
-
-def joined_servers(directory: Path) -> list[str]:
-    """Return the "host:port" of each server saved in `directory`."""
-    try:
-        return [host_port(one.host, one.port) for one in damaged_files.read(directory / FILE_NAME, _parse) or ()]
-    except (OSError, damaged_files.Damaged):
-        return []
 
 
 class KnownServers:
@@ -88,7 +78,4 @@ class KnownServers:
 
 
 def _parse(data: bytes) -> list[ServerAddress]:
-    servers = [ServerAddress(host=row["host"], port=row["port"], key_hash=row["key_hash"]) for row in json.loads(data)]
-    if not all(isinstance(one.host, str) and one.port in range(65536) for one in servers):
-        raise ValueError("invalid address")
-    return servers
+    return [ServerAddress(host=host, port=port, key_hash=key) for host, port, key in saved_servers.parse(data)]

@@ -6,7 +6,7 @@ import base64
 from pathlib import Path
 
 from rostra import __version__
-from rostra.agent.cluster.known_servers import joined_servers
+from rostra.agent.cluster.saved_servers import joined_servers
 from rostra.agent.settings.table import DEFAULTS, Config
 from rostra.runtime.log_outputs import LogOutputs
 from rostra.runtime.tls.identity import has_certificate

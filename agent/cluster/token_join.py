@@ -20,7 +20,7 @@ from typing import Any
 
 from rostra import __version__
 from rostra.agent.cluster.join import parse_address, resolve_host
-from rostra.agent.cluster.known_servers import FILE_NAME
+from rostra.agent.cluster.saved_servers import FILE_NAME
 from rostra.agent.cluster.tokens import keep_agent_token
 from rostra.runtime.files import write_durably
 from rostra.runtime.tasks import Tasks

@@ -10,7 +10,7 @@ _ABOUT = "Run the agent of this host until it is interrupted. With -server or -d
 def _run(argv: list[str]) -> int:
     from rostra.runtime import tuning
 
-    tuning.collect_rarely()  # before the imports
+    tuning.begin_imports()
     from rostra.agent.main import main
 
     return main(argv)

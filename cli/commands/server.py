@@ -11,7 +11,7 @@ _ABOUT = "Run only the server process. The agent of this host connects to it. Ta
 def _run(argv: list[str]) -> int:
     from rostra.runtime import tuning
 
-    tuning.collect_rarely()  # before the imports
+    tuning.begin_imports()
     from rostra.agent import run
 
     return run.main_server(argv)

@@ -1,0 +1,27 @@
+"""The file in which a node saves the servers that it knows. It is read before the server process is spawned."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from rostra.runtime import damaged_files
+from rostra.wire.address import host_port
+
+FILE_NAME = "servers.json"
+
+
+def joined_servers(directory: Path) -> list[str]:
+    """Return the "host:port" of each server saved in `directory`."""
+    try:
+        return [host_port(host, port) for host, port, _ in damaged_files.read(directory / FILE_NAME, parse) or ()]
+    except (OSError, damaged_files.Damaged):
+        return []
+
+
+def parse(data: bytes) -> list[tuple[str, int, str]]:
+    """Return the host, port and key hash of each server."""
+    servers = [(row["host"], row["port"], row["key_hash"]) for row in json.loads(data)]
+    if not all(isinstance(host, str) and port in range(65536) for host, port, _ in servers):
+        raise ValueError("invalid address")
+    return servers
