@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from rostra.server.state.cursors import scan
@@ -18,6 +17,7 @@ from rostra.server.state.transaction import (
     View,
 )
 from rostra.wire.errors import Conflict
+from rostra.wire.lazy_dataclass import dataclass
 
 KEYS_MAX = 65_536
 

@@ -30,6 +30,7 @@ ALLOWED = {
         "wire.frames",
         "wire.codec",
         "wire.feature_level",
+        "wire.lazy_dataclass",
         "wire.own_server",
         "wire.reasons",
         "wire.durations",
