@@ -147,16 +147,17 @@ def type_check(*hints: object) -> Check:
 
 
 class _Spec:
-    __slots__ = ("cls", "is_strict", "kind", "required", "shapes")
-
     def __init__(self, kind: str, cls: type) -> None:
         self.kind = kind
         self.cls = cls
         self.is_strict = hasattr(cls, "apply")  # a command
-        hints = typing.get_type_hints(cls)
-        fields = dataclasses.fields(cls)
-        self.shapes: dict[str, Shape] = {f.name: _shape(hints[f.name]) for f in fields}
-        self.required = frozenset(f.name for f in fields if _default(f) is dataclasses.MISSING)
+        self.required = frozenset(_encoding(cls)[0])
+
+    @functools.cached_property
+    def shapes(self) -> dict[str, Shape]:
+        """The type check of each field. They are built on first use, which shortens the start."""
+        hints = typing.get_type_hints(self.cls)
+        return {f.name: _shape(hints[f.name]) for f in dataclasses.fields(self.cls)}
 
     def decode(self, fields: object) -> object:
         """Build the value from a map of its fields. Raises BadRequest naming the invalid field, or Unknown."""

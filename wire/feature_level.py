@@ -11,6 +11,7 @@ The setting `max_feature_level` *holds* a node at a level, so that a release of 
 from __future__ import annotations
 
 import functools
+import inspect
 import typing
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -99,6 +100,8 @@ class Since:
 @functools.cache
 def newer_fields(cls: type) -> Mapping[str, int]:
     """Return the fields of a command or row that older versions lack, each with its feature level."""
+    if not any("Since(" in str(inspect.get_annotations(base)) for base in cls.__mro__):
+        return {}  # evaluating the annotations of all commands would slow the start
     hints = typing.get_type_hints(cls, include_extras=True)
     return {
         name: mark.level

@@ -8,6 +8,7 @@ cache.py            the result cache: `entries.py` keeps what `read_batches.py` 
 row_set.py          the rows of a result, and the response bodies that are rendered from them
 known_locks.py      whether a read of keys can concern a lock
 known_servers.py    the servers that this agent knows; `server_order.py` chooses among them
+saved_servers.py    the file in which they are saved
 join.py             the join port, 8301; `discovery.py` and `clouds.py` find servers
 first_join.py       retries a starting node's join, also at the hosts of `retry_join`
 token_join.py       joins with a join token; `enrolment.py` obtains and renews the node's certificate

@@ -1,11 +1,13 @@
 from __future__ import annotations
 
 import dataclasses
+import typing
 from typing import Any
 
 import pytest
 
 from rostra.acl.authorizer import EVERYTHING
+from rostra.server.state import rows
 from rostra.server.state.acl import BootstrapAcls
 from rostra.server.state.commands import (
     COMMAND_VOCABULARY,
@@ -18,7 +20,8 @@ from rostra.server.state.kv import DeleteKey
 from rostra.server.state.rows import SessionRow
 from rostra.server.state.tables import Tables
 from rostra.server.state.txn import Transact, transact
-from rostra.wire.codec import encode_value
+from rostra.wire.codec import Vocabulary, encode_value
+from rostra.wire.feature_level import newer_fields
 from tests.support.authorizers import Nothing
 
 EDGE = {
@@ -85,6 +88,14 @@ def test_commands_and_queries_are_immutable_values_without_a_dict(cls):
             setattr(sample(cls), field.name, None)
     assert not hasattr(sample(cls), "__dict__")
     assert cls.__doc__
+
+
+def test_annotations_that_the_start_skips_are_valid():
+    for cls in (*COMMANDS, *QUERIES):
+        Vocabulary([cls]).is_flat(cls.kind)  # builds its type checks
+    for cls in (*COMMANDS, *(row for row in vars(rows).values() if isinstance(row, type))):
+        hints = typing.get_type_hints(cls, include_extras=True)
+        assert set(newer_fields(cls)) == {name for name, hint in hints.items() if "Since(" in str(hint)}
 
 
 @pytest.mark.parametrize("cls", COMMANDS, ids=lambda cls: cls.__name__)
