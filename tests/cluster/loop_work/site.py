@@ -80,9 +80,9 @@ class _PatientApi(Api):
 
 
 class _Agent(RunningAgent):
-    async def _serve_http(self, agent, reload):
+    def _build_http(self, agent, reload):
         self.parts = agent
-        return await super()._serve_http(agent, reload)
+        return super()._build_http(agent, reload)
 
 
 @asynccontextmanager
