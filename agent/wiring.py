@@ -64,7 +64,7 @@ from rostra.agent.front_loader import FrontLoader
 from rostra.agent.handlers import Handlers
 from rostra.agent.http.app import HttpServer
 from rostra.agent.listener_tls import ListenerTls
-from rostra.agent.offline.state import OfflineState
+from rostra.agent.offline.state import OFFLINE_AFTER_S, OfflineState
 from rostra.agent.offline.state_file import Owner
 from rostra.agent.own_address import AddressWatch
 from rostra.agent.proxies.connections import serve_connection_commands
@@ -280,6 +280,7 @@ class RunningAgent:
             targets=Targets(config.check_targets),
             results=results,
             since_outage_s=self._link.since_outage_s,
+            is_cut_off=lambda: not self._link.has_leader and self._link.without_leader_s() > OFFLINE_AFTER_S,
             has_acls=config.acl_enabled,
             sidecar_ports=(config.sidecar_min_port, config.sidecar_max_port),
             expose_ports=(config.expose_min_port, config.expose_max_port),

@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from rostra.agent.cluster.cache import Results
     from rostra.agent.cluster.live import Live
     from rostra.agent.registration.local import LocalAgent
-    from rostra.agent.registration.registered import LocalCheck, LocalService
+    from rostra.agent.registration.registered import LocalService
 
 FULL_EVERY_S = 60.0
 RETRY_S = 15.0
@@ -61,6 +61,8 @@ SETTLE_WITHIN_S = 2.0
 #: How long the watches may lag behind a write. If they lag longer, the catalog is read directly.
 WATCH_LAG_S = 0.5
 _AT_ONCE = 16  # concurrent writes
+#: The last stage. It takes instances out of service, after those that replace them have been written.
+_WITHDRAWAL = 3
 #: The position of `create_index`, which `modify_index` follows, in each row type.
 _INDEXES_AT: dict[type, int] = {row: row._fields.index("create_index") for row in (NodeRow, ServiceRow, CheckRow)}
 
@@ -181,7 +183,9 @@ def plan(
             first = _register(identity, True, service, next(commands, ()))
             steps.append(Step(first, service_id, f"service {service_id}"))
         for some in commands:
-            steps.append(Step(_register(identity, True, None, some), service_id, f"checks of {service_id}", 2))
+            fails = any(is_worse(row.status, catalog.checks.get(row.id, row).status) for row in some)
+            stage = _WITHDRAWAL if fails else 2
+            steps.append(Step(_register(identity, True, None, some), service_id, f"checks of {service_id}", stage))
     for some in in_commands(due.get("", ())):
         steps.append(Step(_register(identity, True, None, some), "", "checks of the node"))
     return [*steps, *_removals(identity, services, checks, catalog, is_server)]
@@ -238,9 +242,11 @@ def _removals(
             gone[check.service_id].append(check_id)
         elif is_ours and check_id.lower() not in check_ids:
             stray.append(check)
+    names = {row.name for row in services.values()}
     for service_id, its_checks in gone.items():
         command = Deregister(identity.name, service_id=service_id)
-        yield Step(command, service_id, f"service {service_id}", removed_checks=tuple(its_checks))
+        stage = _WITHDRAWAL if catalog.services[service_id].name in names else 1
+        yield Step(command, service_id, f"service {service_id}", stage, tuple(its_checks))
     for check in stray:
         command = Deregister(identity.name, check_id=check.id)
         yield Step(command, check.service_id, f"check {check.id}", removed_checks=(check.id,))
@@ -514,7 +520,7 @@ class AntiEntropy:
         #: Set when `refusals` may have changed.
         self.refusals_changed = asyncio.Event()
         self._retry_at: float | None = None  # monotonic; set while there are refusals
-        self._in_grace: set[str] = set()  # IDs of the expired TTL checks that keep their status in the catalog
+        self._postponed = Scope()  # waits for checks whose failure is in doubt, see `recovery.py`
         self._waiting: dict[asyncio.Future[None], int] = {}  # -> the change number that the caller waits for
         self._failing_since: float | None = None
         self._failure = ""
@@ -639,6 +645,8 @@ class AntiEntropy:
         self._is_token_denied = watches.is_denied
         self._full_due = False
         scope, self._scope = self._scope, Scope()
+        scope.add(self._postponed.services, self._postponed.checks)
+        self._postponed = Scope()
         if is_full or not self._written.expire(watches):
             catalog = await self._read(is_full)
             inventory = self.local.inventory
@@ -733,7 +741,9 @@ class AntiEntropy:
             if is_full or not services[service_id].is_new:
                 local.adopt_tags(service_id, tags)
         change = self._changes
-        ours = NodeView(catalog.node, _rows(services), self._check_rows(checks, catalog))
+        in_doubt = [check.row for check in checks.values() if local.recovery.is_in_doubt(check)]
+        self._postponed.add(checks=(row.id for row in in_doubt))
+        ours = NodeView(catalog.node, _rows(services), _rows(checks) | _as_listed(in_doubt, catalog))
         self._omits_locality &= not is_full
         if self._omits_locality:
             ours = replace(ours, services={i: row._replace(locality={}) for i, row in ours.services.items()})
@@ -741,6 +751,7 @@ class AntiEntropy:
         # A denied agent token is shown as a refusal for the node, even if the node's row is up to date.
         compared = replace(catalog, node=None) if self._is_token_denied else catalog
         steps = plan(self.identity, ours.services, ours.checks, compared, is_server=self.is_server, deferred=deferred)
+        steps = self._without_early_removals(steps, in_doubt, catalog)
         refusals: dict[str, list[Refusal]] = {}
 
         async def write(step: Step) -> None:
@@ -766,6 +777,8 @@ class AntiEntropy:
             self.refusals_changed.set()
         for service in new:
             service.is_new = service.row.id.lower() in refusals
+        accepted = (row for row in ours.services.values() if row.id.lower() not in refusals)
+        local.ports.note_listed(scope.services - refusals.keys(), accepted, is_complete=is_full and not refusals)
         self._settle(change)
         return not self._refusals
 
@@ -807,14 +820,18 @@ class AntiEntropy:
         state = refusal_state(is_listed, checks) if is_listed or self._sees_all else ""
         return [one._replace(service_name=service.name if service else "", state=state) for one in refused]
 
-    def _check_rows(self, checks: Mapping[str, LocalCheck], catalog: NodeView) -> dict[str, CheckRow]:
-        """Return the rows to sync. An expired TTL check keeps the catalog's status during its grace period."""
-        rows = _rows(checks)
-        for check_id, check in checks.items():
-            if self.local.is_in_expiry_grace(check) and (listed := catalog.checks.get(check_id)) is not None:
-                rows[check_id] = check.row._replace(status=listed.status, output=listed.output)
-                self._in_grace.add(check_id)
-        return rows
+    def _without_early_removals(self, steps: list[Step], in_doubt: list[CheckRow], catalog: NodeView) -> list[Step]:
+        """Postpone the removal of each instance whose port another instance of its service has, which may recover."""
+        recovering = filter(None, (self.local.services.get(row.service_id) for row in in_doubt))
+        endpoints = {(one.row.name, one.row.address, one.row.port) for one in recovering}
+        due = []
+        for step in steps:
+            removed = catalog.services.get(step.command.service_id) if isinstance(step.command, Deregister) else None
+            if removed and (removed.name, removed.address, removed.port) in endpoints:
+                self._postponed.add([removed.id])
+            else:
+                due.append(step)
+        return due
 
     async def _write(self, step: Step) -> Refusal | None:
         """Send the command of `step` to the servers. Return None unless they refuse it.
@@ -870,7 +887,7 @@ class AntiEntropy:
         return self.retry_s * (1.0 + self.random())
 
     async def _full_timer(self) -> None:
-        """Request a full round periodically, and after each reconnection to the servers. End grace periods."""
+        """Request a full round periodically, and after each reconnection to the servers. Retry postponed writes."""
         loop = asyncio.get_running_loop()
         due = loop.time() + self.full_every_s * (1.0 + self.random())
         was_connected = self.servers.connected
@@ -882,9 +899,17 @@ class AntiEntropy:
                 self._full_due = True
                 self._wake.set()
             was_connected = is_connected
-            if self._in_grace:
-                self._compare_soon((), self._in_grace)
-                self._in_grace.clear()
+            if self._postponed:
+                self._wake.set()
+
+
+def _as_listed(rows: Iterable[CheckRow], catalog: NodeView) -> dict[str, CheckRow]:
+    """Return those of `rows` that have a better status in the catalog, with that status."""
+    return {
+        row.id: row._replace(status=listed.status, output=listed.output, definition=listed.definition)
+        for row in rows
+        if (listed := catalog.checks.get(row.id)) and is_worse(row.status, listed.status)
+    }
 
 
 def _rows(local: Mapping[str, Any]) -> dict[str, Any]:

@@ -26,6 +26,7 @@ from rostra.agent.registration.changes import ChangeFeed
 from rostra.agent.registration.held_changes import HeldChanges
 from rostra.agent.registration.inventory import Inventory
 from rostra.agent.registration.local_files import STATES
+from rostra.agent.registration.recovery import Recovery
 from rostra.agent.registration.registered import LocalCheck, LocalService
 from rostra.agent.registration.store import RegistrationStore
 from rostra.mesh.fields import Json
@@ -60,6 +61,7 @@ class CheckSettings(Protocol):
     output_bytes_max: int
     discard_output: bool
     disable_flap_damping: bool
+    recovery: Recovery
 
     def random(self) -> float: ...
     def wall(self) -> float: ...
@@ -150,6 +152,12 @@ class CheckRunner:
             check.task.cancel()
         check.end_timers()
 
+    def probe_again(self, check: LocalCheck) -> None:
+        """Cancel a check's running probe, and start its schedule again."""
+        if check.task is not None and check.spec is not None:
+            check.task.cancel()
+            self._start_check(check, check.spec, None)
+
     def set_ttl_status(self, check_id: str, status: str, output: str = "") -> None:
         """Set the status of a TTL check and restart its timer. Raises NotFound if there is no such TTL check."""
         check = self._inventory.checks.get(check_id)
@@ -233,6 +241,8 @@ class CheckRunner:
         return await probe(self._exposed.routed(self._settings.at_listener(spec)), self._settings.targets)
 
     def _observe(self, check: LocalCheck, result: Result) -> None:
+        if result.status != PASSING:
+            self._settings.recovery.note_failure(check)
         # An alias gets a result only when its target changes, so it might never reach a threshold.
         status = result.status if check.row.type == "alias" else check.thresholds.observe(result.status)
         if status is not None:

@@ -29,7 +29,7 @@ from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.agent.checks import kinds
 from rostra.agent.checks.check import CRITICAL
 from rostra.agent.checks.exposed import ExposedChecks
-from rostra.agent.checks.spec import GATEWAY_LISTENING, OUTPUT_BYTES_MAX, CheckSpec
+from rostra.agent.checks.spec import GATEWAY_LISTENING, OUTPUT_BYTES_MAX, SIDECAR_LISTENING, CheckSpec
 from rostra.agent.definitions.definition import (
     SIDECAR_SUFFIX,
     Scripts,
@@ -44,6 +44,7 @@ from rostra.agent.definitions.definition import (
     with_gateway_check,
     with_ip_addresses,
 )
+from rostra.agent.definitions.proxy_kinds import SIDECAR
 from rostra.agent.definitions.proxy_limits import refuse_beyond_limits
 from rostra.agent.definitions.proxy_support import unapplied_in_registration
 from rostra.agent.registration.bounds import refuse_reserved, refuse_taken_ports, refuse_too_large, renamed
@@ -53,6 +54,7 @@ from rostra.agent.registration.drains import Drains
 from rostra.agent.registration.inventory import Inventory, upstream_listeners
 from rostra.agent.registration.local_files import read_kept
 from rostra.agent.registration.proxy_choice import wants_supervision
+from rostra.agent.registration.recovery import RECOVERY_MAX_S, Recovery
 from rostra.agent.registration.registered import (
     Change,
     LocalCheck,
@@ -62,7 +64,7 @@ from rostra.agent.registration.registered import (
     proxy_problem_check,
 )
 from rostra.agent.registration.rights import authorize_registration
-from rostra.agent.registration.sidecar_ports import SidecarPorts, port_is_busy_here
+from rostra.agent.registration.sidecar_ports import Listing, SidecarPorts, port_is_busy_here
 from rostra.agent.registration.sockets import refuse_sockets
 from rostra.agent.registration.store import RegistrationStore
 from rostra.mesh.fields import Json
@@ -90,8 +92,7 @@ log = _log.get("agent.local")
 
 CHECK_UPDATE_INTERVAL_S = 300.0
 REAP_EVERY_S = 30.0
-#: The most time that a check is given to recover after an outage of the servers, which may have caused its failure.
-RECOVERY_MAX_S = 300.0
+OUTAGE_POLL_S = 1.0
 STOP_S = 1.0
 _LOST_REASON = "The reason is unknown: the disk was full, or the file was damaged."
 _LOST_CHECK = "The stored definition of this check was damaged. Register the check again, or deregister it."
@@ -126,6 +127,7 @@ class LocalAgent:
     targets: Targets = ANYWHERE  # networks that checks and proxies may connect to
     results: Results | None = None
     since_outage_s: Callable[[], float] = field(default=lambda: math.inf)  # see `ServerLink.since_outage_s`
+    is_cut_off: Callable[[], bool] = field(default=lambda: False)  # from the servers, for longer than an election
     has_acls: bool = False
     sidecar_ports: tuple[int, int] = (21000, 21255)
     expose_ports: tuple[int, int] = (21500, 21755)
@@ -153,9 +155,10 @@ class LocalAgent:
         self.drains = Drains(self._store, self._changes, self.wall)
         #: The registered services and the draining proxies. `last_change.proxies` announces the end of a drain.
         self.with_draining: Mapping[str, LocalService] = ChainMap(self.services, self.drains.proxies)
-        self._ports = SidecarPorts(self._store, self.sidecar_ports, self.port_is_busy)
+        self.ports = SidecarPorts(self._store, self.sidecar_ports, self.port_is_busy)
         self.exposed_checks = ExposedChecks(self.expose_ports, self.checks, self._is_port_taken)
         self._tasks = Tasks("agent.checks")
+        self.recovery = Recovery(self)
         self._runner = CheckRunner(self, self.inventory, self._changes, self._store, self.exposed_checks, self._tasks)
         self.held_changes = self._runner.held_changes
         self._changing: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -165,7 +168,7 @@ class LocalAgent:
     async def start(self) -> None:
         """Restore the stored registrations. Register the services of configuration files afterwards."""
         await self._store.load_states()
-        await self._ports.load()
+        await self.ports.load()
         await self.drains.load(self.drain_timeout_s)
         for kept in await self._store.load_services():
             self._restore("service", kept, self._restore_service)
@@ -173,6 +176,7 @@ class LocalAgent:
             self._restore("check", kept, self._restore_check)
         await self._store.rename_files()
         self._tasks.supervise("reap critical services", self._reap)
+        self._tasks.supervise("repeat failed checks", self._repeat_failed_checks)
         self._tasks.supervise("store local changes", self._store.keep_retrying)
         self._tasks.supervise("store draining proxies", self.drains.keep_stored)
         self._runner.refresh_aliases("")
@@ -186,6 +190,7 @@ class LocalAgent:
         await self._store.remove_orphans(self.checks)
         await self._replace_damaged_checks()
         await self._store.set_aside_rest()
+        self._tasks.supervise("ports of sidecars", self._maintain_ports)
 
     @property
     def storage_error(self) -> str:
@@ -241,7 +246,8 @@ class LocalAgent:
         async with self._change(*named, *(["sidecar ports"] if wanted.sidecar is not None else [])):
             parts = self._with_sidecar(wanted, from_file, can)
             for sidecar, _ in parts[1:]:
-                await self._ports.keep(sidecar.row.id, sidecar.row.port, still=self.services)
+                is_automatic = wanted.sidecar is not None and not wanted.sidecar.row.port
+                await self.ports.keep(sidecar.row.id, sidecar.row.port, still=self.services, is_automatic=is_automatic)
             await self._put(parts, token, from_file, replace_existing_checks)
         return wanted.row.id
 
@@ -289,7 +295,7 @@ class LocalAgent:
             wanted = with_gateway_check(wanted, self.bind_address)
         parts = [(wanted, "")]
         if wanted.sidecar is not None:
-            parts.append((self._complete_sidecar(wanted.sidecar), wanted.row.id))
+            parts.append((self._complete_sidecar(wanted.sidecar, from_file), wanted.row.id))
         for part, _ in parts:
             refuse_reserved(part.row.id, part.checks, is_server=self.is_server, from_file=from_file)
             refuse_beyond_limits(part.row, bind_address=self.bind_address)
@@ -333,6 +339,7 @@ class LocalAgent:
             self._runner.refresh_aliases(*gone)
             self._changes.announce()
             await asyncio.gather(self.drains.store(), self._store.remove(*files))
+        await self._move_to_vacant_ports()
 
     @_uncancellable
     async def service_maintenance(self, service_id: str, enable: bool, reason: str = "", *, token: str = "") -> None:
@@ -619,17 +626,19 @@ class LocalAgent:
 
     # -- sidecars -------------------------------------------------------------------------------------------------
 
-    def _complete_sidecar(self, sidecar: ServiceDefinition) -> ServiceDefinition:
+    def _complete_sidecar(self, sidecar: ServiceDefinition, from_file: bool) -> ServiceDefinition:
         """Return the sidecar with a port assigned, and with the default checks if it defines none."""
         row = sidecar.row
         before = self.services.get(row.id)
         port = row.port or (before.row.port if before is not None else 0)
+        if not port and not from_file and self.is_cut_off():  # a later file may still define the port's owner
+            port = self._vacant_port(row)
         if not port:
             own = {port for _, port in upstream_listeners(row)}
             others = self.inventory.services_by_port
             draining = {one.row.port for one in self.drains.proxies.values()}
             address = row.address or self.bind_address
-            port = self._ports.choose(row.id, address, lambda p: p in own or p in others, draining)
+            port = self.ports.choose(row.id, address, lambda p: p in own or p in others, draining)
         sidecar = replace(sidecar, row=row._replace(port=port))
         if not sidecar.default_sidecar_checks:
             return sidecar
@@ -649,6 +658,67 @@ class LocalAgent:
         bound = [check_address(*listener) for listener in self.gateway_listeners(spec.service_id)]
         return replace(spec, tcp=bound[0]) if bound and spec.tcp not in bound else spec
 
+    # -- outages of the servers -----------------------------------------------------------------------------------
+
+    def port_warnings(self, row: ServiceRow) -> list[str]:
+        """Return a warning if, during an outage, no port that callers know leads to a sidecar's application."""
+        if row.kind != SIDECAR or not self.is_cut_off() or self.ports.is_listed(row):
+            return []
+        application = Listing.of(row).application
+        holders = [i for port in self.ports.listed_ports(row) for i in self.inventory.services_by_port[port]]
+        if not application or any(Listing.of(self.services[i].row).application == application for i in holders):
+            return []
+        warning = f"no caller knows port {row.port} of {row.id} until the servers return"
+        if port := self._vacant_port(row):
+            return [f"{warning}; register the sidecar with port {port}, which they know"]
+        if holders and row.id in self.ports.automatic:
+            return [f"{warning}; it takes over the port of {holders[0]} if you deregister that instance"]
+        return [warning]
+
+    def _vacant_port(self, row: ServiceRow) -> int:
+        """Return a free port at which callers expect a sidecar like this one, or 0."""
+        draining = {one.row.port for one in self.drains.proxies.values()}
+        own = {port for _, port in upstream_listeners(row)}
+        for port in self.ports.listed_ports(row):
+            is_unused = port not in own and port not in self.inventory.services_by_port
+            if is_unused and (port in draining or not self._is_port_taken(row.address or self.bind_address, port)):
+                return port
+        return 0
+
+    async def _move_to_vacant_ports(self) -> None:
+        """During an outage, give each sidecar that no caller knows the port of a deregistered one that it replaces."""
+        if not self.is_cut_off() or not self.ports.has_vacancy(self.inventory.services_by_port):
+            return
+        for sidecar_id in sorted(self.ports.automatic):
+            async with self._change(f"service {sidecar_id}", "sidecar ports"):
+                sidecar = self.services.get(sidecar_id)
+                if sidecar and not self.ports.is_listed(sidecar.row) and (port := self._vacant_port(sidecar.row)):
+                    await self._move(sidecar, port)
+
+    async def _move(self, sidecar: LocalService, port: int) -> None:
+        row = sidecar.row._replace(port=port, tags=self.inventory.defined_tags[sidecar.row.id])
+        listener = check_address(listener_address(row, self.bind_address), port)
+        specs = filter(None, (check.spec for check in self.checks_of(row.id)))
+        moved = [replace(spec, tcp=listener) for spec in specs if spec.name == SIDECAR_LISTENING and spec.tcp]
+        self._put_service(replace(sidecar, row=row), moved)
+        self._runner.refresh_aliases(row.id)
+        self._changes.announce()
+        log.info("sidecar moved to a port that its callers know", proxy=row.id, port=port)
+        await self.ports.keep(row.id, port, still=self.services)
+        await self._store_current(row.id)
+
+    async def _maintain_ports(self) -> None:
+        while True:
+            await asyncio.sleep(OUTAGE_POLL_S)
+            await self.ports.store()
+            await self._move_to_vacant_ports()
+
+    async def _repeat_failed_checks(self) -> None:
+        while True:
+            await asyncio.sleep(OUTAGE_POLL_S)
+            for check in self.recovery.due_probes():
+                self._runner.probe_again(check)
+
     # -- reaping --------------------------------------------------------------------------------------------------
 
     async def _reap(self) -> None:
@@ -656,15 +726,6 @@ class LocalAgent:
         while True:
             await asyncio.sleep(REAP_EVERY_S)
             await self.reap_critical()
-
-    def is_in_expiry_grace(self, check: LocalCheck) -> bool:
-        """Return whether a TTL check has expired, but is given one more TTL before the catalog shows that.
-
-        With ACLs, the agent may have refused the check's updates during an outage of the servers.
-        """
-        if not self.has_acls or check.ttl is None or not check.ttl.has_expired:
-            return False
-        return self.since_outage_s() < min(check.ttl.ttl_s, RECOVERY_MAX_S)
 
     async def reap_critical(self) -> None:
         """Deregister the services that have been critical for longer than `deregister_critical_service_after`."""

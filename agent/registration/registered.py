@@ -41,6 +41,7 @@ class LocalCheck:
     thresholds: Thresholds = field(default_factory=Thresholds)
     flaps: Flaps = field(default_factory=Flaps)
     critical_since: float | None = None  # monotonic; follows the results, not the status that flap damping holds
+    failed_at: float = field(default_factory=time.monotonic)  # of its last result other than passing, or its creation
     changes: int = 0  # how often the result's status has changed
     ttl: Deadline | None = None
     task: asyncio.Task[None] | None = None

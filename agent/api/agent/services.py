@@ -28,6 +28,7 @@ from rostra.agent.definitions.proxy_kinds import PROXIES, SIDECAR
 from rostra.agent.definitions.proxy_support import unapplied_in_registration
 from rostra.agent.definitions.schema import CHECK, SERVICE, fields
 from rostra.agent.definitions.types import DecodeError
+from rostra.agent.envoy.upstream_status import upstreams_status
 from rostra.agent.http import permissions
 from rostra.agent.http.errors import SYNC_ERROR_HEADER, SYNCED_HEADER, HttpError
 from rostra.agent.http.parameters import add_warning, definition_in, parameters, read_body
@@ -38,7 +39,8 @@ from rostra.agent.proxycfg.upstreams import upstreams_of, with_defaults
 from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.registration import following
 from rostra.agent.registration.local import LocalAgent
-from rostra.agent.registration.proxy_choice import settings_of
+from rostra.agent.registration.proxy_choice import settings_of, wants_supervision
+from rostra.agent.registration.registered import LocalService
 from rostra.agent.registration.service_token import ServiceToken
 from rostra.agent.views.api_json import (
     CHECK_FIELDS,
@@ -65,6 +67,11 @@ TOKEN_HEADER = "X-Rostra-Token"  # noqa: S105
 NODE_HEADER = "X-Rostra-Node"
 #: Timeout for the reads that warnings need. The service is already registered by then.
 _WARNINGS_S = 2.0
+_START_POLL_S = 0.05
+_NOT_STARTED = (
+    "%s has not started yet. Without servers, it needs offline_start.mesh, and a token and upstreams with which this"
+    " host has run the service before: see `rostra proxy status`"
+)
 _ALSO_IN_A_FILE = (
     "service %s was loaded from a configuration file. If it is still there, remove it from that file: otherwise the"
     " next reload or restart replaces this registration, and the service loses its new token"
@@ -108,11 +115,24 @@ async def register_service(request: Request, agent: Agent) -> Response:
     found += following.differences(agent.local.inventory, service_id)
     response = await settled(agent, service_id)
     await _listeners_settled(agent, service_id)
+    for one in those if agent.local.is_cut_off() else ():
+        found += agent.local.port_warnings(one.row) or await _start_warnings(agent, one)
     found += await _site_warnings(request, agent, [one for proxy in proxies for one in upstreams_of(proxy)])
     if request.can.node_read(agent.node_name):
         headers[NODE_HEADER] = quote(agent.node_name)
     response.headers = {**response.headers, **as_header(found), **headers}
     return response
+
+
+async def _start_warnings(agent: Agent, service: LocalService) -> list[str]:
+    """Wait briefly for a sidecar to get its configuration without servers. Return a warning if it gets none."""
+    if service.row.kind != SIDECAR or not wants_supervision(service):
+        return []
+    for _ in range(round(_WARNINGS_S / _START_POLL_S)):
+        if upstreams_status(agent.envoys, service.row) is not None:
+            return []
+        await asyncio.sleep(_START_POLL_S)
+    return [_NOT_STARTED % service.row.id]
 
 
 async def _site_warnings(request: Request, agent: Agent, upstreams: list[Json]) -> list[str]:
