@@ -28,7 +28,18 @@ from rostra.agent.api import (
     ui,
     ui_summary,
 )
-from rostra.agent.api.agent import conditions, dns, info, members, metrics, monitor, offline, reload, services
+from rostra.agent.api.agent import (
+    conditions,
+    dns,
+    info,
+    members,
+    metrics,
+    monitor,
+    offline,
+    recovery_report,
+    reload,
+    services,
+)
 from rostra.agent.api.agent import migration as host_migration
 from rostra.agent.api.connect import (
     ca,
@@ -103,6 +114,7 @@ _MODULES = (
     primary,
     raft,
     recovery_key,
+    recovery_report,
     refusals,
     reload,
     services,

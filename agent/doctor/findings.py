@@ -70,6 +70,11 @@ class NotRun:
     reason: str
     is_skipped: bool = True
 
+    @property
+    def needs_servers(self) -> bool:
+        """True if an outage of the servers is the reason."""
+        return self.reason in _OF_OUTAGE
+
 
 def _not_applicable(reason: str) -> NotRun:
     return NotRun(reason, is_skipped=False)
@@ -83,6 +88,12 @@ _NO_AGENT = NotRun("the agent is not running")
 _NO_LISTENERS = NotRun("the open ports of this host could not be listed")
 _NO_IDENTITY = NotRun("this node has no usable identity")
 _NO_SERVER = NotRun("no server responded")
+_OF_OUTAGE = (
+    "a server is unreachable",
+    _NO_SERVER.reason,
+    "the cluster has no leader",
+    "it depends on server-ports, which failed",
+)
 _NO_DATA = _not_applicable("there is no data directory")
 
 #: Tests that need only the agent's responses, and neither its configuration nor its host.

@@ -77,7 +77,9 @@ def status_of(envoys: Envoys, row: ServiceRow) -> Json:
     }
     builtin = [row.id] if row.kind == MESH else [row.id, ""]
     status["Problems"] += reload_problems(envoy_name(name), *map(builtin_name, builtin if engines["builtin"] else ()))
-    status["Notes"] += envoys.local.port_warnings(row)
+    if envoys.local.is_cut_off():
+        status["Offline"] = True
+        status["Notes"] += envoys.local.port_warnings(row)
     if feed and feed.short_drain and str(feed.short_drain) not in status["Problems"]:
         status["Notes"].append(str(feed.short_drain))
     if reached := envoys.reached_limits.of(service_of(row)):

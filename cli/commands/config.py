@@ -5,17 +5,19 @@ from __future__ import annotations
 import difflib
 import hashlib
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
+from rostra.acl.intention import qualified
 from rostra.cli.api import HttpReply, Query, path
 from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, Flag
 from rostra.cli.commands import versions
 from rostra.cli.entry_files import OWNERSHIP, applied, in_cluster, read_cluster, read_files
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import as_json, columns, diff_line, joined, note, say
-from rostra.mesh.entries import KINDS, EntryKey, kind_named, schema, show, title
+from rostra.mesh.entries import INTENTIONS, KINDS, EntryKey, kind_named, schema, show, title
 from rostra.mesh.fields import Json
 from rostra.mesh.graph import contradictions_among
+from rostra.mesh.kinds.intentions import intentions_of
 from rostra.mesh.lint import entry_warnings
 from rostra.wire.errors import BadRequest
 
@@ -129,7 +131,22 @@ def _changes(call: Call) -> Json:
             changes["CAS"][name] = indexes.get(key, 0)
     if not call.print_if_json(diffs):
         say(*([diff_line(line) for diff in diffs for line in diff["Diff"]] or ["No changes"]))
+    for key in sorted(key for key in present if key[0] == INTENTIONS):
+        for warning in _ended_denies(present[key], after.get(key)):
+            note(f"Warning: {warning}")
     return changes
+
+
+def _ended_denies(old: Json, new: Json | None) -> Iterator[str]:
+    """Name each deny or L7 intention that the new entry removes, or replaces by anything but a deny."""
+    successors = {(one.peer, one.source): one for one in (intentions_of(new) if new else ())}
+    for one in intentions_of(old):
+        successor = successors.get((one.peer, one.source))
+        denies_all = successor and successor.action != "allow" and not successor.has_http_rules
+        if one.action != "allow" and successor != one and not denies_all:
+            verb = "replaces" if successor else "removes"
+            what = "the L7 rules of" if one.has_http_rules else "the deny"
+            yield f"this {verb} {what} {qualified(one.peer, one.source)} => {one.destination}"
 
 
 def entry_lines(entries: dict[EntryKey, Json], key: EntryKey) -> list[str]:

@@ -102,8 +102,16 @@ def _result(one: Finding) -> Result:
 
 def _show(findings: list[Finding], results: list[Result]) -> None:
     width = max(len(one.name) for one in results)
+    waiting = [one.name for one in findings if one.not_run and one.not_run.needs_servers]
+    if len(waiting) == 1:  # its own reason says more
+        waiting = []
     for finding, one in zip(findings, results):
-        diagnosis.show(one.status, f"{one.name:<{width}}  {one.found or finding.holds}", one.fix, width + 2)
+        if one.name not in waiting:
+            diagnosis.show(one.status, f"{one.name:<{width}}  {one.found or finding.holds}", one.fix, width + 2)
+    if waiting:
+        diagnosis.show(
+            SKIP, f"{'(servers)':<{width}}  these tests need reachable servers with a leader: {', '.join(waiting)}"
+        )
     diagnosis.show_verdict(results)
 
 

@@ -39,6 +39,14 @@ _OF_OTHER_SITE = re.compile(r"the upstream \S+: ")
 #: A problem with an authorization server. It is reported after the tests of that server, which are more specific.
 _OF_AUTHORIZER = re.compile("builtin/ext-authz: ")
 _OTHER_TOKEN = "set CONSUL_HTTP_TOKEN to the service's token or to a management token"  # noqa: S105
+_NEEDS_SERVERS = Result(
+    SKIP,
+    "servers",
+    "none responds, so the catalog, intentions, routing and inbound handshakes are not tested",
+    "run `rostra doctor`",
+)
+#: Assumed when the discovery chain cannot be read.
+_CONNECT_TIMEOUT = "5s"
 
 
 class _Check(NamedTuple):
@@ -52,6 +60,11 @@ class _Check(NamedTuple):
     proxy: Json
     only: str
     no_probe: Result | None
+
+    @property
+    def is_offline(self) -> bool:
+        """True if the agent has no servers, so that only its own state can be read."""
+        return bool(self.proxy.get("Offline"))
 
     @property
     def is_supervised(self) -> bool:
@@ -145,13 +158,19 @@ def _of_proxy(call: Call, proxy: Json, only: str) -> Iterator[Result]:
         yield from _guarded("authorization service", _of_authorizer(check, server))
     for problem in filter(_OF_AUTHORIZER.match, proxy["Problems"]):
         yield Result(FAIL, "authorization service", problem, "correct this; the next successful check clears it")
-    if may_read_node:
+    if check.is_offline:
+        yield _NEEDS_SERVERS
+        yield from (Result(NOTE, "configuration", text) for text in proxy["Notes"] if not proxy["Envoy"])
+    elif may_read_node:
         yield from _guarded("catalog", _in_catalog(check, definition["Service"]))
+    if may_read_node:
         yield _health(check)
     else:
         yield Result(SKIP, "catalog and health", f"the token lacks node:read on {proxy.get('Node')}", _OTHER_TOKEN)
     if proxy["Kind"] == "connect-proxy":
         yield from _of_sidecar(check, settings)
+    elif check.is_offline:
+        yield from _of_offline_gateway(check)
     elif proxy["Kind"] == _MESH_GATEWAY:
         yield from mesh_sites.of_gateway(call.client, proxy["Service"])
     else:
@@ -241,6 +260,9 @@ def _health(check: _Check) -> Result:
     checks = check.call.client.get(path("agent", "checks")).values()
     own = [one for one in checks if one["ServiceID"] in ("", check.proxy["ID"])]
     for one in own:
+        if check.is_offline and one["Status"] != "passing":
+            found = f"the check {one['Name']} is {one['Status']}, which callers learn only when the servers return"
+            return Result(NOTE, "health", found)
         if not serves(one["Status"]):
             fix = "fix what the check reports; the instance gets no traffic until it passes"
             return Result(FAIL, "health", f"the check {one['Name']} is {one['Status']}: {one['Output'][:200]}", fix)
@@ -259,7 +281,7 @@ def _of_authorizer(check: _Check, server: Json) -> Iterator[Result]:
     from rostra.cli.commands import mesh_probes
 
     if server["Service"]:
-        for result in _to_service(check, server["Service"], {}):
+        for result in () if check.is_offline else _to_service(check, server["Service"], {}):
             yield result._replace(name=f"authorization service: {result.name}")
     elif check.no_probe:
         yield check.no_probe._replace(name="authorization service")
@@ -302,7 +324,9 @@ def _of_sidecar(check: _Check, settings: Json) -> Iterator[Result]:
 
 
 def _of_any_upstream(check: _Check, upstream: Json) -> Iterator[Result]:
-    if facts := _across_sites(check, upstream):
+    if check.is_offline:
+        yield from _of_offline_upstream(check, upstream)
+    elif facts := _across_sites(check, upstream):
         yield from _of_remote_upstream(check, upstream, facts)
     elif upstream.get("DestinationType") == "prepared_query":
         yield from _of_query(check, upstream)
@@ -322,7 +346,7 @@ def _inbound(check: _Check, settings: Json) -> Iterator[Result]:
         yield application
         if application.status == FAIL:  # the sidecar then refuses handshakes
             return
-        if check.call["path"] and not check.only and check.proxy["Envoy"]:
+        if check.call["path"] and not check.only and check.proxy["Envoy"] and not check.is_offline:
             chain = check.call.client.get(path("discovery-chain", check.proxy["Service"]))["Chain"]
             protocol = (settings.get("Config") or {}).get("protocol") or chain["Protocol"]
             if protocol != "tcp":
@@ -332,7 +356,7 @@ def _inbound(check: _Check, settings: Json) -> Iterator[Result]:
         # Without an application, Envoy closes a TCP connection before the handshake.
         yield Result(NOT_APPLICABLE, "inbound listener", "the service has no port, so it only calls other services")
         return
-    if public := check.proxy.get("PublicListener"):
+    if not check.is_offline and (public := check.proxy.get("PublicListener")):
         at = mesh_probes.Listener(public["Address"], public["Port"], is_supervised=check.is_supervised)
         roots = _roots_pem(check.call)
         result = mesh_probes.mesh_handshake("inbound listener", at, roots, check.proxy["Service"], "mesh")
@@ -359,6 +383,19 @@ def _of_gateway(check: _Check) -> Iterator[Result]:
         return
     resources = call.client.get(of_envoy("config", proxy["ID"]))
     yield from mesh_gateway.probe(call, proxy, resources, targets, bool(check.only), _roots_pem(call))
+
+
+def _of_offline_gateway(check: _Check) -> Iterator[Result]:
+    """Send requests through an ingress or API gateway. The tests of other gateways need the servers."""
+    from rostra.cli.commands import mesh_gateway
+
+    if check.no_probe:
+        yield check.no_probe._replace(name="listeners")
+    elif check.proxy["Kind"] in ("ingress-gateway", "api-gateway"):
+        upstreams = [one for one in check.proxy["Upstreams"] or () if check.only in ("", one["Name"])]
+        protocols = {one["Name"].lower(): one["Protocol"] for one in upstreams}
+        resources = check.call.client.get(of_envoy("config", check.proxy["ID"]))
+        yield from mesh_gateway.probe(check.call, check.proxy, resources, protocols, bool(check.only), "")
 
 
 def _to_service(check: _Check, name: str, targets: dict[str, str]) -> Iterator[Result]:
@@ -400,6 +437,20 @@ def _of_remote_upstream(check: _Check, upstream: Json, facts: Json) -> Iterator[
     there = mesh_sites.fix_for_request(facts, check.proxy["Service"])
     for result in _through_listener(check, upstream, {"Protocol": facts["Protocol"], "Nodes": {"": timeout}}, name):
         yield result._replace(fix=there) if there and "rostra mesh check" in result.fix else result
+
+
+def _of_offline_upstream(check: _Check, upstream: Json) -> Iterator[Result]:
+    """Test an upstream as the proxy was last configured."""
+    name = upstream["DestinationName"]
+    named = [one for one in check.proxy["Upstreams"] or () if one["Name"] == name]
+    bound = [one for one in named if (one["Listener"] or {}).get("Port") == upstream.get("LocalBindPort")]
+    known = next(iter(bound or named), None)
+    if not known or not known["Endpoints"]:
+        yield Result(FAIL, f"endpoints of {name}", "the proxy knows no instance", "bring the servers back")
+        return
+    yield Result(OK, f"endpoints of {name}", f"{known['Endpoints']} known from before the outage")
+    chain = {"Protocol": known["Protocol"], "Nodes": {"": {"Resolver": {"ConnectTimeout": _CONNECT_TIMEOUT}}}}
+    yield from _through_listener(check, upstream, chain, name, known["Endpoints"])
 
 
 def _of_query(check: _Check, upstream: Json) -> Iterator[Result]:
@@ -507,8 +558,8 @@ def healthy_nodes(call: Call, target: Json) -> list[str]:
     return [row["Node"]["Node"] for row in rows if serves(status_of(row), bool(subset.get("OnlyPassing")))]
 
 
-def _through_listener(check: _Check, upstream: Json, chain: Json, service: str) -> Iterator[Result]:
-    """Send one request to `service` through the upstream's listener."""
+def _through_listener(check: _Check, upstream: Json, chain: Json, service: str, instances: int = 0) -> Iterator[Result]:
+    """Send one request to `service` through the upstream's listener. `instances` is their number, if it is known."""
     from rostra.cli.commands.mesh_causes import explained
     from rostra.cli.commands.mesh_probes import Listener, Request, send
     from rostra.wire.durations import SECOND, parse_duration
@@ -534,15 +585,16 @@ def _through_listener(check: _Check, upstream: Json, chain: Json, service: str) 
     request = Request(target, bool(check.call["path"]), connect_timeout_s=max(timeouts_s), protocol=protocol)
     services = {service, *(one["Service"] for one in chain.get("Targets", {}).values())}
     # Unlike Envoy, the built-in proxy tries each instance only once. A chain across sites is given without targets.
-    if not target and "builtin" in check.proxy["Engines"] and "Targets" in chain:
-        request = request._replace(attempts=min(request.attempts, _instances(check.call, services) or request.attempts))
+    if not target and "builtin" in check.proxy["Engines"]:
+        instances = _instances(check.call, services) if "Targets" in chain else instances
+        request = request._replace(attempts=min(request.attempts, instances or request.attempts))
     connections = None if target else _envoy_connections(check, chain)
     result = send(name, at, request, service)
     # Envoy makes more attempts than the test waits for.
     if result.status == OK and connections is not None and connections == _envoy_connections(check, chain):
         why = f"the connection through {at} stayed open, but Envoy has not reached any instance"
         result = Result(FAIL, name, why, f"run `rostra mesh check {service}` on a host of that service")
-    if result.status == OK and not target and _has_authorization(check.call, service):
+    if result.status == OK and not target and not check.is_offline and _has_authorization(check.call, service):
         why = f"{result.found}, but the authorization service of {service} is asked only once a caller sends data"
         result = Result(SKIP, name, why, f"run `rostra mesh check {service}` on a host of that service")
     yield from explained(check.call, check.proxy["ID"], result, {upstream["DestinationName"], *services}, request)

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from rostra.cli.command import FORMAT, Call, Command, Flag
-from rostra.cli.commands import recover_rebuild
+from rostra.cli.commands import recover_compare, recover_rebuild
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import note, say
 from rostra.runtime.inputs import read_text
@@ -93,6 +93,7 @@ DIR is the data directory of a server, or a copy of it from another host. No ser
 
 COMMANDS = {
     "rebuild": recover_rebuild.COMMAND,
+    **recover_compare.COMMANDS,
     "plan": Command(
         "recover plan DIR...",
         "Compare the data directories of surviving servers, and show what each choice loses",

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from rostra.cli.command import Call, Command, Flag
+from rostra.cli.commands import recover_compare
 from rostra.cli.commands.init import FILE_NAME, OFFLINE_START, start_in_background
 from rostra.cli.commands.recovery_key import KEY_FLAG
 from rostra.cli.commands.snapshot import opened_with_key
@@ -50,6 +51,7 @@ def _rebuild(call: Call) -> None:
     with failing("Nothing was changed"), _reported():
         saved = opened_with_key(call)
         origin = saved.origin
+        losses = recover_compare.compare(saved, call["client-report"])
         config, new_text = _configuration(call, saved.tables, origin.datacenter)
         rebuild = Rebuild(saved, config.hold)
         _check_configuration(call, config, rebuild, origin.datacenter)
@@ -76,6 +78,8 @@ def _rebuild(call: Call) -> None:
                 still_valid = rebuild.delete_lost_agent_tokens()
         others = 0 if call["no-join-token"] else len(rebuild.lost) - 1
         invitation = rebuild.add_join_token(others) if others > 0 else b""
+    for line in recover_compare.describe(losses):
+        note(line)
     with failing("Error rebuilding the server"), _reported():
         if management and token_file and not os.path.lexists(token_file):
             write_once(Path(token_file), f"{management}\n".encode())
@@ -303,6 +307,7 @@ COMMAND = Command(
         Flag("management-token-file", "Save the new management token in this file, or use the one that it has."),
         Flag("start", "Start the agent in the background, as `rostra init -start` does.", "switch"),
         Flag("no-join-token", "Do not create a join token for the other servers.", "switch"),
+        Flag("client-report", "A file from `recover report`, to list what the snapshot lacks. Repeatable.", "texts"),
         Flag("force", "Rebuild even if a linked datacenter may have newer ACLs, entries or intentions.", "switch"),
     ),
     http_flags="agent",

@@ -55,7 +55,7 @@ def test_the_play_rebuilds_three_destroyed_servers(lab: hosts.Lab, wheelhouse: P
     common = {
         "rostra_wheelhouse": str(wheelhouse),
         "ansible_python_interpreter": "/usr/bin/python3",
-        "rostra_intentions": [{"source": "web", "destination": "api"}],
+        "rostra_intentions": [{"source": name, "destination": "api"} for name in ("web", "job")],
         "rostra_config": {"acl": {"token_secrets": "sealed"}},
     }
     groups = {"rostra_servers": SERVERS, "rostra_agents": (*CLIENTS, LATE)}
@@ -75,7 +75,12 @@ def test_the_play_rebuilds_three_destroyed_servers(lab: hosts.Lab, wheelhouse: P
     management = host["s1"].said("cat", "/etc/rostra/management-token").strip()
     played(ansible, "backup", "-e", "rostra_backup_fetch_to=./backups")
     (snapshot,) = (lab.directory / "backups").iterdir()
-    played(ansible, "site", f"--limit={LATE}")
+    deny = ("rostra", "intention", "create", TOKEN, "-replace", "-deny", "job", "api")
+    host["s1"].said(*deny)
+    done = ansible.play("site", f"--limit=s1,{LATE}")
+    assert done.returncode == 0, done.stdout
+    assert "this replaces the deny job => api" in done.stderr
+    host["s1"].said(*deny)
     before = {name: untouched(host[name]) for name in (*CLIENTS, LATE)}
     files = ("-e", f"rostra_snapshot=./backups/{snapshot.name}", "-e", f"rostra_recovery_key=./{key.name}")
     assert "still have a cluster's data" in ansible.play("rebuild", *files).stdout
@@ -90,6 +95,10 @@ def test_the_play_rebuilds_three_destroyed_servers(lab: hosts.Lab, wheelhouse: P
         RecoveryKey.generate("another-cluster").write(lab.directory / "other.key")
         refused = ansible.play("rebuild", *files[:2], "-e", "rostra_recovery_key=./other.key")
         assert "belongs to cluster another-cluster" in refused.stdout, refused.stdout
+        preview, _ = played(ansible, "rebuild", *files, "-e", "rostra_rebuild_preview=yes", "--limit=all:!web-1")
+        print(preview.partition("List the denies")[2][:1500])
+        for text in ("job => api (api-1)", "job: its token", "`rostra recover report` (web-1)"):
+            assert text in preview
         assert host["s1"].said("ls", "-A", "/var/lib/rostra") == ""
         started = time.monotonic()
         said, changed = played(ansible, "rebuild", "-v", *files)
@@ -104,6 +113,7 @@ def test_the_play_rebuilds_three_destroyed_servers(lab: hosts.Lab, wheelhouse: P
     assert set(changed_again.values()) == {(0, 0)}
     assert {name: untouched(host[name]) for name in before} == before
     assert secret not in said
+    assert said.index("job => api (api-1)") < said.index("Write the server's data directory")
     for name in SERVERS:
         assert host[name].said("rostra", "kv", "export", f"-token={management}") == keys
         assert tokens(host[name]) > accessors

@@ -9,6 +9,11 @@
         name: rostra.rostra.rostra
         tasks_from: trusted.yml
 
+    - name: Collect the clients' reports
+      ansible.builtin.include_role:
+        name: rostra.rostra.rostra
+        tasks_from: client_report.yml
+
 - name: Rebuild the first server from the snapshot
   hosts: rostra_servers
   become: true
@@ -36,7 +41,7 @@
     - name: Join the cluster
       ansible.builtin.include_role:
         name: rostra.rostra.rostra_server
-      when: not ansible_check_mode
+      when: not ansible_check_mode and not rostra_rebuild_preview | default(false) | bool
 
 - name: Restore the agent tokens that are newer than the snapshot
   hosts: rostra_agents:!rostra_servers
@@ -47,4 +52,6 @@
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: reconnected.yml
-      when: not ansible_check_mode and rostra_trusted_cas | default([]) | length > 0
+      when:
+        - not ansible_check_mode and not rostra_rebuild_preview | default(false) | bool
+        - rostra_trusted_cas | default([]) | length > 0

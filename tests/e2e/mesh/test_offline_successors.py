@@ -58,6 +58,7 @@ def test_successors_inherit_the_port_and_the_return_fails_no_call(processes):
         stop(2)
         cluster.agents["c2"].process.kill_tree()
         cluster.start("c2")
+        eventually("the agent responds", lambda: api.get("/v1/agent/services").status == 200, 20)
         start(3)
         wait_for_calls(3)
 

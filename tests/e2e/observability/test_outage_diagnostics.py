@@ -7,12 +7,12 @@ import zlib
 import pytest
 
 from rostra.agent.offline.record import hash_token
-from tests.support.processes import Cluster, eventually, free_port
+from tests.support.processes import Cluster, EchoServer, eventually, free_port
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 
-def test_doctor_proxy_status_and_metrics_work_without_servers(processes):
+def test_doctor_proxy_status_and_metrics_work_without_servers(processes, request):
     management, of_agent, of_web, of_scraper = (str(uuid.uuid4()) for _ in range(4))
     acl = f'-hcl=acl {{ enabled = true, default_policy = "deny", tokens {{ initial_management = "{management}" }} }}'
     cluster = Cluster(processes, ["s1"], ["c1"], acl)
@@ -22,13 +22,26 @@ def test_doctor_proxy_status_and_metrics_work_without_servers(processes):
     eventually("ACLs work", lambda: server.api.put(f"/v1/acl/policy?token={management}", policy).json(), 20)
     for token in (
         {"SecretID": of_agent, "NodeIdentities": [{"NodeName": "c1", "Datacenter": "dc1"}]},
-        {"SecretID": of_web, "ServiceIdentities": [{"ServiceName": "web"}]},
         {"SecretID": of_scraper, "Policies": [{"Name": "metrics"}]},
     ):
         server.api.done(f"/v1/acl/token?token={management}", token)
     host = cluster.hosts["c1"]
     ports = cluster.ports
     data_dir = processes.directory / "c1"
+    app = EchoServer(host, "web")
+    request.addfinalizer(app.close)
+    upstream = {"destination_name": "web", "local_bind_address": host, "local_bind_port": free_port(host)}
+    sidecar = {"port": free_port(host), "proxy": {"local_service_address": host, "upstreams": [upstream]}}
+    as_operator = f"-token={management}"
+    snapshot = str(processes.directory / "backup.snap")
+    pair = f"/v1/connect/intentions/exact?token={management}&destination=web&source="
+    for source in ("web", "job"):
+        server.api.done(pair + source, {"Action": "allow"})
+    server.said("snapshot", "save", as_operator, snapshot)
+    server.api.request("DELETE", pair + "job")
+    server.api.done(
+        f"/v1/acl/token?token={management}", {"SecretID": of_web, "ServiceIdentities": [{"ServiceName": "web"}]}
+    )
     settings = {
         "node_name": "c1",
         "data_dir": str(data_dir),
@@ -39,7 +52,7 @@ def test_doctor_proxy_status_and_metrics_work_without_servers(processes):
         "retry_join": [f"{server.host}:{ports.serf}"],
         "acl": {"enabled": True, "default_policy": "deny", "tokens": {"agent": of_agent, "dns": of_web}},
         "offline_start": {"mesh": True},
-        "service": {"name": "web", "token": of_web, "connect": {"sidecar_service": {"port": free_port(host)}}},
+        "service": {"name": "web", "token": of_web, "port": app.port, "connect": {"sidecar_service": sidecar}},
     }
     file = processes.directory / "c1.json"
     file.touch(0o600)
@@ -53,6 +66,8 @@ def test_doctor_proxy_status_and_metrics_work_without_servers(processes):
         return "consul_mesh_proxy_leaf_expiry" in metrics()
 
     eventually("the proxy runs", has_leaf, 20)
+    proxies = f"/v1/agent/connect/proxies?token={of_web}"
+    eventually("it has an endpoint", lambda: "'Endpoints': 1" in str(client.api.get(proxies).json()), 20)
     stored = data_dir / "offline/permissions"
     eventually("the agent's token is stored", lambda: hash_token(of_agent) in zlib.decompress(stored.read_bytes()))
     server.process.kill_tree()
@@ -74,3 +89,17 @@ def test_doctor_proxy_status_and_metrics_work_without_servers(processes):
     assert "builtin" in client.said("proxy", "status", f"-token={of_web}")
     assert "agent.sock" in client.rostra("proxy", "status", f"-token={management}").err  # this agent never saw it
     assert "builtin" in client.said("proxy", "status", f"-http-addr=unix://{data_dir}/agent.sock")
+    assert report.count("SKIP") == 1, report
+
+    def calls_upstream():
+        checked = client.rostra("mesh", "check", f"-token={of_web}", "web", "web").out
+        assert "SKIP  servers" in checked, checked
+        assert "ok    request to web" in checked, checked
+        return True
+
+    eventually("mesh check makes its call", calls_upstream)
+    of_client = processes.directory / "report.json"
+    of_client.write_text(client.said("recover", "report", f"-http-addr=unix://{data_dir}/agent.sock"))
+    losses = processes.rostra("recover", "compare", snapshot, str(of_client)).out
+    assert "  job => web (c1)" in losses
+    assert "  web: its token" in losses

@@ -9,6 +9,7 @@ short_description: Create, update and delete intentions
 version_added: 0.2.0
 description:
   - Intentions decide which services may connect. A deny also closes open connections.
+  - A warning names each deny or L7 intention that is replaced, deleted, or overridden by a new allow.
 author:
   - The authors of Rostra (@rostra)
 options:
@@ -129,6 +130,26 @@ def source_of(intention):
     return f"peer:{site}/{name}" if site else name
 
 
+def ended_denies(found, before, after):
+    """Name each deny or L7 intention that the change from `before` to `after` ends, for one caller or all."""
+    denies = {
+        name: f"the L7 rules of {name}" if one.get("Permissions") else f"the deny {name}"
+        for name, one in found.items()
+        if one.get("Action") != "allow" and "rostra-local-deny" not in (one.get("Meta") or {})
+    }
+    for name in before:
+        if name in denies and name not in after:
+            yield f"this removes {denies[name]}"
+    for name in (name for name, one in after.items() if one["Action"] == "allow"):
+        source, destination = name.split(" => ", 1)
+        if name in denies:
+            yield f"this replaces {denies[name]}"
+        elif name not in found:
+            for wider in dict.fromkeys((f"* => {destination}", f"{source} => *", "* => *")):
+                if wider in denies and wider not in before:  # the caller knows of the denies that it manages
+                    yield f"the new allow {name} overrides {denies[wider]}"
+
+
 def main():
     module = AnsibleModule(
         argument_spec={
@@ -169,11 +190,13 @@ def main():
             meta = one.get("Meta") or {}
             is_owned = module.params["prune_peers"] if one.get("SourcePeer") else owner and meta.get("owner") == owner
             if name in wanted or (is_owned and one["DestinationName"].lower() not in kept):
-                before[name] = {"Action": one["Action"], "Description": one["Description"], "Meta": meta}
+                before[name] = {"Action": one.get("Action", ""), "Description": one["Description"], "Meta": meta}
         for name, one in wanted.items():
             if one["state"] == "present":
                 meta = {**before.get(name, {}).get("Meta", {}), **({} if name.startswith("peer:") else mark)}
                 after[name] = {"Action": one["action"], "Description": one["description"], "Meta": meta}
+        for warning in ended_denies(found, before, after):
+            module.warn(warning)
 
         def write(name, asked):
             one = wanted.get(name) or {

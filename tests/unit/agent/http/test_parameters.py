@@ -185,6 +185,7 @@ def test_agent_local_routes_ignore_the_datacenter():
         "/v1/catalog/datacenters",
         "/v1/coordinate/datacenters",
         "/v1/event/list",
+        "/v1/internal/recovery-report",
         "/v1/internal/registration-problems",
         "/v1/operator/keyring",
     }

@@ -129,6 +129,7 @@ rostra_restore_keep: acl # parts of the current state to keep: acl, ca, operator
 
 # For rebuild.yml: whether it rebuilds although a linked site has newer ACLs, entries or intentions.
 rostra_rebuild_force: false
+rostra_rebuild_preview: false # whether it only lists the denies and services that the snapshot lacks
 
 # For site.yml: the directory on the controller that receives a new recovery key. Empty: no key is created.
 rostra_recovery_key_dir: "."

@@ -172,6 +172,9 @@ argument_specs:
       rostra_rebuild_force:
         type: bool
         description: Whether C(rebuild.yml) rebuilds although a linked site has newer ACLs, entries or intentions.
+      rostra_rebuild_preview:
+        type: bool
+        description: Whether C(rebuild.yml) only lists the denies and services that the snapshot lacks.
       rostra_lost:
         type: list
         elements: str

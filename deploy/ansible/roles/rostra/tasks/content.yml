@@ -37,6 +37,12 @@
           | map('dict2items') | flatten | selectattr('key', 'in', ['Name', 'name']) | map(attribute='value') | list }}
         owner: "{{ rostra_owner }}"
       when: not rostra_is_follower
+      register: rostra_written_intentions
+
+    - name: Name the intentions that changed # an allow may have been deleted on purpose
+      ansible.builtin.debug:
+        msg: "{{ rostra_written_intentions.names }}"
+      when: rostra_written_intentions.names | default([]) | length > 0
 
     - name: Write the exports
       rostra.rostra.rostra_config_entry:

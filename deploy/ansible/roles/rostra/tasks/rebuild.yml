@@ -45,6 +45,8 @@
   when: inventory_hostname == rostra_operator_host and not ansible_check_mode
   vars:
     rostra_copy: "{{ rostra_upload.path }}/{{ rostra_snapshot | basename }}"
+    rostra_reports: "{{ rostra_upload.path }}/client-reports.json"
+    rostra_is_compared: "{{ rostra_losses.rc in [0, 2, 3] }}"
     rostra_verified: "{{ rostra_verify.stdout | from_json }}"
   block:
     - name: Create a directory for the snapshot
@@ -101,34 +103,59 @@
           {{ rostra_verified.ID }} of cluster {{ rostra_verified.ClusterID }}. To load it into the running cluster, use
           rostra.rostra.restore
 
-    - name: Write the server's data directory
+    - name: Upload the clients' reports
+      ansible.builtin.copy:
+        content: >-
+          {{ groups['rostra_agents'] | default([]) | map('extract', hostvars) | selectattr('rostra_client_report', 'defined')
+          | map(attribute='rostra_client_report') | list | to_json }}
+        dest: "{{ rostra_reports }}"
+        mode: "0600"
+      changed_when: false
+      diff: false
+
+    - name: Compare the snapshot with the clients
       ansible.builtin.command:
-        argv: >-
-          {{ ['rostra', 'recover', 'rebuild', '-recovery-key=-', '-config-dir=' ~ rostra_config_dir,
-              '-management-token-file=' ~ rostra_token_file, '-no-join-token']
-             + (['-force'] if rostra_rebuild_force | bool else []) + [rostra_copy] }}
-        stdin: "{{ lookup('ansible.builtin.file', rostra_recovery_key_path) }}"
-      register: rostra_rebuild
-      when: rostra_rebuilt_from.rc != 0
-      changed_when: rostra_rebuild.rc | default(1) == 0
-      failed_when: false
-      no_log: true
+        argv: [rostra, recover, compare, "{{ rostra_copy }}", "{{ rostra_reports }}"]
+      register: rostra_losses
+      changed_when: false
+      failed_when: false # an earlier release lacks the command
 
-    - name: Report the result
-      ansible.builtin.assert:
-        that: rostra_rebuild is skipped or rostra_rebuild is changed
-        fail_msg: >-
-          {{ rostra_rebuild.stderr | default('rostra recover rebuild did not run')
-             | replace('add -force', 'add -e rostra_rebuild_force=yes') }}
-        success_msg: >-
-          Cluster {{ rostra_verified.ClusterID }} was rebuilt from the snapshot of {{ rostra_verified.SaveTime }}. Later writes
-          are lost. {{ rostra_rebuild.stderr | default('') }}
+    - name: List the denies and services that the snapshot lacks
+      ansible.builtin.debug:
+        msg: "{{ rostra_losses.stdout_lines if rostra_is_compared else ['No client was compared, so denies may end.'] + rostra_losses.stderr_lines }}"
 
-    - name: Start the rebuilt server
-      ansible.builtin.include_tasks: run.yml
+    - name: Rebuild, unless this is a preview
+      when: not rostra_rebuild_preview | bool
+      block:
+        - name: Write the server's data directory
+          ansible.builtin.command:
+            argv: >-
+              {{ ['rostra', 'recover', 'rebuild', '-recovery-key=-', '-config-dir=' ~ rostra_config_dir,
+                  '-management-token-file=' ~ rostra_token_file, '-no-join-token']
+                 + (['-client-report=' ~ rostra_reports] if rostra_is_compared else [])
+                 + (['-force'] if rostra_rebuild_force | bool else []) + [rostra_copy] }}
+            stdin: "{{ lookup('ansible.builtin.file', rostra_recovery_key_path) }}"
+          register: rostra_rebuild
+          when: rostra_rebuilt_from.rc != 0
+          changed_when: rostra_rebuild.rc | default(1) == 0
+          failed_when: false
+          no_log: true
 
-    - name: Wait until it leads
-      ansible.builtin.include_tasks: healthy.yml
+        - name: Report the result
+          ansible.builtin.assert:
+            that: rostra_rebuild is skipped or rostra_rebuild is changed
+            fail_msg: >-
+              {{ rostra_rebuild.stderr | default('rostra recover rebuild did not run')
+                 | replace('add -force', 'add -e rostra_rebuild_force=yes') }}
+            success_msg: >-
+              Cluster {{ rostra_verified.ClusterID }} was rebuilt from the snapshot of {{ rostra_verified.SaveTime }}. Later writes
+              are lost. {{ rostra_rebuild.stderr | default('') }}
+
+        - name: Start the rebuilt server
+          ansible.builtin.include_tasks: run.yml
+
+        - name: Wait until it leads
+          ansible.builtin.include_tasks: healthy.yml
 
   always:
     - name: Remove the uploaded snapshot
