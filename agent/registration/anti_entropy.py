@@ -826,7 +826,8 @@ class AntiEntropy:
         endpoints = {(one.row.name, one.row.address, one.row.port) for one in recovering}
         due = []
         for step in steps:
-            removed = catalog.services.get(step.command.service_id) if isinstance(step.command, Deregister) else None
+            service_id = step.command.service_id if isinstance(step.command, Deregister) else None
+            removed = catalog.services.get(service_id or "")
             if removed and (removed.name, removed.address, removed.port) in endpoints:
                 self._postponed.add([removed.id])
             else:

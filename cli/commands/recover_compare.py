@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING, Any
 from rostra.acl.intention import Origin, qualified
 from rostra.cli.api import Json, path
 from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command
+from rostra.cli.commands.recovery_key import KEY_FLAG
+from rostra.cli.commands.snapshot import opened_with_key
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import as_json, say
 from rostra.runtime.inputs import read_json
-from rostra.wire.errors import RostraError
 
 if TYPE_CHECKING:
     from rostra.mesh.plan import Policy
@@ -38,15 +39,9 @@ def _report(call: Call) -> None:
 
 
 def _compare(call: Call) -> int:
-    from rostra.server.backup.verify import look
-
-    if not call.args:
-        raise UsageError("give the snapshot, and the files that `rostra recover report` has printed on the clients")
-    try:
-        with open(call.args[0], "rb") as file:
-            saved = look(file)
-    except (OSError, RostraError) as e:
-        raise Failed(f"{call.args[0]}: {getattr(e, 'strerror', None) or e}") from None
+    if not call.args or not call["recovery-key"]:
+        raise UsageError("give the recovery key, the snapshot and the reports: -recovery-key=FILE SNAPSHOT REPORT...")
+    saved = opened_with_key(call)  # the list of members is encrypted
     losses = compare(saved, call.args[1:])
     if not call.print_if_json(losses):
         say(*(describe(losses) or ["The snapshot has all denies and services that the clients have."]))
@@ -100,7 +95,7 @@ def _findings(saved: Saved, report: Json) -> Iterator[tuple[str, str]]:
         name = service["ID"]
         accessor = service["AccessorID"]
         if accessor and tables.tokens.get(accessor) is None:
-            yield "Services", f"{name}: its token {accessor} is lost, so register it with a new one"
+            yield "Services", f"{name}: its token {accessor} is lost, and must be created again or replaced"
         elif tables.services.get((report["Node"], name)) is None:
             yield "Services", f"{name}: its agent registers it again, if the snapshot's ACLs allow that"
     for name, rules in report["Destinations"].items():
@@ -158,13 +153,13 @@ COMMANDS = {
         example="rostra recover report -http-addr=unix:///var/lib/rostra/agent.sock",
     ),
     "compare": Command(
-        "recover compare [options] SNAPSHOT [REPORT...]",
+        "recover compare -recovery-key=FILE [options] SNAPSHOT [REPORT...]",
         "List the denies and services that the clients have and a snapshot lacks",
         _compare,
-        (FORMAT,),
+        (KEY_FLAG, FORMAT),
         text="REPORT is a file from `rostra recover report`, of at most 64 MiB. Nothing is changed.\n"
         "Exit status: 0 if the snapshot lacks nothing, 2 if it does, 3 if no loss was found but the comparison\n"
         "is incomplete, 1 on an error.",
-        example="rostra recover compare backup.snap c1.json c2.json",
+        example="rostra recover compare -recovery-key=recovery.key backup.snap c1.json c2.json",
     ),
 }

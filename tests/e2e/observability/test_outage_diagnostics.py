@@ -37,6 +37,8 @@ def test_doctor_proxy_status_and_metrics_work_without_servers(processes, request
     pair = f"/v1/connect/intentions/exact?token={management}&destination=web&source="
     for source in ("web", "job"):
         server.api.done(pair + source, {"Action": "allow"})
+    key = processes.directory / "recovery.key"
+    server.said("recovery-key", "create", as_operator, str(key))
     server.said("snapshot", "save", as_operator, snapshot)
     server.api.request("DELETE", pair + "job")
     server.api.done(
@@ -100,6 +102,6 @@ def test_doctor_proxy_status_and_metrics_work_without_servers(processes, request
     eventually("mesh check makes its call", calls_upstream)
     of_client = processes.directory / "report.json"
     of_client.write_text(client.said("recover", "report", f"-http-addr=unix://{data_dir}/agent.sock"))
-    losses = processes.rostra("recover", "compare", snapshot, str(of_client)).out
+    losses = processes.rostra("recover", "compare", f"-recovery-key={key}", snapshot, str(of_client)).out
     assert "  job => web (c1)" in losses
     assert "  web: its token" in losses

@@ -115,7 +115,9 @@
 
     - name: Compare the snapshot with the clients
       ansible.builtin.command:
-        argv: [rostra, recover, compare, "{{ rostra_copy }}", "{{ rostra_reports }}"]
+        argv: [rostra, recover, compare, -recovery-key=-, "{{ rostra_copy }}", "{{ rostra_reports }}"]
+        stdin: "{{ lookup('ansible.builtin.file', rostra_recovery_key_path) }}"
+      no_log: true
       register: rostra_losses
       changed_when: false
       failed_when: false # an earlier release lacks the command
