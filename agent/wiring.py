@@ -94,7 +94,7 @@ from rostra.agent.views.row_filters import mesh_rule
 from rostra.dns.serve import DnsServer
 from rostra.runtime import conditions, stored_sockets, systemd, tuning
 from rostra.runtime import log as logging
-from rostra.runtime.consul_version import node_meta
+from rostra.runtime.consul_version import CURRENT, node_meta
 from rostra.runtime.loop_lag import LoopSteps
 from rostra.runtime.metrics import Metrics
 from rostra.runtime.tasks import Tasks
@@ -286,6 +286,7 @@ class RunningAgent:
             expose_ports=(config.expose_min_port, config.expose_max_port),
             socket_dirs=config.proxy_socket_dirs,
             drain_timeout_s=config.drain_timeout_s,
+            inherits_address=config.consul_api == CURRENT,
             check_update_interval_s=config.check_update_interval_s,
             output_bytes_max=config.check_output_bytes_max,
             discard_output=config.discard_check_output,
@@ -579,6 +580,7 @@ class RunningAgent:
         local.check_update_interval_s = config.check_update_interval_s
         local.disable_flap_damping = config.disable_flap_damping
         local.drain_timeout_s = config.drain_timeout_s
+        local.inherits_address = config.consul_api == CURRENT
         local.limit(Targets(config.check_targets))
         agent.proxies.use_rule(mesh_rule(config.consul_api))
         local.output_bytes_max = config.check_output_bytes_max

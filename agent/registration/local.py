@@ -133,6 +133,7 @@ class LocalAgent:
     expose_ports: tuple[int, int] = (21500, 21755)
     socket_dirs: tuple[str, ...] = ()  # see sockets.py
     drain_timeout_s: float = 0.0
+    inherits_address: bool = False  # a sidecar that the agent does not run defaults to its service's address
     check_update_interval_s: float = CHECK_UPDATE_INTERVAL_S
     output_bytes_max: int = OUTPUT_BYTES_MAX
     discard_output: bool = False
@@ -295,7 +296,7 @@ class LocalAgent:
             wanted = with_gateway_check(wanted, self.bind_address)
         parts = [(wanted, "")]
         if wanted.sidecar is not None:
-            parts.append((self._complete_sidecar(wanted.sidecar, from_file), wanted.row.id))
+            parts.append((self._complete_sidecar(wanted.sidecar, wanted.row, from_file), wanted.row.id))
         for part, _ in parts:
             refuse_reserved(part.row.id, part.checks, is_server=self.is_server, from_file=from_file)
             refuse_beyond_limits(part.row, bind_address=self.bind_address)
@@ -626,9 +627,11 @@ class LocalAgent:
 
     # -- sidecars -------------------------------------------------------------------------------------------------
 
-    def _complete_sidecar(self, sidecar: ServiceDefinition, from_file: bool) -> ServiceDefinition:
-        """Return the sidecar with a port assigned, and with the default checks if it defines none."""
+    def _complete_sidecar(self, sidecar: ServiceDefinition, parent: ServiceRow, from_file: bool) -> ServiceDefinition:
+        """Return the sidecar with its address and port, and with the default checks if it defines none."""
         row = sidecar.row
+        if self.inherits_address and not wants_supervision(LocalService(row, sidecar_of=parent.id)):
+            row = row._replace(address=row.address or parent.address)
         before = self.services.get(row.id)
         port = row.port or (before.row.port if before is not None else 0)
         if not port and not from_file and self.is_cut_off():  # a later file may still define the port's owner

@@ -310,6 +310,23 @@ async def test_a_sidecar_gets_a_port_a_listener_check_and_an_alias() -> None:
         assert alias.alias_service == "web"
 
 
+@pytest.mark.parametrize(
+    ("inherits", "supervise", "own", "expected"),
+    [
+        (True, False, "", "127.0.0.5"),
+        (True, False, "127.0.0.6", "127.0.0.6"),
+        (True, True, "", ""),
+        (False, False, "", ""),
+    ],
+)
+async def test_sidecar_that_others_run_inherits_the_address(inherits, supervise, own, expected) -> None:
+    sidecar = {"Address": own, "Proxy": {"Config": {"supervise": supervise}}}
+    async with agent(bind_address="127.0.0.9", inherits_address=inherits) as local:
+        await local.register_service({"Name": "z", "Address": "127.0.0.5", "Connect": {"SidecarService": sidecar}})
+        assert local.services["z-sidecar-proxy"].row.address == expected
+        assert local.checks["service:z-sidecar-proxy:1"].spec.tcp == f"{expected or '127.0.0.9'}:21000"
+
+
 async def test_a_sidecar_leaves_with_its_service() -> None:
     async with agent() as local:
         await local.register_service(with_sidecar("web"))
