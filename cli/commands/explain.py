@@ -8,6 +8,7 @@ from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag, did_you_mean
 from rostra.cli.commands.serving import still_serving
 from rostra.cli.errors import Failed, failing
+from rostra.cli.outage import without_servers
 from rostra.cli.output import columns, note, say
 from rostra.wire.serving import PREFERRED, USABLE
 
@@ -22,7 +23,8 @@ def _service(call: Call) -> int:
         "node-meta": [f"{key}:{value}" for key, value in call["node-meta"].items()] or None,
         "filter": call["filter"] or None,
     }
-    with failing(f"Error explaining service {name!r}"):
+    advice = f"without servers, `rostra explain dns {name}.service.consul` shows what this host knows"
+    with failing(f"Error explaining service {name!r}"), without_servers(advice):
         call.client.notes_datacenters = False
         response = call.client.get(path("health", "connect" if call["connect"] else "service", name), query)
         if query["mesh"] and not any(one["In"] for one in response["Candidates"]):

@@ -114,7 +114,7 @@ def _check(call: Call) -> int:
         raise Failed("Error: command requires exactly two arguments: src and dst", 2)
     query = {"source": call.args[0], "destination": call.args[1], "source-type": "consul"}
     blocked = host_denies.blocked(call, *call.args)
-    with failing("Error checking the connection", 2):
+    with failing("Error checking the connection", 2), without_servers(intention_check.WITHOUT_SERVERS):
         is_blocked = blocked and blocked.applies
         allowed = not is_blocked and call.client.get(path("connect", "intentions", "check"), query)["Allowed"]
     if blocked:

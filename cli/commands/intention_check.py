@@ -15,6 +15,7 @@ from rostra.cli.commands import host_denies
 from rostra.cli.entry_files import OWNERSHIP, applied, decoded, in_cluster, read_cluster, read_files, read_snapshot
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.findings import Finding, report
+from rostra.cli.outage import without_servers
 from rostra.cli.output import note, paint, say
 from rostra.mesh.entries import GLOBAL, INTENTIONS, key_of
 from rostra.mesh.explain import explain_call
@@ -24,6 +25,11 @@ from rostra.mesh.kinds.intentions import providers_of
 from rostra.mesh.lint import ONLY_TCP, remarks_among
 from rostra.mesh.plan import Policy, plan
 from rostra.runtime.inputs import read_secret
+
+WITHOUT_SERVERS = (
+    "without servers, `rostra mesh check SRC DST` on a host of SRC tests the call,"
+    " and `rostra recover report` on a host of DST lists the intentions that it applies"
+)
 
 # -- explain ----------------------------------------------------------------------------------------------------------
 
@@ -37,7 +43,7 @@ def _explain(call: Call) -> int:
             winner = f"{blocked.rules} (host deny)"
             return _show(call, False, {"Winner": winner, "Because": [blocked.reason], "Change": blocked.remedy})
         note(f"Note: {blocked.reason}")
-    with failing("Error explaining the call", 2):
+    with failing("Error explaining the call", 2), without_servers(WITHOUT_SERVERS):
         keys = [(INTENTIONS, destination), (INTENTIONS, ANY), ("service-defaults", destination), GLOBAL]
         entries = {key_of(one): decoded(one) for key in keys if (one := call.client.find(path("config", *key)))}
         matched = call.client.get(path("connect", "intentions", "match"), {"by": "destination", "name": destination})

@@ -442,6 +442,9 @@ def _of_remote_upstream(check: _Check, upstream: Json, facts: Json) -> Iterator[
 def _of_offline_upstream(check: _Check, upstream: Json) -> Iterator[Result]:
     """Test an upstream as the proxy was last configured."""
     name = upstream["DestinationName"]
+    source = check.proxy["Service"]
+    if denied := host_denies.failure(check.call.client, f"intention {source} => {name}", source, name):
+        yield denied._replace(status=NOTE)  # only this host's denies are known, so the call decides
     named = [one for one in check.proxy["Upstreams"] or () if one["Name"] == name]
     bound = [one for one in named if (one["Listener"] or {}).get("Port") == upstream.get("LocalBindPort")]
     known = next(iter(bound or named), None)

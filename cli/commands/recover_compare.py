@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from rostra.acl.intention import Origin, qualified
 from rostra.cli.api import Json, path
 from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command
+from rostra.cli.commands.local_agent import SOCKET_FLAG, as_root
 from rostra.cli.commands.recovery_key import KEY_FLAG
 from rostra.cli.commands.snapshot import opened_with_key
 from rostra.cli.errors import Failed, UsageError, failing
@@ -35,7 +36,7 @@ _HEADINGS = {
 
 def _report(call: Call) -> None:
     with failing("Error reading the agent's report"):
-        say(as_json(call.client.get(path("internal", "recovery-report")), 2))
+        say(as_json(as_root(call).client.get(path("internal", "recovery-report")), 2))
 
 
 def _compare(call: Call) -> int:
@@ -146,11 +147,11 @@ COMMANDS = {
         "recover report [options]",
         "Print this host's services and intentions, for `recover compare`",
         _report,
-        (ALWAYS_JSON,),
+        (ALWAYS_JSON, SOCKET_FLAG),
         http_flags="agent",
         max_args=0,
-        text="It needs no server. On the socket in the agent's data directory, it needs no token either.",
-        example="rostra recover report -http-addr=unix:///var/lib/rostra/agent.sock",
+        text="It needs no server. Root on the agent's host needs no token either.",
+        example="rostra recover report",
     ),
     "compare": Command(
         "recover compare -recovery-key=FILE [options] SNAPSHOT [REPORT...]",
