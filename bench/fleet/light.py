@@ -115,8 +115,10 @@ class LightAgent(wiring.RunningAgent):
             self._hearsay[:] = await super()._search()
         return random.sample(self._hearsay, len(self._hearsay))
 
+    def _build_http(self, *_: Any) -> Any:
+        return None
+
     async def _serve_http(self, *_: Any) -> tuple[str, str]:
-        await self._open_join_port()
         return "", ""
 
     async def _serve_dns(self, *given: Any) -> None:
