@@ -49,6 +49,8 @@ FILES = (
     DataFile("offline/dns"),
     DataFile("offline/permissions"),
     DataFile("offline/endpoints"),
+    DataFile("offline/catalog"),
+    DataFile("offline/keys"),
     DataFile("spare", kind="output"),
     DataFile("init.log", kind="output"),
     DataFile("agent.log", kind="output"),

@@ -19,7 +19,7 @@ from rostra.acl.rules import Grant
 from rostra.agent.cluster.interface import Servers
 from rostra.agent.cluster.token_changes import TokenChanges
 from rostra.agent.cluster.token_rules import TokenResolver
-from rostra.agent.cluster.token_watches import UNKNOWN_TOKEN, TokenState, TokenStore
+from rostra.agent.cluster.token_watches import NOT_KNOWN_HERE, UNKNOWN_TOKEN, TokenState, TokenStore
 from rostra.runtime.limited_map import LimitedMap
 from rostra.server.state.acl import token_hash
 from rostra.wire.caller import Caller
@@ -61,9 +61,17 @@ class AgentAuthorizers:
         """Resolve the caller's token. Raises Denied if it does not exist, and NoLeader if no leader can confirm it."""
         try:
             return await self._resolve(caller)
+        except NoLeader:
+            if self._store is not None and self._store.is_offline and self._store.recall(caller.token) is None:
+                raise NoLeader(NOT_KNOWN_HERE) from None
+            raise
         finally:
             if self._store is not None:
                 await self._store.commit()
+
+    def _fail_if_cut_off(self) -> None:
+        if self._store is not None and self._store.is_known_outage and not self._servers.connected:
+            raise NoLeader
 
     async def _resolve(self, caller: Caller) -> Known:
         store = self._store
@@ -72,6 +80,7 @@ class AgentAuthorizers:
         is_cached &= self._down_policy not in ("deny", "allow")
         try:
             if self._servers.barrier_now("default") is None:
+                self._fail_if_cut_off()
                 async with asyncio.timeout(FRESH_S if is_cached else ASK_S):
                     await self._servers.barrier("default")
         except (NoLeader, TimeoutError):
@@ -89,8 +98,11 @@ class AgentAuthorizers:
                 raise Denied(stored.cannot_act_as(""), Reason.UNKNOWN_TOKEN)
             store.note_use(caller.token)
             return Known(stored.can, stored.who)
+        if store and not has_leader and store.is_offline and store.is_refused(caller.token):
+            raise Denied("ACL not found: the token has expired", Reason.UNKNOWN_TOKEN)
         if cached is not None:
             return cached[0]
+        self._fail_if_cut_off()
         version = self._changes.version
         try:
             can, rules = await self._resolver.resolve(self._servers, caller.token)

@@ -11,7 +11,7 @@ from itertools import islice
 from operator import itemgetter
 from typing import Any
 
-from rostra.agent.cluster.live import Live
+from rostra.agent.cluster.row_set import RowSet
 from rostra.runtime.limited_map import LimitedMap
 from rostra.server.state.kv import GetKey, KeyNames, ListKeys, SetKey
 from rostra.server.state.rows import KVRow, read_row
@@ -29,6 +29,8 @@ _NAMES_MAX = 1024
 _VALUE_BYTES_MAX = 16 << 10
 _SESSION_ID = re.compile(rb"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _session_of = itemgetter(KVRow._fields.index("session"))
+_lock_index_of = itemgetter(KVRow._fields.index("lock_index"))
+_flags_of = itemgetter(KVRow._fields.index("flags"))
 
 
 class KnownLocks:
@@ -43,7 +45,7 @@ class KnownLocks:
         elif command.release:
             self._acquired.pop((command.key, command.release), None)
 
-    def may_concern(self, query: KeyQuery, watch: Live[Any]) -> bool:
+    def may_concern(self, query: KeyQuery, watch: RowSet[Any]) -> bool:
         """Return whether the holder of a lock or semaphore may rely on `query`, whose last result is in `watch`."""
         if isinstance(query, GetKey):
             row = read_row(KVRow, watch.rows.get(query.key) or (query.key, b""))
@@ -53,6 +55,13 @@ class KnownLocks:
         if isinstance(query, ListKeys) and any(map(_session_of, watch.rows.values())):
             return True
         return any(_has_semaphore_name(str(key)) for key in islice(watch.rows, _NAMES_MAX))
+
+    def may_concern_stored(self, query: KeyQuery, stored: RowSet[Any]) -> bool:
+        """Do the same for stored rows. They may be old, so a key that has ever been locked may be locked now."""
+        rows = stored.rows.values()
+        if any(map(_lock_index_of, rows)) or any(map(_session_of, rows)) or _SEMAPHORE_FLAGS in map(_flags_of, rows):
+            return True
+        return self.may_concern(query, stored)
 
     def _lists_holders(self, row: KVRow) -> bool:
         """Return whether this may be the key with a semaphore's holders, which is not locked itself."""

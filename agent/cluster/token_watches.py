@@ -33,6 +33,10 @@ LINGER_S = 60.0
 #: The longest pause before a refused token is tried again. It may be created again, or come back with a snapshot.
 RETRY_MAX_S = 5.0
 ASK_S = 2.0
+NOT_KNOWN_HERE = (
+    "No cluster leader: this agent does not know the token, and no server can check it. Use a token that was used at"
+    " this agent before the outage, or act as root through agent.sock in its data directory"
+)
 _NOTHING = PolicyAuthorizer(frozenset())
 
 
@@ -82,6 +86,12 @@ class TokenStore(Protocol):
 
     @property
     def is_offline(self) -> bool: ...
+
+    @property
+    def is_known_outage(self) -> bool: ...
+
+    def is_refused(self, token: str) -> bool:
+        """Return whether the token is known to be deleted or expired."""
 
     def note_use(self, token: str) -> None:
         """Keep the permissions of a valid token that was presented to this agent."""

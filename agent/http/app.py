@@ -44,6 +44,7 @@ from rostra.agent.http.interrupt import blocking_answer, next_piece
 from rostra.agent.http.large_reads import LargeReads, client_of
 from rostra.agent.http.lock_clients import LockClients, may_monitor_lock
 from rostra.agent.http.not_found import clean_path, moved, no_endpoint, origin_form, other_method
+from rostra.agent.http.offline_reads import STORED_PATHS, OfflineReads
 from rostra.agent.http.open_connections import OpenConnections
 from rostra.agent.http.parameters import add_warning, check_parameters, warning
 from rostra.agent.http.parser import MalformedRequest, RequestHead
@@ -114,8 +115,12 @@ class HttpServer:
         self._new_connection = partial(Connection, parts)
         self._listeners: list[asyncio.Server] = []
         self._closers: dict[tuple[str, int], Callable[[], object]] = {}
-        self._tls_ports = Tasks("http")
+        self._tasks = Tasks("http")
         self._unix_paths: list[str] = []
+        self._offline = agent.offline if agent.offline and agent.offline.is_enabled else None
+        self._offline_reads = OfflineReads(agent, self._offline, self.fast_reads) if self._offline else None
+        if self._offline_reads is not None:
+            self._tasks.supervise("move reads to the stored state", self._offline_reads.run)
         self._measure()
         self.follow(agent.config)
 
@@ -171,7 +176,7 @@ class HttpServer:
         sock = sock or stored_sockets.claim("http", host, port)
         sock = sock or sockets.listen_tcp(host, port)
         if tls is not None:
-            serving = self._tls_ports.supervise(
+            serving = self._tasks.supervise(
                 f"HTTPS on {host}:{port}", lambda: tls_port.serve(sock, tls, self._new_connection, handshake_s)
             )
             serving.add_done_callback(lambda _: sock.close())
@@ -199,7 +204,7 @@ class HttpServer:
         """Stop accepting, give responses in flight `timeout_s` to finish, and close all connections."""
         for listener in self._listeners:
             listener.close()
-        await self._tls_ports.stop(timeout_s)
+        await self._tasks.stop(timeout_s)
         await self.fast_reads.close()
         await self.connections.close(timeout_s)
         await self._large_reads.tasks.stop()
@@ -325,6 +330,8 @@ class HttpServer:
                 response = await respond(request, route, agent, self._allowed_answer)
         except (HttpError, Denied) as e:
             is_refusal = isinstance(e, Denied) or e.status == 403
+            if is_refusal and self._offline is not None and route.may is at_servers:
+                await self._offline.tokens.commit_refusal(request.token)
             if is_refusal and route.if_refused and (instead := await route.if_refused(request, self._agent)):
                 return instead
             is_the_agents = request.default_token and not request.own_token and route.may is not anybody
@@ -362,7 +369,11 @@ class HttpServer:
         may = route.may
         if not self._rpc_rate.is_open:
             self._rpc_rate.check(request, route.path)
+        if self._offline is not None:
+            self._offline.tokens.note_presented(request.own_token)
         await check_permissions(request, agent, may)
+        if self._offline_reads and route.path in STORED_PATHS and route.method == "GET" and agent is self._agent:
+            return await self._offline_reads.serve(request, route)
         if agent.authorize is None or may in (at_servers, anybody, owner):
             return await run_handler(request, route, agent)
         waits = work_queue().waits

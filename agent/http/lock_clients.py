@@ -102,6 +102,8 @@ class LockClients:
         self._on_failure()
 
     def _may_concern_lock(self, request: Request, verdicts: dict[Live[object], bool]) -> bool:
+        if request.is_stored:  # `StoredSource` has decided
+            return False
         if request.key_read is None:
             return True
         results, query = request.key_read

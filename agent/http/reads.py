@@ -23,7 +23,7 @@ from rostra.agent.http.read_options import ReadOptions, age_s_max, compile_filte
 from rostra.agent.http.routing import JSON_TYPE, Request, Response, Route, text_response
 from rostra.agent.http.sources import Result, Source
 from rostra.agent.views.api_json import filtered
-from rostra.agent.views.near import OF_NODES, apart, nearest_first, nearness, pieces_in
+from rostra.agent.views.near import OF_NODES, OWN_NODE, Nearness, apart, nearest_first, nearness, pieces_in
 from rostra.runtime.filter import conditions
 from rostra.server.state.protocols import Query
 
@@ -99,6 +99,10 @@ class Reads:
         """The request's options, without those that the route does not support. Raises BadRequest."""
         if self._options is None:
             options = read_options(self.request, self.agent)
+            if self.request.source is not None:  # `OfflineReads` does the waiting
+                options = ReadOptions("stale")
+            elif self.request.waited_s:
+                options = replace(options, wait_s=max(0.0, options.wait_s - self.request.waited_s))
             if options.index and not self.route.accepts("index"):
                 options = replace(options, index=0)
             if options.cached and not options.index and self.route.accepts("index"):
@@ -193,7 +197,10 @@ class Reads:
     async def nearest_first(self, view: Rendering, body: bytes) -> bytes:
         """Sort a body that `apart(view)` has rendered by `?near`. As in Consul, the order is not tracked."""
         near = self.request.query.get("near")
-        order = await nearness(self.source.results, near, own=self.agent.near_node, token=self.request.token)
+        if self.request.source is not None:  # coordinates are not stored
+            order = Nearness(self.agent.near_node if near == OWN_NODE else near, {})
+        else:
+            order = await nearness(self.source.results, near, own=self.agent.near_node, token=self.request.token)
         return await view.body_of(await nearest_first(await pieces_in(body), order))
 
     @property
@@ -228,6 +235,7 @@ class Reads:
 
     def begin_read(self, source: Source, query: Query[object]) -> Dependency:
         """Note the state of the query's watch before a read, so that a later change is in the read or ends the wait."""
+        self.request.last_query = query
         if self.options.index and (watch := source.results.live_if_ready(query, token=self.request.token)):
             return Dependency(source, query, None, watch, watch.version, watch.epoch)
         return Dependency(source, query)
@@ -252,7 +260,11 @@ class Reads:
             watch = await self.cached_watch(self.source, query)
             if not all(result.is_from_watch for result in self.results):
                 watch = None
-        result = dependency.result = await self.source.read(query, self.request.token, options, watch)
+        token = self.request.token
+        result = dependency.result = await self.source.read(query, token, options, watch)
+        offline = self.agent.offline
+        if offline is not None and offline.is_enabled and type(self.source) is Source:
+            offline.reads.note(query, token, result.rows)
         self.dependencies.append(dependency)
         rows = result.rows
         watch = dependency.watch

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -21,10 +22,12 @@ from rostra.server.state.imported import ImportStatuses
 from rostra.server.state.peer_catalog import PeerQuery
 from rostra.server.state.protocols import Query
 from rostra.server.state.session import SessionInfo
-from rostra.wire.errors import BadRequest, RostraError
+from rostra.wire.errors import BadRequest, NoLeader, RostraError
 
 #: A longer name is no peer's, and is cut so that it cannot bloat the caches.
 _PEER_CHARS_MAX = 64
+#: Paces a client that retries without a pause.
+_FAILURE_DELAY_S = 0.05
 
 
 @dataclass(slots=True, eq=False)
@@ -75,11 +78,24 @@ class Source:
         """Return the rows of `watch`, or fetch them from a server if it is None. Raises RostraError."""
         if watch is not None:
             return Result(watch, watch.index, self.results.last_barrier, watch.age_s, is_from_watch=True)
+        offline = self.agent.offline
+        if offline is not None and offline.outage.is_known and self.has_barriers:
+            await fail_in_known_outage(self.agent, options.mode)
         slot = self.large_read
         entry, barrier = await self.results.fetch_with_barrier(query, mode=options.mode, token=token, admission=slot)
         if slot is not None and len(entry.rows) >= CACHED_ROWS:
             await slot.admit()
         return Result(entry, entry.index, barrier, barrier.age_s or 0.0)
+
+
+async def fail_in_known_outage(agent: Agent, mode: Mode) -> None:
+    """Raise NoLeader if a read in this mode would only wait for its time limit."""
+    offline = agent.offline
+    if offline is None or not offline.outage.is_known or (mode == "stale" and agent.servers.connected):
+        return
+    await asyncio.sleep(_FAILURE_DELAY_S)
+    if not await offline.finds_leader():
+        raise NoLeader
 
 
 class RemoteSite(Source):
@@ -145,6 +161,9 @@ def source_of(agent: Agent) -> Source:
 
 def requested_source(request: Request, agent: Agent) -> Source:
     """Return the peer that `?peer` names, or else the agent's datacenter. Raises BadRequest."""
+    stored: Source | None = request.source
+    if stored is not None:
+        return stored
     peer = request.query.get("peer")[:_PEER_CHARS_MAX]
     if peer and agent.is_remote:
         raise BadRequest(f"?peer= cannot be combined with ?dc=: ask an agent of {agent.datacenter} for its peers")

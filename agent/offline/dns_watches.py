@@ -15,7 +15,7 @@ from rostra.agent.cluster.cache import Results
 from rostra.agent.cluster.datacenters import Datacenters, Site
 from rostra.agent.cluster.live import WatchedRows, Watches
 from rostra.agent.offline.own_services import OwnServices
-from rostra.agent.offline.record import RecordKey
+from rostra.agent.offline.record import Record, RecordKey
 from rostra.agent.offline.state_file import StateFile
 from rostra.agent.offline.watch import LINGER_S, Result, StoredWatch, StoredWatches, key_of
 from rostra.server.state.catalog import Nodes, ServiceAddresses, ServiceNames
@@ -60,6 +60,8 @@ class DnsWatches(StoredWatches):
     own: OwnServices
     token: Callable[[], str]
     kept_s: float
+    #: Returns the instances that are stored for the HTTP API, which include those of this host's own services.
+    instances: Callable[[Query[Any], str], Record | None]
     datacenters: Datacenters = field(default_factory=Datacenters)
 
     def live(self, query: Query[Any], *, token: str = "") -> WatchedRows[Any]:
@@ -91,7 +93,11 @@ class DnsWatches(StoredWatches):
     def amend(self, watch: StoredWatch, result: Result) -> Result:
         if not self.own.is_active or watch.key.site or watch.source.refusal:
             return result
-        rows = self.own.laid_over(watch.query, result.rows)
+        known = result.rows
+        record = self.instances(watch.query, watch.token) if known is None else None
+        if record is not None and self.outage.age_s(record) <= self.limit.seconds:
+            known = record.rows
+        rows = self.own.laid_over(watch.query, known)
         if rows is result.rows:
             return result
         return Result(rows, None if result.rows is None else result.error)

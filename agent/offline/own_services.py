@@ -1,17 +1,19 @@
-"""This host's instances with their current checks. While the catalog cannot be updated, DNS answers from these."""
+"""This host's instances with their current checks. While the catalog cannot be updated, answers use these."""
 
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterator
 
 from rostra.acl.authorizer import Authorizer
+from rostra.agent.cluster.interface import Row
 from rostra.agent.offline.record import Rows
 from rostra.agent.registration.local import LocalAgent
 from rostra.dns.resolver import SERVERS_SERVICE
-from rostra.server.state.catalog import mesh_destination
+from rostra.server.state.catalog import SERF_HEALTH, ServiceNames, mesh_destination
 from rostra.server.state.health import ConnectInstances, ServiceInstances
 from rostra.server.state.protocols import Query
-from rostra.server.state.rows import NodeRow
+from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow, read_row
 from rostra.wire.serving import serves
 
 
@@ -54,12 +56,67 @@ class OwnServices:
         own = self._visible(query, known or {})
         if known is None:
             # Other hosts may have healthy instances, so the answer must not be that there are none.
-            has_healthy = any(all(serves(check.status) for check in checks) for _, _, checks in own.values())
-            return own if has_healthy else None
+            return own if _has_healthy(own) else None
         others = {key: row for key, row in known.items() if key[0] != self._local.node}
         return others | own if own or len(others) < len(known) else known
+
+    def queries(self) -> Iterator[ServiceInstances | ConnectInstances]:
+        """Yield the query for all instances of each local service."""
+        for service in self._local.services.values():
+            destination = mesh_destination(service.row)
+            if destination:
+                yield ConnectInstances(destination.lower())
+            if not destination or service.row.native:
+                yield ServiceInstances(service.row.name.lower())
+
+    def runs(self, name: str) -> bool:
+        return ServiceInstances(name.lower()) in self._results
+
+    def merged(self, query: Query[object], known: Rows | None) -> Rows | None:
+        """Do the same as `laid_over` for the HTTP API: apply no ACLs, and keep the rows that are still accurate."""
+        if self.is_active and isinstance(query, ServiceNames):
+            return self._with_names(known or {})
+        if not isinstance(query, ServiceInstances | ConnectInstances):
+            return known
+        if not self.is_active or query.name == SERVERS_SERVICE:
+            return known
+        own = self._results.get(query, {})
+        if known is None:
+            return own if _has_healthy(own) else None
+        others = {key: row for key, row in known.items() if key[0] != self._local.node}
+        return others | {key: _updated(known[key], row) if key in known else row for key, row in own.items()}
+
+    def _with_names(self, known: Rows) -> Rows:
+        rows = dict(known)
+        for service in self._local.services.values():
+            tags = rows.get(service.row.name, ((),))[0]
+            rows[service.row.name] = (tuple(sorted({*tags, *service.row.tags})),)
+        return rows
 
     def _visible(self, query: ServiceInstances | ConnectInstances, known: Rows) -> Rows:
         can = self._can
         rows = self._results.get(query, {})
         return {key: row for key, row in rows.items() if key in known or (can and query.visible(can, key, row))}
+
+
+def _has_healthy(own: Rows) -> bool:
+    return any(all(serves(check.status) for check in checks) for _, _, checks in own.values())
+
+
+def _updated(stored: Row, local: Row) -> Row:
+    """Return the catalog's row of a local instance, with its definition and check statuses as they are now."""
+    _, service, local_checks = local
+    before = read_row(ServiceRow, stored[1])
+    if service.enable_tag_override:
+        service = service._replace(tags=before.tags)
+    fields = "name", "address", "port", "tags", "meta", "weight_passing", "weight_warning"
+    is_same = all(getattr(before, name) == getattr(service, name) for name in fields)
+    current = {check.id: check for check in local_checks}
+    checks = []
+    for row in stored[2]:
+        check = read_row(CheckRow, row)
+        if now := current.pop(check.id, None):
+            checks.append(row if now.status == check.status else now)
+        elif check.id == SERF_HEALTH and serves(check.status):
+            checks.append(row)
+    return stored[0], stored[1] if is_same else service, (*checks, *current.values())

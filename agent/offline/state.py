@@ -6,10 +6,15 @@ import asyncio
 import math
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
+from rostra.agent.cluster.server_lag import ServerLag
+from rostra.agent.cluster.server_link import OUTAGE_S
+from rostra.agent.offline.api_reads import StoredReads
+from rostra.agent.offline.api_watches import ApiWatches
 from rostra.agent.offline.dns_watches import DnsWatches
 from rostra.agent.offline.leaves import StoredLeaves
 from rostra.agent.offline.mesh_watches import MeshWatches
@@ -30,15 +35,24 @@ from rostra.runtime.tasks import Tasks, wait_at_most
 from rostra.server.state.catalog import BARE_SERVICE_NAMES
 from rostra.server.state.protocols import Query
 from rostra.server.state.rows import NodeRow
+from rostra.wire.errors import RostraError
+from rostra.wire.jitter import patience_s, spread_s
+from rostra.wire.methods.status import SITE_DEFAULTS
 from rostra.wire.reasons import Reason
 
 log = logging.get("agent.offline")
 
 #: In the order of their stamps.
-FILE_NAMES = ("dns", "permissions", "endpoints")
+FILE_NAMES = ("dns", "permissions", "endpoints", "catalog", "keys")
 POLL_S = 0.2
 #: The time without a leader after which the agent is offline. It is offline at once if no server accepts it.
 OFFLINE_AFTER_S = 2.0
+#: The time that an election may take, together with a failover past a server that hangs. Large clusters and
+#: `performance.raft_multiplier` extend it, but it always ends before a waiting read fails.
+ELECTION_S = 4.0
+ELECTION_MAX_S = 6.5
+#: How long a connected server has to say whether it has a leader.
+PROBE_S = 0.5
 MAINTAIN_S = 2.0
 #: How often unchanged files are written, so that a restarted agent knows their age.
 REWRITE_S = 600.0
@@ -50,6 +64,8 @@ class Contact(Protocol):
     """The state of the agent's connection to a server (`ServerLink`)."""
 
     last_error: str
+    lag: ServerLag
+    fleet: Callable[[], int]
 
     @property
     def has_leader(self) -> bool: ...
@@ -74,6 +90,11 @@ class OfflineState:
         self, config: Config, contact: Contact, owner: Callable[[], Owner], sync: AntiEntropy, proxies: ProxyConfigs
     ) -> None:
         self.outage = Outage()
+        #: Set and replaced whenever an outage begins or ends, or a stored answer may have changed.
+        self.changed = asyncio.Event()
+        #: Returns the last known addresses of the servers.
+        self.peers: Callable[[], list[str]] = list
+        self._config = config
         self._contact = contact
         self._owner = owner
         self._sync = sync
@@ -81,12 +102,29 @@ class OfflineState:
         self._tasks = Tasks("agent.offline")
         self._unread: list[StateFile] = []
         self._files = [self._open(Path(config.data_dir), name) for name in FILE_NAMES]
-        dns_file, permissions, endpoints = self._files
+        dns_file, permissions, endpoints, catalog, keys = self._files
         limit = AgeLimit(config.offline_max_age_s)
         dns_limit = min(limit, AgeLimit(config.dns_max_stale_s or math.inf, "dns_config.max_stale"))
         token_watches = proxies.leaves.watches
         self.tokens = StoredTokens(permissions, token_watches, self.outage, limit, has_acls=config.acl_enabled)
-        self.is_enabled = config.offline_dns or config.offline_mesh
+        self.is_enabled = any(
+            (config.offline_dns, config.offline_mesh, config.offline_http, config.offline_key_prefixes)
+        )
+        self._own = OwnServices(sync.local)
+        self._api = ApiWatches(
+            "offline reads",
+            sync.results,
+            self.outage,
+            limit,
+            self.tokens,
+            self._tasks,
+            catalog=catalog,
+            keys=keys,
+            prefixes=config.offline_key_prefixes,
+            answers_default_reads=config.offline_http,
+        )
+        self.reads = StoredReads(self._api, self._own, (dns_file, endpoints))
+        self._tokens_version = -1
         self.dns: DnsWatches | None = None
         self.mesh: MeshWatches | None = None
         self._leaves = StoredLeaves(permissions, self.tokens, self.outage, limit)
@@ -101,9 +139,10 @@ class OfflineState:
                 self.tokens,
                 self._tasks,
                 file=dns_file,
-                own=OwnServices(sync.local),
+                own=self._own,
                 token=lambda: sync.tokens.dns,
                 kept_s=limit.seconds,
+                instances=self.reads.instances,
             )
         if config.offline_mesh:
             self.mesh = MeshWatches(
@@ -115,7 +154,7 @@ class OfflineState:
         self._maintain_at = 0.0  # monotonic
         self._written_owner = owner()
         self._has_had_leader = False
-        self._is_discarded = False
+        self.is_discarded = False
         self._has_local_change = False
 
     def _open(self, data_dir: Path, name: str) -> StateFile:
@@ -133,16 +172,21 @@ class OfflineState:
         """Remove the records of disabled parts, which would become outdated, and start the background tasks."""
         for file in self._unread:
             await file.invalidate_unread()
-        for file, user in zip(self._files, (self.dns, self.mesh, self.mesh), strict=True):
+        users = self.dns, self.mesh, self.mesh, self.is_enabled, self.is_enabled
+        for file, user in zip(self._files, users, strict=True):
             self._tasks.supervise(f"write {file.path.name}", file.run)
             for key in list(file.records):
                 if not (self.is_enabled if key.kind == TOKEN_KIND else user):
                     file.remove(key)
             await file.commit()
+        if self.is_enabled and self.tokens.has_acls:
+            self._tasks.supervise("store presented tokens", lambda: self.tokens.admit_presented(self._api.report_limit))
 
     async def stop(self) -> None:
         """Write the latest state. Later restrictive changes are still committed, until `close`."""
-        if self._contact.has_leader and not self._is_discarded:
+        if self._contact.has_leader and not self.is_discarded:
+            self.reads.take_notes()
+            self.reads.store_served()
             self._maintain()
         await wait_at_most(STOP_S, asyncio.gather(*(file.write_now().wait() for file in self._files)))
 
@@ -167,7 +211,7 @@ class OfflineState:
 
     def discard(self) -> None:
         """Remove all records, because this node no longer belongs to the cluster."""
-        self._is_discarded = True
+        self.is_discarded = True
         for file in self._files:
             if file.records:
                 for key in list(file.records):
@@ -193,7 +237,21 @@ class OfflineState:
         if self.mesh and self._sync.local.last_change.proxies:
             self._maintain_at = 0.0  # store the permissions of a new proxy's token
 
+    @property
+    def has_usable_server(self) -> bool:
+        """True if the agent is connected to a server that can answer `?stale` reads."""
+        return self._sync.servers.connected and not self._contact.lag.is_behind
+
+    async def finds_leader(self) -> bool:
+        """Ask the connected server whether it has a leader. `outage` learns of one only with the next ping."""
+        if self._sync.servers.connected:
+            with suppress(RostraError, TimeoutError):
+                async with asyncio.timeout(PROBE_S):
+                    return (await self._sync.servers.barrier("stale")).known_leader
+        return False
+
     def poll(self) -> None:
+        self.reads.take_notes()
         contact = self._contact
         outage = self.outage
         had_leader = outage.has_leader
@@ -203,6 +261,8 @@ class OfflineState:
         outage.is_offline = is_cut_off and not outage.has_leader
         self._has_had_leader |= outage.has_leader
         if had_leader and not outage.has_leader:
+            if not self.is_discarded:
+                self.reads.store_served()
             for file in self._files:
                 file.write_now()
         if outage.is_offline and not was_offline and any(file.records for file in self._files):
@@ -211,20 +271,73 @@ class OfflineState:
             was_offline,
             had_leader,
         )
+        had_stored_reads = outage.outlasts_election
+        if self.is_enabled:
+            self._classify_outage()
+            is_due |= outage.outlasts_election != had_stored_reads
+            if outage.has_leader and not had_leader and not self.tokens.has_acls:
+                self._tasks.start("ask whether ACLs are on", self._learn_acls())
         if is_due:
             self._maintain_at = time.monotonic() + MAINTAIN_S
         if is_due and outage.has_leader:
             self._maintain()
         if is_due and (outage.is_offline or was_offline):
             self._refresh_mesh()
+        if self.is_enabled and outage.has_leader:
+            self._open_api_watches()
         if is_due or self._has_local_change:
-            self._refresh_dns()
+            self._refresh_own()
+            if outage.outlasts_election or had_stored_reads:
+                self.reads.refresh()
+                self.changed.set()
+                self.changed = asyncio.Event()
         self._has_local_change = False
+
+    def _classify_outage(self) -> None:
+        contact = self._contact
+        outage = self.outage
+        if not outage.is_offline:
+            outage.outlasts_election = False
+            outage.is_known = False
+            outage.has_unsynced_changes = outage.has_unsynced_changes and not self._sync.is_settled
+            return
+        fleet = contact.fleet()
+        extra_s = self._config.raft_multiplier - 1 + patience_s(fleet) + spread_s(fleet, is_first=True)
+        has_tried_all = bool(contact.last_error) and not self._config.server  # a server's agent tries others later
+        is_late = contact.without_leader_s() > min(ELECTION_S + extra_s, ELECTION_MAX_S)
+        is_member = self._has_had_leader or any(file.records for file in self._files)
+        outage.outlasts_election |= is_member and (has_tried_all or is_late)
+        outage.is_known = is_member and contact.without_leader_s() > OUTAGE_S
+        outage.has_unsynced_changes |= outage.outlasts_election
+
+    async def _learn_acls(self) -> None:
+        """Find out whether the servers enforce ACLs, although this agent does not. It could then filter no record."""
+        while self.outage.has_leader:
+            try:
+                defaults = await self._sync.servers.call(SITE_DEFAULTS, {})
+            except RostraError:
+                await asyncio.sleep(PROBLEM_S)
+                continue
+            self.tokens.are_rules_known = not defaults["acl_enabled"]
+            self.tokens.version += 1
+            if defaults["acl_enabled"]:
+                await self._api.forget_all()
+            return
+
+    def _open_api_watches(self) -> None:
+        if self._tokens_version != self.tokens.version:
+            self._tokens_version = self.tokens.version
+            self._api.set_readers(self.tokens.readers())
+        self._api.open_some()
 
     def _maintain(self) -> None:
         if self.is_enabled:
             self.tokens.set_registered(self._registered_tokens())
             self.tokens.maintain()
+            self._api.set_own(self._own.queries())
+            self._open_api_watches()
+            self._api.maintain()
+            self.reads.maintain()
         if self.dns:
             self.dns.maintain()
         if self.mesh:
@@ -239,24 +352,27 @@ class OfflineState:
         local = self._sync.local
         yield self._sync.tokens.dns
         yield self._sync.tokens.agent  # `rostra doctor` presents it
+        yield self._sync.tokens.default
+        yield ""
         proxies_first = sorted(local.services.values(), key=lambda service: not service.row.kind)
         yield from map(self._proxies.token_of, proxies_first)
         yield from (check.token for check in local.checks.values() if check.token)
 
-    def _refresh_dns(self) -> None:
+    def _refresh_own(self) -> None:
         """Answer from this host's own checks from the start of an outage until the catalog has them again."""
         dns = self.dns
-        if dns is None or not (self.outage.is_offline or dns.own.is_active):
+        if not self.is_enabled or not (self.outage.is_offline or self._own.is_active):
             return
         if self.outage.has_leader and self._sync.is_settled:
-            dns.own.clear()
+            self._own.clear()
         else:
             about = self._sync.identity
             node = NodeRow(
                 about.name, about.id, about.address, about.datacenter, dict(about.tagged_addresses), dict(about.meta)
             )
-            dns.own.update(node, self._dns_permissions(dns))
-        dns.refresh()
+            self._own.update(node, self._dns_permissions(dns) if dns else None)
+        if dns:
+            dns.refresh()
 
     def _dns_permissions(self, dns: DnsWatches) -> Authorizer | None:
         if self.tokens.has_acls:

@@ -254,7 +254,7 @@ class StateFile:
             problem = (
                 f"{self.path} is limited to {ROWS_BYTES_MAX >> 20} MiB, and lacks its {len(left_out)} largest results"
             )
-            conditions.report(self._part, problem, "Use fewer or smaller services on this host.")
+            conditions.report(self._part, problem, "Use fewer or smaller services and key prefixes on this host.")
         else:
             conditions.clear(self._part)
 

@@ -5,23 +5,53 @@ A record exists only while its token is watched, so that a revocation always rea
 
 from __future__ import annotations
 
+import asyncio
+import hashlib
+import time
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from functools import cached_property
 from itertools import islice
 
-from rostra.agent.cluster.token_watches import TokenState, TokenWatches
-from rostra.agent.offline.outage import AgeLimit, Outage
+from rostra.acl.policy_authorizer import PolicyAuthorizer
+from rostra.agent.cluster.token_watches import ASK_S, NOT_KNOWN_HERE, TokenState, TokenWatches
+from rostra.agent.offline.outage import IN_USE_S, AgeLimit, Outage
 from rostra.agent.offline.record import Record, RecordKey, hash_token
 from rostra.agent.offline.state_file import StateFile
+from rostra.runtime.slices import next_slice
+from rostra.runtime.tasks import wait_at_most
+from rostra.wire.caller import TOKEN_CHARS_MAX
+from rostra.wire.errors import Denied, NoLeader
+from rostra.wire.frames import pack
+from rostra.wire.reasons import Reason
 
 TOKEN_KIND = "token"  # noqa: S105
 #: The limit on the tokens of this agent and its registrations.
 REGISTERED_MAX = 1024
-#: The limit on other tokens that were presented to this agent's own endpoints.
-RECENT_MAX = 64
+#: The limit on other tokens that were presented to this agent.
+RECENT_MAX = 256
+#: Tokens that only the servers check are stored while the presented tokens have at most this many rules together.
+RECENT_RULES_MAX = 20_000
+#: The pause after presented tokens could not be stored. It limits the work that invalid tokens cause.
+ADMIT_PAUSE_S = 1.0
 
 
 def _key(token: str) -> RecordKey:
     return RecordKey(TOKEN_KIND, b"", hash_token(token))
+
+
+@dataclass(eq=False, repr=False)
+class Reader:
+    """The decoded record of a token. It is replaced when the token's permissions change."""
+
+    key: RecordKey
+    record: Record
+    state: TokenState
+
+    @cached_property
+    def digest(self) -> bytes:
+        """A hash of the token together with its permissions."""
+        return hashlib.sha256(self.key.token_hash + pack(self.record.rows[""])).digest()
 
 
 class StoredTokens:
@@ -35,22 +65,72 @@ class StoredTokens:
         self._watches = watches
         self._outage = outage
         self._limit = limit
-        self._registered: set[str] = set()
-        self._recent: dict[str, None] = {}  # least recently used first
+        self._registered: dict[str, None] = {}
+        self._recent: dict[str, float] = {}  # the monotonic time of the last use
+        self._presented: dict[str, None] = {}  # not known to be valid yet
+        self._has_presented = asyncio.Event()
+        self._readers: dict[RecordKey, Reader] = {}
+        unrestricted = TokenState(PolicyAuthorizer(default_allow=True), "")
+        self._anybody = Reader(_key(""), Record({}, 0.0, 0.0), unrestricted)
+        #: Grows when a token is added, removed or changed.
+        self.version = 0
+        #: False if ACLs are off at this agent, until the servers have said that they are off there too.
+        self.are_rules_known = has_acls
         self._unfollow: dict[str, Callable[[], None]] = {}
 
     @property
     def is_offline(self) -> bool:
         return self._outage.is_offline
 
-    def recall(self, token: str) -> TokenState | None:
-        record = self._file.records.get(_key(token))
+    @property
+    def is_known_outage(self) -> bool:
+        return self._outage.is_known
+
+    @property
+    def may_restrict_lists(self) -> bool:
+        """False if the servers are known not to have `acl.enable_key_list_policy`."""
+        anonymous = self.reader("")
+        return anonymous is None or anonymous.state.can.lists_keys
+
+    def reader(self, token: str) -> Reader | None:
+        """Return the token's last known permissions, however old they are."""
+        return self.reader_by_hash(hash_token(token)) if self.has_acls else self._anybody
+
+    def reader_by_hash(self, token_hash: bytes) -> Reader | None:
+        key = RecordKey(TOKEN_KIND, b"", token_hash)
+        record = self._file.records.get(key)
         if record is None or not self.has_acls:
             return None
-        rules, exists = record.rows[""]
-        state = TokenState.from_rules(rules)._replace(exists=exists)
-        is_usable = self._outage.age_s(record) <= self._limit.seconds and not self._has_expired(state.expires_ms)
-        return state if is_usable or not exists else None
+        if key not in self._readers:
+            rules, exists = record.rows[""]
+            self._readers[key] = Reader(key, record, TokenState.from_rules(rules)._replace(exists=exists))
+        return self._readers[key]
+
+    def readers(self) -> dict[str, Reader]:
+        """Return the valid tokens that this process has, those of the agent and its registrations first."""
+        if not self.has_acls:
+            return {"": self._anybody} if self.are_rules_known else {}
+        found = ((token, self.reader(token)) for token in (*self._registered, *self._recent))
+        return {token: reader for token, reader in found if reader and reader.state.exists}
+
+    def valid_reader(self, token: str) -> Reader:
+        """Return the permissions that apply without servers. Raises Denied, or NoLeader if they are unknown."""
+        reader = self.reader(token)
+        if reader is None:
+            raise NoLeader(NOT_KNOWN_HERE)
+        if not reader.state.exists or self._has_expired(reader.state.expires_ms):
+            raise Denied("ACL not found", Reason.UNKNOWN_TOKEN)
+        if self.has_acls and self._outage.age_s(reader.record) > self._limit.seconds:
+            raise NoLeader(f"No cluster leader: {self._limit.explain(reader.record.confirmed_at)}")
+        return reader
+
+    def recall(self, token: str) -> TokenState | None:
+        reader = self.reader_by_hash(hash_token(token))
+        if reader is None:
+            return None
+        state = reader.state
+        is_usable = self._outage.age_s(reader.record) <= self._limit.seconds and not self._has_expired(state.expires_ms)
+        return state if is_usable or not state.exists else None
 
     def is_refused(self, token: str) -> bool:
         """Return whether the token is known to be deleted or expired."""
@@ -71,32 +151,99 @@ class StoredTokens:
         row = state.to_rules(), state.exists
         now = self._outage.now()
         if previous is None or previous.rows[""] != row:
-            self._file.put(key, Record({"": row}, now, now), is_restrictive=True)
+            record = Record({"": row}, now, now)
+            self._file.put(key, record, is_restrictive=True)
+            self._readers[key] = Reader(key, record, state)
+            self.version += 1
         return True
 
     async def commit(self) -> None:
         await self._file.commit()
 
+    def note_presented(self, token: str) -> None:
+        """Note the token of any request. `admit_presented` stores it if it is valid."""
+        if token in self._recent:
+            self._recent[token] = time.monotonic()
+        elif token and self.has_acls and len(token) <= TOKEN_CHARS_MAX:
+            if _key(token) in self._file.records:
+                self.note_use(token)
+            elif len(self._presented) < RECENT_MAX:
+                self._presented[token] = None
+                self._has_presented.set()
+
+    async def admit_presented(self, report_limit: Callable[[str, str], None]) -> None:
+        """Resolve and store the presented tokens, one at a time, until cancelled."""
+        while True:
+            await self._has_presented.wait()
+            self._has_presented.clear()
+            tokens = list(self._presented)
+            for token in tokens:
+                if token not in self._recent and not await self._admit(token):
+                    limit = f"{RECENT_MAX} presented tokens, with {RECENT_RULES_MAX} rules together"
+                    report_limit(limit, "Use fewer tokens or smaller policies at this agent.")
+                await next_slice()
+            if not all(token in self._recent for token in tokens):
+                await asyncio.sleep(ADMIT_PAUSE_S)
+
+    async def _admit(self, token: str) -> bool:
+        """Store the token if it is valid. Return False if a limit prevents that."""
+        if not self._make_room(0):
+            self._presented.pop(token, None)
+            return False
+        state = await self._watches.ask(token)
+        if state is None:
+            self._has_presented.set()
+            return True
+        self._presented.pop(token, None)
+        if state.exists and token not in self._recent:
+            if not self._make_room(state.can.rule_count):
+                return False
+            self.note_use(token)
+            self.put(token, state)
+        return True
+
+    def _make_room(self, rules: int) -> bool:
+        """Forget unused tokens until another one with so many rules fits, and return whether it does."""
+        while rules <= RECENT_RULES_MAX:
+            if len(self._recent) < RECENT_MAX:
+                readers = filter(None, map(self.reader, self._recent))
+                if rules + sum(reader.state.can.rule_count for reader in readers) <= RECENT_RULES_MAX:
+                    return True
+            if time.monotonic() - min(self._recent.values()) < IN_USE_S:
+                break
+            self._forget_oldest()
+        return False
+
+    async def commit_refusal(self, token: str) -> None:
+        """Store the permissions of a token that a server has just refused, before its client learns of that."""
+        reader = self.reader_by_hash(hash_token(token))
+        if reader and reader.state.exists and self._outage.has_leader:
+            await wait_at_most(ASK_S, self._watches.ask(token))
+        await self.commit()
+
     def note_use(self, token: str) -> None:
-        self._recent.pop(token, None)
-        self._recent[token] = None
+        self._presented.pop(token, None)
+        self._recent[token] = time.monotonic()
         self._follow(token)
         if len(self._recent) > RECENT_MAX:
-            oldest = next(iter(self._recent))
-            del self._recent[oldest]
-            if oldest not in self._registered:
-                self._forget(oldest)
+            self._forget_oldest()
+
+    def _forget_oldest(self) -> None:
+        oldest = min(self._recent, key=self._recent.__getitem__)
+        del self._recent[oldest]
+        if oldest not in self._registered:
+            self._forget(oldest)
 
     def set_registered(self, tokens: Iterable[str]) -> None:
         """Store the permissions of these tokens, whether or not they are presented. The first have priority."""
         if self.has_acls:
-            self._registered = set(islice(dict.fromkeys(tokens), REGISTERED_MAX))
+            self._registered = dict.fromkeys(islice(dict.fromkeys(tokens), REGISTERED_MAX))
             for token in self._registered:
                 self._follow(token)
 
     def maintain(self) -> None:
         """Update the records' times, and remove those that are not watched. Call this only with a leader."""
-        for token in self._unfollow.keys() - self._registered:
+        for token in self._unfollow.keys() - self._registered.keys():
             if token not in self._recent or self.is_refused(token):
                 self._recent.pop(token, None)
                 self._forget(token)
@@ -105,6 +252,7 @@ class StoredTokens:
         for key in records.keys() - watched.keys():
             if key.kind == TOKEN_KIND:
                 self._file.remove(key)
+                self._readers.pop(key, None)
         for key, token in watched.items():
             if state := self._watches.confirmed_state(token):
                 if key not in records:  # another part was watching it already
@@ -114,7 +262,10 @@ class StoredTokens:
     def _follow(self, token: str) -> None:
         if token not in self._unfollow:
             self._unfollow[token] = self._watches.follow(token, lambda state: None, of_proxy=True)
+            self.version += 1
 
     def _forget(self, token: str) -> None:
         self._unfollow.pop(token)()
         self._file.remove(_key(token))
+        self._readers.pop(_key(token), None)
+        self.version += 1

@@ -20,7 +20,7 @@ from rostra.runtime import conditions
 from rostra.runtime.tasks import Tasks
 from rostra.server.state.protocols import Query
 from rostra.wire.codec import encode_value
-from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError, from_wire
+from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError, TooLarge, from_wire
 from rostra.wire.frames import pack
 
 #: The pause between attempts to confirm a result that may be older than the stored one.
@@ -65,6 +65,10 @@ class StoredWatches:
     def amend(self, watch: StoredWatch, result: Result) -> Result:
         """Return what the watch shows in place of `result`."""
         return result
+
+    def excess_of(self, watch: StoredWatch) -> str:
+        """Return why the watch's rows are too many to store, or ""."""
+        return ""
 
     def report_missing(self, key: RecordKey) -> None:
         """React to a watch that is needed during an outage, and has no record."""
@@ -217,6 +221,11 @@ class StoredWatch(WatchedRows[Any]):
         now = outage.now()
         record = Record(rows, now, now, source.index, source.hides, (error.code, error.message) if error else ())
         is_restrictive = self._is_restrictive(previous)
+        if excess := self._owner.excess_of(self):
+            record = Record({}, now, now, source.index, error=(TooLarge.code, excess))
+            if previous is not None and previous.error == record.error:
+                self._apply(Result())
+                return
         if previous is not None:
             record.used_at = previous.used_at
             if not (outage.has_leader and source.is_current):

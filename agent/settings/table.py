@@ -36,6 +36,7 @@ from rostra.agent.definitions.values import (
 )
 from rostra.agent.settings.addresses import ADDRESS, ADDRESSES, HOSTS, JOIN_ADDRESS, LISTEN_ADDRESSES, advertised
 from rostra.agent.settings.joins import RETRY_JOINS, START_JOINS, JoinSource
+from rostra.agent.settings.key_prefixes import KEY_PREFIXES
 from rostra.agent.settings.tolerant import (
     ALLOWED_NETWORKS,
     COMMA_SEPARATED,
@@ -454,6 +455,10 @@ class Config:
         "Store DNS data, so that a restarted agent answers while no server responds.")
     offline_mesh: bool = setting(False, SWITCH, "offline_start.mesh", "",
         "Store the proxies' configuration and private keys, so that they start while no server responds.")
+    offline_http: bool = setting(False, SWITCH, "offline_start.http", "",
+        "While no server responds, also answer default reads of services, stored keys and the status from disk.")
+    offline_key_prefixes: tuple[str, ...] = setting((), KEY_PREFIXES, "offline_start.key_prefixes", "",
+        "Trees of keys to keep on disk, unencrypted, for reads while no server responds.")
     offline_max_age_s: float = setting(168 * 3600.0, duration_up_to(8760 * 3600.0, 168 * 3600.0),
         "offline_start.max_age", "", "Maximum age of the stored state, and how long an unused DNS name is kept.")
     reconnect_timeout_s: float = setting(0.0, duration_up_to(RECONNECT_TIMEOUT_MAX_S, 0, may_be_zero=True),

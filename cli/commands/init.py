@@ -34,7 +34,10 @@ Process = subprocess.Popen[bytes]
 
 FILE_NAME = "rostra.hcl"
 #: New hosts get this setting. It is no default, because an upgrade must not put keys on disk.
-OFFLINE_START = "offline_start {\n  mesh = true # proxies start without servers; their keys are stored in data_dir\n}"
+OFFLINE_START = """offline_start {
+  mesh = true # proxies start without servers; their keys are stored in data_dir
+  http = true # without servers, applications get the last known instances
+}"""
 #: Nor must an upgrade change the headers that applications get.
 PROXY = "proxy {\n  replace_forwarded_headers = true # gateways discard their clients' X-Forwarded-* headers\n}"
 #: Nor must it begin to remove nodes.

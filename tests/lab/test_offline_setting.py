@@ -15,15 +15,17 @@ pytestmark = [pytest.mark.lab, pytest.mark.skipif(not ansible.IS_HERE, reason="n
 
 ROLE = REPO / "deploy/ansible/roles/rostra"
 ON = {"offline_start": {"mesh": True}}
-OFF = {"offline_start": {"mesh": False}}
+NEW = {"offline_start": {"mesh": True, "http": True}}
+OFF = {"offline_start": {"mesh": False, "http": True}}
 REPLACES = {"proxy": {"replace_forwarded_headers": True}}
 DAY = {"reconnect_timeout": "24h"}
 OLD_RELEASE = "#!/bin/sh\nprintf '/dev/stdin:1:2: %s: unknown configuration key\\n' offline_start proxy >&2; exit 1\n"
 #: The host's files, `rostra_offline_mesh`, and the expected setting.
 HOSTS: dict[str, tuple[dict[str, Any], bool | None, dict[str, Any]]] = {
-    "new": ({}, None, ON | REPLACES | DAY),
+    "new": ({}, None, NEW | REPLACES | DAY),
     "new-declined": ({}, False, OFF | REPLACES | DAY),
-    "rerun": ({"rostra.json": ON | REPLACES | DAY, "node-id": ""}, None, ON | REPLACES | DAY),
+    "rerun": ({"rostra.json": NEW | REPLACES | DAY, "node-id": ""}, None, NEW | REPLACES | DAY),
+    "upgraded-with-mesh": ({"rostra.json": ON, "node-id": ""}, None, ON),
     "upgraded": ({"rostra.json": {}, "node-id": ""}, None, {}),
     "upgraded-enabled": ({"rostra.json": {}, "node-id": ""}, True, ON),
     "set-up-by-hand": ({"node-id": ""}, None, {}),

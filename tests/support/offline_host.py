@@ -2,10 +2,12 @@
 
 import asyncio
 import time
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
+from dataclasses import replace
 
 from rostra.agent.cluster.cache import Results
-from rostra.agent.cluster.token_watches import TokenWatches
+from rostra.agent.cluster.server_lag import ServerLag
+from rostra.agent.cluster.token_watches import TokenState, TokenWatches
 from rostra.agent.cluster.tokens import Tokens
 from rostra.agent.offline.state import OfflineState
 from rostra.agent.offline.state_file import Owner
@@ -16,15 +18,22 @@ from rostra.agent.registration.local import LocalAgent
 from rostra.agent.settings.table import Config
 from rostra.agent.views.dns_source import CatalogSource
 from rostra.runtime.wall_clock import WallClock
-from tests.support.store_servers import StoreServers
+from rostra.wire.caller import ANONYMOUS
+from rostra.wire.errors import Denied, NoLeader
+from tests.support.store_servers import StoreServers, over_the_wire
+from tests.support.waiting import eventually
 
 OWNER = Owner("node", ("ca",))
 PROXY = "web-sidecar-proxy"
+WITH_KEYS = {"acl_enabled": True, "offline_key_prefixes": ("config/",)}
 
 
 class Servers(StoreServers):
     def __init__(self):
         super().__init__(has_mesh_ca=True)
+        self.lag = ServerLag()
+        self.fleet = lambda: 0
+        self.replies["status.defaults"] = {"acl_enabled": False}
 
     @property
     def has_leader(self):
@@ -36,6 +45,53 @@ class Servers(StoreServers):
 
     def without_leader_s(self):
         return 0.0
+
+
+class TokenServers(Servers):
+    """Servers at which each token has its own permissions. Of the results, only watches of keys are filtered."""
+
+    def __init__(self):
+        super().__init__()
+        self.states = {}
+        self.grant("")
+
+    def grant(self, token, *grants, lists_keys=False):
+        rules = {"who": f"token {token}", "grants": grants, "default_allow": False, "lists_keys": lists_keys}
+        self.states[token] = TokenState.from_rules(rules)
+        self.reconnect()
+
+    def _state(self, token):
+        if token not in self.states:
+            raise Denied("ACL not found")
+        return self.states[token]
+
+    async def call(self, kind, args, *, caller=ANONYMOUS, **options):
+        if kind == "acl.rights" and self.connected:
+            return over_the_wire(self._state(caller.token).to_rules())
+        return await super().call(kind, args, **options)
+
+    async def watch(self, query, *, token=""):
+        async with aclosing(super().watch(query)) as deltas:
+            async for delta in deltas:
+                can = self._state(token).can
+                rows = [row for row in delta.rows if not query.kind.startswith("kv.") or can.key_read(row[0])]
+                yield replace(delta, rows=rows, hides=len(rows) < len(delta.rows))
+
+
+def keys_for(host, query, token):
+    """Return the keys of the rows that the token would get without servers, or None if they are not stored."""
+    host.offline.reads.refresh()
+    try:
+        return host.offline.reads.answer(query, token).rows.keys
+    except NoLeader:
+        return None
+
+
+async def present(host, query, *tokens):
+    """Use each token at the agent, and wait until `query` is stored for it."""
+    for token in tokens:
+        host.offline.tokens.note_presented(token)
+        await eventually(lambda token=token: keys_for(host, query, token))
 
 
 class Host:

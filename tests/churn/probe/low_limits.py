@@ -28,6 +28,8 @@ LOWERED = {
     "agent.envoy.process": {"DRAIN_S": 1, "SHORT_DRAIN_S": 1},
     "agent.flows.flow_log": {"PRESENT_MAX": ENTRIES, "LIVE_MAX": ENTRIES},
     "agent.flows.pair_metrics": {"DEPARTED_S": RETENTION_S, "IDLE_S": 10.0},
+    "agent.offline.api_reads": {"SERVED_S": RETENTION_S},
+    "agent.offline.api_watches": {"SUBJECTS_MAX": ENTRIES},
     "agent.offline.dns_watches": {"RECORDS_MAX": ENTRIES},
     "agent.offline.state": {"MAINTAIN_S": RETENTION_S},
     "agent.offline.tokens": {"RECENT_MAX": ENTRIES},

@@ -109,6 +109,7 @@ def test_server_that_joined_by_token_is_listed_with_its_own_port(machine: Machin
 def test_new_host_stores_its_mesh(machine: Machine, name: str) -> None:
     written = load([f"-config-dir={machine.root / name}"])
     assert written.offline_mesh
+    assert written.offline_http
     assert written.replace_forwarded_headers
 
 

@@ -13,11 +13,13 @@ import pytest
 from rostra.agent.offline import state_file
 from rostra.runtime import conditions
 from rostra.server.state.intention import IntentionsFor, SetIntention
-from tests.support.offline_host import running
+from rostra.server.state.kv import ListKeys, SetKey
+from tests.support.offline_host import WITH_KEYS, TokenServers, keys_for, present, running
 from tests.support.waiting import eventually
 
 LOCK = "agent.lock"
 STATE = "offline/permissions"
+FAULTS = [(), (), ("fchmod",), ("replace", "unlink"), ("fchmod", "pwrite")]
 
 
 class Disk:
@@ -67,11 +69,21 @@ class Disk:
             for lock, state in itertools.product(*({self._read(name), self._durable[name]} for name in (LOCK, STATE))):
                 self.crashes[lock, state if state in self._synced else state[:-9]] = self._applied()
 
+    def after_each_crash(self):
+        """Yield a data directory for each recorded crash, and the number of denies that had been applied."""
+        for number, ((lock, state), applied) in enumerate(self.crashes.items()):
+            directory = self._directory / f"crash-{number}"
+            (directory / "offline").mkdir(parents=True)
+            (directory / LOCK).write_bytes(lock)
+            if state is not None:
+                (directory / STATE).write_bytes(state)
+            yield directory, applied
+
 
 @pytest.mark.parametrize("seed", range(6))
 async def test_a_crash_at_any_step_undoes_no_deny(tmp_path, servers, seed):
     chance = random.Random(seed)
-    faults = [(), (), ("fchmod",), ("replace", "unlink"), ("fchmod", "pwrite")] if seed else [()]
+    faults = FAULTS if seed else [()]
     async with running(tmp_path, servers) as host:
         await host.snapshot()
         await host.offline.stop()
@@ -89,15 +101,51 @@ async def test_a_crash_at_any_step_undoes_no_deny(tmp_path, servers, seed):
                     disk.failing = set(chance.choice(faults))
     servers.disconnect()
     started = 0
-    for number, ((lock, state), applied) in enumerate(disk.crashes.items()):
-        directory = tmp_path / f"crash-{number}"
-        (directory / "offline").mkdir(parents=True)
-        (directory / LOCK).write_bytes(lock)
-        if state is not None:
-            (directory / STATE).write_bytes(state)
+    for directory, applied in disk.after_each_crash():
         async with running(directory, servers) as host:
             if host.offline.mesh.permissions.records:
                 assert len((await host.snapshot()).intentions) >= applied
+                started += 1
+    assert started == len(disk.crashes) if seed == 0 else started > 0
+
+
+@pytest.mark.parametrize("seed", range(4))
+async def test_a_crash_at_any_step_shows_a_token_no_key_that_it_had_lost(tmp_path, seed):
+    chance = random.Random(seed)
+    servers = TokenServers()
+    tree = ListKeys("config/")
+    keys = [f"config/{number}" for number in range(8)]
+    read_all = "key", "", True, "read"
+    lost = []
+    for key in keys:
+        servers.apply(SetKey(key, b"secret"))
+    for token in ("agent", "app"):
+        servers.grant(token, read_all)
+    async with running(tmp_path, servers, token="agent", **WITH_KEYS) as host:
+        await present(host, tree, "agent", "app")
+        await host.offline.stop()
+        all_keys = (tmp_path / "offline/keys").read_bytes()
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(state_file, "RETRY_S", 0.001)
+            patch.setattr(state_file, "BYTES_PER_S", 1e9)
+            patch.setattr(state_file, "COMMIT_S", 30.0)
+            disk = Disk(tmp_path, patch, lambda: len(lost))
+            for key in keys:
+                servers.grant("app", read_all, *(("key", one, False, "deny") for one in (*lost, key)))
+                if chance.random() < 0.5:
+                    await host.offline.tokens.commit_refusal("app")
+                else:
+                    await eventually(lambda key=key: not host.token_watches.state("app").can.key_read(key))
+                lost.append(key)
+                disk.crash()
+                disk.failing = set(chance.choice(FAULTS if seed else [()]))
+    servers.disconnect()
+    started = 0
+    for directory, applied in disk.after_each_crash():
+        (directory / "offline/keys").write_bytes(all_keys)
+        async with running(directory, servers, **WITH_KEYS) as host:
+            if (visible := keys_for(host, tree, "app")) is not None:
+                assert set(visible) <= set(keys[applied:])
                 started += 1
     assert started == len(disk.crashes) if seed == 0 else started > 0
 

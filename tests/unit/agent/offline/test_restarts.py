@@ -238,7 +238,9 @@ async def test_a_token_is_authorized_offline_until_it_expires(tmp_path, servers)
         with pytest.raises(Denied):
             await AgentAuthorizers(servers, "deny", host.offline.tokens)(Caller("secret"))
         host.later_s = 2 * HOUR
-        with pytest.raises(NoLeader):
+        with pytest.raises(NoLeader, match="does not know the token"):
+            await AgentAuthorizers(servers, store=host.offline.tokens)(Caller("other"))
+        with pytest.raises(Denied, match="expired"):
             await AgentAuthorizers(servers, store=host.offline.tokens)(Caller("secret"))
 
 

@@ -61,6 +61,11 @@ rostra_consul_command: false
 # Whether proxies start from disk while no server responds: see docs/operate/outage.md. It stores their keys in rostra_data_dir.
 # Unset: true on a new host, and unchanged on any other. A change applies when the agent restarts.
 rostra_offline_mesh: null
+# Whether default reads of services and stored keys are answered from disk while no server responds.
+# Unset: true on a new host, and unchanged on any other. A change applies when the agent restarts.
+rostra_offline_http: null
+# The trees of keys that each host stores for that, unencrypted, such as [config/].
+rostra_offline_key_prefixes: []
 # The mesh CA's LeafCertTTL. With 120h, the mesh outlasts three days without servers. Empty: unchanged.
 rostra_leaf_cert_ttl: ""
 # Any other settings of docs/reference/configuration.md, as in a JSON file.

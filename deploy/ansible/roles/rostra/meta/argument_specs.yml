@@ -102,6 +102,13 @@ argument_specs:
       rostra_offline_mesh:
         type: bool
         description: Whether proxies start from disk while no server responds. If unset, true on a new host and unchanged on any other.
+      rostra_offline_http:
+        type: bool
+        description: Whether default reads are answered from disk while no server responds. If unset, true only on a new host.
+      rostra_offline_key_prefixes:
+        type: list
+        elements: str
+        description: Trees of keys that each host stores for reads while no server responds.
       rostra_leaf_cert_ttl:
         type: str
         description: Lifetime of the mesh's leaf certificates, such as 120h. Empty leaves it unchanged.

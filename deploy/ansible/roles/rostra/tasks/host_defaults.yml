@@ -1,6 +1,6 @@
 ---
 # Registers rostra_host_defaults for rostra.json.j2: the settings that only a new host gets by default, because an upgrade
-# must not put keys on disk, change the headers that applications get, or remove nodes. Any other host keeps its values.
+# must not put keys on disk, change the headers or reads that applications get, or remove nodes. Any other host keeps its values.
 # A setting that the installed release would refuse is left out.
 - name: Find this host's default settings
   ansible.builtin.command:
@@ -10,12 +10,11 @@
       - |
         import json, os, subprocess, sys
         program, config_dir, data_dir = sys.argv[1:]
-        settings = {"offline_start": "mesh", "proxy": "replace_forwarded_headers"}
+        settings = [("offline_start", "mesh"), ("offline_start", "http"), ("proxy", "replace_forwarded_headers")]
         validate = [program, "validate", "-config-format=json", "/dev/stdin"]
-        sample = json.dumps({block: {key: True} for block, key in settings.items()})
-        tried = subprocess.run(validate, input=sample, capture_output=True, text=True)
         found = {}
-        for block, key in settings.items():
+        for block, key in settings:
+            tried = subprocess.run(validate, input=json.dumps({block: {key: True}}), capture_output=True, text=True)
             if block in tried.stdout + tried.stderr:
                 continue
             try:

@@ -23,6 +23,15 @@
     state: absent
   when: rostra_host_defaults is defined and 'mesh' not in rostra_host_defaults.stdout | from_json
 
+- name: Remove the stored services and keys if this version cannot keep them current
+  ansible.builtin.file:
+    path: "{{ rostra_data_dir }}/offline/{{ rostra_stored_file }}"
+    state: absent
+  loop: [catalog, keys]
+  loop_control:
+    loop_var: rostra_stored_file
+  when: rostra_host_defaults is defined and 'http' not in rostra_host_defaults.stdout | from_json
+
 - name: Wait until all servers are healthy again
   ansible.builtin.include_tasks: healthy.yml
 
