@@ -195,6 +195,8 @@ class ApiWatches(StoredWatches):
             del self._used[next(iter(self._used))]
         for watch in list(self.watches.values()):
             self._maintain_watch(watch)
+        if not self._readers:  # the agent has just started, and cannot open the watches yet
+            return
         for file in (self.catalog, self.keys):
             for key in file.records.keys() - self.watches.keys():
                 record = file.records[key]
