@@ -19,7 +19,7 @@ from rostra.acl.intention import split_source
 from rostra.cli import diagnosis
 from rostra.cli.api import ApiError, Json, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
-from rostra.cli.commands import mesh_flows, mesh_sites, mesh_wait
+from rostra.cli.commands import host_denies, mesh_flows, mesh_sites, mesh_wait
 from rostra.cli.commands.local_agent import CONFIG_DIR_FLAG, with_own_token
 from rostra.cli.commands.proxy import of_envoy, proxies_of
 from rostra.cli.commands.refusing_sidecars import refusals_in
@@ -167,6 +167,8 @@ def _of_proxy(call: Call, proxy: Json, only: str) -> Iterator[Result]:
         yield _health(check)
     else:
         yield Result(SKIP, "catalog and health", f"the token lacks node:read on {proxy.get('Node')}", _OTHER_TOKEN)
+    if proxy["Kind"] in ("connect-proxy", "terminating-gateway"):
+        yield from host_denies.notes(call, proxy["Service"] if proxy["Kind"] == "connect-proxy" else "")
     if proxy["Kind"] == "connect-proxy":
         yield from _of_sidecar(check, settings)
     elif check.is_offline:
@@ -526,6 +528,9 @@ def _intention(check: _Check, destination: str, protocol: str) -> Iterator[Resul
     client = check.call.client
     source = check.proxy["Service"]
     title = f"intention {source} => {destination}"
+    if denied := host_denies.failure(client, title, source, destination):
+        yield denied
+        return
     pair = {"source": source, "destination": destination}
     if client.get(path("connect", "intentions", "check"), pair)["Allowed"]:
         yield Result(OK, title, "allowed")

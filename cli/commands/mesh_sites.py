@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from rostra.acl.intention import qualified
 from rostra.cli.api import ApiError, Client, Json, path
+from rostra.cli.commands import host_denies
 from rostra.cli.diagnosis import FAIL, NOTE, OK, SKIP, Result
 
 FACTS = path("internal", "mesh-check")
@@ -236,6 +237,8 @@ def explained(
     client: Client, title: str, source: str, destination: str, request_path: str, datacenter: str = ""
 ) -> Result:
     """Ask a datacenter, by default this one, which intention decides about a call. Raises ApiError."""
+    if denied := host_denies.failure(client, title, source, destination, datacenter):
+        return denied
     call = {"source": source, "destination": destination, "path": request_path or None, "dc": datacenter or None}
     found = client.get(path("connect", "intentions", "explain"), call)
     rule = found["Winner"] if found["Winner"] != "none" else ""

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from rostra.acl.intention import Origin, qualified
 from rostra.cli.api import Json, path
 from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command
-from rostra.cli.commands.local_agent import SOCKET_FLAG, as_root
+from rostra.cli.commands.local_agent import as_root
 from rostra.cli.commands.recovery_key import KEY_FLAG
 from rostra.cli.commands.snapshot import opened_with_key
 from rostra.cli.errors import Failed, UsageError, failing
@@ -147,7 +147,7 @@ COMMANDS = {
         "recover report [options]",
         "Print this host's services and intentions, for `recover compare`",
         _report,
-        (ALWAYS_JSON, SOCKET_FLAG),
+        (ALWAYS_JSON,),
         http_flags="agent",
         max_args=0,
         text="It needs no server. Root on the agent's host needs no token either.",

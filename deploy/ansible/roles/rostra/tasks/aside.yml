@@ -6,6 +6,7 @@
     paths: "{{ rostra_data_dir }}"
     file_type: any
     hidden: true
+    excludes: [host-denies.json] # a recovery must not end them
   register: rostra_old
 
 - name: Choose a directory for the old data
