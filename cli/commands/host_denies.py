@@ -110,9 +110,10 @@ def _change(method: str, call: Call) -> int:
     if len(call.args) != 2:
         raise UsageError("give a source and a destination; '*' matches every service")
     source, destination = call.args
+    query = {"source": source, "destination": destination, "force": "" if call.flags.get("force") else None}
     client = as_root(call).client
     with failing("Error changing the host deny"):
-        reply = client.request(method, _PATH, {"source": source, "destination": destination}, b"")
+        reply = client.request(method, _PATH, query, b"")
         if reply.status == 403 and "only root" in reply.text:
             raise Failed(f"run this as root on the agent's host, with {SOCKET_FLAG}")
         if reply.status == 404:
@@ -149,7 +150,7 @@ COMMANDS = {
         "intention block [options] SRC DST",
         "Deny a caller at this host, whatever the intentions say",
         partial(_change, "PUT"),
-        (FORMAT,),
+        (Flag("force", "Set it although max_feature_level holds this node for a downgrade.", "switch"), FORMAT),
         http_flags="agent",
         text=f"{_TEXT}\n\nThis host's proxies and native services refuse the caller, and close its connections, until"
         " `rostra intention unblock`. Until then, an older release does not start on this host.",

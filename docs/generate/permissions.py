@@ -47,6 +47,7 @@ _CHECKED_BY_HANDLER: dict[str, str] = {
     history.HISTORY_UNDO: f"{_OF_VERSIONS} service:read",
     kv.KV_CHANGES: "key:read",
     mesh.FLOWS_GATHER: f"{_OF_CATALOG} intention:read",
+    mesh.HOST_DENIES_LIST: "intention:read",
     migration.MIGRATION_STATUS: "operator:read",
     primary.OVERRIDES_OFFERED: "acl:read intention:read",
     sessions.TXN_READ: f"{_OF_CATALOG} key:read",

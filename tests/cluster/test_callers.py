@@ -82,6 +82,7 @@ NODE_METHODS = {
         "own-node.rows",
         "member.usage",
         "refusals.report",
+        "host-denies.report",
         "timeline.copy",
         "timeline.report",
         "traffic.report",

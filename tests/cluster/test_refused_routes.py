@@ -332,6 +332,7 @@ def test_every_route_declares_its_permissions() -> None:
     }
     assert {r.path for r in all_routes() if r.may is row_by_row} == {
         "/v1/connect/flows",
+        "/v1/connect/host-denies",
         "/v1/connect/flows/simulate",
         "/v1/connect/traffic/{service}",
         "/v1/internal/page/access",

@@ -23,6 +23,8 @@ ASK_S = 2.5
 #: How long a change waits for the proxies to acknowledge it.
 CONFIRM_S = 10.0
 LOOK_S = 0.05
+#: The feature level of the first release that reads the file of denies.
+SINCE_LEVEL = 8
 
 
 async def list_denies(request: Request, agent: Agent) -> Response:
@@ -51,8 +53,15 @@ async def list_denies(request: Request, agent: Agent) -> Response:
 
 async def add_deny(request: Request, agent: Agent) -> Response:
     """Makes this host deny calls from `source` to `destination`, and stores that. Only root may, on the socket in the
-    agent's data directory. `Unconfirmed` names the proxies that have not acknowledged the change within 10 s.
+    agent's data directory. `Unconfirmed` names the proxies that have not acknowledged the change within 10 s. A node
+    that `max_feature_level` holds below level 8 needs `force`.
     """
+    hold = agent.config.hold
+    if hold and hold.level < SINCE_LEVEL and not request.query.flag("force"):
+        raise BadRequest(
+            f"this node has {hold}, but a release of that level does not start while there is a host deny:"
+            " pass -force (in Ansible, -e rostra_block_force=true), and remove the deny before a downgrade"
+        )
     return await _change(request, agent, True)
 
 
@@ -105,6 +114,6 @@ _PATH = "/v1/connect/host-denies"
 _PAIR = parameters("source destination")
 ROUTES = (
     Route("GET", _PATH, list_denies, row_by_row, query=parameters("source destination local"), root="local"),
-    Route("PUT", _PATH, add_deny, row_by_row, query=_PAIR, forwards=False, root="only"),
+    Route("PUT", _PATH, add_deny, row_by_row, query=_PAIR | {"force"}, forwards=False, root="only"),
     Route("DELETE", _PATH, remove_deny, row_by_row, query=_PAIR, forwards=False, root="only"),
 )

@@ -149,6 +149,7 @@ EXAMPLES = [
         "config/schema/service-router",
         "connect/traffic/web",
         "connect/connections?destination=web",
+        "connect/host-denies",
         "agent/connect/ca/leaf/web",
         "operator/join/node-0",
         "internal/page/gateway/egress",

@@ -3,16 +3,20 @@
 import json
 import os
 import socket
+import sys
 import uuid
 from contextlib import ExitStack, closing
 from http.client import HTTPResponse
 
 import pytest
 
+from rostra.cli.commands import local_agent
+from rostra.cli.main import main
 from rostra.mesh.support import RECEIVERS
 from tests.e2e.mesh.test_denied_streams import UPGRADE, echoes
 from tests.e2e.mesh.test_tcp_engine import gets_closed
 from tests.support import every_proxy
+from tests.support.ansible import IS_HERE, Ansible
 from tests.support.every_proxy import EveryProxy
 from tests.support.mesh_entries import entry
 from tests.support.processes import ROSTRA, Cluster, eventually, free_port
@@ -253,3 +257,43 @@ def test_proxies_of_the_previous_release_obey_and_its_agent_does_not_start(proce
         )
         assert "format 2" in refused.err
         assert {"db", "api"}.isdisjoint(map(responder, upstreams))
+
+
+@pytest.mark.nightly
+@pytest.mark.skipif(not IS_HERE, reason="needs Ansible: the extra `lab`")
+def test_the_play_works_without_servers_and_names_unreachable_hosts(processes, tmp_path, monkeypatch, capsys):
+    cluster = Cluster(processes, ["s1"], ["c1"], "-max-feature-level=7")
+    cluster.start("c1")
+    agent = cluster.agents["c1"]
+    eventually("the agent responds", lambda: agent.api.get(f"{DENY}&local").status == 200, 30)
+    failing_ssh = tmp_path / "ssh"
+    failing_ssh.write_text("#!/bin/sh\nexit 255\n")
+    failing_ssh.chmod(0o700)
+    here = {"ansible_connection": "local", "ansible_become": False, "ansible_python_interpreter": sys.executable}
+    inventory = tmp_path / "hosts.json"
+    groups = {
+        "rostra_servers": {"hosts": {"s1": {"ansible_ssh_executable": str(failing_ssh)}}},
+        "rostra_agents": {"hosts": {"c1": here | {"rostra_data_dir": str(agent.data_dir)}}},
+    }
+    inventory.write_text(json.dumps(groups))
+    ansible = Ansible(tmp_path)
+
+    def play(variable, *flags):
+        variables = f"rostra_block_source=web rostra_block_{variable}"
+        return ansible.run("ansible-playbook", "-i", inventory, "rostra.rostra.block", "-e", variables, *flags)
+
+    assert "max_feature_level = 7" in play("force=false").stdout
+    done = play("force=true")
+    assert done.returncode != 0
+    assert "s1 could not be reached" in done.stdout, done.stdout
+    assert "changed: [c1]" in done.stdout, done.stdout
+    assert agent.api.get(f"{DENY}&local").json()["Denies"]
+    assert play("state=absent", "--limit=c1").returncode == 0
+    assert not agent.api.get(f"{DENY}&local").json()["Denies"]
+
+    directory = tmp_path / "rostra.d"
+    directory.mkdir()
+    settings = {"data_dir": str(agent.data_dir), "bind_addr": agent.host, "client_addr": agent.host}
+    (directory / "a.json").write_text(json.dumps(settings | {"ports": {"http": agent.ports.http}}))
+    monkeypatch.setattr(local_agent, "CONFIG_DIR", str(directory))
+    assert main(["intention", "block", "-force", f"-http-addr={agent.api.address}", "a", "b"]) == 0, capsys.readouterr()

@@ -936,6 +936,20 @@ def test_the_overview_shows_a_migration_while_it_lasts(browser: Any, module_proc
 
 
 @pytest.mark.nightly
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_a_host_deny_is_shown(browser: Any, module_processes: Processes) -> None:
+    agent = module_processes.server("denying")
+    agent.said("intention", "block", f"-http-addr=unix://{agent.data_dir}/agent.sock", "intruder", "db")
+    tab = Visit(browser, agent.api.address, "")
+    with tab.context:
+        tab.open("intentions")
+        tab.sees("intruder", "denying", within='[aria-label="Host denies"]')
+        tab.open("overview")
+        tab.sees("denies intruder => db")
+    assert tab.faults == []
+
+
+@pytest.mark.nightly
 def test_a_refused_registration_shows_its_reason(browser: Any, module_processes: Processes) -> None:
     acls = f'acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{MANAGEMENT}" }} }}'
     flags = f"-hcl={acls}", '-hcl=service { name = "billing" port = 80 }'

@@ -22,6 +22,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.parametrize("versio
 GATED = {
     "TokenRow.subject": 7,
     "consul-agent.json": 6,
+    "host-denies.json": 8,  # unless root passes -force
     "Attachment.owns_ports": 7,
     "Attachment.moved_ports": 7,
     "service-resolver.CloseStaleConnections": 8,

@@ -164,7 +164,7 @@ OF_THE_CLUSTER = [route for route in all_routes() if route.datacenter]
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "route",
-    [r for r in OF_THE_CLUSTER if not r.path.startswith("/v1/agent/")],
+    [r for r in OF_THE_CLUSTER if not r.path.startswith("/v1/agent/") and r.root != "only"],
     ids=lambda route: f"{route.method} {route.path}",
 )
 async def test_cluster_routes_refuse_an_unknown_datacenter(api, route):

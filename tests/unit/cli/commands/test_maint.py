@@ -36,11 +36,10 @@ def test_without_flags_it_shows_what_is_under_maintenance(rostra_cli: Any, agent
     agent.on("GET", "/v1/agent/checks", {"other": {}})
     assert rostra_cli("maint") == (0, "", "")
     checks = {
-        "_node_maintenance": {"Notes": "why"},
+        "_node_maintenance": {"Node": "n1", "Notes": "why"},
         "_service_maintenance:w1": {"ServiceID": "w1", "Notes": "because"},
     }
     agent.on("GET", "/v1/agent/checks", checks)
-    agent.on("GET", "/v1/agent/self", {"Config": {"NodeName": "n1"}})
     assert rostra_cli("maint") == (
         *(0, "Node:\n  Name:   n1\n  Reason: why\n\nService:\n  ID:     w1\n  Reason: because\n\n", ""),
     )

@@ -146,3 +146,4 @@ rostra_recovery_key: ""
 rostra_block_source: ""
 rostra_block_destination: "*"
 rostra_block_state: present
+rostra_block_force: false # whether it also denies on hosts that rostra_max_feature_level holds

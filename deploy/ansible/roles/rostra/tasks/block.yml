@@ -10,15 +10,9 @@
 
 - name: Tell the agent
   ansible.builtin.command:
-    argv:
-      - rostra
-      - intention
-      - "{{ 'block' if rostra_block_state == 'present' else 'unblock' }}"
-      - -format=json
-      - -http-addr={{ rostra_api }}
-      - --
-      - "{{ rostra_block_source }}"
-      - "{{ rostra_block_destination }}"
+    argv: >-
+      {{ ['rostra', 'intention'] + (['block', '-force=' ~ rostra_block_force | bool | lower] if rostra_block_state == 'present' else ['unblock'])
+      + ['-format=json', '-http-addr=' ~ rostra_api, '--', rostra_block_source | string, rostra_block_destination | string] }}
   register: rostra_blocked
   changed_when: rostra_blocked.stdout | default('') is search('"Changed":\s*true')
   failed_when: false
