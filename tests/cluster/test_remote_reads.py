@@ -20,7 +20,7 @@ from rostra.agent.routes import all_routes
 from rostra.server.federation.reads import inbound_reads, last_known, mirror, outbound_watches, remote_rows
 from rostra.server.run import Server
 from rostra.server.state.acl import DeleteToken, SetPolicy, SetToken
-from rostra.server.state.catalog import Deregister, Register
+from rostra.server.state.catalog import Deregister, Register, ServiceNames
 from rostra.server.state.health import ServiceInstances
 from rostra.server.state.kv import DeleteTree, GetKey, ListKeys, SetKey
 from rostra.server.state.link import DeleteLink
@@ -402,3 +402,16 @@ async def test_malformed_and_oversized_results_fail_only_their_query(
                     await ready(results, ListKeys("k"), token=limit)
         await both.register("b")
         await eventually(lambda: len(good.rows) == 2)
+
+
+async def test_signals_cross_a_link(tmp_path: Path) -> None:
+    async with federated(tmp_path) as pair:
+        await pair.register("a")
+        results = await pair.agent()
+        watches = [await ready(results, query) for query in (ListKeys("config/none/"), ServiceNames())]
+        before = [(watch.version, dict(watch.rows)) for watch in watches]
+        await pair.write(SetKey("config/app/a", b""))
+        await pair.register("b")
+        for watch, (version, rows) in zip(watches, before, strict=True):
+            assert await watch.wait_change(version, 30)
+            assert watch.rows == rows
