@@ -441,7 +441,7 @@ class CatalogCounts(CatalogQuery):
 
 BILLABLE = "billable"
 _NATIVE = "connect-native"
-MESH_CATEGORIES = (_NATIVE, "connect-proxy", "ingress-gateway", MESH, TERMINATING)
+MESH_CATEGORIES = ("api-gateway", _NATIVE, "connect-proxy", "ingress-gateway", MESH, TERMINATING)
 
 
 def categories_of(row: ServiceRow) -> list[str]:

@@ -38,6 +38,7 @@ async def test_usage_counts_names_instances_and_parts_of_the_mesh(api):
         "Services": 3,
         "ServiceInstances": 4,
         "ConnectServiceInstances": {
+            "api-gateway": 0,
             "connect-native": 1,
             "connect-proxy": 1,
             "ingress-gateway": 0,
