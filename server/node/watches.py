@@ -466,6 +466,8 @@ class SharedWatch:
         if subscriber.once:  # a watch's index advances only with its rows, and may be behind that of a fresh read
             with suppress(PartlyApplied):
                 index = max(index, self._hub.store.evaluate(self.query).index)
+        if subscriber.caller is not None:
+            index = max(index, self._hub.permissions_index(subscriber.query, subscriber.caller))
         visible = None if subscriber.sees is EVERYTHING else partial(self.query.visible, subscriber.sees)
         offer, subscriber.offer = subscriber.offer, None
         hashes = hashes_of(self.watch_keys)
@@ -562,6 +564,8 @@ class Watches:
         self._rechecked_index = 0
         #: Returns the tokens that may have changed since an index, or None for all: see `TokenCache.dropped_since`.
         self.changed_tokens: Callable[[int], Iterable[str] | None] = lambda index: None
+        #: Returns the index at which a caller's permissions for the rows of a query last changed, or 0.
+        self.permissions_index: Callable[[Query[object], Caller], int] = lambda query, caller: 0
         self.by_token: dict[str, set[_Subscriber]] = {}
         self.reader = StateReader(store)
         self._read_during_apply: dict[SharedWatch, None] = {}
