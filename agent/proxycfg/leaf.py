@@ -66,8 +66,10 @@ log = _log.get("agent.leaf")
 
 @dataclass(frozen=True, slots=True)
 class Leaf:
-    """A leaf certificate chain with its private key. `index`, the index for blocking queries, grows with each
-    renewal.
+    """A leaf certificate chain with its private key.
+
+    `index`, the index for blocking queries, is the time of signing in milliseconds. Signing writes nothing to the Raft
+    log, and a counter would begin again after a restart or an eviction.
     """
 
     service: str
@@ -165,7 +167,7 @@ class Leaves:
         return await self.wait(service, 0, timeout_s, token=token)
 
     async def wait(self, service: str, index: int, timeout_s: float, *, token: str = "") -> Leaf:
-        """Wait until the leaf certificate of `service` has an index above `index`, and return the certificate.
+        """Wait until the leaf certificate of `service` has another index than `index`, and return the certificate.
 
         After `timeout_s` seconds, return the current certificate instead. Raises RostraError.
         """
@@ -175,7 +177,7 @@ class Leaves:
         held.holders += 1
         deadline = asyncio.get_running_loop().time() + timeout_s
         try:
-            while held.leaf is None or held.leaf.index <= index:
+            while held.leaf is None or held.leaf.index == index:
                 if held.leaf is None and held.error is not None:
                     raise held.error.detached()
                 try:
@@ -442,7 +444,7 @@ class Leaves:
             valid_after_ms=signed["valid_after_ms"],
             valid_before_ms=signed["valid_before_ms"],
             root_id=signed.get("root_id", ""),
-            index=max(roots.index, before.index + 1 if before is not None else 1),
+            index=max(self._now_ms(), before.index + 1 if before is not None else 1),
             validity=validity_of(signed["cert_pem"]),
         )
 
