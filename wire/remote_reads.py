@@ -1,7 +1,7 @@
 """The wire format of reads and watches of another datacenter. It is the same on every hop.
 
-    [id, "dc", datacenter, "read", kind, args, caller, mode, validator]
-    [id, "dc", datacenter, "watch", kind, args, caller, min_index, offer]
+    [id, "dc", datacenter, "read", kind, args, caller, mode, validator, site_index]
+    [id, "dc", datacenter, "watch", kind, args, caller, min_index, offer, site_index]
 
 Both open a row stream (`rpc.py`) whose watch keys have no meaning. It may also carry *status chunks*, which have the
 flag STATUS, no rows, and a `Status` in place of the watch keys.
@@ -11,6 +11,10 @@ response begins with a status chunk. Either that has the flag UNCHANGED and ends
 
 In a watch, a status chunk tells whether the rows are current. If it precedes the initial result, it describes that
 result. With the flag MISSING, the datacenter is unreachable and there is no result to send; the stream stays open.
+A status with `last_contact_ms` but no `age_ms` means that the other site's server has been without a leader so long.
+
+`site_index` is the highest index of that datacenter that the requester has seen. A server with an older state responds
+only after a leader has confirmed it. Older releases omit and ignore it.
 
 Between the servers of one site, the mode LAST_KNOWN asks for the last known result and never crosses the link.
 """

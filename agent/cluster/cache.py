@@ -15,16 +15,18 @@ invalidated since the previous barrier.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Protocol, get_args
 
 from rostra.agent.cluster.entries import Entries, Entry
-from rostra.agent.cluster.interface import Barrier, Mode, R, Servers
+from rostra.agent.cluster.interface import Barrier, Mode, R, ReadAnswer, Servers
 from rostra.agent.cluster.live import Live
 from rostra.agent.cluster.read_batches import ReadBatches
+from rostra.agent.cluster.server_requests import HOLD_S
 from rostra.agent.cluster.watch_views import WatchViews
 from rostra.runtime.eviction import EvictionQueue
 from rostra.runtime.metrics import Metrics
@@ -73,7 +75,6 @@ class Results:
     def __init__(self, servers: Servers, *, bytes_max: int = BYTES_MAX, idle_s: float = 600.0) -> None:
         self.servers = servers
         self.idle_s = idle_s
-        self.connected_at = 0.0
         self.hits = 0
         self.misses = 0
         self.last_barrier = Barrier(index=0, known_leader=False, last_contact_ms=0)
@@ -127,15 +128,38 @@ class Results:
         entry = self.entries.find(query, reader)
         if entry is not None:
             barrier = self.last_barrier = self.servers.barrier_now(mode) or await self.servers.barrier(mode)
-            if entry.valid:
+            if entry.valid and not barrier.is_behind:
                 self.hits += 1
                 return entry, barrier
         self.misses += 1
         entry, barrier = await self._batches[mode].read(query, token, reader)
         self.last_barrier = barrier
+        if barrier.is_behind:
+            if (known := await self._last_known(query, reader, barrier)) is not None:
+                return known
+            await self.servers.lag.caught_up_by(time.monotonic() + HOLD_S)
+            return await self.fetch_with_barrier(query, mode=mode, token=token, admission=admission)
         if entry is None and (entry := self.entries.find(query, reader)) is None:
             entry = await self._read_large((query, reader), token, barrier.index, admission)
         return entry, barrier
+
+    async def _last_known(self, query: Query[R], reader: bytes, barrier: Barrier) -> tuple[Entry[R], Barrier] | None:
+        """Return the agent's own result with its age, or None if the agent may have seen a later change of it."""
+        lag = self.servers.lag
+        entry = self.entries.find(query, reader)
+        if entry is not None and lag.barrier_index >= lag.highest_index:
+            age_s = time.monotonic() - lag.barrier_at
+        else:
+            live = self._lives.get((query, reader))
+            if live is None or not live.is_ready or live.error is not None:
+                return None
+            age_s = live.age_s
+            if entry is None or entry.index < live.index:
+                if not live.is_confirmed:
+                    return None
+                entry = await Entry.of(ReadAnswer(live.index, (), list(live.rows.items()), live.hides), reader)
+                entry.valid = False
+        return entry, replace(barrier, index=lag.highest_index, last_contact_ms=0, age_s=age_s)
 
     async def _read_large(
         self, key: tuple[Query[R], bytes], token: str, min_index: int, admission: Admission | None
@@ -283,8 +307,8 @@ class Results:
         while True:
             await asyncio.sleep(min(1.0, self.idle_s))
             now = asyncio.get_running_loop().time()
-            if self.servers.connected:
-                self.connected_at = now
+            if self.servers.lag.freshness.is_current:  # the responses from watches report this status
+                self.last_barrier = Barrier(self.last_barrier.index, known_leader=True, last_contact_ms=0)
             for key, live in list(self._lives.items()):
                 idle_s = self.idle_s if live.refusal is None else min(self.idle_s, REFUSED_IDLE_S)
                 if not live.held and now - live.last_used > idle_s and self._lives.get(key) is live:

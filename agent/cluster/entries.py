@@ -1,7 +1,7 @@
 """The results of single reads, which the agent keeps until a barrier reports that their data has changed.
 
 A result belongs to the token that read it. If the server has also said which permissions the result requires, any other
-token with those permissions may use it: the server would have sent that token the same rows. If a token changes
+token with those permissions may use it: the server would have sent that token the same result. If a token changes
 or expires, the results that it may have used are dropped, together with its rules.
 """
 
@@ -45,6 +45,7 @@ class Entry(RowSet[R]):
         """Take a small result at once; see `of`. `reader` is the hash of the token with which it was read."""
         super().__init__()
         self.index = max(1, answer.index)
+        self.rows_index = answer.rows_index
         self.hides = answer.hides
         # A server that keeps the list for watches has new keys at its end.
         self.rows = dict(sorted(answer.rows, key=itemgetter(0)))
@@ -130,7 +131,7 @@ class Entries:
         self._by_watch_key: dict[int, dict[CacheKey, None]] = {}
         self._invalidated: dict[int, int] = {}  # watch key → index at or after its last invalidation; oldest first
         self._floor = 0  # any other watch key may have been invalidated up to this index
-        self._authorizers: dict[bytes, PolicyAuthorizer] = {}  # by the hash of the token
+        self._authorizers: dict[bytes, tuple[PolicyAuthorizer, int]] = {}  # the hash of a token → its rules and index
         self._rules = 0
 
     @property
@@ -159,8 +160,10 @@ class Entries:
         """Return whether the token with the hash `reader` may use a valid `entry`."""
         if entry.reader == reader:
             return True
-        can = self._authorizers.get(reader)
+        can, token_index = self._authorizers.get(reader, (None, 0))
         if can is None or entry.requires is None or not has_permissions(can, entry.requires):
+            return False
+        if entry.rows_index is not None and max(entry.rows_index, token_index) != entry.index:
             return False
         if entry.key:
             self._borrowed[entry] = entry.key
@@ -170,7 +173,7 @@ class Entries:
         """Return True if knowing the token's ACL rules could let it use a result that another token has read."""
         return reader not in self._authorizers and (query, None) in self._entries
 
-    def remember_rules(self, reader: bytes, can: PolicyAuthorizer) -> None:
+    def remember_rules(self, reader: bytes, can: PolicyAuthorizer, token_index: int = 0) -> None:
         """Keep a token's ACL rules, which must be as of the latest barrier, until they change."""
         if reader in self._authorizers:  # they come with each of its reads in a batch
             return
@@ -182,7 +185,7 @@ class Entries:
             self._borrowers.clear()
             self._forget_rules()
         self._borrowers[_barrier_hash(reader)] = reader
-        self._authorizers[reader] = can
+        self._authorizers[reader] = can, token_index
         self._rules += rules
 
     def add(self, query: Query[R], entry: Entry[R], evaluated_at: int) -> None:

@@ -30,9 +30,9 @@ def decode_answer(answer: Any) -> Fetched:
         answer = {"message": answer, "reason": None}
     if isinstance(answer, dict):
         return Denied(answer["message"], received_reason(Denied.code, answer["message"], answer["reason"]))
-    index, watch_keys, rows, hides, requires, rules, *_ = answer
+    index, watch_keys, rows, hides, requires, rules, *indexes = answer
     authorizer = None
     if rules is not None:
         grants, default_allow, lists_keys = rules
         authorizer = PolicyAuthorizer(frozenset(Grant(*grant) for grant in grants), default_allow, lists_keys)
-    return ReadAnswer(index, watch_keys, [unpack(row) for row in rows], hides, requires, authorizer)
+    return ReadAnswer(index, watch_keys, [unpack(row) for row in rows], hides, requires, authorizer, *indexes[:2])

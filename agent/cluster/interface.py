@@ -10,6 +10,7 @@ from typing import Any, Generic, Literal, NamedTuple, Protocol, TypeVar
 
 from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.required_permissions import Permission
+from rostra.agent.cluster.server_lag import ServerLag
 from rostra.server.state.protocols import Command, Query
 from rostra.server.state.rows import WireRow
 from rostra.wire.caller import ANONYMOUS, Caller
@@ -40,6 +41,7 @@ class ReadAnswer(Generic[R]):
     `watch_keys` are 64-bit hashes that identify the data that the query read. `hides` is true if ACLs hid some rows.
     `requires` are the permissions with which another token may use the result, or None if no other token may.
     `authorizer` has the rules of the token, if the read asked for them and the server sent them.
+    `wire/fetch.py` describes `rows_index` and `token_index`.
     """
 
     index: int
@@ -48,6 +50,8 @@ class ReadAnswer(Generic[R]):
     hides: bool = False
     requires: tuple[Permission, ...] | None = None
     authorizer: PolicyAuthorizer | None = None
+    rows_index: int | None = None
+    token_index: int = 0
 
 
 #: The outcome of one read of a batch. None means that the server did not evaluate it, and `Servers.read` is needed.
@@ -58,13 +62,15 @@ Fetched = ReadAnswer[Any] | RostraError | None
 class Barrier:
     """A server's reply to a read barrier: the index that a following read must reflect, and the leader status.
 
-    `age_s` is set if the read returned the last known result of an unreachable datacenter.
+    `age_s` is set if the read returned the last known result of an unreachable datacenter, or the agent's own
+    because the server `is_behind` (`server_lag.py`).
     """
 
     index: int
     known_leader: bool
     last_contact_ms: int
     age_s: float | None = None
+    is_behind: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +95,8 @@ class Delta(Generic[R]):
 
 
 class Servers(Protocol):
+    lag: ServerLag
+
     async def write(self, command: Command[Result], *, caller: Caller = ANONYMOUS, timeout_s: float = 10.0) -> Result:
         """Apply `command` exactly once, even across leader changes, and return its result. Raises RostraError."""
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import time
 import weakref
 from bisect import bisect_left, insort
 from collections.abc import AsyncIterator, Callable, Hashable
@@ -13,6 +15,7 @@ from typing import Generic, Protocol
 from rostra.agent.cluster.entries import Entry, query_bytes
 from rostra.agent.cluster.interface import Delta, Key, R, Servers
 from rostra.agent.cluster.row_set import RowSet
+from rostra.agent.cluster.server_lag import Freshness
 from rostra.agent.cluster.watch_views import WatchViews
 from rostra.runtime import conditions
 from rostra.runtime.backoff import NO_JITTER, Backoff
@@ -46,8 +49,6 @@ class WatchOwner(Protocol):
     servers: Servers
     tasks: Tasks
     watch_views: WatchViews
-    #: When the agent was last seen to be connected to a server, by the event loop's clock.
-    connected_at: float
 
     @property
     def permissions_version(self) -> int: ...
@@ -137,6 +138,7 @@ class _Update(Generic[R]):
     """The chunks of one update that have arrived so far. Readers see none of it until it is complete."""
 
     is_full: bool
+    freshness: Freshness
     rows: dict[Key, WireRow[R]]
     changed: list[Key] = field(default_factory=list)  # the keys of `rows` that are new or differ
     removed: dict[Key, None] = field(default_factory=dict)
@@ -161,7 +163,8 @@ class Live(WatchedRows[R]):
         #: Keys of the rows that the latest change added, replaced or removed. For callbacks of `on_change`.
         self.changed_keys: list[Key] = []
         self.watch_keys: tuple[int, ...] = ()
-        self._fresh_at = self._loop.time()
+        self._freshness = Freshness(time.monotonic(), is_current=False)
+        self._current_at = -math.inf  # according to earlier connections
         self._waiters: dict[asyncio.Future[bool], int] = {}  # → the version that it has seen
         self._waking = False
         self._building: _Update[R] | None = None
@@ -200,12 +203,10 @@ class Live(WatchedRows[R]):
 
     @property
     def age_s(self) -> float:
-        """Seconds since the rows were last known to be up to date. This is 0 while the watch is connected and has no
-        error.
-        """
-        if self.is_current:
+        """Seconds since the rows were last known to be up to date, or 0 while a server with a leader updates them."""
+        if self._freshness.is_current:
             return 0.0
-        return self._loop.time() - max(self._fresh_at, self._results.connected_at if self.is_ready else 0.0)
+        return time.monotonic() - max(self._current_at, self._freshness.current_at)
 
     async def wait_change(self, version: int, timeout_s: float) -> bool:
         """Wait until the version differs from `version`; return False on timeout. Raises the watch's error."""
@@ -256,6 +257,7 @@ class Live(WatchedRows[R]):
                         self._tell()
             except RostraError as e:
                 self.error = e.detached()
+                self._freshness = Freshness(self._freshness.current_at, is_current=False)
                 self._ready_or_error.set()
                 self._schedule_wake()
                 before, self.refusal = self.refusal, self.error if isinstance(self.error, Denied) else self.refusal
@@ -266,7 +268,7 @@ class Live(WatchedRows[R]):
 
     async def _take(self, delta: Delta[R]) -> None:
         if delta.full or self._building is None:
-            self._building = _Update(delta.full, LargeDict() if delta.full else {})
+            self._building = _Update(delta.full, self._results.servers.lag.freshness, LargeDict() if delta.full else {})
         update = self._building
         old = self.rows
         for number, (key, row) in enumerate(delta.rows, 1):
@@ -284,7 +286,7 @@ class Live(WatchedRows[R]):
         self._building = None
         is_small = not update.is_full and len(update.changed) + len(update.removed) <= IN_PLACE_ROWS
         removed = self._change(update) if is_small else await self._replace(update)
-        self._publish(delta, update.is_full, update.changed + removed)
+        self._publish(delta, update, update.changed + removed)
         while not self._forget_some():
             await next_slice()
 
@@ -315,8 +317,9 @@ class Live(WatchedRows[R]):
         self.rows = rows
         return gone
 
-    def _publish(self, delta: Delta[R], is_full: bool, changed: list[Key]) -> None:
+    def _publish(self, delta: Delta[R], update: _Update[R], changed: list[Key]) -> None:
         """Tell the readers of an update that has just been applied. `delta` is its last chunk."""
+        is_full = update.is_full
         # Different rows at the same index mean a restored state or changed permissions. Waiters would miss them.
         is_older = delta.index < self.index or (delta.index == self.index and bool(changed))
         went_back = is_full and self.is_ready and is_older
@@ -327,11 +330,12 @@ class Live(WatchedRows[R]):
         self.watch_keys = delta.watch_keys or self.watch_keys
         if is_full:
             self.hides = delta.hides
+            self._current_at = max(self._current_at, self._freshness.current_at) if self.is_ready else -math.inf
+            self._freshness = update.freshness
         if changed or went_back or is_signal:
             self.changed_keys = changed
             self._outdated += changed
             self._changed()
-        self._fresh_at = self._loop.time()
         self._ready_or_error.set()
         if not self.is_ready:
             self.is_ready = True
@@ -376,7 +380,7 @@ class Live(WatchedRows[R]):
 class Moment:
     """A marker for testing later whether a watch has changed.
 
-    `valid` is true while the watch is unchanged and connected. Reading `valid` also resets the watch's idle timeout.
+    `valid` is true while the watch is unchanged and has no age. Reading `valid` also resets the watch's idle timeout.
     """
 
     __slots__ = ("_has_acls", "_live", "_shown")
@@ -390,7 +394,7 @@ class Moment:
     @property
     def valid(self) -> bool:
         live = self._live()
-        if live is None or live.is_closed or not live.is_current:
+        if live is None or live.is_closed or live.error or live.age_s:
             return False
         if self._has_acls and not live.is_confirmed:
             return False

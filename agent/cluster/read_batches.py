@@ -105,7 +105,7 @@ class ReadBatches:
     def _entry(self, query: Query[R], reader: bytes, answer: ReadAnswer[R], barrier: Barrier) -> Entry[R]:
         """Return the cache's entry for `answer`. An entry that the token may use is kept, with its rendered bodies."""
         if answer.authorizer is not None:
-            self._entries.remember_rules(reader, answer.authorizer)
+            self._entries.remember_rules(reader, answer.authorizer, answer.token_index)
         entry = self._entries.find(query, reader)
         if entry is None:
             entry = Entry(answer, reader)

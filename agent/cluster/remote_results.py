@@ -61,6 +61,7 @@ class RemoteResults(Results):
         super().__init__(servers, bytes_max=BYTES_MAX, idle_s=local.idle_s)
         self.datacenter = datacenter
         self.local = local
+        self.site_index = 0  # the highest index of any result
         self.connected_by = connected_by
         self._rounds: Rounds[tuple[Entry[Any], Barrier]] = Rounds(partial(self.tasks.start, "remote read"))
 
@@ -79,7 +80,7 @@ class RemoteResults(Results):
             held = self.entries.get(key)
             validator = held.validator if isinstance(held, RemoteEntry) else b""
             request = *encode_value(key[0]), Caller(token).packed(), mode, validator
-            stream = client.stream("dc", self.datacenter, "read", *request)
+            stream = client.stream("dc", self.datacenter, "read", *request, self.site_index)
             try:
                 entry, status = await self._receive(stream, held)
                 break
@@ -90,6 +91,9 @@ class RemoteResults(Results):
                     raise
             finally:
                 stream.close()
+        self.site_index = max(self.site_index, entry.index)
+        if status.age_ms is not None and held is not None and held.index > entry.index:
+            entry = held  # the server that had this newer result is gone
         entry.permissions_version = max(entry.permissions_version, permissions_version)
         self.entries.store(key, entry)
         self.last_barrier = Barrier(entry.index, status.known_leader, status.last_contact_ms)
@@ -141,6 +145,7 @@ class RemoteLive(Live[R]):
         self._remote = results
         self._permissions_version = results.local.permissions_version
         self._outdated_at: float | None = self._loop.time()  # when the rows were last current; None while they are
+        self._leaderless_at: float | None = None  # set while the other site responds, but has no leader
         self._is_unreachable = False  # as the callbacks were last told
         self._seen = 0  # the highest index so far: a server that is behind responds when it has caught up
 
@@ -154,7 +159,8 @@ class RemoteLive(Live[R]):
 
     @property
     def age_s(self) -> float:
-        return 0.0 if self._outdated_at is None else self._loop.time() - self._outdated_at
+        since = self._outdated_at if self._leaderless_at is None else self._leaderless_at
+        return 0.0 if since is None else self._loop.time() - since
 
     async def _deltas(self) -> AsyncIterator[Delta[R]]:
         request = "dc", self._remote.datacenter, "watch", *encode_value(self._query), Caller(self._token).packed()
@@ -166,7 +172,7 @@ class RemoteLive(Live[R]):
                 client = await self._remote.connected_by(time.monotonic() + CONNECT_S)
             except NoLeader:
                 continue
-            stream = client.stream(*request, self._seen, offer)
+            stream = client.stream(*request, self._seen, offer, self._remote.site_index)
             try:
                 async for delta in self._receive(stream, held):
                     yield delta
@@ -194,11 +200,14 @@ class RemoteLive(Live[R]):
                     self._miss(status.problem)
                     continue
                 outdated_at = None if status.age_ms is None else self._loop.time() - status.age_ms / 1000
+                is_leaderless = outdated_at is None and not status.known_leader
+                self._leaderless_at = self._loop.time() - status.last_contact_ms / 1000 if is_leaderless else None
                 if has_result:
                     self._outdated_at = outdated_at
                     self._report(outdated_at is not None)
             elif (chunk := held.take(came)) is not None:
                 self._seen = max(self._seen, chunk.index)
+                self._remote.site_index = max(self._remote.site_index, chunk.index)
                 is_done = bool(chunk.flags & DONE)
                 if is_done:
                     self._outdated_at = outdated_at

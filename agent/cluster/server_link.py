@@ -204,13 +204,11 @@ class ServerLink(ServerRequests):
         deadline = time.monotonic() + HOLD_S
         while True:
             client = await self._connected_for(kind, token, deadline)
-            was_behind = self.lag.is_behind
             try:
                 return await self._told(self._read(client, kind, args, min_index, Caller(token)))
             except Denied:
-                self.lag.refused(kind, token)
-                if not was_behind:
-                    raise
+                self.lag.index_wanted.set()
+                raise
             except (Timeout, TimeoutError):
                 raise self._late_read_error() from None
             except Lost:
@@ -229,15 +227,13 @@ class ServerLink(ServerRequests):
             while (chunk := await next_chunk(stream, HOLD_S)) is not None:
                 rows += chunk.rows
                 if chunk.flags & END:
+                    self.lag.saw(chunk.index)
                     return ReadAnswer(chunk.index, chunk.watch_keys, rows, bool(chunk.flags & HIDES))
             raise Lost
 
     async def fetch(self, mode: Mode, reads: Sequence[Read], first_came: float) -> tuple[Barrier, list[Fetched]]:
         barrier, answers = await self._ask(mode, first_came, [encode_read(read) for read in reads])
-        fetched = [decode_answer(answer) for answer in answers]
-        if self.lag.is_behind:  # leave refusals to `read`, which waits for a server that knows the token
-            return barrier, [None if isinstance(one, Denied) else one for one in fetched]
-        return barrier, fetched
+        return barrier, [decode_answer(answer) for answer in answers]
 
     def barrier(self, mode: Mode) -> asyncio.Future[Barrier]:
         return self._barriers[mode].join()
@@ -398,6 +394,7 @@ class ServerLink(ServerRequests):
             if self._client is client:  # before anyone resumes who would look for the next session in a loop
                 self._changed.clear()
                 self._client = None
+                self.lag.freshness.is_current = False
             client.on_lost(reason)
 
         connection.on_frame = client.on_frame
@@ -433,6 +430,7 @@ class ServerLink(ServerRequests):
             if address.path and not connection.open:
                 self.own_server_closed_at = time.monotonic()
             self._leader_known_at = -math.inf
+            self.lag.freshness.is_current = False
             self._left = address
             self._address = None
             self._changed.clear()
@@ -458,7 +456,7 @@ class ServerLink(ServerRequests):
             timeout_s = max(timeout_s - postponed_s, timeout_s / 2)  # a keepalive must not delay the failover
             try:
                 async with asyncio.timeout(timeout_s):
-                    known_leader, _, *is_progressing = await client.call("ping", True)
+                    known_leader, contact_ms, *is_progressing = await client.call("ping", True)
             except TimeoutError:
                 await asyncio.sleep(LAST_LOOK_S)
                 if connection.has_unhandled_input or connection.heard_at > self._loop.time() - timeout_s / 2:
@@ -469,6 +467,7 @@ class ServerLink(ServerRequests):
                     continue  # it was this process that stood still; the answer may lie unread
                 log.warn("the server does not respond; reconnecting", server=str(address))
                 return
+            self.lag.heard(time.monotonic() - (self._loop.time() - asked), known_leader, contact_ms)
             if any(is_progressing):  # an older server omits the field
                 self.progress_at = time.monotonic()
             now = self._loop.time()
@@ -588,9 +587,10 @@ class ServerLink(ServerRequests):
             if client is not self._client:
                 continue  # the connection was replaced, so its invalidations do not apply
             index, packed, known, contact_ms = reply
+            self.lag.heard(first_came, known, contact_ms)
             self.lag.reported(index, is_confirmed=mode != "stale")
             if self.lag.is_behind:  # keep the cached results and tokens; `_since` stays 0, which later drops them all
-                return Barrier(index, known, contact_ms), answers
+                return Barrier(index, known, contact_ms, is_behind=True), [None] * len(answers)
             if packed is None or index < since:
                 touched = None
             else:

@@ -4,11 +4,14 @@ A blocking query (`?index=N`) waits on the watches of those reads, which all req
 after a change. It returns when the index has passed N *and* the body differs from the body at N, so a change to a row
 that the request filters out does not wake it. On timeout it returns the current result. If N is greater than the
 current index, the query also waits.
+
+A stale result needs the leader's confirmation if it is older than `?max_stale`, or than the client's index.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 import time
 from contextlib import ExitStack
@@ -27,7 +30,7 @@ from rostra.agent.http.routing import Request, Response, Route
 from rostra.agent.http.sources import Peer, requested_source
 from rostra.runtime.tasks import wait_at_most
 from rostra.server.state.transaction import UnfilteredQuery
-from rostra.wire.errors import Denied
+from rostra.wire.errors import Denied, NoLeader
 
 #: How often a blocking query looks for changes that no watch reports, such as a datacenter that has become reachable.
 POLL_S = 1.0
@@ -68,8 +71,13 @@ async def run_handler(request: Request, route: Route, agent: Agent) -> Response:
     """Return the response of the route's handler, after a change if the request blocks. Raises the handler's errors."""
     began = time.monotonic()
     run = await _run(Reads(request, route, agent, requested_source(request, agent)))
-    if run.reads.dependencies and run.reads.options.index:
-        run = await _block(run, began)
+    own = run.reads  # a later run may be that of an equal request
+    if own.dependencies:
+        options = own.options
+        if options.index:
+            run = await _block(run, began)
+        if options.mode == "stale" and (options.index or options.stale_s_max) and _is_too_old(run):
+            run = await _run_confirmed(own)
     reads = run.reads
     outcome = run.outcome
     if reads.dependencies and route.accepts("index") and outcome.status != 403:
@@ -108,6 +116,30 @@ async def _run(reads: Reads, *, is_second_round: bool = False) -> _Run:
     second = reads.again(reads.stage)
     second.index_max = reads.index
     return await _run(second, is_second_round=True)
+
+
+def _is_too_old(run: _Run) -> bool:
+    reads = run.reads
+    if not reads.results:
+        return False
+    barrier = reads.barrier
+    # The index of a stored result is that of a watch, which may be lower than that of a read of the same rows.
+    if run.progress < 0 and (barrier.age_s is None or barrier.is_behind):
+        return True
+    return 0 < reads.options.stale_s_max < max(barrier.last_contact_ms / 1000, _age_s(reads))
+
+
+async def _run_confirmed(reads: Reads) -> _Run:
+    """Run the handler after the server has caught up with its leader. Raises NoLeader."""
+    await reads.source.barrier("default")
+    run = await _run(reads.again(Stage.FINAL))
+    if 0 < reads.options.stale_s_max < (age_s := _age_s(run.reads)):
+        raise NoLeader(f"the last known result is {age_s:.0f} s old, which exceeds ?max_stale")
+    return run
+
+
+def _age_s(reads: Reads) -> float:
+    return max((result.age_s for result in reads.results), default=0.0)
 
 
 async def _block(run: _Run, began: float) -> _Run:
@@ -206,6 +238,11 @@ def _headers(run: _Run) -> dict[str, str]:
             headers |= anonymous(reads.request, reads.agent)
         if one.result is not None and one.result.rows.hides:
             headers |= acl_filtered_header(reads.request, hides=True)
+        if one.result is not None and one.result.age_s:
+            contact_ms = max(int(headers["X-Consul-LastContact"]), math.ceil(one.result.age_s * 1000))
+            headers["X-Consul-LastContact"] = str(contact_ms)
+            if one.result.is_from_watch and not one.is_optional and not isinstance(one.source, Peer):
+                headers["X-Consul-KnownLeader"] = "false"
     if options.cached or isinstance(reads.source, Peer):
         headers |= _cache_headers(run)
     return headers
@@ -229,7 +266,7 @@ def _fast_read(reads: Reads) -> FastRead | None:
     if len(reads.dependencies) > 1 or reads.has_untracked_input or options.index or not reads.source.has_barriers:
         return None
     result = reads.dependencies[0].result
-    if result is None or result.age_s:
+    if result is None or result.age_s or options.stale_s_max:
         return None
     if isinstance(result.rows, Entry) and result.rows.valid and not options.cached:
         return FastRead(result.rows, options.mode)

@@ -194,7 +194,7 @@ class FastReads:
     ) -> None:
         self._asked.discard(asked)
         # If the barrier failed, or `close` cancelled it, the normal path retries the request and reports any error.
-        has_failed = asked.cancelled() or asked.exception() is not None
+        has_failed = asked.cancelled() or asked.exception() is not None or asked.result().is_behind
         self._write_some(None if has_failed else asked.result(), batch)
 
     def _write_some(

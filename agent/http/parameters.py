@@ -67,7 +67,8 @@ def check_parameters(request: Request, route: Route) -> None:
                 " feature"
             )
         for name in [name for name in query.names() if name not in declared]:
-            if name not in _OF_READS or request.method != "GET":
+            is_of_reads = name in _OF_READS or (name == "max_stale" and "index" in declared)
+            if not is_of_reads or request.method != "GET":
                 request.ignored.append(f"parameter {quoted(name)}")
                 query.drop(name)
     if request.headers.get(_NAMESPACE_HEADER):

@@ -24,7 +24,7 @@ def consistency_headers(mode: Mode, index: int, barrier: Barrier) -> dict[str, s
 
 
 def age_headers(barrier: Barrier) -> dict[str, str]:
-    """Return the headers that mark the last known result of an unreachable datacenter, or none for any other result."""
+    """Return the headers that mark a last known result, or none for any other result."""
     if barrier.age_s is None:
         return {}
     contact_ms = str(max(barrier.last_contact_ms, math.ceil(barrier.age_s * 1000)))

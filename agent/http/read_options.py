@@ -25,6 +25,7 @@ class ReadOptions:
     wait_s: float = 0.0
     cached: bool = False
     age_s_max: float = math.inf  # of a cached result
+    stale_s_max: float = 0.0  # 0: no limit
 
 
 _PLAIN = ReadOptions()
@@ -42,15 +43,24 @@ def read_options(request: Request, agent: Agent) -> ReadOptions:
         raise BadRequest("Cannot specify ?stale with ?consistent, conflicting semantics.")
     if cached and consistent:
         raise BadRequest("Cannot specify ?cached with ?consistent, conflicting semantics.")
+    stale_s_max = _max_stale_s(request) if "max_stale" in request.target else 0.0
     mode: Mode
-    if stale:
+    if stale or (stale_s_max and not consistent):
         mode = "stale"
     elif consistent:
         mode = "consistent"
     else:
         mode = "default"
     wait_s = blocking_wait_s(request, agent)
-    return ReadOptions(mode, seen_index(request), wait_s, cached)
+    return ReadOptions(mode, seen_index(request), wait_s, cached, stale_s_max=stale_s_max)
+
+
+def _max_stale_s(request: Request) -> float:
+    given = request.query.get("max_stale")
+    try:
+        return max(0.0, parse_duration(given) / SECOND) if given else 0.0
+    except ValueError:
+        raise BadRequest(f'Invalid max_stale value "{given[:64]}"') from None
 
 
 def seen_index(request: Request) -> int:

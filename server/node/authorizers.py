@@ -19,12 +19,17 @@ from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.runtime.metrics import durations
 from rostra.server.node.policies import CompiledPolicies
 from rostra.server.node.token_cache import Resolved, TokenCache
-from rostra.server.state.acl import ANONYMOUS, ANONYMOUS_SECRET, RoleRow, TokenRow
+from rostra.server.state.acl import ANONYMOUS, ANONYMOUS_SECRET, PERMISSIONS_KEY, RoleRow, TokenRow
 from rostra.server.state.lookups import Lookups
+from rostra.server.state.protocols import Query
 from rostra.server.state.store import StoreLookups
+from rostra.server.state.transaction import UnfilteredQuery
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied
 from rostra.wire.reasons import Reason
+
+#: A deleted policy or role leaves no index behind. That of the last change of any permissions stands in for it.
+_UNKNOWN_INDEX = 1 << 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +61,17 @@ def stored_hash(tables: Lookups, secret: str) -> str:
     return next((one for one in hashes if one in tables.accessors), own)
 
 
+def _changed_index(tables: Lookups, token: TokenRow) -> int:
+    """Return the index of the last change of a token, its roles or their policies since its creation, or 0."""
+    index = token.modify_index
+    for holder in (token, *map(tables.roles.get, token.roles)):
+        if holder is None:
+            return _UNKNOWN_INDEX
+        for row in (holder, *map(tables.policies.get, holder.policies)):
+            index = max(index, _UNKNOWN_INDEX if row is None else row.modify_index)
+    return index if index > token.create_index else 0
+
+
 class TokenAuthorizers:
     """Resolves a caller's token, with a cache. `store()` returns the current state, and `wall()` Unix time in
     seconds.
@@ -83,13 +99,25 @@ class TokenAuthorizers:
         if known is None:
             began = time.perf_counter()
             row = self.token(caller)
-            can = self.authorizer(self._store().tables, row)
-            known = Resolved(caller.token, row.accessor, row.expires_ms, can, row.subject)
+            tables = self._store().tables
+            can = self.authorizer(tables, row)
+            known = Resolved(caller.token, row.accessor, row.expires_ms, can, row.subject, _changed_index(tables, row))
             self.cache.add(known)
             self.resolving.add(time.perf_counter() - began)
         if known.expires_ms and self._wall() * 1000 >= known.expires_ms:
             self.token(caller)  # raises Denied
         return known.can
+
+    def permissions_index(self, query: Query[object] | None, caller: Caller) -> int:
+        """Return the lowest index of a result for a caller who has just been authorized.
+
+        Other permissions show other rows, so their change must raise the index. `query` is None for any filtered query.
+        """
+        known = self.cache.peek(caller.token)
+        changed_index = _UNKNOWN_INDEX if known is None else known.changed_index
+        if not changed_index or isinstance(query, UnfilteredQuery):
+            return 0
+        return min(changed_index, self._store().tables.table_index(PERMISSIONS_KEY))
 
     def authorizer(self, tables: Lookups, row: TokenRow | RoleRow) -> PolicyAuthorizer:
         """Return the permissions of a token or role. Raises Compiling."""

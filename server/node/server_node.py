@@ -159,6 +159,7 @@ class ServerNode:
         self.read_in_slices = self.watches.reader.read_in_slices
         if tokens is not None:
             self.watches.changed_tokens = tokens.cache.dropped_since
+            self.watches.permissions_index = tokens.permissions_index
         self.raft: RaftLog | None = None
         #: Set once the Raft log has been replayed and `raft` is available.
         self.replayed = asyncio.Event()
@@ -681,13 +682,20 @@ class ServerNode:
     # -- about itself -----------------------------------------------------------------------------------------
 
     def contact(self) -> tuple[bool, int]:
-        """Return whether a leader is known, and the milliseconds since this server heard from it."""
+        """Return whether a leader is known, and the milliseconds since this server had the leader's state.
+
+        After a restart, that time is not known. It then counts from the last command, or else from the bootstrap.
+        """
         raft = self.raft
         if raft is None:
             return False, 0
         if raft.is_leader:
             return True, 0
-        return raft.leader_id is not None, int(raft.last_heard_age_s() * 1000)
+        if (age_s := raft.caught_up_age_s()) is None:
+            age_s = raft.last_heard_age_s()
+            if (cluster := self.tables.cluster.get("")) is not None:
+                age_s = max(age_s, abs(self.wall_ms() - (self._store.applied_at_ms or cluster.created_at_ms)) / 1000)
+        return raft.leader_id is not None, int(age_s * 1000)
 
 
 async def _free(tables: Tables) -> None:

@@ -31,6 +31,7 @@ class Resolved:
     expires_ms: int
     can: PolicyAuthorizer
     subject: str
+    changed_index: int  # see `authorizers._changed_index`
     agents: set[str] = field(default_factory=set)  # the key hashes of the nodes that may have cached something for it
 
 
@@ -43,6 +44,8 @@ class TokenCache:
         self._acl_changes = 0  # the changes of `_tables` that are accounted for
         self._emptied_index = 0  # the state's index during the last large change of ACLs
         self._known: OrderedDict[str, Resolved] = OrderedDict()
+        #: Like `get`, but only for a token that has just been resolved.
+        self.peek = self._known.get
         self._secrets: dict[str, tuple[str, ...]] = {}  # by AccessorID
         self._dropped: deque[tuple[int, str, set[str]]] = deque()  # (index, secret, agents), oldest first
         self._complete_since = 0  # the log has all entries above this index

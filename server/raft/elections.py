@@ -61,6 +61,9 @@ class Elections:
         self._voters: list[str] = []
         self._sticky_ns = int(timing.election_min_s * STICKINESS * 1e9)
         self._heard_ns = clock()
+        #: When the leader last announced a commit index that this server has reached. None if it never has.
+        self.caught_up_ns: int | None = None
+        self._announced: tuple[int, int] | None = None  # a commit index that is not reached yet, and its time
         self._asked_term = 0
         self._grants: set[str] = set()
         self._ask_again_ns = 0
@@ -86,6 +89,18 @@ class Elections:
     def heard_leader(self) -> None:
         self._heard_ns = self._clock()
         self._grants.clear()
+
+    def note_commit(self, leader_commit: int) -> None:
+        """Record the commit index in the leader's message that has just been processed."""
+        reached = self._syncobj.commit_index()
+        if reached >= leader_commit:
+            self.caught_up_ns = self._heard_ns
+            self._announced = None
+        elif self._announced is None:
+            self._announced = leader_commit, self._heard_ns
+        elif reached >= self._announced[0]:
+            self.caught_up_ns = self._announced[1]
+            self._announced = leader_commit, self._heard_ns
 
     def heard_age_s(self) -> float:
         return (self._clock() - self._heard_ns) / 1e9

@@ -475,6 +475,14 @@ class RaftLog:
             return 0.0
         return min(self._elections.heard_age_s(), (self._clock() - self._role.led_ns) / 1e9)
 
+    def caught_up_age_s(self) -> float | None:
+        """Return the seconds since this follower had all committed entries, or None if not since its start."""
+        caught_up_ns = self._elections.caught_up_ns
+        led_ns = self._role.led_ns
+        if caught_up_ns is None and not self._role.counters.step_downs:
+            return None
+        return (self._clock() - (led_ns if caught_up_ns is None else max(led_ns, caught_up_ns))) / 1e9
+
     @property
     def position(self) -> Position:
         """The durable end of the journal."""

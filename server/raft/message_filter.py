@@ -100,6 +100,7 @@ class MessageFilter:
             )
         self._elections.heard_leader()
         self._round = message["r"]
+        leader_commit = message["commit_index"]
         self._answer_next = None
         fits = False
         self._is_beyond = message.get("prevLogIdx", 0) > self._journal.last_index
@@ -112,6 +113,7 @@ class MessageFilter:
         self._is_news = bool(entries)
         self._deliver(server(peer_id), message)
         self._answer_next = None
+        self._elections.note_commit(leader_commit)
         if entries and fits:  # else pysyncobj has asked for earlier entries
             self._membership.truncated(entries[0][1])
             self._membership.appended(entries)

@@ -292,7 +292,8 @@ class Dispatcher:
 
     def _read_now(self, caller: Caller, query: Query[object], stream: ServedStream, can: Authorizer) -> None:
         try:
-            chunk = self._node.store.try_read(partial(_small_result, query, can))
+            floor = self._node.watches.permissions_index(query, caller)
+            chunk = self._node.store.try_read(partial(_small_result, query, can, floor))
             if chunk is None:
                 self._large_reads.start(query, stream, can, caller)
             else:
@@ -440,14 +441,14 @@ def not_a_server(node: ServerNode, peer: Peer) -> str:
     return f"{peer.name} is not a server of this cluster"
 
 
-def _small_result(query: Query[object], can: Authorizer, tables: Tables) -> bytes | None:
+def _small_result(query: Query[object], can: Authorizer, floor: int, tables: Tables) -> bytes | None:
     """Return the only chunk of a query's result, or None if the result must be read in slices."""
     evaluation = Evaluation(query, View(tables), can)
     rows = evaluation.rows_if_few(SMALL_ANSWER_ROWS)
     if rows is None or sum(bytes_of(row) for _, row in rows) > CHUNK_BYTES:
         return None
     flags = FULL | DONE | END | (HIDES if evaluation.hides else 0)
-    return pack_rows(flags, evaluation.index, hashes_of(evaluation.watch_keys), rows, ())
+    return pack_rows(flags, max(floor, evaluation.index), hashes_of(evaluation.watch_keys), rows, ())
 
 
 def _answers(served: Served, request_id: int) -> tuple[Callable[[object], None], Callable[[RostraError], None]]:

@@ -14,7 +14,7 @@ from rostra.server.state.commands import QUERY_VOCABULARY
 from rostra.server.state.evaluation import Evaluation
 from rostra.server.state.protocols import Query
 from rostra.server.state.tables import Tables
-from rostra.server.state.transaction import View
+from rostra.server.state.transaction import UnfilteredQuery, View
 from rostra.wire.bounds import check_arguments
 from rostra.wire.caller import Caller, read_caller
 from rostra.wire.errors import BadRequest, Denied
@@ -84,4 +84,7 @@ def _answer(
         if size > ROWS_BYTES_MAX:
             return None
     requires = None if recording is None or evaluation.hides else recording.required
-    return evaluation.index, hashes_of(evaluation.watch_keys), rows, evaluation.hides, requires, rules
+    token_index = node.tokens.permissions_index(None, caller) if node.tokens else 0
+    rows_index = None if isinstance(query, UnfilteredQuery) else evaluation.index
+    index = evaluation.index if rows_index is None else max(rows_index, token_index)
+    return index, hashes_of(evaluation.watch_keys), rows, evaluation.hides, requires, rules, rows_index, token_index

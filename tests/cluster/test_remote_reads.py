@@ -328,10 +328,11 @@ async def test_results_follow_the_permissions_of_both_sites(tmp_path: Path) -> N
         live = await ready(results, token=secret)
         assert len((await results.fetch(WEB, token=secret)).rows) == len(live.rows) == 1
 
+        index = live.index
         await both.write(SetPolicy(policy, {"name": "read", "rules": ""}, exists=True))
-        assert not (await results.fetch(WEB, token=secret)).rows  # although the result's index is the same
+        assert not (await results.fetch(WEB, token=secret)).rows
         await eventually(lambda: not live.rows)
-        assert live.epoch == 1
+        assert live.index > index
         assert live.hides is True
         await both.write(SetPolicy(policy, {"name": "read", "rules": RULES}, exists=True))
         await eventually(lambda: live.rows)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from rostra.agent.cluster import authorizers, server_link
+from rostra.agent.cluster import authorizers, cache, server_link
 from rostra.agent.cluster.authorizers import AgentAuthorizers
 from rostra.agent.cluster.cache import Results
 from rostra.agent.cluster.server_link import ServerAddress, ServerLink
@@ -16,7 +16,7 @@ from rostra.server.run import Server
 from rostra.server.state.acl import DeleteTokens, SetToken
 from rostra.server.state.catalog import Register
 from rostra.server.state.health import ServiceInstances
-from rostra.server.state.kv import GetKey, SetKey
+from rostra.server.state.kv import GetKey, ListKeys, SetKey
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied, NoLeader
 from tests.cluster.test_sessions import isolate
@@ -65,18 +65,26 @@ async def test_lagging_server_undoes_nothing(tmp_path: Path, monkeypatch: pytest
         with pytest.raises(Denied):
             await authorize(Caller(revoked))
 
+        assert await results.cached(GetKey("new"), token=MANAGEMENT_TOKEN, has_acls=True)
         with monkeypatch.context() as patch:
             patch.setattr(type(lagging.node).at_least, "__defaults__", (0.01,))
             patch.setattr(authorizers, "ASK_S", 0.2)
             patch.setattr(server_link, "HOLD_S", 0.2)
+            patch.setattr(cache, "HOLD_S", 0.2)
             await connect(link, lagging)
+            assert not await results.live(ListKeys("new"), token=MANAGEMENT_TOKEN).ready(0.2)
+            with pytest.raises(NoLeader):
+                await results.fetch(ListKeys(""), mode="stale", token=MANAGEMENT_TOKEN)
             assert await authorize(Caller(valid)) == known
             with pytest.raises(NoLeader):
                 await authorize(Caller(revoked))
             with pytest.raises(NoLeader):
                 await results.fetch(ServiceInstances("db"), mode="stale", token=valid)
         unknown = results.live(ServiceInstances("db"), token=valid)
-        assert (await results.fetch(GetKey("old"), mode="stale", token=MANAGEMENT_TOKEN)).rows
+        entry, barrier = await results.fetch_with_barrier(GetKey("new"), mode="stale", token=MANAGEMENT_TOKEN)
+        assert entry.rows
+        assert barrier.age_s
+        assert live.age_s
         assert unknown.error is None
         assert live.rows
 

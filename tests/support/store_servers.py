@@ -16,6 +16,7 @@ import msgpack
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.agent.cluster.interface import Barrier, Delta, Fetched, Mode, Read, ReadAnswer
+from rostra.agent.cluster.server_lag import ServerLag
 from rostra.server.ca.issue import create_root, sign_leaf
 from rostra.server.state.ca import SetRoot
 from rostra.server.state.cluster import Bootstrap, RaiseLevel
@@ -52,6 +53,7 @@ class _Watch:
 class StoreServers:
     def __init__(self, *, chunk_rows: int = 200, has_mesh_ca: bool = False) -> None:
         self.store = Store()
+        self.lag = ServerLag()
         self.reads = 0
         self.barriers = 0
         self.watches_started = 0
@@ -103,10 +105,12 @@ class StoreServers:
 
     def disconnect(self) -> None:
         self._connected = False
+        self.lag.heard(time.monotonic(), False, 0)
 
     def reconnect(self) -> None:
         """Another session: everything cached is forgotten and watches start again."""
         self._connected = True
+        self.lag.heard(time.monotonic(), True, 0)
         self._since = None
         for watch in list(self._watches):
             watch.events.put_nowait(None)

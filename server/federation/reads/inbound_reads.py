@@ -6,6 +6,7 @@ server's shared watches.
 
 from __future__ import annotations
 
+import asyncio
 import math
 import os
 from collections import deque
@@ -17,6 +18,8 @@ from typing import Any
 from weakref import WeakSet
 
 from rostra.acl.authorizer import Authorizer
+from rostra.runtime.slices import in_slices
+from rostra.server.federation.link.live_link import CONTACT_MS_MAX
 from rostra.server.federation.reads.remote_query import decode_query, serve_stream
 from rostra.server.node.forwarding import Spawn
 from rostra.server.node.server_node import ServerNode
@@ -42,6 +45,8 @@ STREAMS_MAX = 6144
 QUEUED_BYTES_MAX = 16 << 20
 #: The first credit of a stream while the link is quiet. With the usual one, every 800 rows would take a round trip.
 WINDOW_CHUNKS = 64
+#: How often the watches are told whether the leader status has changed.
+REPORT_S = 1.0
 #: A link is quiet while fewer bytes than this are queued.
 _QUIET_BYTES = 1 << 20
 _WIDENED_MAX = 4
@@ -56,30 +61,33 @@ class InboundReads:
         self._spawn = spawn
         self._mesh_enabled = mesh_enabled
         self._connections: dict[str, WeakSet[Served]] = {}
+        self._watching: dict[ServedStream, bool] = {}  # → whether it was last told of a leader
         self._widened_at = deque([-math.inf] * _WIDENED_MAX, maxlen=_WIDENED_MAX)
         #: Validators are valid only in this process. An equal index elsewhere could belong to another history, as after
         #: a recovery, or to another default ACL policy.
         self._salt = os.urandom(16)
 
     def read(self, served: Served, request_id: int, sender: str, arguments: Sequence[Any]) -> None:
-        kind, args, packed, mode, validator, *_ = arguments
+        kind, args, packed, mode, validator, *more = arguments
+        site_index = index_in(more[0]) if more else 0
         query = self._admit(served, sender, kind, args)
         caller = read_caller(packed)
         if mode not in MODES:
             raise BadRequest(f"unknown consistency mode {str(mode)[:64]!r}")
         self._node.counts["reads"] += 1
         stream = served.open_stream(request_id)
-        self._spawn(serve_stream(stream, partial(self._read, stream, query, caller, mode, validator)))
+        self._spawn(serve_stream(stream, partial(self._read, stream, query, caller, mode, validator, site_index)))
 
     def watch(self, served: Served, request_id: int, sender: str, arguments: Sequence[Any]) -> None:
-        kind, args, packed, seen, marks, *_ = arguments
+        kind, args, packed, seen, marks, *more = arguments
+        site_index = index_in(more[0]) if more else 0
         query = self._admit(served, sender, kind, args)
         caller = read_caller(packed)
         min_index = index_in(seen)
         offer = self._node.watches.answers.offered(marks, f"link {sender}")
         self._node.counts["watches_opened"] += 1
         stream = served.open_stream(request_id)
-        self._spawn(serve_stream(stream, partial(self._watch, stream, query, caller, min_index, offer)))
+        self._spawn(serve_stream(stream, partial(self._watch, stream, query, caller, min_index, offer, site_index)))
 
     def _admit(self, served: Served, sender: str, kind: str, args: dict[str, object]) -> Query[object]:
         own = self._node.datacenter
@@ -95,10 +103,12 @@ class InboundReads:
         return query
 
     async def _read(
-        self, stream: ServedStream, query: Query[object], caller: Caller, mode: str, validator: object
+        self, stream: ServedStream, query: Query[object], caller: Caller, mode: str, validator: object, site_index: int
     ) -> None:
         node = self._node
         await node.barrier(mode, is_of_query=True)
+        if mode == "stale":
+            await self._confirm_if_behind(site_index)
         await node.until_compiled(caller)
         await node.read(partial(self._respond, stream, query, caller, validator))
 
@@ -108,6 +118,7 @@ class InboundReads:
         node = self._node
         can = node.check_query(query, caller)
         evaluation = Evaluation(query, View(tables), can)
+        evaluation.index = max(evaluation.index, node.watches.permissions_index(query, caller))
         edition = evaluation.index, tables.table_index(PERMISSIONS_KEY), *encode_value(query), caller.token
         status = Status(blake2b(pack(edition), digest_size=VALIDATOR_BYTES, key=self._salt).digest(), *node.contact())
         if validator == status.validator:
@@ -124,13 +135,56 @@ class InboundReads:
         node.watches.subscribe(query, stream, can, once=True, caller=caller)
 
     async def _watch(
-        self, stream: ServedStream, query: Query[object], caller: Caller, min_index: int, offer: Offer | None
+        self,
+        stream: ServedStream,
+        query: Query[object],
+        caller: Caller,
+        min_index: int,
+        offer: Offer | None,
+        site_index: int,
     ) -> None:
         await self._catch_up(min_index)
         await self._node.barrier("stale")  # refuses until the Raft log has started
+        await self._confirm_if_behind(site_index)
         can = await self._authorize(query, caller)
+        if not self._watching:
+            self._spawn(self._report_leader())
+        self._watching[stream] = True
+        self._report(stream, self._leader_status())
         self._widen(stream)
         self._node.watches.subscribe(query, stream, can, caller=caller, offer=offer)
+
+    def _leader_status(self) -> Status:
+        """Return the status of a watch. An ordinary election is too short to appear in it."""
+        _, contact_ms = self._node.contact()
+        return Status() if contact_ms < CONTACT_MS_MAX else Status(known_leader=False, last_contact_ms=contact_ms)
+
+    def _report(self, stream: ServedStream, status: Status) -> None:
+        if self._watching[stream] != status.known_leader:
+            self._watching[stream] = status.known_leader
+            stream.send(status.packed())
+
+    async def _report_leader(self) -> None:
+        """Tell the watches when this server loses or finds its leader, for as long as there are any."""
+        while self._watching:
+            await asyncio.sleep(REPORT_S)
+            async for streams in in_slices(list(self._watching)):
+                status = self._leader_status()
+                for stream in streams:
+                    self._report(stream, status)
+            self._watching = {stream: told for stream, told in self._watching.items() if not stream.cancelled}
+
+    async def _confirm_if_behind(self, site_index: int) -> None:
+        """Catch up with the leader if the other site has seen a newer state. Raises NoLeader."""
+        node = self._node
+        if node.store.index >= site_index:
+            return
+        known_leader, contact_ms = node.contact()
+        if known_leader or contact_ms < CONTACT_MS_MAX:
+            with suppress(NoLeader, Timeout):
+                await node.barrier("default", is_of_query=True)
+                return
+        raise NoLeader(f"No cluster leader in {node.datacenter}, and its server has older data than was read before")
 
     async def _catch_up(self, min_index: int) -> None:
         """Wait for an index that the other site has seen.

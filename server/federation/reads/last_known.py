@@ -46,6 +46,7 @@ class _Kept:
 class _OfLink:
     results: OrderedDict[str, _Kept] = field(default_factory=OrderedDict)  # least recently used first
     size_bytes: int = 0
+    site_index: int = 0
 
 
 class LastKnown:
@@ -82,6 +83,14 @@ class LastKnown:
             self._keep(asked, _Kept(found, found.size_bytes, _edition(found)))
         return found
 
+    def site_index(self, asked: RemoteQuery, seen: int = 0) -> int:
+        """Raise the highest index that was seen of the query's datacenter to `seen`, and return it."""
+        if not self._exists(asked.link):
+            return seen
+        of_link = self._links.setdefault(asked.link, _OfLink())
+        of_link.site_index = max(of_link.site_index, seen)
+        return of_link.site_index
+
     def put(self, asked: RemoteQuery, result: RemoteResult, *, is_final: bool = False) -> None:
         """Store a new, changed or confirmed result. With `is_final`, its exact age goes to the disk too."""
         if not self._exists(asked.link):
@@ -113,6 +122,7 @@ class LastKnown:
 
     def _keep(self, asked: RemoteQuery, kept: _Kept) -> None:
         of_link = self._links.setdefault(asked.link, _OfLink())
+        of_link.site_index = max(of_link.site_index, kept.result.index)
         old = of_link.results.pop(asked.key, None)
         of_link.results[asked.key] = kept
         of_link.size_bytes += kept.size_bytes - (old.size_bytes if old is not None else 0)

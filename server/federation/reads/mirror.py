@@ -96,6 +96,7 @@ class Mirror:
         self._result: RemoteResult | None = None
         self._is_current = False
         self._problem = ""  # why there is no upstream; empty until an attempt has failed
+        self._leaderless_ms: int | None = None  # the Unix time since which the other site's server has had no leader
         self._held = Held()
         self._seen = 0
         self._sizes: dict[object, int] = {}  # of the rows in `_held`
@@ -188,6 +189,8 @@ class Mirror:
     def _status(self) -> bytes:
         assert self._result is not None
         status = Status() if self._is_current else self._result.last_known(self._node.wall_ms(), self._problem)
+        if self._is_current and self._leaderless_ms is not None:
+            status = Status(known_leader=False, last_contact_ms=max(1, self._node.wall_ms() - self._leaderless_ms))
         return status.packed(0, self._result.index)
 
     async def _publish(self, chunks: list[bytes]) -> None:
@@ -230,7 +233,7 @@ class Mirror:
             self._restart()
         if result is None or not self._is_current:
             return
-        if self._node.wall_ms() - result.confirmed_ms > CONFIRM_MS:
+        if self._leaderless_ms is None and self._node.wall_ms() - result.confirmed_ms > CONFIRM_MS:
             self._confirm(result)
         for subscriber in [one for one in self.subscribers if not one.is_started and now - one.since > CATCH_UP_S]:
             if not subscriber.is_index_forwarded:
@@ -265,7 +268,8 @@ class Mirror:
         self._count(0)
 
     def _confirm(self, result: RemoteResult, *, is_final: bool = False, ago_s: float = 0.0) -> None:
-        result.confirmed_ms = max(result.confirmed_ms, self._node.wall_ms() - int(ago_s * 1000))
+        heard_ms = self._node.wall_ms() - int(ago_s * 1000)
+        result.confirmed_ms = max(result.confirmed_ms, heard_ms if self._leaderless_ms is None else self._leaderless_ms)
         self._context.last_known.put(self.asked, result, is_final=is_final)
 
     def _count(self, size_bytes: int) -> None:
@@ -306,7 +310,9 @@ class Mirror:
         while (client := self._route()) is not None:
             self.client = last = client
             offer = await self._held.offer()
-            stream = self.asked.send(client, "watch", self._seen, offer)
+            stream = self.asked.send(
+                client, "watch", self._seen, offer, self._context.last_known.site_index(self.asked)
+            )
             began = self._node.clock()
             previous_result = self._result
             try:
@@ -356,6 +362,7 @@ class Mirror:
         """Apply the results and updates of one subscription, until it raises."""
         checker = RowChecker(self.asked.datacenter, self.asked.query)
         has_result = False
+        leaderless_ms = None
         update: _Update | None = None
         while True:
             async with asyncio.timeout(None if has_result and update is None else SILENT_S):
@@ -365,6 +372,9 @@ class Mirror:
                 if status.age_ms is not None or chunk.flags & MISSING:  # the neighbour has lost its upstream
                     await self._lose(status.problem, (status.age_ms or 0) / 1000)
                     raise NoLeader(self._problem)
+                leaderless_ms = None if status.known_leader else self._node.wall_ms() - status.last_contact_ms
+                if has_result:
+                    await self._set_leaderless(leaderless_ms)
                 continue
             if bool(chunk.flags & FULL) != (update is None and not has_result):
                 raise checker.malformed("a watch has exactly one initial result, at its start")
@@ -377,10 +387,17 @@ class Mirror:
                 raise checker.malformed("it removes a row that was not offered") from None
             if chunk.flags & DONE:
                 self._seen = max(self._seen, chunk.index)
+                await self._set_leaderless(leaderless_ms)
                 await (self._change(update, checker) if has_result else self._replace(update, chunk, checker))
                 has_result = True
                 update = None
             await get_scheduler().wait_turn()
+
+    async def _set_leaderless(self, since_ms: int | None) -> None:
+        if since_ms != self._leaderless_ms:
+            self._leaderless_ms = since_ms
+            if self._is_current:
+                await self._publish([self._status()])
 
     def _take(self, chunk: Chunk, sizes: dict[object, int], update: _Update) -> None:
         if chunk.flags & FULL and not chunk.flags & RESUMED:

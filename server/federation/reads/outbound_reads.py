@@ -29,6 +29,7 @@ from rostra.server.federation.requests.router import RECONNECT_S, Router
 from rostra.server.node.forwarding import RETRY_S, Spawn
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.watch_queue import Answer
+from rostra.server.rpc.arguments import index_in
 from rostra.server.state.protocols import Query
 from rostra.wire.caller import Caller, read_caller
 from rostra.wire.errors import BadRequest, Denied, NoLeader, NotFound, RostraError, Timeout
@@ -74,18 +75,28 @@ class OutboundReads:
         self._bytes: Counter[str] = Counter()
 
     def serve(self, served: Served, request_id: int, datacenter: str, arguments: Sequence[Any]) -> None:
-        kind, args, packed, mode, validator, *_ = arguments
+        kind, args, packed, mode, validator, *more = arguments
+        site_index = index_in(more[0]) if more else 0
         query = decode_query(served, datacenter, kind, args)
         caller = read_caller(packed)
         if mode not in MODES and (mode != LAST_KNOWN or served.peer.role != "server"):
             raise BadRequest(f"unknown consistency mode {str(mode)[:64]!r}")
         stream = served.open_stream(request_id)
-        self._spawn(serve_stream(stream, partial(self._serve, stream, datacenter, query, caller, mode, validator)))
+        work = partial(self._serve, stream, datacenter, query, caller, mode, validator, site_index)
+        self._spawn(serve_stream(stream, work))
 
     async def _serve(
-        self, stream: ServedStream, datacenter: str, query: Query[object], caller: Caller, mode: str, validator: object
+        self,
+        stream: ServedStream,
+        datacenter: str,
+        query: Query[object],
+        caller: Caller,
+        mode: str,
+        validator: object,
+        site_index: int,
     ) -> None:
         asked = await self._queries.make(datacenter, query, caller)
+        self._last_known.site_index(asked, site_index)
         if mode == LAST_KNOWN:
             if (result := await self._last_known.get(asked)) is None:
                 raise NotFound(f"this server has no last known result of {datacenter}")
@@ -152,7 +163,9 @@ class OutboundReads:
                     raise self._reworded(e, datacenter) from None
                 await asyncio.sleep(RETRY_S)
                 continue
-            result.confirmed_ms = max(result.confirmed_ms, began_ms)
+            result.confirmed_ms = max(
+                result.confirmed_ms, began_ms - (status.last_contact_ms if mode == "stale" else 0)
+            )
             result.was_known |= asked.is_known
             self._last_known.put(asked, result)
             return result, Status(result.validator, status.known_leader, status.last_contact_ms)
@@ -189,7 +202,7 @@ class OutboundReads:
         datacenter = asked.datacenter
         checker = RowChecker(asked.datacenter, asked.query)
         validator = held.validator if held is not None else b""
-        stream = asked.send(client, "read", mode, validator)
+        stream = asked.send(client, "read", mode, validator, self._last_known.site_index(asked))
         counted = 0
         loop = asyncio.get_running_loop()
         deadline = loop.time() + READ_S

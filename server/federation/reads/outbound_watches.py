@@ -46,7 +46,8 @@ class OutboundWatches:
         self._node.observers.add("remote watches", self._on_effects, fail_closed=lambda effects: self._close_all())
 
     def serve(self, served: Served, request_id: int, datacenter: str, arguments: Sequence[Any]) -> None:
-        kind, args, packed, seen, marks, *_ = arguments
+        kind, args, packed, seen, marks, *more = arguments
+        site_index = index_in(more[0]) if more else 0
         query = decode_query(served, datacenter, kind, args)
         caller = read_caller(packed)
         min_index = index_in(seen)
@@ -57,10 +58,11 @@ class OutboundWatches:
         offer = self._node.watches.answers.offered(marks, served.peer.key_hash)
         stream = served.open_stream(request_id)
         subscriber = Subscriber(stream, caller, False, min_index, offer, is_neighbour, self._node.clock())
-        self._context.spawn(serve_stream(stream, partial(self._subscribe, datacenter, query, subscriber)))
+        self._context.spawn(serve_stream(stream, partial(self._subscribe, datacenter, query, subscriber, site_index)))
 
-    async def _subscribe(self, datacenter: str, query: Query[object], subscriber: Subscriber) -> None:
+    async def _subscribe(self, datacenter: str, query: Query[object], subscriber: Subscriber, site_index: int) -> None:
         asked = await self._context.queries.make(datacenter, query, subscriber.caller)
+        self._context.last_known.site_index(asked, site_index)
         subscriber.was_known = self._context.queries.knows(subscriber.caller)
         mirrors = self._mirrors.setdefault(asked.link, {})
         mirror = mirrors.get(asked.key)

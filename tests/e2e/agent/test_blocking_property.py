@@ -3,6 +3,8 @@
 This is tested for every GET route that takes `?index`, alone and with each parameter that narrows it, and read from the
 site itself, from a linked datacenter, with `?dc=*`, and from a peer. Other GET routes have no index to wait on.
 The variables `SEED` and `ROUNDS` choose another order of the writes, and repeat them.
+
+A second test follows the same routes through an outdated server, restarts and a snapshot restore.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ import json
 import os
 import random
 import re
+import time
 from dataclasses import dataclass
 from urllib.parse import quote
 
@@ -22,14 +25,14 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from rostra.agent.http.parameters import read_parameters
 from rostra.agent.routes import all_routes
-from tests.support.site_pair import SitePair
+from tests.support.processes import Cluster
+from tests.support.site_pair import MANAGEMENT, SitePair
 from tests.support.waiting import eventually
 
 SEED = int(os.environ.get("SEED", "1"))
 ROUNDS = int(os.environ.get("ROUNDS", "1"))
 
-#: Routes and parameters that do not have the property, and why. The reader's own permissions do not change either:
-#: as in Consul, that raises no index.
+#: Routes and parameters that do not have the property, and why.
 EXCEPTIONS = {
     "/v1/agent/connect/ca/leaf/{service}": "the agent renews a certificate by itself, not after a write",
     "near": "as in Consul, a new order of the same rows is no change",
@@ -366,3 +369,90 @@ async def test_a_changed_body_has_a_higher_index_and_wakes_a_blocking_query(site
             for follower in followers:
                 follower.cancel()
     assert not [target.url for target in targets if target.wakeups > 4 * ROUNDS * len(writes.kinds)], "they do not wait"
+
+
+class Site(Cluster):
+    """Three servers and a client, with ACLs. Requests use the management token."""
+
+    def __init__(self, processes, consul_api):
+        tokens = f'tokens {{ initial_management = "{MANAGEMENT}" default = "{MANAGEMENT}" }}'
+        settings = (
+            f'consul_api = "{consul_api}"',
+            f'acl {{ enabled = true default_policy = "deny" {tokens} }}',
+            "connect { enabled = true }",
+            "limits { http_max_conns_per_client = 1000 }",
+        )
+        super().__init__(processes, ["s1", "s2", "s3"], ["c"], *(f"-hcl={one}" for one in settings))
+
+    def request(self, at, method, path, body=None):
+        reply = self.agents["c"].api.request(method, f"/v1/{path}", body, timeout_s=60)
+        assert reply.status == 200, (path, reply.text)
+        return json.loads(reply.body or "null")
+
+
+async def read_forward(http, url, seen, *, is_blocking, outage_at=None):
+    """Read `url`, and compare the response with the last one in `seen`. Only an outage excuses an error."""
+    before = seen.get(url)
+    age_s = time.monotonic() - outage_at if outage_at else 0
+    async with http.get(url + (f"&index={before.index}&wait=100ms" if before and is_blocking else "")) as response:
+        body = await response.read()
+    if b"ACL not found" in body or (outage_at and response.status == 500):  # a missing ACL object has no index
+        return
+    assert response.status in (200, 404), (url, body)
+    if body and response.content_type == "application/json":
+        body = json.loads(body, object_hook=without_volatile)
+    now = seen[url] = Reply(int(response.headers["X-Consul-Index"]), (response.status, body))
+    assert not before or now.content == before.content or now.index > before.index, (url, before, now)
+    assert "/leaf/" in url or int(response.headers["X-Consul-LastContact"]) >= age_s * 1000, url
+
+
+@pytest.mark.slow
+@pytest.mark.nightly
+@pytest.mark.parametrize("consul_api", ["1.8", "1.22"])
+async def test_no_route_goes_back_with_an_outdated_server_or_after_restarts(processes, consul_api):
+    asyncio.get_running_loop().set_debug(False)
+    site = Site(processes, consul_api)
+    site.start()
+    site.wait_until_healthy(60)
+    api = site.agents["c"].api
+    writes = Writes(site, random.Random(SEED))
+    kinds = [write for write in writes.kinds if write not in (writes.write_root, writes.write_override)]
+    for write in kinds:
+        write(0)
+    snapshot = api.get("/v1/snapshot", timeout_s=60).body
+    urls = [
+        f"http://{api.address}/v1/{request}&stale".format(**PLACEHOLDERS, **writes.ids)
+        for route in all_routes()
+        if route.method == "GET" and "index" in route.query and route.path != "/v1/event/list"
+        for request in requests_of(route)
+    ]
+    seen = {}
+
+    async def read_all(**options):
+        async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as http:
+            await asyncio.gather(*(read_forward(http, url, seen, **options) for url in urls))
+
+    await read_all(is_blocking=False)
+    outdated = site.others(site.leading())[0]
+    outdated.process.kill_tree()
+    for write in writes.chance.sample(kinds, len(kinds)):
+        write(1)
+    await read_all(is_blocking=False)
+    for server in site.others(outdated):
+        server.process.kill_tree()
+    outage_at = time.monotonic()
+    site.start(outdated.name)
+    await eventually(lambda: "has older data" in site.agents["c"].process.log, 60)
+    await read_all(is_blocking=False, outage_at=outage_at)
+    await read_all(is_blocking=True, outage_at=outage_at)
+
+    site.agents["c"].process.kill_tree()
+    site.start("c")
+    await eventually(lambda: "connected to a server" in site.agents["c"].process.log, 60)
+    await read_all(is_blocking=True, outage_at=outage_at)
+
+    site.start(*(server.name for server in site.others(outdated)))
+    site.wait_until_healthy(60)
+    await read_all(is_blocking=True)
+    api.done("/v1/snapshot?force", snapshot)
+    await read_all(is_blocking=True)

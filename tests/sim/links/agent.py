@@ -16,6 +16,7 @@ from typing import Any
 from rostra.agent.cluster.cache import Results
 from rostra.agent.cluster.live import Live
 from rostra.agent.cluster.remote_results import RemoteResults
+from rostra.agent.cluster.server_lag import ServerLag
 from rostra.server.node.server_pool import dial
 from rostra.server.state.kv import GetKey, ListKeys
 from rostra.wire.errors import NoLeader, RostraError, Timeout
@@ -62,6 +63,7 @@ class Agent:
         self.loop.run_now(self._start)
 
     def _start(self) -> None:
+        self.lag = ServerLag()
         self.spawn(self._stay_connected())
         local = Results(self)  # type: ignore[arg-type]
         for name in self.others:

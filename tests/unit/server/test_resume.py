@@ -65,7 +65,7 @@ class Following:
     is_leader = False
     leader_id = "another"
 
-    def last_heard_age_s(self) -> float:
+    def caught_up_age_s(self) -> float:
         return 0.0
 
 
@@ -249,12 +249,12 @@ async def test_index_does_not_decrease_on_a_server_with_an_older_watch(directory
         live = world.results.live(query)
         await eventually(lambda: live.is_ready)
         index = live.index
-        had = live._fresh_at
+        had = live._freshness
         assert older.index < index
 
         world.move(second)
 
-        await eventually(lambda: live._fresh_at != had)
+        await eventually(lambda: live._freshness is not had)
         await others.close()
         assert live.index == index
         assert live.epoch == 0
@@ -316,11 +316,11 @@ async def test_equal_offers_are_compared_once(directory: Path, monkeypatch: pyte
 
         async def move(link: ServerLink, live: Live) -> int:
             """Move to the next server, and return the number of row checks that this cost."""
-            had = live._fresh_at
+            had = live._freshness
             can.looks = 0
             assert link._connection is not None
             link._connection.abort("its server is gone")
-            await eventually(lambda: live._fresh_at != had)
+            await eventually(lambda: live._freshness is not had)
             looks = can.looks
             assert world.shows_the_truth(live)
             return looks

@@ -289,9 +289,7 @@ async def test_explanation_reports_its_staleness(api):
     assert told["Rcode"] == "NXDOMAIN"
     assert told["Source"]["Stale"] is False
     api.servers.disconnect()
-    api.agent.results.connected_at -= 70
-    for live in api.agent.results._lives.values():
-        live._fresh_at -= 70
+    api.servers.lag.freshness.current_at -= 70
     source = (await api.get("/v1/agent/dns/web.service.consul")).json["Source"]
     assert source["Mode"] == "cached"
     assert source["Stale"] is True

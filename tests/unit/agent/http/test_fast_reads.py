@@ -173,9 +173,11 @@ async def test_cached_response_is_never_older_than_its_watch(api, client, watch)
 async def test_cached_response_reports_its_age_without_servers(api, client, watch):
     api.servers.disconnect()
     for age_s in (70, 140):
-        watch._fresh_at = api.agent.results.connected_at = asyncio.get_running_loop().time() - age_s
+        api.servers.lag.freshness.current_at -= 70
         head, _ = await client.ask(CACHED)
         assert int(head.partition(b"Age: ")[2].split()[0]) >= age_s
+        assert int(head.partition(b"LastContact: ")[2].split()[0]) >= age_s * 1000
+        assert b"KnownLeader: false" in head
 
 
 async def test_cached_response_is_invalidated_when_its_token_is_refused(api, client, watch, monkeypatch):

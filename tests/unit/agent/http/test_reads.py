@@ -195,9 +195,7 @@ async def test_cached_works_without_servers_and_reports_its_age(api):
         while (await api.get("/v1/health/service/web?cached")).headers["X-Cache"] != "HIT":
             pass
     api.servers.disconnect()
-    live = next(iter(api.agent.results._lives.values()))
-    live._fresh_at -= 70
-    api.agent.results.connected_at -= 70
+    api.servers.lag.freshness.current_at -= 70
     reply = await api.get("/v1/health/service/web?cached")
     assert reply.status == 200
     assert int(reply.headers["Age"]) >= 1
