@@ -379,6 +379,7 @@ class RunningAgent:
         self._link.on_refused.append(offline.refused)
         self._link.lag.saw(offline.highest_index)
         self._link.restored_index = offline.restored_index
+        self._link.is_known_outage = lambda: offline.outage.is_known
         offline.peers = lambda: [f"{one.host}:{one.port}" for one in self._known.remembered()]
         if offline.dns is None:
             return

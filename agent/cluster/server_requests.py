@@ -35,6 +35,8 @@ T = TypeVar("T")
 WRITE_S = 10.0
 #: Consul's rpc_hold_timeout: how long a request waits for a server that can answer it.
 HOLD_S = 7.0
+#: How long a reading RPC method waits for a connection during a known outage.
+OUTAGE_HOLD_S = 0.1
 NOT_IN_TIME = "the servers did not answer in time: a write may or may not have been done"
 UNKNOWN = "the server was lost before it answered: the write may or may not have been done"
 _GIVEN_UP = object()
@@ -65,6 +67,7 @@ class ServerRequests:
         self.progress_at = -math.inf
         #: Returns the index of the stored result that the agent is using for a query and token, or 0.
         self.restored_index: Callable[[Query[object], str], int] = lambda query, token: 0
+        self.is_known_outage: Callable[[], bool] = lambda: False
 
     async def connected_by(self, deadline: float) -> RpcClient:
         """Return the connection to a server, and wait for one until `deadline` (monotonic seconds). Raises NoLeader."""
@@ -236,6 +239,8 @@ class ServerRequests:
         once: bool = False,
     ) -> Reply:
         deadline = time.monotonic() + timeout_s
+        if self._client is None and isinstance(method, ReadMethod) and self.is_known_outage():
+            await self.connected_by(time.monotonic() + OUTAGE_HOLD_S)
         if once:
             self._once_until = max(self._once_until, deadline)
         while True:

@@ -330,8 +330,9 @@ class HttpServer:
                 response = await respond(request, route, agent, self._allowed_answer)
         except (HttpError, Denied) as e:
             is_refusal = isinstance(e, Denied) or e.status == 403
-            if is_refusal and self._offline is not None and route.may is at_servers:
-                await self._offline.tokens.commit_refusal(request.token)
+            if is_refusal and self._offline is not None and route.may is at_servers and agent is self._agent:
+                is_unknown = isinstance(e, Denied) and e.reason is Reason.UNKNOWN_TOKEN and route.path in STORED_PATHS
+                await self._offline.tokens.commit_refusal(request.token, is_unknown=is_unknown)
             if is_refusal and route.if_refused and (instead := await route.if_refused(request, self._agent)):
                 return instead
             is_the_agents = request.default_token and not request.own_token and route.may is not anybody

@@ -15,6 +15,7 @@ from rostra.agent.context import Agent
 from rostra.agent.http.large_reads import CACHED_ROWS, LargeRead
 from rostra.agent.http.read_options import ReadOptions
 from rostra.agent.http.routing import Request
+from rostra.agent.offline.state import OfflineState
 from rostra.agent.views.peers import import_age_s, of_peer, with_peer_name
 from rostra.agent.views.translate import translated
 from rostra.dns.name import PEER
@@ -80,7 +81,7 @@ class Source:
             return Result(watch, watch.index, self.results.last_barrier, watch.age_s, is_from_watch=True)
         offline = self.agent.offline
         if offline is not None and offline.outage.is_known and self.has_barriers:
-            await fail_in_known_outage(self.agent, options.mode)
+            await _fail_without_leader(offline, self.results, options.mode)
         slot = self.large_read
         entry, barrier = await self.results.fetch_with_barrier(query, mode=options.mode, token=token, admission=slot)
         if slot is not None and len(entry.rows) >= CACHED_ROWS:
@@ -88,10 +89,9 @@ class Source:
         return Result(entry, entry.index, barrier, barrier.age_s or 0.0)
 
 
-async def fail_in_known_outage(agent: Agent, mode: Mode) -> None:
+async def _fail_without_leader(offline: OfflineState, results: Results, mode: Mode) -> None:
     """Raise NoLeader if a read in this mode would only wait for its time limit."""
-    offline = agent.offline
-    if offline is None or not offline.outage.is_known or (mode == "stale" and agent.servers.connected):
+    if mode == "stale" and results.servers.connected:
         return
     await asyncio.sleep(_FAILURE_DELAY_S)
     if not await offline.finds_leader():

@@ -9,17 +9,17 @@ import asyncio
 import hashlib
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import islice
 
 from rostra.acl.policy_authorizer import PolicyAuthorizer
-from rostra.agent.cluster.token_watches import ASK_S, NOT_KNOWN_HERE, TokenState, TokenWatches
+from rostra.agent.cluster.token_watches import ASK_S, NOT_KNOWN_HERE, UNKNOWN_TOKEN, TokenState, TokenWatches
 from rostra.agent.offline.outage import IN_USE_S, AgeLimit, Outage
 from rostra.agent.offline.record import Record, RecordKey, hash_token
 from rostra.agent.offline.state_file import StateFile
 from rostra.runtime.slices import next_slice
-from rostra.runtime.tasks import wait_at_most
 from rostra.wire.caller import TOKEN_CHARS_MAX
 from rostra.wire.errors import Denied, NoLeader
 from rostra.wire.frames import pack
@@ -214,11 +214,19 @@ class StoredTokens:
             self._forget_oldest()
         return False
 
-    async def commit_refusal(self, token: str) -> None:
-        """Store the permissions of a token that a server has just refused, before its client learns of that."""
+    async def commit_refusal(self, token: str, *, is_unknown: bool = False) -> None:
+        """Store the permissions of a token that a server has just refused, before its client learns of that.
+
+        `is_unknown` means that the server did not find the token. That counts even if no leader confirms it in time.
+        """
         reader = self.reader_by_hash(hash_token(token))
-        if reader and reader.state.exists and self._outage.has_leader:
-            await wait_at_most(ASK_S, self._watches.ask(token))
+        if reader and not self.is_refused(token):
+            state = None
+            with suppress(TimeoutError):
+                async with asyncio.timeout(ASK_S):
+                    state = await self._watches.ask(token) if self._outage.has_leader else None
+            if state is None and is_unknown:
+                self.put(token, UNKNOWN_TOKEN._replace(who=reader.state.who))
         await self.commit()
 
     def note_use(self, token: str) -> None:

@@ -24,7 +24,6 @@ from rostra.agent.http.permissions import at_servers, operator_read, operator_wr
 from rostra.agent.http.read_headers import age_headers
 from rostra.agent.http.read_options import read_options
 from rostra.agent.http.routing import Request, Response, Route, json_response
-from rostra.agent.http.sources import fail_in_known_outage
 from rostra.mesh.fields import Table
 from rostra.runtime.wall_clock import show_time
 from rostra.server.state.catalog import Nodes
@@ -75,7 +74,6 @@ async def leader(request: Request, agent: Agent) -> Response:
     read_options(request, agent)
     if request.source is not None:
         return json_response("")
-    await fail_in_known_outage(agent, "stale")
     return json_response(await agent.servers.call(STATUS_LEADER, {}, caller=request.caller) or "")
 
 
@@ -84,7 +82,6 @@ async def peers(request: Request, agent: Agent) -> Response:
     read_options(request, agent)
     if request.source is not None and agent.offline is not None:
         return json_response(agent.offline.peers())
-    await fail_in_known_outage(agent, "stale")
     addresses = await agent.servers.call(STATUS_PEERS, {}, caller=request.caller)
     return json_response(list(addresses or ()))
 

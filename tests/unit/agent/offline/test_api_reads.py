@@ -67,6 +67,16 @@ async def test_other_tokens_take_over_when_the_storing_token_is_deleted(tmp_path
         await eventually(lambda: keys_for(host, ALL, "a") == ["config/a/key", "config/a/later"])
 
 
+async def test_a_refusal_survives_a_restart_although_the_leader_was_lost_at_once(tmp_path, servers):
+    async with running(tmp_path, servers, **WITH_KEYS) as host:
+        await present(host, ALL, "all", "a")
+        servers.disconnect()
+        await host.offline.tokens.commit_refusal("a", is_unknown=True)
+    async with running(tmp_path, servers, **WITH_KEYS) as host:
+        with pytest.raises(Denied, match="ACL not found"):
+            keys_for(host, ALL, "a")
+
+
 async def test_a_token_that_may_not_list_the_tree_keeps_what_it_has_read(tmp_path, servers):
     servers.grant("a", ("key", "config/a/", True, "list"), lists_keys=True)
     servers.grant("", lists_keys=True)
