@@ -141,6 +141,8 @@ class ApiWatches(StoredWatches):
     def set_own(self, subjects: Iterable[Storable]) -> None:
         own = set(islice(subjects, SUBJECTS_MAX))
         self._pending.update(dict.fromkeys(own - self._own))
+        for gone in self._own - own - self._used.keys():
+            self._pending.pop(gone, None)
         self._own = own
 
     def set_readers(self, readers: dict[str, Reader]) -> None:
@@ -182,7 +184,6 @@ class ApiWatches(StoredWatches):
                 self._pending[subject] = None
                 return
             self.watches[key] = StoredWatch(self, key, self.results, subject, token, file)
-            self.watches[key].last_used = -math.inf
 
     def _is_given_up(self, subject: Storable, key: RecordKey) -> bool:
         record = self.catalog.records.get(key)
@@ -218,6 +219,7 @@ class ApiWatches(StoredWatches):
                 conditions.report("offline keys", record.error[1], remedy, for_s=PROBLEM_S)
             elif is_too_large(record):
                 watch.close()
+                watch.source.last_used = -math.inf  # so that it ends at the server too, unless it has another user
                 self._pending[subject] = None  # it may have been read meanwhile
                 return
         if subject not in self._own and not self._is_requested(subject):
