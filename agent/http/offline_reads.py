@@ -64,6 +64,8 @@ class StoredSource(Source):
         age_s = max(self._offline.outage.age_s(answer.record), self.agent.without_leader_s(), 0.001)
         if request.query.has("cached") and age_s > age_s_max(request):
             raise unavailable("the stored state is older than Cache-Control: max-age")
+        if 0 < read_options(request, self.agent).stale_s_max < age_s:
+            raise unavailable("the stored state is older than ?max_stale")
         return answer, age_s
 
     async def read(self, query: Query[object], token: str, options: ReadOptions, watch: Live[object] | None) -> Result:
@@ -130,18 +132,18 @@ class OfflineReads:
             return False
         if route.path in _STATUS:
             return config.offline_http and not config.server
-        if query.has("stale"):
+        if read_options(request, self._agent).mode == "stale":
             return not self._offline.has_usable_server
         return config.offline_http or query.has("cached")
 
     def _has_answer(self, request: Request, route: Route) -> bool:
-        if not self._may_use_store(request, route):
-            return False
-        if request.last_query is not None:
-            with suppress(RostraError):
+        with suppress(RostraError):
+            if self._may_use_store(request, route):
+                if request.last_query is None:
+                    return route.path in _STATUS
                 StoredSource(self._agent, self._offline, request).look_up(request.last_query)
                 return True
-        return route.path in _STATUS
+        return False
 
     async def _from_store(self, request: Request, route: Route, began: float) -> Response | None:
         """Respond from the stored state, after a change if the request blocks. Return None if a leader responds."""

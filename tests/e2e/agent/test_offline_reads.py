@@ -122,6 +122,7 @@ def test_a_restarted_agent_answers_each_token_as_the_servers_did(processes, vers
             ("kv/config/?keys", ROOT): "lock or semaphore",
             ("kv/config/web/greeting?consistent", ROOT): "No cluster leader",
             ("session/list?stale", ROOT): "No cluster leader",
+            ("health/service/db?max_stale=1ms", ROOT): "max_stale",
             ("kv/elsewhere", ROOT): "key_prefixes",
             ("health/service/unused", ROOT): "has used or runs",
             (READS[0], "stranger"): "does not know the token",
