@@ -88,7 +88,7 @@ MEANINGS = {
     "note": "output of the check",
     "ns": "there are no namespaces: 400 on routes such as `kv` and `health`, and ignored on the others",
     "uses": "hash of the snapshot that the proxy is using, if it differs from `hash`",
-    "force": "a node that the rotation should not wait for (repeatable), or: accept the loss of data or of a link",
+    "force": "a node that the rotation should not wait for (repeatable), or: accept what the refusal warns of",
     "step": "the rotation step: `begin`, `pause`, `resume`, `rollback` or `finish`",
     "order": "ID of the last command that the proxy has carried out",
     "passing": "only instances whose checks all pass, including the node's checks",

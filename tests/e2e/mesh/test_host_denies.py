@@ -252,9 +252,7 @@ def test_proxies_of_the_previous_release_obey_and_its_agent_does_not_start(proce
         assert all(map(gets_closed, streams))
         assert "host deny web => *" in agent.rostra("mesh", "check", "web", "db").out
         agent.process.stop()
-        refused = processes.rostra(
-            "agent", f"-data-dir={data}", f"-bind={agent.host}", *agent.ports.flags(), **previous
-        )
+        refused = processes.rostra("agent", f"-data-dir={data}", f"-bind={agent.host}", *agent.ports.flags, **previous)
         assert "format 2" in refused.err
         assert {"db", "api"}.isdisjoint(map(responder, upstreams))
 
