@@ -58,7 +58,8 @@ def problems_in_new_cluster(entries: Sequence[Json], datacenter: str) -> list[st
     stored: dict[EntryKey, Json] = {}
     for attempt in attempts(entries, problems):
         after = stored | {key_of(entry): entry for entry in attempt.entries}
-        errors = [*contradictions([(None, entry) for entry in after.values()], after.get, lambda _: (), datacenter)]
+        changes = [(None, entry) for entry in after.values()]
+        errors = [*contradictions(changes, after.get, lambda _: (), datacenter, routes_wait=True)]
         sources = (source for entry in attempt.entries if entry["Kind"] == INTENTIONS for source in entry["Sources"])
         if any(split_source(source["Name"])[0] for source in sources):
             errors.append(SITE_IN_NAME)

@@ -50,6 +50,7 @@ KINDS: dict[str, Kind] = {
 INTENTIONS = intentions.INTENTIONS.name
 GLOBAL: EntryKey = ("proxy-defaults", "global")
 MESH_KEY = ("mesh", "mesh")
+_ZEROS_OF_LEVEL_8 = ("Consecutive5xx", "ConsecutiveGatewayFailure", "EnforcingConsecutiveGatewayFailure")
 
 
 class Decoded(NamedTuple):
@@ -109,6 +110,23 @@ def size_problems(values: int, chars: int) -> list[str]:
     """Return an error if these counts from `size_of` exceed the limits of one entry."""
     fits = values <= VALUES_MAX and chars <= CHARS_MAX
     return [] if fits else [f"the entry is too large: it may have {VALUES_MAX} values and {CHARS_MAX} characters"]
+
+
+def field_of_level_8(entry: Json) -> str:
+    """Name a field of the entry that servers below feature level 8 cannot store, or return ""."""
+    if routing.CLOSE_STALE in entry:
+        return routing.CLOSE_STALE
+    values: list[object] = [
+        entry.get(name) for name in ("UpstreamConfig", "Defaults", "Listeners", "Rules", "Services")
+    ]
+    for value in values:
+        if type(value) is dict:
+            if zero := next((name for name in _ZEROS_OF_LEVEL_8 if value.get(name) == 0), ""):
+                return f"{zero} = 0"
+            values += value.values()
+        elif type(value) is tuple:
+            values += value
+    return ""
 
 
 def show(entry: Json) -> Json:

@@ -89,6 +89,13 @@ class Decoder:
         have been ignored.
         """
         path = (*at.path, key)
+        if raw is not None and (advice := table.unsupported.get(folded(key))):
+            at.note(
+                FieldError(
+                    f'invalid config key "{dotted(path)}": it is not supported; {advice}', path, is_decoding=True
+                )
+            )
+            return
         if self.ignored is not None:
             if table.keep_zero and raw == 0 and len(self.ignored) < _COMPARED_MAX:
                 may_ignore = not difflib.get_close_matches(folded(key[:64]), table.keep_zero, n=1, cutoff=0.8)
@@ -472,6 +479,9 @@ class Table(Type):
     `rule` validates the fields against each other. `title` names a table that is used in several places. Two options
     copy Consul's handling of JSON request bodies: `is_strict` refuses unknown fields, and `has_snake` also accepts the
     snake_case names of string and integer fields.
+
+    `unsupported` maps blocks of Consul that Rostra lacks to what to use instead. Zeros in them have a meaning, so
+    they are refused even if they look empty. Clients send null for an unset block.
     """
 
     def __init__(
@@ -481,12 +491,14 @@ class Table(Type):
         title: str = "",
         is_strict: bool = True,
         has_snake: bool = False,
+        unsupported: dict[str, str] | None = None,
     ) -> None:
         self.fields = tuple(field for group in fields for field in (group if isinstance(group, tuple) else (group,)))
         self.rule = rule
         self.title = title
         self.is_strict = is_strict
         self.has_snake = has_snake
+        self.unsupported = {folded(name): advice for name, advice in (unsupported or {}).items()}
         self.by_name = {field.name: field for field in self.fields}
         self.in_files = {field.name: field for field in self.fields if field.in_files}
         self.required = [field for field in self.fields if field.required]

@@ -8,9 +8,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from rostra.mesh.entries import EntryKey, Find
+from rostra.mesh.chain import protocol_of
+from rostra.mesh.entries import EntryKey, Find, services_of
 from rostra.mesh.fields import Json
 from rostra.mesh.hosts import Host
+from rostra.mesh.kinds.parts import HTTP_PROTOCOLS
 
 INGRESS = "ingress-gateway"
 TERMINATING = "terminating-gateway"
@@ -21,6 +23,9 @@ MESH = "mesh-gateway"
 ROUTES = ("http-route", "tcp-route")
 #: The entry kinds that configure gateways.
 OF_GATEWAYS = (*GATEWAYS, *ROUTES, "inline-certificate", "file-system-certificate", "jwt-provider")
+#: The entry kinds that `why_waiting` reads.
+OF_PROTOCOLS = ("proxy-defaults", "service-defaults", "service-splitter")
+_WAITING = "InvalidDiscoveryChain"
 
 
 class Behind(NamedTuple):
@@ -113,9 +118,35 @@ def references(entry: Json) -> list[EntryKey]:
     return sorted({*certificates, *(("jwt-provider", name) for name in providers)})
 
 
+def why_waiting(route: Json, find: Find) -> str:
+    """Return why a route waits for the protocol of one of its services, or "". No gateway gets a waiting route."""
+    wanted = route["Kind"].removesuffix("-route")
+    for service in services_of(route):
+        # A splitter's chain is always HTTP, whatever the protocol of its own name is.
+        is_split = find(("service-splitter", service)) is not None
+        protocol = "http" if is_split else protocol_of(service, find)[0]
+        if (protocol in HTTP_PROTOCOLS) != (wanted == "http"):
+            remedy = "delete its service-splitter" if is_split else f'set Protocol = "{wanted}" in its service-defaults'
+            return f'the route has no effect while service "{service}" has protocol "{protocol}": {remedy}'
+    return ""
+
+
+def waiting_status(route: Json) -> str:
+    """Return the result of `why_waiting` from the `Status` of a route that was read from the servers."""
+    return next(
+        (one["Message"] for one in route.get("Status", {}).get("Conditions", ()) if one["Reason"] == _WAITING), ""
+    )
+
+
 def conditions(entry: Json, find: Find, tcp_routes: Iterable[Json]) -> tuple[Json, ...]:
     """Compute `Status.Conditions` of an api-gateway or a route."""
-    found = [_condition("Accepted")]
+    waiting = why_waiting(entry, find) if entry["Kind"] in ROUTES else ""
+    if waiting:
+        found = [_condition("Accepted", _WAITING, waiting)]
+    elif entry["Kind"] in ROUTES and not services_of(entry):
+        found = [_condition("Accepted", "NoUpstreamServicesTargeted", "the route names no service")]
+    else:
+        found = [_condition("Accepted")]
     for kind, name in references(entry):
         if find((kind, name)) is None:
             reason = "InvalidJWTProviderRef" if kind == "jwt-provider" else "InvalidCertificateRef"
@@ -124,19 +155,25 @@ def conditions(entry: Json, find: Find, tcp_routes: Iterable[Json]) -> tuple[Jso
         found.append(_condition("ResolvedRefs"))
     rivals = list(tcp_routes) if entry["Kind"] == "tcp-route" else [entry]
     for parent in entry.get("Parents", ()):
-        why = _unbound(entry, parent, find((API, parent["Name"].lower())), rivals)
+        why = _unbound(entry, parent, find, rivals)
         found.append(_condition("Bound", *why) | {"Resource": {"Kind": API} | parent})
     return tuple(found)
 
 
-def _unbound(route: Json, parent: Json, gateway: Json | None, rivals: list[Json]) -> tuple[str, ...]:
+def _unbound(route: Json, parent: Json, find: Find, rivals: list[Json]) -> tuple[str, ...]:
+    gateway = find((API, parent["Name"].lower()))
     if gateway is None:
         return "GatewayNotFound", f"there is no api-gateway {parent['Name']}"
     fitting = [listener for listener in gateway["Listeners"] if not _misfit(route, parent, listener)]
     if not fitting:
         misfits = [_misfit(route, parent, listener) for listener in gateway["Listeners"]]
         return min(misfits, key=lambda misfit: misfit[0] == "NoMatchingParent")
-    winners = [one["Name"] for listener in fitting for one in bound(gateway, listener, rivals)]
+    if why_waiting(route, find):
+        return "FailedToBind", "the route is not accepted"
+    winners = []
+    for listener in fitting:
+        claiming = (one for one in rivals if bound(gateway, listener, [one]) and not why_waiting(one, find))
+        winners.append(next(claiming, route)["Name"])
     return () if route["Name"] in winners else ("RouteConflict", f"the tcp-route {winners[0]} has that listener")
 
 

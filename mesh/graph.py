@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from rostra.mesh.chain import STEPS_MAX, Options, chain_part, compile_chain
 from rostra.mesh.entries import GLOBAL, INTENTIONS, EntryKey, Find, key_of, services_of, title
 from rostra.mesh.fields import Json
-from rostra.mesh.gateways import GATEWAYS
+from rostra.mesh.gateways import GATEWAYS, ROUTES, why_waiting
 from rostra.mesh.kinds.intentions import providers_of
 from rostra.mesh.kinds.parts import HTTP_PROTOCOLS
 from rostra.wire.errors import BadRequest
@@ -37,11 +37,18 @@ def needs(entry: Json) -> list[EntryKey]:
     return [GLOBAL, *services] if services or entry["Kind"] in _ROUTING[:2] else []
 
 
-def contradictions(changes: Iterable[Change], find: Find, users: Users, datacenter: str) -> Iterator[str]:
-    """Yield the errors that these changes cause. `find` and `users` must reflect the state after the changes."""
+def contradictions(
+    changes: Iterable[Change], find: Find, users: Users, datacenter: str, *, routes_wait: bool = False
+) -> Iterator[str]:
+    """Yield the errors that these changes cause. `find` and `users` must reflect the state after the changes.
+
+    With `routes_wait`, a route whose service has another protocol is an error only if it worked before the changes.
+    """
+    before: dict[EntryKey, Json | None] = {}
     reached: list[EntryKey] = []
     for old, new in changes:
         key = key_of(new or old or {})
+        before[key] = old
         if new is not None:
             yield from _of_entry(old or {}, new, find)
         elif key[0] == "jwt-provider":
@@ -60,6 +67,8 @@ def contradictions(changes: Iterable[Change], find: Find, users: Users, datacent
         elif kind in ("ingress-gateway", "http-route", "tcp-route"):
             gateways[kind, name] = find((kind, name))
     for gateway in filter(None, gateways.values()):
+        if routes_wait and _may_wait(key_of(gateway), lambda key: before[key] if key in before else find(key)):
+            continue
         for service, wanted in _listened(gateway):
             has = chains.protocol(service.lower()) if service != "*" else ""
             if has and (has in HTTP_PROTOCOLS) != (wanted in HTTP_PROTOCOLS):
@@ -71,7 +80,7 @@ def contradictions(changes: Iterable[Change], find: Find, users: Users, datacent
 
 
 def contradictions_among(entries: Mapping[EntryKey, Json], datacenter: str = "dc1") -> list[str]:
-    """Return the errors in a complete set of entries."""
+    """Return the errors in a complete set of entries, in which a waiting route would wait forever."""
     changes = [(entry, entry) if "MutualTLSMode" in entry else (None, entry) for entry in entries.values()]
     return list(dict.fromkeys(contradictions(changes, entries.get, lambda _: (), datacenter)))
 
@@ -114,6 +123,12 @@ class _Chains:
             self._steps += STEPS_MAX
         self._protocols[service] = found
         return found
+
+
+def _may_wait(key: EntryKey, find_before: Find) -> bool:
+    """Return whether the entry is a route that had no effect before a change: it was missing, empty or waiting."""
+    old = find_before(key) or {}
+    return key[0] in ROUTES and (old.keys().isdisjoint(("Rules", "Services")) or bool(why_waiting(old, find_before)))
 
 
 def _of_entry(old: Json, entry: Json, find: Find) -> Iterator[str]:

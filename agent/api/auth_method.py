@@ -85,10 +85,7 @@ def _method_json(row: MethodRow, *, is_listed: bool = False) -> Json:
 async def methods(request: Request, agent: Agent) -> Response:
     """Lists the auth methods, without their configurations."""
     rows = (read_row(MethodRow, row) async for _, row in await request.reads.rows(Methods()))
-    shown = (_method_json(row, is_listed=True) async for row in rows)
-    return json_response(
-        {k: v for k, v in one.items() if k not in ("MaxTokenTTL", "TokenLocality")} async for one in shown
-    )
+    return json_response(_method_json(row, is_listed=True) async for row in rows)
 
 
 async def method(request: Request, agent: Agent) -> Response:

@@ -31,7 +31,7 @@ from rostra.agent.proxycfg.subsets import Subset
 from rostra.agent.proxycfg.upstreams import entries_in
 from rostra.agent.views.api_json import Shape
 from rostra.connect_proxy.mesh_tls import tls_problems
-from rostra.mesh import entries
+from rostra.mesh import entries, gateways
 from rostra.mesh.chain import CONNECT_TIMEOUT_NS, Options, compile_chain
 from rostra.mesh.entries import INTENTIONS, KINDS, Decoded, key_of, kind_named, lines, title
 from rostra.mesh.fields import (
@@ -342,9 +342,13 @@ async def _about(request: Request, agent: Agent, entry: Json) -> AsyncIterator[s
             )
     for text in tls_problems(entry.get("TLS", {})) if entry["Kind"] == "mesh" else ():
         yield text.removeprefix("mesh: ")
+    if entry["Kind"] in gateways.ROUTES:
+        stored = entries_in(await rows(ConfigEntries(entry["Kind"], entry["Name"])))
+        if waiting := gateways.waiting_status(stored.get(key_of(entry), {})):
+            yield waiting
     if "Destination" in entry:
-        gateways = entries_in(await rows(ConfigEntries("terminating-gateway"))).values()
-        listed = {one["Name"].lower() for gateway in gateways for one in gateway.get("Services", ())}
+        terminating = entries_in(await rows(ConfigEntries("terminating-gateway"))).values()
+        listed = {one["Name"].lower() for gateway in terminating for one in gateway.get("Services", ())}
         if not listed & {"*", entry["Name"].lower()}:
             yield "Destination: intentions apply to it only once a terminating gateway lists this service"
     if "Until" in entry and datetime.fromisoformat(entry["Until"]) < datetime.now(UTC):

@@ -94,6 +94,7 @@ async def _entries(request: Request, agent: Agent) -> tuple[Json | None, list[Js
 
 
 def _listeners(gateway: Json, routes: list[Json]) -> list[Json]:
+    routes = [route for route in routes if not gateways.waiting_status(route)]
     return [
         {
             "Name": listener.get("Name", ""),

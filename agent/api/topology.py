@@ -24,7 +24,7 @@ from rostra.agent.proxycfg.upstreams import is_query, upstreams_of
 from rostra.mesh.chain import Options, compile_chain, protocol_of
 from rostra.mesh.entries import EntryKey, key_of
 from rostra.mesh.fields import Json
-from rostra.mesh.gateways import API, INGRESS, behind
+from rostra.mesh.gateways import API, INGRESS, behind, waiting_status
 from rostra.mesh.gateways import ROUTES as ROUTE_KINDS
 from rostra.mesh.merge import merged
 from rostra.runtime.slices import each_in_slices, sorted_in_slices
@@ -86,7 +86,7 @@ class _Mesh:
         routes = [
             entry
             async for (kind, _), entry in each_in_slices(await sorted_in_slices(self._entries.items()))
-            if kind in ROUTE_KINDS
+            if kind in ROUTE_KINDS and not waiting_status(entry)
         ]
         async for (kind, _), entry in each_in_slices(self._entries.items()):
             for listener, one in behind(entry, routes) if kind in (INGRESS, API) else ():

@@ -8,6 +8,7 @@ docs/reference/consul-api.md is generated from `DIFFERENCES`.
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -20,6 +21,7 @@ from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError, UnknownSecret
 from rostra.agent.http.routing import Request, Response, Route, dump_json
 from rostra.runtime.consul_version import ANNOUNCED, CURRENT, LEGACY
+from rostra.wire.durations import parse_duration
 from rostra.wire.errors import Denied, NotFound, RostraError
 from rostra.wire.reasons import Reason
 
@@ -110,6 +112,10 @@ _MESH_HEALTH = Difference(
 _CHAIN = Difference(
     "chain-ids", "the IDs in a discovery chain", "`web.default.dc1`",
     200, "web.default.default.dc1", ("GET /v1/discovery-chain/{service}", "POST /v1/discovery-chain/{service}"))
+_ROUTE_TIMEOUTS = Difference(
+    "route-timeouts", "the durations in the `TimeoutFilter` of an http-route", '`"5s"`',
+    200, "5000000000", ("GET /v1/config/{entry}",),
+    precondition=lambda request, _: request.params["entry"].partition("/")[0] == "http-route")
 
 DIFFERENCES = (
     Difference("deregister-service", "deregistering an unknown service", "200",
@@ -145,6 +151,7 @@ DIFFERENCES = (
     Difference("read-ca-config", "reading `connect/ca/configuration` with only `operator:read`", "200",
         403, DENIED, ("GET /v1/connect/ca/configuration",), permits=lambda can, _: can.operator_write()),
     _CHAIN,
+    _ROUTE_TIMEOUTS,
 )
 # fmt: on
 
@@ -152,6 +159,8 @@ _BY_ROUTE = {route: difference for difference in DIFFERENCES for route in differ
 #: The routes that can show the service `consul`, and the end of its metadata as the leader writes it.
 _SHOW_SERVERS = ("/v1/catalog/service/", "/v1/catalog/node/", "/v1/catalog/node-services/", "/v1/health/service/")
 _SERVER_META = {api: b'"serf_protocol_min":"1","version":"%s"' % ANNOUNCED[api].encode() for api in ANNOUNCED}
+#: Finds the blocks without decoding a long list of routes. Text in a JSON string cannot match: its quotes are escaped.
+_TIMEOUT_FILTER = re.compile(rb'("TimeoutFilter":)(\{[^}]+\})')
 
 
 async def respond(request: Request, route: Route, agent: Agent, handle: Handle) -> Response:
@@ -189,6 +198,10 @@ async def _respond_with(
     if difference is _CHAIN:
         if response.status == 200 and is_replaced():
             response.body = dump_json(_with_partitions(orjson.loads(response.body)))
+    elif difference is _ROUTE_TIMEOUTS:
+        if response.status == 200 and _TIMEOUT_FILTER.search(response.body) and is_replaced():
+            response.body = _TIMEOUT_FILTER.sub(_in_nanoseconds, response.body)
+            response.fast_path = None
     elif await _applies(difference, request, agent, response):
         response.fast_path = None
         if is_replaced():
@@ -219,6 +232,10 @@ async def _lacks_permission(difference: Difference, request: Request, agent: Age
             async with asyncio.timeout(_PERMISSIONS_S):
                 return not difference.permits((await agent.authorize(request.caller)).can, request)
     return False
+
+
+def _in_nanoseconds(found: re.Match[bytes]) -> bytes:
+    return found[1] + dump_json({name: parse_duration(text) for name, text in orjson.loads(found[2]).items()})
 
 
 def _rename_references(node: Json, nodes: dict[str, str], targets: dict[str, str]) -> None:

@@ -122,7 +122,7 @@ UPSTREAM = Table(
     Subfield("ConnectTimeoutMs", COUNT, "Overrides the resolver's ConnectTimeout."),
     Subfield(
         "Limits",
-        Table(*parts.LIMITS),
+        Table(*parts.LIMITS, unsupported={"PassiveHealthCheck": "set it beside Limits"}),
         "Traffic over these limits is refused, but Envoy queues traffic over `MaxConnections`.",
     ),
     parts.PASSIVE_HEALTH,

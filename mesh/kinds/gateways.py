@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from dataclasses import replace
 
 from rostra.mesh.fields import Cursor, Field, Json, Many, Number, Path, Pattern, Subfield, Table, Text, repeated
 from rostra.mesh.kinds import parts
@@ -151,7 +152,7 @@ INGRESS = Kind(
     Field("TLS", _INGRESS_TLS, "TLS settings for all listeners.", always=True, support=Support(INGRESS_GATEWAYS)),
     Field(
         "Defaults",
-        Table(*parts.LIMITS, parts.PASSIVE_HEALTH),
+        Table(*(replace(limit, always=limit.since != "Rostra") for limit in parts.LIMITS), parts.PASSIVE_HEALTH),
         "Default limits for all services.",
         "1.13",
         support=Support(INGRESS_GATEWAYS),
@@ -332,6 +333,9 @@ _API_LISTENER = Table(
 )
 _API_TLS = parts.tls_block(Subfield("Enabled", SWITCH, "Refuse a listener that has no certificate."), _SDS)
 _LIMITS = Table(*parts.LIMITS, parts.PASSIVE_HEALTH)
+_EXT_AUTHZ = {
+    "ExtAuthz": "builtin/ext-authz checks all routes of a gateway, so serve exempt routes from another gateway"
+}
 _NO_LISTENER = "api gateway must have at least one listener"
 API_GATEWAY = Kind(
     "api-gateway",
@@ -357,6 +361,7 @@ API_GATEWAY = Kind(
     since="1.15",
     permissions=OF_GATEWAY,
     rule=_api_gateway,
+    unsupported=_EXT_AUTHZ,
 )
 
 
@@ -430,6 +435,7 @@ _REQUEST_FILTERS = Table(
     Field("JWT", JWT, "Requests need such a JWT.", "1.17", support=protective(Proxy.API_HTTP)),
     rule=lambda filters: parts.tries_fit(filters.get("RetryFilter", {}), filters.get("TimeoutFilter", {})),
     title="Request filters",
+    unsupported=_EXT_AUTHZ,
 )
 _FILTERS = (
     Subfield(

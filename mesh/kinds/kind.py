@@ -59,6 +59,7 @@ class Kind:
         only_name: str = "",
         takes_wildcard: bool = False,
         services: Callable[[Json], Iterable[str]] = lambda _: (),
+        unsupported: dict[str, str] | None = None,
     ) -> None:
         self.name = name
         self.help = help
@@ -81,6 +82,7 @@ class Kind:
             *fields,
             *EVERY_ENTRY,
             rule=rule,
+            unsupported=unsupported,
         )
 
     def _name(self, name: str) -> Iterator[str]:

@@ -380,16 +380,18 @@ PASSIVE_HEALTH = Subfield(
             "Consecutive5xx",
             COUNT,
             "Consecutive 5xx responses that eject an instance. It overrides `MaxFailures`, except for failed "
-            "connections with targets at other sites.",
+            "connections with targets at other sites. 0: they eject none.",
             "2.1",
+            keeps_zero=True,
             support=Support(ENVOYS),
         ),
         Field(
             "ConsecutiveGatewayFailure",
             COUNT,
             "Consecutive 502, 503 or 504 responses that eject an instance. Requires "
-            "EnforcingConsecutiveGatewayFailure.",
+            "EnforcingConsecutiveGatewayFailure. 0: they eject none.",
             "2.1",
+            keeps_zero=True,
             support=Support(ENVOYS),
         ),
         Field(
@@ -397,6 +399,7 @@ PASSIVE_HEALTH = Subfield(
             PERCENT,
             "Probability, in percent, that those responses cause an ejection.",
             "2.1",
+            keeps_zero=True,
             support=Support(ENVOYS),
         ),
         title="Passive health check",

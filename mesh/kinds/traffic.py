@@ -81,4 +81,5 @@ RATE_LIMIT = Kind(
     since="Rostra",
     permissions=OF_SERVICE,
     rule=_rate_limit,
+    unsupported={"Config": "this kind limits a service: limit API requests with the setting limits.request_limits"},
 )

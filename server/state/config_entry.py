@@ -17,13 +17,35 @@ from typing import Annotated, ClassVar, NamedTuple
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.permission import written_action
 from rostra.mesh.chain import chain_part, entries_read, for_older_agents
-from rostra.mesh.entries import GLOBAL, INTENTIONS, KINDS, EntryKey, decode, key_of, kind_named, lines, may_write
+from rostra.mesh.entries import (
+    GLOBAL,
+    INTENTIONS,
+    KINDS,
+    EntryKey,
+    decode,
+    field_of_level_8,
+    key_of,
+    kind_named,
+    lines,
+    may_write,
+)
 from rostra.mesh.fields import ERRORS_MAX, Json, repeated
-from rostra.mesh.gateways import API, GATEWAYS, OF_GATEWAYS, ROUTES, conditions, field_of_level_4, parents, references
+from rostra.mesh.gateways import (
+    API,
+    GATEWAYS,
+    OF_GATEWAYS,
+    OF_PROTOCOLS,
+    ROUTES,
+    conditions,
+    field_of_level_4,
+    parents,
+    references,
+    why_waiting,
+)
 from rostra.mesh.graph import contradictions, needs
 from rostra.mesh.kinds.intentions import drain_ms, open_connections, with_sources
 from rostra.mesh.kinds.parts import is_name
-from rostra.mesh.kinds.routing import CLOSE_STALE, routing_field_of_level_5
+from rostra.mesh.kinds.routing import routing_field_of_level_5
 from rostra.server.state.cursors import merge, scan, scan_group
 from rostra.server.state.intention import DeleteIntention, SetIntention, invalidate_entry, refuse_site_in_name
 from rostra.server.state.lookups import Lookups
@@ -112,7 +134,7 @@ class ChangeEntries:
             newer = {
                 4: field_of_level_4(entry),
                 5: routing_field_of_level_5(entry),
-                8: CLOSE_STALE if CLOSE_STALE in entry else "",
+                8: field_of_level_8(entry),
             }
             for level, field in newer.items():
                 if field and leader.tables.level < level:
@@ -186,7 +208,11 @@ class ChangeEntries:
                 changes.append((before, entry))
                 self._store(tx, key, entry)
         found = contradictions(
-            paced(changes), partial(find_entry, tables), partial(_users, tables), _datacenter(tables)
+            paced(changes),
+            partial(find_entry, tables),
+            partial(_users, tables),
+            _datacenter(tables),
+            routes_wait=_can_routes_wait(tables),
         )
         if problems := lines(islice(found, ERRORS_MAX)):
             raise BadRequest(problems)
@@ -293,7 +319,7 @@ class ProxyEntries(UnfilteredQuery):
         gateway = gateway_named(tables, name)
         if gateway is not None and gateway["Name"] == self.service:  # permissions are case-sensitive here
             view.reads(OF_ALL_GATEWAYS)
-            for entry in (gateway, *(route for route in entries_of(tables, *ROUTES) if parents(route, name))):
+            for entry in (gateway, *routes_of(tables, name)):
                 keys |= {key_of(entry), *references(entry)}
         return sorted(keys)
 
@@ -387,6 +413,12 @@ def entries_of(tables: Tables, *kinds: str) -> Iterable[Json]:
     return (tables.entries.rows[key].entry for kind in kinds for key in tables.entries_of_kind.get(kind, ()))
 
 
+def routes_of(tables: Tables, gateway: str) -> list[Json]:
+    """Return the routes that name a gateway as a parent, except those that wait for a protocol."""
+    named = (route for route in entries_of(tables, *ROUTES) if parents(route, gateway))
+    return [route for route in named if not why_waiting(route, partial(find_entry, tables))]
+
+
 def gateway_named(tables: Tables, name: str) -> Json | None:
     """Return the gateway entry with this name. Gateways of all kinds share one namespace."""
     return next(filter(None, (find_entry(tables, (kind, name.lower())) for kind in GATEWAYS)), None)
@@ -422,11 +454,26 @@ def invalidate_queries(tx: Tx, key: EntryKey) -> None:
     """Invalidate the queries that depend on an entry of any kind but service-intentions."""
     tx.invalidate(f"config:{key[1]}")  # no row key: a chain may now depend on other entries
     tx.invalidate(f"table:{key[0]}", key)
-    if key[0] in OF_GATEWAYS:
+    if key[0] in OF_GATEWAYS or _affects_routes(tx.tables, key):
         tx.invalidate(OF_ALL_GATEWAYS)
     has_gateway = tx.tables.mesh_gateways and tx.tables.level >= 5
     if (tx.tables.links.rows or has_gateway) and key[0] in (*ROUTING_KINDS, "exported-services"):
         tx.invalidate(EXPORTS_KEY)
+
+
+def _affects_routes(tables: Tables, key: EntryKey) -> bool:
+    """Return whether a change of this entry can end the wait of a route."""
+    if tables.level < 8 or key[0] not in OF_PROTOCOLS:
+        return False
+    return any(kind in ROUTES for kind, _ in _users(tables, key if key == GLOBAL else ("service", key[1])))
+
+
+def _can_routes_wait(tables: Tables) -> bool:
+    """Return whether all servers, including those of followers, withhold a waiting route from gateways."""
+    followers = (
+        link for link in tables.links.rows.values() if not link.is_peer and link.primary == _datacenter(tables)
+    )
+    return tables.level >= 8 and all(link.level >= 8 for link in followers)
 
 
 def _put(tx: Tx, key: EntryKey, entry: Json | None) -> None:

@@ -15,8 +15,8 @@ from rostra.acl.authorizer import Authorizer
 from rostra.mesh.chain import protocol_of
 from rostra.mesh.entries import key_of
 from rostra.mesh.fields import Json
-from rostra.mesh.gateways import API, GATEWAYS, INGRESS, ROUTES, TERMINATING, behind, parents
-from rostra.server.state.config_entry import OF_ALL_GATEWAYS, entries_of, find_entry, gateway_named
+from rostra.mesh.gateways import API, GATEWAYS, INGRESS, ROUTES, TERMINATING, behind, why_waiting
+from rostra.server.state.config_entry import OF_ALL_GATEWAYS, entries_of, find_entry, gateway_named, routes_of
 from rostra.server.state.health import Instance, ServiceInstances, sees_instance
 from rostra.server.state.lookups import Lookups
 from rostra.server.state.resource import Pair, Resource
@@ -67,12 +67,13 @@ class GatewayInstances(PublicQuery):
         name = self.service.lower()
         protocol = protocol_of(self.service, partial(find_entry, tables))[0]
         needing = tables.entries_needing.get(("service", name), [])
-        keys = (key for kind in ROUTES for key in _of_kind(needing, kind))
+        named = (tables.entries.rows[key].entry for kind in ROUTES for key in _of_kind(needing, kind))
+        routes = (route for route in named if not why_waiting(route, partial(find_entry, tables)))
         fits_wildcard = (self._sidecar_name in tables.instances_of) == self.is_ingress
         return gateway["Kind"] in self._kinds and any(
             one["Name"].lower() == name
             or (one["Name"] == "*" and fits_wildcard and listener.get("Protocol", protocol) == protocol)
-            for listener, one in behind(gateway, (tables.entries.rows[key].entry for key in keys))
+            for listener, one in behind(gateway, routes)
         )
 
 
@@ -97,7 +98,7 @@ class GatewayServices:
 
     def keys(self, view: View) -> list[Pair]:
         view.reads(OF_ALL_GATEWAYS)
-        routes = (key_of(route) for route in entries_of(view.tables, *ROUTES) if parents(route, self.gateway))
+        routes = map(key_of, routes_of(view.tables, self.gateway))
         return sorted([*((kind, self.gateway.lower()) for kind in GATEWAYS), *routes])
 
     def row(self, view: View, key: Pair) -> tuple[Json, ...] | None:

@@ -106,7 +106,12 @@ async def _answer_roots(request: Request) -> Response:
     return await request.reads.answer(Roots(), _ROOT.all, adapt=with_days)
 
 
-_CONFIG_DEFAULTS: dict[str, object] = {"LeafCertTTL": "72h", "IntermediateCertTTL": "8760h", "RotationPeriod": "2160h"}
+_CONFIG_DEFAULTS: dict[str, object] = {
+    "LeafCertTTL": "72h",
+    "IntermediateCertTTL": "8760h",
+    "RootCertTTL": "87600h",
+    "RotationPeriod": "2160h",
+}
 
 
 def _show_config(key: Key, row: Row) -> dict[str, object]:

@@ -16,9 +16,8 @@ import msgpack
 from rostra.acl import templates
 from rostra.acl.intention import precedence
 from rostra.acl.rules import read_rules
-from rostra.mesh.entries import INTENTIONS, decode, lines
+from rostra.mesh.entries import INTENTIONS, decode, field_of_level_8, lines
 from rostra.mesh.fields import Json
-from rostra.mesh.kinds.routing import CLOSE_STALE
 from rostra.server.federation.replication.protocol import CHUNK_ROWS, Stopped
 from rostra.server.state.acl import (
     ANONYMOUS,
@@ -122,7 +121,8 @@ def _row(name: str, key: Any, fields: Any, level: int, is_from_newer: bool) -> o
     if isinstance(row, PolicyRow):
         require(len(row.rules) <= rules_chars_max(level), "its rules are too long")
     if isinstance(row, ConfigEntryRow):
-        require(level >= 8 or CLOSE_STALE not in row.entry, f"its field {CLOSE_STALE} needs feature level 8")
+        newer = field_of_level_8(row.entry) if level < 8 else ""
+        require(not newer, f"its field {newer} needs feature level 8")
     own_key, row = _checked(row, is_from_newer)
     require(key == own_key, "it has another key")
     return row

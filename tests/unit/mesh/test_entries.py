@@ -13,6 +13,7 @@ from docs.generate import entries_page
 from rostra.agent.config.check_entries import read_entry
 from rostra.mesh import fields
 from rostra.mesh.entries import KINDS, decode, key_of, schema, show
+from rostra.mesh.fields import Decoder
 from rostra.mesh.graph import contradictions_among
 from rostra.mesh.lint import remarks_among
 from rostra.wire.hcl import parse_hcl
@@ -158,3 +159,21 @@ def test_inline_certificate_needs_matching_key_in_private_key_field() -> None:
     assert said(own.cert_pem, own.key_pem[:99]).startswith("failed to parse private key PEM")
     assert said(own.cert_pem[:99], own.key_pem).startswith("failed to parse certificate PEM")
     assert said(own.cert_pem + own.key_pem, own.key_pem).startswith("Certificate holds a private key")
+
+
+@pytest.mark.parametrize(
+    ("kind", "fields", "path"),
+    [
+        ("http-route", {"Rules": {"Filters": {"ExtAuthz": {"Enabled": False}}}}, "Rules[0].Filters.ExtAuthz"),
+        ("api-gateway", {"ext_authz": {}}, "ext_authz"),
+        ("rate-limit", {"config": {"ReadRate": 0}}, "config"),
+        (
+            "service-defaults",
+            {"UpstreamConfig": {"Defaults": {"Limits": {"PassiveHealthCheck": {"MaxEjectionPercent": 0}}}}},
+            "UpstreamConfig.Defaults.Limits.PassiveHealthCheck",
+        ),
+    ],
+)
+def test_unsupported_block_is_refused_even_with_only_zeros(kind: str, fields: Any, path: str) -> None:
+    errors = decode({"Kind": kind, "Name": "a", **fields}, Decoder(ignored=[])).errors
+    assert f'"{path}": it is not supported' in str(errors[0])

@@ -42,6 +42,10 @@ def as_in_1_8(value: dict[str, Any]) -> dict[str, Any]:
         newer = {"Default", "ServiceMeta"}
     elif "vsn_max" in value:  # the tags of a member, which also have Rostra's version
         newer = {"rostra"}
+    elif "LeafCertTTL" in value:
+        newer = {"RootCertTTL"}
+    elif value.get("Type") == "jwt" and "Config" not in value:  # a listed auth method
+        newer = {"MaxTokenTTL", "TokenLocality"}
     elif "RootCert" in value:
         newer = {"DaysRemaining"}
     elif "SNI" in value and "ID" in value:  # a target of a discovery chain

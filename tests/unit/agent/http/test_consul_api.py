@@ -91,7 +91,11 @@ async def test_each_value_has_its_responses_and_both_count_them(agent):
             assert await ask(agent, request, token) == expected, (value, request)
     counts = (await agent.get("/v1/agent/version")).json["ConsulAPI"]["Differences"]
     assert sum(one["Count"] for one in counts) == 2 * len(CASES)
-    assert {one["Difference"] for one in counts} == {row.name for row in DIFFERENCES} - {"chain-ids", "read-ca-config"}
+    assert {one["Difference"] for one in counts} == {row.name for row in DIFFERENCES} - {
+        "chain-ids",
+        "read-ca-config",
+        "route-timeouts",
+    }
     assert {"Difference": "logout", "Route": "POST /v1/acl/logout", "UserAgent": "app/1", "Count": 4} in counts
 
     policy = await manage(agent, "PUT", "acl/policy", {"Name": "p"})
@@ -212,3 +216,18 @@ def test_table_names_existing_routes_and_is_in_the_docs():
     routes = {f"{route.method} {route.path}" for route in all_routes()}
     assert {route for row in DIFFERENCES for route in row.routes} <= routes
     assert PAGE.read_text() == generated(), "run make docs"
+
+
+async def test_route_timeouts_are_numbers_only_with_the_current_api(agent):
+    timeouts = {"RequestTimeout": "1.5ms", "IdleTimeout": "-1s"}
+    rule = {"Services": [{"Name": "web", "Filters": {"TimeoutFilter": timeouts}}]}
+    meta = {"note": '"TimeoutFilter":{"a":"b"}'}
+    await manage(agent, "PUT", "config", {"Kind": "http-route", "Name": "r", "Rules": [rule], "Meta": meta})
+    for value, expected in (("1.8", timeouts), ("1.22", {"RequestTimeout": 1_500_000, "IdleTimeout": -(10**9)})):
+        set_mode(agent, value)
+        for route in (
+            await manage(agent, "GET", "config/http-route/r"),
+            *await manage(agent, "GET", "config/http-route?pretty"),
+        ):
+            assert route["Rules"][0]["Services"][0]["Filters"]["TimeoutFilter"] == expected
+            assert route["Meta"] == meta

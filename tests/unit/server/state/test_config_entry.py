@@ -218,3 +218,12 @@ def test_closing_stale_connections_waits_for_level_8(early_log):
     resolver = {"Kind": "service-resolver", "Name": "db", "CloseStaleConnections": True}
     with pytest.raises(Conflict, match="service-resolver/db: CloseStaleConnections needs level 8"):
         ChangeEntries((resolver,)).before_log(SimpleNamespace(tables=early_log.store.tables))
+
+
+def test_zero_consecutive_failures_are_stored_from_level_8_on() -> None:
+    limits = {"PassiveHealthCheck": {"Consecutive5xx": 0}}
+    command = ChangeEntries((entry("tcp-route", "r", Services={"Name": "db", "Limits": limits}),))
+    (stored,) = command.before_log(SimpleNamespace(tables=SimpleNamespace(level=8))).writes
+    assert stored["Services"][0]["Limits"] == limits
+    with pytest.raises(Conflict, match="Consecutive5xx = 0 needs level 8"):
+        command.before_log(SimpleNamespace(tables=SimpleNamespace(level=7)))

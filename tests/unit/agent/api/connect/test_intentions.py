@@ -72,7 +72,12 @@ async def test_the_agent_s_roots_are_cached_and_follow_changes(api):
 async def test_the_configuration_has_defaults_and_shows_what_was_set(api):
     assert strip((await api.get("/v1/connect/ca/configuration")).json) == {
         "Provider": "consul",
-        "Config": {"IntermediateCertTTL": "8760h", "LeafCertTTL": "72h", "RotationPeriod": "2160h"},
+        "Config": {
+            "IntermediateCertTTL": "8760h",
+            "LeafCertTTL": "72h",
+            "RootCertTTL": "87600h",
+            "RotationPeriod": "2160h",
+        },
         "State": None,
         "ForceWithoutCrossSigning": False,
     }
