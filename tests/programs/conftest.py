@@ -23,6 +23,7 @@ def site() -> Iterator[Site]:
 def pytest_runtest_makereport(item: pytest.Function) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     """Add the logs of the module's processes to the report of a failure."""
     report = yield
-    if report.failed and report.when != "teardown" and (site := item.funcargs.get("site")):
-        report.sections.append(("process logs", site.processes.logs()))
+    if report.failed and report.when != "teardown":
+        for name in item.funcargs.keys() & {"site", "cluster"}:
+            report.sections.append(("process logs", item.funcargs[name].processes.logs()))
     return report
