@@ -6,12 +6,14 @@
 from __future__ import annotations
 
 import json
+import shutil
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import consul
 import pytest
 
 from tests.lab import hosts
@@ -25,6 +27,15 @@ BACKENDS = ("app-1", "app-2")
 CLIENTS = ("web-1", *BACKENDS)
 TOKEN = "-token-file=/etc/rostra/management-token"
 UPSTREAM_PORTS = {"web": {"db": 9191, "api": 9192}, "job": {"db": 9193, "api": 9194}}
+#: The services of `consul_application.py`, by host.
+CONSUL_APPLICATIONS = {"web-1": "shop", "app-1": "stock"}
+SETTINGS = {
+    "config/shop/port": "7001",
+    "config/shop/peer": "stock",
+    "config/shop/upstreams": "127.0.0.1:9191 127.0.0.1:9192",
+    "config/stock/port": "7002",
+    "config/stock/peer": "shop",
+}
 USE_RESOLVED = """
 ln -sf /run/systemd/resolve/stub-resolv.conf /etc/resolv.conf
 systemctl reload dbus
@@ -135,6 +146,10 @@ def deployed(lab: hosts.Lab, wheelhouse: Path) -> Site:
     for name in BACKENDS:
         (lab.hosts[name].directory / "root/etc/systemd/system/app.service").write_text(APPLICATION)
         about[name]["rostra_services"] = [_service(each, {}) | {"check": check} for each in ("db", "api")]
+    for name in CONSUL_APPLICATIONS:
+        lab.hosts[name].install("python3-requests")
+        shutil.copytree(Path(consul.__file__).parent, lab.hosts[name].directory / "root/opt/consul")
+        shutil.copy(REPO / "tests/lab/consul_application.py", lab.hosts[name].directory / "root/opt")
     lab.hosts["web-1"].install("systemd-resolved")
     lab.hosts["web-1"].said("sh", "-ec", USE_RESOLVED)
     about["web-1"]["rostra_dns_state"] = "present"
@@ -143,6 +158,9 @@ def deployed(lab: hosts.Lab, wheelhouse: Path) -> Site:
         "ansible_user": "root",
         "ansible_python_interpreter": "/usr/bin/python3",
         "rostra_wheelhouse": str(wheelhouse),
+        "rostra_offline_key_prefixes": ["config/"],
+        "rostra_kv": SETTINGS,
+        "rostra_policies": {"settings": 'key_prefix "config/" { policy = "read" }'},
         "rostra_leaf_cert_ttl": "120h",
         "rostra_intentions": [{"source": "web", "destination": name} for name in ("db", "api")],
         "rostra_config_entries": [{"Kind": "service-defaults", "Name": "api", "Protocol": "http"}],
@@ -192,6 +210,78 @@ def _check_that_clients_serve(site: Site) -> None:
     site.wait_for_calls("web", *BACKENDS)  # Envoy ejects a host that boots later for 30 s
     assert site.is_job_denied()
     assert "the mesh can go on without servers for" in site.doctor()
+
+
+def _start_applications(site: Site, tokens: dict[str, str]) -> None:
+    for host, name in CONSUL_APPLICATIONS.items():
+        unit = ("systemd-run", f"--setenv=CONSUL_HTTP_TOKEN={tokens[name]}", "-pStandardOutput=truncate:/run/rounds")
+        site.hosts[host].said(*unit, "-pStandardError=journal", "python3", "/opt/consul_application.py", name)
+
+
+def _failures_after_more_rounds(site: Site) -> list[str]:
+    """Wait for 50 more good rounds of each application. Return all failed rounds since they started."""
+
+    def rounds(host: str) -> list[str]:
+        return site.hosts[host].call("cat", "/run/rounds").stdout.splitlines()
+
+    def have_advanced() -> bool:
+        for host, count in before.items():
+            assert rounds(host).count("ok") >= count + 50, rounds(host)[-3:]
+        return True
+
+    before = {host: rounds(host).count("ok") for host in CONSUL_APPLICATIONS}
+    eventually("the applications call their peers", have_advanced, 30, 1)
+    print(f"good rounds: {[rounds(host).count('ok') for host in before]}")
+    return [f"{host}: {line}" for host in before for line in rounds(host) if line != "ok"]
+
+
+def test_applications_start_and_a_play_blocks_a_caller_without_servers(site: Site) -> None:
+    # Given applications that have run on these hosts before.
+    _run_cluster_and_deny_job(site)
+    site.set_intentions_of_job("-allow")
+    site.wait_for_calls("job", *BACKENDS)
+    create = ("rostra", "acl", "token", "create", TOKEN, "-format=json", "-policy-name=settings")
+    tokens = {
+        name: json.loads(site.hosts["s1"].said(*create, f"-service-identity={name}"))["SecretID"]
+        for name in CONSUL_APPLICATIONS.values()
+    }
+    _start_applications(site, tokens)
+    _failures_after_more_rounds(site)
+
+    def passing_instances() -> set[str]:
+        found = set()
+        for name, token in tokens.items():
+            words = ("rostra", "explain", "service", "-format=json", f"-token={token}", name)
+            candidates = json.loads(site.hosts["s1"].said(*words))["Candidates"]
+            found |= {one["ServiceID"] for one in candidates if one["Status"] == "passing"}
+        return found
+
+    previous = passing_instances()
+
+    # When all hosts lose power, and only the clients boot.
+    site.reboot(*CLIENTS)
+    site.wait_for_calls("web", *BACKENDS)
+    site.wait_for_calls("job", *BACKENDS)
+    _start_applications(site, tokens)
+    at_start = _failures_after_more_rounds(site)
+    assert all("Connection refused" in line for line in at_start), at_start  # one starts before its peer
+    checked = site.caller.call("rostra", "mesh", "check", "-path=/hostname", "web", "api").stdout
+    assert "ok    request to api" in checked, checked
+    assert site.doctor().count("SKIP") == 1
+    blocked = site.ansible.play("block", "-e", "rostra_block_source=job")
+    assert [site.ansible.changed(blocked)[name][1] for name in CLIENTS] == [0, 0, 0], blocked.stdout
+    assert site.is_job_denied()
+
+    # Then the servers' return fails no request, and the caller stays blocked.
+    for name in SERVERS:
+        site.hosts[name].boot()
+    eventually("the new instances are listed", lambda: len(passing_instances() - previous) == len(tokens), 60, 1)
+    eventually("the previous instances have failed", lambda: not passing_instances() & previous, 60, 1)
+    assert _failures_after_more_rounds(site) == at_start
+    assert site.is_job_denied()
+    unblocked = site.ansible.play("block", "-e", "rostra_block_source=job", "-e", "rostra_block_state=absent")
+    assert unblocked.returncode == 0, unblocked.stdout
+    site.wait_for_calls("job", *BACKENDS)
 
 
 def test_clients_serve_after_a_power_cut_and_avoid_dead_instances(site: Site) -> None:
