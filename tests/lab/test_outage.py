@@ -260,6 +260,7 @@ def test_applications_start_and_a_play_blocks_a_caller_without_servers(site: Sit
 
     # When all hosts lose power, and only the clients boot.
     site.reboot(*CLIENTS)
+    site.caller.said("systemd-run", "python3", "-m", "http.server", "9090", "--bind=127.0.0.1")  # web's own port
     site.wait_for_calls("web", *BACKENDS)
     site.wait_for_calls("job", *BACKENDS)
     _start_applications(site, tokens)
