@@ -189,6 +189,26 @@ def test_api_gateway_admits_by_host_path_and_jwt(site: Site) -> None:
     assert 'consul_mesh_proxy_problems{proxy="edge"} 0' in metrics
 
 
+def test_route_has_no_effect_until_its_protocol_is_written(site: Site) -> None:
+    at = site.gateway("edge", "api-gateway")
+    rules = [
+        {"Matches": {"Path": {"Match": "prefix", "Value": f"/{name}"}}, "Services": {"Name": name}}
+        for name in ("spare", "late")
+    ]
+    write(site.agent, entry("service-defaults", "late", Protocol="tcp"))
+    written = site.agent.api.put("/v1/config", entry("http-route", "early", Parents={"Name": "edge"}, Rules=rules))
+    assert "the route has no effect while" in written.headers["X-Rostra-Warnings"]
+    write(
+        site.agent,
+        entry("api-gateway", "edge", Listeners={"Name": "http", "Protocol": "http", "Port": at[1]}),
+        entry("http-route", "r", Parents={"Name": "edge"}, Rules={"Services": {"Name": "api"}}),
+    )
+    reaches(at, "old")
+    assert [who(ask(at, path)) for path in ("/spare", "/late")] == ["old", "old"]
+    write(site.agent, entry("service-defaults", "late", Protocol="http"))
+    reaches(at, "spare", path="/spare")
+
+
 def test_no_rewrite_path_spelling_or_router_bypasses_gateway_jwt_check(site: Site) -> None:
     def rule(prefix: str, service: str, **filters: Any) -> Any:
         return {
