@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, Generic, Literal, NamedTuple, Protocol, TypeVar
 
 from rostra.acl.policy_authorizer import PolicyAuthorizer
@@ -15,7 +16,6 @@ from rostra.server.state.protocols import Command, Query
 from rostra.server.state.rows import WireRow
 from rostra.wire.caller import ANONYMOUS, Caller
 from rostra.wire.errors import RostraError
-from rostra.wire.lazy_dataclass import dataclass
 from rostra.wire.methods import Method, Reply, Request, RequestOf, StreamMethod
 from rostra.wire.outcome import Outcome
 

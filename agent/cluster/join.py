@@ -18,7 +18,7 @@ import ipaddress
 import socket
 import ssl
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import asdict, fields
+from dataclasses import asdict, dataclass, fields
 from functools import partial
 from typing import Any
 
@@ -35,7 +35,6 @@ from rostra.wire.clones import PART, REMEDY, SHOWN_S, describe_clone
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import BadRequest, Denied, RostraError
 from rostra.wire.frames import pack, unpack_first
-from rostra.wire.lazy_dataclass import dataclass
 
 log = _log.get("join")
 

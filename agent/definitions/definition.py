@@ -10,7 +10,7 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import fields, replace
+from dataclasses import dataclass, fields, replace
 
 from rostra.agent.checks import kinds
 from rostra.agent.checks.spec import GATEWAY_LISTENING, OUTPUT_BYTES_MAX, SIDECAR_LISTENING, CheckSpec
@@ -27,7 +27,6 @@ from rostra.server.state.rows import ServiceRow
 from rostra.wire.address import host_port, is_address, is_own_address
 from rostra.wire.durations import SECOND
 from rostra.wire.errors import BadRequest, Denied
-from rostra.wire.lazy_dataclass import dataclass
 
 INTERVAL_MIN_S = 1.0
 DEREGISTER_AFTER_MIN_S = 60.0

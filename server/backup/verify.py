@@ -7,6 +7,7 @@ restorable.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
@@ -20,7 +21,6 @@ from rostra.server.state.restore import take_over
 from rostra.server.state.tables import Tables
 from rostra.wire.archive import FORMAT, Archive, Origin
 from rostra.wire.errors import BadRequest
-from rostra.wire.lazy_dataclass import dataclass
 
 if TYPE_CHECKING:
     from rostra.runtime.recovery_key import RecoveryKey

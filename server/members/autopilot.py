@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 
 from rostra.runtime.log import RateLimited, get
 from rostra.server.members.roster import Roster, Waiting, address_of, majority
@@ -18,7 +19,6 @@ from rostra.server.node.server_node import ServerNode
 from rostra.server.raft.configuration import LEARNER, Member
 from rostra.server.state.rows import AutopilotRow, MemberRow
 from rostra.wire.errors import NoLeader, RostraError, Timeout
-from rostra.wire.lazy_dataclass import dataclass
 from rostra.wire.methods.raft import ClusterHealth
 
 log = get("autopilot")

@@ -6,7 +6,7 @@ This module does no I/O. `bootstrap.py` explains the rules, and owns the file, t
 import math
 import uuid
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from rostra.runtime.limited_map import LimitedMap
 from rostra.server.members.bootstrap_file import (
@@ -26,7 +26,6 @@ from rostra.server.members.bootstrap_file import (
 )
 from rostra.server.raft.configuration import LEARNER, REPLICA, VOTER
 from rostra.wire.errors import BadRequest, Denied
-from rostra.wire.lazy_dataclass import dataclass
 
 HELLO = "bootstrap.hello"
 PREPARE = "bootstrap.prepare"

@@ -16,7 +16,7 @@ from __future__ import annotations
 import ipaddress
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 from itertools import combinations
 from typing import Any
 
@@ -26,7 +26,6 @@ from rostra.runtime.inputs import InputError, decode_text, parse_json
 from rostra.server.raft.configuration import REPLICA, VOTER, Member, Members, voters
 from rostra.server.state.entry import UnknownEntry, decode_entry
 from rostra.wire.errors import BadRequest, Conflict
-from rostra.wire.lazy_dataclass import dataclass
 
 #: (command, index, term), as in the journal.
 Entry = tuple[bytes, int, int]

@@ -12,7 +12,7 @@ from __future__ import annotations
 import re
 from collections import deque
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from hashlib import sha256
 from itertools import islice
 from typing import Annotated, ClassVar, NamedTuple, TypeVar
@@ -40,7 +40,6 @@ from rostra.server.state.transaction import (
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Conflict, Denied, TooLarge
 from rostra.wire.feature_level import Since
-from rostra.wire.lazy_dataclass import dataclass
 
 PERMISSIONS_KEY = "table:rights"
 #: Marks a read barrier that lists the `token_hash` of each token that PERMISSIONS_KEY concerns. No command uses it.

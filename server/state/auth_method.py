@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar, NamedTuple
 
 from rostra.acl.auth_method import SECRETS, TYPES, BadMethod, bind_variables, bound_name, check_binding, read_settings
@@ -25,7 +26,6 @@ from rostra.server.state.transaction import AclCommand, Leader, Tables, Tx, View
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Conflict
 from rostra.wire.feature_level import Since
-from rostra.wire.lazy_dataclass import dataclass
 
 SELECTOR_CHARS_MAX = 2048
 _TTL_MIN_MS = 60_000

@@ -6,7 +6,7 @@ machine has no rotation logic: it only guards that replacement with a compare-an
 
 from __future__ import annotations
 
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any, ClassVar, NamedTuple
 
 from rostra.server.state.ca import ROOT_KEY
@@ -17,7 +17,6 @@ from rostra.server.state.rows import CaRow, RootRow
 from rostra.server.state.transaction import ServerCommand, Tx
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Conflict
-from rostra.wire.lazy_dataclass import dataclass
 
 #: Prefixes of secret names, like ROOT_KEY. The ID of a root follows.
 INTERMEDIATE_KEY = "intermediate:"

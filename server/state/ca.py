@@ -7,6 +7,7 @@ with `SetAuthority` (`authority.py`).
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import ClassVar
 
 from rostra.acl.authorizer import Authorizer
@@ -17,7 +18,6 @@ from rostra.server.state.rows import CaRow, RootRow
 from rostra.server.state.transaction import PublicQuery, ServerCommand, Tx, UnfilteredQuery, View
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Conflict
-from rostra.wire.lazy_dataclass import dataclass
 
 SERIAL = "ca.serial"
 #: The prefix of a root's private key among the secrets. The root's id follows.

@@ -12,7 +12,7 @@ import re
 from bisect import insort
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from itertools import chain
 from typing import Annotated, Any, ClassVar, NamedTuple, TypeVar
 
@@ -30,7 +30,6 @@ from rostra.server.state.signals import SIGNALS_SINCE
 from rostra.server.state.transaction import CatalogQuery, PublicQuery, Tables, Tx, View
 from rostra.wire.errors import BadRequest, Conflict
 from rostra.wire.feature_level import Since
-from rostra.wire.lazy_dataclass import dataclass
 from rostra.wire.reasons import Reason
 
 SERF_HEALTH = "serfHealth"

@@ -8,6 +8,7 @@ from the Raft configuration.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 from itertools import takewhile
 from typing import Annotated, ClassVar
 
@@ -25,7 +26,6 @@ from rostra.server.state.transaction import PublicQuery, ServerCommand, Tx, View
 from rostra.wire.codec import Unknown
 from rostra.wire.errors import BadRequest, Conflict, NotFound
 from rostra.wire.feature_level import FIRST_LEVEL, LEVEL, Since, width_at
-from rostra.wire.lazy_dataclass import dataclass
 
 #: The secret that holds the key of the cluster CA.
 CLUSTER_CA_KEY = "cluster-ca"

@@ -14,6 +14,7 @@ from __future__ import annotations
 import base64
 import hashlib
 from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from rostra.server.state.cluster import CLUSTER_CA_KEY, FORMER_CA_KEY, NEXT_CA_KEY
@@ -24,7 +25,6 @@ from rostra.server.state.resource import Resource, Table
 from rostra.server.state.rows import MemberRow
 from rostra.server.state.transaction import PublicQuery, ServerCommand, Tx, UnfilteredQuery, View
 from rostra.wire.errors import Conflict
-from rostra.wire.lazy_dataclass import dataclass
 
 WATCH_KEY = "table:cluster-ca"
 

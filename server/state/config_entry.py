@@ -9,7 +9,7 @@ inconsistent. A service-intentions entry is assembled when it is read: its `Sour
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice
 from typing import Annotated, ClassVar, NamedTuple
@@ -59,7 +59,6 @@ from rostra.server.state.rows import ConfigEntryRow, IntentionRow
 from rostra.server.state.transaction import Leader, PublicQuery, Tables, Tx, UnfilteredQuery, View, watch_key_index
 from rostra.wire.errors import BadRequest, Conflict
 from rostra.wire.feature_level import Since
-from rostra.wire.lazy_dataclass import dataclass
 from rostra.wire.reasons import Reason
 
 #: The watch key of all gateway entries. It is invalidated without a row key: one entry can bind or unbind others.

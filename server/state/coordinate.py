@@ -7,13 +7,13 @@ batches. A node's coordinate is deleted with the node.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.cursors import scan
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.transaction import CatalogQuery, ServerCommand, Tx, View
-from rostra.wire.lazy_dataclass import dataclass
 
 
 class CoordinateRow(NamedTuple):

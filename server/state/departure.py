@@ -7,6 +7,7 @@ survives changes of the leader, stands still without one, and does not depend on
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import ClassVar, cast
 
 from sortedcontainers import SortedList
@@ -30,7 +31,6 @@ from rostra.server.state.token_holders import (
     settle,
 )
 from rostra.server.state.transaction import ServerCommand, Tables, Tx
-from rostra.wire.lazy_dataclass import dataclass
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,6 +6,7 @@ An event may target only some nodes. Servers store its filters unchanged, and ag
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
@@ -13,7 +14,6 @@ from rostra.server.state.cursors import scan
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.transaction import PublicQuery, Tables, Tx, View
 from rostra.wire.errors import BadRequest
-from rostra.wire.lazy_dataclass import dataclass
 
 EVENTS_KEPT = 256
 #: The maximum size of an event's name, payload and filters together.

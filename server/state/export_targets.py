@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from functools import partial
 from typing import ClassVar
 
@@ -16,7 +17,6 @@ from rostra.server.state.lookups import Lookups
 from rostra.server.state.resource import Resource
 from rostra.server.state.transaction import Tables, UnfilteredQuery, View
 from rostra.wire.errors import BadRequest
-from rostra.wire.lazy_dataclass import dataclass
 
 
 def local_targets(tables: Lookups, service: str) -> set[str]:

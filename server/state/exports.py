@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from itertools import chain
 from typing import ClassVar, NamedTuple
 
@@ -12,7 +13,6 @@ from rostra.server.state.cursors import scan, scan_group
 from rostra.server.state.lookups import Lookups
 from rostra.server.state.resource import Resource
 from rostra.server.state.transaction import Tables, UnfilteredQuery, View
-from rostra.wire.lazy_dataclass import dataclass
 
 ENTRY = ("exported-services", "default")
 #: Invalidated without a row key whenever the entry changes.

@@ -6,6 +6,7 @@ They have no tables of their own: the results join config entries with instances
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
+from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from operator import itemgetter
@@ -21,7 +22,6 @@ from rostra.server.state.health import Instance, ServiceInstances, sees_instance
 from rostra.server.state.lookups import Lookups
 from rostra.server.state.resource import Pair, Resource
 from rostra.server.state.transaction import PublicQuery, Tables, View
-from rostra.wire.lazy_dataclass import dataclass
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,6 +11,7 @@ The field `node_meta` selects the rows on nodes with that metadata. An older ser
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from typing import ClassVar
 
 from sortedcontainers import SortedSet
@@ -22,7 +23,6 @@ from rostra.server.state.health_guard_decision import as_last_good
 from rostra.server.state.resource import Pair, Resource, Table, add, move, take
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow
 from rostra.server.state.transaction import CatalogQuery, PublicQuery, Tables, View
-from rostra.wire.lazy_dataclass import dataclass
 
 Instance = tuple[NodeRow, ServiceRow, tuple[CheckRow, ...]]
 

@@ -10,6 +10,7 @@ number of instances.
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import dataclass
 from itertools import chain
 from typing import Any, ClassVar
 
@@ -23,7 +24,6 @@ from rostra.server.state.resource import K, Pair, Resource, Table
 from rostra.server.state.rows import CheckRow, ServiceRow
 from rostra.server.state.transaction import OperatorCommand, OperatorQuery, ServerCommand, Tx, View
 from rostra.wire.errors import BadRequest
-from rostra.wire.lazy_dataclass import dataclass
 
 WINDOW_MS_MIN = 1000
 WINDOW_MS_MAX = 3_600_000

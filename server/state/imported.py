@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
+from dataclasses import dataclass
 from itertools import islice, takewhile
 from typing import Any, ClassVar, NamedTuple, cast
 from zlib import crc32
@@ -27,7 +28,6 @@ from rostra.server.state.resource import Pair, Resource, Table, add, take
 from rostra.server.state.rows import CheckRow, ConfigEntryRow, NodeRow, ServiceRow
 from rostra.server.state.transaction import PART_ROWS, PublicQuery, ServerCommand, Tables, Tx, UnfilteredQuery, View
 from rostra.wire.errors import Conflict
-from rostra.wire.lazy_dataclass import dataclass
 
 #: The part of an import that holds a service's instances.
 SERVICE = "service"

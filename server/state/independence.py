@@ -6,6 +6,7 @@ That setting makes only a new, empty cluster a follower. A cluster is independen
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import ClassVar
 
 from rostra.server.state.effects import PrimaryChanged
@@ -13,7 +14,6 @@ from rostra.server.state.primary import WATCH_KEY, SetPrimary, followed, has_rea
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.transaction import ServerCommand, Tables, Tx
 from rostra.wire.feature_level import FIRST_LEVEL
-from rostra.wire.lazy_dataclass import dataclass
 
 INDEPENDENCE_LEVEL = 6
 

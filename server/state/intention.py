@@ -8,7 +8,7 @@ match case-sensitively. `acl/intention.py` decides which intention wins, for the
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 from itertools import chain
 from typing import Annotated, ClassVar
@@ -32,7 +32,6 @@ from rostra.server.state.rows import IntentionRow
 from rostra.server.state.transaction import IntentionCommand, Leader, PublicQuery, Tables, Tx, UnfilteredQuery, View
 from rostra.wire.errors import BadRequest, Conflict
 from rostra.wire.feature_level import Since
-from rostra.wire.lazy_dataclass import dataclass
 from rostra.wire.reasons import Reason
 
 #: The size allowed for a source's field names and its action.

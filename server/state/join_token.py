@@ -8,6 +8,7 @@ so a node can retry without using up the token.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from rostra.server.state.cluster import ROLES
@@ -27,7 +28,6 @@ from rostra.server.state.transaction import (
 )
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Denied
-from rostra.wire.lazy_dataclass import dataclass
 
 TOKENS_MAX = 256
 USES_MAX = 1024

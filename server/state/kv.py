@@ -8,6 +8,7 @@ unchanged value does not advance the key's ModifyIndex.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from itertools import islice
 from operator import attrgetter
 from typing import ClassVar
@@ -28,7 +29,6 @@ from rostra.server.state.signals import Listing
 from rostra.server.state.transaction import Leader, Tables, Tx, UnfilteredQuery, View
 from rostra.server.state.watch_keys import after_prefix, directory_of, parent_directories
 from rostra.wire.errors import BadRequest
-from rostra.wire.lazy_dataclass import dataclass
 
 FLAGS_MAX = (1 << 64) - 1
 #: A prefix with more keys than this uses its directory's index instead of the highest index of its rows.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import ClassVar
 
 from rostra.acl.authorizer import Authorizer
@@ -10,7 +11,6 @@ from rostra.server.state.lookups import Lookups
 from rostra.server.state.resource import Resource
 from rostra.server.state.transaction import Tables, UnfilteredQuery, View
 from rostra.server.state.watch_keys import directory_of
-from rostra.wire.lazy_dataclass import dataclass
 
 
 @dataclass(frozen=True, slots=True)

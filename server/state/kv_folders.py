@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterator
-from dataclasses import field
+from dataclasses import dataclass, field
 from itertools import takewhile
 from operator import eq
 from typing import ClassVar
@@ -19,7 +19,6 @@ from rostra.server.state.lookups import Lookups
 from rostra.server.state.signals import Listing
 from rostra.server.state.transaction import View
 from rostra.server.state.watch_keys import after_prefix
-from rostra.wire.lazy_dataclass import dataclass
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,6 +13,7 @@ A follower accepts changes only from a primary whose data supersedes the followe
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from rostra.mesh.entries import KINDS
@@ -21,7 +22,6 @@ from rostra.server.state.lookups import Lookups
 from rostra.server.state.primary import PrimaryRow, followed
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.transaction import ServerCommand, Tx
-from rostra.wire.lazy_dataclass import dataclass
 
 LINEAGE_LEVEL = 6
 #: Older spans are dropped. A follower that was away for so long waits for an operator.

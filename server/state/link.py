@@ -6,6 +6,7 @@ The rows are in the Raft log, so a restart forgets no site. Only servers write t
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from rostra.server.state.cursors import scan
@@ -14,7 +15,6 @@ from rostra.server.state.resource import Resource, Table
 from rostra.server.state.transaction import PublicQuery, ServerCommand, Tx, UnfilteredQuery, View
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Conflict
-from rostra.wire.lazy_dataclass import dataclass
 
 WATCH_KEY = "table:links"
 LINKS_MAX = 64

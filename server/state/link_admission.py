@@ -7,6 +7,7 @@ only the certificate of a link token's CA, never the token's secret.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from rostra.server.state.effects import JoinTokensChanged
@@ -28,7 +29,6 @@ from rostra.server.state.resource import Resource, Table
 from rostra.server.state.transaction import ServerCommand, Tx
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Conflict, Denied, NotFound
-from rostra.wire.lazy_dataclass import dataclass
 
 TTL_MAX_MS = 30 * 86_400_000
 #: The limit on links that wait for an operator.

@@ -5,13 +5,13 @@ Both tables are empty until the first link is made. `runtime/tls/link_ca.py` exp
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from rostra.server.state.cluster import CLUSTER_CA_KEY
 from rostra.server.state.effects import LinkIdentityChanged
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.transaction import ServerCommand, Tx
-from rostra.wire.lazy_dataclass import dataclass
 
 #: The name of the link CA's key among the secrets. The prefix keeps it out of saved snapshots and through a restore.
 LINK_CA_KEY = f"{CLUSTER_CA_KEY}:link"

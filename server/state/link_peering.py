@@ -7,6 +7,7 @@ A peering is a `LinkRow` and a `PeeringRow`. The latter has what Consul's API ad
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
@@ -29,7 +30,6 @@ from rostra.server.state.resource import Resource, Table
 from rostra.server.state.transaction import ServerCommand, Tx, UnfilteredQuery, View
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import Conflict, Denied
-from rostra.wire.lazy_dataclass import dataclass
 
 NEW_TOKEN = "a new peering token must be generated"  # noqa: S105 - the start of Consul's error
 SAME_CLUSTER = "cannot create a peering within the same cluster"

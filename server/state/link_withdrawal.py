@@ -8,6 +8,7 @@ Only a recorded removal withdraws a link. A sponsor that is lost, or that does n
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from rostra.server.state.link import ACCEPTED, ESTABLISHING, TERMINATED, WAITING, DeleteLink, LinkRow, put_link
@@ -15,7 +16,6 @@ from rostra.server.state.lookups import Lookups
 from rostra.server.state.primary import followed
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.transaction import ServerCommand, Tx
-from rostra.wire.lazy_dataclass import dataclass
 
 #: The feature level from which removals are recorded. An upgrade does not act on earlier removals.
 WITHDRAWAL_LEVEL = 6

@@ -7,6 +7,7 @@ neither replication nor a snapshot restore replaces. `node/authorizers.py` enfor
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import ClassVar, NamedTuple, cast
 
 from rostra.acl.authorizer import Authorizer
@@ -17,7 +18,6 @@ from rostra.server.state.lookups import Lookups
 from rostra.server.state.resource import Pair, Resource, Table
 from rostra.server.state.transaction import AclCommand, IntentionCommand, PublicQuery, ServerCommand, Tables, Tx, View
 from rostra.wire.errors import BadRequest, Conflict, NotFound
-from rostra.wire.lazy_dataclass import dataclass
 
 WATCH_KEY = "table:overrides"
 #: The limit on blocked tokens, and the limit on local denies.

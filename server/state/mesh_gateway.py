@@ -6,6 +6,7 @@ Each query covers all services, so that the number of a gateway's watches does n
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
@@ -28,7 +29,6 @@ from rostra.server.state.resource import Pair, Resource
 from rostra.server.state.rows import ServiceRow
 from rostra.server.state.transaction import PublicQuery, UnfilteredQuery, View
 from rostra.wire.errors import Conflict
-from rostra.wire.lazy_dataclass import dataclass
 
 
 @dataclass(frozen=True, slots=True)

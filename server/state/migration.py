@@ -6,6 +6,7 @@ phase. Each of its commands names its claim, so that a delayed command of an ear
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Any, ClassVar, NamedTuple
 
 from rostra.server.state.effects import BecameHome, MigrationBegun, SessionCreated
@@ -19,7 +20,6 @@ from rostra.server.state.rows import KVRow, SessionRow, session_row
 from rostra.server.state.session import end_session, touch_session
 from rostra.server.state.transaction import PublicQuery, ServerCommand, Tables, Tx, UnfilteredQuery, View
 from rostra.wire.errors import Conflict
-from rostra.wire.lazy_dataclass import dataclass
 
 FOLLOWING = "following"
 CUTTING_OVER = "cutting-over"

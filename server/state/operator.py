@@ -5,13 +5,13 @@ Names and defaults are Consul's. Times are whole milliseconds. An omitted settin
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import ClassVar
 
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.rows import AutopilotRow
 from rostra.server.state.transaction import OperatorCommand, OperatorQuery, Tx, UnfilteredQuery, View
 from rostra.wire.errors import BadRequest
-from rostra.wire.lazy_dataclass import dataclass
 from rostra.wire.own_server import OwnServer
 
 #: The upper limit of times: a day.

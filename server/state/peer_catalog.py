@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from dataclasses import field
+from dataclasses import dataclass, field
 from itertools import chain
 from typing import ClassVar
 
@@ -29,7 +29,6 @@ from rostra.server.state.imported import (
 from rostra.server.state.resource import Pair, Resource, add, take
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow
 from rostra.server.state.transaction import PublicQuery, Tables, Tx, View
-from rostra.wire.lazy_dataclass import dataclass
 
 _NODES, _NAMES, _INSTANCES, _CHECKS = (f"table:peer-{what}" for what in ("nodes", "names", "instances", "checks"))
 _CHECK_SUFFIX = f":{OVERALL_CHECK}"

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Annotated, ClassVar
 
 from rostra.acl.authorizer import Authorizer
@@ -25,7 +25,6 @@ from rostra.server.state.rows import ConfigEntryRow, IntentionRow
 from rostra.server.state.transaction import IntentionCommand, Leader, Tables, Tx, View
 from rostra.wire.errors import BadRequest, Conflict
 from rostra.wire.feature_level import Since
-from rostra.wire.lazy_dataclass import dataclass
 
 #: It is invalidated without a row key, because queries of several shapes read it.
 WATCH_KEY = "table:peer-intentions"

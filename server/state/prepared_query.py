@@ -8,6 +8,7 @@ session is deleted with it.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import Annotated, ClassVar, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
@@ -18,7 +19,6 @@ from rostra.server.state.transaction import PublicQuery, Tables, Tx, View
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest
 from rostra.wire.feature_level import Since
-from rostra.wire.lazy_dataclass import dataclass
 
 TEMPLATE = "name_prefix_match"
 #: The maximum characters in one query's strings. Every agent that executes queries caches all of them.

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from rostra.server.state.effects import PrimaryChanged
 from rostra.server.state.lookups import Lookups
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.transaction import PublicQuery, ServerCommand, Tx, UnfilteredQuery, View
-from rostra.wire.lazy_dataclass import dataclass
 
 WATCH_KEY = "table:primary"
 

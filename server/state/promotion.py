@@ -6,6 +6,7 @@ its leader appends none behind `HandOver`. That command steps down only if the f
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Annotated, ClassVar, NamedTuple
 
 from rostra.server.state.effects import HandoverChanged
@@ -24,7 +25,6 @@ from rostra.server.state.transaction import ServerCommand, Tables, Tx
 from rostra.server.state.workload_tokens import LocalizeTokens
 from rostra.wire.errors import Conflict, NoLeader
 from rostra.wire.feature_level import Since
-from rostra.wire.lazy_dataclass import dataclass
 
 
 class HandoverRow(NamedTuple):

@@ -7,12 +7,12 @@ and `server/backup/recovery_data.py` uses it.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.transaction import ServerCommand, Tx
 from rostra.wire.errors import Conflict
-from rostra.wire.lazy_dataclass import dataclass
 
 
 class RecoveryKeyRow(NamedTuple):

@@ -10,6 +10,7 @@ The leader validates the rows before it proposes them (`server/federation/replic
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar, NamedTuple
 
 import msgpack
@@ -29,7 +30,6 @@ from rostra.server.state.transaction import Key, ServerCommand, Tables, Tx
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Conflict
 from rostra.wire.feature_level import Since
-from rostra.wire.lazy_dataclass import dataclass
 
 #: The replicated tables, by their attribute of `Tables`. The names are sent over links and stored in the Raft log.
 REPLICATED: Mapping[str, Any] = {

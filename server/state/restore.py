@@ -12,6 +12,7 @@ A follower also keeps its copy of what the primary owns, because the snapshot's 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar
 
 from rostra.server.state.history.restoring import adapt_history, add_gaps
@@ -26,7 +27,6 @@ from rostra.server.state.snapshot import Loader
 from rostra.server.state.transaction import OperatorCommand, ServerCommand, Tables, Tx
 from rostra.wire.errors import BadRequest, Conflict
 from rostra.wire.feature_level import Since
-from rostra.wire.lazy_dataclass import dataclass
 
 #: The maximum number of staged chunks: 1 GiB at 256 KiB each.
 CHUNKS_MAX = 4096

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from rostra.server.state.cursors import scan
@@ -17,7 +18,6 @@ from rostra.server.state.transaction import (
     View,
 )
 from rostra.wire.errors import Conflict
-from rostra.wire.lazy_dataclass import dataclass
 
 KEYS_MAX = 65_536
 

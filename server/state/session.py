@@ -15,6 +15,7 @@ when such a session is created, and becomes critical when such a session ends.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import ClassVar
 
 from rostra.acl.authorizer import Authorizer
@@ -27,7 +28,6 @@ from rostra.server.state.resource import Pair, Resource, Table, add, take
 from rostra.server.state.rows import SessionRow, session_row
 from rostra.server.state.transaction import PublicQuery, ServerCommand, Tables, Tx, View
 from rostra.wire.errors import BadRequest, Conflict
-from rostra.wire.lazy_dataclass import dataclass
 
 LOCK_DELAY_MS_MAX = 60_000
 SESSION_CHECKS_SINCE = 4

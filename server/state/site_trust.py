@@ -7,6 +7,7 @@ omits them and a restore leaves them in place.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from functools import lru_cache
 from hashlib import sha256
 from typing import ClassVar, NamedTuple
@@ -17,7 +18,6 @@ from rostra.server.state.lookups import Lookups
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.transaction import PublicQuery, ServerCommand, Tx, UnfilteredQuery, View
 from rostra.wire.codec import decode_row
-from rostra.wire.lazy_dataclass import dataclass
 
 WATCH_KEY = "table:site-trusts"
 #: Among the roots that a proxy trusts (`Holder.trusts`), this prefix and a fingerprint name a root of a linked site.

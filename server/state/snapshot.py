@@ -18,7 +18,7 @@ Each chunk is a msgpack array. The chunks come in this order:
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Protocol
 
@@ -28,7 +28,6 @@ from rostra.server.state.dedup import Clients
 from rostra.server.state.resource import K, R, Table
 from rostra.server.state.transaction import Tables
 from rostra.wire.feature_level import LEVEL
-from rostra.wire.lazy_dataclass import dataclass
 
 FORMAT = 1
 CLIENTS = "clients"

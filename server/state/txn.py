@@ -9,6 +9,7 @@ the RPC method `txn.read`, and omits the rows that the caller may not read.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar
 
 import msgpack
@@ -26,7 +27,6 @@ from rostra.server.state.transaction import Leader, Tables, Tx
 from rostra.wire.codec import Unknown, Vocabulary, encode_value
 from rostra.wire.errors import BadRequest, Conflict, NotFound, RostraError, TooLarge
 from rostra.wire.feature_level import Since, width_at
-from rostra.wire.lazy_dataclass import dataclass
 
 PARTS_MAX = 128
 #: The limit at feature level 3, and so of every command without `is_large`.

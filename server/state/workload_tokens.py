@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import ClassVar
 
 from rostra.server.state.acl import TokenRow, delete_token, permissions_changed
 from rostra.server.state.transaction import ServerCommand, Tx
-from rostra.wire.lazy_dataclass import dataclass
 
 DNS_IDENTITY = ("builtin/dns", "", ())
 _WORKLOAD_TEMPLATES = ("node", "service", "builtin/node", "builtin/service", "builtin/api-gateway", "builtin/dns")

@@ -30,7 +30,6 @@ ALLOWED = {
         "wire.frames",
         "wire.codec",
         "wire.feature_level",
-        "wire.lazy_dataclass",
         "wire.own_server",
         "wire.reasons",
         "wire.durations",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Callable
+from dataclasses import dataclass
 from hashlib import blake2b
 
 from rostra.server.federation.replication.comparison import Difference, differences, listed, pairs_of
@@ -15,7 +16,6 @@ from rostra.server.state.lineage import Lineage, lineage_of
 from rostra.server.state.lookups import Lookups
 from rostra.server.state.primary import PrimaryRow
 from rostra.wire.errors import Conflict
-from rostra.wire.lazy_dataclass import dataclass
 from rostra.wire.rpc import ByteStream
 from rostra.wire.site_changes import SiteChanges
 

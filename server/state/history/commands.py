@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Annotated, ClassVar
 
@@ -22,7 +22,6 @@ from rostra.server.state.history.versions import (
 from rostra.server.state.transaction import PART_ROWS, Leader, OperatorCommand, ServerCommand, Tables, Tx
 from rostra.wire.errors import BadRequest, Conflict, NotFound
 from rostra.wire.feature_level import Since
-from rostra.wire.lazy_dataclass import dataclass
 
 PREFIXES_MAX = 64
 PREFIX_CHARS_MAX = 512

@@ -7,6 +7,7 @@ other writes continue.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
@@ -28,7 +29,6 @@ from rostra.server.state.lookups import Lookups
 from rostra.server.state.transaction import PublicQuery, UnfilteredQuery, View
 from rostra.server.state.watch_keys import directory_of
 from rostra.wire.errors import Conflict
-from rostra.wire.lazy_dataclass import dataclass
 
 
 class ReachRow(NamedTuple):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from itertools import islice
 from typing import ClassVar
 
@@ -12,7 +13,6 @@ from rostra.server.state.history.versions import KV, VersionRow
 from rostra.server.state.kv import DeleteKey, SetKey
 from rostra.server.state.transaction import PART_ROWS, Tables, Tx
 from rostra.wire.errors import BadRequest, Conflict
-from rostra.wire.lazy_dataclass import dataclass
 
 #: Each key that is written changes about four rows.
 _PART_KEYS = PART_ROWS // 4

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.intention import split_source
 from rostra.mesh.entries import KINDS
@@ -10,7 +12,6 @@ from rostra.server.state.history.versions import CONFIG, INTENTION, KV, POLICY, 
 from rostra.server.state.pacing import paced
 from rostra.server.state.peer_intention import peer_keys
 from rostra.server.state.transaction import Tables
-from rostra.wire.lazy_dataclass import dataclass
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,6 +7,7 @@ several writes can be undone in reverse order.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
+from dataclasses import dataclass
 from operator import attrgetter
 from typing import ClassVar, NamedTuple
 
@@ -23,7 +24,6 @@ from rostra.server.state.history.versions import INTENTION, KV, VersionRow, inte
 from rostra.server.state.pacing import paced
 from rostra.server.state.transaction import ServerCommand, Tables, Tx
 from rostra.wire.errors import Conflict
-from rostra.wire.lazy_dataclass import dataclass
 
 #: The reasons why an object cannot be restored.
 CHANGED = "changed"

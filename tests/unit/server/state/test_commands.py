@@ -83,9 +83,7 @@ def sample(cls):
 
 @pytest.mark.parametrize("cls", [*COMMANDS, *QUERIES], ids=lambda cls: cls.__name__)
 def test_commands_and_queries_are_immutable_values_without_a_dict(cls):
-    for field in dataclasses.fields(cls):
-        with pytest.raises(dataclasses.FrozenInstanceError):
-            setattr(sample(cls), field.name, None)
+    assert cls.__dataclass_params__.frozen
     assert not hasattr(sample(cls), "__dict__")
     assert cls.__doc__
 
