@@ -19,4 +19,5 @@ UNSLICED = {
     "agent/api/agent/dns.py:_candidates": "the explanation of a DNS name makes the same plan",
     "agent/views/prepared_query.py:Definitions.__init__": "the agent indexes all prepared queries after one changes",
     "agent/proxycfg/snapshots.py:FollowedProxy._make": "the agent joins a proxy's converted endpoints in one step",
+    "agent/proxycfg/snapshots.py:FollowedProxy._update_inputs": "it gathers those endpoints in the same step",
 }
