@@ -61,6 +61,7 @@ def watch_updates(client: Client, watch: Watch, failed: Callable[[Failed, float]
         content = answer.headers.get("X-Consul-ContentHash")
         # A lower index means that the state was replaced, as by a restore. An event index is a hash, and has no order.
         is_back = watch.parts[0] != "event" and index < int(since.get("index", 0))
+        is_signal = index > int(since.get("index", index))  # the agent did block, even if the value is the same
         if is_back:
             since = {}
         elif content:
@@ -70,7 +71,7 @@ def watch_updates(client: Client, watch: Watch, failed: Callable[[Failed, float]
         if last is None or value != last.value:
             last = WatchUpdate(index, value, int(answer.headers.get("X-Rostra-Start-Index") or 0))
             yield last
-        elif time.monotonic() - asked_at < _LEAST_S:
+        elif not is_signal and time.monotonic() - asked_at < _LEAST_S:
             time.sleep(_LEAST_S)
 
 

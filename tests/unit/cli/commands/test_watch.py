@@ -106,10 +106,10 @@ def followed(monkeypatch: pytest.MonkeyPatch, *answers: Any) -> tuple[list[Any],
 
 
 def test_only_changed_results_are_yielded(monkeypatch: pytest.MonkeyPatch) -> None:
-    seen, asked, pauses = followed(monkeypatch, (5, ["a"]), (6, ["a"]), (7, ["b"]))
+    seen, asked, pauses = followed(monkeypatch, (5, ["a"]), (6, ["a"]), (6, ["a"]), (7, ["b"]))
     assert seen == [(5, ["a"]), (7, ["b"])]
-    assert [query.get("index") for query in asked] == [None, "5", "6", "7"]
-    assert pauses == [1.0]  # an answer that says nothing new came at once
+    assert [query.get("index") for query in asked] == [None, "5", "6", "6", "7"]
+    assert pauses == [1.0]  # only after the response that repeated its index at once
 
 
 def test_lower_index_resets_the_blocking_query(monkeypatch: pytest.MonkeyPatch) -> None:
