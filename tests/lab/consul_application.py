@@ -39,7 +39,7 @@ def main(name):
             print(time.strftime("%X"), repr(error), flush=True)
         else:
             print("ok", flush=True)
-        time.sleep(0.1)
+        time.sleep(0.1)  # the pace of the traffic
 
 
 if __name__ == "__main__":

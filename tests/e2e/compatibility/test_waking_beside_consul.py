@@ -42,6 +42,7 @@ DIFFERENCES = [
     (("^health/state/critical", "node address|tags", "slept", "signal"), INSTANCES),
     (("^health/state/critical", "tags", "slept|signal", "change"), "`ServiceTags` of a check"),
     (("intentions/match", "intention", "missed", "change"), "the index of `connect/intentions/match`"),
+    (("catalog/connect", "sidecar", "missed", "change"), "the index of `catalog/connect`"),
     (("gateway-services-nodes", "listener", "change", "slept"), "`GatewayConfig` in `internal/ui/`"),
 ]
 #: The blocking routes that Consul 1.8.7 lacks, or on which it does not block.
