@@ -29,13 +29,18 @@ from rostra.server.state.intention import IntentionsFor
 from rostra.server.state.rows import IntentionRow, read_row
 from rostra.wire.errors import BadRequest, Denied
 
+#: How long a request waits at least for a service's first certificate.
+SIGNING_S = 10.0
+
 
 async def leaf(request: Request, agent: Agent) -> Response:
     """Returns a service's leaf certificate and private key. The agent renews them before they expire."""
     name = request.require("service", "Missing service name")
     index = seen_index(request)
     wait_s = blocking_wait_s(request, agent)
-    held = await agent.leaves.wait(name, index, wait_s if index else 10.0, token=request.token)
+    if index and wait_s < SIGNING_S:  # a restarted agent has no certificate to return when the wait ends
+        await agent.leaves.get(name, token=request.token, timeout_s=SIGNING_S)
+    held = await agent.leaves.wait(name, index, wait_s if index else SIGNING_S, token=request.token)
     shown = {
         "SerialNumber": held.serial,
         "CertPEM": held.cert_pem,

@@ -40,7 +40,7 @@ EXCEPTIONS = {
     "global": "the indexes of other datacenters are unrelated to this one's",
 }
 #: Fields that depend on the time or on the responding server, and not on the state.
-VOLATILE = {"StreamStatus", "DaysRemaining", "LastContact", "Index", "Source"}
+VOLATILE = {"StreamStatus", "DaysRemaining", "KnownLeader", "LastContact", "Index", "Source"}
 
 PARAMETERS = {
     "authmethod": "m",
@@ -453,6 +453,7 @@ async def test_no_route_goes_back_with_an_outdated_server_or_after_restarts(proc
 
     site.start(*(server.name for server in site.others(outdated)))
     site.wait_until_healthy(60)
+    await eventually(lambda: api.get("/v1/agent/connect/ca/leaf/web", timeout_s=60).status == 200, 60)
     await read_all(is_blocking=True)
     api.done("/v1/snapshot?force", snapshot)
     await read_all(is_blocking=True)
