@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -34,7 +35,7 @@ class Handlers:
         self._settings: dict[str, Any] = {}
         #: For each watch, the `LTime` of the last event that its handler got. It outlives the child process.
         self._delivered: list[int] = []
-        self._last_delivered = 0  # to any handler; a new or edited watch continues from there
+        self._last_delivered = 0  # to any handler; a new watch continues from there
 
     def follow(self, config: Config) -> None:
         """Start, restart or stop the child process to match `config`."""
@@ -49,16 +50,23 @@ class Handlers:
         }
         if settings == self._settings or self._tasks.stopped:
             return
-        previous = self._settings.get("watches", [])
-        self._delivered = [
-            self._delivered[previous.index(watch)] if watch in previous else self._last_delivered for watch in watches
-        ]
+        self._delivered = [self._position_of(watch, watches) for watch in watches]
         self._settings = settings
         if self._running is not None:
             self._running.cancel()
             self._running = None
         if settings["watches"] or settings["remote_exec"]:
             self._running = self._tasks.supervise("program of the handlers", partial(self._run_once, settings))
+
+    def _position_of(self, watch: Mapping[str, Any], watches: Sequence[object]) -> int:
+        """Return the `LTime` after which one of the new `watches` continues. An edited watch is found by its name."""
+        replaced = []
+        for previous, ltime in zip(self._settings.get("watches", ()), self._delivered):
+            if previous == watch:
+                return ltime
+            if previous not in watches and previous["type"] == "event" and previous.get("name") == watch.get("name"):
+                replaced.append(ltime)
+        return max(replaced, default=self._last_delivered)
 
     async def stop(self) -> None:
         """Stop the child process and wait for it to exit."""

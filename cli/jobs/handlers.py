@@ -76,10 +76,16 @@ class HandlersProgram:
 
     def _watch(self, number: int, given: Mapping[str, Any]) -> None:
         watch = read_watch(given)
-        updates = watch_updates(self._client(watch), watch, partial(self._failed, watch.title))
+        client = self._client(watch)
+        client.notes_filtering = False
+        may_warn = not watch.token
+        updates = watch_updates(client, watch, partial(self._failed, watch.title))
         if watch.type == "event":
             updates = new_events(updates, self._settings["delivered"][number])
         for change in updates:
+            if may_warn and client.was_filtered:
+                may_warn = False
+                self.log("warn", "ACLs may hide data from a watch; set its token", watch=watch.title)
             if watch.type == "event" and change.value:
                 self._tell_agent("delivered", number, change.value[-1]["LTime"])
             http = given.get("http_handler_config")
