@@ -80,6 +80,8 @@ def status_of(envoys: Envoys, row: ServiceRow) -> Json:
     if envoys.local.is_cut_off():
         status["Offline"] = True
         status["Notes"] += envoys.local.port_warnings(row)
+    if row.id in envoys.configs.paused:
+        status["Notes"].append("it refuses new calls: it is in maintenance mode, and the catalog cannot be updated")
     if feed and feed.short_drain and str(feed.short_drain) not in status["Problems"]:
         status["Notes"].append(str(feed.short_drain))
     if reached := envoys.reached_limits.of(service_of(row)):

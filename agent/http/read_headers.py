@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 
+from rostra.acl.authorizer import EVERYTHING
 from rostra.agent.cluster.interface import Barrier, Mode
 from rostra.agent.context import Agent
 from rostra.agent.http.routing import Request
@@ -48,4 +49,5 @@ def anonymous(request: Request, agent: Agent) -> dict[str, str]:
     """
     config = agent.config
     is_restricted = config.acl_enabled and config.acl_default_policy == "deny" and not request.token
-    return {"X-Rostra-Anonymous": "true"} if is_restricted else {}
+    sees_all = agent.authorize is not None and request.can is EVERYTHING  # as root does on the private socket
+    return {"X-Rostra-Anonymous": "true"} if is_restricted and not sees_all else {}

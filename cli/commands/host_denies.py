@@ -122,6 +122,8 @@ def _change(method: str, call: Call) -> int:
     if not call.print_if_json(result):
         states = ("was already", "is now") if method == "PUT" else ("was not", "is no longer")
         say(f"{source} => {destination} {states[result['Changed']]} blocked for calls that arrive at {result['Node']}.")
+        if method == "PUT" and not result["HasDestination"]:
+            note(f"Note: no service of this host matches {destination}; check the name, or run this on its hosts")
     if result["Unconfirmed"]:
         note(
             f"Warning: these proxies have not confirmed it: {', '.join(result['Unconfirmed'])}. If they are running,"

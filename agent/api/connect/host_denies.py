@@ -85,7 +85,11 @@ async def _change(request: Request, agent: Agent, is_wanted: bool) -> Response:
     deadline = monotonic() + CONFIRM_S
     while (unconfirmed := _unconfirmed(agent.envoys, deny)) and monotonic() < deadline:
         await asyncio.sleep(LOOK_S)
-    return json_response({"Node": agent.node_name, "Changed": outcome, "Unconfirmed": unconfirmed})
+    rows = (one.row for one in agent.local.with_draining.values())
+    is_here = any(row.kind == TERMINATING or deny.covers(destination=service_of(row)) for row in rows)
+    return json_response(
+        {"Node": agent.node_name, "Changed": outcome, "Unconfirmed": unconfirmed, "HasDestination": is_here}
+    )
 
 
 def _unconfirmed(envoys: Envoys, deny: HostDeny) -> list[str]:
