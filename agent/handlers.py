@@ -16,12 +16,14 @@ from rostra.agent.cluster.tokens import Tokens
 from rostra.agent.config import Config
 from rostra.runtime import log as logging
 from rostra.runtime.lifeline import LifelineClosed, child_process
-from rostra.runtime.tasks import TaskExited, Tasks
+from rostra.runtime.tasks import TaskExited, Tasks, wait_at_most
 
 log = logging.get("agent.handlers")
 
 COMMAND = (sys.executable, "-P", "-m", "rostra.cli.jobs.handlers")
 STOP_WITHIN_S = 1.0
+#: How long changed watches wait for running event handlers, which would not get their events again.
+FINISH_WITHIN_S = 600.0
 
 
 class Handlers:
@@ -36,20 +38,45 @@ class Handlers:
         #: For each watch, the `LTime` of the last event that its handler got. It outlives the child process.
         self._delivered: list[int] = []
         self._last_delivered = 0  # to any handler; a new watch continues from there
+        self._handling: set[int] = set()  # the watches whose handlers are running with events
+        self._idle = asyncio.Event()
+        self._deferred: asyncio.Task[None] | None = None
 
     def follow(self, config: Config) -> None:
         """Start, restart or stop the child process to match `config`."""
-        watches = [definition.value for definition in config.watches]
         settings = {
             "http_addr": self._http_addr,
             "node": config.node_name,
-            "watches": watches,
+            "watches": [definition.value for definition in config.watches],
             "remote_exec": not config.disable_remote_exec,
             # A blocking query keeps its token, so one that began without a token would miss jobs for a minute.
             "exec_has_token": not config.disable_remote_exec and bool(self._tokens.default),
         }
+        if self._deferred is not None:
+            self._deferred.cancel()
+            self._deferred = None
         if settings == self._settings or self._tasks.stopped:
             return
+        if self._handling and settings["remote_exec"] == self._settings["remote_exec"]:
+            log.info("changed watches will apply when the running event handlers have finished")
+            self._deferred = self._tasks.start("apply changed watches", self._apply_when_idle(settings))
+        else:
+            self._apply(settings)
+
+    async def _apply_when_idle(self, settings: dict[str, Any]) -> None:
+        await wait_at_most(FINISH_WITHIN_S, self._idle.wait())
+        self._apply(settings)
+
+    def _abandon_handlers(self) -> None:
+        for number in self._handling:
+            name = self._settings["watches"][number].get("name", "")
+            log.warn("event handler was interrupted, and will not get its events again", event_name=name)
+        self._handling.clear()
+        self._idle.set()
+
+    def _apply(self, settings: dict[str, Any]) -> None:
+        self._abandon_handlers()
+        watches = settings["watches"]
         self._delivered = [self._position_of(watch, watches) for watch in watches]
         self._settings = settings
         if self._running is not None:
@@ -71,6 +98,7 @@ class Handlers:
     async def stop(self) -> None:
         """Stop the child process and wait for it to exit."""
         await self._tasks.stop(STOP_WITHIN_S + 0.5)
+        self._abandon_handlers()
 
     async def _run_once(self, settings: dict[str, object]) -> None:
         """Run the child process and relay its log. Raise TaskExited when it exits."""
@@ -84,5 +112,12 @@ class Handlers:
                         case ["delivered", number, ltime]:
                             self._delivered[number] = ltime
                             self._last_delivered = max(self._last_delivered, ltime)
+                            self._handling.add(number)
+                            self._idle.clear()
+                        case ["handled", number]:
+                            self._handling.discard(number)
+                            if not self._handling:
+                                self._idle.set()
             except LifelineClosed:
+                self._abandon_handlers()
                 raise TaskExited(f"exit status {await child.wait()}") from None

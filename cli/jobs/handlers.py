@@ -1,8 +1,11 @@
 """`python -m rostra.cli.jobs.handlers`: the process that runs an agent's `watches` and remote exec jobs.
 
 The agent (`agent/handlers.py`) starts it if either is configured, and it exits with the agent. It is an HTTP client
-like any command, with one thread per watch. It sends the agent two kinds of message: ["log", level, event, fields], and
-["delivered", number, ltime] before the watch with that number passes the events up to `ltime` to its handler.
+like any command, with one thread per watch. It sends the agent these messages:
+
+- ["log", level, event, fields]
+- ["delivered", number, ltime], before the watch with that number passes the events up to `ltime` to its handler
+- ["handled", number], when that handler has finished
 """
 
 from __future__ import annotations
@@ -86,7 +89,8 @@ class HandlersProgram:
             if may_warn and client.was_filtered:
                 may_warn = False
                 self.log("warn", "ACLs may hide data from a watch; set its token", watch=watch.title)
-            if watch.type == "event" and change.value:
+            has_events = watch.type == "event" and change.value
+            if has_events:
                 self._tell_agent("delivered", number, change.value[-1]["LTime"])
             http = given.get("http_handler_config")
             if http:
@@ -99,6 +103,8 @@ class HandlersProgram:
                 self.log("err", "watch handler failed", watch=watch.title, reason=problem, output=output)
             else:
                 self.log("debug", "watch handler has run", watch=watch.title, index=change.at_index, output=output)
+            if has_events:
+                self._tell_agent("handled", number)
 
     def _run(self, name: str, given: Mapping[str, Any], change: WatchUpdate) -> tuple[str, str]:
         """Run a script handler. Return the error ("" for success) and the end of its output."""

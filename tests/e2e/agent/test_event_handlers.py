@@ -57,3 +57,30 @@ def test_each_event_is_delivered_once(processes, tmp_path):
     agent.api.put("/v1/event/fire/third")
     next_run_gets("third")
     wait_for_runs(seen_by_command, [[], ["third"]])
+
+
+def test_edited_watch_finishes_its_handler_and_keeps_its_pending_events(processes, tmp_path):
+    started, finished, other, hold, config = (tmp_path / name for name in ("started", "end", "other", "hold", "a.json"))
+    script = f'read -r x; echo "$x" >> {started}; while [ -e {hold} ]; do sleep 0.1; done; echo "$x" >> {finished}'
+    watches = [
+        {"type": "event", "name": "slow", "handler": script},
+        {"type": "event", "name": "other", "handler": f"cat >> {other}"},
+    ]
+    config.write_text(json.dumps({"watches": watches}))
+    agent = processes.dev("dev", f"-config-file={config}")
+    wait_for_runs(finished, [[]])
+    wait_for_runs(other, [[]])
+    hold.touch()
+    agent.api.put("/v1/event/fire/slow")
+    wait_for_runs(started, [[], ["slow"]])
+    agent.api.put("/v1/event/fire/slow")
+    agent.api.put("/v1/event/fire/other")
+    wait_for_runs(other, [[], ["other"]])
+
+    watches[0]["token"] = "rotated"
+    config.write_text(json.dumps({"watches": watches}))
+    agent.api.done("/v1/agent/reload")
+    hold.unlink()
+
+    wait_for_runs(other, [[], ["other"], []])
+    eventually("both events are handled", lambda: runs(finished).count(["slow"]) == 2)
