@@ -34,8 +34,8 @@ LINGER_S = 60.0
 RETRY_MAX_S = 5.0
 ASK_S = 2.0
 NOT_KNOWN_HERE = (
-    "No cluster leader: this agent does not know the token, and no server can check it. Use a token that was used at"
-    " this agent before the outage, or act as root through agent.sock in its data directory"
+    "No cluster leader: this agent does not know the token, and no server can check it. Use a valid token that was"
+    " used at this agent before the outage, or act as root through agent.sock in its data directory"
 )
 _NOTHING = PolicyAuthorizer(frozenset())
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import random
+import itertools
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -249,12 +249,17 @@ def _newest(records: Iterable[Record]) -> Record | None:
     return max(usable, key=lambda record: (record.index, record.confirmed_at), default=None)
 
 
+#: Numbers the results that have local changes. It starts from the clock, so that a restart does not repeat them.
+_local_results = itertools.count(int(time.time() * 10))
+
+
 def _local_index(stored_index: int, previous: Answer | None) -> int:
-    """Return the index of rows with local changes, which counts down from a random point below the stored index.
+    """Return the index of rows with local changes, which cycles through all those below the stored index.
 
     Clients ignore a result whose index is unchanged. With a higher one, they could miss a change at the servers.
-    With a fixed first index, a restarted agent would repeat the indexes of its previous run.
     """
-    if previous is not None and 1 < previous.rows.index < stored_index:
-        return previous.rows.index - 1
-    return max(1, stored_index - 1 - random.randint(0, stored_index // 2))  # noqa: S311 - no secret
+    count = max(1, stored_index - 1)
+    index = count - next(_local_results) % count
+    if previous is not None and index == previous.rows.index:
+        index = count - next(_local_results) % count
+    return index
