@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 from rostra.agent.context import Agent
+from rostra.agent.proxycfg.host_denies import HostDenies
 
 _OMITTED = ("local", "leaves", "proxies", "envoys", "flows", "force_leave", "leave", "join", "reload")
 
 
 def partial_agent(servers: Any, results: Any, **parts: Any) -> Agent:
-    """Return an agent in which the required parts that `parts` omits are None."""
+    """Return an agent in which the required parts that `parts` omits are None. Its host has no denies."""
+    parts.setdefault("proxies", SimpleNamespace(host_denies=HostDenies(lambda: None)))
     return Agent(servers=servers, results=results, **(dict.fromkeys(_OMITTED) | parts))
