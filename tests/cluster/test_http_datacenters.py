@@ -151,7 +151,7 @@ async def test_no_route_responds_locally_for_an_unreachable_site(tmp_path: Path)
 async def test_routes_that_are_not_forwarded_say_so(tmp_path: Path) -> None:
     async with linked(tmp_path) as (_, api):
         for route in all_routes():
-            if route.datacenter and not route.forwards:
+            if route.datacenter and not route.forwards and route.root != "only":  # those are 403 over TCP
                 reply = await send(api, route)
                 assert reply.status == 400, route.path
                 assert reply.text.endswith("send it to an agent of dc2"), route.path
