@@ -82,7 +82,7 @@ class ReportMethods:
         await self._node.forwarder.call(HOST_DENIES_REPORT, report, caller, take, timeout_s=2.0)
 
     async def list_denies(self, peer: Peer, args: ServicePair, caller: Caller | None) -> Sequence[tuple[str, str, str]]:
-        source = text_in(args, "source", NAME_BYTES_MAX) if args.get("source") else ""
-        destination = text_in(args, "destination", NAME_BYTES_MAX) if args.get("destination") else ""
+        source = "" if args.get("source") == "" else text_in(args, "source", NAME_BYTES_MAX)
+        destination = "" if args.get("destination") == "" else text_in(args, "destination", NAME_BYTES_MAX)
         show = partial(self._denies.listed, self._node.can(caller), source, destination, time.monotonic())
         return await self._node.forwarder.call(HOST_DENIES_LIST, args, caller, show, timeout_s=2.0)
