@@ -412,8 +412,10 @@ def test_what_acls_hide_is_not_reported_as_absent(mesh: Mesh) -> None:
         for command in ("members", "catalog services", "intention list", "proxy status"):
             assert mesh.rostra(*command.split(), token=token).err.count(said) == 1, command
         mesh.shows("mesh check web", "SKIP", "registration", "that the token may read", token=token)
-    skipped = "SKIP  proxies            the token may not read all services"
-    eventually("doctor says so", lambda: skipped in mesh.rostra("doctor", f"-token={blind}").out, 20)
+    expected = "SKIP  proxies            the token may not read all services"
+    if os.geteuid() == 0:  # nothing of its own host is hidden from root
+        expected = "ok    proxies "
+    eventually("doctor says so", lambda: expected in mesh.rostra("doctor", f"-token={blind}").out, 20)
     members = mesh.rostra("members", "-detailed")
     assert members.err == ""
     assert "acls=1" in members.out
