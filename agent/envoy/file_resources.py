@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from rostra.agent.envoy.file_formats import CA, JWKS, PAIR, expiry
 from rostra.agent.envoy.file_watches import FileWatch, FileWatches, Source, Version
-from rostra.agent.xds import jwt, protos
+from rostra.agent.xds import jwt_keys, protos
 from rostra.agent.xds.session import Encoded, Session
 from rostra.agent.xds.shapes import EXTENSIONS, JWT_SUFFIX, SECRETS, Key
 from rostra.mesh.fields import Json
@@ -27,7 +27,7 @@ class _Resource:
 
     def versions(self, kind: str) -> list[Version]:
         found = [watch.version for watch in self.watches]
-        if kind == EXTENSIONS and jwt.remote_providers(self.body):
+        if kind == EXTENSIONS and jwt_keys.remote_providers(self.body):
             return found  # a filter that is sent again discards the keys that it has fetched
         return [
             one if one.texts else one._replace(stamp=f"{one.stamp}.{watch.rereads}")

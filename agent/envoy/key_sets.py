@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from rostra.agent.envoy.admin import ask_admin
 from rostra.agent.envoy.instances import Envoys
-from rostra.agent.xds import jwt
+from rostra.agent.xds import jwt_keys
 from rostra.agent.xds.shapes import CLUSTERS, EXTENSIONS, Compiled
 from rostra.wire.errors import RostraError
 
@@ -79,11 +79,11 @@ def _rise(before: Counter[str], now: Counter[str]) -> Counter[str]:
 def key_sets_of(compiled: Compiled) -> list[KeySet]:
     found: dict[str, KeySet] = {}
     for (kind, name), body in compiled.resources.items():
-        for provider, uri in jwt.remote_providers(body).items() if kind == EXTENSIONS else ():
+        for provider, uri in jwt_keys.remote_providers(body).items() if kind == EXTENSIONS else ():
             cluster = compiled.resources[CLUSTERS, uri["cluster"]]["alt_stat_name"]
             url = re.sub(r"(?<=//)[^/]*@|\?.*", "", uri["uri"])  # without credentials
             known = found.get(provider, KeySet(provider, url, f"cluster.{cluster}.", ()))
-            found[provider] = known._replace(failures=(*known.failures, *jwt.failure_counters(compiled.own, name)))
+            found[provider] = known._replace(failures=(*known.failures, *jwt_keys.failure_counters(compiled.own, name)))
     return list(found.values())
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from rostra.agent.xds import jwt
+from rostra.agent.xds import jwt_keys
 from rostra.agent.xds.resources import Compiler
 from rostra.agent.xds.traffic import Inbound, Traffic
 from tests.support.mesh_entries import entry
@@ -14,6 +14,6 @@ def test_max_interval_applies_without_a_base_interval(longest, first_s, longest_
     remote = {"URI": "http://127.0.0.1:1/keys", "RetryPolicy": {"RetryPolicyBackOff": {"MaxInterval": longest}}}
     provider = entry("jwt-provider", "sso", JSONWebKeySet={"Remote": remote})
     compiled = Compiler().compile(SNAPSHOT, Traffic("api-gateway", Inbound("edge", {}, (), {}), ()))
-    backoff = jwt._remote(compiled, "sso", provider["JSONWebKeySet"]["Remote"])["retry_policy"]["retry_back_off"]
+    backoff = jwt_keys._remote(compiled, "sso", provider["JSONWebKeySet"]["Remote"])["retry_policy"]["retry_back_off"]
     seconds = {name: float(value.removesuffix("s")) for name, value in backoff.items()}
     assert seconds == {"base_interval": first_s, "max_interval": longest_s}
