@@ -21,6 +21,8 @@ import platform
 MEMBER = "envoy/_bin/envoy"
 #: By version and architecture.
 SHA256 = {
+    ("1.40.2", "aarch64"): "b9d6d1e06dd5838a3506de9f4deebad3de9a2ce6cadb87cd76222ca286213baf",
+    ("1.40.2", "x86_64"): "1d64506e25c1844f146162ddb2ece7010fa4e784faddb40a079021491f1f03cc",
     ("1.40.0", "aarch64"): "03cacc952561635c0b7d2a829291f341dadbebc32050475efbe7321b1bbe18c2",
     ("1.40.0", "x86_64"): "8aa137a7d00994ce43f613556f5a120709229f63bedb86eedde5ccbc402c2b80",
     ("1.39.3", "aarch64"): "02ba9588283be771c9743cae6d013e45714cda2ca970be968a5a9f4db25ea446",
