@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 from rostra.agent.cluster.authorizers import AgentAuthorizers
@@ -44,7 +43,7 @@ async def acl_cluster(directory: Path, agents: int = 1, **settings: Any) -> Asyn
         for _ in range(agents):
             link: Any = cluster.session(server)
             current_config = CurrentConfig(Config(acl_enabled=True, acl_default_policy="deny"))
-            parts: Any = {"authorize": AgentAuthorizers(link), "proxies": SimpleNamespace(has_envoy=True)}
+            parts: Any = {"authorize": AgentAuthorizers(link)}
             agent = partial_agent(link, Results(link), node_name="s1", current_config=current_config, **parts)
             http = HttpServer(agent, routes=all_routes())
             stack.push_async_callback(agent.results.close)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 from rostra.agent.cluster.authorizers import AgentAuthorizers
@@ -73,7 +72,7 @@ class Following(Sites):
         link: Any = cluster.session(server or await cluster.leading())
         config = CurrentConfig(Config(acl_enabled=True, acl_default_policy="deny", datacenter=datacenter))
         results = Results(link)
-        parts: Any = {"authorize": AgentAuthorizers(link), "proxies": SimpleNamespace(has_envoy=True)}
+        parts: Any = {"authorize": AgentAuthorizers(link)}
         parts["datacenters"] = Datacenters(link, results)
         agent = partial_agent(link, results, node_name="s1", current_config=config, datacenter=datacenter, **parts)
         http = HttpServer(agent, routes=all_routes())

@@ -12,6 +12,6 @@ _OMITTED = ("local", "leaves", "proxies", "envoys", "flows", "force_leave", "lea
 
 
 def partial_agent(servers: Any, results: Any, **parts: Any) -> Agent:
-    """Return an agent in which the required parts that `parts` omits are None. Its host has no denies."""
-    parts.setdefault("proxies", SimpleNamespace(host_denies=HostDenies(lambda: None)))
+    """Return an agent in which the required parts that `parts` omits are None. Its host has Envoy and no denies."""
+    parts.setdefault("proxies", SimpleNamespace(has_envoy=True, host_denies=HostDenies(lambda: None)))
     return Agent(servers=servers, results=results, **(dict.fromkeys(_OMITTED) | parts))
