@@ -40,7 +40,7 @@ _TYPE_NS = 2
 _FORWARDERS = (
     *("/etc/systemd/resolved.conf", "/etc/systemd/resolved.conf.d/*", "/run/systemd/resolved.conf.d/*"),
     *("/etc/dnsmasq.conf", "/etc/dnsmasq.d/*", "/etc/unbound/unbound.conf", "/etc/unbound/unbound.conf.d/*"),
-    "/etc/systemd/system/rostra-dns.service",
+    *("/etc/unbound/conf.d/*", "/etc/systemd/system/rostra-dns.service"),
 )
 _LISTENS = "0A"
 _IS_UDP = "07"

@@ -29,6 +29,7 @@ RUN_S = 60.0
 PROOF_S = 10.0
 RESOLVED = "systemd-resolved"
 _DOMAIN = re.compile(r"[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*")
+_UNBOUND_INCLUDE = re.compile(r"""^\s*include(?:-toplevel)?:\s*["']?(?:/etc/unbound/)?([\w.]+)/\*""", re.MULTILINE)
 
 
 class Resolver(NamedTuple):
@@ -172,7 +173,7 @@ def _setup(call: Call) -> None:
         raise UsageError("-root needs -resolver, because the resolver of an image cannot be detected")
     with failing("Error setting up DNS"):
         name = call["resolver"] or choose(host)
-        recipe = RESOLVERS[name] if call["root"] else _recipe(host, name, target)
+        recipe = _located(host, name) if call["root"] else _recipe(host, name, target)
         file = recipe.file
         text = target.text_for(recipe)
         is_changed = host.read(file) != text
@@ -290,7 +291,7 @@ def apply(host: Host, name: str, target: Target, *, within_s: float = PROOF_S) -
 def _recipe(host: Host, name: str, target: Target) -> Resolver:
     """Return the recipe for a resolver. A systemd-resolved that has needed RESOLVED_LINK once keeps it."""
     if name != RESOLVED or not _runs(host, name):
-        return RESOLVERS[name]
+        return _located(host, name)
     before = host.read(RESOLVERS[name].file) or ""
     listed = re.search(r"^Global:(.*)$", host.run("resolvectl", "dns"), re.MULTILINE)
     ours = {one.removesuffix(":53").strip("[]") for one in (target.address, *re.findall(r"(?m)^DNS=(\S+)", before))}
@@ -298,13 +299,25 @@ def _recipe(host: Host, name: str, target: Target) -> Resolver:
     return RESOLVED_LINK if has_others or host.read(RESOLVED_LINK.file) else RESOLVERS[name]
 
 
+def _located(host: Host, name: str) -> Resolver:
+    """Return the recipe for a resolver, with its file in the directory that this host's configuration includes."""
+    resolver = RESOLVERS[name]
+    if name != "unbound":
+        return resolver
+    included = _UNBOUND_INCLUDE.findall(host.read("/etc/unbound/unbound.conf") or "")
+    if "conf.d" in included and "unbound.conf.d" not in included:
+        return resolver._replace(file="/etc/unbound/conf.d/rostra.conf")
+    return resolver
+
+
 def _prove(host: Host, name: str, domains: Sequence[str], deadline: float) -> None:
     for domain in domains:
         while why := host.misses(domain):
             if time.monotonic() >= deadline:
+                directory = Path(_located(host, name).file).parent
                 raise Failed(
                     f"applications cannot resolve names under {domain} ({why}), so the change to {name} was undone:"
-                    f" check that /etc/resolv.conf points at it, and that it reads {Path(RESOLVERS[name].file).parent}"
+                    f" check that /etc/resolv.conf points at it, and that it reads {directory}"
                 )
             time.sleep(0.2)
 

@@ -173,3 +173,19 @@ def test_resolved_gets_a_link_once_it_has_other_global_servers(tmp_path: Path) -
 def test_the_role_removes_the_files_that_the_command_writes() -> None:
     text = (Path(__file__).parents[4] / "deploy/ansible/roles/rostra_dns/vars/main.yml").read_text()
     assert dict(re.findall(r"  (\S+): (/.*)", text)) == {name: one.file for name, one in RESOLVERS.items()}
+
+
+@pytest.mark.parametrize(
+    ("configuration", "directory"),
+    [
+        ("server:\n\tinclude: /etc/unbound/local.d/*.conf\ninclude: /etc/unbound/conf.d/*.conf\n", "conf.d"),
+        ('include-toplevel: "/etc/unbound/unbound.conf.d/*.conf"\n', "unbound.conf.d"),
+        ("# include: /etc/unbound/conf.d/*.conf\n", "unbound.conf.d"),
+    ],
+)
+def test_file_of_unbound_goes_into_the_included_directory(
+    configuration: str, directory: str, rostra_cli: Any, tmp_path: Path
+) -> None:
+    Host(str(tmp_path)).write("/etc/unbound/unbound.conf", configuration)
+    rostra_cli("dns", "setup", *GIVEN, f"-root={tmp_path}", "-resolver=unbound", "-apply")
+    assert [file.parent.name for file in tmp_path.rglob("rostra.conf")] == [directory]

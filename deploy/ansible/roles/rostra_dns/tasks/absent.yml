@@ -7,8 +7,11 @@
 
 - name: Remove the forwarding configuration of {{ rostra_dns_other.key }}
   ansible.builtin.file:
-    path: "{{ rostra_dns_other.value }}"
+    path: "{{ rostra_dns_file }}"
     state: absent
+  loop: "{{ rostra_dns_other.value }}"
+  loop_control:
+    loop_var: rostra_dns_file
   register: rostra_dns_removed
 
 - name: Check the state of {{ rostra_dns_other.key }} # noqa: command-instead-of-module no-handler
