@@ -301,7 +301,7 @@ class HttpServer:
             large_reads=self._large_reads if method in READS else None,
             connection=connection,
         )
-        if route.trusts_owner or route.root:
+        if route.root == "only" or (not remote and (route.trusts_owner or route.root)):
             route = for_peer(route, request, self._agent.config)
         if is_streamed:
             request.pieces = self._pieces(connection, head, route)
@@ -316,14 +316,12 @@ class HttpServer:
 
     async def _serve(self, connection: Connection, request: Request, route: Route) -> Response:
         """Apply the limits on clients, choose the datacenter, and run the route."""
-        if _may_block(request):
-            self._deadlines.extend(self._blocking_s)
         if not self._rates.is_open and request.remote:
             self._rates.check(request.method, request.remote, request.own_token)
         check_parameters(request, route)
-        agent = await agent_for(request, route, self._agent) if request.query.has("dc") else self._agent
+        agent = await self._apply_parameters(request, route) if request.query else self._agent
         try:
-            if request.remote and _blocks(request):
+            if request.remote and request.blocks:
                 with self._blocking_queries.place(request.token, connection):
                     response = await respond(request, route, agent, self._allowed_answer)
             else:
@@ -338,6 +336,14 @@ class HttpServer:
             is_the_agents = request.default_token and not request.own_token and route.may is not anybody
             raise blame_default_token(e) if is_the_agents else e from None
         return await self._finish(request, route, agent, response)
+
+    async def _apply_parameters(self, request: Request, route: Route) -> Agent:
+        """Note whether the request is a blocking query, and return the agent of the datacenter that it names."""
+        request.may_block = not _BLOCKS.isdisjoint(request.query.names())
+        if request.may_block:
+            request.blocks = _blocks(request)
+            self._deadlines.extend(self._blocking_s)
+        return await agent_for(request, route, self._agent)
 
     async def _finish(self, request: Request, route: Route, agent: Agent, response: Response) -> Response:
         """Add warnings to a handler's response, and encode it as the client has asked."""
@@ -377,10 +383,11 @@ class HttpServer:
             return await self._offline_reads.serve(request, route)
         if agent.authorize is None or may in (at_servers, anybody, owner):
             return await run_handler(request, route, agent)
-        waits = work_queue().waits
-        response = await (blocking_answer if _blocks(request) else run_handler)(request, route, agent)
-        is_sliced = route.method == "GET" and work_queue().waits != waits
-        while is_sliced or _may_block(request):
+        work = work_queue()
+        waits = work.waits
+        response = await (blocking_answer if request.blocks else run_handler)(request, route, agent)
+        is_sliced = route.method == "GET" and work.waits != waits
+        while is_sliced or request.may_block:
             judged = request.can
             await check_permissions(request, agent, may)
             if request.can == judged:
@@ -461,10 +468,6 @@ class HttpServer:
             if name in _CONSULS:
                 self._agent.metrics.alias(_CONSULS[name], found)
         return found
-
-
-def _may_block(request: Request) -> bool:
-    return not _BLOCKS.isdisjoint(request.query.names())
 
 
 def _blocks(request: Request) -> bool:

@@ -244,11 +244,13 @@ class Connection(asyncio.Protocol):
         """Hand `data` to the fast path if it is one repeated request. The fast path may respond at once."""
         self._is_on_fast_path = True
         server = self._server
-        path = server.fast_writes if data.startswith(FAST_WRITE_PREFIX) else server.fast_reads
-        if path.begin(self, data):
-            return True
-        self._is_on_fast_path = False
-        return False
+        if data.startswith(b"GET "):
+            is_taken = server.fast_reads.begin(self, data)
+        else:
+            is_taken = data.startswith(FAST_WRITE_PREFIX) and server.fast_writes.begin(self, data)
+        if not is_taken:
+            self._is_on_fast_path = False
+        return is_taken
 
     def fast_path_respond(self, data: bytes) -> None:
         self._is_on_fast_path = False

@@ -25,6 +25,7 @@ WARNING_HEADER = "X-Rostra-Warning"
 _SHOWN_MAX = 8
 _NAMESPACE_HEADER = "X-Consul-Namespace"
 _PARTITION_HEADER = "X-Consul-Partition"
+_OWN_PARTITION = ("", "default")
 
 #: Parameters of every route, and the additional ones of routes that read the state.
 EVERYWHERE = frozenset(("dc", "token", "pretty"))
@@ -53,41 +54,39 @@ def check_parameters(request: Request, route: Route) -> None:
 
     Parameters that the route does not declare are removed from the query, and recorded for the warning header.
     """
-    _refuse_other_partition(request)
+    if request.headers.get(_PARTITION_HEADER, "").lower() not in _OWN_PARTITION:
+        raise _other_partition(f'header: "{_PARTITION_HEADER}"')
     declared = route.query
-    if declared is None:
-        return
-    query = request.query
-    if query:
-        if "ns" in declared and query.get("ns"):
-            raise BadRequest(f'Bad request: Invalid query parameter: "ns" - {ENTERPRISE}')
-        if query.get("sameness-group"):  # ignoring it would give the local instances in place of the group's
-            raise BadRequest(
-                'Bad request: Invalid query parameter: "sameness-group" - Sameness groups are a Consul Enterprise'
-                " feature"
-            )
-        for name in [name for name in query.names() if name not in declared]:
-            is_of_reads = name in _OF_READS or (name == "max_stale" and "index" in declared)
-            if not is_of_reads or request.method != "GET":
-                request.ignored.append(f"parameter {quoted(name)}")
-                query.drop(name)
-    if request.headers.get(_NAMESPACE_HEADER):
+    if request.query:
+        _check_query(request, declared)
+    if declared is not None and request.headers.get(_NAMESPACE_HEADER):
         if "ns" in declared:
             raise BadRequest(f'Bad request: Invalid header: "{_NAMESPACE_HEADER}" - {ENTERPRISE}')
         request.ignored.append(f"header {_NAMESPACE_HEADER}")
 
 
-def _refuse_other_partition(request: Request) -> None:
-    """Refuse a request for a non-default partition. If ignored, it would read or delete the default partition's
-    data.
-    """
-    if request.headers.get(_PARTITION_HEADER, "").lower() not in ("", "default"):
-        where = f'header: "{_PARTITION_HEADER}"'
-    elif request.query and any(name.lower() not in ("", "default") for name in request.query.all("partition")):
-        where = 'query parameter: "partition"'
-    else:
+def _check_query(request: Request, declared: frozenset[str] | None) -> None:
+    query = request.query
+    if any(name.lower() not in _OWN_PARTITION for name in query.all("partition")):
+        raise _other_partition('query parameter: "partition"')
+    if declared is None:
         return
-    raise HttpError(400, f"Invalid {where} - Partitions are a Consul Enterprise feature")
+    if "ns" in declared and query.get("ns"):
+        raise BadRequest(f'Bad request: Invalid query parameter: "ns" - {ENTERPRISE}')
+    if query.get("sameness-group"):  # ignoring it would give the local instances in place of the group's
+        raise BadRequest(
+            'Bad request: Invalid query parameter: "sameness-group" - Sameness groups are a Consul Enterprise feature'
+        )
+    for name in [name for name in query.names() if name not in declared]:
+        is_of_reads = name in _OF_READS or (name == "max_stale" and "index" in declared)
+        if not is_of_reads or request.method != "GET":
+            request.ignored.append(f"parameter {quoted(name)}")
+            query.drop(name)
+
+
+def _other_partition(where: str) -> HttpError:
+    """Refuse a non-default partition. If it were ignored, the request would read or delete the default one's data."""
+    return HttpError(400, f"Invalid {where} - Partitions are a Consul Enterprise feature")
 
 
 def add_warning(response: Response, text: str) -> None:

@@ -251,6 +251,11 @@ def remote_address(remote: str) -> str:
     return "" if address.startswith("127.") or address == "::1" else address
 
 
+def _bearer_token(headers: Mapping[str, str]) -> str:
+    scheme, _, token = headers.get("Authorization", "").partition(" ")
+    return token.strip() if scheme.lower() == "bearer" else ""
+
+
 @dataclass(slots=True, eq=False, repr=False)
 class Request:
     """One HTTP request, fully read unless its body is streamed as `pieces`.
@@ -278,29 +283,20 @@ class Request:
     is_stored: bool = False  # the stored state has an answer
     waited_s: float = 0.0  # the part of a blocking query's time that was spent at another source
     reads: Reads = field(init=False)  # set while the handler runs
-    _token: str | None = None
+    own_token: str = field(init=False)  # `?token=`, else `X-Consul-Token`, else `Authorization: Bearer`
+    token: str = field(init=False)  # the effective token: the caller's own, or else the agent's default
+    may_block: bool = False  # it has a parameter of blocking queries
+    blocks: bool = False  # it waits for a change
     _caller: Caller | None = None
 
     def __post_init__(self) -> None:
         _, _, query = self.target.partition("?")
+        token = ""
         if query:
             self.query = Query(query)
-
-    @property
-    def token(self) -> str:
-        """The effective token: the caller's own, or else the agent's default."""
-        return self.own_token or self.default_token
-
-    @property
-    def own_token(self) -> str:
-        """The caller's token: `?token=`, else `X-Consul-Token`, else `Authorization: Bearer`."""
-        if self._token is None:
-            token = self.query.get("token") or self.headers.get("X-Consul-Token", "")
-            if not token:
-                scheme, _, rest = self.headers.get("Authorization", "").partition(" ")
-                token = rest.strip() if scheme.lower() == "bearer" else ""
-            self._token = token
-        return self._token
+            token = self.query.get("token")
+        self.own_token = token or self.headers.get("X-Consul-Token") or _bearer_token(self.headers)
+        self.token = self.own_token or self.default_token
 
     @property
     def caller(self) -> Caller:
