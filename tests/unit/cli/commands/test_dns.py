@@ -172,7 +172,7 @@ def test_resolved_gets_a_link_once_it_has_other_global_servers(tmp_path: Path) -
 
 def test_the_role_removes_the_files_that_the_command_writes() -> None:
     text = (Path(__file__).parents[4] / "deploy/ansible/roles/rostra_dns/vars/main.yml").read_text()
-    assert dict(re.findall(r"  (\S+): (/.*)", text)) == {name: one.file for name, one in RESOLVERS.items()}
+    assert dict(re.findall(r"  (\S+): \[([\w/.]+)", text)) == {name: one.file for name, one in RESOLVERS.items()}
 
 
 @pytest.mark.parametrize(
