@@ -13,7 +13,7 @@ import asyncio
 import ipaddress
 import os
 import socket
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from ssl import SSLContext, SSLError
 from typing import Any, NamedTuple
@@ -34,6 +34,23 @@ class Unreachable(Exception):
 
 class ConnectionFailed(Unreachable):
     """The connection could not be opened, or was closed early. A retry may succeed."""
+
+
+class NotConnected(ConnectionFailed):
+    """No connection was opened, so the service has received nothing."""
+
+
+class Direct(NamedTuple):
+    """The addresses that `fetch` tries for a host name, without a lookup and without `HTTPS_PROXY`."""
+
+    addresses: Sequence[str]
+    connect_timeout_s: float
+
+    async def resolve(self, host: str, port: int = 0, family: int = 0) -> list[dict[str, object]]:
+        """Return the addresses as a resolver of aiohttp does."""
+        common = {"hostname": host, "port": port, "proto": 0, "flags": socket.AI_NUMERICHOST}
+        families = {one: socket.AF_INET6 if ":" in one else socket.AF_INET for one in self.addresses}
+        return [common | {"host": address, "family": its} for address, its in families.items()]
 
 
 class Tls(NamedTuple):
@@ -60,6 +77,7 @@ def fetch(
     timeout_s: float,
     bytes_max: int = RESPONSE_BYTES_MAX,
     unix_socket: str = "",
+    direct: Direct | None = None,
 ) -> Fetched:
     """GET `url`, or POST `posted` to it, within `timeout_s`. Blocks, so call it in a thread. Raises Unreachable.
 
@@ -68,11 +86,15 @@ def fetch(
     import aiohttp
 
     async def send(options: dict[str, Any]) -> Fetched:
+        # ThreadedResolver calls the loop's `getaddrinfo`, even if aiodns is installed.
+        resolver: Any = direct or aiohttp.ThreadedResolver()
+        if direct:
+            options["timeout"] = aiohttp.ClientTimeout(sock_connect=direct.connect_timeout_s)
         connector = (
             aiohttp.UnixConnector(unix_socket)
             if unix_socket
             else aiohttp.TCPConnector(
-                resolver=aiohttp.ThreadedResolver(),  # calls the loop's `getaddrinfo`, even if aiodns is installed
+                resolver=resolver,
                 use_dns_cache=False,  # the cache resolves in another task, which would hide the lookup from a timeout
                 # The loop may end before a TLS connection has closed its socket.
                 socket_factory=lambda info: sockets.enter_context(socket.socket(*info[:3])),
@@ -99,18 +121,21 @@ def fetch(
         parts = urlsplit(url)
         if parts.scheme not in ("http", "https") or not parts.hostname or " " in parts.path + parts.query:
             raise Unreachable(f"{where!r} is not an http:// or https:// address")
-        if proxy := proxy_for(parts, os.environ):
+        if proxy := proxy_for(parts, {} if direct else os.environ):
             where += f" (through the proxy {proxy.hostname})"
         with ExitStack() as sockets:
             return event_loop.run(send(_request_options(parts, proxy, trust)))
     except TimeoutError as error:
         reason = f"{names.failed_lookup(error) or 'timed out'} after {timeout_s:.1f} s"
+        if direct and isinstance(error, aiohttp.ConnectionTimeoutError):
+            reason = f"no connection after {direct.connect_timeout_s:.1f} s"
+            kind = NotConnected
     except aiohttp.ClientHttpProxyError as error:
         reason = f"the proxy responds with status {error.status}"
     except (OSError, ValueError, TypeError) as error:
         reason = str(error.__cause__ or error).strip() or "the connection was closed"
         if isinstance(error, OSError) and not isinstance(error.__cause__ or error, SSLError):
-            kind = ConnectionFailed
+            kind = NotConnected if isinstance(error, aiohttp.ClientConnectorError) else ConnectionFailed
     except (aiohttp.ClientError, aiohttp.http.HttpProcessingError) as error:  # whose messages could leak the response
         reason = "the response is incomplete, or is not HTTP"
         if isinstance(error, aiohttp.ClientConnectionError | aiohttp.ClientPayloadError):

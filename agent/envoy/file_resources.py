@@ -1,4 +1,7 @@
-"""Keep the xDS resources of one proxy current with the files that they name. See `file_watches.py`."""
+"""Keep the xDS resources of one proxy current with the files and remote key sets that they name.
+
+See `file_watches.py` and `key_watches.py`.
+"""
 
 from __future__ import annotations
 
@@ -6,10 +9,11 @@ import asyncio
 import os
 from collections.abc import Callable, Iterator, Mapping
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from rostra.agent.envoy.file_formats import CA, JWKS, PAIR, expiry
 from rostra.agent.envoy.file_watches import FileWatch, FileWatches, Source, Version
+from rostra.agent.envoy.key_watches import KeyWatch
 from rostra.agent.xds import jwt_keys, protos
 from rostra.agent.xds.session import Encoded, Session
 from rostra.agent.xds.shapes import EXTENSIONS, JWT_SUFFIX, SECRETS, Key
@@ -24,10 +28,13 @@ class _Resource:
     watches: list[FileWatch]
     sent: list[Version] | None = None
     is_accepted: bool = False  # with any version of its files
+    #: Both by jwt-provider.
+    key_watches: dict[str, KeyWatch] = field(default_factory=dict)
+    sent_keys: dict[str, str | None] = field(default_factory=dict)
 
-    def versions(self, kind: str) -> list[Version]:
+    def versions(self, key: Key, keys: Mapping[str, str | None]) -> list[Version]:
         found = [watch.version for watch in self.watches]
-        if kind == EXTENSIONS and jwt_keys.remote_providers(self.body):
+        if any(keys.get(name) is None for name, _ in jwt_keys.remote_providers(key, self.body)):
             return found  # a filter that is sent again discards the keys that it has fetched
         return [
             one if one.texts else one._replace(stamp=f"{one.stamp}.{watch.rereads}")
@@ -52,13 +59,16 @@ class FileResources:
     def follow(self, resources: Mapping[Key, Json]) -> None:
         """Watch the files that these resources name, and no others."""
         before, self._resources = self._resources, {}
-        for key, body in resources.items():
-            if key in before and before[key].body == body:
-                self._resources[key] = before[key]
-            elif (references := _references(key, body)) or _is_inline_certificate(key):
-                self._resources[key] = _Resource(body, [self._watch(*one) for one in references])
         for watch in _watches_of(before):
             watch.users.discard(self._changed)
+        for key, body in resources.items():
+            has_remote_keys = bool(jwt_keys.remote_providers(key, body))
+            if key in before and before[key].body == body:
+                self._resources[key] = before[key]
+            elif (references := _references(key, body)) or _is_inline_certificate(key) or has_remote_keys:
+                self._resources[key] = _Resource(body, [self._watch(*one) for one in references])
+            if has_remote_keys and not self._by_hand:
+                self._follow_keys(key, resources, before.get(key))
         for watch in _watches_of(self._resources):
             watch.users.add(self._changed)
         self.expiries = {name: at for name, at in self.expiries.items() if (SECRETS, name) in self}
@@ -69,9 +79,11 @@ class FileResources:
         for watch in _watches_of(self._resources):
             await watch.is_ready.wait()
         for key, resource in self._resources.items():
-            if (versions := resource.versions(key[0])) != resource.sent:
+            keys = {name: watch.keys for name, watch in resource.key_watches.items()}
+            if (versions := resource.versions(key, keys)) != resource.sent or keys != resource.sent_keys:
                 resource.sent = versions
-                found[key] = await asyncio.to_thread(_encode, key, resource.body, versions)
+                resource.sent_keys = keys
+                found[key] = await asyncio.to_thread(_encode, key, resource.body, versions, keys)
         return found
 
     def note_answers(self, session: Session) -> None:
@@ -79,6 +91,8 @@ class FileResources:
         for key, resource in self._resources.items():
             if resource.sent is None or (rejection := session.answer_to(key)) is None:
                 continue
+            for name, key_watch in resource.key_watches.items():
+                key_watch.answered(resource.sent_keys.get(name), rejection)
             if rejection and not resource.is_accepted and len(set(resource.watches)) > 1:
                 continue  # one bad file must not hold back the others, which other proxies may use
             for watch, version in zip(resource.watches, resource.sent):
@@ -87,7 +101,7 @@ class FileResources:
                 continue
             if resource.sent:
                 self.expiries[key[1]] = resource.sent[0].expires
-            elif not resource.is_accepted:
+            elif not resource.is_accepted and _is_inline_certificate(key):
                 chain = resource.body["tls_certificate"]["certificate_chain"]
                 self.expiries[key[1]] = expiry(chain["inline_string"].encode())
             resource.is_accepted = True
@@ -97,7 +111,23 @@ class FileResources:
         return key in self and self._resources[key].is_accepted
 
     def problems(self) -> list[str]:
-        return sorted({watch.problem for watch in _watches_of(self._resources)} - {""})
+        return sorted({watch.problem for one in self._resources.values() for watch in one.watches} - {""})
+
+    def key_problems(self) -> dict[str, str]:
+        """Return, by jwt-provider, why its keys cannot be fetched, or ""."""
+        return {name: watch.problem for one in self._resources.values() for name, watch in one.key_watches.items()}
+
+    def _follow_keys(self, key: Key, resources: Mapping[Key, Json], previous: _Resource | None) -> None:
+        """Watch the remote key sets of a JWT filter. Editing a provider causes a fetch."""
+        providers = dict(jwt_keys.remote_providers(key, resources[key]))
+        before = dict(jwt_keys.remote_providers(key, previous.body)) if previous else {}
+        watches = {}
+        for source, settings in jwt_keys.remote_sources(key, resources).items():
+            watch = watches[source.provider] = self._watches.keys.watch(source)
+            watch.configure(settings, self._watch(CA, [{"filename": source.ca_file}]).text if source.ca_file else None)
+            if before.get(source.provider) not in (None, providers[source.provider]):
+                watch.refetch()
+        self._resources[key].key_watches = watches
 
     def _watch(self, kind: str, data_sources: list[Json]) -> FileWatch:
         paths = tuple(one["filename"] for one in data_sources)
@@ -108,8 +138,10 @@ class FileResources:
         self._wake()
 
 
-def _watches_of(resources: Mapping[Key, _Resource]) -> Iterator[FileWatch]:
-    return (watch for one in resources.values() for watch in one.watches)
+def _watches_of(resources: Mapping[Key, _Resource]) -> Iterator[FileWatch | KeyWatch]:
+    for one in resources.values():
+        yield from one.watches
+        yield from one.key_watches.values()
 
 
 def _is_inline_certificate(key: Key) -> bool:
@@ -128,12 +160,13 @@ def _references(key: Key, body: Json) -> list[tuple[str, list[Json]]]:
     return [(kind, data_sources) for kind, data_sources in found if "filename" in data_sources[0]]
 
 
-def _encode(key: Key, body: Json, versions: list[Version]) -> Encoded:
+def _encode(key: Key, body: Json, versions: list[Version], keys: Mapping[str, str | None]) -> Encoded:
     body = deepcopy(body)
     for (_, data_sources), version in zip(_references(key, body), versions):
         for data_source, text in zip(data_sources, version.texts):
             data_source.clear()
             data_source["inline_string"] = text
+    jwt_keys.insert_keys(key, body, keys)
     encoded = protos.encode(key[0], body)
     stamps = "".join(one.stamp for one in versions)
     return encoded._replace(version=encoded.version + stamps, is_ca_file="validation_context" in body)

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rostra.agent.envoy import file_formats, file_reader
+from rostra.agent.envoy.key_watches import KeyWatches
 from rostra.agent.xds.program import user_ids
 from rostra.runtime import log as _log
 from rostra.runtime.files import write_if_changed
@@ -91,6 +92,11 @@ class FileWatch:
         if error and self.source.may_send and not isinstance(error, file_reader.Unreadable):
             return f"{error}. Correct it; the read is retried"
         return ""
+
+    async def text(self) -> str:
+        """Return the content that Envoy gets, or "" if it gets only the paths."""
+        await self.is_ready.wait()
+        return "".join(self.version.texts)
 
     def answered(self, version: Version, rejection: str) -> None:
         """Record Envoy's answer to `version`. `rejection` is its reason, or "" if Envoy accepted the version."""
@@ -169,6 +175,7 @@ class FileWatches:
         self._tasks = tasks
         self._directory = directory
         self._watches: dict[Source, FileWatch] = {}
+        self.keys = KeyWatches(tasks, lambda stem: directory() / f"{stem}{_SUFFIX}")
 
     def watch(self, source: Source) -> FileWatch:
         if source not in self._watches:
@@ -183,6 +190,7 @@ class FileWatches:
         while True:
             await asyncio.sleep(UNUSED_S)
             stored = await asyncio.to_thread(lambda: set(directory.glob(f"*{_SUFFIX}")))
+            stored -= {one.stored_at for one in self.keys.watches.values()}
             for path in stored - {one.stored_at for one in self._watches.values()}:
                 path.unlink(missing_ok=True)
 

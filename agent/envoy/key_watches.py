@@ -1,0 +1,192 @@
+"""Follow the remote key sets of jwt-providers, once for all Envoys that this agent runs.
+
+Envoy does not fetch keys when it sees an unknown one, keeps cached tokens after a fetch, and loses its keys with each
+change of its filter. So the agent fetches and stores the keys, and sends them as part of the filter. A new version of
+the filter closes no connection, and starts with an empty token cache.
+
+Envoy is left to fetch only while the agent has no keys and has not connected to the provider: the URL may be a port of
+the Envoy that is being configured, or the CA file may be readable only by Envoy.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import re
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from hashlib import blake2b
+from pathlib import Path
+
+from rostra.agent.envoy.key_fetch import fetch_keys, normalized
+from rostra.agent.xds.jwt_keys import FetchSettings, KeySource
+from rostra.runtime import log as _log
+from rostra.runtime.files import write_if_changed
+from rostra.runtime.http_client import NotConnected, Unreachable
+from rostra.runtime.side_threads import SideThreads
+from rostra.runtime.tasks import Tasks, retry, wait_at_most
+
+#: The pause after a fetch before an unknown key causes another, and the longest pause after a failed fetch.
+REFETCH_S = 10.0
+#: How long the first fetch may delay a proxy's configuration.
+FIRST_FETCH_S = 1.0
+#: How long a watch outlasts its last use. It fetches nothing in that time.
+UNUSED_S = 600.0
+_THREADS = SideThreads(4, "jwt-key-files")
+
+_limited = _log.RateLimited(_log.get("agent.envoy"), 60.0)
+
+
+class KeyWatch:
+    """The keys of one source. `users` are called when `keys` may have changed."""
+
+    def __init__(self, source: KeySource, stored_at: Path) -> None:
+        self.source = source
+        self.stored_at = stored_at
+        self.users: set[Callable[[], None]] = set()
+        self.is_ready = asyncio.Event()
+        self._woken = asyncio.Event()
+        self._fetched = self._accepted = self._stored = self._rejected = ""
+        self._failure = self._rejection = ""
+        self._first_pause_s = REFETCH_S / 16  # until there are keys; each fetch doubles it
+        self._fetched_at = -math.inf
+        self._has_connected = False
+        self._is_requested = False
+
+    @property
+    def keys(self) -> str | None:
+        """The key set for Envoy: "" if there is none, and None if Envoy is to fetch it."""
+        return self._fetched or ("" if self._has_connected else None)
+
+    @property
+    def problem(self) -> str:
+        if not self._failure:
+            return ""
+        url = re.sub(r"(?<=//)[^/]*@|\?.*", "", self.source.url)  # without credentials
+        effect = "The last keys stay in use, and JWTs that are signed with other keys are refused"
+        if not self.keys:
+            effect = "Its JWTs are refused" + " unless Envoy can fetch the keys itself" * (self.keys is None)
+        return (
+            f"the agent cannot fetch the keys of the jwt-provider {self.source.provider} from {url}: "
+            f"{self._failure}. {effect}"
+        )
+
+    def configure(self, settings: FetchSettings, read_ca: Callable[[], Awaitable[str]] | None) -> None:
+        """Set how to fetch. `read_ca` returns the content of the source's CA file, if it has one."""
+        self._settings = settings
+        self._read_ca = read_ca
+        self._woken.set()
+
+    def refetch(self) -> None:
+        """Fetch the keys as soon as `REFETCH_S` allows."""
+        self._is_requested = True
+        self._woken.set()
+
+    def answered(self, keys: str | None, rejection: str) -> None:
+        """Record Envoy's answer to a filter with `keys`. `rejection` is its reason, or "" if it accepted the filter."""
+        if not keys or keys != self._fetched:
+            return
+        if not rejection and keys != self._accepted:
+            self._accepted = keys
+            self._woken.set()
+        elif reason := rejection.partition(f" {self.source.provider}' in jwt_authn config has invalid local jwks: ")[2]:
+            self._rejected = keys
+            self._fetched = self._accepted = "" if keys == self._accepted else self._accepted
+            self._failure = self._rejection = f"Envoy rejects its key set ({reason})"
+            self._woken.set()
+            self._notify()
+
+    async def follow(self) -> None:
+        """Fetch the keys whenever that is due, until the watch has had no user for `UNUSED_S`."""
+        loop = asyncio.get_running_loop()
+        if not self.is_ready.is_set():
+            with suppress(OSError, Unreachable):
+                self._stored = await asyncio.to_thread(lambda: normalized(self.stored_at.read_bytes()))
+            self._fetched = self._accepted = self._stored
+            loop.call_later(0 if self._stored else FIRST_FETCH_S, self.is_ready.set)
+        while True:
+            self._woken.clear()
+            await self._store()
+            wait_s = self._fetched_at + self._pause_s() - loop.time()
+            if not self.users:
+                self._is_requested = True  # for the next user
+                await wait_at_most(UNUSED_S, self._woken.wait())
+                if not self._woken.is_set():
+                    return
+            elif wait_s > 0:
+                await wait_at_most(min(wait_s, UNUSED_S), self._woken.wait())
+            else:
+                await self._fetch()
+
+    def _pause_s(self) -> float:
+        """Return the time from the end of the last fetch to the next one."""
+        interval_s = self._settings.interval_s
+        if self._failure and not self._fetched:
+            return self._first_pause_s
+        if self._failure:
+            return min(max(interval_s, REFETCH_S / 2), REFETCH_S)
+        return min(interval_s, REFETCH_S) if self._is_requested else interval_s
+
+    async def _fetch(self) -> None:
+        self._is_requested = False
+        try:
+            ca_pem = await self._read_ca() if self._read_ca else self.source.ca_pem
+            keys = await fetch_keys(self.source.url, ca_pem, self._settings)
+            if keys == self._rejected:
+                raise Unreachable(self._rejection)
+        except (Unreachable, OSError) as error:
+            self._has_connected |= not isinstance(error, NotConnected | OSError)
+            self._failure = str(error)
+        else:
+            self._has_connected = True
+            self._fetched = keys
+            self._failure = ""
+        finally:
+            self._fetched_at = asyncio.get_running_loop().time()
+            self._first_pause_s = min(2 * self._first_pause_s, REFETCH_S)
+        self.is_ready.set()
+        self._notify()
+
+    async def _store(self) -> None:
+        if (accepted := self._accepted) == self._stored:
+            return
+        try:
+            await _THREADS.run(write_if_changed, self.stored_at, accepted.encode())
+            self._stored = accepted
+        except OSError as error:
+            _limited.warn("cannot store a copy of a file for Envoy", file=str(self.stored_at), reason=str(error))
+            with suppress(OSError):  # a restart must not bring back withdrawn keys
+                await _THREADS.run(self.stored_at.unlink)
+                self._stored = ""
+
+    def _notify(self) -> None:
+        for user in self.users:
+            user()
+
+
+class KeyWatches:
+    """The key watches of this host, one per source. `path_of` returns where to store a file with the given stem."""
+
+    def __init__(self, tasks: Tasks, path_of: Callable[[str], Path]) -> None:
+        self._tasks = tasks
+        self._path_of = path_of
+        self.watches: dict[KeySource, KeyWatch] = {}
+
+    def watch(self, source: KeySource) -> KeyWatch:
+        """Return the watch of `source`. The caller must `configure` it at once."""
+        if source not in self.watches:
+            stem = blake2b(json.dumps(source).encode(), digest_size=16).hexdigest()
+            self.watches[source] = KeyWatch(source, self._path_of(stem))
+            self._tasks.start(f"keys of {source.provider}", self._follow(source))
+        return self.watches[source]
+
+    def refetch(self, provider: str) -> None:
+        """Have a provider's keys fetched soon, because a proxy has seen a token that none of them verifies."""
+        for source, watch in self.watches.items():
+            if source.provider == provider and watch.users:
+                watch.refetch()
+
+    async def _follow(self, source: KeySource) -> None:
+        await retry("keys of a jwt-provider", self.watches[source].follow)
+        del self.watches[source]

@@ -1,0 +1,151 @@
+"""The agent fetches a jwt-provider's keys as its entry says, and keeps the last good ones."""
+
+import base64
+import json
+import ssl
+from contextlib import closing
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from rostra.agent.envoy import key_watches
+from rostra.agent.envoy.file_resources import FileResources
+from rostra.agent.envoy.file_watches import FileWatches
+from rostra.agent.envoy.key_fetch import fetch_keys, normalized
+from rostra.agent.xds import jwt, jwt_keys
+from rostra.agent.xds.shapes import EXTENSIONS, Compiled, Own
+from rostra.runtime.http_client import NotConnected, Unreachable
+from rostra.runtime.tasks import Tasks
+from tests.e2e.traffic.test_envoy_files import issue, serving
+from tests.support.identity_provider import running_provider
+from tests.support.mesh_entries import entry
+from tests.support.traffic import App
+from tests.support.waiting import eventually
+
+FILTER = EXTENSIONS, "public~jwt"
+
+
+def resources(url, targets=(), **remote):
+    provider = entry("jwt-provider", "sso", JSONWebKeySet={"Remote": {"URI": url, "RequestTimeoutMs": 60_000} | remote})
+    compiled = Compiled(Own("api", "test.consul", "dc1", True, {}, targets, ""))
+    jwt.add_filter(compiled, "public", {"sso": provider | {"CacheConfig": {"Size": 9}}})
+    return compiled.resources
+
+
+async def fetched(url, **options):
+    ((source, settings),) = jwt_keys.remote_sources(FILTER, resources(url, **options)).items()
+    return json.loads(await fetch_keys(source.url, source.ca_pem, settings))
+
+
+@pytest.fixture
+def issuer():
+    with running_provider() as provider:
+        yield provider
+
+
+@pytest.fixture
+async def watches(tmp_path, monkeypatch):
+    monkeypatch.setattr(key_watches, "FIRST_FETCH_S", 60)
+    tasks = Tasks("test")
+    yield FileWatches(tasks, lambda: tmp_path)
+    await tasks.stop()
+
+
+async def following(watches, url, by_hand=False):
+    files = FileResources(watches, lambda: None, by_hand=by_hand)
+    files.follow(resources(url))
+    return files, (await files.changes())[FILTER].data
+
+
+async def test_proxies_share_fetches_and_unknown_keys_are_throttled(issuer, watches, monkeypatch):
+    monkeypatch.setattr(key_watches, "REFETCH_S", 500)
+    files, _ = await following(watches, issuer.url)
+    issuer.add_key("new")
+    for _ in range(20):
+        watches.keys.refetch("sso")
+        assert b'"kid": "1"' in (await following(watches, issuer.url))[1]
+    assert len(issuer.requests) == 1
+    monkeypatch.setattr(key_watches, "REFETCH_S", 0)
+    watches.keys.refetch("sso")
+    assert b'"kid": "new"' in (await eventually(files.changes))[FILTER].data
+    assert len(issuer.requests) == 2
+
+
+async def test_unused_watch_ends(issuer, watches, monkeypatch):
+    monkeypatch.setattr(key_watches, "UNUSED_S", 0.01)
+    files, _ = await following(watches, issuer.url)
+    files.follow({})
+    await eventually(lambda: not watches.keys.watches)
+
+
+async def test_failing_provider_is_not_left_to_envoy_which_would_ask_for_each_token(issuer, watches):
+    issuer.responses["/?secret"] = 503, b""
+    files, sent = await following(watches, f"{issuer.url}/?secret")
+    assert issuer.url.encode() not in sent
+    assert f"{issuer.url}/: it responds with an error status (503)" in files.key_problems()["sso"]
+
+
+async def test_envoy_started_by_hand_fetches_itself_and_caches_no_tokens(issuer, watches):
+    assert issuer.url.encode() in (await following(watches, issuer.url, by_hand=True))[1]
+    assert not watches.keys.watches
+    body = resources(issuer.url)[FILTER]
+    jwt_keys.insert_keys(FILTER, body, {})
+    assert "jwt_cache_config" not in str(body)
+
+
+@pytest.mark.parametrize(("status", "requests"), [(503, 3), (404, 1), (302, 1)])
+async def test_only_server_errors_are_retried(issuer, status, requests):
+    issuer.responses["/"] = status, b""
+    with pytest.raises(Unreachable):
+        await fetched(issuer.url, RetryPolicy={"NumRetries": 2, "RetryPolicyBackOff": {"BaseInterval": "2ms"}})
+    assert len(issuer.requests) == requests
+
+
+async def test_check_targets_applies(issuer):
+    with pytest.raises(NotConnected, match="check_targets"):
+        await fetched(issuer.url, targets=("127.9.0.0/16",))
+    assert not issuer.requests
+
+
+async def test_server_needs_a_trusted_unrevoked_certificate_for_its_name(tmp_path):
+    key = ec.generate_private_key(ec.SECP256R1())
+    pem = (issue(tmp_path, 30, key) / "cert").read_text()
+    other = (issue(tmp_path / "other", 31) / "cert").read_text()
+    since = datetime.now(UTC) - timedelta(1)
+    revoked = [x509.RevokedCertificateBuilder(30, since).build()]
+    name = x509.Name.from_rfc4514_string("CN=30")
+    crl = x509.CertificateRevocationListBuilder(name, since, since + timedelta(9), [], revoked)
+    crl = crl.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM).decode()
+
+    def trusting(host="localhost", **ca):
+        return fetched(f"https://{host}:{app.port}/", JWKSCluster={"TLSCertificates": {"TrustedCA": ca}})
+
+    with closing(App("127.0.0.1", "issuer", serving(tmp_path))) as app:
+        app.page = {"keys": [{"kid": "1"}]}
+        assert await trusting(InlineString=f"# é\n{pem}") == app.page
+        assert await trusting(InlineBytes=base64.b64encode(pem.encode()).decode()) == app.page
+        for host, ca in (("localhost", other), ("127.0.0.1", pem), ("localhost", pem + crl)):
+            with pytest.raises(Unreachable, match="not trusted"):
+                await trusting(host, InlineString=ca)
+        with pytest.raises(NotConnected, match="cannot read any CA"):
+            await trusting(EnvironmentVariable="CA")
+
+
+def test_malformed_key_sets_are_refused():
+    for body in (b"", b"\xff", b"[]", b"{}", b'{"keys": []}', b'{"keys": 1}', b'{"error": "x"}', b"[" * 100_000):
+        with pytest.raises(Unreachable, match="not a key set"):
+            normalized(body)
+
+
+def test_order_of_keys_is_no_change():
+    assert normalized(b'{"keys": [{"a": 1, "b": 2}, {}]}') == normalized(b'{"keys": [{}, {"b": 2, "a": 1}], "at": 5}')
+
+
+def test_ca_bundle_of_rhel_is_found(monkeypatch):
+    monkeypatch.setenv(ssl.get_default_verify_paths().openssl_cafile_env, "/missing")
+    monkeypatch.setattr("os.path.isfile", lambda path: str(path).startswith("/etc/pki/"))
+    assert jwt_keys.system_bundle() == "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem"
