@@ -3,7 +3,8 @@
 A clock is represented by its *offset* from the monotonic clock, which changes only when the clock is set. The *settled*
 offset is the last trusted one. If the host's offset differs from it, the clock has *jumped*. The new offset settles
 when most servers share it, or else after `SETTLE_S`. Until then, either one may be right. A host is *outvoted* if most
-servers share another offset, which it then uses instead of its own.
+servers share another offset, which it then uses instead of its own. Servers can share a wrong time source, so
+deletions by age wait for `SETTLE_S` even after a jump on which they agree.
 
 Every reading examines the host's clock, so no decision can fall between a jump and its detection.
 """
@@ -60,6 +61,8 @@ class TrustedClock:
         self._was_confirmed = False
         self._is_undisputed = True
         self._others: tuple[float, ...] = ()
+        self._before_shared_jump = self._offset
+        self._shared_jump_at = -math.inf
 
     def resume(self, last_s: float) -> None:
         """Continue from the last time that a previous process trusted. The time since then counts as a jump."""
@@ -83,7 +86,8 @@ class TrustedClock:
     def settled_time(self) -> float:
         """Return the time to store for `resume`."""
         self.read()
-        return self._monotonic() + self._settled
+        monotonic = self._monotonic()
+        return monotonic + self._earliest_offset(monotonic)
 
     def read(self) -> Reading:
         with self._lock:
@@ -96,20 +100,36 @@ class TrustedClock:
             agreed = self._agreed_offset()
             self._is_undisputed = agreed in (None, offset)
             if agreed is not None:
-                self._settled = agreed
+                self._adopt(agreed, monotonic)
                 self._jumped_at = monotonic  # if the others become unreachable, their time is kept in mind
                 self._was_confirmed = True
                 ahead_s = offset - agreed
                 now_ms = int((wall - ahead_s) * 1000)
-                return Reading(now_ms, now_ms, now_ms, ahead_s, is_steady=not ahead_s)
+                doubt_ms = int((agreed - self._earliest_offset(monotonic)) * 1000)
+                return Reading(now_ms, now_ms - doubt_ms, now_ms, ahead_s, is_steady=not ahead_s)
             since_jump_s = monotonic - self._jumped_at
             if abs(offset - self._settled) <= JUMP_S or since_jump_s >= SETTLE_S:
                 self._settled = offset
             disputes = () if self._was_confirmed else self._others
-            times_ms = [int((wall + (one - offset)) * 1000) for one in (offset, self._settled, *disputes)]
+            offsets = (offset, self._settled, self._earliest_offset(monotonic), *disputes)
+            times_ms = [int((wall + (one - offset)) * 1000) for one in offsets]
             has_just_jumped = self._settled != offset and since_jump_s < STEADY_S
             is_steady = not (has_just_jumped or disputes or self.awaits_comparison)
             return Reading(times_ms[0], min(times_ms), max(times_ms), is_steady=is_steady)
+
+    def _adopt(self, agreed: float, monotonic: float) -> None:
+        """Settle on the servers' offset. If that is a jump, remember the offset before the first of the recent ones."""
+        if abs(agreed - self._settled) > JUMP_S:
+            if monotonic - self._shared_jump_at >= SETTLE_S:
+                self._before_shared_jump = self._settled
+            self._shared_jump_at = monotonic
+        self._settled = agreed
+
+    def _earliest_offset(self, monotonic: float) -> float:
+        """Return the offset before the servers' recent jump forward, or else the settled one."""
+        is_recent = monotonic - self._shared_jump_at < SETTLE_S
+        is_forward = self._settled - self._before_shared_jump > JUMP_S
+        return self._before_shared_jump if is_recent and is_forward else self._settled
 
     def _agreed_offset(self) -> float | None:
         """Return the offset that most of the known clocks share, or None. The time before a jump breaks a tie."""

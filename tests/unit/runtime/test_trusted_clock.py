@@ -56,13 +56,41 @@ def test_tie_since_the_start_deletes_by_the_earlier_time():
 
 
 @both_ways
-def test_jump_of_all_clocks_is_trusted(error_s):
+def test_jump_of_all_clocks_is_used_at_once_but_delays_deletions(error_s):
     host = Host()
     host.compare(0, 0)
     host.error_s = error_s
     host.compare(error_s, error_s)
     assert host.clock.now() == START_S + error_s
+    assert host.clock.read().earliest_ms == (START_S + min(0, error_s)) * 1000
+    assert host.clock.settled_time() == START_S + min(0, error_s)
+    host.elapsed_s = SETTLE_S
     assert host.clock.read().is_certain
+
+
+@both_ways
+def test_corrected_jump_of_all_clocks_ends_the_delay(error_s):
+    host = Host()
+    for host.error_s in (0, error_s, 0):
+        host.compare(host.error_s, host.error_s)
+    assert host.clock.read().is_certain
+
+
+def test_outvoted_right_clock_delays_deletions_also_when_it_is_left_alone():
+    host = Host()
+    host.compare(0, 0, 0, 0)
+    host.compare(YEAR_S, YEAR_S)
+    assert host.clock.read().earliest_ms == START_S * 1000
+    host.error_s = YEAR_S
+    host.compare()
+    assert host.clock.read().earliest_ms == START_S * 1000
+
+
+def test_start_of_all_servers_with_wrong_clocks_delays_deletions():
+    host = Host(YEAR_S)
+    host.clock.resume(START_S)
+    host.compare(YEAR_S, YEAR_S)
+    assert host.clock.read().earliest_ms == START_S * 1000
 
 
 @both_ways
