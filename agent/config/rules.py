@@ -346,7 +346,8 @@ def _refuse_shared_ports(found: LoadState) -> None:
 
 def _settle_rest(found: LoadState) -> None:
     v = found.values
-    for name in ("http_max_conns_per_client", "kv_max_value_bytes", "txn_max_bytes", "retry_max"):
+    v["http_max_conns_per_client"] = max(0, v["http_max_conns_per_client"])  # Consul takes both for no limit
+    for name in ("kv_max_value_bytes", "txn_max_bytes", "retry_max"):
         if v[name] < 0:
             found.reject_setting(name, f"cannot be {v[name]}")
     if v["rpc_rate"] > 0 and not 1 <= v["rpc_max_burst"] < 2**63:

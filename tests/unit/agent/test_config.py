@@ -111,6 +111,12 @@ def test_a_rate_towards_the_servers_may_be_a_fraction() -> None:
     assert "must be a number" in hcl_problems('limits { rpc_rate = "5" }')[0]
 
 
+def test_negative_connection_limit_means_no_limit() -> None:
+    config = load(["-dev", "-hcl=limits { http_max_conns_per_client = -1 }"])
+    assert config.http_max_conns_per_client == 0
+    assert config.warnings == ()
+
+
 def test_the_mesh_benchmarks_command_line_is_understood() -> None:
     limit = "limits { http_max_conns_per_client = 10000 }"
     c = load(["-dev", "-node=mesh", "-bind=127.0.0.21", "-client=127.0.0.21", "-log-level=warn", f"-hcl={limit}"])
