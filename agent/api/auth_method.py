@@ -219,7 +219,8 @@ async def login(request: Request, agent: Agent) -> Response:
     Any ACL token sent with the request is ignored, so that a client whose token has expired can log in again.
     """
     body = decode_body(request, _LOGIN, _UNDECODABLE)
-    asked: Login = {"method": body["auth_method"], "bearer": body["bearer_token"], "meta": dict(body["meta"] or {})}
+    bearer = body["bearer_token"].removeprefix("\ufeff").strip()  # clients often send a whole file
+    asked: Login = {"method": body["auth_method"], "bearer": bearer, "meta": dict(body["meta"] or {})}
     made = await agent.servers.call(ACL_LOGIN, asked, once=True)
     return await token_shown(request, agent, made["token"], made["secret"])
 

@@ -118,7 +118,8 @@ async def test_login_names_its_token_and_its_role(api):
     await manage(api, "PUT", "acl/role", {"Name": "r"})
     await manage(api, "PUT", "acl/binding-rule", {"AuthMethod": "m", "BindType": "role", "BindName": "r"})
     bearer = jwt.encode({"sub": "ann", "exp": time.time() + 60}, key, "ES256")
-    token = (await api.call("POST", "/v1/acl/login", {"AuthMethod": "m", "BearerToken": bearer})).json
+    as_saved = f"\ufeff{bearer}\r\n"  # a file's byte order mark and line end are not part of the token
+    token = (await api.call("POST", "/v1/acl/login", {"AuthMethod": "m", "BearerToken": as_saved})).json
     assert token["Name"] == "jwt-m-ann"
     assert token["Roles"][0]["Name"] == "r"
 
