@@ -430,14 +430,42 @@ class JwtRequirements(_AllowsCalls):
             self.require_protection(name)
             sources = _sources(self.source.get(path("config", INTENTIONS, name)))
             entry = {"Kind": INTENTIONS, "Name": name, "Sources": sources}
-        self._replace(entry | wanted)
+        _replace_entry(self.target, entry | wanted)
 
     def delete(self, name: str, there: Json) -> None:
-        self._replace({key: one for key, one in there.items() if key != "JWT"})
+        _replace_entry(self.target, {key: one for key, one in there.items() if key != "JWT"})
 
-    def _replace(self, entry: Json) -> None:
-        if self.target.put(path("config"), entry, {"cas": entry.get("ModifyIndex", 0)}).text != "true":
-            raise ApiError(409, "its intentions were changed here meanwhile; run the command again")
+
+class IntentionsMeta(Resource[Json, Json]):
+    """The `Meta` of each service-intentions entry, by destination. The entry exists once its intentions are copied."""
+
+    name = "metadata of intentions"
+    can_prune = True
+
+    def listed(self, client: Client) -> dict[str, Json]:
+        found = {one["Name"]: one for one in _entries(client, INTENTIONS) or () if one.get("Meta") and _sources(one)}
+        other = self.target if client is self.source else self.source
+        if found and _entries(other, INTENTIONS) is None:  # Consul before 1.9 has no such entries
+            return {}
+        return found
+
+    def load(self, client: Client, some: Mapping[str, Json]) -> dict[str, Json]:
+        return {name: {"Meta": entry["Meta"]} for name, entry in some.items()}
+
+    def write(self, name: str, wanted: Json, there: Json | None) -> None:
+        entry = self.target.find(path("config", INTENTIONS, name))
+        if entry is None:
+            raise ApiError(409, "none of its intentions was copied; copy them first")
+        _replace_entry(self.target, entry | wanted)
+
+    def delete(self, name: str, there: Json) -> None:
+        _replace_entry(self.target, {key: one for key, one in there.items() if key != "Meta"})
+
+
+def _replace_entry(target: Client, entry: Json) -> None:
+    """Write a service-intentions entry, unless it has changed since it was read."""
+    if target.put(path("config"), entry, {"cas": entry.get("ModifyIndex", 0)}).text != "true":
+        raise ApiError(409, "its intentions were changed here meanwhile; run the command again")
 
 
 def _sources(entry: Json) -> list[Json]:
@@ -624,7 +652,7 @@ class AgentServices(ExternalNodes):
 #: In the order of writing: a token needs its policies, and an intention with permissions its service's protocol.
 RESOURCES = (
     *(Policies, Roles, AuthMethods, BindingRules, Tokens, Keys, ExternalNodes),
-    *(ConfigEntries, JwtRequirements, Intentions, Queries, AgentServices),
+    *(ConfigEntries, JwtRequirements, Intentions, IntentionsMeta, Queries, AgentServices),
 )
 ENTRY_KINDS = [kind.name for kind in KINDS.values() if kind.since != "Rostra" and kind.name != INTENTIONS]
 #: Consul's kinds that Rostra lacks, or has with another meaning.

@@ -248,4 +248,4 @@ def _with_meta(row: Json) -> Json:
 
 ACLS = (Policies, Roles, resources.AuthMethods, resources.BindingRules, Tokens)
 #: In the order of writing.
-LIVE_RESOURCES = (*ACLS, Nodes, ConfigEntries, resources.JwtRequirements, Intentions, Queries)
+LIVE_RESOURCES = (*ACLS, Nodes, ConfigEntries, resources.JwtRequirements, Intentions, resources.IntentionsMeta, Queries)

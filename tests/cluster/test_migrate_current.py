@@ -150,6 +150,17 @@ async def test_current_objects_arrive_and_follow_changes(tmp_path, consul, copy)
         assert await manage(api, "GET", "config/jwt-provider") == []
 
 
+async def test_meta_of_an_intentions_entry_is_copied_and_removed(tmp_path, consul, copy):
+    async with acl_cluster(tmp_path) as (server, (api,)):
+        await eventually(lambda: server.node.level.in_force >= 7)
+        for meta in ({"team": "a", "note": ""}, {"team": "b"}, None):
+            list_entries(consul, [*ENTRIES[:-1], ENTRIES[-1] | {"Meta": meta}])
+            assert having(await copy(api), "Differ") == {}
+            entry = await manage(api, "GET", "config/service-intentions/api")
+            assert entry.get("Meta") == meta
+            assert entry["JWT"] == JWT
+
+
 async def test_an_intention_is_not_copied_without_its_jwt_requirement(tmp_path, consul, copy):
     consul.on("GET", "/v1/config/jwt-provider", [{**PROVIDER, "Unknown": 1}])
     async with acl_cluster(tmp_path) as (_, (api,)):

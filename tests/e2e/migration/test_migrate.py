@@ -195,6 +195,7 @@ def test_migration_copies_everything_while_both_sides_serve(sides: Sides) -> Non
             "auth methods": (1, 0),
             "binding rules": (1, 0),
             "JWT requirements": (0, 0),
+            "metadata of intentions": (0, 0),
             "tokens": (POLICIES + 2, 0),
             "keys": (KEYS + 1, 0),
             "external nodes": (30, 0),
