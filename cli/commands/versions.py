@@ -221,22 +221,38 @@ def _diff(noun: _Noun, call: Call) -> None:
         found = request(call, "GET", path, target.query)
         start = str(max([found["Since"]["Index"], *(one["Index"] - 1 for one in found["Versions"])]))
     try:
-        old, new = (
-            {item["Name"]: item for item in request(call, "GET", path, target.query | {"at": point})}
-            for point in (start, until or _NOW)
-        )
+        old, new = ({item["Name"]: item for item in _state_at(call, target, point)} for point in (start, until or _NOW))
     except Refused as e:
         raise _with_hints(noun, call, e, noun.diff, "-from={}") from None
-    if old == new and call["from"]:
+    errors = {name: item["Error"] for state in (old, new) for name, item in state.items() if "Error" in item}
+    if old == new and call["from"] and not errors:
         request(call, "GET", f"rollback/{target.path}", target.query | {"to": start})  # refuses a future index
     end = f"at {until}" if until else "now"
     diffs = {
         name: list(_unified(old.get(name), new.get(name), f"{name} at {start}", f"{name} {end}"))
         for name in sorted(old | new)
-        if old.get(name) != new.get(name)
+        if old.get(name) != new.get(name) and name not in errors
     }
     if not call.print_if_json([{"Name": name, "Diff": lines} for name, lines in diffs.items()]):
-        _say_diff([line for lines in diffs.values() for line in lines] or ["No changes"])
+        _say_diff(
+            [line for lines in diffs.values() for line in lines] or ["No other changes" if errors else "No changes"]
+        )
+    if errors:
+        incomplete = Refused("\n".join(["these keys are not compared:", *errors.values()]), 410)
+        raise _with_hints(noun, call, incomplete, noun.diff, "-from={}")
+
+
+def _state_at(call: Call, target: _Target, point: str) -> Any:
+    """Return the objects at a point. In a tree, a key whose version is gone has an `Error`. Raises Refused."""
+    path = f"history/{target.path}"
+    query = target.query | {"at": point}
+    try:
+        return request(call, "GET", path, query)
+    except Refused as error:
+        if error.http_status == 410 and "recurse" in query:
+            with suppress(Refused):  # an older agent lacks the parameter
+                return request(call, "GET", path, query | {"partial": ""})
+        raise
 
 
 def _rollback(noun: _Noun, call: Call) -> None:

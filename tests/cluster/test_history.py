@@ -116,6 +116,22 @@ async def test_deleted_tree_is_explained_and_undone(tmp_path: Path, cli: Cli) ->
         assert "of 64 MiB" in await cli(api, "history status")
 
 
+async def test_diff_of_a_tree_names_purged_keys_and_shows_the_others(tmp_path: Path, cli: Cli) -> None:
+    async with acl_cluster(tmp_path) as (_, (api,)):
+        await cli(api, "history enable app/")
+        await manage(api, "PUT", "kv/app/secret", b"leaked")
+        await manage(api, "PUT", "kv/app/port", b"80")
+        index = (await manage(api, "GET", "kv/app/port"))[0]["ModifyIndex"]
+        await manage(api, "PUT", "kv/app/secret", b"replaced")
+        await manage(api, "PUT", "kv/app/port", b"443")
+        await cli(api, "kv purge -all app/secret")
+        output = await cli(api, f"kv diff -recurse -from={index} app/", 1)
+        assert "-80\n+443" in output
+        assert "'app/secret' was purged" in output
+        assert "+replaced" not in output
+        assert (await call(api, "GET", f"rostra/history/kv/app/?recurse&at={index}")).status == 410
+
+
 @pytest.mark.smoke
 async def test_entries_intentions_and_policies_are_rolled_back_like_other_writes(tmp_path: Path, cli: Cli) -> None:
     async with acl_cluster(tmp_path) as (_, (api,)):

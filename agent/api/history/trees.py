@@ -36,16 +36,24 @@ async def listed(request: Request, selection: Selection) -> list[Json]:
 
 
 async def state_at(request: Request, selection: Selection, point: Point) -> list[Json]:
-    return [
-        {"Name": key, "Value": b64encode(row.value or b"").decode(), "Flags": row.flags}
-        async for key, row in _rows_at(request, selection, point, is_preview=False)
-    ]
+    """Return the keys at a point. With `?partial`, a key whose version is gone has an `Error` instead of a value."""
+    items: list[Json] = []
+    async for key, row in _rows_at(request, selection, point, is_preview=False):
+        if not row.problem:
+            items.append({"Name": key, "Value": b64encode(row.value or b"").decode(), "Flags": row.flags})
+        elif request.query.has("partial"):
+            items.append({"Name": key, "Error": row.problem})
+        else:
+            raise not_recorded(row.problem)
+    return items
 
 
 async def preview(request: Request, selection: Selection, point: Point) -> Json:
     changes = []
     last_change = 0
     async for key, row in _rows_at(request, selection, point, is_preview=True):
+        if row.problem:
+            raise not_recorded(row.problem)
         if row.value is None:
             action = "delete"
         elif row.exists_now:
@@ -65,7 +73,4 @@ async def _rows_at(
     check_reach(selection.name, reach.scope, point)
     check_gaps(reach.gaps, point)
     async for key, fields in result:
-        row = read_row(KeyAtRow, fields)
-        if row.problem:
-            raise not_recorded(row.problem)
-        yield key, row
+        yield key, read_row(KeyAtRow, fields)

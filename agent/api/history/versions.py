@@ -271,7 +271,7 @@ ROUTES = tuple(
     route(method, f"{action}/{path}", handler, f"{of_action} {of_object}")
     for path, of_object in _OBJECTS.items()
     for method, action, handler, of_action in (
-        ("GET", "history", read, "at"),
+        ("GET", "history", read, "at partial" if of_object == "recurse" else "at"),
         ("DELETE", "history", purge, "version"),
         ("GET", "purge", preview_purge, "version"),
         ("GET", "rollback", preview, "to"),
