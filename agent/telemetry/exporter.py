@@ -23,6 +23,7 @@ from rostra.agent.telemetry.control_spans import ControlPlane
 from rostra.agent.telemetry.formats import ROSTRA, Batch, Dialect, Span
 from rostra.agent.telemetry.gauges import as_prometheus
 from rostra.agent.telemetry.outbox import Collector, Outbox, PartialSuccess, Refused
+from rostra.agent.telemetry.own_exports import collector_services
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.telemetry import tracing_of
 from rostra.runtime import log as _log
@@ -51,6 +52,8 @@ class Exporter:
         self._host = {"host.name": node, "service.instance.id": node, "rostra.datacenter": agent.datacenter}
         self._backend: Json = {}
         self._collector: Collector | None = None
+        #: The services in the mesh that exports go to, as of the last export.
+        self.collector_services = frozenset[str]()
         self._tracer = ""  # a key of formats.TRACES
         self._control: ControlPlane | None = None
         self._backend_tasks = Tasks("agent.telemetry")
@@ -103,6 +106,7 @@ class Exporter:
         if self._collector is not None:
             await self._collector.close()
         self._backend = backend
+        self._find_collector_services()
         self._backend_tasks = Tasks("agent.telemetry")
         self._tracer = next((name for name in formats.TRACES if name in backend), "")
         self._collector = Collector(lambda: self._agent.local.targets, backend.get("CACert", "")) if backend else None
@@ -111,10 +115,15 @@ class Exporter:
             if backend:
                 self._backend_tasks.supervise(f"send {signal}", box.run)
 
+    def _find_collector_services(self) -> None:
+        proxies = (one.row.proxy for one in self._agent.local.services.values() if one.row.proxy)
+        self.collector_services = collector_services(self._backend, proxies)
+
     async def _deliver(self, dialect: Dialect | None, batch: Batch) -> PartialSuccess | None:
         url = self._backend.get("OTLP" if dialect else self._tracer)
         if not url or self._collector is None:
             raise Refused("telemetry/global names no collector for it")
+        self._find_collector_services()
         path, body = dialect or formats.TRACES[self._tracer][0]
         return await self._collector.post(url.rstrip("/").removesuffix(path) + path, body(batch, self._host))
 

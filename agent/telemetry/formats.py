@@ -30,7 +30,10 @@ _LABEL = re.compile(r'(\w+)="((?:[^"\\]|\\.)*)"')
 
 
 class Span(NamedTuple):
-    """A finished span. IDs are hexadecimal. `parent` is "" for a root span, and `error` is "" for a success."""
+    """A finished span. IDs are hexadecimal. `parent` is "" for a root span, and `error` is "" for a success.
+
+    `peer` is the service at the other end of a call, if it is known. Backends draw their service graphs from it.
+    """
 
     service: str
     name: str
@@ -42,6 +45,7 @@ class Span(NamedTuple):
     duration_ns: int
     tags: Json
     error: str = ""
+    peer: str | None = None
 
 
 class Dialect(NamedTuple):
@@ -63,7 +67,8 @@ def otlp_span(span: Span, host: Json) -> Json:
         "kind": _KINDS[span.kind],
         "startTimeUnixNano": str(span.start_ns),
         "endTimeUnixNano": str(span.start_ns + span.duration_ns),
-        "attributes": _attributes(span.tags),
+        # OpenTelemetry has renamed this attribute. Backends read one name or the other.
+        "attributes": _attributes(span.tags | _peer_tags(span, "peer.service", "service.peer.name")),
         "status": {"code": 2, "message": span.error} if span.error else {},
     }
 
@@ -78,6 +83,7 @@ def zipkin_span(span: Span, host: Json) -> Json:
         "timestamp": span.start_ns // 1000,
         "duration": max(1, span.duration_ns // 1000),
         "localEndpoint": {"serviceName": span.service},
+        "remoteEndpoint": span.peer and {"serviceName": span.peer},
         "tags": _texts(span.tags | host | {"error": span.error or None}),
     }
     return {key: value for key, value in found.items() if value}
@@ -99,7 +105,7 @@ def datadog_span(span: Span, host: Json) -> list[Json]:
         "start": span.start_ns,
         "duration": span.duration_ns,
         "error": int(bool(span.error)),
-        "meta": _texts(span.tags | host | more),
+        "meta": _texts(span.tags | host | more | _peer_tags(span, "peer.service")),
         "metrics": {"_sampling_priority_v1": 2},
     }
     return [found]
@@ -163,6 +169,10 @@ def _series(page: str) -> dict[tuple[str, str, tuple[tuple[str, str], ...]], dic
         if math.isfinite(value):
             found.setdefault((name, kinds.get(name, "gauge"), tuple(labels.items())), {})[step] = value
     return found
+
+
+def _peer_tags(span: Span, *names: str) -> Json:
+    return dict.fromkeys(names, span.peer) if span.peer else {}
 
 
 def _attributes(fields: Json) -> list[Json]:

@@ -26,6 +26,7 @@ from aiohttp.cookiejar import DummyCookieJar
 from aiohttp.resolver import ThreadedResolver
 
 from rostra import __version__
+from rostra.agent.telemetry import delivery
 from rostra.agent.telemetry.formats import Batch
 from rostra.runtime.backoff import Backoff
 from rostra.runtime.client_tls import client_context
@@ -44,6 +45,9 @@ ANSWER_S = 10.0
 #: A longer `Retry-After` is shortened to this, so that one wrong response cannot stop telemetry for good.
 RETRY_AFTER_S_MAX = 3600.0
 _RESPONSE_BYTES_MAX = 64 << 10
+USER_AGENT_PREFIX = "Rostra/"
+#: `b3: 0` tells proxies on the way not to sample an export, whose span would cause the next export.
+_HEADERS = {"User-Agent": USER_AGENT_PREFIX + __version__, "Accept-Encoding": "identity", "b3": "0"}
 _REJECTED_FIELDS = ("rejectedSpans", "rejectedLogRecords", "rejectedDataPoints")
 
 
@@ -105,6 +109,7 @@ class Outbox:
     def reset(self) -> None:
         """Reset for a new collector: drop the queued items, and forget the previous collector's `Retry-After`."""
         self.clear()
+        delivery.clear(self._signal)
         self._throttled_until = 0.0
 
     async def run(self) -> None:
@@ -131,9 +136,11 @@ class Outbox:
             left -= len(batch)
             try:
                 self._count_delivered(len(batch), await self._deliver(batch))
+                delivery.clear(self._signal)
             except (OSError, Refused) as error:
                 self._count("failures", 1)
                 self._log.warn("telemetry cannot be delivered", signal=self._signal, reason=str(error))
+                delivery.report(self._signal, str(error))
                 if isinstance(error, Throttled):
                     self._throttled_until = self._now() + error.wait_s
                 if isinstance(error, OSError):
@@ -193,7 +200,7 @@ class Collector:
             connector=TCPConnector(resolver=ThreadedResolver(), socket_factory=self._socket),
             timeout=ClientTimeout(ANSWER_S),
             cookie_jar=DummyCookieJar(),
-            headers={"User-Agent": f"Rostra/{__version__}", "Accept-Encoding": "identity"},
+            headers=_HEADERS,
             auto_decompress=False,
         )
 

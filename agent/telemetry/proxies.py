@@ -10,7 +10,7 @@ from pathlib import Path
 import orjson
 
 from rostra.agent.context import Agent
-from rostra.agent.telemetry import records
+from rostra.agent.telemetry import own_exports, records
 from rostra.agent.telemetry.exporter import Exporter
 from rostra.agent.telemetry.formats import Batch, otlp_line
 from rostra.agent.telemetry.log_files import write_lines
@@ -42,9 +42,10 @@ class Proxies:
         try:
             told = orjson.loads(line.decode(errors="replace"))
             record, policy = self._of_envoy(told) if isinstance(told, dict) else self._of_builtin(*told)
-            if "span" in record["for"] and policy.tracing:
+            is_export = own_exports.is_export(record, self._exporter.collector_services)
+            if "span" in record["for"] and policy.tracing and not is_export:
                 self._exporter.span(records.as_span(record, policy.tracing["Tags"]))
-            if "log" in record["for"] and policy.logs:
+            if "log" in record["for"] and policy.logs and not (is_export and policy.logs.get("Type") == "otlp"):
                 self._log(record, policy.logs)
         except (ValueError, TypeError, LookupError, AttributeError):  # truncated, or its proxy is gone
             return False

@@ -140,8 +140,10 @@ def as_span(record: Json, tags: Json) -> Span:
     """Build the span for a record.
 
     The span's name contains no text that a client can choose freely. Its URL path omits the query string, which may
-    contain secrets.
+    contain secrets. A terminating gateway reports as the service that was called, as that service's sidecar would.
     """
+    is_inbound = record["direction"] == "inbound"
+    is_for_other = is_inbound and record["destination"].lower() != record["service"].lower()
     method = record.get("method")
     if method in _METHODS:
         verb = method
@@ -159,11 +161,12 @@ def as_span(record: Json, tags: Json) -> Span:
         "url.path": (record.get("path") or "").partition("?")[0] or None,
         "rostra.response_flags": record["response_flags"].strip("-") or None,
         "rostra.kept": why_kept,
+        "rostra.gateway": record["service"] if is_for_other else None,
     }
     return Span(
-        record["service"],
+        record["destination" if is_for_other else "service"],
         f"{verb} {record['destination'] or ''}".rstrip(),
-        "server" if record["direction"] == "inbound" else "client",
+        "server" if is_inbound else "client",
         record["trace_id"] or new_id(32),
         record["span_id"] or new_id(),
         record["parent"],
@@ -171,6 +174,7 @@ def as_span(record: Json, tags: Json) -> Span:
         1000 * record["duration_us"],
         tags | own,
         record["error"],
+        record["source" if is_inbound else "destination"],
     )
 
 

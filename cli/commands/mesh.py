@@ -123,6 +123,8 @@ def _results(call: Call, name: str, only: str) -> Iterator[Result]:
         return
     for proxy in proxies:
         yield from _guarded(f"proxy {proxy['ID']}", _of_proxy(call, proxy, only))
+    if proxies and (problem := proxies[0].get("TracesProblem")):  # last, so that it hides no failure of traffic
+        yield Result(FAIL, "traces", problem["Reason"], problem["Fix"])
 
 
 def _guarded(name: str, results: Iterable[Result]) -> Iterator[Result]:
@@ -177,7 +179,7 @@ def _of_proxy(call: Call, proxy: Json, only: str) -> Iterator[Result]:
         yield from mesh_sites.of_gateway(call.client, proxy["Service"])
     else:
         yield from _of_gateway(check)
-    if "Traces" in proxy:
+    if "Traces" in proxy and "TracesProblem" not in proxy:
         yield _traces(*(proxy["Traces"].get(name, 0) for name in ("Received", "Continued", "Begun")))
 
 

@@ -16,7 +16,7 @@ from uuid import uuid4
 import pytest
 
 from tests.programs.isolation import HOST
-from tests.support.processes import REPO, Answer, Done, Process, Processes, eventually, free_port, run
+from tests.support.processes import REPO, ROSTRA, Answer, Done, Process, Processes, eventually, free_port, run
 from tests.support.waiting import PATIENCE
 
 #: Where install.sh puts the programs.
@@ -68,7 +68,8 @@ class Site:
         self.directory = processes.directory
         self._programs: list[Process] = []
         # The programs see none of the caller's credentials, proxies or settings.
-        processes.env = {name: processes.env[name] for name in ("PATH", "TMPDIR", "XDG_STATE_HOME", "PYTHONUNBUFFERED")}
+        kept = ("PATH", "TMPDIR", "XDG_STATE_HOME", "PYTHONUNBUFFERED", "PYTHONPATH")
+        processes.env = {name: value for name, value in processes.env.items() if name in kept}
         processes.env |= {"HOME": str(self.directory), "CHECKPOINT_DISABLE": "1", "LC_ALL": "C.UTF-8"}
         self.ca_file, self.cert_file, self.key_file = (str(self.directory / f"{n}.pem") for n in ("ca", "cert", "key"))
         self._create_certificates()
@@ -152,6 +153,11 @@ class Site:
         done = run(argv, env={**self.processes.env, **(env or {})}, timeout_s=WAIT_S, cwd=self.directory)
         assert done.status == status, f"{argv}: exit status {done.status}\n{done.out}\n{done.err}"
         return done
+
+    def rostra(self, *words: str) -> Done:
+        """Run the CLI with the management token."""
+        env = {"CONSUL_HTTP_ADDR": self.agent.api.address, "CONSUL_HTTP_TOKEN": self.management_token}
+        return run([*ROSTRA, *words], env=self.processes.env | env, timeout_s=WAIT_S)
 
     def _create_certificates(self) -> None:
         request = "openssl req -x509 -nodes -days 7 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1"

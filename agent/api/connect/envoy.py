@@ -17,6 +17,7 @@ from rostra.agent.http.permissions import agent_write, holds_key_of_proxy, row_b
 from rostra.agent.http.read_headers import acl_filtered_header, anonymous
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.registration.proxy_choice import service_of
+from rostra.agent.telemetry import delivery
 from rostra.mesh.fields import Json
 from rostra.mesh.rollout import BOUNDS_MS, CAUSES
 from rostra.wire.errors import BadRequest, NotFound
@@ -37,7 +38,9 @@ async def proxies(request: Request, agent: Agent) -> Response:
     rows = [one.row for _, one in sorted(services.items()) if one.row.kind in PROXIES]
     readable = [row for row in rows if request.can.service_read(service_of(row))]
     shown = [status_of(agent.envoys, row) | {"Upstreams": upstreams_status(agent.envoys, row)} for row in readable]
+    failure = delivery.failure("traces")
     for one in shown:
+        one |= {"TracesProblem": {"Reason": f"spans {failure.problem}", "Fix": failure.remedy}} if failure else {}
         one |= {"Traces": seen} if (seen := agent.telemetry.propagation(one["ID"])) else {}
     return json_response(
         shown, headers=acl_filtered_header(request, len(shown) < len(rows)) | anonymous(request, agent)

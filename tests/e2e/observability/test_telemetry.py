@@ -173,6 +173,7 @@ def test_a_trace_through_three_services_is_one_tree(shop: Shop, propagation: str
             ("cart", "client", "GET stock", "cart"),
             ("stock", "server", "GET stock", "cart"),
         ]
+        assert [s.tags["peer.service"] for s in spans] == ["cart", "web", "stock", "cart"]
         assert spans[0].parent == ""
         assert is_chain(spans) is True
         assert spans[-1].id == last
@@ -342,8 +343,10 @@ def test_missing_collector_delays_no_request_and_is_logged_and_counted(shop: Sho
     page = partial(shop.agent.api.get, "/v1/agent/metrics?format=prometheus")
     eventually("a failure", lambda: re.search(r'telemetry_failures{signal="traces"} [1-9]', page().text), 20, 0.2)
     eventually("it is said", lambda: "telemetry cannot be delivered" in shop.agent.process.log)
+    assert "spans cannot be delivered" in shop.agent.api.get("/v1/agent/connect/proxies").text
     shop.collector.status = lambda: 200
     shop.collector.trace(trace, 4)
+    eventually("it has recovered", lambda: "telemetry (traces)" not in shop.agent.api.get("/v1/agent/conditions").text)
 
 
 @pytest.mark.nightly

@@ -1,4 +1,4 @@
-"""A page for Prometheus as OTLP."""
+"""The encoding of metrics and spans."""
 
 from __future__ import annotations
 
@@ -6,9 +6,17 @@ import json
 
 from opentelemetry.proto.metrics.v1.metrics_pb2 import Metric
 
-from rostra.agent.telemetry.formats import otlp_metrics
+from rostra.agent.telemetry.formats import Span, datadog_span, otlp_metrics, otlp_span, zipkin_span
 from rostra.runtime.metrics import BUCKETS_MS, Metrics
 from tests.support.collector import attributes, parsed
+
+
+def test_each_format_names_the_other_end_if_it_is_known() -> None:
+    span = Span("web", "TCP db", "client", "a" * 32, "b" * 16, "", 1, 1, {}, peer="db")
+    assert zipkin_span(span, {})["remoteEndpoint"] == {"serviceName": "db"}
+    assert datadog_span(span, {})[0]["meta"]["peer.service"] == "db"
+    assert [one["key"] for one in otlp_span(span, {})["attributes"]] == ["peer.service", "service.peer.name"]
+    assert "remoteEndpoint" not in zipkin_span(span._replace(peer=None), {})
 
 
 def test_each_kind_of_metric_keeps_its_name_labels_and_values() -> None:
