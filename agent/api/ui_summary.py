@@ -18,9 +18,12 @@ from rostra.agent.http.permissions import at_servers, row_by_row
 from rostra.agent.http.routing import JSON_TYPE, Request, Response, Route, dump_json, json_response
 from rostra.agent.views.api_json import Shape, as_array
 from rostra.runtime.slices import next_slice
+from rostra.server.state.acl import TokenRow
 from rostra.server.state.cluster import Members
 from rostra.server.state.health import AilingChecks
 from rostra.server.state.rows import NODE_MAINTENANCE, SERVICE_MAINTENANCE, CheckRow, MemberRow, flap_score, read_row
+from rostra.wire.errors import RostraError
+from rostra.wire.methods.acl import ACL_TOKEN
 from rostra.wire.methods.members import NodeName
 from rostra.wire.methods.status import UI_CERTIFICATE, UI_CHANGES, UI_DISKS, UI_SERVICES, SummaryRequest
 
@@ -45,12 +48,14 @@ def _member(key: Key, row: Row) -> dict[str, str]:
 
 _PROBLEM = Shape(_problem)
 _MEMBER = Shape(_member)
+_SUBJECT_S = 3.0
 
 
 async def access(request: Request, agent: Agent) -> Response:
     """Returns whether ACLs are enabled, and for each resource whether the caller may read all of it.
 
-    The response depends only on the caller's permissions, so it does not reveal whether anything is hidden.
+    The response depends only on the caller's token, so it does not reveal whether anything is hidden. After a login,
+    `Subject` names the user.
     """
     can = request.can
     reads_all = {
@@ -61,7 +66,16 @@ async def access(request: Request, agent: Agent) -> Response:
         "mesh": can.mesh_read(),
     }
     has_acls = can is not EVERYTHING if agent.is_remote else agent.config.acl_enabled
-    return json_response({"ACLsEnabled": has_acls, "ReadsAll": reads_all})
+    subject = await _subject(request, agent) if has_acls and request.token else ""
+    return json_response({"ACLsEnabled": has_acls, "ReadsAll": reads_all, "Subject": subject})
+
+
+async def _subject(request: Request, agent: Agent) -> str:
+    try:
+        found = await agent.servers.call(ACL_TOKEN, {}, caller=request.caller, timeout_s=_SUBJECT_S)
+    except RostraError:  # the web UI must also open without servers
+        return ""
+    return read_row(TokenRow, found["token"]).subject
 
 
 async def services(request: Request, agent: Agent) -> Response:

@@ -7,7 +7,7 @@ import secrets
 import time
 from pathlib import Path
 
-from rostra.cli.api import is_port, path
+from rostra.cli.api import ApiError, is_port, path
 from rostra.cli.command import Call, Command, Flag, unsupported
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import note
@@ -26,13 +26,22 @@ def _login(call: Call) -> None:
     if not is_oidc and not call["bearer-token-file"]:
         raise Failed("Missing required '-bearer-token-file' flag")
     with failing("Error logging in"):
-        secret = _with_browser(call) if is_oidc else _with_file(call)
+        try:
+            secret = _with_browser(call) if is_oidc else _with_file(call)
+        except ApiError as e:  # the usual hint asks for another ACL token, which a login does not use
+            raise ApiError(e.code, e.text, _hint(e.text, is_oidc)) from None
         from rostra.runtime.files import write_durably
 
         try:
             write_durably(Path(call["token-sink-file"]), secret.encode())
         except OSError as e:
             raise Failed(f"cannot write {call['token-sink-file']}: {e.strerror}") from None
+
+
+def _hint(error: str, is_oidc: bool) -> str:
+    if "binding rule" not in error:
+        return "check -method, and log in again"
+    return "to log in as another user, add -oidc-fresh-login" if is_oidc else "see 'rostra acl binding-rule list'"
 
 
 def _with_file(call: Call) -> str:
@@ -77,6 +86,8 @@ def _with_browser(call: Call) -> str:
         body = {"AuthMethod": call["method"], "RedirectURI": redirect, "ClientNonce": nonce, "Meta": call["meta"]}
         url = json.loads(call.client.put(path("acl", "oidc", "auth-url"), body, method="POST").body)["AuthURL"]
         state = parse_qs(urlsplit(url).query)["state"][0]
+        if call["oidc-fresh-login"]:
+            url += "&prompt=login"  # OpenID Connect Core 1.0, 3.1.2.1
         note("Log in with your browser:", "", f"    {url}", "")
         if not call["oidc-skip-browser"]:
             import webbrowser
@@ -114,6 +125,7 @@ COMMANDS = {
                 "Local address that the browser is redirected to after the login.",
                 default="localhost:8550",
             ),
+            Flag("oidc-fresh-login", "Make the provider ask for credentials, even if you are logged in.", "switch"),
             Flag("oidc-skip-browser", "Print the login URL without opening a browser.", "switch"),
             *unsupported("aws-auto-bearer-token aws-include-entity", _NO_AWS, "switch"),
             *unsupported("aws-access-key-id aws-secret-access-key aws-session-token aws-region", _NO_AWS),

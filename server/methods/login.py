@@ -75,6 +75,8 @@ BEARER_CHARS_MAX = 16_384
 META_MAX = 32
 #: A subject keeps this much of each claim. It is the limit of `sub` in OpenID Connect.
 CLAIM_CHARS_MAX = 255
+#: The length limit of a list of claim names in a message.
+NAMES_CHARS_MAX = 1000
 #: Logins of one auth method that may be pending.
 WAITING_MAX = 64
 #: The size of the thread pool that only logins use.
@@ -286,6 +288,8 @@ class Logins:
     async def _token(
         self, method: MethodRow, settings: Settings, claims: dict[str, Any], meta: object, userinfo_error: str = ""
     ) -> NewToken:
+        if settings.is_verbose:
+            log.debug("claims of a login", method=method.name, claims=json.dumps(claims)[:BEARER_CHARS_MAX])
         try:
             mapped = attributes(settings, claims)
         except LoginRejected as e:
@@ -298,7 +302,7 @@ class Logins:
         links = await self._node.read(partial(self._links, method, settings, mapped, frozenset(withheld)))
         if not any(links.values()):
             why = f" (claims that did not arrive: {missing}; {reason})" if missing else ""
-            raise Denied(f"Permission denied: no binding rule of {method.name} matches the token's claims{why}")
+            raise self._no_match(method, claims, why or _absent_claims(method, settings, claims, mapped))
         suffix = f": {json.dumps(_checked(meta), separators=(',', ':'))}" if meta else ""
         token = {
             "description": f"token created via login{suffix}",
@@ -317,6 +321,13 @@ class Logins:
         made = await self._node.own_write(SetToken(accessor, token, secret=secret, ttl_ms=method.max_ttl_ms))
         log.info("login", method=method.name, accessor=accessor, subject=subject)
         return {"token": made, "secret": secret}
+
+    def _no_match(self, method: MethodRow, claims: Mapping[str, object], why: str) -> Denied:
+        """Log a login that no binding rule matches, with the names of its claims, and return its error."""
+        reason = f"no binding rule of {method.name} matches the token's claims{why}"
+        about = {"subject": str(claims.get("sub", ""))[:200], "claims": ",".join(sorted(claims))[:NAMES_CHARS_MAX]}
+        self._refusals.warn("a login was refused", key=method.name, method=method.name, reason=reason, **about)
+        return Denied(f"Permission denied: {reason}")
 
     def _can_store_subject(self, method: MethodRow) -> bool:
         """Return whether all servers that will store the token know its subject. An upgrade must not stop logins."""
@@ -373,15 +384,9 @@ def _subject(method: MethodRow, settings: Settings, claims: Mapping[str, object]
     return f"{method.name}:{user}" if user else ""
 
 
-def _withheld(
-    settings: Settings, claims: Mapping[str, object], mapped: MappedClaims, userinfo_error: str
-) -> tuple[dict[tuple[str, ...], str], str]:
-    """Return the mapped claims that the provider failed to deliver, and the reason why.
-
-    The result maps a selector path, such as ("list", "groups"), to the claim's name. These claims are unknown rather
-    than absent. If they were treated as absent, `"contractors" not in list.groups` would match a contractor.
-    """
-    missing: dict[tuple[str, ...], str] = {
+def _missing(settings: Settings, mapped: MappedClaims) -> dict[tuple[str, ...], str]:
+    """Return the names of the mapped claims that a login lacks, by selector path."""
+    return {
         (kind, name): claim
         for kind, mappings, found in (
             ("value", settings.claims, mapped["value"]),
@@ -390,6 +395,31 @@ def _withheld(
         for claim, name in mappings.items()
         if name not in found
     }
+
+
+def _absent_claims(method: MethodRow, settings: Settings, claims: Mapping[str, object], mapped: MappedClaims) -> str:
+    """Name the mapped claims that a login lacks, and the likely remedy, as a suffix of an error. Return "" if none."""
+    absent = [*_missing(settings, mapped).values()]
+    if not absent:
+        return ""
+    if dotted := next((name for name in absent if isinstance(claims.get(name.partition(".")[0]), dict)), ""):
+        remedy = f"map a nested claim as /{dotted[:CLAIM_CHARS_MAX].replace('.', '/')}"
+    elif method.type == "oidc":
+        remedy = "check OIDCScopes, and that the provider adds them to the ID token or userinfo"
+    else:
+        remedy = "check that the provider adds them to the JWT"
+    return f" (absent claims: {', '.join(absent)[:NAMES_CHARS_MAX]}; {remedy})"
+
+
+def _withheld(
+    settings: Settings, claims: Mapping[str, object], mapped: MappedClaims, userinfo_error: str
+) -> tuple[dict[tuple[str, ...], str], str]:
+    """Return the mapped claims that the provider failed to deliver, and the reason why.
+
+    The result maps a selector path, such as ("list", "groups"), to the claim's name. These claims are unknown rather
+    than absent. If they were treated as absent, `"contractors" not in list.groups` would match a contractor.
+    """
+    missing = _missing(settings, mapped)
     if userinfo_error:
         return missing, f"userinfo failed: {userinfo_error}"
     referenced = claims.get("_claim_names")  # OpenID Connect Core 5.6.2, as for a user with very many groups

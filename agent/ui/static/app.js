@@ -68,7 +68,9 @@ function Menu({ view }) {
   useCurrentSites();
   const shown = VIEWS.filter(([, , , ...needs]) => needs.every((what) => me.may("read", what)))
     .filter(([name]) => name !== "links" || sites.hasLinks);
-  const name = token() ? me.self?.Description || me.self?.AccessorID : "Not logged in";
+  const { subject } = me; // METHOD:SUB, or METHOD:SUB (EMAIL)
+  const user = subject?.match(/ \((\S+)\)$/)?.[1] ?? subject;
+  const name = token() ? user || me.self?.Description || me.self?.AccessorID : "Not logged in";
   const who = me.hasAcls ? name : "ACLs are disabled";
   const [isOpen, setOpen] = useState(false); // only on a narrow screen
   return html`
@@ -85,7 +87,7 @@ function Menu({ view }) {
         </a>`)}
       </nav>
       <div class="row who">
-        <bdi class="faint">${cut(who ?? "", 48)}</bdi>
+        <bdi class="faint" title=${subject}>${cut(who ?? "", 48)}</bdi>
         ${token() && html`<button onClick=${logOut}>Log out</button>`}
         ${!token() && me.hasAcls && view !== "login" && html`<a class="button" href=${loginAddress()}>Log in</a>`}
         <button onClick=${switchTheme}>Theme</button>

@@ -18,7 +18,7 @@ export async function identify() {
     me = { may: () => !isRefused, readsAll: {}, hasAcls: true, isRefused, error };
     return;
   }
-  const known = { may: () => true, readsAll: access.ReadsAll, hasAcls: access.ACLsEnabled };
+  const known = { may: () => true, readsAll: access.ReadsAll, hasAcls: access.ACLsEnabled, subject: access.Subject };
   if (known.hasAcls) {
     const asked = ["operator", "acl"].flatMap((Resource) => ["read", "write"].map((Access) => ({ Resource, Access })));
     const [self, answers] = await Promise.all([
@@ -49,6 +49,7 @@ function forget() {
 }
 
 export async function logOut() {
+  localStorage.setItem("fresh-login", "yes");
   // A pasted token may be in use elsewhere, so only a token from single sign-on is deleted.
   if (sessionStorage.getItem("made-here")) await call("POST", "acl/logout").catch(() => {});
   tabs.postMessage({ loggedOut: token() });

@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 @pytest.fixture(scope="module")
 def agent(module_processes: Processes) -> Agent:
-    agent = module_processes.agent("dev", "-dev", CLOSED)
+    agent = module_processes.agent("dev", "-dev", "-log-level=debug", CLOSED)
     eventually("the first token is known", lambda: rostra(agent, "acl", "token", "list").status == 0, 20)
     return agent
 
@@ -51,6 +51,7 @@ def test_external_jwt_is_exchanged_for_an_acl_token(agent: Agent, tmp_path: Path
         "JWTValidationPubKeys": [public],
         "JWTSupportedAlgs": ["EdDSA"],
         "ClaimMappings": {"job": "job"},
+        "ListClaimMappings": {"realm.roles": "roles"},
     }
     done(
         agent,
@@ -67,14 +68,18 @@ def test_external_jwt_is_exchanged_for_an_acl_token(agent: Agent, tmp_path: Path
     bearer = tmp_path / "bearer"
     sink = tmp_path / "token"
     login = ("login", "-method=ci", f"-bearer-token-file={bearer}", f"-token-sink-file={sink}", "-meta=build=7")
-    bearer.write_text(jwt.encode({"job": "root", "exp": time.time() + 60}, key, "EdDSA"))
+    bearer.write_text(jwt.encode({"job": "root", "realm": {"roles": []}, "exp": time.time() + 60}, key, "EdDSA"))
     refused = rostra(agent, *login, token="")
     assert refused.status == 1
     assert "no binding rule of ci matches" in refused.err
-    bearer.write_text(jwt.encode({"job": "web", "exp": time.time() + 60}, key, "EdDSA"))
+    assert "(absent claims: realm.roles; map a nested claim as /realm/roles)" in refused.err
+    assert "-token" not in refused.err
+    eventually("the claims' names are logged", lambda: "claims=exp,job,realm" in agent.process.log)
+    bearer.write_text(jwt.encode({"job": "web", "sub": "7", "exp": time.time() + 60}, key, "EdDSA"))
     assert rostra(agent, *login, token="").status == 0
     assert stat.S_IMODE(sink.stat().st_mode) == 0o600
     token = sink.read_text()
+    assert agent.api.get(f"/v1/internal/page/access?token={token}").json()["Subject"] == "ci:7"
     shown = rostra(agent, "acl", "token", "read", "-self", token=token).out
     assert 'token created via login: {"build":"7"}' in shown
     assert "web (Datacenters: all)" in shown
@@ -101,6 +106,7 @@ def test_login_survives_a_failing_provider_and_grants_nothing_for_claims_that_it
             "OIDCClientID": CLIENT_ID,
             "OIDCClientSecret": CLIENT_SECRET,
             "JWTSupportedAlgs": ["ES256"],
+            "VerboseOIDCLogging": True,
             "AllowedRedirectURIs": ["http://localhost/back"],
             "ClaimMappings": {"sub": "who", "stage": "stage"},
             "ListClaimMappings": {"groups": "teams"},
@@ -133,6 +139,7 @@ def test_login_survives_a_failing_provider_and_grants_nothing_for_claims_that_it
     eventually("each login is logged", lambda: len(warnings()) == 3)
     assert all(part in warnings()[0] for part in ("method=strict", "subject=ann", "missing=stage,groups", "status 401"))
     assert "_claim_names" in warnings()[2]
+    assert set(re.findall(r"claims of a login.* method=(\w+)", agent.process.log)) == {"strict"}
 
 
 def test_ineffective_rules_are_reported_before_and_on_write(agent: Agent, tmp_path: Path) -> None:

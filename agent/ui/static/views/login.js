@@ -34,7 +34,8 @@ async function leaveForProvider(AuthMethod, back) {
   if (hasNavigated()) return;
   sessionStorage.setItem("oidc", JSON.stringify({ AuthMethod, ClientNonce, back }));
   localStorage.setItem("auth-method", AuthMethod);
-  location.assign(AuthURL);
+  // After a logout or a refusal, the provider's own session would log the same user in again, without a password.
+  location.assign(AuthURL + (localStorage.getItem("fresh-login") ? "&prompt=login" : ""));
 }
 
 /** The nonce binds the answer to this tab: nobody can log its reader in as somebody else. */
@@ -43,9 +44,11 @@ async function comeBack({ state, code, error, error_description }) {
   sessionStorage.removeItem("oidc");
   history.replaceState(null, "", "/ui/login");
   if (!begun.ClientNonce) throw new Error("This login did not begin in this tab. Log in again.");
+  localStorage.setItem("fresh-login", "yes"); // unless this login succeeds
   if (!code) throw new Error(`The provider refused the login: ${error_description ?? error}`);
   const hasNavigated = watchNavigation();
   const made = await call("POST", "acl/oidc/callback", { ...begun, State: state, Code: code });
+  localStorage.removeItem("fresh-login");
   sessionStorage.setItem("made-here", "yes");
   enter(made.SecretID, hasNavigated() ? currentAddress() : back);
 }
