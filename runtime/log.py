@@ -35,6 +35,8 @@ VALUE_CHARS_MAX = 4096
 TRACE_CHARS_MAX = 8192
 
 _SECRET_NAMES = ("secret", "secretid", "token", "encrypt", "key_pem", "password", "authorization")
+_SECRET_PREFIXES = tuple(name + "_" for name in _SECRET_NAMES)
+_SECRET_SUFFIXES = tuple("_" + name for name in _SECRET_NAMES)
 #: Names that end like a secret's but hold what a person needs to see.
 _PUBLIC_NAMES = frozenset({"token_accessor", "accessor", "token_name"})
 _HIDDEN = "***"
@@ -239,7 +241,7 @@ def _is_secret(name: str) -> bool:
     lowered = name.lower().replace("-", "_")
     if lowered in _PUBLIC_NAMES:
         return False
-    return any(lowered == s or lowered.startswith(s + "_") or lowered.endswith("_" + s) for s in _SECRET_NAMES)
+    return lowered in _SECRET_NAMES or lowered.startswith(_SECRET_PREFIXES) or lowered.endswith(_SECRET_SUFFIXES)
 
 
 # -- structlog, from the first line on -------------------------------------------------------------------------------

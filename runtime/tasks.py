@@ -215,6 +215,16 @@ def _is_wanted_end() -> bool:
     return task is None or task.cancelling() > 0
 
 
+async def finish_all(*work: Awaitable[None]) -> None:
+    """Run `work` concurrently until all of it has ended, then raise the first error. A single item needs no task."""
+    if len(work) == 1:
+        await work[0]
+        return
+    for error in await asyncio.gather(*work, return_exceptions=True):
+        if error is not None:
+            raise error
+
+
 async def wait_at_most(timeout_s: float | None, awaitable: Awaitable[object]) -> bool:
     """Wait for `awaitable`, and return True. After `timeout_s`, cancel it and return False. None means no limit."""
     try:

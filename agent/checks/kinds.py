@@ -65,6 +65,7 @@ KINDS = (
     Kind("os_service", ("os_service",), (), ("interval",), os_service.run),
 )
 _BY_NAME = {kind.name: kind for kind in KINDS}
+_DECIDING = frozenset(name for kind in KINDS for name in (*kind.asked_by, *kind.also, *kind.needs))
 
 
 def of(spec: CheckSpec) -> Kind:
@@ -76,13 +77,13 @@ def shown_as(given: Mapping[str, object]) -> str:
 
     The fields need not be complete enough for an agent to run the check.
     """
-    said = {name for name, value in given.items() if _is_set(value)}
+    said = _set_fields(given)
     return next((kind.name for kind in KINDS if said.issuperset(kind.needs) and not said.isdisjoint(kind.asked_by)), "")
 
 
 def asked_for(given: Mapping[str, object]) -> Kind:
     """Return the check type that a definition selects. Raises BadRequest if there is none, or if fields conflict."""
-    said = {name for name, value in given.items() if _is_set(value)}
+    said = _set_fields(given)
     asked = [kind for kind in KINDS if not said.isdisjoint(kind.asked_by) and said.issuperset(kind.also)]
     is_probed = any(kind.probe for kind in asked)
     has_interval = "interval" in said
@@ -100,8 +101,13 @@ def asked_for(given: Mapping[str, object]) -> Kind:
     return asked[0]
 
 
-def _is_set(value: object) -> bool:
-    return bool(value) and (not isinstance(value, int) or value > 0)
+def _set_fields(given: Mapping[str, object]) -> set[str]:
+    """Return the fields that have a value, among those that decide a check's type."""
+    return {name for name in filter(given.get, _DECIDING) if not _is_negative(given[name])}
+
+
+def _is_negative(value: object) -> bool:
+    return isinstance(value, int) and value < 0
 
 
 def _invalid(problem: str) -> BadRequest:

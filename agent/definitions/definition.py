@@ -33,6 +33,7 @@ DEREGISTER_AFTER_MIN_S = 60.0
 SIDECAR_SUFFIX = "-sidecar-proxy"
 
 _SAME = tuple(f.name for f in fields(CheckSpec) if f.name in CHECK.by_name)  # same name in a definition and a spec
+_CONTROL_CHARACTERS = frozenset(map(chr, (*range(32), 127)))
 _DURATIONS = tuple(f.name for f in CHECK.by_name.values() if f.type is types.DURATION)
 #: Maps a definition's duration fields to the spec's fields in seconds.
 _SECONDS = {name: f"{name}_s" for name in _DURATIONS if f"{name}_s" in CheckSpec.__slots__}
@@ -153,6 +154,8 @@ def check_address(host: str, port: int) -> str:
 
 def with_ip_addresses(row: ServiceRow) -> ServiceRow:
     """Return the service with default `lan_ipvN` and `wan_ipvN` tagged addresses, if its address is an IP address."""
+    if not row.address:
+        return row
     try:
         version = ipaddress.ip_address(row.address).version
     except ValueError:
@@ -258,7 +261,7 @@ def _service_checks(given: Json, service_id: str, service_name: str) -> Iterator
     single = given["check"]
     several = given["checks"] or []
     says_anything = single and (
-        any(value for name, value in single.items() if name != "h2ping_use_tls")  # true by default
+        any((single | {"h2ping_use_tls": False}).values())  # true by default
         or any(single[name] is not None for name in _DURATIONS)
     )
     checks = [single, *several] if says_anything else several
@@ -425,7 +428,7 @@ def _check_port(name: str, port: int) -> None:
 
 
 def _check_id(what: str, value: str) -> None:
-    if len(value) > 512 or any(ord(c) < 32 or ord(c) == 127 for c in value):
+    if len(value) > 512 or not _CONTROL_CHARACTERS.isdisjoint(value):
         raise BadRequest(f"Invalid {what}: at most 512 characters, none of them a control character")
 
 

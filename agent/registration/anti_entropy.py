@@ -1,9 +1,9 @@
 """Anti-entropy: make this node's rows in the catalog match the agent's local state.
 
 The pure function `plan` turns the differences into catalog writes. `AntiEntropy` calls `plan` in sync *rounds*. A round
-runs after each local change, and whenever the agent's watches on the catalog report a change. A service that somebody
-deregisters from the catalog is therefore registered again. Rounds never overlap, and each round covers all changes
-since the previous round. After making a change, call `settled` to wait for the round that syncs it.
+runs after each local change, and whenever the agent's watches on the catalog report a change other than its own write.
+A service that somebody deregisters from the catalog is therefore registered again. Rounds never overlap, and each round
+covers all changes since the previous round. After making a change, call `settled` to wait for the round that syncs it.
 
 The node is registered along with its services. The check `serfHealth` and the service `consul` belong to the servers,
 and are never touched.
@@ -39,7 +39,7 @@ from rostra.agent.registration.inventory import Index
 from rostra.runtime import conditions
 from rostra.runtime import log as _log
 from rostra.runtime.metrics import Histogram, Metrics
-from rostra.runtime.tasks import Tasks, wait_at_most
+from rostra.runtime.tasks import Tasks, finish_all, wait_at_most
 from rostra.server.state.catalog import REPORTED, SERF_HEALTH, Deregister, NodeServices, Register, refusal_state
 from rostra.server.state.health import NodeChecks
 from rostra.server.state.normalize import is_worse
@@ -67,6 +67,8 @@ _WITHDRAWAL = 3
 _INDEXES_AT: dict[type, int] = {row: row._fields.index("create_index") for row in (NodeRow, ServiceRow, CheckRow)}
 
 _Row = NodeRow | ServiceRow | CheckRow
+#: "node", "service" or "check", and the row's ID in lower case. The node's ID is "".
+_RowKey = tuple[str, str]
 
 log = _log.get("agent.sync")
 
@@ -198,7 +200,8 @@ def _of_each_id(
 
     Otherwise they would overwrite each other in the catalog at every sync.
     """
-    last, last_check = ({i.lower(): i for i in ids} for ids in (services, checks))
+    last = {i.lower(): i for i in services}
+    last_check = {i.lower(): i for i in checks}
     if len(last) < len(services):
         services = {i: services[i] for i in last.values()}
     if len(last_check) < len(checks):
@@ -303,12 +306,10 @@ def _same_check(ours: CheckRow, theirs: CheckRow | None, *, ignore_output: bool)
 class _Watches:
     """This node's services and checks in the catalog, kept up to date by one watch for each.
 
-    After each update, `changed` is called with the IDs of the changed services and the IDs of the changed checks.
+    After each update, `changed` is called with the keys of the changed rows. There are none if a watch is denied.
     """
 
-    def __init__(
-        self, services: Live[object], checks: Live[object], changed: Callable[[list[str], list[str]], None]
-    ) -> None:
+    def __init__(self, services: Live[object], checks: Live[object], changed: Callable[[list[_RowKey]], None]) -> None:
         self._services = services
         self._checks = checks
         self._changed = changed
@@ -335,26 +336,46 @@ class _Watches:
     def is_denied(self) -> bool:
         return self._services.refusal is not None or self._checks.refusal is not None
 
+    def row(self, what: str, folded: str) -> _Row | None:
+        """Return the row with this `_RowKey`, or None if the watches do not show one."""
+        if self.is_denied:  # the rows are no longer updated
+            return None
+        if what == "service":
+            for i in self._service_ids[folded]:
+                return read_row(ServiceRow, self._services.rows["s", i])
+        elif what == "check":
+            for i in self._check_ids[folded]:
+                return read_row(CheckRow, self._checks.rows[i])
+        elif node := self._services.rows.get(("",)):
+            return read_row(NodeRow, node)
+        return None
+
     def picture(self, scope: Scope) -> NodeView:
         """Return the node, and the services and checks in `scope`."""
         if self.is_denied:  # the rows are no longer updated
             return NodeView(None, {}, {})
         node_rows = self._services.rows
         check_rows = self._checks.rows
-        keys = [("",), *(("s", i) for folded in scope.services for i in self._service_ids[folded])]
-        return NodeView.of(
-            {key: node_rows[key] for key in keys if key in node_rows},
-            {i: check_rows[i] for folded in scope.checks for i in self._check_ids[folded]},
+        node = node_rows.get(("",))
+        return NodeView(
+            read_row(NodeRow, node) if node is not None else None,
+            {i: read_row(ServiceRow, node_rows["s", i]) for one in scope.services for i in self._service_ids[one]},
+            {i: read_row(CheckRow, check_rows[i]) for one in scope.checks for i in self._check_ids[one]},
         )
 
     def _index(self, node_keys: Iterable[Key], check_keys: Iterable[Key]) -> None:
-        service_ids = [key[1] for key in node_keys if key[0] == "s"]
-        check_ids = list(map(str, check_keys))
-        for i in service_ids:
-            (self._service_ids.add if ("s", i) in self._services.rows else self._service_ids.discard)(i.lower(), i)
-        for i in check_ids:
+        changed = []
+        for key in node_keys:
+            if key[0] == "s":
+                i = key[1]
+                (self._service_ids.add if key in self._services.rows else self._service_ids.discard)(i.lower(), i)
+                changed.append(("service", i.lower()))
+            else:
+                changed.append(("node", ""))
+        for i in map(str, check_keys):
             (self._check_ids.add if i in self._checks.rows else self._check_ids.discard)(i.lower(), i)
-        self._changed(service_ids, check_ids)
+            changed.append(("check", i.lower()))
+        self._changed([] if self.is_denied else changed)
 
 
 class _Write(NamedTuple):
@@ -375,8 +396,12 @@ class _Written:
     """
 
     def __init__(self) -> None:
-        self._rows: dict[tuple[str, str], _Write] = {}  # by "node", "service" or "check", and the ID in lower case
-        self._due: list[tuple[float, tuple[str, str]]] = []  # a heap; an entry is stale if its row has another time
+        self._rows: dict[_RowKey, _Write] = {}
+        self._due: list[tuple[float, _RowKey]] = []  # a heap; an entry is stale if its row has another time
+
+    def covers(self, keys: Iterable[_RowKey]) -> bool:
+        """Return whether recent writes override all these rows. `expire` then detects any foreign change of them."""
+        return self._rows.keys() >= set(keys)
 
     def note(self, step: Step, ours: NodeView) -> None:
         """Record a successful write. `ours` holds the rows from which the command was built."""
@@ -420,25 +445,25 @@ class _Written:
         while self._due and self._due[0][0] <= now:
             until, key = self._due[0]
             if (write := self._rows.get(key)) is not None and write.until == until:
-                what, folded = key
-                scope = Scope(checks={folded}) if what == "check" else Scope(services={folded})
-                if not _shows(_by_folded_id(watches.picture(scope)).get(key), write.row):
+                if not _shows(watches.row(*key), write.row):
                     return False
                 del self._rows[key]
             heapq.heappop(self._due)
         return True
 
     def laid_over(self, seen: NodeView, scope: Scope | None = None) -> NodeView:
-        """Return a copy of the catalog rows `seen`, with the agent's recent writes applied. If `scope` is given, writes
-        of services and checks outside it are not applied.
+        """Return the catalog rows `seen`, with the agent's recent writes applied. If `scope` is given, `seen`
+        and the result have only its services and checks.
         """
         if scope is None:
             scope = Scope(*({i for its, i in self._rows if its == what} for what in ("service", "check")))
 
         def corrected(what: str, rows: Mapping[str, object], ids: set[str]) -> dict[str, Any]:
-            writes = {i: self._rows[what, i] for i in ids if (what, i) in self._rows}
-            others = {i: row for i, row in rows.items() if i.lower() not in writes}
-            return others | {write.id: write.row for write in writes.values() if write.row is not None}
+            found = {i: row for i, row in rows.items() if (what, i.lower()) not in self._rows}
+            for folded in ids:
+                if (write := self._rows.get((what, folded))) and write.row is not None:
+                    found[write.id] = write.row
+            return found
 
         node = self._rows.get(("node", ""))
         return NodeView(
@@ -477,12 +502,12 @@ class _Written:
         return self._due[0][0] if self._due else None
 
 
-def _by_folded_id(picture: NodeView) -> dict[tuple[str, str], _Row]:
+def _by_folded_id(picture: NodeView) -> dict[_RowKey, _Row]:
     """Index a node's rows by type ("node", "service" or "check") and lower-case ID.
 
     `_Written` uses the same keys, because a catalog write replaces any row whose ID differs only by case.
     """
-    rows: dict[tuple[str, str], _Row] = {("node", ""): picture.node} if picture.node is not None else {}
+    rows: dict[_RowKey, _Row] = {("node", ""): picture.node} if picture.node is not None else {}
     rows |= {("service", i.lower()): row for i, row in picture.services.items()}
     return rows | {("check", i.lower()): row for i, row in picture.checks.items()}
 
@@ -528,6 +553,7 @@ class AntiEntropy:
         self._is_token_denied = False  # the agent's token, by the watches
         self._sees_all = True  # False if the last direct read may have lacked rows
         self._written = _Written()
+        self._is_reading = False  # from the start of a direct read until one succeeds; it may forget recent writes
         self._rounds = Histogram()
         self._tasks = Tasks("agent.sync")
         self._unfollow = self.local.on_change(self._local_changed)
@@ -557,7 +583,14 @@ class AntiEntropy:
 
     def _local_changed(self) -> None:
         self._changes += 1
-        self._compare_soon(self.local.last_change.services, self.local.last_change.checks)
+        change = self.local.last_change
+        self._compare_soon(change.services, change.checks)
+
+    def _catalog_changed(self, keys: list[_RowKey]) -> None:
+        """Schedule a comparison of the rows that the watches report, unless the agent has just written them."""
+        if keys and self._written.covers(keys) and not self._is_reading and not self._is_token_denied:
+            return
+        self._compare_soon((i for what, i in keys if what == "service"), (i for what, i in keys if what == "check"))
 
     def _compare_soon(self, service_ids: Iterable[str], check_ids: Iterable[str]) -> None:
         if not self._full_due:  # else the scope would grow without limit while there are no servers
@@ -617,7 +650,7 @@ class AntiEntropy:
             self._full_due = True
             services = self.results.live(NodeServices(self.identity.name), token=token)
             checks = self.results.live(NodeChecks(self.identity.name), token=token)
-            with closing(_Watches(services, checks, self._compare_soon)) as watches:
+            with closing(_Watches(services, checks, self._catalog_changed)) as watches:
                 await self._run_with(token, watches)
 
     async def _run_with(self, token: str, watches: _Watches) -> None:
@@ -630,8 +663,7 @@ class AntiEntropy:
                         began = time.monotonic()
                         await self._round(watches)
                         self._rounds.add((time.monotonic() - began) * 1000)
-                    due = [at for at in (self._written.due_at(), self._retry_at) if at is not None]
-                    await wait_at_most(min(due) - time.monotonic() if due else None, self._wake.wait())
+                    await self._wait_for_work(watches)
             except RostraError as error:
                 why = self.tokens.named(error, token).message
                 self._fail(why)
@@ -639,16 +671,28 @@ class AntiEntropy:
                 self._behind.warn("cannot update the catalog; retrying", error=why)
                 await wait_at_most(min(1.0, self._retry_pause_s()), self._wake.wait())
 
+    async def _wait_for_work(self, watches: _Watches) -> None:
+        """Wait until a round is needed. Meanwhile, forget the recent writes that the watches confirm."""
+        while True:
+            due = [at for at in (self._written.due_at(), self._retry_at) if at is not None]
+            is_woken = await wait_at_most(min(due) - time.monotonic() if due else None, self._wake.wait())
+            if is_woken or self._is_retry_due() or not self._written.expire(watches):
+                return
+
+    def _is_retry_due(self) -> bool:
+        return self._retry_at is not None and self._retry_at <= time.monotonic()
+
     async def _round(self, watches: _Watches) -> None:
-        is_retry = self._retry_at is not None and self._retry_at <= time.monotonic()
-        is_full = self._full_due or is_retry or watches.is_denied != self._is_token_denied
+        is_full = self._full_due or self._is_retry_due() or watches.is_denied != self._is_token_denied
         self._is_token_denied = watches.is_denied
         self._full_due = False
         scope, self._scope = self._scope, Scope()
         scope.add(self._postponed.services, self._postponed.checks)
         self._postponed = Scope()
         if is_full or not self._written.expire(watches):
+            self._is_reading = True
             catalog = await self._read(is_full)
+            self._is_reading = False
             inventory = self.local.inventory
             scope.add([*inventory.services, *catalog.services, *self._refusals], inventory.checks)
         else:
@@ -742,8 +786,10 @@ class AntiEntropy:
                 local.adopt_tags(service_id, tags)
         change = self._changes
         in_doubt = [check.row for check in checks.values() if local.recovery.is_in_doubt(check)]
-        self._postponed.add(checks=(row.id for row in in_doubt))
-        ours = NodeView(catalog.node, _rows(services), _rows(checks) | _as_listed(in_doubt, catalog))
+        ours = NodeView(catalog.node, _rows(services), _rows(checks))
+        if in_doubt:
+            self._postponed.add(checks=(row.id for row in in_doubt))
+            ours = replace(ours, checks={**ours.checks, **_as_listed(in_doubt, catalog)})
         self._omits_locality &= not is_full
         if self._omits_locality:
             ours = replace(ours, services={i: row._replace(locality={}) for i, row in ours.services.items()})
@@ -751,7 +797,8 @@ class AntiEntropy:
         # A denied agent token is shown as a refusal for the node, even if the node's row is up to date.
         compared = replace(catalog, node=None) if self._is_token_denied else catalog
         steps = plan(self.identity, ours.services, ours.checks, compared, is_server=self.is_server, deferred=deferred)
-        steps = self._without_early_removals(steps, in_doubt, catalog)
+        if in_doubt:
+            steps = self._without_early_removals(steps, in_doubt, catalog)
         refusals: dict[str, list[Refusal]] = {}
 
         async def write(step: Step) -> None:
@@ -765,22 +812,23 @@ class AntiEntropy:
             of_stage = [step for step in steps if step.stage == stage]
             for start in range(0, len(of_stage), _AT_ONCE):
                 # Wait for all writes before the next round, so that a late write cannot undo a newer one.
-                done = await asyncio.gather(*map(write, of_stage[start : start + _AT_ONCE]), return_exceptions=True)
-                for error in done:
-                    if error is not None:
-                        raise error
-        before = {one.step.what for i in scope.services for one in self._refusals.pop(i, ())}
-        for what in before - {one.step.what for refused in refusals.values() for one in refused}:
-            self._refused.pop(what, None)  # the write is no longer needed
-        self._refusals |= {folded: self._described(refused, ours, catalog) for folded, refused in refusals.items()}
-        if before or refusals:
-            self.refusals_changed.set()
+                await finish_all(*map(write, of_stage[start : start + _AT_ONCE]))
+        if refusals or self._refusals:
+            self._replace_refusals(scope, {i: self._described(some, ours, catalog) for i, some in refusals.items()})
         for service in new:
             service.is_new = service.row.id.lower() in refusals
         accepted = (row for row in ours.services.values() if row.id.lower() not in refusals)
         local.ports.note_listed(scope.services - refusals.keys(), accepted, is_complete=is_full and not refusals)
         self._settle(change)
         return not self._refusals
+
+    def _replace_refusals(self, scope: Scope, refusals: dict[str, list[Refusal]]) -> None:
+        before = {one.step.what for i in scope.services for one in self._refusals.pop(i, ())}
+        for what in before - {one.step.what for refused in refusals.values() for one in refused}:
+            self._refused.pop(what, None)  # the write is no longer needed
+        self._refusals |= refusals
+        if before or refusals:
+            self.refusals_changed.set()
 
     async def _report_failures(self, refusal: Refusal, ours: NodeView, catalog: NodeView) -> None:
         """Report the checks of a refused write that are worse than in the catalog.

@@ -164,8 +164,10 @@ class CheckRunner:
         if check is None or check.spec is None or check.ttl is None:
             raise NotFound(f'CheckID "{check_id}" does not have associated TTL')
         check.ttl.renew()
+        before = check.row.status
         self._observe(check, Result(status, cap_reported(output, check.spec.output_bytes_max)))
-        self.keep_state(check)
+        if check.row.status == before:  # a new status has been stored already, with the new expiry
+            self.keep_state(check)
 
     def refresh_aliases(self, *service_ids: str) -> None:
         """Recompute the alias checks that mirror these services, and make their sidecars follow them.

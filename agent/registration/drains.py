@@ -130,6 +130,10 @@ class Drains:
         drain = self.progress[proxy_id]
         return self._wall() + drain.ends_s - monotonic() + (RETIRED_S_MAX if drain.lingers else 0)
 
+    @property
+    def has_unstored(self) -> bool:
+        return bool(self._unstored)
+
     async def store(self) -> None:
         """Store the changed drains, now or when the disk allows it."""
         while self._unstored:

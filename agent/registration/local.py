@@ -18,8 +18,8 @@ import random as _random
 import time
 from collections import ChainMap
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from dataclasses import asdict, dataclass, field, replace
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field, replace
 from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
@@ -72,7 +72,7 @@ from rostra.mesh.gateways import MESH
 from rostra.mesh.unapplied import refusals
 from rostra.runtime import conditions
 from rostra.runtime import log as _log
-from rostra.runtime.tasks import Tasks
+from rostra.runtime.tasks import Tasks, finish_all
 from rostra.server.state.catalog import is_reserved
 from rostra.server.state.rows import (
     NODE_MAINTENANCE,
@@ -339,7 +339,8 @@ class LocalAgent:
                     files.append(("services", each))
             self._runner.refresh_aliases(*gone)
             self._changes.announce()
-            await asyncio.gather(self.drains.store(), self._store.remove(*files))
+            drains = [self.drains.store()] if self.drains.has_unstored else []
+            await finish_all(*drains, self._store.remove(*files))
         await self._move_to_vacant_ports()
 
     @_uncancellable
@@ -437,7 +438,7 @@ class LocalAgent:
             if not from_file:
                 is_draining = is_new and spec.status == CRITICAL
                 save = self._store.save_critical_check if is_draining else self._store.save_check
-                await save(spec.id, spec=asdict(spec))
+                await save(spec.id, spec=spec)
             self._runner.put(spec, self.readings if from_file else 0)
             if is_new and not from_file:
                 self._runner.keep_state(self.checks[spec.id])  # see `_replace_damaged_checks`
@@ -495,7 +496,7 @@ class LocalAgent:
                 self._put_service(service, own)
         for spec in specs:
             if (now := self.checks.get(spec.id)) is None or now.from_file:
-                await self._store.save_check(spec.id, spec=asdict(spec))
+                await self._store.save_check(spec.id, spec=spec)
                 self._runner.put(spec, 0)
         self._changes.announce()
 
@@ -509,13 +510,16 @@ class LocalAgent:
         at any `await`.
         """
         await self._started.wait()
-        async with AsyncExitStack() as held:
+        held = []
+        try:
             for name in sorted(set(names)):  # a fixed order prevents deadlocks
-                lock = self._changing.get(name)
-                if lock is None:
-                    lock = self._changing[name] = asyncio.Lock()
-                await held.enter_async_context(lock)
+                lock = self._changing.setdefault(name, asyncio.Lock())
+                await lock.acquire()
+                held.append(lock)
             yield
+        finally:
+            for lock in held:
+                lock.release()
 
     async def _put(
         self,
@@ -548,7 +552,7 @@ class LocalAgent:
             for service, specs in services
         ]
         try:
-            await asyncio.gather(*saving)
+            await finish_all(*saving)
         except Internal:  # no part of a refused registration may appear after a restart
             await asyncio.gather(*(self._store_current(service.row.id) for service, _ in services))
             raise

@@ -52,11 +52,16 @@ class _Change(NamedTuple):
 
 
 class _Wanted(NamedTuple):
-    """A change that a caller waits for."""
+    """The changes that one caller waits for."""
 
-    path: Path
-    change: _Change
-    done: asyncio.Future[None]
+    changes: dict[Path, _Change]
+    problem: asyncio.Future[str]  # "" if each change is stored, or will be retried
+
+    def finish(self, failed: dict[Path, OSError]) -> None:
+        lost = [path for path, change in self.changes.items() if not change.is_retried and path in failed]
+        problem = f"cannot write {lost[0]}: {failed[lost[0]].strerror or failed[lost[0]]}" if lost else ""
+        if not self.problem.done():
+            self.problem.set_result(problem)
 
 
 class Files:
@@ -101,38 +106,32 @@ class Files:
             return
         if self._is_closed:
             raise Internal("The agent is stopping, and the change was not saved: repeat it when the agent runs again")
+        if not files:
+            return
         loop = asyncio.get_running_loop()
-        waited: list[asyncio.Future[None]] = []
-        for (kind, name), change in files.items():
-            path = self._path(kind, name)
+        wanted = _Wanted({self._path(*file): change for file, change in files.items()}, loop.create_future())
+        for path in wanted.changes:
             self._soon.pop(path, None)
-            done: asyncio.Future[None] = loop.create_future()
-            self._wanted.append(_Wanted(path, change, done))
-            waited.append(done)
+        self._wanted.append(wanted)
         if self._committing is None:
             self._committing = loop.create_task(self._commit_all(), name="files")
-        for outcome in await asyncio.gather(*waited, return_exceptions=True):
-            if isinstance(outcome, BaseException):
-                raise outcome
+        if problem := await wanted.problem:
+            raise Internal(problem)
 
     async def _commit_all(self) -> None:
         """Commit the pending writes in batches until none are left."""
         try:
             while self._wanted:
                 batch, self._wanted = self._wanted, []
-                newest = {wanted.path: wanted.change for wanted in batch}
+                newest: dict[Path, _Change] = {}
+                for wanted in batch:
+                    newest |= wanted.changes
                 try:
                     failed: dict[Path, OSError] = await self._run(self._commit_batch, newest)
                 except Exception as error:  # every waiter must get an outcome
                     failed = dict.fromkeys(newest, OSError(str(error)))
                 for wanted in batch:
-                    if wanted.done.done():
-                        continue
-                    why = failed.get(wanted.path)
-                    if why is None or wanted.change.is_retried:
-                        wanted.done.set_result(None)
-                    else:
-                        wanted.done.set_exception(Internal(f"cannot write {wanted.path}: {why.strerror or why}"))
+                    wanted.finish(failed)
         finally:
             self._committing = None
 
@@ -312,7 +311,7 @@ def _scalar_fields(kind: type) -> dict[str, tuple[type, ...]]:
 
 
 def _path(directory: Path, kind: str, name: str) -> Path:
-    return directory / kind / (hashlib.sha256(name.encode()).hexdigest() + ".json")
+    return directory.joinpath(kind, hashlib.sha256(name.encode()).hexdigest() + ".json")
 
 
 def _is_state(path: Path) -> bool:

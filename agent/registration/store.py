@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from collections.abc import Container, Sequence
 from contextlib import suppress
-from dataclasses import asdict
 from pathlib import Path
 
 from rostra.agent.checks.spec import CheckSpec
@@ -93,7 +92,7 @@ class RegistrationStore(Files):
                 "service": service.row._asdict() | ({} if tags is None else {"tags": tags}),
                 "token": service.token,
                 "sidecar_of": service.sidecar_of,
-                "checks": [asdict(spec) for spec in specs],
+                "checks": specs,
             },
         )
         service.saved_checks = frozenset(spec.id for spec in specs)
@@ -114,7 +113,7 @@ class RegistrationStore(Files):
         while self.misnamed:
             stored_id, spec = self.misnamed.pop()
             try:
-                await self.save_check(spec.id, spec=asdict(spec))
+                await self.save_check(spec.id, spec=spec)
                 await self.remove(("checks", stored_id), (STATES, stored_id))
             except Internal as error:
                 log.err("cannot store a renamed check", check=spec.id, error=error.message)

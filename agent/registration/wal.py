@@ -31,6 +31,7 @@ from rostra.runtime.files import sync, write_durably
 BYTES_MAX = 4 << 20
 #: The longest time that shutdown waits for the disk.
 END_S = 0.3
+_CREATE = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
@@ -136,7 +137,7 @@ class WriteAheadLog:
                 sync(folder)
 
     def _line(self, path: Path, data: bytes | None) -> bytes:
-        name = str(path.relative_to(self._directory))
+        name = "/".join(path.parts[len(self._directory.parts) :])
         return _checked({"file": name, "data": None if data is None else data.decode()})
 
 
@@ -167,8 +168,8 @@ def _parse(data: bytes) -> tuple[list[dict[str, Any]], bool]:
 def remove_file(path: Path) -> bool:
     """Delete a file, and return whether it existed. A missing file is no error, even on a read-only disk."""
     try:
-        path.lstat()
-        path.unlink()
+        os.lstat(path)
+        os.unlink(path)
     except (FileNotFoundError, NotADirectoryError):
         return False
     except IsADirectoryError:
@@ -178,17 +179,21 @@ def remove_file(path: Path) -> bool:
 
 def write_whole(path: Path, data: bytes) -> None:
     """Replace a file atomically, without fsync."""
-    for directory in (path.parent.parent, path.parent):  # `parents` would not give its mode to both
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    beside = path.with_suffix(".tmp")
-    fd = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+    name = str(path)
+    beside = name.removesuffix(".json") + ".tmp"
+    try:
+        fd = os.open(beside, _CREATE, 0o600)
+    except FileNotFoundError:
+        for directory in (path.parent.parent, path.parent):  # `parents` would not give its mode to both
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        fd = os.open(beside, _CREATE, 0o600)
     try:
         _write_all(fd, data)
-        if path.is_dir():
+        if os.path.isdir(name):
             remove_file(path)
-        os.replace(beside, path)
+        os.replace(beside, name)
     except OSError:
-        beside.unlink(missing_ok=True)
+        Path(beside).unlink(missing_ok=True)
         raise
     finally:
         os.close(fd)

@@ -5,11 +5,14 @@ import io
 import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 from rostra.agent.cluster.cache import Results
+from rostra.agent.registration import anti_entropy
 from rostra.agent.registration.anti_entropy import AntiEntropy, NodeIdentity, NodeView, plan, tags_to_adopt
 from rostra.agent.registration.local import LocalAgent
 from rostra.runtime import log
@@ -186,6 +189,30 @@ async def test_a_service_that_the_catalog_loses_comes_back_within_a_second() -> 
         assert not await w.sync.settled(within_s=5.0)
         w.servers.apply(Deregister("n", service_id="web"))
         await eventually(lambda: "web" in w.services() and "service:web" in w.checks(), within_s=1.0)
+
+
+async def test_own_write_takes_one_round_and_a_foreign_one_is_repaired(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(anti_entropy, "time", clock)
+    async with world() as w:
+        assert not await w.sync.settled(within_s=30.0)
+        watch = w.results.live(NodeChecks("n"))
+        await eventually(lambda: w.results.live(NodeServices("n")).rows and not w.sync._wake.is_set())
+        rounds = AsyncMock(wraps=w.sync._round)
+        monkeypatch.setattr(w.sync, "_round", rounds)
+
+        await w.local.register_service({"Name": "web", "Check": {"TTL": "1h"}})
+        await eventually(lambda: "service:web" in watch.rows)
+        clock.now += 1
+        await eventually(lambda: w.sync._written.due_at() is None)
+        assert rounds.call_count == 1
+
+        w.servers.apply(Deregister("n", check_id="service:web"))
+        await eventually(w.sync._written.due_at)
+        assert w.checks()
+        w.servers.apply(Deregister("n", check_id="service:web"))  # while the repair overrides the watches
+        clock.now += 1
+        await eventually(w.checks)
 
 
 async def test_a_whole_node_that_the_catalog_loses_comes_back() -> None:
