@@ -165,9 +165,9 @@ class FrameConnection(asyncio.Protocol):
             while (payload := decoder.take()) is not None:
                 if self.on_frame is not None:  # a callback may replace `on_frame`
                     self.on_frame(payload)
-                if self._lost:
+                if self._lost or not decoder.buffered:
                     return True
-                if not room() and decoder.buffered:
+                if not room():
                     return False
         except FrameTooLarge as e:
             self.abort(str(e))

@@ -15,12 +15,13 @@ import orjson
 from rostra.runtime.slices import SLICE_ROWS, each_in_slices, in_slices, joined
 
 _ITERATORS = frozenset((GeneratorType, AsyncGeneratorType, map))
+_NESTED = _ITERATORS | {dict, list, tuple}
 
 
 def is_large(value: Any) -> bool:
     kind = type(value)
     if kind is dict:
-        return len(value) > SLICE_ROWS or any(map(is_large, value.values()))
+        return len(value) > SLICE_ROWS or any(map(is_large, [one for one in value.values() if type(one) in _NESTED]))
     if kind is list or kind is tuple:
         return len(value) > SLICE_ROWS
     return kind in _ITERATORS

@@ -60,6 +60,8 @@ class SessionMethods:
             row = self._leader.sessions.renew(session_id)
             return None if row is None else tuple(row)
 
+        if (raft := self._node.raft) is not None and raft.lease_valid():
+            return renew()  # this is the leader, and it needs no confirmation
         return await self._node.forwarder.call(
             SESSION_RENEW, {"id": session_id}, caller, renew, timeout_s=2.0, early=renew
         )

@@ -163,7 +163,7 @@ class TokenAuthorizers:
 
         Call this right after resolving the token, while it is still cached.
         """
-        known = self.cache.get(caller.token)
+        known = self.cache.peek(caller.token)
         return (known.accessor, known.subject) if known is not None else ("", "")
 
     def who(self, caller: Caller) -> str:

@@ -407,7 +407,7 @@ class SharedWatch:
         while some := list(islice(rest, SLICE_ROWS)):
             shown, gone = self._filter_change(can, some)
             keys = tuple(shown), tuple(gone)
-            if keys not in change.parts:
+            if (shown or gone) and keys not in change.parts:
                 chunks = []
                 for chunk in self._delta(list(shown.items()), gone, self.index, done=is_short):
                     chunks.append(chunk)
@@ -514,6 +514,9 @@ def delta_chunks(
     done: bool = True,
 ) -> Iterator[bytes]:
     """Encode changed rows and removed keys as chunks. Without `done`, the update continues in later chunks."""
+    if len(changed) + len(removed) == 1:  # it cannot be split, so its size does not matter
+        yield pack_rows(DONE if done else 0, index, hashes, changed, removed)
+        return
     parts: list[tuple[object, object]] = [(part, ()) for part in _slices(changed)]
     parts += [((), [key for key, _ in part]) for part in _slices([(key, ()) for key in removed])]
     for i, (rows, gone) in enumerate(parts, 1):
