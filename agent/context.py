@@ -96,6 +96,8 @@ class Agent:
     reload: Callable[[], Awaitable[Config]]
     #: Resolves a caller's token, for endpoints that the agent serves itself; None if ACLs are off.
     authorize: Callable[[Caller], Awaitable[Known]] | None = None
+    #: Like `authorize`, but it may lag behind a change of the token: see `AgentAuthorizers.recent`.
+    authorize_recent: Callable[[Caller], Awaitable[Known]] | None = None
     #: Returns the seconds since the agent last heard from a server that had a leader.
     without_leader_s: Callable[[], float] = field(default=lambda: 0.0)
     start_index: StartIndex = field(default_factory=StartIndex)
@@ -165,6 +167,7 @@ class Agent:
             results=site.results,
             datacenter=site.name,
             authorize=policy.authorize,
+            authorize_recent=None,
             token_watches=TokenWatches(),  # this datacenter may not know the token
             summary_slots=asyncio.Semaphore(1),  # a slow link must not delay local summaries
             _home=self,

@@ -332,10 +332,11 @@ class RunningAgent:
         offline = OfflineState(config, link, self._owner, sync, proxies) if data_dir(config) else None
         current_config = CurrentConfig(config)
         reload = Reload(local, current_config, self._read)
-        authorize = None
+        authorize = authorize_recent = None
         if config.acl_enabled:
             authorizers = AgentAuthorizers(link, config.acl_down_policy, token_watches.store)
             authorize = with_recovery_token(authorizers, config.node_name, lambda: tokens.recovery)
+            authorize_recent = with_recovery_token(authorizers.recent, config.node_name, lambda: tokens.recovery)
         envoys = Envoys(local, proxies, lambda: current_config.config, authorize)
         local.gateway_listeners = partial(gateway_listeners, envoys)
         agent = Agent(
@@ -364,6 +365,7 @@ class RunningAgent:
             ),
             reload=lambda: self._shielded("reload", reload()),
             authorize=authorize,
+            authorize_recent=authorize_recent,
             without_leader_s=link.without_leader_s,
         )
         self._gauges(metrics, link, results, sync, leaves, agent.envoys)

@@ -13,13 +13,13 @@ from typing import NamedTuple
 from zlib import crc32
 
 #: The field of a server's hello that identifies its record. Another layout of the record needs another field name.
-HELLO_FIELD = "barrier_record"
+HELLO_FIELD = "barrier_record_2"
 #: The feature level from which an agent is told about the record.
 RECORD_LEVEL = 5
 #: The socket that hands out the memory. It is in the same directory as the server's RPC socket.
 SOCKET_NAME = "lease.sock"
 
-_FIELDS = struct.Struct("<5q?")
+_FIELDS = struct.Struct("<5q?q")
 SIZE_BYTES = _FIELDS.size + 4
 #: The content while there is no record. Its checksum is wrong.
 WITHDRAWN = bytes(SIZE_BYTES)
@@ -36,6 +36,7 @@ class BarrierRecord(NamedTuple):
     token_expiry_ms: int  # the Unix time at which the first stored ACL token expires, or NEVER
     leader_heard_ns: int  # when this server last heard from a leader, or NEVER if it is the leader
     known_leader: bool
+    permissions_index: int  # no existing token's permissions have changed after this index
 
 
 def pack_record(record: BarrierRecord) -> bytes:

@@ -2,13 +2,15 @@
 
 The agent asks the servers once per token and caches the result. Before each request it runs a read barrier: a round
 trip to a server, whose reply says which tokens may have other permissions. Those are resolved again. While no
-server responds, `acl.down_policy` decides.
+server responds, `acl.down_policy` decides. Only `AgentAuthorizers.recent` may skip the barrier.
 """
 
 from __future__ import annotations
 
 import asyncio
 import hmac
+import math
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import NamedTuple
@@ -31,6 +33,8 @@ KNOWN_MAX = 4096
 FRESH_S = 0.2
 #: How long to wait for the servers if the token is not cached.
 ASK_S = 2.0
+#: How long after the start of a barrier `AgentAuthorizers.recent` relies on it.
+RECENT_S = 0.5
 
 
 class Known(NamedTuple):
@@ -52,6 +56,7 @@ class AgentAuthorizers:
         self._changes = TokenChanges()
         # token -> (its permissions, its hash, the version of `_changes` at which it was sent)
         self._known: LimitedMap[str, tuple[Known, int, int]] = LimitedMap(KNOWN_MAX)
+        self._confirmed_at = -math.inf  # the start of the latest successful barrier; this clock includes suspension
         servers.on_invalidated(self._on_invalidated)
 
     def _on_invalidated(self, index: int, hashes: frozenset[int] | None) -> None:
@@ -69,6 +74,16 @@ class AgentAuthorizers:
             if self._store is not None:
                 await self._store.commit()
 
+    async def recent(self, caller: Caller) -> Known:
+        """Resolve the caller's token, without a round trip if a barrier has confirmed it within `RECENT_S`."""
+        cached = self._known.get(caller.token)
+        age_s = time.clock_gettime(time.CLOCK_BOOTTIME) - self._confirmed_at
+        if cached is None or age_s >= RECENT_S or self._changes.has_changed(*cached[1:]):
+            return await self(caller)
+        if self._store is not None:
+            await self._store.commit()
+        return cached[0]
+
     def _fail_if_cut_off(self) -> None:
         if self._store is not None and self._store.is_known_outage and not self._servers.connected:
             raise NoLeader
@@ -78,11 +93,13 @@ class AgentAuthorizers:
         has_leader = True
         is_cached = caller.token in self._known or bool(store and store.is_offline and store.recall(caller.token))
         is_cached &= self._down_policy not in ("deny", "allow")
+        began = time.clock_gettime(time.CLOCK_BOOTTIME)
         try:
-            if self._servers.barrier_now("default") is None:
+            if self._servers.barrier_now("default", only_permissions=True) is None:
                 self._fail_if_cut_off()
                 async with asyncio.timeout(FRESH_S if is_cached else ASK_S):
                     await self._servers.barrier("default")
+            self._confirmed_at = began
         except (NoLeader, TimeoutError):
             has_leader = False
             if self._down_policy == "deny":

@@ -123,11 +123,12 @@ class Servers(Protocol):
         Concurrent callers share one round trip, but a caller never shares a round trip that began before its call.
         """
 
-    def barrier_now(self, mode: Mode) -> Barrier | None:
+    def barrier_now(self, mode: Mode, *, only_permissions: bool = False) -> Barrier | None:
         """Return a barrier without asking a server, or None if the caller must await `barrier`.
 
         It returns one only if a barrier that was sent now would succeed, and would report no invalidation that the
-        callbacks of `on_invalidated` have not already received. It never calls them.
+        callbacks of `on_invalidated` have not already received. It never calls them. With `only_permissions`, this
+        applies only to changes of tokens, so the barrier must not be used for cached rows.
         """
 
     def watch(self, query: Query[R], *, token: str = "") -> AsyncIterator[Delta[R]]:

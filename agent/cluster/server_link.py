@@ -238,10 +238,10 @@ class ServerLink(ServerRequests):
     def barrier(self, mode: Mode) -> asyncio.Future[Barrier]:
         return self._barriers[mode].join()
 
-    def barrier_now(self, mode: Mode) -> Barrier | None:
+    def barrier_now(self, mode: Mode, *, only_permissions: bool = False) -> Barrier | None:
         if self._shared is None or self._client is None or self.lag.is_behind:
             return None
-        barrier = self._shared.now(mode, self._since)
+        barrier = self._shared.now(mode, self._since, only_permissions=only_permissions)
         if barrier is not None:
             self._shared_barriers += 1
         return barrier

@@ -98,7 +98,7 @@ class ServerRequests:
     def barrier(self, mode: Mode) -> Awaitable[Barrier]:
         raise NotImplementedError
 
-    def barrier_now(self, mode: Mode) -> Barrier | None:
+    def barrier_now(self, mode: Mode, *, only_permissions: bool = False) -> Barrier | None:
         return None
 
     @property

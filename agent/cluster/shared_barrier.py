@@ -29,10 +29,11 @@ class SharedBarrier:
     _record: BarrierRecord | None = None
     _barrier: Barrier | None = None
 
-    def now(self, mode: Mode, reported_index: int) -> Barrier | None:
+    def now(self, mode: Mode, reported_index: int, *, only_permissions: bool = False) -> Barrier | None:
         """Return the barrier that the server would reply now, or None if the server must be asked.
 
-        `reported_index` is the index up to which this server has reported invalidations to the agent.
+        `reported_index` is the index up to which this server has reported invalidations to the agent. With
+        `only_permissions`, later writes are ignored unless they have changed the permissions of a token.
         """
         data = self._memory[:]
         if data != self._data:
@@ -41,16 +42,16 @@ class SharedBarrier:
             self._barrier = None
         if self._record is None or mode == "consistent":
             return None
-        index, stale_until_ns, default_until_ns, token_expiry_ms, leader_heard_ns, known_leader = self._record
-        if index != reported_index:
+        index, stale_until_ns, default_until_ns, token_expiry_ms, heard_ns, known_leader, acl_index = self._record
+        if index != reported_index and not (only_permissions and acl_index <= reported_index < index):
             return None
         now_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
         if now_ns >= (default_until_ns if mode == "default" else stale_until_ns):
             return None
         if token_expiry_ms != NEVER and time.time() * 1000 >= token_expiry_ms:
             return None  # a barrier reports an expired token before a command removes it
-        if leader_heard_ns != NEVER:
-            return Barrier(index, known_leader, (now_ns - leader_heard_ns) // 1_000_000)
+        if heard_ns != NEVER:
+            return Barrier(index, known_leader, (now_ns - heard_ns) // 1_000_000)
         if self._barrier is None:
             self._barrier = Barrier(index, known_leader, 0)
         return self._barrier

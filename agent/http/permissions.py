@@ -14,6 +14,7 @@ from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.routing import Request
 from rostra.agent.registration.proxy_choice import service_of
+from rostra.runtime.consul_version import CURRENT
 
 May = Callable[[Authorizer, Request, Agent], bool]
 
@@ -35,6 +36,11 @@ def owner(can: Authorizer, request: Request, agent: Agent) -> bool:
 
 def row_by_row(can: Authorizer, request: Request, agent: Agent) -> bool:
     """Leave authorization to the handler, which filters its results by the caller's permissions (`request.can`)."""
+    return True
+
+
+def local_list(can: Authorizer, request: Request, agent: Agent) -> bool:
+    """Do the same as `row_by_row`. With `consul_api = "1.22"`, the permissions may be up to 0.5 s old."""
     return True
 
 
@@ -120,7 +126,10 @@ async def check_permissions(request: Request, agent: Agent, may: May) -> None:
     if may in (at_servers, anybody):
         request.can = None  # type: ignore[assignment]  # a handler that needs it says so in its route
         return
-    known = await agent.authorize(request.caller)
+    authorize = agent.authorize
+    if may is local_list and agent.authorize_recent is not None and agent.config.consul_api == CURRENT:
+        authorize = agent.authorize_recent
+    known = await authorize(request.caller)
     request.can = known.can
     if not may(known.can, request, agent):
         asked = f"{request.params} {agent.node_name}"

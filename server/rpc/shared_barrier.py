@@ -15,6 +15,7 @@ import mmap
 import os
 import secrets
 import socket
+import weakref
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -44,6 +45,8 @@ class SharedBarrier:
         self.record_id = ""
         self._memory: mmap.mmap | None = None
         self._resources = ExitStack()
+        self._acl_version: object = None
+        self._permissions_index = 0  # the state's index when `_acl_version` was first seen
         node.observers.add("barrier record", self._on_effects)
 
     def open(self, path: Path) -> bool:
@@ -118,6 +121,10 @@ class SharedBarrier:
             return
         now_ns = boottime_ns()
         store = node.store
+        acl_version = weakref.ref(store.tables), store.tables.acl_changes  # a snapshot replaces the tables
+        if acl_version != self._acl_version:
+            self._acl_version = acl_version
+            self._permissions_index = store.index
         until_ns = now_ns + _RECORD_NS
         known_leader, contact_ms = node.contact()
         record = BarrierRecord(
@@ -127,6 +134,7 @@ class SharedBarrier:
             min(store.tables.ends[0][0], NEVER) if store.tables.ends else NEVER,
             NEVER if raft.is_leader else now_ns - contact_ms * 1_000_000,
             known_leader,
+            self._permissions_index,
         )
         memory[:] = pack_record(record)
 

@@ -124,7 +124,7 @@ async def test_no_read_shows_the_old_rows_once_the_token_has_expired(world, monk
         return time.time() + 7200
 
     monkeypatch.setattr(node, "_wall", later)  # after such a jump, the leader does not remove the token yet
-    monkeypatch.setattr(world.api.agent.servers, "barrier_now", lambda mode: None)  # that reads the real clock
+    monkeypatch.setattr(world.api.agent.servers, "barrier_now", lambda mode, **_: None)  # that reads the real clock
     assert world.accessor in node.tables.tokens.rows
     assert await world.showing() == []
 
@@ -155,7 +155,7 @@ async def test_cached_reads_go_on_without_a_leader_and_are_checked_again_afterwa
         return await barrier(mode)
 
     monkeypatch.setattr(link, "barrier", stalled)
-    monkeypatch.setattr(link, "barrier_now", lambda mode: None)  # without a leader, shared memory has no barrier
+    monkeypatch.setattr(link, "barrier_now", lambda mode, **_: None)  # without a leader, shared memory has no barrier
     monkeypatch.setattr(cache, "CHECK_S", 0.01)
     assert await world.showing(cached[:6] * 2) == list(cached[:6] * 2)
     assert len(asked) == 2  # the first read waited, and one barrier waits in the background

@@ -182,7 +182,7 @@ async def test_a_token_that_loses_its_permission_loses_shared_results_at_once(wo
         later = time.time() + 3601
         monkeypatch.setattr(node, "wall_ms", lambda: int(later * 1000))
         monkeypatch.setattr(node._authorize, "_wall", lambda: later)
-        monkeypatch.setattr(world.link, "barrier_now", lambda mode: None)  # that reads the real clock
+        monkeypatch.setattr(world.link, "barrier_now", lambda mode, **_: None)  # that reads the real clock
     await world.get("a")
     with pytest.raises(Denied):
         await world.get("a", token)

@@ -20,7 +20,7 @@ from rostra.agent.cluster.authorizers import Known
 from rostra.agent.cluster.cache import Results
 from rostra.agent.envoy.instances import Envoys
 from rostra.agent.http.app import HttpServer
-from rostra.agent.http.permissions import anybody, at_servers, once_read, row_by_row
+from rostra.agent.http.permissions import anybody, at_servers, local_list, once_read, row_by_row
 from rostra.agent.proxycfg.leaf import Leaves
 from rostra.agent.proxycfg.snapshots import ProxyConfigs
 from rostra.agent.registration.local import LocalAgent
@@ -330,6 +330,7 @@ def test_every_route_declares_its_permissions() -> None:
         "/v1/internal/acl/authorize",
         "/v1/agent/connect/authorize",
     }
+    assert {r.path for r in all_routes() if r.may is local_list} == {"/v1/agent/services", "/v1/agent/checks"}
     assert {r.path for r in all_routes() if r.may is row_by_row} == {
         "/v1/connect/flows",
         "/v1/connect/host-denies",
@@ -339,9 +340,7 @@ def test_every_route_declares_its_permissions() -> None:
         "/v1/agent/connect/proxies",
         "/v1/internal/refused-registrations",
         "/v1/agent/members",
-        "/v1/agent/services",
         "/v1/agent/service/{id}",
-        "/v1/agent/checks",
         "/v1/connect/connections",
         "/v1/agent/health/service/id/{id}",
         "/v1/agent/health/service/name/{name}",

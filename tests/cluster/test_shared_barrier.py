@@ -26,8 +26,9 @@ from rostra.server.rpc import shared_barrier as publishing
 from rostra.server.run import Server
 from rostra.server.state.kv import SetKey
 from rostra.wire import rpc
-from rostra.wire.barrier_record import SOCKET_NAME, BarrierRecord, read_record
+from rostra.wire.barrier_record import HELLO_FIELD, SOCKET_NAME, BarrierRecord, read_record
 from rostra.wire.errors import Timeout
+from tests.support.acl_cluster import acl_cluster, manage
 from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 
@@ -104,7 +105,7 @@ async def test_only_the_leaders_own_agent_gets_default_barriers_from_memory(tmp_
         await eventually(lambda: remote.barrier("default"))
         assert remote.barrier_now("default") is None
         assert remote.barrier_now("stale") is None
-        assert "barrier_record" not in remote.server_hello
+        assert HELLO_FIELD not in remote.server_hello
 
 
 async def test_a_stale_barrier_reports_the_time_since_the_last_contact(tmp_path: Path) -> None:
@@ -135,6 +136,24 @@ async def test_a_write_needs_a_barrier_that_reports_it(tmp_path: Path) -> None:
         assert reader.barrier_now("default") is None
         assert reader.barrier_now("stale") is None
         assert (await shared(reader)).index > earlier.index
+
+
+async def test_a_token_needs_a_barrier_only_after_an_acl_change(tmp_path: Path) -> None:
+    async with acl_cluster(tmp_path, agents=2) as (server, (reader, writer)):
+        link = reader.agent.servers
+        policy = await manage(writer, "PUT", "acl/policy", {"Name": "p", "Rules": 'operator = "read"'})
+        token = await manage(writer, "PUT", "acl/token", {"Policies": [{"Name": "p"}]})
+        for request, is_needed in (
+            (("PUT", "kv/a", "x"), False),
+            (("PUT", f"acl/policy/{policy['ID']}", {"Name": "p", "Rules": 'operator = "deny"'}), True),
+            (("DELETE", f"acl/token/{token['AccessorID']}"), True),
+        ):
+            await shared(link)
+            await manage(writer, *request)
+            await manage(writer, "PUT", "kv/b", "x")
+            record = await eventually(lambda: record_of(server))
+            with clock_at(record.default_until_ns - 1):
+                assert (link.barrier_now("default", only_permissions=True) is None) is is_needed
 
 
 @pytest.mark.parametrize("size", [1, 3])
@@ -278,6 +297,7 @@ async def test_the_record_follows_a_snapshot_from_the_leader(tmp_path: Path) -> 
 
             swap()
 
+            assert link.barrier_now("stale", only_permissions=True) is None
             assert link.barrier_now("stale") is None
 
 
@@ -334,7 +354,7 @@ async def test_barriers_are_sent_if_the_memory_cannot_be_shared(
         assert (await eventually(lambda: link.barrier("default"))).known_leader
 
         if obstacle in ("no memfd", "an older agent"):
-            assert "barrier_record" not in link.server_hello
+            assert HELLO_FIELD not in link.server_hello
         else:
             await eventually(lambda: warned)
         assert link._shared is None

@@ -1066,7 +1066,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "SHARED.7",
         "the agent uses a record whose invalidations it has not received",
         "agent/cluster/shared_barrier.py",
-        ("if index != reported_index:", "if False:"),
+        ("if index != reported_index and", "if False and"),
         by="tests/cluster/test_shared_barrier.py test_a_write_needs_a_barrier_that_reports_it",
     ),
     _mutant(

@@ -163,7 +163,7 @@ class StoreServers:
         except RostraError as e:
             return e if isinstance(e, Denied) else None
 
-    def barrier_now(self, mode: Mode) -> Barrier | None:
+    def barrier_now(self, mode: Mode, *, only_permissions: bool = False) -> Barrier | None:
         return None
 
     async def barrier(self, mode: Mode) -> Barrier:

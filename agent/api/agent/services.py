@@ -10,11 +10,13 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 from urllib.parse import quote
+
+import orjson
 
 from rostra.acl.authorizer import DENIED
 from rostra.agent.api.config_entry import as_header
@@ -34,7 +36,7 @@ from rostra.agent.http.errors import SYNC_ERROR_HEADER, SYNCED_HEADER, HttpError
 from rostra.agent.http.parameters import add_warning, definition_in, parameters, read_body
 from rostra.agent.http.read_headers import acl_filtered_header, anonymous
 from rostra.agent.http.read_options import blocking_wait_s, compile_filter
-from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
+from rostra.agent.http.routing import JSON_TYPE, Request, Response, Route, dump_json, json_response
 from rostra.agent.proxycfg.upstreams import upstreams_of, with_defaults
 from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.registration import following
@@ -53,14 +55,16 @@ from rostra.agent.views.api_json import (
 )
 from rostra.mesh.fields import Table
 from rostra.mesh.proxy_config import warnings
+from rostra.runtime.filter import Fields
 from rostra.runtime.flags import BOOLEANS
-from rostra.runtime.slices import each_in_slices
+from rostra.runtime.slices import each_in_slices, joined
 from rostra.server.state.normalize import STATUSES
 from rostra.server.state.protocols import Query
-from rostra.server.state.rows import ServiceRow
+from rostra.server.state.rows import CheckRow, ServiceRow
 from rostra.wire.errors import BadRequest, Denied, NotFound, RostraError
 
 T = TypeVar("T")
+R = TypeVar("R", ServiceRow, CheckRow)
 
 SYNC_ERROR_CHARS_MAX = 300
 TOKEN_HEADER = "X-Rostra-Token"  # noqa: S105
@@ -117,7 +121,8 @@ async def register_service(request: Request, agent: Agent) -> Response:
     await _listeners_settled(agent, service_id)
     for one in those if agent.local.is_cut_off() else ():
         found += agent.local.port_warnings(one.row) or await _start_warnings(agent, one)
-    found += await _site_warnings(request, agent, [one for proxy in proxies for one in upstreams_of(proxy)])
+    if proxies:
+        found += await _site_warnings(request, agent, [one for proxy in proxies for one in upstreams_of(proxy)])
     if request.can.node_read(agent.node_name):
         headers[NODE_HEADER] = quote(agent.node_name)
     response.headers = {**response.headers, **as_header(found), **headers}
@@ -311,17 +316,29 @@ def _service_of(agent: Agent, check_id: str) -> str:
 async def services(request: Request, agent: Agent) -> Response:
     """Lists this agent's services by ID."""
     local = agent.local
-    is_meant = compile_filter(request, SERVICE_FIELDS)
     rows = [local.services[i].row for i in sorted(local.services)]
-    shown = {
-        row.id: service_json(row, agent.datacenter)
-        async for row in each_in_slices(rows)
-        if request.can.service_read(row.name)
-    }
-    headers = acl_filtered_header(request, len(shown) < len(rows)) | anonymous(request, agent)
-    return json_response(
-        {name: one async for name, one in each_in_slices(shown.items()) if is_meant(one)}, headers=headers
-    )
+
+    def show(row: ServiceRow) -> Json | None:
+        return service_json(row, agent.datacenter) if request.can.service_read(row.name) else None
+
+    return await _by_id(request, agent, rows, show, SERVICE_FIELDS)
+
+
+async def _by_id(
+    request: Request, agent: Agent, rows: Iterable[R], show: Callable[[R], Json | None], known: Fields
+) -> Response:
+    """Respond with the rows that match `?filter=`, by ID. `show` returns None for a row that ACLs hide."""
+    is_meant = compile_filter(request, known) if request.query else None
+    members = []
+    hides = False
+    async for row in each_in_slices(rows):
+        shown = show(row)
+        if shown is None:
+            hides = True
+        elif is_meant is None or is_meant(shown):
+            members.append(orjson.dumps({row.id: shown})[1:-1])
+    headers = {"Content-Type": JSON_TYPE} | acl_filtered_header(request, hides) | anonymous(request, agent)
+    return Response(200, await joined(members, b",", b"{", b"}"), headers)
 
 
 async def service(request: Request, agent: Agent) -> Response:
@@ -378,19 +395,15 @@ async def service(request: Request, agent: Agent) -> Response:
 async def checks(request: Request, agent: Agent) -> Response:
     """Lists this agent's checks by ID."""
     local = agent.local
-    is_meant = compile_filter(request, CHECK_FIELDS)
     now = asyncio.get_running_loop().time()
     found = [local.checks[i] for i in sorted(local.checks)]
     can = request.can  # as in Consul, service:read also shows the service's checks
-    shown = {
-        row.id: check_json(row) | {"ExposedPort": local.exposed_checks.port_of(row.id)}
-        async for row in each_in_slices(check.shown(now) for check in found)
-        if (can.service_read(row.service_name) if row.service_name else can.node_read(row.node))
-    }
-    headers = acl_filtered_header(request, len(shown) < len(found)) | anonymous(request, agent)
-    return json_response(
-        {name: one async for name, one in each_in_slices(shown.items()) if is_meant(one)}, headers=headers
-    )
+
+    def show(row: CheckRow) -> Json | None:
+        is_visible = can.service_read(row.service_name) if row.service_name else can.node_read(row.node)
+        return check_json(row) | {"ExposedPort": local.exposed_checks.port_of(row.id)} if is_visible else None
+
+    return await _by_id(request, agent, (check.shown(now) for check in found), show, CHECK_FIELDS)
 
 
 async def health_by_id(request: Request, agent: Agent) -> Response:
@@ -492,9 +505,9 @@ def service_json(row: ServiceRow, datacenter: str = "") -> Json:
 
 #: path → method, handler, additional parameters, and permission check.
 _TABLE: Mapping[str, tuple[str, Callable[[Request, Agent], Awaitable[Response]], str, permissions.May]] = {
-    "services": ("GET", services, "filter ns", permissions.row_by_row),
+    "services": ("GET", services, "filter ns", permissions.local_list),
     "service/{id}": ("GET", service, "hash wait ns", permissions.row_by_row),
-    "checks": ("GET", checks, "filter ns", permissions.row_by_row),
+    "checks": ("GET", checks, "filter ns", permissions.local_list),
     "health/service/id/{id}": ("GET", health_by_id, "format ns", permissions.row_by_row),
     "health/service/name/{name}": ("GET", health_by_name, "format ns", permissions.row_by_row),
     "service/register": ("PUT", register_service, "create-token replace-existing-checks ns", permissions.once_read),

@@ -6,8 +6,8 @@ import random
 
 from rostra.wire.barrier_record import NEVER, SIZE_BYTES, WITHDRAWN, BarrierRecord, pack_record, read_record
 
-OLD = BarrierRecord(255, 10**15, 10**15 - 7, NEVER, NEVER, True)
-NEW = BarrierRecord(256, 10**15 + 50_000_000, 0, 1_800_000_000_000, 10**15, False)
+OLD = BarrierRecord(255, 10**15, 10**15 - 7, NEVER, NEVER, True, 7)
+NEW = BarrierRecord(256, 10**15 + 50_000_000, 0, 1_800_000_000_000, 10**15, False, 256)
 
 
 def test_a_record_is_read_as_it_was_written() -> None:

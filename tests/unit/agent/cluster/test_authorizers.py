@@ -21,7 +21,7 @@ class Servers:
     def on_invalidated(self, callback: Any) -> None:
         pass
 
-    def barrier_now(self, mode: str) -> None:
+    def barrier_now(self, mode: str, *, only_permissions: bool) -> None:
         return None
 
     async def barrier(self, mode: str) -> None:
