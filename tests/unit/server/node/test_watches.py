@@ -556,7 +556,7 @@ async def test_equal_visible_changes_are_encoded_once() -> None:
     watch._delta = lambda *args, **how: (packed.append(1), delta(*args, **how))[1]  # type: ignore[method-assign,func-returns-value,assignment]
     server.do(SetKey("ab", b"1"))
     await server.settled()
-    assert len(packed) == 2  # all of it, and nothing
+    assert len(packed) == 1
     assert server.watches.counts["watch_deltas_sent"] == 30
 
 
