@@ -304,8 +304,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.proxy }} on {{ $labels.node }} cannot fetch the keys of the jwt-provider {{ $labels.provider }}"
-          description: "Envoy uses the last keys that it fetched. It refuses JWTs with newer keys, and all JWTs after a restart."
-          action: "Run `rostra proxy status` on that host to see the cause. Do not edit jwt-provider entries during an outage."
+          description: "The last keys stay in use, even if the provider has withdrawn them. JWTs with newer keys are refused."
+          action: "Run `rostra proxy status` on that host to see the cause. Changing the provider's URI or TrustedCA discards its keys."
 
       - alert: RostraGatewayCertificateEnds
         expr: consul_mesh_gateway_cert_expiry < 14 * 86400
