@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 from urllib.parse import quote, unquote
 
+from rostra.acl import claims
 from rostra.acl.headers import VALUES_MAX, canonical_name, compared_names, header_matches, values_of
 from rostra.acl.intention import HERE, Origin, decide
 from rostra.wire.errors import BadRequest
@@ -163,24 +164,21 @@ def _token_lacks(jwt: Json, request: HttpRequest) -> str:
     """Return why the request does not meet the JWT requirement `jwt`, or "" if it does.
 
     The requirement is met if the request has a valid token of one listed provider, with all claims required of that
-    provider.
+    provider. With `AllowPreflight`, a CORS preflight meets it too.
     """
-    lacks = []
+    is_preflight = claims.is_preflight(request.method.upper(), request.headers)
+    if is_preflight and "AllowPreflight" in jwt:
+        return ""
+    lacks = ["a CORS preflight needs AllowPreflight"] if is_preflight else []
     for provider in jwt["Providers"]:
         payload = request.tokens.get(provider["Name"].lower())
         if payload is None:
             lacks.append(f"there is no valid token of {provider['Name']}")
-        elif wrong := [claim for claim in provider.get("VerifyClaims", ()) if not _holds(claim, payload)]:
-            lacks.append(f'the claim {".".join(wrong[0]["Path"])} is not "{wrong[0].get("Value", "")}"')
+        elif wrong := [claim for claim in provider.get("VerifyClaims", ()) if not claims.holds(claim, payload)]:
+            lacks.append(claims.mismatch(wrong[0]))
         else:
             return ""
     return ", and ".join(lacks)
-
-
-def _holds(claim: Json, found: object) -> bool:
-    for name in claim["Path"]:
-        found = found.get(name) if isinstance(found, dict) else None
-    return claim.get("Value", "") in (found if isinstance(found, list) else (found,))
 
 
 # -- paths ------------------------------------------------------------------------------------------------------------

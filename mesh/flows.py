@@ -23,7 +23,7 @@ SOURCE = "source"
 DESTINATION = "destination"
 ALLOWED = "allowed"
 DENIED = "denied"
-#: The placeholder name for a caller without a certificate.
+#: The placeholder name for a caller without a certificate, and for the destination of an unrouted call.
 UNKNOWN = "(unknown)"
 #: The placeholder name for flows beyond the size limit.
 OTHERS = "(others)"
@@ -71,6 +71,15 @@ class Flow(NamedTuple):
     def site(self) -> str:
         """Return the site of the remote end, or "" if both ends are at this site."""
         return split_source(self.source)[0] or split_source(self.destination)[0]
+
+    @property
+    def is_refused_at_source(self) -> bool:
+        """Return whether the source's own proxy, such as a gateway, refused the call, so that no destination saw it."""
+        return self.decision == DENIED and self.reporter == SOURCE
+
+    def refused(self, cause: str) -> Flow:
+        """Return this flow as denied by the reporting proxy, for another cause than an intention."""
+        return self._replace(decision=DENIED, rule=f"{self.own}: {cause}")
 
     @property
     def text_bytes(self) -> int:
@@ -296,6 +305,9 @@ def flow_stats(tallies: Tallies, question: FlowQuery, now_s: float) -> Iterator[
     """Yield the sorted rows of `GET /v1/connect/flows`. Times are Unix milliseconds."""
     fields = [DIMENSIONS[word][0] for word in question.by]
     end = _end_for(question)
+    refused = {flow: tally for flow, tally in tallies.items() if flow.is_refused_at_source}
+    if refused:
+        tallies = {flow: tally for flow, tally in tallies.items() if flow not in refused}
     blocked = _blocked_pairs(tallies)
     if not question.is_live:
         tallies = _with_denials_matched(tallies, keeps_handshakes=end == DESTINATION or not _BY_PATH & {*question.by})
@@ -309,6 +321,8 @@ def flow_stats(tallies: Tallies, question: FlowQuery, now_s: float) -> Iterator[
         rows.setdefault(key[:-2], _Sum()).take_ends(
             ends.get(SOURCE), ends.get(DESTINATION), is_matched=not question.is_live
         )
+    for flow, tally in refused.items():
+        rows.setdefault(tuple(getattr(flow, field) for field in fields), _Sum()).take(flow, tally)
     for key in sorted(rows):
         named = {DIMENSIONS[word][1]: value for word, value in zip(question.by, key)}
         seconds = question.ends(now_s) - question.begins(now_s)
@@ -378,17 +392,18 @@ def _with_denials_matched(tallies: Tallies, *, keeps_handshakes: bool) -> Tallie
     for flows in of_pair.values():
         sent = [flow for flow in flows if flow.reporter == SOURCE]
         allows_none = not any(flow.decision == ALLOWED for flow in flows)
-        # By method and route. Refused connections have neither.
-        denials: dict[tuple[str, str] | None, list[Flow]] = {}
-        answered: dict[tuple[str, str] | None, list[Flow]] = {None: []}
+        # By outcome, method and route. Refused connections have no method or route.
+        denials: dict[tuple[str, ...] | None, list[Flow]] = {}
+        answered: dict[tuple[str, ...] | None, list[Flow]] = {None: []}
         for flow in flows:
             if flow.decision == DENIED:
-                denials.setdefault(None if flow.outcome == "failed" else (flow.method, flow.route), []).append(flow)
+                request = None if flow.outcome == "failed" else (flow.outcome, flow.method, flow.route)
+                denials.setdefault(request, []).append(flow)
         for flow in sent:
-            if flow.outcome == "4xx":
-                answered.setdefault((flow.method, flow.route), []).append(flow)
-            elif flow.protocol == "tcp" or flow.outcome in _FAILURES:
+            if flow.protocol == "tcp" or flow.outcome in _FAILURES:
                 answered[None].append(flow)
+            else:
+                answered.setdefault((flow.outcome, flow.method, flow.route), []).append(flow)
         for key, those in denials.items():
             if _match(found, those, answered.get(key, []), allows_none) and key is None and not keeps_handshakes:
                 for flow in those:
@@ -479,7 +494,7 @@ def _shown(row: _Sum, seconds: float, now_ms: int) -> dict[str, object]:
     allowed = requests - row.denied
     allowed_tries = tries - row.denied_tries
     denials = [flow for flow in row.flows if flow.decision == DENIED]
-    timed_by = [flow for flow in denials if flow.reporter == DESTINATION] or denials
+    timed_by = [one for one in denials if one.reporter == DESTINATION or one.rule.startswith(f"{one.own}: ")] or denials
     failed_ms = [one[LAST] for flow, one in row.flows.items() if flow.decision != DENIED and flow.outcome in _FAILURES]
     return {
         "Protocol": min(flow.protocol for flow in row.flows),

@@ -9,11 +9,13 @@ import re
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from rostra.acl.claims import INTEGER_MAX, text_of
 from rostra.acl.intention import ANY, qualified, split_source
 from rostra.acl.permission import plain_path
 from rostra.mesh.chain import protocol_of
 from rostra.mesh.entries import INTENTIONS, EntryKey, Find, services_of
 from rostra.mesh.fields import Json, Path, dotted
+from rostra.mesh.jwt_requirements import claims_of, holders
 from rostra.mesh.kinds.parts import HTTP_PROTOCOLS, REQUEST_TIMEOUT_NS, can_be_service
 from rostra.mesh.kinds.routing import HASHING, http_match
 from rostra.mesh.proxy_config import warnings
@@ -50,6 +52,7 @@ def remarks(
     """
     if entry["Kind"] in _OF_KIND:
         yield from _OF_KIND[entry["Kind"]](entry, find)
+    yield from _jwt_rules(entry)
     for one in unapplied_in(entry, find):
         is_essential = one.is_protective or entry["Kind"] == "fault-injection"
         yield LintWarning("not-http" if is_essential else _HARMLESS, one.reason, one.setting.path)
@@ -112,6 +115,29 @@ def _intentions(entry: Json, find: Find) -> Iterator[LintWarning]:
         if "OpenConnections" in source and source.get("Action") == "allow":
             yield LintWarning("never-matches", "OpenConnections applies only to a deny intention", at)
         yield from _unreachable([*map(_match_of, permissions)], (*at, "Permissions"))
+
+
+def _jwt_rules(entry: Json) -> Iterator[LintWarning]:
+    for at, holder in holders(entry):
+        if "AllowPreflight" in holder["JWT"] and not _matches_options(entry, at, holder):
+            text = "no preflight matches this rule: add OPTIONS to its methods"
+            yield LintWarning("never-matches", text, (*at, "JWT", "AllowPreflight"))
+        for below, claim in claims_of(holder):
+            if claim["Path"][-1] in ("scope", "scp") and "Value" in claim:
+                text = (
+                    "Value compares the whole string, so it misses a token with several scopes: use Word for one scope"
+                )
+                yield LintWarning("whole-scope", text, (*at, *below))
+            if re.fullmatch("-?[0-9]{16,19}", text_of(claim)) and abs(int(text_of(claim))) > INTEGER_MAX:
+                text = f"it matches only a string, because a numeric claim may be at most {INTEGER_MAX}"
+                yield LintWarning(_HARMLESS, text, (*at, *below))
+
+
+def _matches_options(entry: Json, at: Path, holder: Json) -> bool:
+    """Return whether the permission or route rule of a JWT requirement can match the method OPTIONS."""
+    if at[:1] == ("Rules",):
+        return any(one.get("Method", "OPTIONS") == "OPTIONS" for one in entry["Rules"][at[1]].get("Matches", ({},)))
+    return "OPTIONS" in holder.get("HTTP", {}).get("Methods", ("OPTIONS",))
 
 
 def _source(source: Json) -> str:

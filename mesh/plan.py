@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping
 from itertools import islice, product
 from typing import NamedTuple
 
+from rostra.acl.claims import text_of
 from rostra.acl.intention import ANY, HERE, Origin, applies, decide, qualified, split_source
 from rostra.acl.permission import HttpIntention, HttpRequest, decide_request
 from rostra.mesh.chain import protocol_of
@@ -214,7 +215,7 @@ def _token(provider: Json) -> dict[str, Json]:
         for name in claim["Path"][:-1]:
             holder = holder.setdefault(name, {}) if isinstance(holder, dict) else None
         if isinstance(holder, dict) and isinstance(values := holder.setdefault(claim["Path"][-1], []), list):
-            values.append(claim.get("Value", ""))
+            values.append(text_of(claim))
     return {provider["Name"].lower(): payload}
 
 

@@ -69,7 +69,7 @@ def simulate(tallies: Tallies, before: Policy, after: Policy) -> dict[Change, tu
     """Return the flows whose decision would change, each with its number of calls and the time of the last call."""
     found: dict[Change, tuple[int, int]] = {}
     for flow, tally in of_one_end(tallies, DESTINATION):
-        if flow.source == UNKNOWN or before.ruling(*flow[1:3]) == after.ruling(*flow[1:3]):
+        if flow.source == UNKNOWN or flow.is_refused_at_source or before.ruling(*flow[1:3]) == after.ruling(*flow[1:3]):
             continue
         was = judged(before, flow)[0]
         becomes, rule = judged(after, flow)

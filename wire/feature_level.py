@@ -60,6 +60,7 @@ from typing import Any, NamedTuple
 #:    Signals raise the indexes of empty KV listings, and of the lists of services and checks.
 #:    The RPC methods `host-denies.*`.
 #:    Routes that wait for a protocol. Zeros in the `Consecutive` fields of a `PassiveHealthCheck`.
+#:    `Word` and `AllowPreflight` in JWT requirements.
 LEVEL = 8
 #: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2

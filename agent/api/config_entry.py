@@ -52,6 +52,7 @@ from rostra.mesh.fields import (
     Type,
     dotted,
 )
+from rostra.mesh.jwt_requirements import effect_on_older_agents
 from rostra.mesh.kinds.extensions import extensions_in, has_newer_arguments
 from rostra.mesh.kinds.parts import DURATION, MESH_GATEWAY, PROTOCOL, TEXT
 from rostra.mesh.kinds.routing import datacenters_of, peers_of, subsets_named
@@ -305,6 +306,8 @@ async def _warnings(request: Request, agent: Agent, written: Sequence[Json]) -> 
 _BEFORE_EXTENSIONS = ("0.1.", "0.2.", "0.3.0.dev0")
 #: The versions whose agents may skip an extension that has newer arguments.
 _BEFORE_NEWER_ARGUMENTS = ("0.3.", "0.4.0.dev0")
+#: The versions whose agents may lack `Word` and `AllowPreflight`, and compare claims only as strings.
+_BEFORE_WORD = ("0.1.", "0.2.", "0.3.", "0.4.", "0.5.0.dev0")
 
 
 async def _about(request: Request, agent: Agent, entry: Json) -> AsyncIterator[str]:
@@ -340,6 +343,11 @@ async def _about(request: Request, agent: Agent, entry: Json) -> AsyncIterator[s
                 "agents before 0.4.0 may skip builtin/ext-authz with these arguments, and then check no request: "
                 f"upgrade {len(older)} of them, such as {', '.join(older[:5])}"
             )
+    if effect := effect_on_older_agents(entry):
+        members = [read_row(MemberRow, row) for row in (await rows(Members())).values()]
+        others = (one for one in members if one.name != agent.local.node and one.status != "left")
+        if older := sorted(one.name for one in others if one.version.startswith(_BEFORE_WORD)):
+            yield f"agents before 0.5.0 {effect}: check {len(older)} of them, such as {', '.join(older[:5])}"
     for text in tls_problems(entry.get("TLS", {})) if entry["Kind"] == "mesh" else ():
         yield text.removeprefix("mesh: ")
     if entry["Kind"] in gateways.ROUTES:

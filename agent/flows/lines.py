@@ -16,6 +16,8 @@ from urllib.parse import unquote
 
 from rostra.acl.identity import BadIdentity, ServiceIdentity, parse, trust_domain_of
 from rostra.acl.intention import HERE, UNLINKED, Intention, Origin, deciding_rule, qualified, split_source
+from rostra.agent.flows import refusals
+from rostra.agent.xds import jwt_reasons
 from rostra.mesh import proxy_limits
 from rostra.mesh.flows import ALLOWED, DENIED, DESTINATION, GRPC_FAILURES, NAME_CHARS_MAX, SOURCE, UNKNOWN, Counts, Flow
 from rostra.mesh.kinds.parts import METHODS
@@ -90,6 +92,8 @@ class Lines:
                 peer = str(record.get("peer") or "")[:_URI_CHARS_MAX]
                 head, _, path = rest.rpartition(b"\t")
                 flow = self._of_line(head, _VALUE.sub(b"/0", path) if len(path) < CHARS_MAX else b"", peer)
+                if record.get("why", "via_upstream") != "via_upstream":
+                    flow = self._with_refusal(flow, head, path, record)
                 counts = 1, int(tries) or 1, int(sent), int(received), int(took) if took != b"-" else 0
             except ValueError:
                 self.unreadable += 1
@@ -100,6 +104,17 @@ class Lines:
                 yield flow, (0, 0, 0, 0, 0) if when.endswith(b"Periodic") else counts
             elif limit := _LIMITS.get(str(record.get("why"))):
                 self.unrouted.add((unquote(rest.split(b"\t")[1][:_NAMES_BYTES_MAX]), limit))
+
+    def _with_refusal(self, flow: Flow | None, head: bytes, path: bytes, record: Mapping[str, object]) -> Flow | None:
+        """Return a request's flow, as denied and with the cause if Envoy has refused it. Raises ValueError."""
+        if flow and flow.decision == DENIED:
+            return flow._replace(rule=jwt_reasons.explained(flow.rule, str(record.get("jwt") or "")[:NAME_CHARS_MAX]))
+        refused = flow
+        if not flow and "route_name" in record and head.startswith(b"call\t"):  # a gateway has chosen no service
+            refused = self._flow(b"unrouted" + head.removeprefix(b"call"), path)
+        if refused and (cause := refusals.cause_of(record, refused.outcome)):
+            return refused.refused(cause)
+        return flow
 
     def _with_limit(self, flow: Flow, why: str) -> Flow:
         """Return a request's flow. If Envoy's response code details name a limit, that limit becomes its rule."""
@@ -129,6 +144,8 @@ class Lines:
         # One flow that cannot be stored or read back would lose all the others.
         if flow is not None and (not 0 <= flow.port <= 65535 or len(head[1]) + len(flow.subset) > _NAMES_BYTES_MAX):
             raise ValueError("an impossible port or name")
+        if flow is not None and b"UAEX" in head[4]:
+            flow = flow._replace(outcome="failed").refused(refusals.AUTHORIZER)
         if flow is None or not method:
             return flow
         return Flow(*flow[:10], _METHODS.get(method, "OTHER"), class_of(path.decode("latin-1")))
@@ -144,6 +161,10 @@ class Lines:
             outcome = "failed"
         else:
             outcome = "ok"
+        if kind == "unrouted":
+            return Flow(SOURCE, service, UNKNOWN, "http", _class_of(status))
+        if kind == "proxy-header":
+            return Flow(SOURCE, service, UNKNOWN, "tcp", "failed").refused(refusals.PROXY_HEADER)
         if kind in ("call", "dial"):
             meant, slash, subset = map(unquote, detail.partition("/"))
             if peer and self._origins:

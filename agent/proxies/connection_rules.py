@@ -16,6 +16,7 @@ from typing import NamedTuple
 import orjson
 
 from rostra.acl import intention
+from rostra.acl.claims import PREFLIGHT_HEADERS
 from rostra.acl.permission import HttpIntention, HttpRequest, decide_request
 from rostra.agent.envoy.sockets import Ends, parse_address
 from rostra.agent.xds.envoy_extensions import Extensions
@@ -256,7 +257,7 @@ def _may_allow(rules: _RequestRules, method: str, path: str, jwt: str) -> bool:
     otherwise = "allow" if rules.default_allow or not winner.permissions else "deny"
     permissions.append({"Action": otherwise, "HTTP": {}})
     winner = winner._replace(permissions=tuple(permissions), jwt={} if tokens is None else winner.jwt)
-    request = HttpRequest(method, path, {}, tokens or {})
+    request = HttpRequest(method, path, dict.fromkeys(PREFLIGHT_HEADERS, ("unknown",)), tokens or {})
     return decide_request(winner.source, winner.destination, request, [winner], rules.default_allow).allowed
 
 

@@ -9,6 +9,7 @@ import re
 from typing import NamedTuple
 
 from rostra.agent.xds import clusters, defaults, jwt, limits, older_connections, rbac, routes, scripts, shapes
+from rostra.agent.xds.rules import FILTER
 from rostra.agent.xds.shapes import LISTENERS, AppliedExtension, Compiled, duration, extension, some
 from rostra.agent.xds.traffic import Outbound, Traffic
 from rostra.connect_proxy.snapshot import Endpoint
@@ -129,7 +130,7 @@ def _position(compiled: Compiled, filters: list[Json], options: Json) -> int:
     if not matches:
         compiled.notes.append(f"InsertOptions: there is no filter {options['FilterName']}, so authorization comes last")
         return last
-    if options["FilterName"] == rbac.FILTER:  # two filters do the work of Consul's one
+    if options["FilterName"] == FILTER:  # two filters do the work of Consul's one
         return matches[-1] + 1 if location.startswith("After") else matches[0]
     match = matches[0] if "First" in location else matches[-1]
     return min(last, match + 1 if location.startswith("After") else match)
@@ -138,7 +139,7 @@ def _position(compiled: Compiled, filters: list[Json], options: Json) -> int:
 def _name_in_consul(one: Json) -> str:
     if "config_discovery" in one:  # it has the name of its ECDS resource
         return str(extension(one["config_discovery"]["type_urls"][0].partition("envoy.extensions.")[2])["name"])
-    return rbac.FILTER if one["name"] == rbac.ENFORCING_FILTER else str(one["name"])
+    return FILTER if one["name"] == rbac.ENFORCING_FILTER else str(one["name"])
 
 
 def _filter(compiled: Compiled, extensions: Extensions, one: Extension, http_stat: str) -> Json | None:

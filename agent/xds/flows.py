@@ -3,6 +3,7 @@
 A line is a JSON object with the keys `peer` and `line`. `peer` has the URIs of the other end's certificate, which a
 linked site chooses and which Envoy escapes only in JSON. `line` has these tab-separated fields, with `peer` left empty.
 A client controls only the last two. A request also has the key `why`, with the origin of its response.
+A listener that can refuse it adds `route_name` and `jwt`, which `agent/flows/refusals.py` reads.
 
     when  microseconds  tries  sent  received  |  kind  service  peer  port  status  detail  |  method  path
 
@@ -16,7 +17,8 @@ from __future__ import annotations
 from urllib.parse import quote
 
 from rostra.acl.intention import qualified
-from rostra.agent.xds import rbac
+from rostra.agent.xds import jwt_reasons, jwt_rules, proxy_protocol
+from rostra.agent.xds.rules import FILTER, RULE
 from rostra.agent.xds.shapes import Own, some, typed
 from rostra.mesh.fields import Json
 from rostra.mesh.paths import CHARS_MAX
@@ -27,7 +29,7 @@ _TO = "\t0"
 _CALLER = "%DOWNSTREAM_PEER_URI_SAN%"
 _CALLEE = "%UPSTREAM_PEER_URI_SAN%"
 _TARGET = "%CLUSTER_METADATA(rostra:target)%"
-_RULE = f"%DYNAMIC_METADATA({rbac.FILTER}:{rbac.RULE})%"
+_RULE = f"%DYNAMIC_METADATA({FILTER}:{RULE})%"
 #: `tcp_proxy` also logs a connection whose certificate was refused, which would count as allowed under that identity.
 _IS_VERIFIED = typed(
     "access_loggers.filters.cel.v3.ExpressionFilter",
@@ -45,10 +47,13 @@ def of_target(own: Own, target: Json, site: str = "") -> Json:
     return some(metadata=(own.flow_log or own.records) and {"filter_metadata": {"rostra": {"target": named}}})
 
 
-def of_requests(own: Own, protocol: str, into: str = "") -> Json:
+def of_requests(
+    own: Own, protocol: str, into: str = "", *, is_edge: bool = False, has_jwt_filter: bool = False
+) -> Json:
     """Return an HTTP connection manager's access log settings, with which the agent counts requests.
 
-    `into` is the name of the local service for an inbound listener, and "" for an outbound listener.
+    `into` is the name of the local service for an inbound listener, and "" for an outbound listener. `is_edge` is
+    true for the listener of an ingress or API gateway.
     """
     took = "%COMMON_DURATION(DS_RX_BEG:DS_TX_END:us)%"
     status = "%RESPONSE_CODE%" + " %GRPC_STATUS_NUMBER%" * (protocol == "grpc")
@@ -58,7 +63,13 @@ def of_requests(own: Own, protocol: str, into: str = "") -> Json:
     tries = "1" if into else "%UPSTREAM_REQUEST_ATTEMPT_COUNT%"
     request = "%REQ(:METHOD):16%", f"%PATH(NQ:PATH):{CHARS_MAX}%"
     peer = _CALLER if into else _CALLEE
-    return _log(own, peer, took, tries, _SIZES, *about, *request, why="%RESPONSE_CODE_DETAILS%") | _lives(own)
+    causes = {"why": "%RESPONSE_CODE_DETAILS%"}
+    if into or is_edge:
+        causes |= {"route_name": "%ROUTE_NAME%", "jwt": jwt_reasons.OPERATOR}
+    settings = _log(own, peer, took, tries, _SIZES, *about, *request, **causes) | _lives(own)
+    if has_jwt_filter and own.unknown_keys_log:
+        settings.setdefault("access_log", []).append(_of_unknown_keys(own))
+    return settings
 
 
 def of_connections(own: Own, into: str = "", *, is_plain: bool = False) -> Json:
@@ -88,6 +99,22 @@ def of_handshakes(own: Own, into: str = "", *, has_sites: bool) -> Json:
         fields = {"service": name, "peer": _CALLER, "port": port, "failure": failure}
         return _logger(own, fields)
     return _log(own, "-", "0\t1\t0\t0", "handshake", name, "", port, "-", failure, "", "")
+
+
+def of_proxy_headers(own: Own) -> Json:
+    """Return a gateway listener's access log settings for the connections that `proxy_protocol.py` refuses."""
+    settings = _log(own, "-", "0\t1\t0\t0", "proxy-header", _name(own.service), _TO, "-", "-", "", "")
+    is_refused = typed("access_loggers.filters.cel.v3.ExpressionFilter", expression=proxy_protocol.IS_REFUSED)
+    for logger in settings.get("access_log", ()):
+        logger["filter"] = {"extension_filter": {"name": "cel", "typed_config": is_refused}}
+    return settings
+
+
+def _of_unknown_keys(own: Own) -> Json:
+    """Return the access logger that `agent/flows/unknown_keys.py` reads."""
+    form = {"json_format": {"jwt": f"%DYNAMIC_METADATA({jwt_rules.NAMESPACE})%"}}
+    file = typed("access_loggers.file.v3.FileAccessLog", path=own.unknown_keys_log, log_format=form)
+    return {"name": "rostra.unknown_keys", "filter": jwt_reasons.may_need_other_keys(), "typed_config": file}
 
 
 def _lives(own: Own) -> Json:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from hashlib import blake2b
 from itertools import groupby
 from operator import itemgetter
 from typing import NamedTuple
@@ -14,6 +15,8 @@ from rostra.agent.xds import (
     forwarded,
     https_redirect,
     jwt,
+    jwt_reasons,
+    jwt_rules,
     limits,
     proxy_protocol,
     rbac,
@@ -22,7 +25,7 @@ from rostra.agent.xds import (
     tls,
 )
 from rostra.agent.xds.routes import Leg, Step
-from rostra.agent.xds.rules import ALL, negated
+from rostra.agent.xds.rules import ALL, all_of, any_of, denied_by, metadata, negated
 from rostra.agent.xds.shapes import DENIED, ROUTES, UNSENT, Compiled, some
 from rostra.agent.xds.traffic import Inbound, Outbound
 from rostra.connect_proxy.snapshot import Address
@@ -37,9 +40,9 @@ Upstreams = Mapping[str, Outbound]
 #: Listener settings that limit how much Envoy buffers for one untrusted client.
 _EDGE = {"per_connection_buffer_limit_bytes": defaults.GATEWAY_BUFFER_BYTES, "traffic_direction": "OUTBOUND"}
 _NO_TOKEN = "no valid token"  # noqa: S105 - the name of a rule
-_RULE = {"filter": rbac.FILTER, "path": [{"key": rbac.RULE}]}
-_LACKS_TOKEN = {"matcher": _RULE | {"value": {"string_match": {"exact": _NO_TOKEN}}}, "match_if_key_not_found": False}
-_UNAUTHORIZED = shapes.local_reply({"metadata_filter": _LACKS_TOKEN}, shapes.header("www-authenticate", "Bearer"))
+_WRONG_CLAIMS = "wrong claims"
+#: The namespace of the route metadata that has a key for each JWT requirement of the route.
+_REQUIRES = "rostra.jwt"
 
 # -- ingress-gateway --------------------------------------------------------------------------------------------------
 
@@ -174,7 +177,7 @@ def add_api(compiled: Compiled, own: Inbound, binds: tuple[Address, ...], upstre
             used = {name: one for name, one in providers.items() if name in required}
             verifier = jwt.add_filter(compiled, _stat_of(first), used)
             hosts = _hosts(compiled, rules, upstreams, verifier, providers)
-            filters = [_of_requests(compiled, own, first, hosts, verifier)]
+            filters = [_of_requests(compiled, own, first, hosts, verifier, _demands(rules))]
         shown = [tls.add_certificate(compiled, own.entries[key]) for key in wanted] or _discovered(settings["SDS"])
         _listen(
             compiled,
@@ -339,17 +342,37 @@ def _tokens(listener: Json, rule: Json) -> list[Json]:
 
 def _demanding(tokens: list[Json], verifier: jwt.Verifier) -> Json:
     def lacks(with_claims: bool) -> Json:
-        return {"or_rules": {"rules": [negated(rbac.has_token(one, with_claims=with_claims)) for one in tokens]}}
+        return {"or_rules": {"rules": [negated(jwt_rules.meets(one, with_claims=with_claims)) for one in tokens]}}
 
-    policies = [(_NO_TOKEN, ALL, lacks(False)), ("wrong claims", ALL, lacks(True))]
-    return {"typed_per_filter_config": rbac.denying(policies) | verifier.per_route(tokens)} if tokens else {}
+    policies = [(_NO_TOKEN, ALL, lacks(False)), (_WRONG_CLAIMS, ALL, lacks(True))]
+    config = rbac.denying(policies) | verifier.per_route(tokens)
+    marks = {"filter_metadata": {_REQUIRES: dict.fromkeys(map(_mark_of, tokens), True)}}
+    return {"typed_per_filter_config": config, "metadata": marks} if tokens else {}
+
+
+def _demands(rules: list[_BoundRule]) -> Iterator[jwt_reasons.Demand]:
+    """Yield each JWT requirement of a port once. While one lacks a token, the claims of another are not the reason."""
+    for mark, one in {_mark_of(one): one for rule in rules for one in rule.tokens}.items():
+        is_required = metadata(_REQUIRES, [mark], {"bool_match": True})
+        is_required["sourced_metadata"]["metadata_source"] = "ROUTE"
+        decides = any_of([denied_by(exact=_WRONG_CLAIMS), negated(jwt_rules.meets(one, with_claims=False))])
+        yield jwt_reasons.Demand(all_of([is_required, decides]), one)
+
+
+def _mark_of(requirement: Json) -> str:
+    return blake2b(repr(requirement).encode(), digest_size=8).hexdigest()
 
 
 # -- of both that let callers in --------------------------------------------------------------------------------------
 
 
 def _of_requests(
-    compiled: Compiled, own: Inbound, listener: Json, hosts: Mapping[str, Json], verifier: jwt.Verifier | None = None
+    compiled: Compiled,
+    own: Inbound,
+    listener: Json,
+    hosts: Mapping[str, Json],
+    verifier: jwt.Verifier | None = None,
+    demands: Iterable[jwt_reasons.Demand] = (),
 ) -> Json:
     """Return the HTTP connection manager for a listener of an ingress or API gateway.
 
@@ -366,22 +389,25 @@ def _of_requests(
         ignore_port_in_host_matching=True,
         request_headers_to_remove=[*limits.OWN_HEADERS],
         response_headers_to_remove=[UNSENT, DENIED],
-        typed_per_filter_config=limits.rates(own, trusts_hops=bool(hops)),
+        typed_per_filter_config=limits.rates(own, trusts_hops=bool(hops)) | jwt_reasons.per_route(demands),
     )
-    tokens = [*([verifier.http_filter()] if verifier else []), *rbac.judging(allows=True)]
+    tokens = [
+        *([verifier.http_filter()] if verifier else []),
+        *rbac.judging(has_jwt_filter=bool(verifier), allows=True),
+    ]
     return shapes.http_proxy(
         compiled.own.stat(_stat_of(listener)),
         compiled.add(ROUTES, str(listener["Port"]), table),
         own.config | some(max_request_headers_kb=listener.get("MaxRequestHeadersKB")),
         [*shapes.grpc_stats(listener["Protocol"]), *limits.http_filters(injects_faults=False), *tokens],
-        [_UNAUTHORIZED | {"status_code": 401}],
+        jwt_reasons.replies(401) if verifier else [],
         early_header_mutation_extensions=[*removal, *limits.early_headers("%DOWNSTREAM_REMOTE_ADDRESS_WITHOUT_PORT%")],
         use_remote_address=True,
         xff_num_trusted_hops=hops,
         normalize_path=True,
         strip_trailing_host_dot=True,
         **defaults.for_untrusted(own.config),
-        **flows.of_requests(compiled.own, listener["Protocol"]),
+        **flows.of_requests(compiled.own, listener["Protocol"], is_edge=True, has_jwt_filter=bool(verifier)),
     )
 
 
@@ -417,12 +443,14 @@ def _listen(
             f"port {listener['Port']} needs its SDS.ClusterName in envoy_extra_static_clusters_json"
         )
     inspects = tls.INSPECTOR if any("filter_chain_match" in chain for chain in chains) else []
+    logs = {}
     if proxy_protocol.is_enabled(own.config, listener["Port"]):
         inspects = [proxy_protocol.LISTENER_FILTER, *inspects]
         chains = proxy_protocol.guarded(compiled.own, own.config, chains)
+        logs = flows.of_proxy_headers(compiled.own)
     addresses = dict.fromkeys(Address(at.host, listener["Port"]) for at in binds)
     for at in addresses:
-        compiled.listener("ingress", at, chains, addresses, listener_filters=inspects, **_EDGE)
+        compiled.listener("ingress", at, chains, addresses, listener_filters=inspects, **_EDGE, **logs)
 
 
 def _speaks(upstreams: Upstreams, name: str, protocol: str) -> bool:

@@ -7,6 +7,7 @@ from rostra.agent.xds import (
     defaults,
     flows,
     jwt,
+    jwt_reasons,
     jwt_routes,
     limits,
     open_connections,
@@ -15,6 +16,7 @@ from rostra.agent.xds import (
     shapes,
     tls,
 )
+from rostra.agent.xds.rules import FILTER, RULE
 from rostra.agent.xds.shapes import DENIED, ROUTES, UNSENT, Compiled, duration, extension, header, local_reply, some
 from rostra.agent.xds.traffic import Inbound
 from rostra.mesh.fields import Json
@@ -24,8 +26,9 @@ from rostra.wire.durations import MILLISECOND
 _AFTER_HANDSHAKE: Json = {"upstream_connect_mode": "ON_DOWNSTREAM_TLS_HANDSHAKE", "max_early_data_bytes": 16384}
 #: An HTTP/2 server that retires a connection refuses the streams that it has not processed (RFC 9113, 8.7).
 _AFTER_GOAWAY = {"retry_on": "refused-stream", "num_retries": 6}
+_DENYING_RULE = header(DENIED, f"%DYNAMIC_METADATA({FILTER}:{RULE})%")
 _REPLIES = (
-    local_reply(shapes.status_is(403), header(DENIED, f"%DYNAMIC_METADATA({rbac.FILTER}:{rbac.RULE})%")),
+    local_reply(shapes.status_is(403), _DENYING_RULE),
     local_reply({"response_flag_filter": {"flags": ["UF", "UH", "OM"]}}, header(UNSENT, shapes.SURELY)),
     local_reply({"response_flag_filter": {"flags": ["UC", "UR"]}}, header(UNSENT, shapes.MAYBE)),
 )
@@ -100,7 +103,7 @@ def _of_requests(compiled: Compiled, inbound: Inbound, name: str, action: Json) 
     bridge = [extension("filters.http.grpc_http1_bridge.v3.Config")] if inbound.protocol == "grpc" else []
     policy = [
         *verifying,
-        *rbac.http_filters(compiled.own, inbound),
+        *rbac.http_filters(compiled.own, inbound, has_jwt_filter=bool(verifying)),
         *limits.http_filters(),
     ]
     return shapes.http_proxy(
@@ -108,7 +111,7 @@ def _of_requests(compiled: Compiled, inbound: Inbound, name: str, action: Json) 
         named,
         config,
         [*shapes.grpc_stats(inbound.protocol), *bridge, *policy],
-        _REPLIES,
+        [*jwt_reasons.replies(403, _DENYING_RULE), *_REPLIES] if verifying else _REPLIES,
         {"suppress_envoy_headers": True},  # the caller's Envoy would only replace them
         early_header_mutation_extensions=limits.early_headers(
             "%DOWNSTREAM_PEER_URI_SAN%", has_jwt_filter=bool(verifying)
@@ -119,5 +122,5 @@ def _of_requests(compiled: Compiled, inbound: Inbound, name: str, action: Json) 
         merge_slashes="MergeSlashes" in plain,
         path_with_escaped_slashes_action=plain.get("PathWithEscapedSlashesAction"),
         **defaults.for_inbound(config, inbound.protocol, underscores),
-        **flows.of_requests(compiled.own, inbound.protocol, inbound.service),
+        **flows.of_requests(compiled.own, inbound.protocol, inbound.service, has_jwt_filter=bool(verifying)),
     )

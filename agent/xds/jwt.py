@@ -10,9 +10,11 @@ only on the providers, and each route selects one of its requirements.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import product
 from typing import NamedTuple
 
 from rostra.agent.xds import jwt_keys
+from rostra.agent.xds.jwt_reasons import FAILURE_PREFIX
 from rostra.agent.xds.shapes import BY_ADS, EXTENSIONS, JWT_SUFFIX, ROUTES, Compiled, Key, some, typed
 from rostra.agent.xds.traffic import Entries
 from rostra.mesh.fields import Json
@@ -21,6 +23,8 @@ _FILTER = "filters.http.jwt_authn.v3.JwtAuthentication"
 #: The requirements that consume no token, and the tokens of all providers. `consume NAME` is for a single provider.
 _VERIFY = "verify"
 _CONSUME = "consume"
+_LOCATIONS = ({"Header": {"Name": "Authorization", "ValuePrefix": "Bearer "}}, {"QueryParam": {"Name": "access_token"}})
+_BEARER = ["".join(letters) + " " for letters in product(*zip("bearer", "BEARER"))]
 
 
 class Verifier(NamedTuple):
@@ -137,16 +141,27 @@ def _trying(providers: list[str]) -> Json:
     return {"requires_any": {"requirements": [*named, {"allow_missing_or_failed": {}}]}}
 
 
+def _spellings(prefix: str) -> list[str]:
+    """Return the prefixes that stand for a `ValuePrefix`. HTTP ignores the case of a scheme, but Envoy does not."""
+    if prefix.lower() not in ("bearer", "bearer "):
+        return [prefix]
+    return [prefix, *(one for one in _BEARER if not one.startswith(prefix))]
+
+
 def _provider(compiled: Compiled, name: str, entry: Json) -> Json:
     def found_in(where: str) -> list[Json]:
-        return [location[where] for location in entry.get("Locations", ()) if where in location]
+        return [location[where] for location in entry.get("Locations", _LOCATIONS) if where in location]
 
     forwarding = entry.get("Forwarding", {})
     return some(
         issuer=entry.get("Issuer"),
         audiences=list(entry.get("Audiences", ())),
         **jwt_keys.source(compiled, name, entry),
-        from_headers=[some(name=one["Name"], value_prefix=one.get("ValuePrefix")) for one in found_in("Header")],
+        from_headers=[
+            some(name=one["Name"], value_prefix=prefix)
+            for one in found_in("Header")
+            for prefix in _spellings(one.get("ValuePrefix", ""))
+        ],
         from_params=[one["Name"] for one in found_in("QueryParam")],
         from_cookies=[one["Name"] for one in found_in("Cookie")],
         forward=any("Forward" in one for one in found_in("Header")),
@@ -156,4 +171,5 @@ def _provider(compiled: Compiled, name: str, entry: Json) -> Json:
         jwt_cache_config=some(jwt_cache_size=entry.get("CacheConfig", {}).get("Size")),
         payload_in_metadata=f"jwt_payload_{name}",
         header_in_metadata=f"jwt_header_{name}",
+        failed_status_in_metadata=FAILURE_PREFIX + name,
     )

@@ -20,6 +20,8 @@ REASON = "proxy_header_from_unlisted_address"
 #: RBAC waits for the client's data, but the TCP proxy dials at once. So the filter state that marks a connection as
 #: refused is the one that names the TCP proxy's cluster, and no such cluster exists.
 _REFUSED = "envoy.tcp_proxy.cluster"
+#: A CEL expression for access logs.
+IS_REFUSED = f"'{_REFUSED}' in filter_state"
 _VERDICT = f"%CEL(filter_state['rostra.socket'] == filter_state['rostra.claimed'] ? '' : '{REASON}')%"
 _STATES = {
     "rostra.socket": "%DOWNSTREAM_DIRECT_REMOTE_ADDRESS% %DOWNSTREAM_DIRECT_LOCAL_ADDRESS%",

@@ -22,17 +22,14 @@ from rostra.acl.headers import compared_names
 from rostra.acl.identity import ServiceIdentity
 from rostra.acl.intention import ANY, HERE, Origin, applies, decide, qualified, split_source
 from rostra.acl.permission import HttpIntention, plain_path
-from rostra.agent.xds import headers, shapes
-from rostra.agent.xds.rules import ALL, all_of, any_of, metadata, negated
+from rostra.agent.xds import headers, jwt_reasons, jwt_rules, shapes
+from rostra.agent.xds.rules import ALL, FILTER, all_of, any_of, denied_by, deny_policies, metadata, negated
 from rostra.agent.xds.shapes import Compiled, Own, extension, per_route, regex
 from rostra.agent.xds.traffic import Inbound
 from rostra.connect_proxy.snapshot import Site
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.parts import can_be_service
 
-#: The dynamic metadata that names the denying policy.
-FILTER = "envoy.filters.http.rbac"
-RULE = "shadow_effective_policy_id"
 ENFORCING_FILTER = "rostra.enforce"
 #: The filter that denies requests from other sites unless the routes tell sites apart.
 _SITES_FILTER = "rostra.sites"
@@ -109,37 +106,43 @@ def callers(compiled: Compiled, inbound: Inbound, site: Site | None = None) -> l
 def of_connections(own: Own, inbound: Inbound) -> Json:
     """Return the network RBAC filter. Changing it inside a listener drains the open connections."""
     denied = [(source, who) for source, who, one, default in _sources(own, inbound) if not _connects(default, one)]
-    rules = _denying((source, who, ALL) for source, who in denied)
+    rules = deny_policies((source, who, ALL) for source, who in denied)
     return extension("filters.network.rbac.v3.RBAC", stat_prefix="connect_authz", rules=rules)
 
 
-def http_filters(own: Own, inbound: Inbound) -> list[Json]:
+def http_filters(own: Own, inbound: Inbound, *, has_jwt_filter: bool) -> list[Json]:
     """Return the HTTP filters that enforce intentions. They deny all requests unless the routes configure rules.
 
     The rules are kept in the routes, because a route update, unlike a listener update, also applies to open
     connections. Such a connection can outlive the last link, after which the routes no longer compare trust domains.
     So its own filters deny other trust domains, unless the routes disable that rule.
     """
-    foreign = _denying([("another site", {"not_id": _of_domain(own.trust_domain)}, ALL)])
+    foreign = deny_policies([("another site", {"not_id": _of_domain(own.trust_domain)}, ALL)])
     guard = extension("filters.http.rbac.v3.RBAC", rules=foreign) | {"name": _SITES_FILTER}
-    return [*[guard] * bool(inbound.sites), headers.http_filter(), *judging()]
+    return [*[guard] * bool(inbound.sites), headers.http_filter(), *judging(has_jwt_filter=has_jwt_filter)]
 
 
-def judging(*, allows: bool = False) -> list[Json]:
-    """Return two RBAC filters: the first decides in shadow mode, and the second enforces that decision.
+def judging(*, has_jwt_filter: bool, allows: bool = False) -> list[Json]:
+    """Return the RBAC filters: the first decides in shadow mode, and the last enforces that decision.
 
     A single enforcing filter would record the name of the denying rule too late for the response to include it. If
     `allows` is true, a route without rules allows all requests; otherwise it denies them.
     """
     is_allowed = metadata(FILTER, ["shadow_engine_result"], {"string_match": {"exact": "allowed"}})
-    rules = _denying([("intentions", ALL, negated(is_allowed))])
+    rules = deny_policies([("intentions", ALL, negated(is_allowed))])
     enforcing = extension("filters.http.rbac.v3.RBAC", rules=rules) | {"name": ENFORCING_FILTER}
-    return [extension("filters.http.rbac.v3.RBAC", shadow_rules=_denying([]) if allows else {}), enforcing]
+    reasons = [jwt_reasons.http_filter()] if has_jwt_filter else []
+    return [
+        extension("filters.http.rbac.v3.RBAC", shadow_rules=deny_policies([]) if allows else {}),
+        *reasons,
+        enforcing,
+    ]
 
 
 def of_requests(compiled: Compiled, inbound: Inbound) -> Json:
     """Return the `typed_per_filter_config` that enforces intentions on a service's virtual host."""
     policies = []
+    demands: list[jwt_reasons.Demand] = []
     pairs = 0
     safe = "*:/" if inbound.sites else "*"
     for source, who, one, default in _sources(compiled.own, inbound):
@@ -158,31 +161,15 @@ def of_requests(compiled: Compiled, inbound: Inbound) -> Json:
         if site and (one is None or not one.peer):  # policies need distinct names
             title += f" (from {quote(source, safe)})"
         policies += [(title + why, who, what) for why, what in _denials(default, one)]
+        demands += _demands(title, one) if one else ()
     tests = [test for one in inbound.intentions for p in one.permissions for test in p["HTTP"].get("Header", ())]
     unguarded = {_SITES_FILTER: shapes.typed("filters.http.rbac.v3.RBACPerRoute")} if inbound.sites else {}
-    return denying(policies) | headers.per_route(tests) | unguarded
+    return denying(policies) | headers.per_route(tests) | jwt_reasons.per_route(demands) | unguarded
 
 
 def denying(policies: Iterable[tuple[str, Json, Json]]) -> Json:
     """Return the `typed_per_filter_config` for deny policies, each given as (name, principal, permission)."""
-    return per_route("filters.http.rbac.v3.RBACPerRoute", rbac={"shadow_rules": _denying(policies)})
-
-
-def has_token(jwt: Json, *, with_claims: bool = True) -> Json:
-    """Return a rule that matches if the JWT filter has verified a token from one of the providers."""
-
-    def at(*path: str, **value: object) -> Json:
-        return metadata("envoy.filters.http.jwt_authn", path, value)
-
-    def of_provider(provider: Json) -> Iterator[Json]:
-        name = provider["Name"].lower()
-        yield at(f"jwt_header_{name}", "alg", present_match=True)
-        for claim in provider.get("VerifyClaims", ()) if with_claims else ():
-            path = (f"jwt_payload_{name}", *claim["Path"])
-            value = {"string_match": {"exact": claim.get("Value", "")}}
-            yield any_of([at(*path, **value), at(*path, list_match={"one_of": value})] if all(path) else [])
-
-    return any_of([all_of(list(of_provider(provider))) for provider in jwt["Providers"]])
+    return per_route("filters.http.rbac.v3.RBACPerRoute", rbac={"shadow_rules": deny_policies(policies)})
 
 
 def may_fit(match: Json) -> str:
@@ -257,7 +244,7 @@ def _denials(default_allow: bool, one: HttpIntention | None) -> Iterator[tuple[s
         yield from [] if _connects(default_allow, one) else [("", ALL)]
         return
     if one.jwt:
-        yield ": JWT", negated(has_token(one.jwt))
+        yield ": JWT", negated(jwt_rules.meets(one.jwt))
     if any(name.startswith("Path") for permission in one.permissions for name in permission["HTTP"]):
         yield ": Path is ambiguous", _path(ANY_PATH)
     for name in compared_names(one.permissions):
@@ -272,6 +259,21 @@ def _denials(default_allow: bool, one: HttpIntention | None) -> Iterator[tuple[s
         yield ": no permission fits", all_of(allowed)
 
 
+def _demands(title: str, one: HttpIntention) -> Iterator[jwt_reasons.Demand]:
+    """Yield an intention's JWT requirements, each with the denials of `_denials` that it can explain."""
+    if one.jwt:
+        yield jwt_reasons.Demand(denied_by(suffix=": JWT"), one.jwt)
+    later = [denied_by(exact=f"{title}: no permission fits")]
+    for i, permission in reversed(list(enumerate(one.permissions))):
+        if permission["Action"] == "deny":
+            later = [denied_by(exact=f"{title}: Permissions[{i}]"), *later]
+            if "JWT" in permission:
+                yield jwt_reasons.Demand(later[0], permission["JWT"], is_deny=True)
+        elif "JWT" in permission:
+            tests = [shapes.path_test(permission["HTTP"]), *shapes.header_tests(permission["HTTP"])]
+            yield jwt_reasons.Demand(all_of([any_of(later), *({"header": test} for test in tests)]), permission["JWT"])
+
+
 def _fits(permission: Json) -> Json:
     match = permission["HTTP"]
     is_deny = permission["Action"] == "deny"
@@ -284,7 +286,7 @@ def _fits(permission: Json) -> Json:
     elif pattern:
         rules += [_path(pattern), negated(_path(_ODD))]
     rules += [headers.rule(test, is_deny) for test in match.get("Header", ())]
-    return all_of([*rules, has_token(permission["JWT"])] if "JWT" in permission else rules)
+    return all_of([*rules, jwt_rules.meets(permission["JWT"])] if "JWT" in permission else rules)
 
 
 def _spellings(path: str, with_parameters: bool) -> str:
@@ -316,11 +318,6 @@ def _none_of(words: list[str]) -> str:
     ways = [re.escape(first) + _none_of(those) for first, those in rests.items() if first]
     ways.append(f"[^/{re.escape(''.join(rests))}][^/]*")
     return f"(?:{'|'.join(ways)})" + "?" * ("" not in rests)
-
-
-def _denying(policies: Iterable[tuple[str, Json, Json]]) -> Json:
-    named = {name: {"principals": [who], "permissions": [what]} for name, who, what in policies}
-    return {"action": "DENY", "policies": named}
 
 
 def _path(pattern: str) -> Json:

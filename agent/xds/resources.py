@@ -57,7 +57,10 @@ class Compiler:
         mesh = traffic.own.entries.get(("mesh", "mesh"), {})
         own = Own(s.service, s.trust_domain, s.datacenter, s.default_allow, mesh, s.targets, self._scope, is_behind)
         own = own._replace(
-            flow_log=traffic.flow_log, shares_ports=traffic.shares_ports, replaces_forwarded=traffic.replaces_forwarded
+            flow_log=traffic.flow_log,
+            unknown_keys_log=traffic.unknown_keys_log,
+            shares_ports=traffic.shares_ports,
+            replaces_forwarded=traffic.replaces_forwarded,
         )
         if traffic.connections_log:
             own = own._replace(connections_log=traffic.connections_log, proxy_id=s.proxy_id)

@@ -165,9 +165,14 @@ def changes_of(holder: Json) -> Json:
 
 
 def refusal(match: Json, status: int, reason: str) -> Json:
-    """Return a route with a direct response, which gives `reason` in its body and in a header."""
+    """Return a route with a direct response, which gives `reason` in its body and, as its name, in logs."""
     answer = {"status": status, "body": {"inline_string": reason.replace("_", " ")}}
-    return {"match": match, "direct_response": answer, "response_headers_to_add": [header(REASON, reason)]}
+    return {
+        "name": reason,
+        "match": match,
+        "direct_response": answer,
+        "response_headers_to_add": [header(REASON, reason)],
+    }
 
 
 def host(name: str, routes: Iterable[Json], domains: Iterable[str] = ("*",)) -> Json:

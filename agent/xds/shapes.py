@@ -76,6 +76,8 @@ class Own(NamedTuple):
     connections_log: str = ""
     #: The agent's setting `proxy.replace_forwarded_headers`.
     replaces_forwarded: bool = False
+    #: The FIFO to which Envoy reports tokens that no key verifies, or "".
+    unknown_keys_log: str = ""
 
     def upstream_stat(self, target: str, site: str) -> str:
         """Return the stat prefix of a filter chain that leads to `[SUBSET.]SERVICE`."""

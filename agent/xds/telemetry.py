@@ -10,7 +10,8 @@ from __future__ import annotations
 from functools import cache
 from importlib.resources import files
 
-from rostra.agent.xds import proxy_protocol, rbac, shapes
+from rostra.agent.xds import jwt_reasons, proxy_protocol, shapes
+from rostra.agent.xds.rules import FILTER, RULE
 from rostra.agent.xds.shapes import LISTENERS, ROUTES, Compiled, Own, extension, per_route, some, typed
 from rostra.mesh import log_format
 from rostra.mesh.fields import Json
@@ -19,11 +20,12 @@ from rostra.wire.durations import MILLISECOND
 
 _HTTP = "envoy.filters.network.http_connection_manager"
 _TCP = "envoy.filters.network.tcp_proxy"
+_WITHOUT_QUERY = "PATH(NQ:ORIG_OR_PATH)"
 _OF_RECORD = {
     "start_us": "%START_TIME(%s%6f)%",
     "duration_us": "%COMMON_DURATION(DS_RX_BEG:DS_TX_END:us)%",
     "span": "%DYNAMIC_METADATA(rostra.tracing:span)%",
-    "denied_by": f"%DYNAMIC_METADATA({rbac.FILTER}:{rbac.RULE})%",
+    "denied_by": f"%DYNAMIC_METADATA({FILTER}:{RULE})%",
     "peer": "%DOWNSTREAM_PEER_URI_SAN%",
     "own": "%DOWNSTREAM_LOCAL_URI_SAN%",
     "target": "%CLUSTER_METADATA(rostra:target)%",
@@ -90,13 +92,15 @@ def _filter(own: Own, one: Json, direction: str) -> Json:
     if is_http and tracing and own.records and direction and "tracing" not in config:
         config["http_filters"] = [_script(), *config["http_filters"]]
         sampled = _has("rostra.tracing", "span", {"string_match": {"suffix": "-1"}})
-        loggers.append(_logger(own, "span", direction, _any(sampled, _failed(is_http), _lasts(tracing["Slow"]))))
+        loggers.append(
+            _logger(own, "span", direction, _any(sampled, _failed(is_http), _lasts(tracing["Slow"])), is_http)
+        )
     if logs:
         least = logs.get("MinStatus", 0)
         wanted = _any(shapes.status_is(least, "GE") if least else {}, _lasts(logs.get("MinDuration", 0)))
         drawn = {"runtime_key": "-", "percent_sampled": shapes.share(logs["Sampling"])}
         chosen = _all(wanted, {"runtime_filter": drawn | {"use_independent_randomness": True}})
-        loggers.append(_logger(own, "log", direction or "inbound", _any(chosen, _failed(is_http))))
+        loggers.append(_logger(own, "log", direction or "inbound", _any(chosen, _failed(is_http)), is_http))
     return one | {"typed_config": config | some(access_log=loggers)}
 
 
@@ -106,17 +110,25 @@ def _script() -> Json:
     return extension("filters.http.lua.v3.Lua", default_source_code=source, clear_route_cache=False)
 
 
-def _logger(own: Own, purpose: str, direction: str, condition: Json) -> Json:
+def _logger(own: Own, purpose: str, direction: str, condition: Json, is_http: bool = False) -> Json:
     """Return an access logger that writes JSON records to the agent's FIFO.
 
     If the proxy has no FIFO, the logger writes to Envoy's stdout instead, with the fields of Consul's access log
-    format.
+    format. Only the agent can remove tokens from a URL, so these lines have no query strings.
     """
     extras = log_format.extras(own.telemetry.logs) if purpose == "log" else []
     operators = log_format.KEYS | {operator: operator for operator in extras}
+    if is_http and not own.records:
+        operators = {
+            key: _WITHOUT_QUERY if ":PATH" in one or "ORIGINAL-PATH" in one else one
+            for key, one in operators.items()
+            if "REFERER" not in one
+        }
     form = {key: f"%{one}:1024%" if "(" in one else f"%{one}%" for key, one in operators.items()}
     if own.records:
         form |= _OF_RECORD | {"for": purpose, "proxy": own.proxy_id.encode().hex(), "direction": direction}
+        if is_http:
+            form["jwt"] = jwt_reasons.OPERATOR
         sink = typed("access_loggers.file.v3.FileAccessLog", path=own.records)
     else:
         sink = typed("access_loggers.stream.v3.StdoutAccessLog")
@@ -132,7 +144,7 @@ def _failed(is_http: bool) -> Json:
     return _any(
         shapes.status_is(500, "GE"),
         shapes.status_is(0),
-        _has(rbac.FILTER, rbac.RULE, {"present_match": True}),
+        _has(FILTER, RULE, {"present_match": True}),
         _all(is_grpc, {"grpc_status_filter": {"statuses": [*GRPC_FAILURES]}}),
     )
 

@@ -191,5 +191,6 @@ class Traffic(NamedTuple):
     connections_log: str = ""  # see `Own`
     may_run_scripts: bool = False
     replaces_forwarded: bool = False  # see `Own`
+    unknown_keys_log: str = ""  # see `Own`
     refuses_inbound: bool = False  # see `ListenerPlan`
     released: frozenset[tuple[str, int]] = frozenset()  # see `ListenerPlan`

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-import base64
+import time
 from collections.abc import Iterator
-from typing import Any
+from contextlib import suppress
 
 from rostra.acl.intention import ANY, LOCAL_DENY, Origin, is_local_deny, split_source
 from rostra.acl.permission import HttpRequest
 from rostra.cli import findings
-from rostra.cli.api import Client, path
+from rostra.cli.api import ApiError, Client, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands import host_denies
 from rostra.cli.entry_files import OWNERSHIP, applied, decoded, in_cluster, read_cluster, read_files, read_snapshot
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.findings import Finding, report
+from rostra.cli.jwt_check import Judgement, judge
 from rostra.cli.outage import without_servers
 from rostra.cli.output import note, paint, say
 from rostra.mesh.entries import GLOBAL, INTENTIONS, key_of
@@ -49,8 +50,17 @@ def _explain(call: Call) -> int:
         matched = call.client.get(path("connect", "intentions", "match"), {"by": "destination", "name": destination})
         origins = _origin(call.client, source, destination)
         policy = Policy(entries, default_allows(call.client), _local_denies(matched.get(destination)), origins)
-        request = _request(call, providers_of(entries.get((INTENTIONS, destination.lower()), {})))
+        judged = _judge_token(call, providers_of(entries.get((INTENTIONS, destination.lower()), {})))
+        request = _request(call, judged)
+        unverified = list(_unverified(call, source, judged))
     response = explain_call(policy, source, destination, request)
+    for name, one in judged.items():
+        if one.rejection:
+            note(f"{name} rejects the JWT: {one.rejection}")
+    for text in unverified:
+        note(f"Warning: {text}")
+    if unverified and call["format"] == "json":
+        response["Unverified"] = unverified
     status = _show(call, response.pop("Allowed"), response)
     if not isinstance(policy.ruling(source, destination), bool):
         note(f"Warning: {ONLY_TCP}")
@@ -76,37 +86,37 @@ def _origin(client: Client, source: str, destination: str) -> dict[str, Origin |
     return {site: Origin(site, found["IsPeer"], found["IsExported"]) if found.get("IsLinked") else None}
 
 
-def _request(call: Call, providers: set[str]) -> HttpRequest:
+def _request(call: Call, judged: dict[str, Judgement]) -> HttpRequest:
     headers: dict[str, list[str]] = {}
     for header in call["header"]:
         name, colon, value = header[1:].partition(":")  # a name may begin with a colon
         if not colon:
             raise Failed(f'-header: "{header}" must have the form Name:value')
         headers.setdefault((header[0] + name).lower(), []).append(value.strip())
-    tokens = dict(_verified(call.client, read_secret(call["jwt"]), providers)) if call["jwt"] else {}
+    tokens = {name: one.claims for name, one in judged.items() if not one.rejection}
     return HttpRequest(call["method"].upper(), call["path"], headers, tokens)
 
 
-def _verified(client: Client, token: str, providers: set[str]) -> Iterator[tuple[str, Json]]:
-    """Yield the name of each JWT provider that accepts the token, with the token's claims."""
-    import jwt
+def _judge_token(call: Call, providers: set[str]) -> dict[str, Judgement]:
+    """Return what each JWT provider makes of the token of `-jwt`."""
+    if not call["jwt"]:
+        return {}
+    token = read_secret(call["jwt"])
+    entries = {
+        name.lower(): decoded(call.client.get(path("config", "jwt-provider", name))) for name in sorted(providers)
+    }
+    return {name: judge(token, entry, time.time()) for name, entry in entries.items()}
 
-    for name in sorted(providers):
-        provider = decoded(client.get(path("config", "jwt-provider", name)))
-        given = provider["JSONWebKeySet"].get("Local", {}).get("JWKS")
-        if not given:
-            note(f"Warning: the entry of {name} has no local keys, so the JWT's signature was not verified")
-        checks: Any = dict.fromkeys(("verify_exp", "verify_nbf", "verify_iss"), True)
-        checks |= {"verify_signature": bool(given), "verify_aud": "Audiences" in provider}
-        wanted = {"issuer": provider.get("Issuer"), "audience": provider.get("Audiences")}
-        try:
-            keys: list[Any] = jwt.PyJWKSet.from_json(base64.b64decode(given).decode()).keys if given else []
-            named = [key for key in keys if key.key_id == jwt.get_unverified_header(token).get("kid")]
-            key = (named or keys or [""])[0]
-            skew_s = provider.get("ClockSkewSeconds", 30)
-            yield name.lower(), jwt.decode(token, key, options=checks, leeway=skew_s, **wanted)
-        except (jwt.PyJWTError, ValueError, AttributeError) as e:
-            note(f"{name} rejects the JWT: {e}")
+
+def _unverified(call: Call, source: str, judged: dict[str, Judgement]) -> Iterator[str]:
+    """Yield each check of the token that a proxy makes, and this command cannot."""
+    for name, one in judged.items():
+        if one.unverified:
+            yield f"{name}: {one.unverified}"
+    if call["jwt"]:
+        with suppress(ApiError):  # the token may not be allowed to read gateways
+            if call.client.find(path("config", "api-gateway", source)):
+                yield f"the JWT rules of the gateway {source} were not verified: see `rostra mesh edges -denied`"
 
 
 def _local_denies(intentions: list[Json] | None) -> dict[tuple[str, str], str]:

@@ -203,7 +203,9 @@ def _explained(row: Json, by: str, answer: Json) -> Iterator[str]:
     until = "until the end of the response" if is_http else "until bytes can flow"
     yield f"  latency  p50 {_ms(row['P50Ms'])}, p99 {_ms(row['P99Ms'])} {until}, from buckets that double in width"
     if row["DeniedBy"]:
-        yield f"  denied   {row['Denied']} {calls} by {', '.join(row['DeniedBy'])}; see `rostra intention explain`"
+        is_by_intention = any(" => " in rule or ": " not in rule for rule in row["DeniedBy"])
+        advice = "; see `rostra intention explain`" if is_by_intention else ""
+        yield f"  denied   {row['Denied']} {calls} by {', '.join(row['DeniedBy'])}{advice}"
     if row.get("LimitedBy"):
         yield f"  limited  by {', '.join(row['LimitedBy'])}; see `rostra proxy status`"
 

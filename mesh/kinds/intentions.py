@@ -138,11 +138,29 @@ def _intentions(entry: Json) -> Iterator[str]:
         yield f"JWT exceeds maximum length {most} for {len(seen)} sources"
 
 
+def _claim(claim: Json) -> Iterator[str]:
+    if "Word" in claim and "Value" in claim:
+        yield "a claim may have Value or Word, but not both"
+    if "Word" in claim and not re.fullmatch(r"\S+", claim["Word"]):
+        yield "Word must be one word without white space: add an item to VerifyClaims for each word"
+
+
+def _permission(permission: Json) -> Iterator[str]:
+    if permission.get("Action") == "deny" and "AllowPreflight" in permission.get("JWT", ()):
+        yield "JWT.AllowPreflight cannot be used in a deny: set it in a permission that allows"
+
+
 _CLAIM = Table(
     needed("Path", Many(TEXT, count_max=16), "Path of the claim within the payload.", AS_BLOCK),
+    Subfield("Value", TEXT, "The claim must be this whole string, boolean or integer, or a list that contains it."),
     Subfield(
-        "Value", TEXT, "The claim must be this string, or a list that contains it. A numeric claim does not match."
+        "Word",
+        TEXT,
+        "Like `Value`, but it may also be one of the space-separated words of a string, such as `scope`.",
+        "Rostra",
+        keeps_zero=True,
     ),
+    rule=_claim,
 )
 _PROVIDER = Table(
     Subfield("Name", NAME, "Name of a jwt-provider entry.", required="JWT provider name is required"),
@@ -150,6 +168,7 @@ _PROVIDER = Table(
 )
 JWT = Table(
     needed("Providers", Many(_PROVIDER, count_max=16), "A JWT from any one of these providers is accepted.", AS_BLOCK),
+    Subfield("AllowPreflight", SWITCH, "CORS preflights meet this requirement without a JWT.", "Rostra"),
     title="JWT requirement",
 )
 _HEADER = Table(
@@ -168,6 +187,7 @@ _PERMISSION = Table(
     Subfield("Action", _ACTION, "Allow or deny matching requests.", required=_NO_ACTION),
     needed("HTTP", _HTTP, "Conditions on the request. All must match.", AS_BLOCK),
     Field("JWT", JWT, "Match only requests with such a JWT.", "1.16", support=_OF_REQUESTS),
+    rule=_permission,
 )
 _LEGACY = ("LegacyID", "LegacyMeta", "LegacyCreateTime", "LegacyUpdateTime")
 SITE_IN_NAME = "put the site in Peer, and only the service in Name"

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, Protocol
 
 from rostra import __version__
 from rostra.acl.templates import NOMAD_CLIENT, NOMAD_CLIENT_LEVEL
+from rostra.mesh.jwt_requirements import WORD_LEVEL, newer_field
 from rostra.runtime import conditions
 from rostra.runtime.log import get
 from rostra.server.raft.log import RaftLog
@@ -28,6 +29,9 @@ from rostra.server.state.acl import (
     identities_in,
 )
 from rostra.server.state.cluster import RaiseLevel
+from rostra.server.state.config_entry import ChangeEntries
+from rostra.server.state.intention import SetIntention
+from rostra.server.state.peer_intention import SetPeerIntention
 from rostra.server.state.protocols import Command, Result_co
 from rostra.server.state.required_level import NEEDS
 from rostra.server.state.store import StoreLookups
@@ -151,6 +155,19 @@ class ClusterLevel:
             given = command.role if isinstance(command, SetRole) else command.token
             if (NOMAD_CLIENT, "") in identities_in(given):
                 self.check_replicated(f"{NOMAD_CLIENT} without a name", NOMAD_CLIENT_LEVEL)
+
+    def check_decoded(self, command: object) -> None:
+        """Raise Conflict if a command has a JWT rule that some server lacks. `before_log` must have decoded it."""
+        if isinstance(command, ChangeEntries):
+            field = newer_field(command.writes)
+        elif isinstance(command, SetIntention):
+            field = newer_field(command.permissions)
+        elif isinstance(command, SetPeerIntention):
+            field = newer_field(command.source)
+        else:
+            return
+        if field:
+            self.check_replicated(f"{field} in a JWT requirement", WORD_LEVEL)
 
     def check_replicated(self, feature: str, needed: int) -> None:
         """Raise Conflict unless this cluster and its secondary datacenters have a feature level.

@@ -552,7 +552,10 @@ class ServerNode:
         if kind in NEEDS:
             self.level.check(kind, args)
         before_log = getattr(command, "before_log", None)
-        return command if before_log is None else before_log(self)
+        if before_log is not None:
+            command = before_log(self)
+            self.level.check_decoded(command)
+        return command
 
     def is_lock_delayed(self, key: str) -> bool:
         """Return whether a KV key is still in the lock-delay of the session that last held its lock.

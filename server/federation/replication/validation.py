@@ -18,6 +18,7 @@ from rostra.acl.intention import precedence
 from rostra.acl.rules import read_rules
 from rostra.mesh.entries import INTENTIONS, decode, field_of_level_8, lines
 from rostra.mesh.fields import Json
+from rostra.mesh.jwt_requirements import WORD_LEVEL, newer_field
 from rostra.server.federation.replication.protocol import CHUNK_ROWS, Stopped
 from rostra.server.state.acl import (
     ANONYMOUS,
@@ -124,6 +125,10 @@ def _row(name: str, key: Any, fields: Any, level: int, is_from_newer: bool) -> o
         newer = field_of_level_8(row.entry) if level < 8 else ""
         require(not newer, f"its field {newer} needs feature level 8")
     own_key, row = _checked(row, is_from_newer)
+    if isinstance(row, ConfigEntryRow | IntentionRow) and level < WORD_LEVEL:
+        rules = row.entry if isinstance(row, ConfigEntryRow) else {"Permissions": row.permissions, "JWT": row.jwt}
+        newer = newer_field(rules)
+        require(not newer, f"its field {newer} needs feature level {WORD_LEVEL}")
     require(key == own_key, "it has another key")
     return row
 

@@ -26,6 +26,8 @@ GATED = {
     "Attachment.owns_ports": 7,
     "Attachment.moved_ports": 7,
     "service-resolver.CloseStaleConnections": 8,
+    "AllowPreflight": 8,  # in every JWT requirement
+    "Providers.VerifyClaims.Word": 8,
 }
 #: The fields that a held node does write, because the releases skip unknown keys of `proxies.json`.
 IGNORED = {"Wanted.handovers"}
@@ -53,7 +55,7 @@ print(json.dumps(found))
 
 
 def ungated(additions: set[str], version: str) -> set[str]:
-    return {name for name in additions if GATED.get(name, 0) <= LEVELS[version]}
+    return {name for name in additions if GATED.get(name.rpartition(".JWT.")[2], 0) <= LEVELS[version]}
 
 
 def sources(package: Path) -> dict[str, str]:

@@ -12,6 +12,7 @@ import pytest
 from rostra.acl.intention import precedence
 from rostra.acl.permission import HttpIntention, HttpRequest, decide_request
 from rostra.agent.xds import limits, protos, rbac, terminating
+from rostra.agent.xds.rules import FILTER
 from rostra.agent.xds.shapes import LISTENERS, Compiled, Own
 from rostra.agent.xds.traffic import Inbound, Linked
 from rostra.connect_proxy import inbound as builtin
@@ -96,7 +97,7 @@ def decisions(intentions: list[HttpIntention], default_allow: bool, exported: tu
     assert passes(rbac.of_connections(own, tcp)["typed_config"]["rules"], uri) is connects
     assert shakes_hands(own, tcp, uri) is connects
 
-    of_requests = rbac.of_requests(Compiled(own), http)[rbac.FILTER]["rbac"]["shadow_rules"]
+    of_requests = rbac.of_requests(Compiled(own), http)[FILTER]["rbac"]["shadow_rules"]
     requests = [passes(of_requests, uri, method) for method in METHODS]
     origin = [http.origin(domain)] if site else []
     assert requests == [
