@@ -16,6 +16,7 @@ from urllib.parse import unquote
 import orjson
 
 from rostra.acl.intention import HERE, UNLINKED, Origin, deciding_rule, qualified
+from rostra.agent.flows import refusals
 from rostra.agent.telemetry.control_spans import new_id
 from rostra.agent.telemetry.formats import Span
 from rostra.agent.xds.traffic import Inbound, Traffic
@@ -24,6 +25,7 @@ from rostra.mesh.fields import Json
 from rostra.mesh.flows import GRPC_FAILURES
 from rostra.mesh.kinds.parts import METHODS
 from rostra.mesh.kinds.telemetry import Policy
+from rostra.mesh.redaction import without_tokens
 from rostra.wire.durations import MILLISECOND
 
 _KEYS = sorted([*log_format.KEYS, *log_format.OWN_KEYS])
@@ -49,6 +51,7 @@ _TAGS = {
 
 def of_envoy(told: Json, traffic: Traffic) -> Json:
     """Build a record from an entry of Envoy's access log, whose format `agent/xds/telemetry.py` defines."""
+    told = without_tokens(told)
     service = traffic.own.service
     status = told["response_code"]
     trace, span, parent, flag = (told["span"] or "---").split("-")
@@ -68,6 +71,7 @@ def of_envoy(told: Json, traffic: Traffic) -> Json:
         told["denied_by"] = rule if is_denied else None
     grpc = None if told["grpc"] is None else int(told["grpc"])
     if told["protocol"]:
+        told["denied_by"] = refusals.denied_by(told, destination if told["direction"] == "inbound" else service)
         error = (not 0 < status < 500 and f"{status} {told['response_code_details']}") or ""
         error = error or f"gRPC {grpc}" * (grpc in GRPC_FAILURES)
     else:

@@ -123,7 +123,7 @@ function Service({ name, tab = "instances" }) {
       <${Tile} label="Rate" value=${flow ? rate(flow.Rate) : "–"}
         note=${flow ? counted(flow.Requests, unit) : isComplete(flows) && idleNote(kind)} />
       <${Tile} label="Errors" value=${percent(errorShare(flow))} note=${flow && `${number(flow.Failed)} failed`} />
-      <${Tile} label="Denied" value=${flow?.Denied ?? "–"} note=${flow && "by intentions"} />
+      <${Tile} label="Denied" value=${flow?.Denied ?? "–"} note=${flow && "by proxies"} />
       <${Tile} label="p99 latency" value=${latency(flow?.P99Ms)} note=${flow && `p50 ${latency(flow.P50Ms)}`} />
     </div>
     <${Tabs} names=${[...tabs.keys()]} chosen=${chosen} />

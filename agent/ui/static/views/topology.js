@@ -26,7 +26,9 @@ const EDGES_WITH_SUBSETS_MAX = 60;
 /** The current intentions decide, not past denials. If they depend on the request, the proxies' last decision does. */
 const isBlocked = ({ Decision, Blocked, Denied, Requests }) =>
   Decision === "deny" || (Decision !== "allow" && (Blocked || (Denied > 0 && Denied >= Requests)));
-const isPartlyDenied = (flow) => flow.Decision !== "allow" && flow.Denied > 0;
+/** A rule such as "edge: rate limit" refuses calls that the intentions allow. */
+const isOfProxy = (rule) => rule.includes(": ") && !rule.includes(" => ");
+const isPartlyDenied = (flow) => flow.Denied > 0 && (flow.Decision !== "allow" || flow.DeniedBy.some(isOfProxy));
 const toneOfFlow = (flow) =>
   isBlocked(flow) ? "bad" : isFailing(flow) || isPartlyDenied(flow) || !flow.Secured ? "warn" : "plain";
 const trafficOf = (name) =>
