@@ -327,6 +327,7 @@ def _feed_of(
             address,
             shares_ports,
             connections,
+            unknown_keys_log=f"../{name}.unknown_keys" if name in envoys.reporting_keys else "",
         )
 
     session = Session(is_delta, envoys.updates.add)

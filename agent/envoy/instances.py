@@ -153,6 +153,8 @@ class Envoys:
     updates: Histogram = field(default_factory=Histogram)
     #: The names of the Envoys whose flows the agent reads.
     counted: set[str] = field(default_factory=set)
+    #: The names of the Envoys whose reports of unknown JWT keys the agent reads.
+    reporting_keys: set[str] = field(default_factory=set)
     #: The names of the Envoys whose spans and access logs the agent reads.
     recorded: set[str] = field(default_factory=set)
     #: The names of the Envoys whose reports of open connections the agent reads.

@@ -22,6 +22,7 @@ from rostra.acl.intention import HERE
 from rostra.agent.cluster.interface import Servers
 from rostra.agent.definitions.proxy_kinds import PROXIES
 from rostra.agent.envoy.instances import Envoys
+from rostra.agent.flows import unknown_keys
 from rostra.agent.flows.flow_log import Answer, FlowLog
 from rostra.agent.flows.lines import Lines, Served
 from rostra.agent.flows.pipes import Pipes
@@ -71,6 +72,7 @@ class FlowCollector:
         self._thread = ThreadPoolExecutor(1, "ledger")
         self._tasks = Tasks("agent.flows")
         self._pipes = Pipes(self._heard)
+        self._key_pipes = Pipes(partial(unknown_keys.refetch, envoys))
         self._warnings = logging.RateLimited(log, 60.0)
         self._text = bytearray()
         self._calls = list[tuple[Flow, Counts]]()
@@ -82,6 +84,8 @@ class FlowCollector:
         self._is_begun = False
 
     def start(self) -> None:
+        self._envoys.on_change.append(self._follow_keys)
+        self._follow_keys()
         if self._is_on:
             self._loop = asyncio.get_running_loop()
             self._envoys.on_change.append(self._follow)
@@ -95,6 +99,7 @@ class FlowCollector:
     async def stop(self) -> None:
         await self._tasks.stop()
         self._pipes.follow(set())
+        self._key_pipes.follow(set())
         if self._is_begun:
             await self._take()
             await self._run(self._flow_log.store, time.time())
@@ -134,6 +139,15 @@ class FlowCollector:
                 envoys.counted = envoys.names
         except OSError as error:
             self._warn("cannot read Envoy's flows", error=str(error))
+
+    def _follow_keys(self) -> None:
+        envoys = self._envoys
+        try:
+            if not self._tasks.stopped:
+                self._key_pipes.follow({envoys.directory / f"{name}.unknown_keys" for name in envoys.names})
+                envoys.reporting_keys = envoys.names
+        except OSError as error:
+            self._warnings.warn("cannot read Envoy's reports of unknown JWT keys", error=str(error))
 
     def _follow_services(self, proxy_ids: Iterable[str]) -> None:
         """Note the services that have gained or lost one of these proxies."""

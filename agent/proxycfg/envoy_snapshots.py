@@ -90,6 +90,7 @@ class Setting(NamedTuple):
     node_address: str = ""
     shares_ports: bool = False
     connections_log: str = ""
+    unknown_keys_log: str = ""
 
 
 class View(NamedTuple):
@@ -269,6 +270,7 @@ class EnvoyProxy(FollowedProxy):
         traffic = traffic._replace(
             problems=(*self._problems, *sites.problems),
             connections_log=self.setting.connections_log,
+            unknown_keys_log=self.setting.unknown_keys_log,
             replaces_forwarded=self._owner.replaces_forwarded,
             may_run_scripts=self.setting.takes_hatches and self._owner.takes_hatches,
         )
