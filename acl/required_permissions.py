@@ -7,6 +7,7 @@ then it makes the same checks for any other token that passes them too, and retu
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING
 
 from rostra.acl.authorizer import Authorizer
 
@@ -35,15 +36,24 @@ class RecordingAuthorizer:
         """The first check that failed, or None."""
         return next((permission for permission, result in self._results.items() if not result), None)
 
-    def __getattr__(self, name: str) -> Callable[..., bool]:
-        def check(*arguments: str) -> bool:
-            permission = name, *arguments
-            result = self._results.get(permission)
-            if result is None:
-                result = self._results[permission] = getattr(self.wrapped, name)(*arguments)
-            return result
+    if TYPE_CHECKING:  # the checks are added below
 
-        return check
+        def __getattr__(self, name: str) -> Callable[..., bool]: ...
+
+
+def _recording(name: str) -> Callable[..., bool]:
+    def check(self: RecordingAuthorizer, *arguments: str) -> bool:
+        permission = name, *arguments
+        result = self._results.get(permission)
+        if result is None:
+            result = self._results[permission] = getattr(self.wrapped, name)(*arguments)
+        return result
+
+    return check
+
+
+for _name in _CHECKS:
+    setattr(RecordingAuthorizer, _name, _recording(_name))
 
 
 def has_permissions(can: Authorizer, required: Iterable[Permission]) -> bool:

@@ -206,14 +206,17 @@ class LargeDict(dict[K, T]):
     __slots__ = ()
 
     def __del__(self) -> None:
-        self._free_later()
+        free_in_slices(self)
 
-    def _free_later(self) -> None:
-        if len(self) > FREED_AT_ONCE:
-            with suppress(RuntimeError):  # there is no loop to block
-                asyncio.get_running_loop().call_soon(self._free_some)
 
-    def _free_some(self) -> None:
-        for _ in range(FREED_AT_ONCE):
-            self.popitem()
-        self._free_later()
+def free_in_slices(unused: dict[K, T]) -> None:
+    """Free the entries of a dict over many loop iterations. The caller must drop the dict, and not use it again."""
+    if len(unused) > FREED_AT_ONCE:
+        with suppress(RuntimeError):  # there is no loop to block
+            asyncio.get_running_loop().call_soon(_free_some, unused)
+
+
+def _free_some(unused: dict[K, T]) -> None:
+    for _ in range(FREED_AT_ONCE):
+        unused.popitem()
+    free_in_slices(unused)

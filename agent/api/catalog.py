@@ -26,6 +26,7 @@ from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.large_json import encode_json
 from rostra.agent.http.parameters import parameters, read_body, read_parameters
 from rostra.agent.http.permissions import anybody, at_servers
+from rostra.agent.http.plain_read import PlainRead
 from rostra.agent.http.read_options import compile_filter
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
 from rostra.agent.views.api_json import (
@@ -187,9 +188,12 @@ async def _answer_instances(
     name = request.require("service", "Missing service name")
     query = request.query
     view = _instances(tuple(query.all("tag")), tuple(query.all("node-meta")))
+    query_for = partial(of, node_meta=selected_meta(request))
     if query.get("dc") == ALL_DATACENTERS:
-        return await answer_all(request.reads, of(name, selected_meta(request)), view)
-    return await answer_services(request, of(name, selected_meta(request)), view)
+        return await answer_all(request.reads, query_for(name), view)
+    if query.has("merge-central-config"):
+        return await answer_services(request, query_for(name), view)
+    return await request.reads.answer_plain(PlainRead(query_for, view), name)
 
 
 @sized_cache(1 << 20)

@@ -18,6 +18,7 @@ from rostra.agent.http.all_datacenters import answer_all
 from rostra.agent.http.datacenter import ALL_DATACENTERS
 from rostra.agent.http.parameters import read_parameters
 from rostra.agent.http.permissions import at_servers
+from rostra.agent.http.plain_read import PlainRead
 from rostra.agent.http.routing import Request, Response, Route, dump_json
 from rostra.agent.views.api_json import (
     CHECK_FIELDS,
@@ -99,8 +100,10 @@ async def _answer_instances(
     view = _instances(query.flag("passing"), tuple(query.all("tag")), tuple(query.all("node-meta")), rule)
     if query.get("dc") == ALL_DATACENTERS:
         response = await answer_all(request.reads, of(name), view)
-    else:
+    elif query.has("merge-central-config"):
         response = await answer_services(request, of(name), view)
+    else:
+        return await request.reads.answer_plain(PlainRead(of, view, headers_for=guard_header), name)
     response.headers |= guard_header(response.body)
     return response
 

@@ -15,6 +15,7 @@ from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.parameters import parameters, read_parameters
 from rostra.agent.http.permissions import at_servers
+from rostra.agent.http.plain_read import PlainRead
 from rostra.agent.http.reads import Stage
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.views.api_json import Shape, as_array, dump_kv
@@ -29,6 +30,8 @@ _RAW_HEADERS = {"Content-Type": "text/plain", "X-Content-Type-Options": "nosniff
 _RAW = Shape(
     lambda key, row: row[1], dump=lambda key, value: b"=" + value, join=lambda parts: parts[0][1:] if parts else b""
 ).all
+_KEY = PlainRead(GetKey, _ROWS, missing="")
+_RAW_KEY = PlainRead(GetKey, _RAW, missing="", headers=_RAW_HEADERS)
 _DIGITS = re.compile(r"[0-9]{1,20}")
 _UUID_LENGTH = 36
 _WATCH_START_S = 1.0
@@ -47,15 +50,16 @@ async def read(request: Request, agent: Agent) -> Response:
         view = _names(len(prefix) if separator else 0, separator).all
         return await _list(request, agent, KeyNames(prefix, separator), view, missing="" if prefix else None)
     if query.has("recurse"):
-        return await _list(request, agent, ListKeys(prefix), _ROWS, missing="")
+        if request.blocks:
+            return await _list(request, agent, ListKeys(prefix), _ROWS, missing="")
+        request.key_read = agent.results, ListKeys(prefix)
+        listing = PlainRead(ListKeys, _ROWS, missing="", on_missing=agent.listing_indexes.discard)
+        return await request.reads.answer_plain(listing, prefix)
     key = request.require("key", "Missing key name")
     if query.has("why"):
         return await why(request, agent, key)
-    one_key = GetKey(key)
-    request.key_read = agent.results, one_key
-    if query.has("raw"):
-        return await request.reads.answer(one_key, _RAW, missing="", headers=_RAW_HEADERS)
-    return await request.reads.answer(one_key, _ROWS, missing="")
+    request.key_read = agent.results, GetKey(key)
+    return await request.reads.answer_plain(_RAW_KEY if query.has("raw") else _KEY, key)
 
 
 async def _list(

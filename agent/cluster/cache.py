@@ -22,10 +22,10 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Protocol, get_args
 
-from rostra.agent.cluster.entries import Entries, Entry
+from rostra.agent.cluster.entries import Entries, Entry, query_id
 from rostra.agent.cluster.interface import Barrier, Mode, R, ReadAnswer, Servers
 from rostra.agent.cluster.live import Live
-from rostra.agent.cluster.read_batches import ReadBatches
+from rostra.agent.cluster.read_batches import BegunReads, ReadBatches, Reading
 from rostra.agent.cluster.server_requests import HOLD_S
 from rostra.agent.cluster.watch_views import WatchViews
 from rostra.runtime.eviction import EvictionQueue
@@ -121,32 +121,51 @@ class Results:
         return entry
 
     async def fetch_with_barrier(
-        self, query: Query[R], *, mode: Mode = "default", token: str = "", admission: Admission | None = None
+        self,
+        query: Query[R],
+        *,
+        mode: Mode = "default",
+        token: str = "",
+        admission: Admission | None = None,
+        begun: BegunReads | None = None,
     ) -> tuple[Entry[R], Barrier]:
-        """Return the same rows as `fetch`, together with the barrier reply, which has the server's leader status."""
+        """Return the same rows as `fetch`, together with the barrier reply, which has the server's leader status.
+
+        If `begun` has this read, it is taken from there and completed.
+        """
         reader = self._token_key(token)
-        entry = self.entries.find(query, reader)
-        if entry is not None:
-            barrier = self.last_barrier = self.servers.barrier_now(mode) or await self.servers.barrier(mode)
-            if entry.valid and not barrier.is_behind:
-                self.hits += 1
-                return entry, barrier
-        self.misses += 1
-        entry, barrier = await self._batches[mode].read(query, token, reader)
+        if begun and (query, mode, token) in begun:
+            entry, barrier = await begun.pop((query, mode, token))
+        else:
+            if (entry := self.entries.find(query_id(query), reader)) is not None:
+                barrier = self.last_barrier = self.servers.barrier_now(mode) or await self.servers.barrier(mode)
+                if entry.valid and not barrier.is_behind:
+                    self.hits += 1
+                    return entry, barrier
+            self.misses += 1
+            entry, barrier = await self._batches[mode].read(query, token, reader)
         self.last_barrier = barrier
         if barrier.is_behind:
             if (known := await self._last_known(query, reader, barrier)) is not None:
                 return known
             await self.servers.lag.caught_up_by(time.monotonic() + HOLD_S)
             return await self.fetch_with_barrier(query, mode=mode, token=token, admission=admission)
-        if entry is None and (entry := self.entries.find(query, reader)) is None:
+        if entry is None and (entry := self.entries.find(query_id(query), reader)) is None:
             entry = await self._read_large((query, reader), token, barrier.index, admission)
         return entry, barrier
+
+    def begin_unless_cached(self, query: Query[object], mode: Mode, token: str) -> Reading | None:
+        """Add a read to the next batch, or return None if its result is cached."""
+        reader = self._token_key(token)
+        if self.entries.find(query_id(query), reader) is not None:
+            return None
+        self.misses += 1
+        return self._batches[mode].begin(query, token, reader)
 
     async def _last_known(self, query: Query[R], reader: bytes, barrier: Barrier) -> tuple[Entry[R], Barrier] | None:
         """Return the agent's own result with its age, or None if the agent may have seen a later change of it."""
         lag = self.servers.lag
-        entry = self.entries.find(query, reader)
+        entry = self.entries.find(query_id(query), reader)
         if entry is not None and lag.barrier_index >= lag.highest_index:
             age_s = time.monotonic() - lag.barrier_at
         else:
@@ -167,7 +186,7 @@ class Results:
         """Read a result that was not part of a batch. Callers share a read in flight if it is recent enough."""
         if admission is not None and self._in_flight(key, token, min_index) is None:
             await admission.admit()
-            if (entry := self.entries.find(*key)) is not None:
+            if (entry := self.entries.find(query_id(key[0]), key[1])) is not None:
                 return entry
         return await self._read_by_stream(key, token, min_index, admission)
 
@@ -198,7 +217,7 @@ class Results:
         entry = await Entry.of(answer, reader)
         entry.permissions_version = permissions_version
         # The answer was evaluated at min_index or later, and every change up to there was reported before it was sent.
-        self.entries.add(query, entry, max(answer.index, min_index))
+        self.entries.add(query_id(query), entry, max(answer.index, min_index))
         return entry
 
     def _read_done(self, key: _CacheKey, read: _Read) -> None:

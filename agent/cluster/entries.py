@@ -10,18 +10,19 @@ from __future__ import annotations
 import sys
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
-from dataclasses import replace
-from itertools import islice
-from operator import itemgetter
+from dataclasses import fields, replace
+from functools import cache
+from itertools import islice, repeat
+from operator import attrgetter, itemgetter
 from typing import Any, Self
 
 from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.required_permissions import has_permissions
 from rostra.agent.cluster.interface import Key, R, ReadAnswer
-from rostra.agent.cluster.row_set import RowSet, ViewState
+from rostra.agent.cluster.row_set import Rendered, Rendering, RowSet, ViewState
 from rostra.agent.cluster.token_changes import PERMISSIONS_HASH, TokenChanges
 from rostra.agent.cluster.watch_views import view_bytes
-from rostra.runtime.slices import LargeDict, in_slices, sorted_in_slices
+from rostra.runtime.slices import LargeDict, free_in_slices, in_slices, sorted_in_slices
 from rostra.server.state.protocols import Query
 from rostra.server.state.rows import WireRow
 
@@ -30,12 +31,16 @@ INVALIDATED_MAX = 65536
 #: The number of ACL rules that are kept, of all tokens together. Each takes about 300 bytes.
 RULES_MAX = 16384
 #: The memory of an entry without rows.
-_ENTRY_BYTES_MIN = 1000
+_ENTRY_BYTES_MIN = 1700
+#: The limit of `render_if_small`, which each waiting request calls for itself.
+SMALL_ROWS_MAX = 8
+#: Dropping more results than this one by one would block the loop, so the whole cache is dropped instead.
+DROPPED_MAX = 4096
 #: The number of tokens that are remembered to have used the results of other tokens.
 BORROWERS_MAX = 16384
 
-#: A query, and the hash of the token that its result belongs to. The hash is None if tokens share the result.
-CacheKey = tuple[Query[object], bytes | None]
+#: A `query_id`, and the hash of the token that its result belongs to. The hash is None if tokens share the result.
+CacheKey = tuple[Hashable, bytes | None]
 
 
 class Entry(RowSet[R]):
@@ -51,6 +56,7 @@ class Entry(RowSet[R]):
         self.rows = dict(sorted(answer.rows, key=itemgetter(0)))
         self.keys = list(self.rows)
         self.watch_keys = answer.watch_keys
+        self.dependencies = _dependencies(answer.watch_keys, reader)
         self.reader = reader
         self.requires = answer.requires
         self.valid = True
@@ -70,6 +76,21 @@ class Entry(RowSet[R]):
         entry.keys = list(entry.rows)
         return entry
 
+    def render_if_small(self, view: Rendering, bytes_max: int) -> Rendered | None:
+        """Render a few rows at once, without keeping the body. Return None if the caller must use `render`."""
+        if len(self.rows) > SMALL_ROWS_MAX or self._encoded:
+            return None
+        keep = view.keep
+        parts = {key: view.encode(key, row) for key, row in self.rows.items() if keep is None or keep(key, row)}
+        kept = list(filter(None, parts.values()))
+        if sum(map(len, kept)) > bytes_max:
+            # `render` continues with these parts. They are copied as in `_encode_some`.
+            self._encoded[view.shape] = {key: bytes(memoryview(part)) for key, part in parts.items()}
+            return None
+        body = view.join(kept)
+        assert isinstance(body, bytes)
+        return Rendered(body, len(kept))
+
     def _adding_view(self, key: Hashable) -> None:
         self._grow(view_bytes(key))
 
@@ -87,20 +108,29 @@ class Entry(RowSet[R]):
             self.on_grown(grown)
 
 
-def query_bytes(query: Query[object]) -> int:
-    """Estimate the memory of a query, whose keys and names a client chooses."""
+def query_id(query: Query[object]) -> Hashable:
+    """Return the kind and arguments of a query. A read looks them up ten times, and they hash much faster."""
+    return _id_getter(type(query))(query)
+
+
+@cache
+def _id_getter(query_type: Any) -> Callable[[object], Hashable]:
+    return attrgetter("kind", *(field.name for field in fields(query_type)))
+
+
+def query_bytes(query: object) -> int:
+    """Estimate the memory of a query or its ID, whose keys and names a client chooses."""
     return sys.getsizeof(repr(query))
 
 
 def _estimate(rows: list[tuple[Key, WireRow[R]]]) -> int:
-    """Estimate the memory use of decoded rows from a sample, plus the size of all byte values."""
+    """Estimate the memory use of decoded rows from a sample. A sample may miss a large value, so all are added."""
     if not rows:
         return 0
-    step = max(1, len(rows) // 4)
-    sample = rows[::step]
-    size = sum(sum(60 + len(f) if isinstance(f, (str, bytes)) else 120 for f in row) + 200 for _, row in sample)
-    size = size * len(rows) // len(sample)
-    if any(isinstance(f, bytes) for f in rows[0][1]):
+    sample = rows[:: max(1, len(rows) // 4)]
+    sizes = [60 + len(f) if isinstance(f, (str, bytes)) else 120 for _, row in sample for f in row]
+    size = 200 * len(rows) + sum(sizes) * len(rows) // len(sample)
+    if len(sample) < len(rows) and bytes in map(type, rows[0][1]):
         size += sum(len(f) for _, row in rows for f in row if isinstance(f, bytes))
     return size
 
@@ -110,16 +140,18 @@ def _barrier_hash(reader: bytes) -> int:
     return int.from_bytes(reader[:8], "big")
 
 
-def _dependencies(entry: Entry[object]) -> tuple[int, ...]:
-    """Return the entry's watch keys, with its token in place of the key for any ACL change that servers append."""
-    watch_keys = entry.watch_keys
+def _dependencies(watch_keys: tuple[int, ...], reader: bytes) -> tuple[int, ...]:
+    """Return a result's watch keys, and last its token in place of the key for any ACL change that servers append."""
     if watch_keys and watch_keys[-1] == PERMISSIONS_HASH:
         watch_keys = watch_keys[:-1]
-    return (*watch_keys, _barrier_hash(entry.reader))
+    return (*watch_keys, _barrier_hash(reader))
 
 
 class Entries:
-    """The valid results, within a size limit. The least recently used ones are evicted first."""
+    """The valid results, within a size limit. The least recently used ones are evicted first.
+
+    Each argument `query` is a `query_id`.
+    """
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
@@ -127,8 +159,8 @@ class Entries:
         self.token_changes = TokenChanges()
         self._borrowers: dict[int, bytes] = {}  # the tokens whose rules are or were known, by `_barrier_hash`
         self._entries: OrderedDict[CacheKey, Entry[Any]] = OrderedDict()  # least recently used first
-        self._borrowed: dict[Entry[Any], CacheKey] = {}  # the entries that another token than their reader has used
-        self._by_watch_key: dict[int, dict[CacheKey, None]] = {}
+        self._borrowed: set[Entry[Any]] = set()  # the entries that another token than their reader has used
+        self._by_watch_key: dict[int, set[Entry[Any]]] = {}
         self._invalidated: dict[int, int] = {}  # watch key → index at or after its last invalidation; oldest first
         self._floor = 0  # any other watch key may have been invalidated up to this index
         self._authorizers: dict[bytes, tuple[PolicyAuthorizer, int]] = {}  # the hash of a token → its rules and index
@@ -145,7 +177,7 @@ class Entries:
         """Return the entry that was stored under exactly this key, or None."""
         return self._entries.get(key)
 
-    def find(self, query: Query[R], reader: bytes) -> Entry[R] | None:
+    def find(self, query: Hashable, reader: bytes) -> Entry[Any] | None:
         """Return a result of `query` that the token with the hash `reader` may use, or None."""
         key: CacheKey = query, None
         entry = self._entries.get(key)
@@ -166,10 +198,10 @@ class Entries:
         if entry.rows_index is not None and max(entry.rows_index, token_index) != entry.index:
             return False
         if entry.key:
-            self._borrowed[entry] = entry.key
+            self._borrowed.add(entry)
         return True
 
-    def needs_rules(self, query: Query[object], reader: bytes) -> bool:
+    def needs_rules(self, query: Hashable, reader: bytes) -> bool:
         """Return True if knowing the token's ACL rules could let it use a result that another token has read."""
         return reader not in self._authorizers and (query, None) in self._entries
 
@@ -181,24 +213,23 @@ class Entries:
         if self._rules + rules > RULES_MAX:
             self._forget_rules()
         if len(self._borrowers) >= BORROWERS_MAX:
-            self._drop_borrowed()
+            self._drop_many(self._borrowed)
             self._borrowers.clear()
             self._forget_rules()
         self._borrowers[_barrier_hash(reader)] = reader
         self._authorizers[reader] = can, token_index
         self._rules += rules
 
-    def add(self, query: Query[R], entry: Entry[R], evaluated_at: int) -> None:
+    def add(self, query: Hashable, entry: Entry[R], evaluated_at: int) -> None:
         """Store a result that a server evaluated at the index `evaluated_at` or later, or mark it as not valid.
 
         It is not valid if a barrier has reported a later change of its data, or of its token.
         """
-        invalidated = self._invalidated
-        floor = self._floor
+        changed_at = max(map(self._invalidated.get, entry.dependencies, repeat(self._floor)))
         if (
             not entry.watch_keys
-            or self.token_changes.has_changed(_barrier_hash(entry.reader), entry.permissions_version)
-            or any(invalidated.get(watch_key, floor) > evaluated_at for watch_key in _dependencies(entry))
+            or self.token_changes.has_changed(entry.dependencies[-1], entry.permissions_version)
+            or changed_at > evaluated_at
         ):
             entry.valid = False
         elif entry.requires is not None and (query, None) not in self._entries:
@@ -208,8 +239,8 @@ class Entries:
 
     def store(self, key: CacheKey, entry: Entry[object]) -> None:
         """Store `entry` under `key` without checking that it is current. One entry may take half of the size limit."""
-        if key in self._entries:
-            self._drop(key)
+        if (previous := self._entries.get(key)) is not None:
+            self._drop(previous)
         entry.bytes_used += query_bytes(key[0])
         if entry.bytes_used > self.bytes_max // 2:
             entry.valid = False
@@ -217,8 +248,8 @@ class Entries:
         self._entries[key] = entry
         entry.key = key
         entry.on_grown = self._grow
-        for watch_key in _dependencies(entry):
-            self._by_watch_key.setdefault(watch_key, {})[key] = None
+        for watch_key in entry.dependencies:
+            self._by_watch_key.setdefault(watch_key, set()).add(entry)
         self._grow(entry.bytes_used)
 
     def invalidate(self, index: int, hashes: frozenset[int] | None) -> None:
@@ -228,18 +259,19 @@ class Entries:
         if tokens is None:
             self._drop_all()
         elif borrowers := [self._borrowers.pop(token) for token in tokens if token in self._borrowers]:
-            self._drop_borrowed()
+            self._drop_many(self._borrowed)
             for reader in borrowers:
                 self._authorizers.pop(reader, None)
         if hashes is None:
             invalidated.clear()
             self._floor = index
             return
+        outdated: set[Entry[Any]] = set()
         for watch_key in hashes:
             # Barriers of two modes can overlap: what the later one reports may be older.
             invalidated[watch_key] = max(index, invalidated.pop(watch_key, 0))
-            for key in list(self._by_watch_key.get(watch_key, ())):
-                self._drop(key)
+            outdated.update(self._by_watch_key.get(watch_key, ()))
+        self._drop_many(outdated)
         if len(invalidated) > INVALIDATED_MAX:
             # Many at once: to find the first key of a dict costs as much as there were keys before it.
             for oldest in list(islice(invalidated, len(invalidated) - INVALIDATED_MAX + INVALIDATED_MAX // 64)):
@@ -248,32 +280,40 @@ class Entries:
     def _grow(self, n: int) -> None:
         self.bytes_used += n
         while self.bytes_used > self.bytes_max and self._entries:
-            self._drop(next(iter(self._entries)))
+            self._drop(next(iter(self._entries.values())))
 
-    def _drop(self, key: CacheKey) -> None:
-        entry = self._entries.pop(key)
+    def _drop(self, entry: Entry[Any]) -> None:
+        assert entry.key is not None
+        del self._entries[entry.key]
         entry.valid = False
         entry.on_grown = entry.key = None
-        self._borrowed.pop(entry, None)
+        self._borrowed.discard(entry)
         self.bytes_used -= entry.bytes_used
-        for watch_key in _dependencies(entry):
-            keys = self._by_watch_key.get(watch_key)
-            if keys is not None:
-                keys.pop(key, None)
-                if not keys:
+        for watch_key in entry.dependencies:
+            dependents = self._by_watch_key.get(watch_key)
+            if dependents is not None:
+                dependents.discard(entry)
+                if not dependents:
                     del self._by_watch_key[watch_key]
 
-    def _drop_borrowed(self) -> None:
-        for key in list(self._borrowed.values()):
-            self._drop(key)
+    def _drop_many(self, entries: set[Entry[Any]]) -> None:
+        if len(entries) > DROPPED_MAX:
+            self._drop_all()
+        else:
+            for entry in list(entries):
+                self._drop(entry)
 
     def _drop_all(self) -> None:
-        for entry in self._entries.values():
+        for entry in dict.values(self._entries):  # in any order, which hashes no query
             entry.valid = False
             entry.on_grown = entry.key = None
         self._borrowed.clear()
-        self._entries.clear()
-        self._by_watch_key.clear()
+        for dependents in self._by_watch_key.values():
+            dependents.clear()  # a token's set would otherwise free all its entries at once
+        free_in_slices(self._by_watch_key)
+        free_in_slices(self._entries)
+        self._entries = OrderedDict()
+        self._by_watch_key = {}
         self._forget_rules()
         self._borrowers.clear()
         self.bytes_used = 0

@@ -169,8 +169,8 @@ class Servers(Protocol):
     def on_invalidated(self, callback: Callable[[int, frozenset[int] | None], None]) -> None:
         """Register `callback(index, hashes)`, which receives the hashes of the watch keys whose data has changed.
 
-        If `hashes` is None, any data may have changed. The callback is called for each barrier reply in order, before
-        the callers that wait for that barrier resume.
+        If `hashes` is None, any data may have changed. The callback is called in order for each barrier reply that
+        reports a change, before the callers that wait for that barrier resume.
         """
 
     @property

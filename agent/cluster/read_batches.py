@@ -10,26 +10,31 @@ import asyncio
 import math
 import time
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from typing import Any
 
-from rostra.agent.cluster.entries import Entries, Entry
+from rostra.agent.cluster.entries import Entries, Entry, query_id
 from rostra.agent.cluster.interface import Barrier, Mode, R, Read, ReadAnswer, Servers
 from rostra.server.state.protocols import Query
 from rostra.wire.errors import NoLeader, RostraError, from_wire
 from rostra.wire.fetch import READS_MAX
 
-_Key = tuple[Query[object], bytes]  # the query, and the hash of the token
+_Key = tuple[Hashable, bytes]  # the `query_id`, and the hash of the token
+#: A read in flight. Its entry is None if the server ran only the barrier, for example because the result is large.
+Reading = asyncio.Future[tuple[Entry[Any] | None, Barrier]]
+#: The reads that were begun for one request, by query, mode and token.
+BegunReads = dict[tuple[Query[object], Mode, str], Reading]
 
 
 @dataclass(slots=True, eq=False)
 class _Queued:
     """One read, and the requests that wait for it."""
 
+    query: Query[object]
     token: str
     queued_at: float
-    waiters: dict[asyncio.Future[tuple[Entry[Any] | None, Barrier]], None] = field(default_factory=dict)
+    waiters: dict[Reading, None] = field(default_factory=dict)
 
     def finish(self, entry: Entry[Any] | None, barrier: Barrier) -> None:
         for waiter in self.waiters:
@@ -40,6 +45,7 @@ class _Queued:
         for waiter in self.waiters:
             if not waiter.done():
                 waiter.set_exception(from_wire(*error.to_wire()))  # a copy: each gets its own traceback
+        self.waiters.clear()
 
 
 class ReadBatches:
@@ -55,31 +61,35 @@ class ReadBatches:
         self._queue: OrderedDict[_Key, _Queued] = OrderedDict()  # oldest first
         self._task: asyncio.Task[None] | None = None
 
-    async def read(self, query: Query[R], token: str, reader: bytes) -> tuple[Entry[R] | None, Barrier]:
-        """Run a barrier and read `query` in one round trip. `reader` is the hash of `token`. Raises RostraError.
-
-        The result is None if the server ran only the barrier, for example because the result is large.
-        """
-        key = query, reader
-        queued = self._queue.get(key)
-        if queued is None:
-            queued = self._queue[key] = _Queued(token, time.monotonic())
+    def begin(self, query: Query[object], token: str, reader: bytes) -> Reading:
+        """Queue a barrier and a read of `query`, which take one round trip. `reader` is the hash of `token`."""
+        queued = self._queue.setdefault((query_id(query), reader), _Queued(query, token, time.monotonic()))
         if self._task is None or self._task.done():
             self._task = self._spawn(self._send_all())
-        waiter = asyncio.get_running_loop().create_future()
-        queued.waiters[waiter] = None
+        reading: Reading = asyncio.get_running_loop().create_future()
+        queued.waiters[reading] = None
+        return reading
+
+    async def read(self, query: Query[R], token: str, reader: bytes) -> tuple[Entry[R] | None, Barrier]:
+        """Begin a read and wait for it. A cancelled read leaves the queue. Raises RostraError."""
+        reading = self.begin(query, token, reader)
         try:
-            return await waiter  # type: ignore[no-any-return]
+            return await reading
+        except asyncio.CancelledError:
+            key = query_id(query), reader
+            if (queued := self._queue.get(key)) is not None:
+                queued.waiters.pop(reading, None)
+                if not queued.waiters:
+                    del self._queue[key]
+            raise
         finally:
-            del queued.waiters[waiter], waiter  # its error holds this frame: that would be a cycle
-            if not queued.waiters and self._queue.get(key) is queued:
-                del self._queue[key]
+            del reading  # its error holds this frame: that would be a cycle
 
     async def _send_all(self) -> None:
         batch: list[tuple[_Key, _Queued]] = []
         while batch or self._queue:
-            room = min(READS_MAX - len(batch), len(self._queue))
-            batch += [self._queue.popitem(last=False) for _ in range(room)]
+            while self._queue and len(batch) < READS_MAX:
+                batch.append(self._queue.popitem(last=False))
             sent_at = time.monotonic()
             try:
                 del batch[: await self._send(batch)]
@@ -92,7 +102,7 @@ class ReadBatches:
     async def _send(self, batch: list[tuple[_Key, _Queued]]) -> int:
         """Send a batch, and return how many of its reads the server answered in its time slice."""
         needs_rules = self._entries.needs_rules
-        reads = [Read(query, queued.token, needs_rules(query, reader)) for (query, reader), queued in batch]
+        reads = [Read(queued.query, queued.token, needs_rules(*key)) for key, queued in batch]
         barrier, answers = await self._servers.fetch(self._mode, reads, batch[0][1].queued_at)
         # Nothing else has run since the barrier's invalidations were applied, so the answers are still current.
         for ((query, reader), queued), answer in zip(batch, answers):
@@ -102,7 +112,7 @@ class ReadBatches:
                 queued.finish(None if answer is None else self._entry(query, reader, answer, barrier), barrier)
         return len(answers)
 
-    def _entry(self, query: Query[R], reader: bytes, answer: ReadAnswer[R], barrier: Barrier) -> Entry[R]:
+    def _entry(self, query: Hashable, reader: bytes, answer: ReadAnswer[R], barrier: Barrier) -> Entry[R]:
         """Return the cache's entry for `answer`. An entry that the token may use is kept, with its rendered bodies."""
         if answer.authorizer is not None:
             self._entries.remember_rules(reader, answer.authorizer, answer.token_index)

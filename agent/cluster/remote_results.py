@@ -17,9 +17,10 @@ from functools import partial
 from typing import Any
 
 from rostra.agent.cluster.cache import Admission, Results
-from rostra.agent.cluster.entries import Entry
+from rostra.agent.cluster.entries import Entry, query_id
 from rostra.agent.cluster.interface import Barrier, Delta, Key, Mode, R, ReadAnswer, Servers
 from rostra.agent.cluster.live import Live
+from rostra.agent.cluster.read_batches import BegunReads
 from rostra.runtime.backoff import Backoff
 from rostra.server.state.protocols import Query
 from rostra.server.state.rows import WireRow
@@ -66,7 +67,13 @@ class RemoteResults(Results):
         self._rounds: Rounds[tuple[Entry[Any], Barrier]] = Rounds(partial(self.tasks.start, "remote read"))
 
     async def fetch_with_barrier(
-        self, query: Query[R], *, mode: Mode = "default", token: str = "", admission: Admission | None = None
+        self,
+        query: Query[R],
+        *,
+        mode: Mode = "default",
+        token: str = "",
+        admission: Admission | None = None,
+        begun: BegunReads | None = None,
     ) -> tuple[Entry[R], Barrier]:
         """Read across the link, which has its own limits. A result's size is not known in time for `admission`."""
         key = (query, self._token_key(token))
@@ -75,9 +82,10 @@ class RemoteResults(Results):
     async def _revalidate(self, key: tuple[Query[R], bytes], mode: Mode, token: str) -> tuple[Entry[R], Barrier]:
         deadline = time.monotonic() + CONNECT_S
         permissions_version = self.local.permissions_version
+        cache_key = query_id(key[0]), key[1]
         while True:
             client = await self.connected_by(deadline)
-            held = self.entries.get(key)
+            held = self.entries.get(cache_key)
             validator = held.validator if isinstance(held, RemoteEntry) else b""
             request = *encode_value(key[0]), Caller(token).packed(), mode, validator
             stream = client.stream("dc", self.datacenter, "read", *request, self.site_index)
@@ -95,7 +103,7 @@ class RemoteResults(Results):
         if status.age_ms is not None and held is not None and held.index > entry.index:
             entry = held  # the server that had this newer result is gone
         entry.permissions_version = max(entry.permissions_version, permissions_version)
-        self.entries.store(key, entry)
+        self.entries.store(cache_key, entry)
         self.last_barrier = Barrier(entry.index, status.known_leader, status.last_contact_ms)
         age_s = None if status.age_ms is None else status.age_ms / 1000
         return entry, Barrier(entry.index, status.known_leader, status.last_contact_ms, age_s)

@@ -10,6 +10,7 @@ import asyncio
 import math
 import random
 import ssl
+import struct
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import closing, suppress
@@ -591,12 +592,11 @@ class ServerLink(ServerRequests):
             self.lag.reported(index, is_confirmed=mode != "stale")
             if self.lag.is_behind:  # keep the cached results and tokens; `_since` stays 0, which later drops them all
                 return Barrier(index, known, contact_ms, is_behind=True), [None] * len(answers)
-            if packed is None or index < since:
-                touched = None
-            else:
-                touched = frozenset(int.from_bytes(packed[i : i + 8], "big") for i in range(0, len(packed), 8))
             self._since = max(index, self._since)
-            self._invalidate(index, touched)
+            if packed is None or index < since:
+                self._invalidate(index, None)
+            elif packed:
+                self._invalidate(index, frozenset(struct.unpack(f">{len(packed) // 8}Q", packed)))
             return Barrier(index, known, contact_ms), answers
 
 

@@ -30,6 +30,7 @@ def without(request: Request, *names: str) -> Request:
         request.params,
         remote=request.remote,
         default_token=request.default_token,
+        connection=request.connection,
     )
 
 

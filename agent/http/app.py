@@ -39,6 +39,7 @@ from rostra.agent.http.errors import (
 )
 from rostra.agent.http.fast_reads import FastReads
 from rostra.agent.http.fast_writes import FastWrites
+from rostra.agent.http.first_reads import FirstReads
 from rostra.agent.http.indent import indented
 from rostra.agent.http.interrupt import blocking_answer, next_piece
 from rostra.agent.http.large_reads import LargeReads, client_of
@@ -103,6 +104,7 @@ class HttpServer:
         # A retry on the fast path would wait for a leader.
         self._lock_clients = LockClients(agent.without_leader_s, self.fast_reads.clear, agent.known_locks)
         self._histograms: dict[str, Histogram] = {}
+        self.first_reads = FirstReads(agent, self._routes, self.fast_reads, self._histogram)
         self.fast_writes = FastWrites(agent.servers, self._refused, self._histogram("PUT /v1/kv/{key}"))
         agent.tokens.on_change.append(self._clear_fast_path)
         self.connections = OpenConnections()
@@ -110,7 +112,13 @@ class HttpServer:
         self._compression = Compression()
         self._static_files = StaticFiles()
         parts = ServerParts(
-            self.handle, self.connections, self.fast_reads, self.fast_writes, self.write_scheduler, agent.metrics
+            self.handle,
+            self.connections,
+            self.fast_reads,
+            self.first_reads,
+            self.fast_writes,
+            self.write_scheduler,
+            agent.metrics,
         )
         self._new_connection = partial(Connection, parts)
         self._listeners: list[asyncio.Server] = []
@@ -118,7 +126,9 @@ class HttpServer:
         self._tasks = Tasks("http")
         self._unix_paths: list[str] = []
         self._offline = agent.offline if agent.offline and agent.offline.is_enabled else None
-        self._offline_reads = OfflineReads(agent, self._offline, self.fast_reads) if self._offline else None
+        self._offline_reads = (
+            OfflineReads(agent, self._offline, self.fast_reads, self.first_reads) if self._offline else None
+        )
         if self._offline_reads is not None:
             self._tasks.supervise("move reads to the stored state", self._offline_reads.run)
         self._measure()
@@ -137,6 +147,7 @@ class HttpServer:
         self._access = AccessRules(
             config.http_block_endpoints, config.allow_write_http_from, headers, config.mesh_enabled
         )
+        self.first_reads.follow(config.http_block_endpoints, headers)
         self.connections.per_client_max = config.http_max_conns_per_client
         is_limited = config.request_limits == "enforcing"
         self._rates = RequestRateLimit(config.read_rate, config.write_rate) if is_limited else RequestRateLimit(0, 0)
@@ -164,6 +175,7 @@ class HttpServer:
     def _clear_fast_path(self) -> None:
         """Drop the fast path's cached responses, which reflect the previous headers and default token."""
         self.fast_reads.clear()
+        self.first_reads.clear()
         self.fast_writes.clear()
 
     # -- life -----------------------------------------------------------------------------------------------------
@@ -205,6 +217,7 @@ class HttpServer:
         for listener in self._listeners:
             listener.close()
         await self._tasks.stop(timeout_s)
+        self.first_reads.clear()
         await self.fast_reads.close()
         await self.connections.close(timeout_s)
         await self._large_reads.tasks.stop()
@@ -249,6 +262,8 @@ class HttpServer:
                 self.fast_writes.remember(head, response)
             elif head.method == "GET" and head.body_bytes == 0:
                 self.fast_reads.remember(head.raw, response)
+                if response.fast_path.plain is not None:
+                    self.first_reads.remember(head.raw, *response.fast_path.plain)
 
     async def _respond_to_error(self, connection: Connection, head: RequestHead, error: Exception) -> Response:
         """Return the response to `error`. A refusal is logged, and delayed if its client is refused often."""

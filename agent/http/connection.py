@@ -2,7 +2,7 @@
 
 Input is buffered up to a limit, and parsed only when the task needs it. A connection with much input yields to the
 event loop between pieces, so that it does not starve other connections. While the task waits for the first byte of a
-request, a repeated request goes to the fast path (`fast_reads.py`, `fast_writes.py`) instead.
+request, a familiar request goes to the fast path (`fast_reads.py`, `first_reads.py`, `fast_writes.py`) instead.
 
 If the client disconnects, the task is cancelled. A client that only closes its sending side still gets its responses.
 """
@@ -20,8 +20,10 @@ from dataclasses import dataclass
 from time import perf_counter
 from typing import cast
 
+from rostra.agent.cluster.read_batches import BegunReads
 from rostra.agent.http.fast_reads import FastReads
 from rostra.agent.http.fast_writes import FAST_WRITE_PREFIX, FastWrites
+from rostra.agent.http.first_reads import FirstReads
 from rostra.agent.http.open_connections import OpenConnections
 from rostra.agent.http.parser import MalformedRequest, RequestHead, RequestParser
 from rostra.agent.http.reply import REASONS, WriteScheduler, encode_response, write_response
@@ -67,6 +69,7 @@ class ServerParts:
     handle: Callable[[Connection, RequestHead], Awaitable[Response]]
     connections: OpenConnections
     fast_reads: FastReads
+    first_reads: FirstReads
     fast_writes: FastWrites
     write_scheduler: WriteScheduler
     metrics: Metrics
@@ -82,6 +85,7 @@ class Connection(asyncio.Protocol):
         self.remote = ""  # the client's IP address, or "" on a Unix socket
         self.client = ""  # the same, but "" for any client on this host
         self._task: asyncio.Task[None] | None = None
+        self.begun_reads: BegunReads = {}  # by the fast path, for the current request
         # Input.
         self._buffer = b""
         self._at = 0  # the offset of the first unparsed byte
@@ -241,11 +245,11 @@ class Connection(asyncio.Protocol):
     # -- the fast path ----------------------------------------------------------------------------------------------
 
     def _take_fast_path(self, data: bytes) -> bool:
-        """Hand `data` to the fast path if it is one repeated request. The fast path may respond at once."""
+        """Hand `data` to the fast path if it is one familiar request. The fast path may respond at once."""
         self._is_on_fast_path = True
         server = self._server
         if data.startswith(b"GET "):
-            is_taken = server.fast_reads.begin(self, data)
+            is_taken = server.fast_reads.begin(self, data) or server.first_reads.begin(self, data)
         else:
             is_taken = data.startswith(FAST_WRITE_PREFIX) and server.fast_writes.begin(self, data)
         if not is_taken:
@@ -262,6 +266,11 @@ class Connection(asyncio.Protocol):
             self._wake()
         else:
             self._is_idle = True
+
+    def fast_path_read_again(self, request: bytes) -> None:
+        """Serve a request whose cached response has turned out to be outdated."""
+        if not self._server.first_reads.begin(self, request):
+            self.fast_path_decline(request)
 
     def fast_path_decline(self, request: bytes) -> None:
         self._is_on_fast_path = False
@@ -288,6 +297,7 @@ class Connection(asyncio.Protocol):
         try:
             while (head := await self._read_head()) is not None:
                 response = await server.handle(self, head)
+                self.begun_reads.clear()
                 skips_body = self._parser.in_body and head.keep_alive
                 if skips_body and (head.body_bytes or 0) > SKIPPED_BYTES_MAX:
                     head.keep_alive = False

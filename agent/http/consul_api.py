@@ -173,9 +173,16 @@ async def respond(request: Request, route: Route, agent: Agent, handle: Handle) 
     if difference and (difference.precondition is None or difference.precondition(request, agent)):
         return await _respond_with(difference, request, route, agent, handle)
     response = await handle(request, route, agent)
-    if agent.config.consul_api == CURRENT and route.path.startswith(_SHOW_SERVERS):
-        response.body = response.body.replace(_SERVER_META[LEGACY], _SERVER_META[CURRENT])
+    if route.method == "GET":
+        response.body = with_server_version(response.body, route, agent)
     return response
+
+
+def with_server_version(body: bytes, route: Route, agent: Agent) -> bytes:
+    """Return a body in which the instances of the service `consul` have the version that this agent announces."""
+    if route.path.startswith(_SHOW_SERVERS) and agent.config.consul_api == CURRENT:
+        return body.replace(_SERVER_META[LEGACY], _SERVER_META[CURRENT])
+    return body
 
 
 async def _respond_with(

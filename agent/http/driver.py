@@ -269,7 +269,8 @@ def _fast_read(reads: Reads) -> FastRead | None:
     if result is None or result.age_s or options.stale_s_max:
         return None
     if isinstance(result.rows, Entry) and result.rows.valid and not options.cached:
-        return FastRead(result.rows, options.mode)
+        plain = (reads.request, reads.route, reads.plain) if reads.plain else None
+        return FastRead(result.rows, options.mode, plain)
     if isinstance(result.rows, Live) and not isinstance(reads.source, Peer):  # a peer's watch does not report its age
         has_acls = reads.agent.config.acl_enabled and not reads.is_public
         return FastRead(Moment(result.rows, has_acls=has_acls), "rights" if has_acls else None)

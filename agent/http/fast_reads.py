@@ -7,7 +7,7 @@ route allows it, the key leaves out the `X-Consul-Token` header, and each reques
 
 When an idle connection (`connection.py`) receives exactly the bytes of a key, the agent first asks a server which Raft
 index the read must reflect, as it does for any read. The code calls this round trip a "barrier". If the cached response
-is still current at that index, it is sent. Otherwise the request takes the normal path.
+is still current at that index, it is sent. Otherwise the request is served as a first read.
 
 The response to a `?cached` request comes from one of the agent's watches on the servers. It is valid while that watch
 is unchanged and connected. Such a request needs the round trip only if ACLs are enabled, to learn of changed
@@ -26,10 +26,14 @@ from rostra.agent.cluster.cache import Results
 from rostra.agent.cluster.entries import Entry
 from rostra.agent.cluster.interface import Barrier, Mode
 from rostra.agent.cluster.live import Moment
+from rostra.agent.cluster.read_batches import BegunReads
+from rostra.agent.http.plain_read import PlainRead
 from rostra.agent.http.reply import date_line, start_of_head
-from rostra.agent.http.routing import Response
+from rostra.agent.http.routing import Request, Response, Route
 from rostra.runtime.limited_map import LimitedMap
 from rostra.runtime.metrics import Metrics
+from rostra.runtime.slices import free_in_slices
+from rostra.wire.scheduler import Scheduler
 
 BYTES_MAX = 32 << 20
 #: Larger bodies would crowd others out of the cache, and their cost is in writing them anyway.
@@ -38,6 +42,8 @@ BODY_BYTES_MAX = 256 << 10
 BATCH = 128
 #: The memory of a cached response without its request, head and body.
 _RESPONSE_BYTES = 400
+#: With more than one, a sweep of the cache outruns the insertions.
+_SWEPT_PER_INSERTION = 2
 _CHANGING_HEADERS = ("X-Consul-KnownLeader", "X-Consul-LastContact")
 
 #: A whole request, or the parts before and after its token.
@@ -54,30 +60,49 @@ class FastRead:
     - A consistency mode: ask a server which Raft index a read in that mode must reflect.
     - "rights": check only whether ACL permissions have changed (`Results.check_permissions`).
     - None: do not contact a server.
+
+    `plain` is set if requests for other names may skip the handler: see `first_reads.py`.
     """
 
     source: Entry[object] | Moment
     mode: Mode | Literal["rights"] | None
+    plain: tuple[Request, Route, PlainRead] | None = None
 
 
 class CachedResponse:
-    """An encoded HTTP response, without the headers that change (`_current_headers`)."""
+    """An encoded HTTP response, without the headers that change (`current_headers`).
 
-    __slots__ = ("_body", "_head", "cost", "mode", "source")
+    Many responses may share one `head`. `lines` are the further headers of this one.
+    """
 
-    def __init__(self, response: Response, request_bytes: int) -> None:
-        read: FastRead = response.fast_path
-        self.source = read.source
-        self.mode = read.mode
-        headers = response.headers | {"Content-Length": str(len(response.body))}
-        for name in _CHANGING_HEADERS:
-            headers.pop(name, None)
-        self._head = start_of_head(response.status, headers)
-        self._body = response.body
-        self.cost = request_bytes + len(self._head) + len(self._body) + _RESPONSE_BYTES
+    __slots__ = ("_body", "_head", "_lines", "cost", "mode", "source")
 
-    def encode(self, current_headers: bytes) -> bytes:
-        return b"".join((self._head, current_headers, self._body))
+    def __init__(
+        self,
+        source: Entry[object] | Moment,
+        mode: Mode | Literal["rights"] | None,
+        head: bytes,
+        lines: bytes,
+        body: bytes,
+        request_bytes: int,
+    ) -> None:
+        self.source = source
+        self.mode = mode
+        self._head = head
+        self._lines = b"%bContent-Length: %d\r\n" % (lines, len(body))
+        self._body = body
+        self.cost = request_bytes + len(head) + len(body) + _RESPONSE_BYTES
+
+    def encode(self, end_of_head: bytes) -> bytes:
+        return b"".join((self._head, self._lines, end_of_head, self._body))
+
+
+def fixed_head(status: int, headers: dict[str, str]) -> bytes:
+    """Encode a status line and headers, except those of `current_headers`."""
+    fixed = headers.copy()
+    for name in _CHANGING_HEADERS:
+        fixed.pop(name, None)
+    return start_of_head(status, fixed)
 
 
 def _split_token(request: bytes) -> tuple[tuple[bytes, bytes], bytes]:
@@ -87,7 +112,7 @@ def _split_token(request: bytes) -> tuple[tuple[bytes, bytes], bytes]:
     return (before, after), token
 
 
-def _current_headers(barrier: Barrier) -> bytes:
+def current_headers(barrier: Barrier) -> bytes:
     """Return the end of a response head: the leader's status, the date and the empty line."""
     known = b"true" if barrier.known_leader else b"false"
     lines = b"X-Consul-KnownLeader: %s\r\nX-Consul-LastContact: %d\r\n%s\r\n"
@@ -98,8 +123,12 @@ class FastPathConnection(Protocol):
     """The part of a connection that the fast path uses."""
 
     client: str  # its address, "" for one on this host
+    scheduler: Scheduler
+    begun_reads: BegunReads
 
     def fast_path_respond(self, data: bytes) -> None: ...
+
+    def fast_path_read_again(self, request: bytes) -> None: ...
 
     def fast_path_decline(self, request: bytes) -> None: ...
 
@@ -113,7 +142,7 @@ class FastReads:
 
     _results: Results
     _metrics: Metrics
-    _inserts_until_sweep: int = field(default=0, init=False)
+    _unswept: list[_Key] = field(default_factory=list, init=False)
     enabled: bool = True
     answers: LimitedMap[_Key, CachedResponse] = field(default_factory=lambda: LimitedMap(BYTES_MAX, attrgetter("cost")))
     _waiting: dict[str | None, list[tuple[FastPathConnection, bytes, CachedResponse]]] = field(default_factory=dict)
@@ -121,28 +150,35 @@ class FastReads:
 
     def remember(self, request: bytes, response: Response) -> None:
         """Cache the response to `request`, which must be one complete GET without a body."""
-        if not self.enabled:
-            return
-        self._drop_invalid_if_due()
-        answer = CachedResponse(response, len(request))
+        if self.enabled:
+            read: FastRead = response.fast_path
+            head = fixed_head(response.status, response.headers)
+            answer = CachedResponse(read.source, read.mode, head, b"", response.body, len(request))
+            self.store(request, answer, is_shareable=response.is_shareable)
+
+    def store(self, request: bytes, answer: CachedResponse, *, is_shareable: bool) -> None:
+        self._sweep_some()
         shared_key, token = _split_token(request)
-        is_shared = token and response.is_shareable and isinstance(answer.source, Entry) and answer.source.requires
+        is_shared = token and is_shareable and isinstance(answer.source, Entry) and answer.source.requires
         self.answers[shared_key if is_shared else request] = answer
 
-    def _drop_invalid_if_due(self) -> None:
-        """Drop invalid responses, which keep their query results alive, at a constant amortized cost per insertion.
+    def _sweep_some(self) -> None:
+        """Test the next few responses, and drop the invalid ones, which keep their query results alive.
 
         Responses from watches are skipped: they hold no result, and testing one would keep its watch from expiring.
         """
-        self._inserts_until_sweep -= 1
-        if self._inserts_until_sweep <= 0:
-            for key, answer in list(self.answers.items()):
-                if answer.mode not in ("rights", None) and not answer.source.valid:
-                    del self.answers[key]
-            self._inserts_until_sweep = max(64, len(self.answers))
+        if not self._unswept:
+            self._unswept = list(dict.keys(self.answers))  # in any order, which is much faster
+        for key in self._unswept[-_SWEPT_PER_INSERTION:]:
+            answer = self.answers.get(key)
+            if answer is not None and answer.mode not in ("rights", None) and not answer.source.valid:
+                del self.answers[key]
+        del self._unswept[-_SWEPT_PER_INSERTION:]
 
     def clear(self) -> None:
-        self.answers.clear()
+        free_in_slices(self.answers)
+        self.answers = LimitedMap(self.answers.limit, attrgetter("cost"))
+        self._unswept = []
 
     def begin(self, connection: FastPathConnection, request: bytes) -> bool:
         """Take over `request` if it has a cached response, and return whether it has one.
@@ -157,7 +193,7 @@ class FastReads:
                 return False
         mode = answer.mode
         if mode is not None and mode != "rights" and (barrier := self._results.servers.barrier_now(mode)) is not None:
-            connection.fast_path_respond(answer.encode(_current_headers(barrier)))
+            connection.fast_path_respond(answer.encode(current_headers(barrier)))
             self._metrics.count("http.hot")
             return True
         batch = self._waiting.get(answer.mode)
@@ -205,14 +241,16 @@ class FastReads:
             asyncio.get_running_loop().call_soon(self._write_some, barrier, batch[BATCH:])
 
     def _write(self, barrier: Barrier | None, batch: list[tuple[FastPathConnection, bytes, CachedResponse]]) -> None:
-        current_headers = b"" if barrier is None else _current_headers(barrier)
+        end_of_head = b"" if barrier is None else current_headers(barrier)
         written = 0
         for connection, request, answer in batch:
-            if barrier is not None and answer.source.valid:
-                connection.fast_path_respond(answer.encode(current_headers))
+            if barrier is None:
+                connection.fast_path_decline(request)
+            elif answer.source.valid:
+                connection.fast_path_respond(answer.encode(end_of_head))
                 written += 1
             else:
-                connection.fast_path_decline(request)
+                connection.fast_path_read_again(request)
         if written:
             self._metrics.count("http.hot", written)
 

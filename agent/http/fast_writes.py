@@ -33,7 +33,7 @@ KEY_BYTES_MAX = 512
 _LINE_END = b" HTTP/1.1\r\n"
 _HEAD_END = b"\r\n\r\n"
 #: Keys that need no decoding or path cleaning, and have no query string.
-_PLAIN_KEY = re.compile(rb"[A-Za-z0-9_~@:=-][A-Za-z0-9_.~@:=-]*(?:/[A-Za-z0-9_~@:=-][A-Za-z0-9_.~@:=-]*)*/?")
+PLAIN_KEY = re.compile(rb"[A-Za-z0-9_~@:=-][A-Za-z0-9_.~@:=-]*(?:/[A-Za-z0-9_~@:=-][A-Za-z0-9_.~@:=-]*)*/?")
 
 
 @dataclass(slots=True, eq=False)
@@ -89,7 +89,7 @@ class FastWrites:
         if form is None or len(data) - head_end - 2 != form.body_bytes:
             return False
         key = data[len(FAST_WRITE_PREFIX) : line_end]
-        if not _PLAIN_KEY.fullmatch(key):
+        if not PLAIN_KEY.fullmatch(key):
             return False
         command = {"key": key.decode(), "value": data[head_end + 2 :]}
         caller = form.caller if not connection.client else replace(form.caller, address=connection.client)

@@ -16,6 +16,7 @@ from rostra.agent.cluster.live import Live
 from rostra.agent.context import Agent
 from rostra.agent.http.driver import run_handler
 from rostra.agent.http.fast_reads import FastReads
+from rostra.agent.http.first_reads import FirstReads
 from rostra.agent.http.read_options import ReadOptions, age_s_max, read_options
 from rostra.agent.http.routing import Request, Response, Route
 from rostra.agent.http.sources import Result, Source
@@ -78,10 +79,11 @@ class StoredSource(Source):
 class OfflineReads:
     """Serves the reads of `STORED_PATHS` in the agent's own datacenter. Keep `run` running."""
 
-    def __init__(self, agent: Agent, offline: OfflineState, fast_reads: FastReads) -> None:
+    def __init__(self, agent: Agent, offline: OfflineState, fast_reads: FastReads, first_reads: FirstReads) -> None:
         self._agent = agent
         self._offline = offline
         self._fast_reads = fast_reads
+        self._first_reads = first_reads
         self._waiting: dict[asyncio.Task[object], tuple[Request, Route]] = {}
         self._interrupted: set[asyncio.Task[object]] = set()
 
@@ -103,6 +105,8 @@ class OfflineReads:
                     problem = error.message
                 request.waited_s = time.monotonic() - began
             if request.is_stored or outage.has_unsynced_changes:
+                if request.is_stored or outage.has_leader:
+                    request.connection.begun_reads.clear()  # they are from before the return
                 await self._await_return(request)
                 request.waited_s = time.monotonic() - began
             if not problem:
@@ -184,9 +188,10 @@ class OfflineReads:
         """Interrupt the waiting reads during each outage, until cancelled."""
         while True:
             if not await wait_at_most(IN_USE_S / 2, self._offline.changed.wait()):
-                self._fast_reads.clear()  # only the normal path notes that a service or token is still in use
+                self._fast_reads.clear()  # a cached response does not note that its service and token are in use
             elif self._offline.outage.outlasts_election:
                 self._fast_reads.clear()
+                self._first_reads.clear()
                 await self._fast_reads.close()  # its waiting requests take the normal path
                 async for task in each_in_slices(list(self._waiting)):
                     if task in self._waiting and self._has_answer(*self._waiting[task]):

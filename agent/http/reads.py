@@ -19,8 +19,9 @@ from rostra.agent.cluster.live import Live
 from rostra.agent.cluster.row_set import Rendered, Rendering, RowSet
 from rostra.agent.context import Agent
 from rostra.agent.http.explain import explained, with_source
+from rostra.agent.http.plain_read import PlainRead, rows_response
 from rostra.agent.http.read_options import ReadOptions, age_s_max, compile_filter, read_options
-from rostra.agent.http.routing import JSON_TYPE, Request, Response, Route, text_response
+from rostra.agent.http.routing import Request, Response, Route
 from rostra.agent.http.sources import Result, Source
 from rostra.agent.views.api_json import filtered
 from rostra.agent.views.near import OF_NODES, OWN_NODE, Nearness, apart, nearest_first, nearness, pieces_in
@@ -73,6 +74,8 @@ class Reads:
     content: object = None
     #: The response of `answer`, if it has only that query's rows.
     plain_response: Response | None = None
+    #: The declaration that `answer_plain` was given.
+    plain: PlainRead | None = None
     #: True if the rows are from a watch that may be behind. They then only show whether the request has to wait.
     is_provisional = False
     has_untracked_input = False
@@ -172,12 +175,21 @@ class Reads:
         if is_explained:
             is_hit = options.cached and result.is_from_watch
             body = with_source(body, self.agent, options.mode, result.barrier, result.age_s if is_hit else None)
-        if missing is not None and not rendered.count:
-            response = text_response(missing, status=404, headers=headers) if missing else Response(404)
-        else:
-            response = Response(200, body, {"Content-Type": JSON_TYPE, **(headers or {})})
+        response = rows_response(body, rendered.count, missing, headers)
         if body is rendered.body:
             self.plain_response = response
+        return response
+
+    async def answer_plain(self, plain: PlainRead, name: str) -> Response:
+        """Respond as `plain` declares. It must be the handler's only read."""
+        self.plain = plain
+        if self.request.connection is not None:
+            self.source.begun_reads = self.request.connection.begun_reads
+        response = await self.answer(plain.query_for(name), plain.view, missing=plain.missing, headers=plain.headers)
+        if plain.headers_for is not None:
+            response.headers |= plain.headers_for(response.body)
+        if plain.on_missing is not None and response.status == 404 and not self.options.index:
+            plain.on_missing(name, self.index)
         return response
 
     def narrow(

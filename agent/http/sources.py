@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from rostra.agent.cluster.cache import Results
 from rostra.agent.cluster.interface import Barrier, Mode
 from rostra.agent.cluster.live import Live
+from rostra.agent.cluster.read_batches import BegunReads
 from rostra.agent.cluster.row_set import Rendering, RowSet
 from rostra.agent.context import Agent
 from rostra.agent.http.large_reads import CACHED_ROWS, LargeRead
@@ -49,6 +50,8 @@ class Source:
     has_barriers = True
     #: The slot of the handler that is running.
     large_read: LargeRead | None = None
+    #: The reads that the fast path has begun for the request.
+    begun_reads: BegunReads | None = None
 
     def __init__(self, agent: Agent, name: str, results: Results) -> None:
         self.agent = agent
@@ -83,7 +86,9 @@ class Source:
         if offline is not None and offline.outage.is_known and self.has_barriers:
             await _fail_without_leader(offline, self.results, options.mode)
         slot = self.large_read
-        entry, barrier = await self.results.fetch_with_barrier(query, mode=options.mode, token=token, admission=slot)
+        entry, barrier = await self.results.fetch_with_barrier(
+            query, mode=options.mode, token=token, admission=slot, begun=self.begun_reads
+        )
         if slot is not None and len(entry.rows) >= CACHED_ROWS:
             await slot.admit()
         return Result(entry, entry.index, barrier, barrier.age_s or 0.0)

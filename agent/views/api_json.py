@@ -18,12 +18,12 @@ from typing import Any
 import orjson
 
 from rostra.agent.cluster.interface import Key, Row
-from rostra.agent.cluster.row_set import Join, Rendering
+from rostra.agent.cluster.row_set import JOIN_ROWS, Join, Rendering
 from rostra.agent.definitions.schema import api_name
 from rostra.agent.views.row_filters import Rule, guarded, keep_by
 from rostra.mesh.kinds.intentions import open_connections
 from rostra.runtime.filter import ByName, Each, Fields, Kind, Test
-from rostra.runtime.slices import joined
+from rostra.runtime.slices import JOIN_BYTES, joined
 from rostra.server.state.rows import (
     BESIDE_DEFINITION,
     FLAP_SCORE,
@@ -307,7 +307,9 @@ def tagged_json(addresses: Mapping[str, Mapping[str, object]]) -> Json:
 
 def proxy_json(proxy: dict[str, object] | None) -> Json:
     """Convert a stored snake_case proxy map to the API's names. Consul always shows MeshGateway and Expose."""
-    out: Json = api_names(proxy) if proxy else {}
+    if not proxy:
+        return {"MeshGateway": {}, "Expose": {}}
+    out: Json = api_names(proxy)
     for upstream in out.get("Upstreams") or ():
         for name, default in _UPSTREAM_DEFAULTS.items():
             upstream.setdefault(name, default() if callable(default) else default)
@@ -480,7 +482,7 @@ class Shape:
         self.show = show
         self.fields = fields
         self.named = named
-        self._join = join or as_array
+        self._join = join or _as_array_soon
         self.dump = dump or (lambda key, shown: orjson.dumps(shown))
         self._encode = (
             (lambda key, row: dump(key, show(key, row))) if dump else lambda key, row: orjson.dumps(show(key, row))
@@ -530,6 +532,12 @@ def member(name: object, shown: object) -> bytes:
 def as_array(parts: list[bytes]) -> Awaitable[bytes]:
     """Join fragments into `[a,b,c]`."""
     return joined(parts, b",", b"[", b"]")
+
+
+def _as_array_soon(parts: list[bytes]) -> bytes | Awaitable[bytes]:
+    """Join fragments as `as_array` does, but return a small array at once."""
+    is_small = len(parts) <= JOIN_ROWS and sum(map(len, parts)) <= JOIN_BYTES
+    return b"[%b]" % b",".join(parts) if is_small else as_array(parts)
 
 
 def as_object(parts: list[bytes]) -> Awaitable[bytes]:

@@ -7,6 +7,7 @@ Each request begins with a verb, such as "write" or "watch". `endpoint.py` authe
 from __future__ import annotations
 
 import asyncio
+import struct
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
@@ -359,11 +360,12 @@ class Dispatcher:
         store = self._node.store
         touched = store.invalidated_since(since) if since else None
         if (tokens := self._node.tokens) is not None:
-            tokens.cache.mark()
+            if since != store.index:  # otherwise the previous barrier has marked it
+                tokens.cache.mark()
             if touched is not None:
                 touched = self._with_changed_tokens(touched, tokens.cache, served.peer, since)
         known, contact_ms = self._node.contact()
-        packed = None if touched is None else b"".join(h.to_bytes(8, "big") for h in touched)
+        packed = None if touched is None else struct.pack(f">{len(touched)}Q", *touched)
         return store.index, packed, known, contact_ms
 
     def _with_changed_tokens(

@@ -29,8 +29,9 @@ def check_reads(reads: object) -> Sequence[bytes]:
     """Return the encoded reads of a request. Raises BadRequest if they exceed the limits."""
     if type(reads) is not tuple or len(reads) > READS_MAX:
         raise BadRequest(f"a fetch has a list of at most {READS_MAX} reads")
-    if any(type(read) is not bytes or len(read) > READ_BYTES_MAX for read in reads):
-        raise BadRequest(f"each read of a fetch is encoded in at most {READ_BYTES_MAX} bytes")
+    for read in reads:
+        if type(read) is not bytes or len(read) > READ_BYTES_MAX:
+            raise BadRequest(f"each read of a fetch is encoded in at most {READ_BYTES_MAX} bytes")
     return reads
 
 

@@ -198,13 +198,11 @@ class HealthResource(Resource, queries=(ServiceInstances, ConnectInstances, Node
     def checks_for(self, owner: Pair) -> tuple[CheckRow, ...]:
         """Return a service's checks, sorted by ID. The service ID "" selects the node's own checks."""
         found = self._checks_for.get(owner)
-        if found is None:
+        if found is None and (ids := self.check_ids.get(owner)):
             rows = self.checks.rows
             node = owner[0]
-            found = tuple([rows[(node, check_id)] for check_id in self.check_ids.get(owner, ())])
-            if found:
-                self._checks_for[owner] = found
-        return found
+            found = self._checks_for[owner] = tuple([rows[(node, check_id)] for check_id in ids])
+        return found or ()
 
 
 def _session_followed(check: CheckRow | None) -> Pair | None:

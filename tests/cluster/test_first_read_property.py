@@ -1,0 +1,147 @@
+"""The fast path and the normal path give the same responses among writes, revocations and leader changes."""
+
+from __future__ import annotations
+
+import random
+import re
+from contextlib import AsyncExitStack, suppress
+from unittest.mock import patch
+
+import pytest
+
+from rostra.agent.cluster.authorizers import AgentAuthorizers
+from rostra.agent.cluster.cache import Results
+from rostra.agent.config import Config
+from rostra.agent.context import CurrentConfig
+from rostra.agent.http.app import HttpServer
+from rostra.agent.http.auth_throttle import AuthThrottle
+from rostra.agent.routes import all_routes
+from rostra.wire.errors import RostraError
+from tests.support.acl_cluster import MANAGEMENT_TOKEN, AclCluster, manage
+from tests.support.partial_agent import partial_agent
+from tests.support.waiting import eventually
+from tests.unit.agent.conftest import Api
+from tests.unit.agent.http.test_fast_reads import Client, without_date
+
+pytestmark = pytest.mark.slow
+
+NAMES = ("a", "a/b", "b", "web", "Web", "db")
+UNWRITTEN = ("consul", "a/", "a%2Fb", "a//b", "a/../b", "")
+PATHS = (
+    "kv/{}",
+    "kv/{}?raw",
+    "kv/{}?recurse&stale",
+    "kv/{}?pretty",
+    "kv/{}?unknown",
+    "health/service/{}",
+    "health/service/{}?passing&tag=v1",
+    "catalog/service/{}?dc=dc1",
+)
+
+
+async def start_api(stack: AsyncExitStack, link, consul_api: str) -> tuple[Api, Client]:
+    config = CurrentConfig(Config(acl_enabled=True, acl_default_policy="deny", consul_api=consul_api))
+    agent = partial_agent(link, Results(link), node_name="s1", current_config=config, authorize=AgentAuthorizers(link))
+    http = HttpServer(agent, routes=all_routes())
+    stack.push_async_callback(agent.results.close)
+    stack.push_async_callback(http.close, 1.0)
+    api = Api(*await http.listen_tcp("127.0.0.1", 0), link, agent, http)
+    client = await Client.connect(api)
+    stack.callback(client.writer.close)
+    return api, client
+
+
+class Workload:
+    """Random changes and requests."""
+
+    def __init__(self, api: Api, seed: int) -> None:
+        self.api = api
+        self.rng = random.Random(seed)
+        self.tokens = []
+        self.deleted = "unknown"
+
+    def policy(self) -> dict[str, str]:
+        kinds = ("key", "node", "service")
+        rules = [f'{kind}_prefix "" {{ policy = "read" }}' for kind in kinds]
+        rules += [f'{kind} "{self.rng.choice(NAMES)}" {{ policy = "deny" }}' for kind in kinds]
+        return {"Name": f"p{self.rng.getrandbits(48)}", "Rules": "\n".join(rules)}
+
+    async def add_token(self) -> None:
+        policy = await manage(self.api, "PUT", "acl/policy", self.policy())
+        self.tokens.append(await manage(self.api, "PUT", "acl/token", {"Policies": [{"ID": policy["ID"]}]}))
+
+    async def replace_token(self) -> None:
+        token = self.tokens.pop(0)
+        await manage(self.api, "DELETE", f"acl/token/{token['AccessorID']}")
+        self.deleted = token["SecretID"]
+        await self.add_token()
+
+    async def change_policy(self) -> None:
+        await manage(self.api, "PUT", f"acl/policy/{self.rng.choice(self.tokens)['Policies'][0]['ID']}", self.policy())
+
+    async def write_key(self) -> None:
+        value = self.rng.randbytes(self.rng.choice((0, 1, 1, 4095, 4096, 70_000)))
+        await manage(self.api, self.rng.choice(("PUT", "PUT", "DELETE")), f"kv/{self.rng.choice(NAMES)}", value)
+
+    async def register(self) -> None:
+        choice = self.rng.choice
+        name = choice(("web", "db"))
+        service = {"Service": name, "Tags": [choice(("v1", "v2"))]}
+        check = {"Name": name, "ServiceID": name, "Status": choice(("passing", "critical"))}
+        body = {"Node": choice("abcdef"), "Address": "192.0.2.1", "Service": service, "Check": check}
+        await manage(self.api, "PUT", "catalog/register", body)
+
+    async def change(self) -> None:
+        changes = self.write_key, self.register, self.change_policy, self.replace_token
+        await self.rng.choices(changes, (8, 6, 3, 1))[0]()
+
+    def request(self) -> bytes:
+        choice = self.rng.choice
+        name = choice((*NAMES, *NAMES, *UNWRITTEN, f"new{self.rng.getrandbits(32)}"))
+        token = choice(("", MANAGEMENT_TOKEN, self.deleted, *(token["SecretID"] for token in self.tokens)))
+        headers = f"Host: x\r\nAccept-Encoding: gzip\r\nX-Consul-Token: {token}\r\n"
+        return f"GET /v1/{choice(PATHS).format(name)} HTTP/1.1\r\n{headers}\r\n".encode()
+
+
+async def response(client: Client, request: bytes) -> tuple[set[bytes], bytes]:
+    """Return a response without the values that depend on the time."""
+    head, body = await client.ask(request)
+    return without_date(re.sub(rb"(LastContact|KnownLeader): \w+", rb"\1", head)), body
+
+
+async def change_leader(cluster: AclCluster) -> None:
+    previous = await cluster.leading()
+    while await cluster.leading() is previous:
+        with suppress(RostraError):
+            await previous.node.raft.transfer()
+
+
+@pytest.mark.parametrize(("seed", "consul_api"), [(1, "1.8"), (2, "1.22")])
+async def test_both_paths_give_the_same_response(tmp_path, monkeypatch, seed, consul_api):
+    monkeypatch.setattr(AuthThrottle, "wait_s", lambda self, address: 0)
+    async with AclCluster(tmp_path) as cluster, AsyncExitStack() as stack:
+        server = await cluster.leading()
+        await eventually(lambda: server.node.tables.accessors, what="the management token exists")
+        fast_api, fast = await start_api(stack, cluster.session(server), consul_api)
+        normal_api, normal = await start_api(stack, cluster.session(server), consul_api)
+        normal_api.server.fast_reads.enabled = False
+        first_reads = fast_api.server.first_reads
+        responded = stack.enter_context(patch.object(first_reads, "_respond", wraps=first_reads._respond))
+        workload = Workload(normal_api, seed)
+        await workload.add_token()
+        await workload.add_token()
+        compared = 0
+        for step in range(1, 700):
+            if step % 8 == 0:
+                await workload.change()
+            if step % 250 == 0:
+                await change_leader(cluster)
+            request = workload.request()
+            index = server.node.store.index
+            got = await response(fast, request)
+            expected = await response(normal, request)
+            if server.node.store.index == index:  # a leader also writes by itself
+                assert got == expected, (step, request)
+                compared += 1
+        assert compared > 500
+        assert responded.call_count > 50
