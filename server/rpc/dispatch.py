@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 
 from rostra.acl.authorizer import Authorizer
+from rostra.mesh.jwt_requirements import WORD_LEVEL
 from rostra.runtime.log import RateLimited, get
 from rostra.server.node.forwarding import Origin, Spawn
 from rostra.server.node.handover import write_after_handover
@@ -30,6 +31,7 @@ from rostra.server.rpc.returning_agents import ReturningAgents
 from rostra.server.state.acl import PERMISSIONS_KEY, TOKENS_LISTED_KEY, SetPolicy, last_expiry_ms, token_hash
 from rostra.server.state.commands import COMMAND_VOCABULARY, EDGE_VOCABULARY, QUERY_VOCABULARY
 from rostra.server.state.evaluation import Evaluation
+from rostra.server.state.older_agents import for_older_agent
 from rostra.server.state.primary_owned import OWNED_KINDS
 from rostra.server.state.protocols import Query
 from rostra.server.state.required_level import OWN_SERVER_COMMANDS
@@ -467,4 +469,4 @@ def _query(served: Served, kind: str, args: dict[str, object]) -> Query[object]:
         raise TooLarge(f"more than {STREAMS_MAX} watches on one connection")
     query: Query[object] = QUERY_VOCABULARY.decode(kind, args)
     check_arguments(args)
-    return query
+    return query if served.peer.level >= WORD_LEVEL else for_older_agent(query)
