@@ -158,14 +158,15 @@ advisories: compiled  ## List known vulnerabilities of the pinned packages; OSV=
 
 ## Packages, written to build/
 
+# Only the command line sets these, because other tools export variables with the same names.
+ARCH :=
+ENVOY :=
+
 # Without --use-pep517, the pip of Debian 12 cannot build pysyncobj, which is published only as source.
-wheelhouse: build-venv  ## Build the archive that hosts without a network install from; FOR=3.13 for another Python
+wheelhouse: build-venv  ## Build the archives that hosts install from; FOR="3.12 3.13" ARCH="x86_64 aarch64" ENVOY=1
 	@rm -rf build/wheels* build/lib && $(BUILD_VENV)/bin/python -m pip wheel --use-pep517 $(PIP_FLAGS) -w build/wheels .
-	@test -z "$(FOR)" || $(BUILD_VENV)/bin/python -m pip download $(PIP_FLAGS) \
-	  --python-version=$(FOR) --only-binary=:all: -f build/wheels -d build/wheels$(FOR) build/wheels/rostra-*.whl
-	@version=$$(ls build/wheels | sed -n 's/^rostra-\(.*\)-py3.*/\1/p')-py$(or $(FOR),$$($(BUILD_VENV)/bin/python -c 'import sys; print("%d.%d" % sys.version_info[:2])')) \
-	  && tar -C build/wheels$(FOR) --sort=name --mtime=@0 --owner=0 --group=0 --numeric-owner -cf - . | gzip -n > build/rostra-$$version.tar.gz \
-	  && echo "build/rostra-$$version.tar.gz"
+	@$(BUILD_VENV)/bin/python deploy/packages/wheelhouse.py build/wheels build \
+	  $(FOR:%=--python=%) $(ARCH:%=--arch=%) $(ENVOY:%=--envoy=%)
 
 deb: wheelhouse deb-tools  ## Build the Debian packages of Rostra and of the `consul` command, for this Python version
 	@$(BUILD_VENV)/bin/python deploy/packages/deb.py build/wheels build

@@ -34,7 +34,7 @@ jobs:
           fetch-depth: 0 # tests build earlier releases from their commits
       - run: git config --global --add safe.directory "$PWD"
       - uses: mamba-org/setup-micromamba@v2
-        if: contains(fromJSON('["check", "slow", "programs", "conda"]'), matrix.stages)
+        if: contains(fromJSON('["check", "slow", "programs", "conda", "lab"]'), matrix.stages)
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none

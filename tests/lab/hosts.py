@@ -49,7 +49,7 @@ def run(*words: str, stdin: str = "", timeout_s: float = 300.0) -> str:
     return done.stdout
 
 
-def root_tree(cache: Path, suite: str = "bookworm") -> Path:
+def root_tree(cache: Path, suite: str = "bookworm", packages: str = PACKAGES) -> Path:
     """A minimal Debian, built once."""
     tree = cache / suite
     if not tree.exists():
@@ -59,8 +59,8 @@ def root_tree(cache: Path, suite: str = "bookworm") -> Path:
         partial = cache / f"{suite}.partial"
         shutil.rmtree(partial, ignore_errors=True)
         no_docs = [f"--dpkgopt=path-exclude=/usr/share/{each}/*" for each in ("locale", "doc", "man")]
-        include = ["--variant=minbase", f"--include={PACKAGES}"]
-        run("mmdebstrap", "-q", *include, *no_docs, suite, str(partial), mirror)
+        include = ["--variant=minbase", f"--include={packages}"]
+        run("mmdebstrap", "-q", *include, *no_docs, suite, str(partial), mirror, timeout_s=900)
         partial.rename(tree)
     return tree
 
@@ -73,6 +73,8 @@ class Host:
     address: str
     directory: Path
     namespace: str
+    #: Whether it may write the sysctls of its own network namespace.
+    sets_sysctls: bool = False
     _container: subprocess.Popen[bytes] | None = None
 
     def boot(self) -> None:
@@ -90,7 +92,11 @@ class Host:
         with (self.directory / "console.log").open("ab") as log:
             self._container = subprocess.Popen(
                 ["sh", "-c", f'{enter}exec "$@"', "sh", *program],
-                env={**os.environ, "SYSTEMD_NSPAWN_UNIFIED_HIERARCHY": "1"},
+                env={
+                    **os.environ,
+                    "SYSTEMD_NSPAWN_UNIFIED_HIERARCHY": "1",
+                    "SYSTEMD_NSPAWN_API_VFS_WRITABLE": "network" if self.sets_sysctls else "no",
+                },
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -127,6 +133,13 @@ class Host:
     def stand_still(self, still: bool) -> None:
         """Whether none of its processes runs, as on a virtual machine that is moved."""
         (CGROUPS[0] / self.namespace / "cgroup.freeze").write_text(str(int(still)))
+
+    def reboot(self) -> None:
+        """Cut the power and boot again. The network namespace stays, so clear its rules and reserved ports."""
+        self.cut_power()
+        clear = "nft flush ruleset; echo > /proc/sys/net/ipv4/ip_local_reserved_ports"
+        run(*in_namespace(self.namespace, ["sh", "-ec", clear]))
+        self.boot()
 
     def cut_power(self) -> None:
         group = CGROUPS[0] / self.namespace
@@ -168,12 +181,12 @@ class Lab:
             run("ip", "-n", namespace, "link", "set", link, "up")
         return address
 
-    def add(self, name: str, tree: Path | None = None) -> Host:
+    def add(self, name: str, tree: Path | None = None, *, sets_sysctls: bool = False) -> Host:
         directory = self.directory / name
         for each in ("upper", "work", "root"):
             (directory / each).mkdir(parents=True)
         number = len(self.hosts) + 11
-        host = Host(name, f"{NETWORK}.{number}", directory, f"{self._prefix}-{name}")
+        host = Host(name, f"{NETWORK}.{number}", directory, f"{self._prefix}-{name}", sets_sysctls)
         self._wire(host.namespace, number)
         self.hosts[name] = host
         self._install(host, tree or self.tree)

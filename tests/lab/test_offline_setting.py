@@ -46,6 +46,7 @@ def test_only_new_hosts_store_mesh_keys_and_replace_forwarded_headers_by_default
     directory = f"{tmp_path}/{{{{ inventory_hostname }}}}"
     variables = {
         "ansible_python_interpreter": "/usr/bin/python3",
+        "rostra_own_python": "/usr/bin/python3",
         "rostra_config_dir": directory,
         "rostra_data_dir": directory,
         "rostra_program": f"{{{{ '{old_release}' if inventory_hostname == 'old-release' else '{ROSTRA[0]}' }}}}",

@@ -96,7 +96,7 @@ def test_preflight_reports_all_problems_before_any_change(bare: Ansible) -> None
         assert "gone-1.2.3-py3.9.tar.gz is not on the controller; " in said
         assert "but needs 1000000000 (rostra_least_free_mb)" in said
         assert "both have intentions for API" in said
-        for problem in ("also has same", "also has 10.0.0.1", "has 4 hosts", "not built for", "access to /etc and"):
+        for problem in ("also has same", "also has 10.0.0.1", "has 4 hosts", "access to /etc and"):
             assert problem in said
     mistyped = bare.play("site", "-e", '{"rostra_services": "web"}')
     assert "'rostra_services'" in mistyped.stdout, mistyped.stdout
@@ -303,6 +303,7 @@ def test_version_that_does_not_start_is_rolled_back_at_the_first_host(ansible: A
     for each in host.values():  # a version that is installed, and cannot start
         each.said("sh", "-c", "mkdir -p /opt/rostra/0.0.1/bin && touch /opt/rostra/0.0.1/complete")
         each.said("sh", "-c", "printf '#!/bin/sh\\necho I am broken; exit 1\\n' > /opt/rostra/0.0.1/bin/rostra")
+        each.said("ln", "-s", "/usr/bin/python3", "/opt/rostra/0.0.1/bin/python")
         each.said("chmod", "755", "/opt/rostra/0.0.1/bin/rostra")
     failed = ansible.play("upgrade", "-e", "rostra_version=0.0.1")
     assert failed.returncode != 0

@@ -1,11 +1,16 @@
 ---
 # Set one of these: the archive from `make wheelhouse`, or the Debian package from `make deb`. Hosts need no internet access.
+# With a pattern, such as build/rostra-0.5.0-py*.tar.gz, each host gets the archive for its Python and architecture.
 rostra_wheelhouse: ""
 rostra_package: ""
 rostra_version: >-
   {{ rostra_package | basename if rostra_package
   else rostra_wheelhouse | basename | regex_search('[0-9]+[.][0-9]+[.][0-9]+(?:[.]?[a-z]+[0-9]+)?') }}
-# The package from `make envoy-deb`. Needed on hosts with HTTP services, with their callers, or with gateways.
+# The host's Python for a new installation from the archive. Empty: /usr/bin/python3, or else the newest on the path, that an archive fits.
+rostra_python: ""
+# Hosts with HTTP services, with their callers, or with gateways need Envoy. Set one of these: whether to install it from the
+# archive of `make wheelhouse ENVOY=1`, or the Debian package from `make envoy-deb`.
+rostra_envoy: false
 rostra_envoy_package: ""
 
 rostra_datacenter: dc1
@@ -83,6 +88,9 @@ rostra_token_file: /etc/rostra/management-token
 rostra_operator_host: "{{ rostra_site_servers | first }}"
 rostra_least_free_mb: 500
 rostra_firewall: false # whether to restrict the cluster's ports to its nodes with nftables
+# Whether to open the cluster's ports in firewalld, if it runs. Unset: true on a new host, and unchanged on any other.
+rostra_firewalld: null
+rostra_firewalld_zone: "" # empty: the zone of the interface with rostra_bind_address
 
 # For upgrade.yml and migrate_live.yml: a host's checks must pass for `hold` seconds, within `timeout` seconds. Checks keep their status across
 # a restart, so `hold` should be longer than their intervals.

@@ -7,7 +7,13 @@ argument_specs:
     options: &options
       rostra_wheelhouse:
         type: str
-        description: The archive that C(make wheelhouse) builds, on the controller.
+        description: The archive that C(make wheelhouse) builds, on the controller, or a pattern that matches one for each kind of host.
+      rostra_python:
+        type: str
+        description: The host's Python for a new installation from the archive. By default the role searches the path.
+      rostra_envoy:
+        type: bool
+        description: Whether to install Envoy from the archive, which C(make wheelhouse ENVOY=1) must have built.
       rostra_package:
         type: str
         description: The Debian package that C(make deb) builds, on the controller; instead of the archive.
@@ -142,6 +148,12 @@ argument_specs:
       rostra_firewall:
         type: bool
         description: Whether to restrict the cluster's ports to its nodes with nftables.
+      rostra_firewalld:
+        type: bool
+        description: Whether to open the cluster's ports in firewalld, if it runs. By default only new hosts do.
+      rostra_firewalld_zone:
+        type: str
+        description: The zone in which to open them. By default it is that of the interface with C(rostra_bind_address).
       rostra_backup_dir:
         type: path
         description: Directory for snapshots, on servers.

@@ -11,7 +11,7 @@
 - name: Check whether the node certificate has expired
   ansible.builtin.command:
     argv:
-      - "{{ '/usr/lib/rostra' if rostra_is_packaged else rostra_install_dir ~ '/current' }}/bin/python"
+      - "{{ rostra_own_python }}"
       - -IBc
       - |
         import sys, time

@@ -61,7 +61,7 @@
     owner: root
     group: root
     mode: "0644"
-    validate: systemd-analyze verify %s:{{ item }}
+    validate: "{{ 'systemd-analyze verify %s:' ~ item if rostra_host.systemd >= 250 else omit }}" # older ones lack FILE:NAME
   loop: "{{ rostra_unit_files }}"
   when:
     - not rostra_is_packaged

@@ -42,7 +42,7 @@
 - name: Find the units
   ansible.builtin.find:
     paths: /etc/systemd/system
-    patterns: 'rostra(-server|-proxies|-firewall|-backup)?[.](service|timer)([.]d)?$'
+    patterns: 'rostra(-server|-proxies|-firewall|-ports|-backup)?[.](service|timer)([.]d)?$'
     use_regex: true
     file_type: any
   register: rostra_found_units
@@ -53,6 +53,11 @@
     state: stopped
     enabled: false
   loop: "{{ rostra_found_units.files | map(attribute='path') | select('search', '[.](service|timer)$') | reject('search', '@') | sort }}"
+
+- name: Close the ports in firewalld
+  rostra.rostra.rostra_firewalld:
+    ports: []
+    record: "{{ rostra_config_dir }}/firewalld.ports"
 
 - name: Remove the consul command
   ansible.builtin.import_tasks: consul_command.yml

@@ -10,7 +10,7 @@
 - name: Refuse a version that can neither hold the feature level nor stay within it
   ansible.builtin.command:
     argv:
-      - "{{ '/usr/lib/rostra' if rostra_is_packaged else rostra_install_dir ~ '/current' }}/bin/python"
+      - "{{ rostra_own_python }}"
       - -Ic
       - |
         import sys

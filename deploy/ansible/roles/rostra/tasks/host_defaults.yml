@@ -5,8 +5,8 @@
 - name: Find this host's default settings
   ansible.builtin.command:
     argv:
-      - /usr/bin/python3
-      - -c
+      - "{{ rostra_own_python }}"
+      - -IBc
       - |
         import json, os, subprocess, sys
         program, config_dir, data_dir = sys.argv[1:]

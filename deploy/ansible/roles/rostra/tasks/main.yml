@@ -8,6 +8,8 @@
   when: not rostra_only_installs | default(false)
 - name: Configure the firewall
   ansible.builtin.import_tasks: firewall.yml
+- name: Reserve and open the ports
+  ansible.builtin.import_tasks: ports.yml
 - name: Mark the host as prepared
   ansible.builtin.set_fact:
     rostra_is_prepared: true

@@ -2,8 +2,8 @@
 - name: List the services imported from Consul
   ansible.builtin.command:
     argv:
-      - /usr/bin/python3
-      - -c
+      - "{{ rostra_own_python }}"
+      - -IBc
       - |
         import json, os, sys
         there = os.path.exists(sys.argv[1])

@@ -5,7 +5,14 @@ rostra_api: "unix://{{ rostra_data_dir }}/agent.sock"
 # Where Ansible was started: what is relative on the controller is so to this, and not to the collection.
 rostra_here: "{{ lookup('ansible.builtin.env', 'PWD') }}"
 # What preflight.yml has seen. One look costs a tenth of ten tasks that each look at one file.
-rostra_host: "{{ rostra_looked.stdout | from_json }}"
+rostra_host: "{{ rostra_looked.host }}"
+# This host's `archive` and `python`, or a `problem`.
+rostra_choice: "{{ [rostra_here, rostra_wheelhouse] | path_join | rostra.rostra.rostra_wheelhouse(rostra_host, rostra_envoy | bool) }}"
+rostra_ports: >-
+  {{ {'server': rostra_is_server, 'services': rostra_all_services,
+  'ports': {'http': rostra_http_port, 'dns': rostra_dns_port, 'https': rostra_https_port}}
+  | combine(rostra_config, recursive=true) | rostra.rostra.rostra_ports(rostra_config_entries, rostra_host.ephemeral_ports) }}
+rostra_opens_ports: "{{ (rostra_host.is_new or rostra_host.has_opened_ports) if rostra_firewalld is none else rostra_firewalld | bool }}"
 rostra_is_server: "{{ inventory_hostname in groups['rostra_servers'] }}"
 rostra_all_services: >-
   {{ rostra_services + ([{'name': 'rostra-agent', 'port': rostra_https_port | int}] if rostra_https_port | int else [])
@@ -20,6 +27,7 @@ rostra_units: "{{ ['rostra-server.service', 'rostra.service'] if rostra_is_serve
 rostra_unit_files: "{{ rostra_units + ['rostra-proxies.service'] }}" # rostra.service wants it
 rostra_is_packaged: "{{ rostra_package | length > 0 }}"
 rostra_program: "{{ '/usr/bin/rostra' if rostra_is_packaged else rostra_install_dir ~ '/current/bin/rostra' }}"
+rostra_own_python: "{{ '/usr/lib/rostra' if rostra_is_packaged else rostra_install_dir ~ '/current' }}/bin/python"
 rostra_from_consul_file: "{{ rostra_config_dir }}/from-consul.json"
 rostra_consul_access:
   - -from-token-file={{ rostra_consul_token_file }}
@@ -89,6 +97,7 @@ rostra_rewritten: >-
 # All that the plays leave on a host, but for units, backups, the user and its group.
 rostra_traces:
   - /usr/local/bin/rostra
+  - /usr/bin/rostra
   - "{{ rostra_install_dir }}"
   - "{{ rostra_config_dir }}"
   - "{{ rostra_data_dir }}"

@@ -1,0 +1,143 @@
+"""A server that imitates a hardened RHEL 9, and a Debian client with another Python, from one inventory."""
+
+import json
+import sys
+
+import pytest
+
+from tests.lab import hardened, hosts
+from tests.lab.conftest import TREES, Ansible, installed
+from tests.lab.test_day_two import play
+from tests.lab.test_newer_debian import ASK, PERMISSIONS, intentions
+from tests.lab.test_operate import REACHED
+from tests.lab.test_site import APPLICATION, SERVICES
+from tests.support.processes import REPO, eventually
+
+pytestmark = [pytest.mark.lab, pytest.mark.nightly, pytest.mark.timeout(2400)]
+
+#: Red Hat's Python in FIPS mode.
+FIPS = "import hashlib; hashlib.blake2b = lambda data=b'': hashlib.new('disabled')"
+#: An address of the client that the inventory does not list.
+OUTSIDE = f"{hosts.NETWORK}.200"
+CONNECT_FROM_A_MESH_PORT = f"import socket; socket.create_connection(('{OUTSIDE}', 22), 30, ('', 21100))"
+
+
+def controller_of(lab, archives):
+    """Boot the two hosts, and return Ansible with their inventory."""
+    installed(lab)
+    api = hardened.add(lab, "api-1", TREES)
+    web = lab.add("web-1")
+
+    def group(host, **variables):
+        own = {"ansible_host": host.address, "rostra_services": [SERVICES[host.name]]}
+        return {"hosts": {host.name: own | variables}}
+
+    common = {
+        "ansible_python_interpreter": "/usr/bin/python3",
+        "rostra_wheelhouse": str(archives),
+        "rostra_envoy": True,
+        "rostra_config_entries": [
+            {"Kind": "service-defaults", "Name": "api", "Protocol": "http"},
+            intentions(Permissions=PERMISSIONS),
+        ],
+    }
+    children = {
+        "rostra_servers": group(api, ansible_user=hardened.USER, rostra_firewall=True, rostra_dns_state="present"),
+        "rostra_agents": group(web, ansible_user="root"),
+    }
+    return Ansible(lab, {"all": {"vars": common, "children": children}})
+
+
+@pytest.fixture(scope="module")
+def bare(lab):
+    built = hosts.run("make", "-s", "-C", str(REPO), "wheelhouse", "FOR=3.11 3.12", "ENVOY=1").split()[-1]
+    return controller_of(lab, REPO / built.replace("py3.12", "py*"))
+
+
+@pytest.fixture(scope="module")
+def ansible(bare):
+    api = bare.lab.hosts["api-1"]
+    api.said("firewall-cmd", "--permanent", "--add-port=21255/tcp")
+    api.said("firewall-cmd", "--add-port=7000/tcp")
+    interrupt_installation(bare)
+    play(bare, "site")
+    assert "7000/tcp" in api.said("firewall-cmd", "--list-ports")
+    return bare
+
+
+def interrupt_installation(ansible):
+    """Leave the client with a package that pip has recorded, but whose files were not written."""
+    name = ansible.inventory["all"]["vars"]["rostra_wheelhouse"].rpartition("/")[2]
+    version = name.split("-")[1]
+    script = """
+    mkdir -p "/opt/rostra/$0/lib/python3.11/site-packages/rostra-$0.dist-info" && cd "$_"
+    printf 'Name: rostra\\nVersion: %s\\n' "$0" > METADATA
+    """
+    ansible.lab.hosts["web-1"].said("bash", "-ec", script, version)
+
+
+def refusal(ansible, **variables):
+    done = ansible.play("site", "-e", json.dumps(variables))
+    assert done.returncode != 0
+    assert {changed for changed, _ in ansible.changed(done).values()} == {0}
+    return done.stdout
+
+
+def test_one_unsupported_host_stops_the_play_before_any_change(bare):
+    fips = bare.lab.hosts["api-1"].directory / "root/opt/python3.12/lib/python3.12/site-packages/fips.pth"
+    fips.write_text(FIPS)
+    output = refusal(bare)
+    fips.unlink()
+    assert "/opt/python3.9/bin/python3.9 is too old" in output
+    assert "needs a host without FIPS mode" in output
+
+
+def test_preflight_names_unusable_pythons_packages_and_directories(bare):
+    bare.lab.hosts["web-1"].said("cp", "/usr/bin/python3", "/root/python")
+    output = refusal(
+        bare, rostra_python="/root/python", rostra_envoy_package="a_arm64.deb", rostra_install_dir="/tmp/rostra"
+    )
+    assert "/root/python is in a home or temporary directory" in output
+    assert "/root/python cannot be run" in output
+    assert "rostra_envoy_package needs Debian or Ubuntu" in output
+    assert "/tmp/rostra is mounted with noexec" in output
+
+
+def test_second_run_changes_nothing(ansible):
+    again = play(ansible, "site")
+    assert set(ansible.changed(again).values()) == {(0, 0)}, again.stdout
+
+
+def test_dns_the_mesh_and_a_deny_work_after_a_reboot(ansible):
+    api, web = ansible.lab.hosts.values()
+    api.reboot()
+    api.said(*APPLICATION)
+
+    eventually("DNS resolves", lambda: api.address in api.said("getent", "hosts", "api.service.consul"), 60, 1)
+    eventually("a call passes", lambda: web.said("python3", "-c", ASK, "/") == "200 None\n", 60, 1)
+    assert web.said("python3", "-c", ASK, "/admin") == "403 web => api: Permissions[0]\n"
+    reserved = api.said("sysctl", "-n", "net.ipv4.ip_local_reserved_ports")
+    assert reserved == "8300-8301,8500,8600,9090,15001,21000-21255,21500-21755\n"
+    eventually("doctor finds no problem", lambda: api.said("rostra", "doctor"), 60, 1)
+
+
+def test_only_nodes_reach_the_ports_also_after_firewalld_restarts(ansible):
+    api = ansible.lab.hosts["api-1"]
+    probe = hosts.in_namespace(ansible.lab.controller, [sys.executable, "-c", REACHED, api.address])
+    for verb in ("is-active", "reload", "restart"):
+        api.said("systemctl", verb, "firewalld")
+        eventually("firewalld is ready", lambda: api.said("firewall-cmd", "--state"), 30, 1)
+        assert hosts.run(*probe) == "[22]\n", verb
+
+
+def test_outbound_connection_may_use_a_restricted_port(ansible):
+    api, web = ansible.lab.hosts.values()
+    web.said("ip", "address", "replace", f"{OUTSIDE}/24", "dev", "eth0")
+    api.said("python3", "-c", CONNECT_FROM_A_MESH_PORT)
+
+
+def test_destroy_closes_only_the_ports_that_the_role_opened(ansible):
+    api = ansible.lab.hosts["api-1"]
+    play(ansible, "destroy", "-e", "rostra_destroy=all")
+    assert api.said("firewall-cmd", "--permanent", "--list-ports") == "21255/tcp\n"
+    assert api.said("find", "/etc", "/opt", "/usr/bin", "/usr/local", "-name", "rostra*") == ""
