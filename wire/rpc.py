@@ -562,7 +562,7 @@ class _Taken(Taking):
 
 def pack_rows(flags: int, index: int, watch_keys: object, rows: object, removed: object) -> bytes:
     """Encode the elements of a `rows` frame after its id."""
-    return b"".join((pack("rows"), pack(flags), pack(index), pack(watch_keys), pack(rows), pack(removed)))
+    return pack(("rows", flags, index, watch_keys, rows, removed))[1:]  # without the header of the array
 
 
 def join_rows(flags: int, index: int, watch_keys: object, rows: Sequence[bytes], removed: object) -> bytes:

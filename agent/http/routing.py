@@ -359,6 +359,8 @@ class Router:
 
     def __init__(self, routes: Iterable[Route]) -> None:
         self._root = _Place()
+        #: By literal path, such as "/v1/kv": the places that match any rest, so that a walk can start there.
+        self._before_rest: dict[str, _Place] = {}
         self._exact: dict[str, Match] = {}
         for route in routes:
             self._add(route)
@@ -368,6 +370,9 @@ class Router:
         exact = self._exact.get(raw_path)
         if exact is not None:
             return exact
+        parent = raw_path.rpartition("/")[0]
+        if (place := self._before_rest.get(parent)) is not None:
+            return self._walk(place, raw_path, len(parent) + 1, ())
         if not raw_path.startswith("/"):
             return None
         return self._walk(self._root, raw_path, 1, ())
@@ -380,6 +385,8 @@ class Router:
                 if i == len(segments) - 1:
                     place.rest[route.method] = route
                     place.names = _names(route.path)
+                    if i and len(place.names) == 1:
+                        self._before_rest[route.path.rpartition("/")[0]] = place
                     return
                 place.one = place.one or _Place()
                 place = place.one
