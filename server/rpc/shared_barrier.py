@@ -26,6 +26,7 @@ from rostra.server.node.server_node import ServerNode
 from rostra.server.raft.elections import boottime_ns
 from rostra.server.rpc.listeners import listen_locally, peer_process
 from rostra.server.state.effects import Effects, SnapshotAdopted
+from rostra.server.state.tables import Tables
 from rostra.wire.barrier_record import NEVER, SIZE_BYTES, WITHDRAWN, BarrierRecord, greeting, pack_record
 
 log = get("rpc")
@@ -121,8 +122,8 @@ class SharedBarrier:
             return
         now_ns = boottime_ns()
         store = node.store
-        acl_version = weakref.ref(store.tables), store.tables.acl_changes  # a snapshot replaces the tables
-        if acl_version != self._acl_version:
+        acl_version = store.try_read(_acl_version)
+        if acl_version is None or acl_version != self._acl_version:
             self._acl_version = acl_version
             self._permissions_index = store.index
         until_ns = now_ns + _RECORD_NS
@@ -141,6 +142,11 @@ class SharedBarrier:
     def _on_effects(self, effects: Effects) -> None:
         if isinstance(effects[0], SnapshotAdopted):  # the state was replaced outside of a turn
             self.publish()
+
+
+def _acl_version(tables: Tables) -> object:
+    """Return a value that changes with any token's permissions, and when a snapshot replaces the tables."""
+    return weakref.ref(tables), tables.acl_changes
 
 
 def _remove(path: Path) -> None:
