@@ -94,6 +94,13 @@ GROUPS = {
 NOUNS = {noun: summary for group in GROUPS.values() for noun, summary in group.items()}
 #: These commands run the user's program, which would inherit a limit on core dumps. Many others handle private keys.
 _KEEP_CORE_DUMPS = ("lock", "watch")
+#: These commands set up, run or examine a node, which cannot work without BLAKE2. The values are their exit statuses
+#: in that case: after 78, systemd does not restart a unit.
+_NEED_BLAKE2 = {"agent": 78, "server": 78, "connect": 1, "doctor": 2, "init": 1, "validate": 1}
+_NO_BLAKE2 = (
+    "this Python refuses the hash function BLAKE2, as it does in FIPS mode. Rostra does not support FIPS mode:"
+    " use a host without it"
+)
 #: Either spelling of a subcommand is accepted.
 _SYNONYMS = {"ls": "list", "list": "ls"}
 #: Consul's commands that Rostra does not have, and what to use instead.
@@ -164,7 +171,19 @@ def _run(words: list[str]) -> int:
         from rostra.cli.command import did_you_mean
 
         return _fail(f"rostra: there is no command {noun!r}{did_you_mean(noun, NOUNS)} (rostra -h lists them)", 127)
+    if noun in _NEED_BLAKE2 and not _has_blake2():
+        return _fail(f"rostra {noun}: {_NO_BLAKE2}", _NEED_BLAKE2[noun])
     return _run_noun(noun, rest)
+
+
+def _has_blake2() -> bool:
+    import hashlib
+
+    try:
+        hashlib.blake2b(digest_size=8)
+    except (AttributeError, TypeError, ValueError):
+        return False
+    return True
 
 
 def _complete(is_wanted: bool) -> int:

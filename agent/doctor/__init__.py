@@ -2,6 +2,7 @@
 
 facts.py      the facts about the host, the agent and the servers, as plain values
 host.py       probes of the host: files, disk, ports, processes, resolver
+maintenance.py  probes of the transparent proxy's rules, and of replaced libraries
 servers.py    probes of the servers, with this node's own certificate
 links.py      the problems of links to other datacenters (pure)
 examine.py    runs all probes concurrently, with a timeout

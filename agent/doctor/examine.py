@@ -14,7 +14,7 @@ from typing import Any
 
 from rostra import __version__
 from rostra.agent.config import Config, ConfigErrors, load
-from rostra.agent.doctor import host, servers, startup
+from rostra.agent.doctor import host, maintenance, servers, startup
 from rostra.agent.doctor.facts import AgentStatus, Facts
 from rostra.wire.errors import RostraError
 
@@ -107,6 +107,7 @@ def _host_probes(config: Config, config_paths: Iterable[str], api: AgentStatus |
     return {
         "config_files": lambda: host.config_files(config_paths, secrets),
         "foreign_addresses": lambda: host.foreign_addresses(config),
+        "redirects": maintenance.redirects,
         "dns": lambda: host.ask_agent_dns(config),
         "resolver": lambda: host.ask_resolver(config),
         "recursors": lambda: host.ask_recursors(config),
@@ -128,6 +129,7 @@ def _data_dir_probes(config: Config, config_paths: Iterable[str], peers: tuple[s
         "files_problem": lambda: startup.files_problem(config),
         "agent": lambda: host.holder(Path(data_dir) / "agent.lock"),
         "server_process": lambda: host.holder(Path(data_dir) / "server" / "lock"),
+        "replaced_libraries": lambda: maintenance.replaced_libraries(data_dir),
         "node": lambda: host.certificate(str(Path(data_dir) / "tls" / "issued.pem")),
         "servers": lambda: servers.ask(config, peers, config_paths),
     }

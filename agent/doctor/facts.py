@@ -196,6 +196,16 @@ class AgentStatus(NamedTuple):
     offline_skipped: str = ""
     #: No configuration was found or given, and the defaults of -dev do not describe this agent.
     is_config_unknown: bool = False
+    #: The versions of the Envoys that are connected to the agent.
+    envoy_versions: tuple[str, ...] = ()
+
+
+class Redirect(NamedTuple):
+    """The confirmed nftables rules of a transparent proxy."""
+
+    table: str
+    is_in_force: bool
+    has_keeper: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -236,5 +246,8 @@ class Facts:
     #: The error of that query through this host's resolver; None if it does not forward to the agent.
     resolver: str | None = None
     recursors: Mapping[str, str] = field(default_factory=dict)
+    redirects: tuple[Redirect, ...] = ()
+    #: By unit, the libraries that were replaced after its start; None if its processes cannot be inspected.
+    replaced_libraries: Mapping[str, list[str]] | None = None
     #: The probes that failed or timed out, each with the reason.
     unfinished: Mapping[str, str] = field(default_factory=dict)

@@ -31,6 +31,7 @@ from rostra.agent.doctor.facts import (
     User,
 )
 from rostra.agent.run import FDS_NEEDED
+from rostra.agent.xds.pinned import missing_fixes
 from rostra.runtime.consul_version import CURRENT, LEGACY
 from rostra.wire.address import host_port
 
@@ -475,6 +476,11 @@ def _envoy(facts: Facts) -> Verdict:
     return _of_proxies(facts.api, [*map(Problem, facts.api.envoy_problems)])
 
 
+def _envoy_notes(facts: Facts) -> list[str]:
+    versions = facts.api.envoy_versions if facts.api else ()
+    return [*filter(None, map(missing_fixes, versions)), *_gateway_notes(facts)]
+
+
 def _gateway_notes(facts: Facts) -> list[str]:
     api = facts.api
     if not (api and api.gateways and facts.config) or api.is_config_unknown or facts.config.replace_forwarded_headers:
@@ -483,6 +489,49 @@ def _gateway_notes(facts: Facts) -> list[str]:
         f"clients of this host's gateways ({', '.join(api.gateways[:NAMED_MAX])}) can forge X-Forwarded-* headers."
         " Set `proxy { replace_forwarded_headers = true }` (Ansible: in rostra_config) and restart the agent;"
         " a gateway behind an HTTP load balancer first needs envoy_gateway_trusted_hops"
+    ]
+
+
+# -- maintenance of the host -------------------------------------------------------------------------------------------
+
+_RESTORE = "as root, run `rostra connect redirect-traffic -restore`"
+
+
+def _redirect(facts: Facts) -> Verdict:
+    if not facts.redirects:
+        return _not_applicable("no redirect to a transparent proxy is confirmed")
+    return [
+        Problem(f"the nftables rules of {one.table} are missing, so connections bypass the proxy and its intentions")
+        for one in facts.redirects
+        if not one.is_in_force
+    ]
+
+
+def _redirect_notes(facts: Facts) -> list[str]:
+    return [
+        f"nothing would restore the rules of {one.table} after a firewall reload. Fix: {_RESTORE}"
+        for one in facts.redirects
+        if one.is_in_force and not one.has_keeper
+    ]
+
+
+def _libraries(facts: Facts) -> Verdict:
+    if facts.replaced_libraries is None:
+        return _not_applicable("this needs a data directory, and permission to inspect Rostra's processes")
+    return []
+
+
+def _library_notes(facts: Facts) -> list[str]:
+    """Name the units that are due for a restart. The Ansible play `restart` reads the first word."""
+    fixes = {
+        "rostra": "`systemctl restart rostra`",
+        "rostra-server": "`systemctl restart rostra-server`, on one server at a time",
+        "rostra-proxies": "`systemctl reload rostra-proxies` updates the proxies, and closes no connection. Only a"
+        " restart updates their supervisor and clears this note: see docs/operate/host-maintenance.md",
+    }
+    return [
+        f"{unit} was started before an update of {', '.join(names[:NAMED_MAX])}. Fix: {fixes[unit]}"
+        for unit, names in (facts.replaced_libraries or {}).items()
     ]
 
 
@@ -948,6 +997,14 @@ TESTS = (
         _agent_version,
     ),
     Test(
+        "libraries",
+        "no update of a library awaits a restart",
+        "restart the units that the notes name",
+        _libraries,
+        notes=_library_notes,
+        needs=("replaced_libraries",),
+    ),
+    Test(
         "http-fast-path",
         "the agent reports whether settings turn its HTTP fast path off",
         "remove the settings that the notes name, if you need speed more than their limits",
@@ -978,7 +1035,15 @@ TESTS = (
         "Envoy runs for each proxy that needs it, and accepts its configuration",
         "correct the error, then run `rostra mesh check SERVICE`",
         _envoy,
-        notes=_gateway_notes,
+        notes=_envoy_notes,
+    ),
+    Test(
+        "redirect",
+        "the confirmed rules of each transparent proxy are in force",
+        _RESTORE,
+        _redirect,
+        notes=_redirect_notes,
+        needs=("redirects",),
     ),
     Test(
         "config-entries",

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from pathlib import Path
 from typing import NamedTuple
 
 #: The obstacle of an Envoy for which the agent has not asked for resets.
@@ -14,6 +16,11 @@ _RESTART = "Restart rostra-proxies.service, which closes all connections once"
 _PERMIT = (
     "Let Envoy's parent process call pidfd_getfd (systemd: SystemCallFilter=pidfd_getfd; as root or in a container: "
     "CAP_SYS_PTRACE), and restart it"
+)
+PTRACE_SCOPE = Path("/proc/sys/kernel/yama/ptrace_scope")
+_YAMA = (
+    "kernel.yama.ptrace_scope is {}, which forbids pidfd_getfd. That also protects against CVE-2026-46333, so first "
+    "install a kernel with the fix. Then set it to 1 (from 3, that takes a reboot), and restart Envoy's parent process"
 )
 
 
@@ -33,4 +40,11 @@ def short_drain_of(obstacle: str | None) -> ShortDrain | None:
         return ShortDrain(_PROBLEM.format("`rostra connect proxies` still runs an earlier release"), _RESTART)
     if not obstacle:
         return None
-    return ShortDrain(_PROBLEM.format(obstacle), "" if obstacle == UNREPORTED else _PERMIT)
+    return ShortDrain(_PROBLEM.format(obstacle), "" if obstacle == UNREPORTED else _remedy())
+
+
+def _remedy() -> str:
+    with suppress(OSError):  # the kernel has no Yama
+        if (scope := int(PTRACE_SCOPE.read_text())) > 1:
+            return _YAMA.format(scope)
+    return _PERMIT

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rostra.cli.command import Command
-from rostra.cli.commands import envoy, expose, mesh_ca, redirect
+from rostra.cli.commands import envoy, expose, mesh_ca, redirect, redirect_keeper
 from rostra.cli.commands.agent import help_with_settings
 
 
@@ -35,6 +35,7 @@ COMMANDS = {
     **mesh_ca.COMMANDS,
     "envoy": envoy.COMMAND,
     "expose": expose.COMMAND,
+    "keep-redirect": redirect_keeper.COMMAND,
     "redirect-traffic": redirect.COMMAND,
     "proxies": Command(
         "connect proxies [options]",

@@ -406,6 +406,7 @@ def _with_proxies(api: AgentStatus, client: Client) -> AgentStatus:
     return api._replace(
         proxies=tuple((proxy_id, port) for proxy_id, port in sidecars if proxy_id not in closed),
         gateways=tuple(one["ID"] for one in services if one.get("Kind") in ("api-gateway", "ingress-gateway")),
+        envoy_versions=tuple(sorted({one["Envoy"]["Version"] for one in found if one.get("Envoy")})),
         proxies_skipped=hidden if is_filtered or client.was_filtered else "",
         envoy_problems=api.envoy_problems
         + tuple(f"{one['ID']}: {text}" for one in found if one["ID"] not in closed for text in one["Problems"]),

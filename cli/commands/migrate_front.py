@@ -11,7 +11,7 @@ from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands import migrate_redirect as network
 from rostra.cli.commands.consul_agent import write
 from rostra.cli.commands.consul_host import ConsulHost, Json
-from rostra.cli.commands.migrate_drain import close_direct_connections, direct_connections
+from rostra.cli.commands.migrate_drain import close_direct_connections, direct_connections, require_closable
 from rostra.cli.commands.migrate_grpc import GRPC
 from rostra.cli.commands.migrate_host import settings_only
 from rostra.cli.commands.migrate_own_ports import require_usual_ports
@@ -114,6 +114,8 @@ def _front(call: Call) -> int:
     ports = with_grpc(ports, is_moved=is_grpc_moved([Port(*port) for port in before.get("Ports", ())]))
     if before.get("WantsPorts") or before.get("MovedPorts"):  # Consul's configuration depends on them
         ports = [Port(*port) for port in before["Ports"]]
+    if not before.get("Redirected") and not call["force"]:
+        require_closable(ports)
     status = _attach_agent(call, source, ports)
     if not call["preview"] and not status["Redirected"] and _show_problems(status):
         raise Failed("this host was not fronted: fix these problems, and run the command again")
@@ -321,7 +323,8 @@ HOST_COMMANDS = {
             Flag("undo", "Remove the redirect. Consul must be the home.", "switch"),
             Flag(
                 "force",
-                "With -undo: do not ask Rostra, for when it is down. After the cut-over, this loses writes.",
+                "Redirect even if the kernel cannot close the open connections to Consul."
+                " With -undo: do not ask Rostra, for when it is down. After the cut-over, this loses writes.",
                 "switch",
             ),
         ),

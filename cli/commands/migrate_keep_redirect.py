@@ -1,15 +1,10 @@
-"""`rostra migrate keep-redirect`: the root process that restores the redirect after a firewall has removed it.
-
-The agent lacks the privileges for this. A table with nftables' `owner` flag would survive a flush, but a firewall that
-saves the whole ruleset could then no longer load it.
-"""
+"""`rostra migrate keep-redirect`: the root process that restores the redirect after a firewall has removed it."""
 
 from __future__ import annotations
 
 import ipaddress
 import math
 import os
-import select
 import socket
 import stat
 import time
@@ -18,17 +13,11 @@ from contextlib import suppress
 
 from rostra.cli.command import Call, Command
 from rostra.cli.commands import migrate_redirect as network
+from rostra.cli.commands.firewall_watch import keep
 from rostra.cli.commands.migrate_drain import DRAIN_S, close_broken_connections, close_direct_connections
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import note
 from rostra.wire.front import PROTOCOLS, Port
-
-CHECK_EVERY_S = 3.0
-#: Limits the work on a host whose firewall changes all the time.
-PAUSE_S = 0.1
-# From linux/netlink.h and linux/netfilter/nfnetlink.h.
-_NETLINK_NETFILTER = 12
-_NFTABLES_GROUP = 1 << 6
 
 
 def _keep(call: Call) -> None:
@@ -36,26 +25,7 @@ def _keep(call: Call) -> None:
     if not ports:
         raise UsageError("name the ports to redirect, or let `rostra migrate front` start this command")
     network.require_tools()
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER) as changes:
-        changes.bind((0, _NFTABLES_GROUP))
-        watched = [changes, *_control_sockets()]
-        redirect = _Redirect(ports)
-        while True:
-            try:
-                redirect.restore()
-            except Failed as error:
-                note(f"Error restoring the redirect; retrying: {error}")
-            time.sleep(PAUSE_S)
-            for ready in select.select(watched, [], [], CHECK_EVERY_S)[0]:
-                if ready is changes:
-                    with suppress(OSError):  # the queue is empty, or has overflowed
-                        while changes.recv(1, socket.MSG_DONTWAIT):
-                            pass
-                    continue
-                with ready.accept()[0] as caller:
-                    if network.is_own_user(caller):
-                        ready.close()
-                        return
+    keep(_Redirect(ports).restore, _control_sockets())
 
 
 def _port(word: str) -> Port:

@@ -102,11 +102,16 @@ def redirect(ports: Sequence[Port]) -> None:
         raise Failed(f"cannot change the redirect or the process that keeps it: {error}") from None
 
 
+def unit_command(*arguments: str) -> str:
+    """Return the command line with which a systemd unit runs `rostra`."""
+    is_installed = Path(sys.argv[0]).name == "rostra"  # that path outlasts an upgrade, unlike the interpreter's
+    program = [os.path.abspath(sys.argv[0])] if is_installed else _PROGRAM
+    return shlex.join([*program, *arguments])
+
+
 def _redirect_with_unit(ports: Sequence[Port]) -> None:
     if ports:
-        is_installed = Path(sys.argv[0]).name == "rostra"  # that path outlasts an upgrade, unlike the interpreter's
-        program = [os.path.abspath(sys.argv[0])] if is_installed else _PROGRAM
-        keeper = shlex.join([*program, *_keeper_arguments(ports)])
+        keeper = unit_command(*_keeper_arguments(ports))
         RULES_FILE.write_text(rules(ports))
         UNIT_FILE.write_text(_UNIT.format(nft=shutil.which("nft"), rules=RULES_FILE, keeper=keeper))
         run("systemctl", "enable", UNIT_FILE.name)

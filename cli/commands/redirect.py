@@ -1,130 +1,39 @@
-"""`rostra connect redirect-traffic`: installs the nftables rules that send connections to a transparent proxy.
-
-Each proxy has its own table, for IPv4 and IPv6. New rules can be installed on trial, in case they lock the operator
-out. Trial rules apply only while the nftables set `trial` is not empty, and the kernel expires that set's only element
-after a minute. The previously confirmed rules, if any, then apply again. A lockout therefore ends even if no process is
-running to undo it.
-"""
+"""`rostra connect redirect-traffic`: installs the nftables rules that send connections to a transparent proxy."""
 
 from __future__ import annotations
 
 import json
 import os
 import re
-import shutil
 import subprocess
-from collections.abc import Iterator
 from ipaddress import ip_network
 from pathlib import Path
-from typing import NamedTuple
 
 from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag, unsupported
+from rostra.cli.commands.redirect_bypass import track_open_connections
+from rostra.cli.commands.redirect_rules import LEFT_ALONE, Redirect, nft_path, removal, ruleset, table_of
+from rostra.cli.commands.redirect_unit import Unit
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import block, joined, note, say
 from rostra.mesh.virtual import OUTBOUND_PORT
-
-#: ssh, DNS, and the ports of Rostra and its sidecars.
-LEFT_ALONE = ("22", "53", "8300-8301", "8500-8503", "8600", "21000-21255")
-_UNIT = """[Unit]
-Description=Rostra: redirects connections to a transparent proxy
-After=nftables.service
-PartOf=nftables.service
-Before=network-pre.target
-Wants=network-pre.target
-
-[Service]
-Type=oneshot
-RemainAfterExit=yes
-ExecStart={nft} -f {rules}
-
-[Install]
-WantedBy=multi-user.target
-"""
-
-
-class Redirect(NamedTuple):
-    """Validated settings for redirecting traffic to a transparent proxy.
-
-    If set, `users` and `service_port` restrict redirection to those users and that port. The fields that start with
-    `other_` list the users, ports and networks that are never redirected.
-    """
-
-    outbound_port: int
-    inbound_port: int
-    service_port: int
-    users: list[str]
-    other_users: list[str]
-    other_inbound: list[str]
-    other_outbound: list[str]
-    other_networks: list[str]
-
-
-def ruleset(how: Redirect, trial_s: int) -> str:
-    """Return the rules as one nft transaction.
-
-    If `trial_s` is 0, the rules replace all of the proxy's rules. Otherwise they apply for `trial_s` seconds, and
-    replace only earlier trial rules.
-    """
-    table = _table(how.outbound_port)
-    of = f"inet {table}"
-    lines = [] if trial_s else [_removal(table)]
-    lines += [f"add table {of}", f"add set {of} trial {{ type inet_proto; flags timeout; }}"]
-    for v in (4, 6):
-        lines += [f"add set {of} plain{v} {{ type ipv{v}_addr; flags dynamic, timeout; timeout 1d; size 4096; }}"]
-    for hook, rules in (("output", _outbound(how)), ("prerouting", _inbound(how))):
-        lines += [f"add chain {of} {hook} {{ type nat hook {hook} priority -100; }}"]
-        lines += [f"add chain {of} {state}_{hook}" for state in ("trial", "confirmed")]
-        choice = f"meta l4proto @trial goto trial_{hook}", f"meta l4proto tcp goto confirmed_{hook}"
-        for chain, its in ((hook, choice), (f"{'trial' if trial_s else 'confirmed'}_{hook}", rules)):
-            lines += [f"flush chain {of} {chain}", *(f"add rule {of} {chain} {rule}" for rule in its)]
-    if trial_s:
-        lines += [f"flush set {of} trial", f"add element {of} trial {{ tcp timeout {trial_s}s }}"]
-    return "\n".join([*lines, ""])
-
-
-def _outbound(how: Redirect) -> Iterator[str]:
-    yield "fib daddr type local return"
-    yield from (f"meta skuid {user} return" for user in how.other_users)
-    yield from (f"tcp dport {ports} return" for ports in how.other_outbound)
-    yield from (f"ip{'6' * (':' in network)} daddr {network} return" for network in how.other_networks)
-    # A virtual IP always stands for its service, so redirect all its ports.
-    user_match = f"meta skuid {{ {', '.join(how.users)} }} " * bool(how.users)
-    yield f"{user_match}ip daddr 240.0.0.0/4 meta l4proto tcp redirect to :{how.outbound_port}"
-    yield f"{user_match}tcp dport != {{ {', '.join(LEFT_ALONE)} }} redirect to :{how.outbound_port}"
-
-
-def _inbound(how: Redirect) -> Iterator[str]:
-    yield "fib daddr type != local return"
-    yield from (f"tcp dport {ports} return" for ports in (how.inbound_port, *how.other_inbound))
-    yield (
-        f"tcp dport != {how.service_port} return"
-        if how.service_port
-        else f"tcp dport {{ {', '.join(LEFT_ALONE)} }} return"
-    )
-    yield from ("update @plain4 { ip saddr }", "update @plain6 { ip6 saddr }")
-    yield f"meta l4proto tcp redirect to :{how.inbound_port}"
-
-
-def _table(outbound_port: int) -> str:
-    return f"rostra_redirect_{outbound_port}"
-
-
-def _removal(table: str) -> str:
-    return f"add table inet {table}\ndelete table inet {table}"
+from rostra.runtime.inputs import InputError
+from rostra.runtime.redirects import UNIT_DIR, confirmed_tables
 
 
 def _run(call: Call) -> None:
+    if call["restore"]:
+        return _restore(call)
     proxy = call.client.get(path("agent", "service", call["proxy-id"])) if call["proxy-id"] else {}
     settings = proxy.get("Proxy", {})
     port = (
         call["proxy-outbound-port"] or settings.get("TransparentProxy", {}).get("OutboundListenerPort") or OUTBOUND_PORT
     )
-    table = _table(port)
+    table = table_of(port)
     if call["status"]:
         return _status(call, table)
     if call["undo"]:
-        return say(block(_removal(table))) if call["dry-run"] else _undo(call, table)
+        return say(block(removal(table))) if call["dry-run"] else _undo(call, table)
     if proxy and settings.get("Mode") != "transparent":
         raise Failed(
             f'{proxy["ID"]} would not listen: set mode = "transparent" in its proxy, or in its service-defaults'
@@ -136,6 +45,8 @@ def _run(call: Call) -> None:
     rules = ruleset(_checked(call, port, inbound, settings.get("LocalServicePort", 0)), trial_s)
     if call["dry-run"]:
         return say(block(rules.rstrip()))
+    if not call["netns"]:
+        _prepare(call, table, rules)
     _nft(call, "-f", "-", given=rules)
     if trial_s:
         return say(
@@ -144,6 +55,16 @@ def _run(call: Call) -> None:
         )
     _keep(call, table, rules)
     return say("Successfully applied traffic redirection rules")
+
+
+def _prepare(call: Call, table: str, rules: str) -> None:
+    _nft(call, "--check", "-f", "-", given=rules)
+    if call["confirm"]:
+        _unit(call, table).stop()  # it would restore the previous rules
+    try:
+        track_open_connections()
+    except (OSError, Failed) as error:
+        note(f"Warning: the rules may reset open connections, which cannot be tracked: {error}")
 
 
 def _checked(call: Call, outbound: int, inbound: int, service: int) -> Redirect:
@@ -189,45 +110,44 @@ def _status(call: Call, table: str) -> None:
     return say(joined(lines) or "Nobody has connected without the mesh since the rules were set, or in the last day")
 
 
-def _files(call: Call, table: str) -> tuple[Path, Path, Path]:
-    """Return the paths of the rules, the unit that loads them at boot, and the link that enables the unit."""
-    units = Path(call["unit-dir"]).absolute()
-    name = table.replace("_", "-")
-    return units / f"{name}.nft", units / f"{name}.service", units / "multi-user.target.wants" / f"{name}.service"
-
-
 def _keep(call: Call, table: str, rules: str) -> None:
-    file, unit, link = _files(call, table)
-    if call["netns"] or not unit.parent.is_dir():
+    if call["netns"] or not Path(call["unit-dir"]).is_dir():
         return note(
             "The rules last until their network namespace is deleted or the host reboots; -dry-run -confirm prints them"
         )
     try:
-        file.write_text(rules)
-        unit.write_text(_UNIT.format(nft=_program(), rules=file))
-        link.parent.mkdir(exist_ok=True)
-        link.unlink(missing_ok=True)
-        link.symlink_to(unit)
-    except OSError as error:
-        raise Failed(f"the rules are in force, but only until the next boot: {error}") from None
+        _unit(call, table).install(rules, spares_open=True)
+    except (OSError, Failed) as error:
+        raise Failed(f"the rules are in force, but only until the next boot or firewall reload: {error}") from None
+
+
+def _unit(call: Call, table: str) -> Unit:
+    return Unit(Path(call["unit-dir"]).absolute(), table)
+
+
+def _restore(call: Call) -> None:
+    if other := sorted(set(call.given) - {"restore", "unit-dir"}):
+        raise UsageError(f"-restore applies to all confirmed rules, and cannot be combined with -{other[0]}")
+    tables = confirmed_tables(Path(call["unit-dir"]))
+    for table in tables:
+        try:
+            _unit(call, table).restore()
+        except (OSError, InputError) as error:
+            raise Failed(f"cannot restore the table {table}: {error}; as root, -confirm its rules again") from None
+    say(f"Restored {', '.join(tables)}" if tables else "This host has no confirmed rules")
 
 
 def _undo(call: Call, table: str) -> None:
-    _nft(call, "-f", "-", given=_removal(table) + "\n")
-    for file in () if call["netns"] else _files(call, table):
-        file.unlink(missing_ok=True)
+    _nft(call, "--check", "-f", "-", given=removal(table) + "\n")
+    if not call["netns"]:
+        _unit(call, table).remove()
+    _nft(call, "-f", "-", given=removal(table) + "\n")
     say("Nothing is redirected")
-
-
-def _program() -> str:
-    if not (found := shutil.which("nft", path=os.pathsep.join([*os.get_exec_path(), "/usr/sbin"]))):
-        raise Failed("nft was not found: install the nftables package")
-    return found
 
 
 def _nft(call: Call, *words: str, given: str = "") -> str:
     inside = ["nsenter", f"--net={call['netns']}"] if call["netns"] else []
-    done = subprocess.run([*inside, _program(), *words], input=given, capture_output=True, text=True, timeout=60)
+    done = subprocess.run([*inside, nft_path(), *words], input=given, capture_output=True, text=True, timeout=60)
     if done.returncode:
         first = done.stderr.partition("\n")[0]
         raise Failed(f"nft failed, and nothing was changed: {first}" + "; run this as root" * bool(os.geteuid()))
@@ -240,7 +160,7 @@ _FLAGS = (
         "ID of the sidecar. Its ports are read from the agent, and only its service's port is redirected inbound."
         " If the proxy has no local_service_port, all inbound ports are, except those listed above.",
     ),
-    Flag("proxy-uid", "User that Envoy runs as. Its connections are not redirected. Required unless -status or -undo."),
+    Flag("proxy-uid", "User that Envoy runs as. Its connections are not redirected. Required for new rules."),
     Flag(
         "proxy-inbound-port",
         "Port of the proxy's public listener. Without -proxy-id, all inbound ports are redirected to it,"
@@ -259,8 +179,13 @@ _FLAGS = (
     Flag("exclude-outbound-cidr", "Do not redirect outbound connections to this network.", "texts"),
     Flag("netns", "Path of the network namespace to apply the rules in."),
     Flag("undo-after", "How long the rules last without -confirm.", "duration", 60.0),
-    Flag("confirm", "Keep the rules; with systemd and without -netns, also across reboots.", "switch"),
-    Flag("unit-dir", "Directory for the systemd unit that loads the rules at boot.", default="/etc/systemd/system"),
+    Flag(
+        "confirm",
+        "Keep the rules; with systemd and without -netns, also across reboots and firewall reloads.",
+        "switch",
+    ),
+    Flag("unit-dir", "Directory for the systemd unit that loads the rules at boot.", default=str(UNIT_DIR)),
+    Flag("restore", "Load all confirmed rules again, and update and start their units.", "switch"),
     Flag("undo", "Remove the rules and the unit.", "switch"),
     Flag("status", "Show whether traffic is redirected, and who still connects without the mesh.", "switch"),
     FORMAT._replace(help="Output format of -status."),

@@ -25,8 +25,9 @@ from pathlib import Path
 from jinja2 import Environment, FileSystemLoader, StrictUndefined, select_autoescape
 
 HERE = Path(__file__).resolve().parent
+ROLE = HERE.parent / "ansible/roles/rostra"
 TEMPLATES = Environment(
-    loader=FileSystemLoader([HERE, HERE.parent / "ansible/roles/rostra/templates"]),
+    loader=FileSystemLoader([HERE, ROLE / "templates"]),
     undefined=StrictUndefined,
     autoescape=select_autoescape(),
     keep_trailing_newline=True,
@@ -76,7 +77,7 @@ def build(wheels: Path, directory: Path) -> Path:
         control = {
             "control": _filled("control.j2", about),
             "md5sums": "".join(sums),
-            "conffiles": "/etc/rostra.d/site.hcl\n",
+            "conffiles": "/etc/needrestart/conf.d/rostra.conf\n/etc/rostra.d/site.hcl\n",
         }
         scripts = {name: (HERE / name).read_text() for name in ("postinst", "prerm", "postrm")}
         _write(root / "DEBIAN", control | scripts)
@@ -159,6 +160,7 @@ def _around(site: Path, version: str) -> dict[str, str]:
         "commands": [line.split("\t") for line in _rostra(site, "completion", "words", "rostra ").splitlines()],
     }
     return {
+        "etc/needrestart/conf.d/rostra.conf": (ROLE / "files/needrestart/rostra.conf").read_text(),
         "etc/rostra.d/site.hcl": (HERE / "site.hcl").read_text(),
         "usr/lib/rostra/pyvenv.cfg": "home = /usr/bin\ninclude-system-site-packages = false\n",
         "usr/lib/rostra/bin/rostra": LAUNCHER,

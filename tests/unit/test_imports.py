@@ -55,6 +55,7 @@ ALLOWED = {
         "runtime.inputs",
         "runtime.limited_map",
         "runtime.log_queue",
+        "runtime.redirects",
         "runtime.syscalls",
         "runtime.tracebacks",
         "wire.address",

@@ -85,6 +85,7 @@ def test_a_package_has_units_manual_completion_and_a_configuration_that_stays(pa
         assert not re.search(r"\{[{%#]", text)  # template syntax
         # Only the agent runs the operator's programs, which may need a JIT compiler.
         assert ("\nMemoryDenyWriteExecute=yes\n" in text) == (unit != "rostra.service"), unit
-    assert (tmp_path / "DEBIAN/conffiles").read_text() == "/etc/rostra.d/site.hcl\n"
+    kept = (tmp_path / "DEBIAN/conffiles").read_text().split()
+    assert kept == ["/etc/needrestart/conf.d/rostra.conf", "/etc/rostra.d/site.hcl"]
     for script in ("postinst", "prerm", "postrm"):
         subprocess.run(["sh", "-n", tmp_path / "DEBIAN" / script], check=True)

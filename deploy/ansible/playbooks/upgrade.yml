@@ -58,3 +58,14 @@
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: exchange.yml
+
+- name: Report what is left to do
+  hosts: rostra_servers:rostra_agents
+  become: true
+  gather_facts: false
+  ignore_errors: true # a host that needed no upgrade may have no running agent
+  tasks:
+    - name: Find the proxies that need a restart
+      ansible.builtin.include_role:
+        name: rostra.rostra.rostra
+        tasks_from: earlier_proxies.yml

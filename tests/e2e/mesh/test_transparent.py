@@ -5,8 +5,10 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import socket
 import sys
 from collections.abc import Iterator
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -14,7 +16,7 @@ from typing import Any
 import pytest
 
 from rostra.agent.xds.program import user_ids
-from tests.support.isolation import inside
+from tests.support.isolation import in_namespace, inside
 from tests.support.mesh_entries import all_http, entry, intentions
 from tests.support.processes import ROSTRA, Done, Processes, eventually, run
 from tests.support.traffic import example, needs_envoy
@@ -189,7 +191,7 @@ def test_permissive_mode_admits_and_reports_outsiders_and_undo_cleans_up(pair: P
     pair.redirect("-confirm")
     pair.on(HOST, "nft", "flush", "ruleset")  # as a boot does
     (unit,) = pair.units.glob("*.wants/*")
-    assert pair.on(HOST, *unit.read_text().partition("ExecStart=")[2].partition("\n")[0].split()).status == 0
+    assert pair.on(HOST, *unit.read_text().partition("ExecStartPre=")[2].partition("\n")[0].split()).status == 0
     assert pair.get(HOST, OUTSIDER) == ""
     pair.put("config/apply", {"Write": example("Permissive mutual TLS")})
     eventually("the outsider is admitted", lambda: pair.get(HOST, OUTSIDER) == "web")
@@ -203,3 +205,44 @@ def test_permissive_mode_admits_and_reports_outsiders_and_undo_cleans_up(pair: P
     pair.redirect("-undo")
     assert pair.on(HOST, "nft", "list", "ruleset").out == ""
     assert list(pair.units.rglob("rostra*")) == []
+
+
+def test_keeper_restores_flushed_rules_and_closes_only_the_connections_that_bypassed_them(
+    pair: Pair, module_processes: Processes
+) -> None:
+    def connect(source: str, address: str, port: int, user: int = int(WEB_USER)) -> socket.socket:
+        family = socket.AF_INET6 if ":" in address else socket.AF_INET
+        client = stack.enter_context(in_namespace(pair.names[source], lambda: socket.socket(family)))
+        os.fchown(client.fileno(), user, -1)
+        client.settimeout(120)
+        client.connect((address, port))
+        return client
+
+    with ExitStack() as stack:
+        pair.redirect("-undo")
+        kept = [connect(OUTSIDER, HOST, 80), connect(HOST, OUTSIDER, 80)]
+        pair.redirect("-confirm", f"-exclude-outbound-cidr={SECOND}")
+        pair.on(HOST, "nft", "flush", "ruleset")
+        kept += [connect(OUTSIDER, HOST, 81), connect(HOST, HOST, 80), connect(HOST, OUTSIDER, 80, user=4243)]
+        kept += [connect(HOST, OUTSIDER, 22), connect(HOST, SECOND, 80)]
+        bypassing = [connect(OUTSIDER, HOST, 80), connect(HOST, OUTSIDER, 80)]
+        if pair.get("[fd77::2]") == "out":
+            bypassing += [connect(OUTSIDER, "fd77::1", 80), connect(HOST, "fd77::2", 80)]
+
+        keep = [*ROSTRA, "connect", "keep-redirect", *pair.units.glob("*.nft")]
+        keeper = module_processes.start([*inside(pair.names[HOST]), *keep])
+        stack.callback(pair.redirect, "-undo")
+        stack.callback(keeper.popen.wait)
+        stack.callback(keeper.popen.kill)
+        eventually("connections are closed", lambda: "Closed" in keeper.log, 30)
+        for client in bypassing:
+            with pytest.raises(ConnectionError):
+                client.recv(1)
+        for client in kept:
+            client.sendall(b"GET /name HTTP/1.0\r\n\r\n")
+            assert client.recv(4) == b"HTTP"
+
+        pair.on(HOST, "nft", "flush", "ruleset")
+        eventually("the rules return again", lambda: keeper.log.count("is restored") == 2, 30)
+        pair.redirect("-undo-after=10m")
+        assert "s more; then the confirmed rules" in pair.redirect("-status")

@@ -21,7 +21,7 @@ WITHOUT_JSON = {
         operator guard release, operator guard set-config, operator node restore, operator node revoke,
         operator raft add-peer, operator raft remove-peer, operator raft transfer-leader, proxy log-level,
         migrate attach, migrate front, migrate retire, migrate sidecar,
-        migrate grpc, migrate own-ports, migrate keep-redirect,
+        migrate grpc, migrate own-ports, migrate keep-redirect, connect keep-redirect,
         query delete, query set, recover apply, recover rebuild, reload, services deregister, services register,
         session destroy, snapshot restore, traffic fault, traffic rollback, traffic shift""",
 }

@@ -21,6 +21,7 @@ from rostra.agent.doctor.facts import (
     OfflineStatus,
     Port,
     Process,
+    Redirect,
     ServerStatus,
     User,
 )
@@ -56,6 +57,8 @@ WELL = Facts(
     certificates=(Certificate("/var/lib/rostra/tls/issued.pem", NOW - DAY_S, NOW + DAY_S),),
     servers=(S1, S2, S3),
     joins={},
+    redirects=(Redirect("rostra_redirect_15001", True, True),),
+    replaced_libraries={},
     dns={"127.0.0.1:8600": ""},
     resolver="",
     recursors={"10.0.0.53": ""},
@@ -125,6 +128,7 @@ def test_servers_that_distrust_this_node_are_not_reported_as_an_outage() -> None
 
 HIDDEN = File("/etc/rostra.d/b.hcl", 0, 0, FILE | 0o640)
 CASES: list[tuple[str, str, dict[str, Any]]] = [
+    ("redirect", "bypass the proxy", {"redirects": (Redirect("rostra_redirect_15001", False, True),)}),
     ("settings", "nothing is denied", {"config": replace(CONFIG, exposures=("nothing is denied",))}),
     ("config-access", "user rostra cannot read /etc/rostra.d/b.hcl", {"config_files": (HIDDEN,)}),
     ("offline-start", "the mesh cannot go on", {"api": with_mesh(is_stored=True, remaining_s=0, is_offline=True)}),
@@ -202,8 +206,25 @@ def test_note_says_when_to_choose_the_other_token_secrets(value: str, advice: st
     assert [(one.status, advice in one.found) for one in findings if one.found] == [(HEALTHY, True)]
 
 
+@pytest.mark.parametrize(
+    ("changes", "text"),
+    [
+        (
+            {"api": api(envoy_versions=("", "1.36.4", "1.36.11", "1.40.0"))},
+            "1.36.4 lacks the security fixes of 1.36.11",
+        ),
+        ({"redirects": (Redirect("rostra_redirect_15001", True, False),)}, "redirect-traffic -restore"),
+        ({"replaced_libraries": {"rostra-server": ["libc.so.6"]}}, "one server at a time"),
+    ],
+)
+def test_due_maintenance_is_a_note(changes: dict[str, Any], text: str) -> None:
+    (finding,) = set(examine(replace(WELL, **changes))) - set(examine(WELL))
+    assert finding.status == HEALTHY
+    assert text in finding.found
+
+
 def test_every_doctor_test_can_fail() -> None:
-    others = {"configuration", "consul-api", "http-fast-path", *OF_LINKS}
+    others = {"configuration", "consul-api", "http-fast-path", "libraries", *OF_LINKS}
     assert {name for name, _, _ in CASES} | others == {test.name for test in TESTS}
 
 

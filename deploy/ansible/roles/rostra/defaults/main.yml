@@ -98,6 +98,10 @@ rostra_upgrade_hold: 12
 rostra_upgrade_timeout: 60
 # Whether the play `restart` also restarts hosts on which no setting awaits a restart.
 rostra_restart_all: false
+# Whether it also restarts rostra-proxies.service if that is due, which closes the host's mesh connections, and how long the node is in
+# maintenance mode before that. 0: no maintenance mode.
+rostra_restart_proxies: false
+rostra_drain_seconds: 30
 # The feature level to hold, so that an upgrade can be rolled back: see docs/operate/ansible.md. 0: none.
 rostra_max_feature_level: 0
 

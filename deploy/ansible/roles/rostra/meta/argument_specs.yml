@@ -222,6 +222,12 @@ argument_specs:
       rostra_restart_all:
         type: bool
         description: Whether the play C(restart) also restarts hosts on which no setting awaits a restart.
+      rostra_restart_proxies:
+        type: bool
+        description: Whether the play C(restart) also restarts C(rostra-proxies.service) if that is due.
+      rostra_drain_seconds:
+        type: int
+        description: How long a node is in maintenance mode before its proxies restart. 0 skips maintenance mode.
       rostra_owner:
         type: str
         description: Owner label of the cluster-wide objects that the plays write.

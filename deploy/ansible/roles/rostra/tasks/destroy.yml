@@ -39,6 +39,14 @@
     name: rostra.rostra.rostra_monitoring
     tasks_from: absent.yml
 
+- name: Remove the redirects to transparent proxies
+  ansible.builtin.shell:
+    cmd: |
+      for unit in /etc/systemd/system/rostra-redirect-*.service; do
+        rostra connect redirect-traffic -undo -proxy-outbound-port="$(basename "${unit##*-}" .service)" || exit
+      done
+    removes: /etc/systemd/system/rostra-redirect-*.service
+
 - name: Find the units
   ansible.builtin.find:
     paths: /etc/systemd/system
@@ -73,6 +81,12 @@
   ansible.builtin.command:
     argv: [dpkg, --purge, rostra-envoy]
     removes: /var/lib/dpkg/info/rostra-envoy.list
+
+- name: Remove the exemption from needrestart
+  ansible.builtin.shell:
+    cmd: rm needrestart/conf.d/rostra.conf && rmdir --parents --ignore-fail-on-non-empty needrestart/conf.d
+    chdir: /etc
+    removes: /etc/needrestart/conf.d/rostra.conf
 
 - name: Check whether the backups are on a network file system
   ansible.builtin.command:

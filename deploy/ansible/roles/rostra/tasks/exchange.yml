@@ -145,3 +145,11 @@
           {{ inventory_hostname }} was rolled back to {{ rostra_proven.stat.lnk_target }}, and the upgrade has stopped:
           with {{ rostra_version }}, "{{ ansible_failed_task.name }}" failed: {{ ansible_failed_result.msg | default('') }}.
           Last log lines: {{ rostra_why.stdout }}
+
+- name: Update the units that redirect to transparent proxies
+  ansible.builtin.command:
+    argv: [rostra, connect, redirect-traffic, -restore]
+    removes: /etc/systemd/system/rostra-redirect-*.service
+  register: rostra_restored
+  failed_when: rostra_restored.rc != 0 and '-restore' not in rostra_restored.stderr # earlier releases lack the flag
+  when: not ansible_check_mode and rostra_is_due

@@ -28,6 +28,16 @@
   ansible.builtin.include_tasks: wheelhouse.yml
   when: not rostra_is_packaged
 
+- name: Exempt the units from needrestart # also if that is installed later; the package has the same file
+  ansible.builtin.copy:
+    src: needrestart/rostra.conf
+    dest: /etc/needrestart/conf.d/
+    owner: root
+    group: root
+    mode: "0644"
+    directory_mode: "0755"
+  when: not rostra_is_packaged
+
 - name: Create the package directory
   ansible.builtin.file:
     path: "{{ rostra_install_dir }}"

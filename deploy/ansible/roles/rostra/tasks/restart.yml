@@ -1,23 +1,40 @@
 ---
-# Restart a host whose settings await a restart. `restarting.json` lists the checks that passed before. It stays after a
+# Restart a host whose settings, libraries or proxies await a restart. `restarting.json` records the state before. It stays after a
 # failure, so that the next run does not pass over this host.
 - name: Check for an unfinished restart
   ansible.builtin.import_tasks: unfinished_restart.yml
 
-- name: Read the agent's conditions
-  ansible.builtin.uri:
-    url: http://localhost/v1/agent/conditions
-    unix_socket: "{{ rostra_data_dir }}/agent.sock"
-    use_proxy: false
-  register: rostra_conditions
-  check_mode: false
-  when: not rostra_unfinished.stat.exists and not rostra_restart_all | bool
+- name: Examine the host
+  when: not rostra_unfinished.stat.exists
+  block:
+    - name: Read the conditions
+      ansible.builtin.import_tasks: earlier_proxies.yml
+      when: not rostra_restart_all | bool
+
+    - name: Find replaced libraries
+      ansible.builtin.command:
+        argv: [rostra, doctor, -format=json, "-config-dir={{ rostra_config_dir }}"]
+      register: rostra_examined
+      changed_when: false
+      failed_when: rostra_examined.stdout | length == 0
+      check_mode: false
 
 - name: Decide whether to restart the host
   ansible.builtin.set_fact:
     rostra_restart_reason: >-
       {{ 'an earlier restart did not finish' if rostra_unfinished.stat.exists else 'rostra_restart_all is set' if rostra_restart_all | bool
-      else rostra_conditions.json.Conditions | selectattr('Part', 'eq', 'pending restart') | map(attribute='Problem') | join }}
+      else (rostra_due_for_node + (rostra_due_for_proxies if rostra_restart_proxies | bool else [])) | join('; ') }}
+    rostra_drains: >-
+      {{ not rostra_unfinished.stat.exists and rostra_restart_proxies | bool
+      and (rostra_restart_all | bool or rostra_due_for_proxies | length > 0) }}
+  vars:
+    rostra_libraries: >-
+      {{ (rostra_examined.stdout | from_json).Findings | selectattr('Name', 'eq', 'libraries') | map(attribute='Found')
+      | map('regex_replace', '[.] Fix: .*', '') | list }}
+    rostra_due_for_node: >-
+      {{ rostra_conditions.json.Conditions | selectattr('Part', 'eq', 'pending restart') | map(attribute='Problem') | list
+      + rostra_libraries | select('match', 'rostra(-server)? ') | list }}
+    rostra_due_for_proxies: "{{ [rostra_earlier_proxies] | select | list + rostra_libraries | select('match', 'rostra-proxies ') | list }}"
 
 - name: Report the reason for the restart
   ansible.builtin.debug:
@@ -46,7 +63,8 @@
         - name: Save the passing checks
           ansible.builtin.copy:
             dest: "{{ rostra_install_dir }}/restarting.json"
-            content: "{{ {'passing': rostra_checks_now.passing} | to_json }}"
+            content: >-
+              {{ {'passing': rostra_checks_now.passing, 'drains': rostra_drains | bool, 'proxy_faults': rostra_proxy_faults} | to_json }}
             mode: "0600"
 
     - name: Read the state from before the restart

@@ -36,7 +36,7 @@
   ansible.builtin.include_tasks: healthy.yml
 
 - name: Replace the proxies
-  ansible.builtin.include_tasks: proxies.yml
+  ansible.builtin.include_tasks: "{{ 'restart_proxies.yml' if rostra_before.drains | default(false) else 'proxies.yml' }}"
 
 - name: Verify that the checks still pass
   rostra.rostra.rostra_health_info:

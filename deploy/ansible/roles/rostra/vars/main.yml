@@ -90,6 +90,10 @@ rostra_directories:
   rostra_data_dir: "{{ rostra_data_dir }}"
   rostra_backup_dir: "{{ rostra_backup_dir }}"
   rostra_token_file: "{{ rostra_token_file | dirname }}"
+# The problems of this host's proxies, from the last run of `rostra doctor`.
+rostra_proxy_faults: >-
+  {{ (rostra_examined.stdout | from_json).Findings | selectattr('Name', 'in', ['proxies', 'envoy']) | selectattr('Status', 'eq', 'fault')
+  | map(attribute='Found') | list }}
 # What an upgrade rewrites besides the program, and puts back where it fails.
 rostra_rewritten: >-
   {{ [rostra_config_dir ~ '/rostra.json']

@@ -1,0 +1,77 @@
+"""The plays finish an upgrade from a release whose proxies need a restart, and restart after an update of libc."""
+
+import pytest
+
+from tests.lab import packaged
+from tests.lab.conftest import Ansible, installed
+from tests.lab.packaged import findings, get, main_pid, served_connection, service
+from tests.lab.test_day_two import play
+from tests.lab.test_held_upgrade import released_wheelhouse
+
+pytestmark = [pytest.mark.lab, pytest.mark.nightly, pytest.mark.timeout(1800)]
+
+WITH_PROXIES = ("restart", "-e", "rostra_restart_proxies=true")
+
+
+@pytest.fixture(scope="module")
+def host(lab):
+    return lab.add("s1")
+
+
+@pytest.fixture(scope="module")
+def ansible(lab, host, wheelhouse):
+    installed(lab)
+    variables = {
+        "ansible_host": host.address,
+        "ansible_user": "root",
+        "rostra_wheelhouse": str(wheelhouse),
+        "rostra_envoy_package": str(packaged.built("envoy-deb")),
+        "rostra_services": [service("api", config={"engine": "envoy"}), service("web", {"api": 9191})],
+        "rostra_intentions": [{"source": "web", "destination": "api"}],
+        "rostra_upgrade_hold": 1,
+        "rostra_drain_seconds": 1,
+    }
+    controller = Ansible(lab, {"rostra_servers": {"hosts": {host.name: variables}}})
+    play(controller, "site", "-e", f"rostra_wheelhouse={released_wheelhouse(lab, '0.3.0')}")
+    packaged.start_application(host, "8080")
+    return controller
+
+
+def test_upgrade_updates_the_redirect_and_names_the_proxies_that_need_a_restart(ansible, host):
+    redirect = "-proxy-uid=rostra -uid=daemon -proxy-inbound-port=21000 -confirm"
+    host.said("rostra", "connect", "redirect-traffic", *redirect.split())
+    served_connection(host, 9191).close()
+    assert "s1 needs a restart of its proxies" in play(ansible, "upgrade").stdout
+    assert findings(host, "redirect") == [("healthy", "")]
+    assert host.said("ls", "/etc/needrestart/conf.d") == "rostra.conf\n"
+
+
+def test_failed_restart_of_the_proxies_stays_in_maintenance_mode_until_the_next_run(ansible, host):
+    host.said("chmod", "-x", "/usr/lib/rostra-envoy/envoy")
+    failed = ansible.play(*WITH_PROXIES, "-e", "rostra_upgrade_timeout=10")
+    assert "maintenance mode is not ended" in failed.stdout, failed.stdout + failed.stderr
+    assert "restarting the proxies" in host.said("rostra", "maint")
+
+    host.said("chmod", "+x", "/usr/lib/rostra-envoy/envoy")
+    play(ansible, "restart")
+    assert host.said("rostra", "maint") == ""
+    assert ansible.changed(play(ansible, *WITH_PROXIES)) == {"s1": (0, 0)}
+
+
+def test_restart_after_an_update_closes_no_connection_unless_asked_to(ansible, host):
+    with served_connection(host, 9191) as connection:
+        packaged.replace_libc(host)
+        assert "rostra-server was started before an update of libc.so.6" in play(ansible, "restart").stdout
+        assert get(connection).status == 200
+
+    host.said("rostra", "maint", "-enable", "-reason=new disk")
+    play(ansible, *WITH_PROXIES)
+    assert findings(host, "libraries") == [("healthy", "")]
+    assert "new disk" in host.said("rostra", "maint")
+
+
+def test_destroy_removes_the_redirect_and_the_exemption(ansible, host):
+    play(ansible, "destroy", "-e", "rostra_destroy=all")
+    assert main_pid(host, "rostra-redirect-15001") == "0"
+    assert "redirect" not in host.said("nft", "list", "ruleset")
+    assert host.said("find", "/etc", "-name", "rostra*", "-o", "-name", "needrestart") == ""
