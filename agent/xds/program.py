@@ -97,7 +97,7 @@ def unusable(path: str) -> str:
         result = subprocess.run([path, "--version"], capture_output=True, timeout=60, stdin=subprocess.DEVNULL)
     except (OSError, subprocess.TimeoutExpired) as error:
         return f"{path} cannot be run ({error}): {HOW_TO_GET}"
-    version = re.search(rb"/(\d+)\.(\d+)\.\d+", result.stdout)
+    version = re.search(rb"/(\d+)\.(\d+)\.\d+", result.stdout.rpartition(b"version:")[2])  # its path comes first
     oldest = VERSIONS[-1].split(".")[:2]
     if version is None:
         return f"{path} does not say a version of Envoy: {HOW_TO_GET}"

@@ -108,3 +108,11 @@ def test_the_package_names_its_origin_and_checksum(tmp_path):
     subprocess.run(["dpkg-deb", "--extract", package, tmp_path / "root"], check=True)
     text = (tmp_path / "root/usr/share/doc/rostra-envoy/copyright").read_text()
     assert [word for word in ("Tetrate", "CurioSwitch", f"{digest}  /usr/lib/") if word not in text] == []
+
+
+def test_a_version_in_the_path_is_not_taken_for_envoys(tmp_path):
+    program = tmp_path / "0.5.0/envoy"
+    program.parent.mkdir()
+    program.write_text('#!/bin/sh\necho "$0  version: 5e4d/1.40.2/Clean/RELEASE/BoringSSL"\n')
+    program.chmod(0o755)
+    assert unusable(str(program)) == ""
