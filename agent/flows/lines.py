@@ -145,7 +145,8 @@ class Lines:
         if flow is not None and (not 0 <= flow.port <= 65535 or len(head[1]) + len(flow.subset) > _NAMES_BYTES_MAX):
             raise ValueError("an impossible port or name")
         if flow is not None and b"UAEX" in head[4]:
-            flow = flow._replace(outcome="failed").refused(refusals.AUTHORIZER)
+            outcome = "failed" if flow.reporter == DESTINATION else "ok"  # as for a denial by an intention
+            flow = flow._replace(outcome=outcome).refused(refusals.AUTHORIZER)
         if flow is None or not method:
             return flow
         return Flow(*flow[:10], _METHODS.get(method, "OTHER"), class_of(path.decode("latin-1")))
@@ -164,7 +165,7 @@ class Lines:
         if kind == "unrouted":
             return Flow(SOURCE, service, UNKNOWN, "http", _class_of(status))
         if kind == "proxy-header":
-            return Flow(SOURCE, service, UNKNOWN, "tcp", "failed").refused(refusals.PROXY_HEADER)
+            return Flow(SOURCE, service, UNKNOWN).refused(refusals.PROXY_HEADER)
         if kind in ("call", "dial"):
             meant, slash, subset = map(unquote, detail.partition("/"))
             if peer and self._origins:
