@@ -63,6 +63,8 @@ class FlowCollector:
         config = envoys.config()
         directory = Path(config.data_dir, "flows") if config.data_dir and not config.dev else None
         bytes_max = config.ledger_mb << 20
+        #: Each is called with every batch of the outbound TCP connections that Envoys have closed.
+        self.on_connections: list[Callable[[list[tuple[Flow, Counts]]], None]] = []
         self._servers = servers
         self._envoys = envoys
         self._directory = directory
@@ -195,6 +197,7 @@ class FlowCollector:
         services = dict(self._served()) if text else self._lines.services
         denied = Counter[Flow]()
         limited = set[Flow]()
+        connections = list[tuple[Flow, Counts]]()
         dropped = self._dropped
         self._dropped = 0
         presence = {service: service in self._proxy_counts for service in self._changed_services}
@@ -206,6 +209,8 @@ class FlowCollector:
                     denied[call[0]] += 1
                 elif call[0].rule in BY_RULE:
                     limited.add(call[0])
+                if call[0].protocol == "tcp" and call[0].reporter == SOURCE and call[1][0]:
+                    connections.append(call)
                 yield call
 
         def work() -> None:
@@ -220,6 +225,8 @@ class FlowCollector:
             lines.unreadable = 0
 
         await asyncio.shield(self._run(work))  # cancellation must not lose the batch
+        for observer in self.on_connections if connections else ():
+            observer(connections)
         while self._lines.unrouted:
             self._envoys.reached_limits.add(*self._lines.unrouted.pop())
         for flow in islice(limited, _LIMITED_MAX):
