@@ -63,6 +63,8 @@ class Telemetry:
             proxies = loaded.Proxies(self._agent, exporter)
             ends.push_async_callback(exporter.stop)
             ends.push_async_callback(proxies.lines.flush)
+            self._agent.flows.on_connections.append(proxies.take_connections)
+            ends.callback(self._agent.flows.on_connections.remove, proxies.take_connections)
             (await ends.enter_async_context(Tasks("agent.telemetry"))).supervise("write access logs", proxies.lines.run)
             while True:
                 if live.version != version:

@@ -5,20 +5,25 @@ Each service's telemetry policy decides which of the two are produced, and where
 
 from __future__ import annotations
 
+from itertools import islice
 from pathlib import Path
 
 import orjson
 
 from rostra.agent.context import Agent
-from rostra.agent.telemetry import own_exports, records
+from rostra.agent.telemetry import envoy_connections, own_exports, records
 from rostra.agent.telemetry.exporter import Exporter
 from rostra.agent.telemetry.formats import Batch, otlp_line
 from rostra.agent.telemetry.log_files import write_lines
 from rostra.agent.telemetry.outbox import Outbox
 from rostra.mesh.fields import Json
+from rostra.mesh.flows import Counts, Flow
 from rostra.mesh.kinds.telemetry import Policy
 from rostra.runtime import log as _log
 from rostra.runtime.side_threads import SideThreads
+
+#: The limit of spans for one batch of the flow log, which are all encoded in one iteration of the event loop.
+_CONNECTION_SPANS_MAX = 64
 
 
 class Proxies:
@@ -50,6 +55,16 @@ class Proxies:
         except (ValueError, TypeError, LookupError, AttributeError):  # truncated, or its proxy is gone
             return False
         return True
+
+    def take_connections(self, connections: list[tuple[Flow, Counts]]) -> None:
+        """Export spans for the outbound TCP connections that Envoys have closed."""
+        views = (fed.view for feed in self._agent.envoys.feeds for fed in feed.proxies.values() if fed.view)
+        tracing = {view.traffic.own.service: view.traffic.telemetry.tracing for view in views}
+        sampled = envoy_connections.sampled(connections, tracing)
+        for record in islice(sampled, _CONNECTION_SPANS_MAX):
+            if not own_exports.is_export(record, self._exporter.collector_services):
+                self._exporter.span(records.as_span(record, tracing[record["service"]]["Tags"]))
+        self._agent.metrics.count("telemetry.dropped", sum(1 for _ in sampled), {"signal": "records"})
 
     def _of_envoy(self, told: Json) -> tuple[Json, Policy]:
         proxy_id = bytes.fromhex(told["proxy"]).decode()

@@ -23,7 +23,7 @@ UPSTREAMS = {"api": 200, "db": 200, "billing": 200, "ldap": 200, "gone": 503, "t
 TCP = ("db", "ldap", "vault", "zipkin-tcp")
 EXTERNAL = ("billing", "ldap")
 DENYING = ("till", "vault")
-EDGES = {("edge", "api"), *(("web", name) for name in UPSTREAMS)}
+EDGES = {("edge", "api"), ("edge", "ldap"), *(("web", name) for name in UPSTREAMS)}
 
 
 @pytest.fixture(scope="session")
@@ -50,28 +50,31 @@ def calls(site, zipkin):
     with closing(App("127.0.0.1", "app")) as app:
         for name in ("api", "db", *DENYING):
             site.add_to_mesh(name, app.port)
-        edge = add_gateways(site, app)
+        listeners = add_gateways(site, app)
         to = dict(zip(UPSTREAMS, site.add_to_mesh("web", 0, *UPSTREAMS)))
         for name in DENYING:
             site.intention("web", name, "deny")
-        eventually("the gateway works", lambda: status(edge) == 200, WAIT_S, 0.5)
+        eventually("the gateway works", lambda: set(map(status, listeners)) == {200}, WAIT_S, 0.5)
         eventually("the upstreams work", lambda: {name: status(to[name]) for name in to} == UPSTREAMS, WAIT_S, 0.5)
         yield to
 
 
 def add_gateways(site, app):
-    listener = {"Port": free_port(HOST), "Protocol": "http", "Services": [{"Name": "api", "Hosts": ["*"]}]}
+    """Return the ingress gateway's addresses. Its call to ldap is TCP with Envoy at both ends."""
+    tcp = {"Port": free_port(HOST), "Protocol": "tcp", "Services": [{"Name": "ldap"}]}
+    http = {"Port": free_port(HOST), "Protocol": "http", "Services": [{"Name": "api", "Hosts": ["*"]}]}
     site.apply(
-        entry("ingress-gateway", "edge", Listeners=[listener]),
+        entry("ingress-gateway", "edge", Listeners=[http, tcp]),
         entry("terminating-gateway", "exit", Services=[{"Name": name} for name in EXTERNAL]),
     )
     for name in EXTERNAL:
         service = {"Service": name, "Port": app.port}
         site.api.put("catalog/register", {"Node": "outside", "Address": app.host, "Service": service})
-    site.intention("edge", "api", "allow")
+    for name in ("api", "ldap"):
+        site.intention("edge", name, "allow")
     site.api.put("agent/service/register", {"Name": "edge", "Kind": "ingress-gateway"})
     site.api.put("agent/service/register", {"Name": "exit", "Kind": "terminating-gateway", "Port": free_port(HOST)})
-    return HOST, listener["Port"]
+    return [(HOST, listener["Port"]) for listener in (http, tcp)]
 
 
 def status(at):
@@ -103,7 +106,8 @@ def await_export(zipkin, at):
 def test_dependency_graph_has_the_edges_of_the_mesh(site, zipkin, calls):
     def are_equal():
         edges = json.loads(site.rostra("mesh", "edges", "-format=json").out)
-        assert {(one["Source"], one["Destination"]) for one in edges["Flows"]} == EDGES
+        unrouted = {("edge", "(unknown)")}  # a call while the gateway was starting
+        assert {(one["Source"], one["Destination"]) for one in edges["Flows"]} - unrouted == EDGES
         assert set(links(zipkin)) == EDGES
         return True
 
