@@ -59,8 +59,6 @@ class FileResources:
     def follow(self, resources: Mapping[Key, Json]) -> None:
         """Watch the files that these resources name, and no others."""
         before, self._resources = self._resources, {}
-        for watch in _watches_of(before):
-            watch.users.discard(self._changed)
         for key, body in resources.items():
             has_remote_keys = bool(jwt_keys.remote_providers(key, body))
             if key in before and before[key].body == body:
@@ -69,6 +67,8 @@ class FileResources:
                 self._resources[key] = _Resource(body, [self._watch(*one) for one in references])
             if has_remote_keys and not self._by_hand:
                 self._follow_keys(key, resources, before.get(key))
+        for watch in _watches_of(before):
+            watch.users.discard(self._changed)
         for watch in _watches_of(self._resources):
             watch.users.add(self._changed)
         self.expiries = {name: at for name, at in self.expiries.items() if (SECRETS, name) in self}

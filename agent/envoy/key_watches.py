@@ -76,6 +76,10 @@ class KeyWatch:
         """Set how to fetch. `read_ca` returns the content of the source's CA file, if it has one."""
         self._settings = settings
         self._read_ca = read_ca
+        if not self.users and self.is_ready.is_set():  # the keys may have changed while they were unused
+            self._fetched_at = -math.inf
+            self.is_ready.clear()
+            asyncio.get_running_loop().call_later(FIRST_FETCH_S, self.is_ready.set)
         self._woken.set()
 
     def refetch(self) -> None:
@@ -110,7 +114,6 @@ class KeyWatch:
             await self._store()
             wait_s = self._fetched_at + self._pause_s() - loop.time()
             if not self.users:
-                self._is_requested = True  # for the next user
                 await wait_at_most(UNUSED_S, self._woken.wait())
                 if not self._woken.is_set():
                     return

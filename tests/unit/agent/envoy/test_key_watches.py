@@ -149,3 +149,13 @@ def test_ca_bundle_of_rhel_is_found(monkeypatch):
     monkeypatch.setenv(ssl.get_default_verify_paths().openssl_cafile_env, "/missing")
     monkeypatch.setattr("os.path.isfile", lambda path: str(path).startswith("/etc/pki/"))
     assert jwt_keys.system_bundle() == "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem"
+
+
+async def test_provider_that_is_used_again_starts_with_its_current_keys(issuer, watches):
+    files, _ = await following(watches, issuer.url)
+    files.follow(resources(issuer.url))
+    assert not await files.changes()
+    files.follow({})
+    issuer.add_key("new")
+    assert b'"kid": "new"' in (await following(watches, issuer.url))[1]
+    assert len(issuer.requests) == 2
