@@ -153,17 +153,21 @@ class Needs:
     def __contains__(self, kind: object) -> bool:
         return kind in self.newer
 
-    def level(self, kind: str, args: Mapping[str, Any]) -> int:
-        """Return the feature level that a command needs. `args` are its encoded fields, without defaults."""
+    def level(self, kind: str, args: Mapping[str, Any], at_least: int = FIRST_LEVEL) -> int:
+        """Return the feature level that a command needs. `args` are its encoded fields, without defaults.
+
+        Pass the available level as `at_least`, so that the features up to that level are not searched for.
+        """
+        needed = max(at_least, FIRST_LEVEL)
         newer = self.newer.get(kind)
         if newer is None:
-            return FIRST_LEVEL
-        needed = FIRST_LEVEL
+            return needed
         for what, level in newer.items():
             if level > needed and _is_used(what, args):
                 needed = level
         if kind in self._made_of:
-            needed = max([needed, *(self.level(*part) for part in args.get(self._made_of[kind], ()))])
+            for part_kind, part_args in args.get(self._made_of[kind], ()):
+                needed = self.level(part_kind, part_args, needed)
         return needed
 
 

@@ -146,7 +146,8 @@ class ServerRequests:
                     client = self._client
                     if client is None or not client.open or kind in OWN_SERVER_COMMANDS:
                         client = await self._connected_to_serve(kind, args, deadline)
-                    if kind in NEEDS and (needed := NEEDS.level(kind, args)) > max(client.level, FIRST_LEVEL):
+                    supported = max(client.level, FIRST_LEVEL)
+                    if (needed := NEEDS.level(kind, args, at_least=supported)) > supported:
                         name = self.server_hello.get("name", "")
                         version = client.version or "an older version"
                         why = f"{kind} needs level {needed}: upgrade server {name}, which runs {version}"

@@ -142,8 +142,8 @@ class ClusterLevel:
             if allowed < RaiseLevel.since:
                 raise self.too_early(kind, RaiseLevel.since)
         else:
-            needed = NEEDS.level(kind, args)
             allowed = self.in_force
+            needed = NEEDS.level(kind, args, at_least=allowed)
         if needed > allowed:
             raise self.too_early(kind, needed)
 
