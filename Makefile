@@ -119,6 +119,9 @@ fuzz-api: compiled  ## Send invalid requests to every route; N=100000 SEED=
 fuzz-dns: compiled  ## Send mutated DNS packets over UDP and TCP; N=100000 SEED=
 	@$(VENV)/bin/python -m tests.fuzz.dns -n $(or $(N),100000) $(if $(SEED),--seed $(SEED))
 
+cost: venv  ## Count the calls of ordinary requests, and compare them with their budgets
+	@$(VENV)/bin/python -m bench.cost
+
 bench: venv  ## Compare with the consul on the PATH, or AGAINST=another rostra; ROWS= RUNS= DUR= WARM_UP=
 	@$(VENV)/bin/python -m bench.compare $(ROWS) $(if $(RUNS),--runs $(RUNS)) $(if $(DUR),--dur $(DUR)) \
 	  $(if $(WARM_UP),--warm-up $(WARM_UP)) $(if $(AGAINST),--against $(AGAINST))

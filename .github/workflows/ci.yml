@@ -18,7 +18,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stages: [check, demo test skipped, slow, programs, conda, lab]
+        stages: [check, demo test skipped, slow, programs, conda, lab, cost]
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:

@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.processes import REPO, Done, run
 
-STAGES = ["install", "check", "demo", "test", "skipped", "slow", "programs", "conda", "lab"]
+STAGES = ["install", "check", "demo", "test", "skipped", "slow", "programs", "conda", "lab", "cost"]
 SKIPPING_TESTS = """
 import pytest
 
