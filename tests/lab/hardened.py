@@ -15,10 +15,9 @@ FILES = {
     "etc/sudoers": f"Defaults secure_path=/sbin:/bin:/usr/sbin:/usr/bin, umask=0077\n{USER} ALL=(ALL) NOPASSWD: ALL\n",
     "etc/sysctl.d/ports.conf": "net.ipv4.ip_local_port_range = 1024 65535\nnet.ipv4.ip_local_reserved_ports = 9090\n",
     "etc/systemd/system/ssh.service.d/lab.conf": "[Service]\nUMask=0077\nExecStartPre=mount -o remount,noexec /tmp\n",
+    "etc/unbound/unbound.conf": "include: /etc/unbound/conf.d/*.conf\n",
     # The lab has no way out, so unbound must not try the root servers.
-    "etc/unbound/unbound.conf": (
-        "server:\n  do-not-query-address: 128.0.0.0/1\n  do-ip6: no\ninclude: /etc/unbound/conf.d/*.conf\n"
-    ),
+    "etc/unbound/conf.d/lab.conf": "server:\n  do-not-query-address: 128.0.0.0/1\n  do-ip6: no\n",
 }
 #: firewalld keeps Debian's Python, under a name that the role does not search.
 CONVERT = f"""
@@ -29,7 +28,7 @@ sed -i '1s|/usr/bin/python3|/usr/libexec/platform-python|' /usr/sbin/firewalld /
 ln -sf /opt/python3.9/bin/python3.9 /usr/bin/python3
 ln -s /opt/python3.12/bin/python3.12 /usr/local/bin/python3.12
 install -D -m 644 /etc/ssl/certs/ca-certificates.crt /etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem
-mkdir /etc/unbound/conf.d
+systemctl status --no-pager unbound
 rm -r /usr/bin/dpkg* /usr/bin/apt* /var/lib/dpkg /etc/debian_version /etc/ssl/certs /etc/unbound/unbound.conf.d
 """
 

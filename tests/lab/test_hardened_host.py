@@ -103,6 +103,14 @@ def test_preflight_names_unusable_pythons_packages_and_directories(bare):
     assert "/tmp/rostra is mounted with noexec" in output
 
 
+def test_debian_package_is_accepted_only_on_debian(bare):
+    package = bare.lab.directory / "rostra_1.0.0+py3.11_amd64.deb"
+    package.touch()
+    output = refusal(bare, rostra_package=str(package), rostra_envoy=False)
+    assert "api-1: rostra_package needs Debian or Ubuntu" in output
+    assert "fatal: [web-1]" not in output
+
+
 def test_second_run_changes_nothing(ansible):
     again = play(ansible, "site")
     assert set(ansible.changed(again).values()) == {(0, 0)}, again.stdout
