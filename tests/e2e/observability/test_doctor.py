@@ -533,7 +533,10 @@ def a_recursor_that_does_not_answer(hosts: Hosts) -> Iterator[Look]:
 
 
 #: Further tests that fail because of a fault. A sidecar closes when the token that it uses is refused.
-CONSEQUENCES = {"an_agent_that_may_not_register_its_service": ("proxy-tokens",)}
+CONSEQUENCES = {
+    "an_agent_that_may_not_register_its_service": ("proxy-tokens",),
+    "an_agent_whose_token_was_deleted": ("proxy-tokens",),
+}
 
 
 @pytest.mark.parametrize("made", FAULTS)
