@@ -204,7 +204,7 @@ class Redirect(NamedTuple):
     """The confirmed nftables rules of a transparent proxy."""
 
     table: str
-    is_in_force: bool
+    is_in_force: bool | None  # None if this user may not list the rules
     has_keeper: bool
 
 

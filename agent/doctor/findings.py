@@ -500,6 +500,8 @@ _RESTORE = "as root, run `rostra connect redirect-traffic -restore`"
 def _redirect(facts: Facts) -> Verdict:
     if not facts.redirects:
         return _not_applicable("no redirect to a transparent proxy is confirmed")
+    if any(one.is_in_force is None for one in facts.redirects):
+        return _not_applicable("only root can list the nftables rules")
     return [
         Problem(f"the nftables rules of {one.table} are missing, so connections bypass the proxy and its intentions")
         for one in facts.redirects

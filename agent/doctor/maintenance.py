@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from contextlib import suppress
 from pathlib import Path
@@ -18,7 +19,11 @@ _REPLACED = re.compile(r"^\S+ r-xp \S+ \S+ \d+ +(/(?!memfd:|dev/).*) \(deleted\)
 
 def redirects() -> tuple[Redirect, ...]:
     """Return the state of each confirmed redirect to a transparent proxy. Raises OSError."""
-    return tuple(Redirect(table, bool(loaded_rules(table)), _has_keeper(table)) for table in confirmed_tables())
+    return tuple(Redirect(table, _is_in_force(table), _has_keeper(table)) for table in confirmed_tables())
+
+
+def _is_in_force(table: str) -> bool | None:
+    return bool(loaded_rules(table)) if os.geteuid() == 0 else None
 
 
 def _has_keeper(table: str) -> bool:

@@ -223,6 +223,12 @@ def test_due_maintenance_is_a_note(changes: dict[str, Any], text: str) -> None:
     assert text in finding.found
 
 
+def test_redirect_does_not_change_the_outcome_for_other_users_than_root() -> None:
+    unlisted = examine(replace(WELL, redirects=(Redirect("rostra_redirect_15001", None, True),)))
+    assert [one.status for one in unlisted] == [one.status for one in examine(replace(WELL, redirects=()))]
+    assert "only root can list" in str(unlisted)
+
+
 def test_every_doctor_test_can_fail() -> None:
     others = {"configuration", "consul-api", "http-fast-path", "libraries", *OF_LINKS}
     assert {name for name, _, _ in CASES} | others == {test.name for test in TESTS}
