@@ -25,6 +25,7 @@ CONSUL_SETTINGS = {
     "limits": LIMITS | {"rpc_max_conns_per_client": 10_000},
     "disable_update_check": True,
 }
+ROSTRA_SETTINGS = {"consul_api": "1.22"}
 _MOVES_MAX = 12
 _PROBES = 300
 _WRITERS = 16
@@ -129,7 +130,7 @@ def running_cluster(
     # Consul 1.8 has no DNS token, and answers DNS with the default token.
     tokens = {"master": management, "agent": management, "default": dns}
     settings = {"acl": {"enabled": True, "default_policy": "deny", "tokens": tokens}, "limits": LIMITS}
-    settings |= CONSUL_SETTINGS if is_consul else {}
+    settings |= CONSUL_SETTINGS if is_consul else ROSTRA_SETTINGS
     fleet = Fleet(
         servers=servers,
         clients=clients,

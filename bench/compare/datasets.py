@@ -37,6 +37,11 @@ def single_services(cluster: Cluster) -> None:
     _register(cluster, _SINGLE_SIZES)
 
 
+def local_services(cluster: Cluster) -> None:
+    for number in range(3):
+        cluster.fleet.clients[0].put("/v1/agent/service/register", {"Name": f"local{number}", "Port": 80})
+
+
 def write_keys(cluster: Cluster, values: Mapping[str, bytes]) -> None:
     encoded = {key: base64.b64encode(value).decode() for key, value in values.items()}
     transact(cluster, [{"KV": {"Verb": "set", "Key": key, "Value": value}} for key, value in encoded.items()])

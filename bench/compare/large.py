@@ -22,6 +22,7 @@ from bench.processes import HTTP, Failure, cpu_s, rss_mb
 
 KEYS = LargeData(large_data.keys, large_data.KEYS)
 INSTANCES = LargeData(large_data.instances, large_data.INSTANCES)
+SERVICES = LargeData(large_data.services, large_data.SERVICES)
 TOKENS = LargeData(large_data.tokens, large_data.TOKENS)
 WATCHERS = 2_000
 _WATCHED = "/v1/kv/jobs/0/watched"
@@ -92,28 +93,39 @@ def token_deletion(side: Side) -> Iterator[Sampler]:
         yield lambda run: Sample(_mean_ms(delete, run), errors=nonzero(woken=len(selector.select(0))))
 
 
-@contextmanager
-def first_reads(side: Side) -> Iterator[Sampler]:
-    """Each client reads its share of the keys in order, and each run continues behind the previous one.
+@dataclass(frozen=True, slots=True)
+class FirstReads:
+    """Each client reads its share of the items in order, and each run continues behind the previous one.
 
-    At full size, a key comes up again only long after the agent's cache has evicted it.
+    At full size, an item comes up again only after the agent's cache has evicted it.
     """
-    cluster = side.cluster_with(KEYS)
-    keys = side.scaled(KEYS.count)
-    start = 0
 
-    def load(client: int, _: object) -> Iterator[loads.Request]:
-        for item in count(start + client, teams.TEAMS):
-            yield loads.Request("GET", f"/v1/kv/{large_data.key(item % keys)}")
+    data: LargeData
+    items: int
+    request: Callable[[int], loads.Request]
 
-    def sample(run: Run) -> Sample:
-        nonlocal start
-        clients = wrk.Clients(load, wrk.token_headers(teams.TOKENS))
-        found = wrk.send(clients, f"{cluster.leader().address}:{HTTP}", run.only_for(side.name), cluster.pids())
-        start += int(2 * found.value * run.duration_s)  # some clients get further than the mean
-        return found
+    @contextmanager
+    def __call__(self, side: Side) -> Iterator[Sampler]:
+        cluster = side.cluster_with(self.data)
+        items = side.scaled(self.items)
+        start = 0
 
-    yield sample
+        def load(client: int, _: object) -> Iterator[loads.Request]:
+            for item in count(start + client, teams.TEAMS):
+                yield self.request(item % items)
+
+        def sample(run: Run) -> Sample:
+            nonlocal start
+            clients = wrk.Clients(load, wrk.token_headers(teams.TOKENS))
+            found = wrk.send(clients, f"{cluster.leader().address}:{HTTP}", run.only_for(side.name), cluster.pids())
+            start += int(2 * found.value * run.duration_s)  # some clients get further than the mean
+            return found
+
+        yield sample
+
+
+first_key_reads = FirstReads(KEYS, KEYS.count, lambda item: loads.Request("GET", f"/v1/kv/{large_data.key(item)}"))
+first_health_reads = FirstReads(SERVICES, SERVICES.count, lambda item: loads.health_read(teams.service(item)))
 
 
 def _read_after(write: Callable[[], None], cluster: Cluster, path: str, is_correct: Callable[[Any], bool]) -> Sampler:

@@ -10,6 +10,7 @@ from bench.compare.cluster import Cluster
 
 KEYS = 500_000
 INSTANCES = 100_000
+SERVICES = 50_000
 TOKENS = 50_000
 VALUE_BYTES = 300
 FOLDERS = ["app/vault/logical/", "app/vault/sys/"]
@@ -32,6 +33,18 @@ def instances(cluster: Cluster, count: int) -> None:
     datasets.transact(cluster, [{"Node": {"Verb": "set", "Node": _node(number)}} for number in range(hosts)])
     checks = [(number // teams.INSTANCES, check(number, count)) for number in range(count)]
     datasets.transact(cluster, [operation for item, one in checks for operation in datasets.instance(item, one)])
+
+
+def services(cluster: Cluster, count: int) -> None:
+    """Register services of three instances with a passing check each. Each node has thirty instances."""
+    nodes = [_node(number) for number in range(count // 10)]
+    datasets.transact(cluster, [{"Node": {"Verb": "set", "Node": node}} for node in nodes])
+    operations: list[dict[str, Any]] = []
+    for number in range(3 * count):
+        item, instance = divmod(number, 3)
+        node = nodes[number % len(nodes)]
+        operations += datasets.instance(item, teams.check(item, instance) | {"Node": node["Node"]})
+    datasets.transact(cluster, operations)
 
 
 def check(number: int, count: int) -> dict[str, Any]:

@@ -108,6 +108,9 @@ def _recorded() -> Iterator[Row]:
         ("nomad", "Recorded requests of Nomad's service sync", 1),
     ):
         yield Row(*_at(Place.CLIENT, f"replay-{name}", title, clients), ReplayRate(name, clients), VARIED)
+    listing = loads.repeated(loads.Request("GET", "/v1/agent/services"))
+    rate = HttpRate(listing, Place.CLIENT, 1, datasets.local_services)
+    yield Row(*_at(Place.CLIENT, "local-services", "List three local services", 1), rate, BASIC, target=0.55)
 
 
 def _vault() -> Iterator[Row]:
@@ -193,7 +196,9 @@ def _large() -> Iterator[Row]:
     yield memory("keys", large.KEYS)
     yield cpu_time("keys-folders", "list two folders above 500,000 keys", large.folder_listing, target=10)
     title = "First `GET` of each key, 64 clients, at the leader"
-    yield Row("keys-first-read", title, large.first_reads, LARGE, target=0.6)
+    yield Row("keys-first-read", title, large.first_key_reads, LARGE, target=0.5)
+    title = "First health read of each service, 64 clients, at the leader"
+    yield Row("services-first-read", title, large.first_health_reads, LARGE, target=1.0)
     yield memory("instances", large.INSTANCES)
     yield cpu_time("instances-critical", "find no critical check among 100,000 instances", critical)
     yield cpu_time("instances-node-meta", "list the services of 1% of those instances by `node-meta`", in_rack)
