@@ -344,6 +344,8 @@ def _judge(name: str, found: str, status: int, headers: dict[str, str], request:
     refused = FAIL if request.is_chosen else SKIP
     if rule:
         fix = "give an allowed path with -path, or see `rostra intention explain`"
+        if headers.get("www-authenticate", "").startswith("Bearer"):
+            fix = "this call has no token: give a public path with -path, or see `rostra intention explain -jwt`"
         return Result(refused, name, f"{found}: denied by {rule}, so it did not reach the application", fix)
     if (
         reason.startswith(("route_not_found", "rbac_access_denied", "jwt_authn", "ext_authz_denied", "lua_response"))
