@@ -389,7 +389,7 @@ def _of_requests(
         ignore_port_in_host_matching=True,
         request_headers_to_remove=[*limits.OWN_HEADERS],
         response_headers_to_remove=[UNSENT, DENIED],
-        typed_per_filter_config=limits.rates(own, trusts_hops=bool(hops)) | jwt_reasons.per_route(demands),
+        typed_per_filter_config=limits.rates(own, trusts_hops=bool(hops)) | rbac.for_demands([*demands]),
     )
     tokens = [
         *([verifier.http_filter()] if verifier else []),

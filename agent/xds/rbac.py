@@ -22,7 +22,7 @@ from rostra.acl.headers import compared_names
 from rostra.acl.identity import ServiceIdentity
 from rostra.acl.intention import ANY, HERE, Origin, applies, decide, qualified, split_source
 from rostra.acl.permission import HttpIntention, plain_path
-from rostra.agent.xds import headers, jwt_reasons, jwt_rules, shapes
+from rostra.agent.xds import headers, jwt_reasons, jwt_rules, preflights, shapes
 from rostra.agent.xds.rules import ALL, FILTER, all_of, any_of, denied_by, deny_policies, metadata, negated
 from rostra.agent.xds.shapes import Compiled, Own, extension, per_route, regex
 from rostra.agent.xds.traffic import Inbound
@@ -133,6 +133,7 @@ def judging(*, has_jwt_filter: bool, allows: bool = False) -> list[Json]:
     enforcing = extension("filters.http.rbac.v3.RBAC", rules=rules) | {"name": ENFORCING_FILTER}
     reasons = [jwt_reasons.http_filter()] if has_jwt_filter else []
     return [
+        *([preflights.http_filter()] if has_jwt_filter else []),
         extension("filters.http.rbac.v3.RBAC", shadow_rules=deny_policies([]) if allows else {}),
         *reasons,
         enforcing,
@@ -164,7 +165,12 @@ def of_requests(compiled: Compiled, inbound: Inbound) -> Json:
         demands += _demands(title, one) if one else ()
     tests = [test for one in inbound.intentions for p in one.permissions for test in p["HTTP"].get("Header", ())]
     unguarded = {_SITES_FILTER: shapes.typed("filters.http.rbac.v3.RBACPerRoute")} if inbound.sites else {}
-    return denying(policies) | headers.per_route(tests) | jwt_reasons.per_route(demands) | unguarded
+    return denying(policies) | headers.per_route(tests) | for_demands(demands) | unguarded
+
+
+def for_demands(demands: list[jwt_reasons.Demand]) -> Json:
+    """Return the `typed_per_filter_config` of the filters that `judging` adds for JWT requirements."""
+    return preflights.per_route(one.jwt for one in demands) | jwt_reasons.per_route(demands)
 
 
 def denying(policies: Iterable[tuple[str, Json, Json]]) -> Json:

@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
@@ -208,6 +209,14 @@ def test_only_preflights_pass_without_a_token(site: Site) -> None:
     assert ask(site.web, "/cors/closed", "OPTIONS", **PREFLIGHT).status == 403
     assert eventually("it listens", lambda: ask(site.banned, "/cors", "OPTIONS", **PREFLIGHT).status) == 503
     is_logged(site, "edge: CORS preflight without AllowPreflight")
+
+
+@pytest.mark.parametrize("chunks", [[], [b"delete", b" all"]])
+def test_preflight_with_a_chunked_body_needs_a_token(site: Site, chunks: list[bytes]) -> None:
+    for at, refusal in ((site.edge, 401), (site.web, 403), (site.outside, 403)):
+        with closing(HTTPConnection(*at, timeout=60)) as connection:
+            connection.request("OPTIONS", "/cors", iter(chunks), PREFLIGHT)
+            assert connection.getresponse().status == (refusal if chunks else 200)
 
 
 def test_no_log_contains_a_token(site: Site) -> None:
