@@ -23,6 +23,16 @@ def loaded_rules(table: str) -> list[Any]:
 
     The description changes if the table is deleted and loaded again, but not when a trial begins.
     """
+    listed = listed_table(table)
+    rules = [(one["rule"]["chain"], one["rule"]["expr"]) for one in listed if "rule" in one]
+    chains = {"output", "prerouting", "confirmed_output", "confirmed_prerouting"}
+    if not chains <= {chain for chain, _ in rules}:
+        return []
+    return [one for one in listed if "table" in one] + [rule for rule in rules if rule[0] in chains]
+
+
+def listed_table(table: str) -> list[Any]:
+    """Return the objects of an `inet` table, or [] if it does not exist. Raises OSError."""
     words = ["nft", "--json", "--terse", "list", "table", "inet", table]
     environment = {"PATH": os.pathsep.join([*os.get_exec_path(), "/usr/sbin"])}
     done = subprocess.run(words, env=environment, capture_output=True, text=True)
@@ -31,11 +41,6 @@ def loaded_rules(table: str) -> list[Any]:
             "nft cannot list the rules" + ("; run this as root" if os.geteuid() else f": {done.stderr[:200]}")
         )
     try:
-        listed = [] if done.returncode else json.loads(done.stdout)["nftables"]
+        return [] if done.returncode else json.loads(done.stdout)["nftables"]
     except ValueError:  # some versions of nft cannot print the flags of a dormant table
         return []
-    rules = [(one["rule"]["chain"], one["rule"]["expr"]) for one in listed if "rule" in one]
-    chains = {"output", "prerouting", "confirmed_output", "confirmed_prerouting"}
-    if not chains <= {chain for chain, _ in rules}:
-        return []
-    return [one for one in listed if "table" in one] + [rule for rule in rules if rule[0] in chains]

@@ -108,6 +108,7 @@ def _host_probes(config: Config, config_paths: Iterable[str], api: AgentStatus |
         "config_files": lambda: host.config_files(config_paths, secrets),
         "foreign_addresses": lambda: host.foreign_addresses(config),
         "redirects": maintenance.redirects,
+        "has_firewall_rules": maintenance.has_firewall_rules,
         "dns": lambda: host.ask_agent_dns(config),
         "resolver": lambda: host.ask_resolver(config),
         "recursors": lambda: host.ask_recursors(config),

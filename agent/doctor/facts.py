@@ -247,6 +247,8 @@ class Facts:
     resolver: str | None = None
     recursors: Mapping[str, str] = field(default_factory=dict)
     redirects: tuple[Redirect, ...] = ()
+    #: None if rostra-firewall.service is not enabled, or this user may not list its rules.
+    has_firewall_rules: bool | None = None
     #: By unit, the libraries that were replaced after its start; None if its processes cannot be inspected.
     replaced_libraries: Mapping[str, list[str]] | None = None
     #: The probes that failed or timed out, each with the reason.

@@ -517,6 +517,14 @@ def _redirect_notes(facts: Facts) -> list[str]:
     ]
 
 
+def _firewall(facts: Facts) -> Verdict:
+    if facts.has_firewall_rules is None:
+        return _not_applicable("this needs root, and an enabled rostra-firewall.service")
+    if facts.has_firewall_rules:
+        return []
+    return [Problem("the rules of rostra-firewall.service are missing, so other hosts can reach the cluster's ports")]
+
+
 def _libraries(facts: Facts) -> Verdict:
     if facts.replaced_libraries is None:
         return _not_applicable("this needs a data directory, and permission to inspect Rostra's processes")
@@ -1046,6 +1054,13 @@ TESTS = (
         _redirect,
         notes=_redirect_notes,
         needs=("redirects",),
+    ),
+    Test(
+        "firewall",
+        "the rules that restrict the cluster's ports to its nodes are in force",
+        "run `systemctl reload-or-restart rostra-firewall`",
+        _firewall,
+        needs=("has_firewall_rules",),
     ),
     Test(
         "config-entries",

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from rostra.agent.doctor import host
 from rostra.agent.doctor.facts import Redirect
-from rostra.runtime.redirects import confirmed_tables, loaded_rules
+from rostra.runtime.redirects import UNIT_DIR, WANTS, confirmed_tables, listed_table, loaded_rules
 
 #: The lock file of each unit's main process.
 _LOCKS = {"rostra": "agent.lock", "rostra-server": "server/lock", "rostra-proxies": "proxies.lock"}
@@ -33,6 +33,13 @@ def _has_keeper(table: str) -> bool:
             if keeper.search((process / "cmdline").read_bytes()):
                 return True
     return False
+
+
+def has_firewall_rules() -> bool | None:
+    """Return whether the Ansible role's rules are loaded, or None if they are not enabled or only root could tell."""
+    if os.geteuid() or not (UNIT_DIR / WANTS / "rostra-firewall.service").exists():
+        return None
+    return any("rule" in one for one in listed_table("rostra"))
 
 
 def replaced_libraries(data_dir: str) -> dict[str, list[str]] | None:

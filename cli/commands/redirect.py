@@ -20,6 +20,12 @@ from rostra.mesh.virtual import OUTBOUND_PORT
 from rostra.runtime.inputs import InputError
 from rostra.runtime.redirects import UNIT_DIR, confirmed_tables
 
+#: By nftables table, the effect of a firewall that sees a connection only after its redirection.
+_FIREWALLS = {
+    "firewalld": "any host can call the service, because firewalld accepts redirected connections in every zone",
+    "rostra": "only the cluster's nodes can call the service, because rostra_firewall restricts the sidecar's port",
+}
+
 
 def _run(call: Call) -> None:
     if call["restore"]:
@@ -65,6 +71,10 @@ def _prepare(call: Call, table: str, rules: str) -> None:
         track_open_connections()
     except (OSError, Failed) as error:
         note(f"Warning: the rules may reset open connections, which cannot be tracked: {error}")
+    tables = _nft(call, "list", "tables")
+    for name, effect in _FIREWALLS.items():
+        if f"table inet {name}\n" in tables:
+            note(f"Warning: with permissive mutual TLS, {effect}. See docs/guides/transparent-proxy.md.")
 
 
 def _checked(call: Call, outbound: int, inbound: int, service: int) -> Redirect:

@@ -58,6 +58,7 @@ WELL = Facts(
     servers=(S1, S2, S3),
     joins={},
     redirects=(Redirect("rostra_redirect_15001", True, True),),
+    has_firewall_rules=True,
     replaced_libraries={},
     dns={"127.0.0.1:8600": ""},
     resolver="",
@@ -128,6 +129,7 @@ def test_servers_that_distrust_this_node_are_not_reported_as_an_outage() -> None
 
 HIDDEN = File("/etc/rostra.d/b.hcl", 0, 0, FILE | 0o640)
 CASES: list[tuple[str, str, dict[str, Any]]] = [
+    ("firewall", "can reach the cluster's ports", {"has_firewall_rules": False}),
     ("redirect", "bypass the proxy", {"redirects": (Redirect("rostra_redirect_15001", False, True),)}),
     ("settings", "nothing is denied", {"config": replace(CONFIG, exposures=("nothing is denied",))}),
     ("config-access", "user rostra cannot read /etc/rostra.d/b.hcl", {"config_files": (HIDDEN,)}),
