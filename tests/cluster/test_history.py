@@ -16,6 +16,7 @@ import pytest
 
 from rostra.agent.api.history import retention, versions
 from rostra.cli.main import main
+from rostra.runtime import trusted_clock
 from rostra.server.leader.history_pruning import DAY_MS
 from rostra.server.state.history.versions import KV
 from rostra.server.state.kv import SetKey
@@ -342,6 +343,7 @@ async def test_large_tree_comes_back_beside_other_writes_and_is_pruned(
         await manage(api, "PUT", "rostra/history/limits?size-mib=1")
         await eventually(lambda: 0 < log.size_bytes <= 1 << 20)
         assert (await call(api, "PUT", path)).status == 410
+        monkeypatch.setattr(trusted_clock, "SETTLE_S", 0.0)  # deletions otherwise wait for an hour after the jump
         for server in sites["dc1"].servers.values():
             monkeypatch.setattr(server.node.trusted_clock, "host_time", lambda: time.time() + 31 * DAY_MS / 1000)
         await eventually(lambda: not (log.size_bytes or log.of_name or log.names))
