@@ -32,7 +32,7 @@ MEANINGS = {
     "at": "the state to read: an index, an RFC 3339 time, or a duration before now",
     "to": "the state to restore, in the same forms as `at`",
     "deleted": "only deletions",
-    "partial": "name the objects that cannot be restored or read, and go on with the rest",
+    "partial": "name the objects that cannot be restored or read, and continue with the rest",
     "days": "the number of days for which a replaced version is kept",
     "size-mib": "the size limit of the earlier versions of all keys",
     "version": "only the versions written at this index",

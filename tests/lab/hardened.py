@@ -22,7 +22,7 @@ FILES = {
 #: firewalld keeps Debian's Python, under a name that the role does not search.
 CONVERT = f"""
 useradd --create-home --password '*' {USER}
-install -D --owner={USER} /root/.ssh/authorized_keys /home/{USER}/.ssh/authorized_keys
+install -D --owner={USER} ~root/.ssh/authorized_keys ~{USER}/.ssh/authorized_keys
 mv /usr/bin/python3.11 /usr/libexec/platform-python
 sed -i '1s|/usr/bin/python3|/usr/libexec/platform-python|' /usr/sbin/firewalld /usr/bin/firewall-*cmd
 ln -sf /opt/python3.9/bin/python3.9 /usr/bin/python3

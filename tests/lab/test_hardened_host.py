@@ -93,12 +93,12 @@ def test_one_unsupported_host_stops_the_play_before_any_change(bare):
 
 
 def test_preflight_names_unusable_pythons_packages_and_directories(bare):
-    bare.lab.hosts["web-1"].said("cp", "/usr/bin/python3", "/root/python")
-    output = refusal(
-        bare, rostra_python="/root/python", rostra_envoy_package="a_arm64.deb", rostra_install_dir="/tmp/rostra"
-    )
-    assert "/root/python is in a home or temporary directory" in output
-    assert "/root/python cannot be run" in output
+    host = bare.lab.hosts["web-1"]
+    python = host.said("sh", "-c", "echo ~root/python").strip()
+    host.said("cp", "/usr/bin/python3", python)
+    output = refusal(bare, rostra_python=python, rostra_envoy_package="a_arm64.deb", rostra_install_dir="/tmp/rostra")
+    assert f"{python} is in a home or temporary directory" in output
+    assert f"{python} cannot be run" in output
     assert "rostra_envoy_package needs Debian or Ubuntu" in output
     assert "/tmp/rostra is mounted with noexec" in output
 
