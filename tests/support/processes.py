@@ -94,7 +94,9 @@ def new_host() -> str:
 
 
 #: Above the sidecars' ports, and below those that the kernel gives to whoever binds port 0 or connects.
-_ports = itertools.cycle(random.SystemRandom().sample(range(22_000, 32_000), 10_000))
+#: The gap has the default ports of `rostra migrate front`.
+_PORT_CANDIDATES = [*range(22_000, 28_500), *range(28_600, 32_000)]
+_ports = itertools.cycle(random.SystemRandom().sample(_PORT_CANDIDATES, len(_PORT_CANDIDATES)))
 
 
 def free_port(host: str) -> int:
