@@ -101,9 +101,9 @@ def test_every_modify_index_selects_its_version_for_a_purge(site, selection):
         assert "c2VjcmV0" not in api.get(f"/v1/rostra/history/kv/{prefix}key").text
 
 
+# The release erases the version in force at any index.
+@pytest.mark.parametrize("running", ["current"], indirect=True)
 def test_purge_by_an_index_that_the_key_never_had_only_warns(site):
-    if site.release_env:
-        pytest.skip("this release erases the version in force at any index")
     api = site.cluster.agents["c1"].api
     eventually("history is enabled", lambda: api.put("/v1/rostra/history/prefix/app/").status == 200)
     session = new_session(api)
