@@ -21,7 +21,8 @@ pytestmark = [pytest.mark.lab, pytest.mark.long, needs_consul]
 #: On a host: fills Consul, asks both until stdin ends, and then compares what clients see of them.
 USERS = """
 import sys
-from tests.support.migration.sides import LISTS, asking, clients, seed, seen
+from tests.support.migration.dataset import LISTS, clients, seed, seen
+from tests.support.migration.sides import asking
 consul, rostra = asking("127.0.0.1", 8500, sys.argv[1]), asking("127.0.0.1", 18500, sys.argv[2])
 seed(consul)
 with clients(consul, rostra):

@@ -40,3 +40,16 @@ def test_paths_of_python_files_exist():
         if not any((base / name).exists() for base in path.parents if base.is_relative_to(REPO))
     ]
     assert not broken, "\n".join(broken)
+
+
+def test_scripts_in_strings_import_only_test_helpers_that_exist():
+    """The collection of tests does not check these imports, and some of the scripts run only before a release."""
+    broken = [
+        f"{path.relative_to(REPO)}: {module}.{name}"
+        for path in (REPO / "tests").rglob("*.py")
+        for script in path.read_text().split('"""')[1::2]
+        for module, names in re.findall(r"(?m)^from (tests\.[\w.]+) import (\w+(?:, \w+)*)", script)
+        for name in names.split(", ")
+        if not is_importable(f"{module}.{name}")
+    ]
+    assert not broken, "\n".join(broken)
