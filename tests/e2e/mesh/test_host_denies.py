@@ -19,7 +19,7 @@ from tests.support.every_proxy import EveryProxy
 from tests.support.mesh.connections import UPGRADE, echoes, gets_closed
 from tests.support.mesh_entries import entry
 from tests.support.processes import ROSTRA, ProcessCluster, eventually, free_port
-from tests.support.releases import VERSIONS, release
+from tests.support.releases import release
 from tests.support.traffic import ONE_THREAD, App, ask, caller, mesh_client, needs_envoy, serve, who, write
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
@@ -233,8 +233,8 @@ def test_proxies_for_which_the_agent_has_no_snapshot(processes):
 
 @needs_envoy
 @pytest.mark.nightly
-def test_proxies_of_the_previous_release_obey_and_its_agent_does_not_start(processes):
-    previous = release(VERSIONS[-1], processes.directory / "previous")
+def test_proxies_of_a_release_without_host_denies_obey_and_its_agent_does_not_start(processes):
+    previous = release("0.5.0.dev0", processes.directory / "previous")
     data = processes.directory / "data"
     processes.start([*ROSTRA, "connect", "proxies", f"-data-dir={data}"], env=previous)
     eventually("the unit runs", (data / "proxies.lock").exists, 30)
