@@ -364,7 +364,19 @@ class NodeHealth:
             return member, partial(self._mark, member, "alive")
         if member.status == "failed" and self._passes(member):  # leadership was lost between the writes of `_mark`
             return member, partial(self._register, member, False)
+        if self._is_partly_removed(member):
+            return member, partial(self._node.deregister, member.name, member.node_id.lower())
         return None
+
+    def _is_partly_removed(self, member: MemberRow) -> bool:
+        """Return whether a member has left, but the leader failed before it removed the node from the catalog."""
+        if member.status != "left":
+            return False
+        if member.voter and self._is_up(member.node_id):  # it is still a server, and becomes alive again
+            return False
+        tables = self._node.store.tables
+        row = tables.nodes.get(tables.node_name(member.name))
+        return row is not None and row.id == member.node_id.lower() and (row.name, SERF_HEALTH) in tables.checks.rows
 
     @contextlib.contextmanager
     def _refusals_of(self, member: MemberRow) -> Iterator[None]:

@@ -17,7 +17,7 @@ from rostra.server.leader import duties, failure_detector, node_health
 from rostra.server.state.discovery.catalog import Register
 from rostra.server.state.key_value.kv import DeleteKey, ListKeys, SetKey
 from rostra.server.state.key_value.session import CreateSession, DestroySession, ExpireSession, SessionInfo
-from rostra.server.state.membership.cluster import BindNode
+from rostra.server.state.membership.cluster import BindNode, SetMemberStatus
 from rostra.server.wiring.server import Server
 from rostra.wire.codec import encode_value
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, NotFound, RostraError
@@ -50,10 +50,10 @@ def status(server: Server, node: str) -> tuple[str, str]:
     return member.status if member else "", check.status if check else ""
 
 
-async def enrol(server: Server, name: str) -> None:
+async def enrol(server: Server, name: str, role: str = "client") -> None:
     """A member that answers no probe."""
     await server.node.own_write(
-        BindNode(name=name, key_hash=name, role="client", address="127.0.0.1", node_id=str(uuid.uuid4()), serf_port=1)
+        BindNode(name=name, key_hash=name, role=role, address="127.0.0.1", node_id=str(uuid.uuid4()), serf_port=1)
     )
 
 
@@ -78,6 +78,26 @@ async def test_failed_node_turns_critical_despite_leadership_loss(
         monkeypatch.setattr(failure_detector, "GRACE_S", 0.0)
         await eventually(lambda: refused)
         await eventually(lambda: status(server, "a1") == ("failed", "critical"), within_s=3.0)
+
+
+@pytest.mark.smoke
+@pytest.mark.parametrize("role", ["client", "server"])
+async def test_next_leader_finishes_an_interrupted_removal(tmp_path: Path, role: str) -> None:
+    async with Cluster(tmp_path, 1) as cluster:
+        server, node, leader = server_of(cluster)
+        await enrol(server, "reused")
+        await leader.health.leave("reused", "reused")
+        await node.own_write(Register(node="reused", address="127.0.0.2", checks=(node_health.serf_health(True),)))
+        await enrol(server, "gone", role)
+        await eventually(lambda: status(server, "gone") == ("alive", "passing"))
+
+        await node.own_write(SetMemberStatus("gone", "left"))  # the first write of a removal
+        await cluster.stop("s1")
+        await cluster.start("s1")
+        server = await cluster.leading()
+
+        await eventually(lambda: status(server, "gone") == ("left", ""), within_s=3.0)
+        assert set(server.node.tables.nodes.rows) >= {"s1", "reused"}
 
 
 @pytest.mark.smoke
