@@ -140,7 +140,7 @@ class Shop:
             {"Kind": "inline-certificate", "Name": "shop", "Certificate": pem, "PrivateKey": key},
             {"Kind": "api-gateway", "Name": "edge", "Listeners": [listener | tls]},
             route | {"Name": "shop", "Parents": [{"Name": "edge"}], "Rules": [{"Services": [{"Name": "api"}]}, staff]},
-            route | {"Name": "stray", "Parents": [{"Name": "edge", "SectionName": "gone"}]},
+            route | {"Name": "stray", "Parents": [{"Name": "edge", "SectionName": "gone"}], "Rules": [staff]},
         ]
         self.api.done("/v1/config/apply", {"Write": entries})
         self.local.done("/v1/agent/service/register", {"Name": "edge", "Kind": "api-gateway"})
