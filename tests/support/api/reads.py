@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from tests.support.api.server import Api
+from tests.support.waiting import eventually
 
 
 class Client:
@@ -38,8 +39,10 @@ def without_date(head: bytes) -> set[bytes]:
 async def parked(api, path, n=1):
     """A call that has begun to wait on a watch."""
     call = asyncio.create_task(api.get(path))
-    async with asyncio.timeout(30):
-        while sum(len(live._waiters) for live in api.agent.results._lives.values()) < n:
-            assert not call.done(), (await call).text
-            await asyncio.sleep(0.001)  # the polling interval
+
+    def is_waiting():
+        return sum(len(live._waiters) for live in api.agent.results._lives.values()) >= n
+
+    await eventually(lambda: is_waiting() or call.done())
+    assert is_waiting(), (await call).text
     return call

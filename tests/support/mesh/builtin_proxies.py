@@ -6,26 +6,19 @@ import dataclasses
 import io
 import socket
 import threading
-import time
 from collections.abc import Callable
 from typing import Any
 
 from rostra.connect_proxy.log import Log
 from rostra.connect_proxy.serve import Limits, Proxy
 from rostra.connect_proxy.snapshot import Address, Endpoint, Leaf, ProxySnapshot, Upstream
+from tests.support import processes
 from tests.support.mesh_certs import LeafPair, MeshCA, service_uri
-from tests.support.waiting import PATIENCE
 
 
 def eventually(condition: Callable[[], Any], within_s: float = 5.0) -> Any:
     """The first true value of `condition`; fails when there is none in time."""
-    deadline = time.monotonic() + within_s * PATIENCE
-    while True:
-        value = condition()
-        if value:
-            return value
-        assert time.monotonic() < deadline, "it did not happen in time"
-        time.sleep(0.01)  # the polling interval
+    return processes.eventually("the condition holds", condition, within_s, every_s=0.01)
 
 
 def as_leaf(pair: LeafPair) -> Leaf:
