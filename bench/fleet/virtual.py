@@ -39,6 +39,7 @@ from rostra.agent.config import load
 from rostra.agent.wiring import join_port
 from rostra.runtime.observability import log as logging
 from rostra.runtime.tls.contexts import peer_key_hash
+from rostra.runtime.tls.node_role import server_key_hash
 from rostra.runtime.tls.secret import generate_secret
 from rostra.server.leader import probing
 from rostra.server.members import clones
@@ -86,8 +87,9 @@ def _leave_the_machine() -> None:
     SharedBarrier.open = lambda *_: False
     probing.is_port_open = clones.is_port_open = _is_open
     for module in [m for name, m in sys.modules.items() if name.startswith("rostra.")]:
-        if getattr(module, "peer_key_hash", None) is peer_key_hash:
-            module.peer_key_hash = lambda wire: wire.there.identity.key_hash
+        for function in (peer_key_hash, server_key_hash):
+            if getattr(module, function.__name__, None) is function:
+                setattr(module, function.__name__, lambda wire: wire.there.identity.key_hash)
 
 
 async def _is_open(member: Any) -> bool:
@@ -171,9 +173,11 @@ def _identity_of(number: int) -> Any:
         node_id=str(uuid.UUID(key_hash[:32])),
         key_hash=key_hash,
         is_enrolled=True,
+        valid_from=0.0,
         renew_at=float("inf"),
         anchor_hashes=("0" * 64,),
         issuer="0" * 64,
+        is_due=lambda _: False,
         trusts=lambda *_: True,
         client_context=lambda: None,
     )
