@@ -93,6 +93,7 @@ class Copy:
         report = self.root / "report.xml"
         report.unlink(missing_ok=True)
         command = ["-m", "pytest", "-q", "-p", "no:cacheprovider", f"--timeout={timeout_s}", f"--junitxml={report}"]
+        command += ["-o", "timeout_func_only=true"]  # a timeout while pytest reports a failure is an internal error
         status, output = self.run([*command, *(["-x"] if stop_early else []), *node_ids], BOUND_S)
         if status == -1:
             return [], f"took longer than {BOUND_S} s"
