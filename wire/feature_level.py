@@ -64,7 +64,8 @@ from typing import Any, NamedTuple
 #:    The RPC method `raft.checksums`. The role `client-only` in node certificates.
 #:    Routes that wait for a protocol. Zeros in the `Consecutive` fields of a `PassiveHealthCheck`.
 #:    `Word` and `AllowPreflight` in JWT requirements.
-LEVEL = 8
+#: 9:
+LEVEL = 9
 #: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2
 #: The lowest value of `max_feature_level`. Tests roll back to every kept release from this level on.

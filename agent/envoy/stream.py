@@ -236,10 +236,14 @@ class Feed:
                 yield scripts.load_problem(tested[name], why)
             else:
                 yield f"Envoy rejected the {kind.removesuffix('s')} {name.removeprefix(fed.scope)}: {why}"
-        if any(map(self.session.has_fallback, self._refused(fed))):
+        if self.refuses_traffic(proxy_id):
             yield "a rejected resource changes a protection, so the affected traffic is refused until you correct it"
         yield from fed.files.problems()
         yield from dict.fromkeys(fed.compiled.problems if fed.compiled else ())
+
+    def refuses_traffic(self, proxy_id: str) -> bool:
+        """Return whether the proxy refuses some traffic because Envoy has rejected a resource."""
+        return any(map(self.session.has_fallback, self._refused(self.all_proxies[proxy_id])))
 
     def _refused(self, fed: Fed) -> dict[Key, str]:
         own = fed.compiled.resources if fed.compiled else {}

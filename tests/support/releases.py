@@ -32,12 +32,14 @@ LEVELS = {
     "0.4.0.dev0": 6,
     "0.4.0": 7,
     "0.5.0.dev0": 7,
+    "0.5.0.dev1": 8,
 }
 #: The commits of the releases that have no wheel here. Tests that run one skip if the checkout lacks its commit.
 COMMITS = {
     "0.4.0.dev0": "454b349206b7d74b55f4927ae866e1573be35d6e",
     "0.4.0": "b94f681cc671c23feee356ad62f8758fdfbf3acd",
     "0.5.0.dev0": "783695638ee59419901827ef1813af5094233a50",
+    "0.5.0.dev1": "de6a38f2b89733be05858cdc3049be01c85b8a8c",
 }
 VERSIONS = list(LEVELS)
 #: The first release of the feature level before this version's. `VERSIONS[-1]` may have this version's level.
