@@ -37,6 +37,7 @@ ExecStartPre={nft} -f {rules}
 ExecStart={keeper}
 Restart=always
 RestartSec=1
+OOMPolicy=continue
 
 [Install]
 WantedBy=multi-user.target consul.service

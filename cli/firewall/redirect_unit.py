@@ -23,6 +23,7 @@ ExecStartPre={nft} -f {rules}
 ExecStart={keeper}
 Restart=always
 RestartSec=1
+OOMPolicy=continue
 # Rostra was rolled back to a release without this command, or removed.
 RestartPreventExitStatus=1 203
 

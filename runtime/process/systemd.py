@@ -3,16 +3,23 @@
 A unit with `Type=notify` counts as started once the program reports that it is ready. With `WatchdogSec=`, systemd ends
 a program whose event loop hangs. Without systemd, this module does nothing.
 
+No notification blocks its caller. While systemd's queue is full, messages wait in a backlog, which a thread sends in
+order.
+
 Importing this module removes systemd's variables from the environment, so that child processes cannot use them. Import
 it before starting any child process.
 """
 
 from __future__ import annotations
 
+import atexit
 import math
 import os
 import socket
+import threading
 import time
+from collections import deque
+from collections.abc import Sequence
 from contextlib import suppress
 
 _address = os.environ.pop("NOTIFY_SOCKET", "")
@@ -21,6 +28,15 @@ _watchdog_pid = os.environ.pop("WATCHDOG_PID", "")
 _PING_EVERY_S = 1.0
 _restarts_in_place = False
 _FIRST_FD = 3  # sd_listen_fds(3)
+_PING = "WATCHDOG=1"
+#: How long an exit waits for the backlog.
+DRAIN_S = 3.0
+#: The limit of the backlog, in messages. The oldest is dropped first.
+_BACKLOG_MAX = 256
+
+_lock = threading.Lock()
+_backlog: deque[tuple[str, list[int]]] = deque()  # each message has its own copies of its descriptors
+_sender: threading.Thread | None = None
 
 
 def _given() -> dict[str, int]:
@@ -66,6 +82,7 @@ def prepare_exec() -> dict[str, str]:
     """Give the next program in this process the watchdog's full timeout, and return the variables that it needs."""
     if _watchdog_us:
         _tell(f"WATCHDOG_USEC={_watchdog_us}")
+    _drain()
     return {"NOTIFY_SOCKET": _address, "WATCHDOG_USEC": _watchdog_us, "WATCHDOG_PID": _watchdog_pid}
 
 
@@ -96,14 +113,64 @@ async def run_watchdog() -> None:
         if wanted_s != current_s:
             current_s = wanted_s
             _tell(f"WATCHDOG_USEC={round(current_s * 1e6)}")
-        _tell("WATCHDOG=1")
+        _tell(_PING)
         await asyncio.sleep(min(current_s / 2, _PING_EVERY_S))
     await asyncio.Event().wait()
 
 
+@atexit.register
+def _drain() -> None:
+    """Wait until the backlog is sent, but at most `DRAIN_S`."""
+    if sender := _sender:
+        sender.join(DRAIN_S)
+
+
 def _tell(state: str, *fds: int) -> None:
+    """Send a message, or add it to the backlog if systemd's queue is full. This never blocks."""
     if not _address:
         return
-    with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as line:
+    with _lock, suppress(OSError):
+        if _sender is None and not _backlog:
+            with suppress(BlockingIOError):
+                _send(state, fds, is_blocking=False)
+                return
+        _postpone(state, fds)
+
+
+def _postpone(state: str, fds: Sequence[int]) -> None:
+    global _sender
+    # One ping must wait too: without it, systemd would find the watchdog expired when it continues.
+    if state != _PING or (_PING, []) not in _backlog:
+        _backlog.append((state, [os.dup(fd) for fd in fds]))
+    if len(_backlog) > _BACKLOG_MAX:
+        _close(_backlog.popleft()[1])
+    if _sender is None:
+        with suppress(RuntimeError):  # no thread can start now; the next message tries again
+            sender = threading.Thread(target=_send_backlog, name="systemd", daemon=True)
+            sender.start()
+            _sender = sender
+
+
+def _send_backlog() -> None:
+    global _sender
+    while True:
+        with _lock:
+            if not _backlog:
+                _sender = None
+                return
+            state, fds = _backlog.popleft()
+        with suppress(OSError):
+            _send(state, fds, is_blocking=True)
+        _close(fds)
+
+
+def _send(state: str, fds: Sequence[int], *, is_blocking: bool) -> None:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as line:
+        line.setblocking(is_blocking)
         line.connect("\0" + _address[1:] if _address.startswith("@") else _address)
         socket.send_fds(line, [state.encode()], fds) if fds else line.send(state.encode())
+
+
+def _close(fds: Sequence[int]) -> None:
+    for fd in fds:
+        os.close(fd)

@@ -44,7 +44,7 @@ class Systemd:
                 self.kept[data.decode().partition("FDNAME=")[2]] = fd
 
     def stop(self, process: Process, number: int = signal.SIGTERM) -> int:
-        """It listens meanwhile: ten datagrams that nobody reads would hold the process up for ever."""
+        """Stop a process, and read its messages meanwhile, because the queue holds only ten."""
         process.send(number)
         eventually("it has ended", lambda: self.hear() and process.popen.poll() is not None)
         return process.stop()
