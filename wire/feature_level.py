@@ -65,6 +65,7 @@ from typing import Any, NamedTuple
 #:    Routes that wait for a protocol. Zeros in the `Consecutive` fields of a `PassiveHealthCheck`.
 #:    `Word` and `AllowPreflight` in JWT requirements.
 #: 9:
+#:    The RPC methods `refused-traffic.*`.
 LEVEL = 9
 #: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2

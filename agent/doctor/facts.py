@@ -171,6 +171,9 @@ class AgentStatus(NamedTuple):
     gateways: tuple[str, ...] = ()
     #: What `rostra proxy status` calls problems, each with its proxy.
     envoy_problems: tuple[str, ...] = ()
+    #: What refuses traffic in the datacenter, and the other problems of its proxies, as (problem, fix, is a refusal).
+    traffic: tuple[tuple[str, str, bool], ...] = ()
+    traffic_skipped: str = ""
     #: The protective fields of stored configuration entries that no proxy applies, and why those could not be read.
     unapplied_fields: tuple[str, ...] = ()
     entries_skipped: str = ""

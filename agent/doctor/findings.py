@@ -101,7 +101,7 @@ _NO_DATA = _not_applicable("there is no data directory")
 _API_ONLY = (
     *("http-fast-path", "consul-api", "proxy-tokens", "envoy", "config-entries", "leader", "offline-start", "parts"),
     *("links", "imports", "mesh-gateways", "link-levels", "replication", "local-overrides", "migration"),
-    "agent-rights",
+    *("agent-rights", "refused-traffic"),
 )
 
 
@@ -484,6 +484,21 @@ def _envoy(facts: Facts) -> Verdict:
 def _envoy_notes(facts: Facts) -> list[str]:
     versions = facts.api.envoy_versions if facts.api else ()
     return [*filter(None, map(missing_fixes, versions)), *_gateway_notes(facts)]
+
+
+def _refused_traffic(facts: Facts) -> Verdict:
+    if facts.config is not None and not facts.config.server:
+        return _not_applicable("only a server tests the whole datacenter")
+    if facts.api is None or facts.api.error:
+        return _no_api(facts)
+    if facts.api.traffic_skipped:
+        return NotRun(facts.api.traffic_skipped)
+    return [Problem(found, fix) for found, fix, is_refusal in facts.api.traffic if is_refusal]
+
+
+def _proxy_warnings(facts: Facts) -> list[str]:
+    traffic = facts.api.traffic if facts.api else ()
+    return [f"{found}. Fix: {fix}" for found, fix, is_refusal in traffic if not is_refusal]
 
 
 def _gateway_notes(facts: Facts) -> list[str]:
@@ -1079,6 +1094,13 @@ TESTS = (
         "correct the error, then run `rostra mesh check SERVICE`",
         _envoy,
         notes=_envoy_notes,
+    ),
+    Test(
+        "refused-traffic",
+        "no proxy of the datacenter refuses traffic, no instance is withdrawn, and no server has failed",
+        "run `rostra doctor` on that node",
+        _refused_traffic,
+        notes=_proxy_warnings,
     ),
     Test(
         "redirect",

@@ -9,5 +9,6 @@
 - static/sites.js: the datacenter switch.
 - static/parts.js, table.js, graph.js, chart.js and editor.js: shared components.
 - static/catalog.js, traffic.js, decisions.js and refused.js: data that several screens share.
+- static/refused-traffic.js: the overview's list of what refuses traffic.
 - static/vendor/: third-party libraries, written by deploy/packages/vendor.py.
 """

@@ -10,7 +10,7 @@ from rostra.agent.config.tls import GRPC
 from rostra.agent.context import Agent
 from rostra.agent.envoy.ads_ports import AdsPorts
 from rostra.agent.envoy.monitoring.canary_stats import report_canary_stats
-from rostra.agent.envoy.monitoring.health import report_problems
+from rostra.agent.envoy.monitoring.health import LeaderReport, report_problems
 from rostra.agent.envoy.monitoring.key_sets import watch_key_sets
 from rostra.agent.envoy.monitoring.limit_stats import watch_limits
 from rostra.agent.envoy.monitoring.port_conflicts import report_port_conflicts
@@ -90,7 +90,9 @@ def _start_tasks(tasks: Tasks, agent: Agent) -> None:
     tasks.supervise("denied connections of Envoy", partial(close_denied_connections, envoys))
     tasks.supervise("draining proxies", Drainer(envoys).run)
     tasks.start("try Envoy", envoys.try_program())
-    tasks.supervise("problems of Envoy", partial(report_problems, envoys))
+    report = LeaderReport()
+    tasks.supervise("problems of Envoy", partial(report_problems, envoys, report))
+    tasks.supervise("report problems of proxies", lambda: report.keep_sending(agent.servers))
     tasks.supervise("refusing sidecars", partial(report_refusing_sidecars, envoys))
     tasks.supervise("port conflicts", partial(report_port_conflicts, envoys))
     tasks.supervise("limits of Envoy", partial(watch_limits, envoys))

@@ -48,6 +48,7 @@ _CHECKED_BY_HANDLER: dict[str, str] = {
     kv.KV_CHANGES: "key:read",
     mesh.FLOWS_GATHER: f"{_OF_CATALOG} intention:read",
     mesh.HOST_DENIES_LIST: "intention:read",
+    mesh.REFUSED_TRAFFIC_LIST: _OF_CATALOG,
     migration.MIGRATION_STATUS: "operator:read",
     primary.OVERRIDES_OFFERED: "acl:read intention:read",
     sessions.TXN_READ: f"{_OF_CATALOG} key:read",

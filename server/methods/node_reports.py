@@ -1,6 +1,6 @@
 """An in-memory store in which the leader keeps each node's latest report, with a limit on the total number of rows.
 
-`canary_stats.py` uses it for request counters, and `refusals.py` for refused service registrations.
+It holds canary request counters, refused service registrations, the problems of proxies, and host denies.
 """
 
 from __future__ import annotations

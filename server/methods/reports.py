@@ -1,4 +1,4 @@
-"""Handlers that receive and list agents' reports of canary request counters, refused registrations and host denies.
+"""Handlers that receive and list agents' reports: canary counters, refused registrations and traffic, host denies.
 
 All requests are forwarded to the leader, which keeps the reports in memory.
 """
@@ -9,18 +9,19 @@ import time
 from collections.abc import Sequence
 from functools import partial
 
-from rostra.acl.authorizer import Authorizer
+from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.acl.host_deny import NAME_BYTES_MAX, parse_denies
 from rostra.server.methods import canary_stats
 from rostra.server.methods.host_denies import ReportedDenies
 from rostra.server.methods.members import calling_node
 from rostra.server.methods.refusals import Refusals, with_states
+from rostra.server.methods.refused_traffic import ProxyReports
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import Arguments, by_node_key, checked_by_handler, handle, method_table, text_in
 from rostra.server.state.engine.lookups import Lookups
 from rostra.wire.caller import Caller
-from rostra.wire.conventions import refusals
+from rostra.wire.conventions import refusals, refused_traffic
 from rostra.wire.methods.mesh import (
     CANARY_REPORT,
     CANARY_STATS,
@@ -28,9 +29,13 @@ from rostra.wire.methods.mesh import (
     HOST_DENIES_REPORT,
     REFUSALS_LIST,
     REFUSALS_REPORT,
+    REFUSED_TRAFFIC_LIST,
+    REFUSED_TRAFFIC_REPORT,
     NodeReport,
+    RefusedTraffic,
     ServiceName,
     ServicePair,
+    TrafficFilter,
 )
 
 
@@ -43,12 +48,15 @@ class ReportMethods:
         self._node = node
         self._stats = canary_stats.CanaryStats()
         self._refusals = Refusals()
+        self._proxies = ProxyReports()
         self._denies = ReportedDenies()
         self.table = method_table(
             handle(CANARY_REPORT, self.report_stats, by_node_key),
             handle(CANARY_STATS, self.list_stats, _service_read),
             handle(REFUSALS_REPORT, self.report_refusals, by_node_key),
             handle(REFUSALS_LIST, self.list_refusals, checked_by_handler),
+            handle(REFUSED_TRAFFIC_REPORT, self.report_proxies, by_node_key),
+            handle(REFUSED_TRAFFIC_LIST, self.list_refused_traffic, checked_by_handler),
             handle(HOST_DENIES_REPORT, self.report_denies, by_node_key),
             handle(HOST_DENIES_LIST, self.list_denies, checked_by_handler),
         )
@@ -74,6 +82,23 @@ class ReportMethods:
         show = partial(self._refusals.listed, self._node.can(caller), service, time.monotonic())
         rows = await self._node.forwarder.call(REFUSALS_LIST, args, caller, show, timeout_s=2.0)
         return await self._node.read(partial(with_states, rows))
+
+    async def report_proxies(self, peer: Peer, args: NodeReport, caller: Caller | None) -> None:
+        member = calling_node(self._node, peer, args)
+        rows = refused_traffic.checked(args.get("rows"))
+        take = partial(self._proxies.take, member["name"], rows, time.monotonic())
+        report = NodeReport(**member, rows=rows)
+        await self._node.forwarder.call(REFUSED_TRAFFIC_REPORT, report, caller, take, timeout_s=2.0)
+
+    async def list_refused_traffic(self, peer: Peer, args: TrafficFilter, caller: Caller | None) -> RefusedTraffic:
+        is_unfiltered = args.get("unfiltered") is True and (peer.local or peer.role == "server")
+        can = EVERYTHING if is_unfiltered else self._node.can(caller)
+
+        async def show() -> RefusedTraffic:
+            return await self._node.read(partial(self._proxies.listed, can, time.monotonic()))
+
+        asked = TrafficFilter(unfiltered=is_unfiltered)
+        return await self._node.forwarder.call(REFUSED_TRAFFIC_LIST, asked, caller, show, timeout_s=2.0)
 
     async def report_denies(self, peer: Peer, args: NodeReport, caller: Caller | None) -> None:
         member = calling_node(self._node, peer, args)

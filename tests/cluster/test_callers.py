@@ -27,7 +27,7 @@ OPEN_METHODS = {"ping", "status.leader", "status.peers", "replication.behind", S
 #: Everybody may ask, and the answer has only what the caller may see.
 FILTERED_METHODS = {"connections.gather", "flows.gather", "glance.changes", "glance.services", "txn.read", "txn.denied"}
 FILTERED_METHODS |= {"refusals.list", "override.offered", "replication.status", "timeline.read"}
-FILTERED_METHODS |= {"migration.status", "host-denies.list"}
+FILTERED_METHODS |= {"migration.status", "host-denies.list", "refused-traffic.list"}
 #: Authorized for each object; see `test_undo.py`.
 FILTERED_METHODS |= {"history.undo", "history.preview-undo", "history.check-rollback", "history.preview-purge"}
 #: What one act or another takes.
@@ -82,6 +82,7 @@ NODE_METHODS = {
         "own-node.rows",
         "member.usage",
         "refusals.report",
+        "refused-traffic.report",
         "host-denies.report",
         "timeline.copy",
         "timeline.report",

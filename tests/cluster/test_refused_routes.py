@@ -338,6 +338,7 @@ def test_every_route_declares_its_permissions() -> None:
         "/v1/internal/page/access",
         "/v1/agent/connect/proxies",
         "/v1/internal/refused-registrations",
+        "/v1/internal/refused-traffic",
         "/v1/agent/members",
         "/v1/agent/service/{id}",
         "/v1/connect/connections",

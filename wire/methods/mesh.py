@@ -67,6 +67,19 @@ REFUSALS_REPORT = Method[NodeReport, None]("refusals.report")
 #: An older server omits the state.
 REFUSALS_LIST = ReadMethod[ServiceName, Sequence[tuple[str, ...]]]("refusals.list")
 
+
+class RefusedTraffic(TypedDict):
+    rows: Sequence[tuple[str, ...]]  # (node, service ID, service name, effect, problem)
+    refusals: int
+    warnings: int
+
+
+#: Only the agent on a server's own host may ask for the rows that its caller's token cannot read.
+TrafficFilter = TypedDict("TrafficFilter", {"unfiltered": bool})
+#: Report (proxy ID, service name, effect, problem) of the calling node's proxies.
+REFUSED_TRAFFIC_REPORT = Method[NodeReport, None]("refused-traffic.report")
+REFUSED_TRAFFIC_LIST = ReadMethod[TrafficFilter, RefusedTraffic]("refused-traffic.list")
+
 ServicePair = TypedDict("ServicePair", {"source": str, "destination": str})
 #: Report (source, destination) of the calling node's host denies.
 HOST_DENIES_REPORT = Method[NodeReport, None]("host-denies.report")

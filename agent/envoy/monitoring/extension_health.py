@@ -91,7 +91,10 @@ class ExtensionHealth:
             if failure:
                 extension = filters[0].extension
                 refuses_all = failure.refuses_all and extension.listeners == INBOUND and extension.fails_closed
-                found.setdefault(proxy_id, []).append(Failure(failure.message, refuses_all))
+                message = failure.message
+                if extension.authorizer and extension.fails_closed:
+                    message += ". Meanwhile, calls are refused"
+                found.setdefault(proxy_id, []).append(Failure(message, refuses_all))
         return found
 
     async def _counters(self, envoy: str) -> Counter[str] | None:

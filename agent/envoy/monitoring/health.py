@@ -1,8 +1,9 @@
-"""The status of this host's Envoy proxies, for `rostra proxy status`, the process log, and health checks.
+"""The status of this host's Envoy proxies, for `rostra proxy status`, the process log, health checks and the leader.
 
 While a proxy has a problem, it gets an extra health check whose output describes the problem. That check is passing: a
 warning would take the instance out of the mesh, although the proxy still serves with its last configuration.
-`sidecar_health.py` adds a critical check if a sidecar serves nobody.
+`sidecar_health.py` adds a critical check if a sidecar serves nobody. The leader gets the same problems, for
+`rostra doctor` on a server and for the web UI.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 
+from rostra.agent.cluster.interface import Servers
 from rostra.agent.definitions.proxy_kinds import SIDECAR
 from rostra.agent.definitions.proxy_support import ProxySettings, Report
 from rostra.agent.envoy.admin import ADMIN_SOCKET
@@ -27,9 +29,15 @@ from rostra.mesh.fields import Json
 from rostra.mesh.gateways import MESH
 from rostra.runtime.clocks.wall_clock import show_time
 from rostra.runtime.concurrency.slices import next_slice
+from rostra.runtime.concurrency.tasks import wait_at_most
 from rostra.runtime.observability import log as _log
 from rostra.runtime.tls.validity import CLOCK_REMEDY
 from rostra.server.state.engine.rows import ServiceRow
+from rostra.wire.conventions import refused_traffic
+from rostra.wire.conventions.refusals import REPORT_EVERY_S
+from rostra.wire.conventions.refused_traffic import REFUSES_ALL, REFUSES_SOME, WARNING, Row, describes_refusal
+from rostra.wire.errors import RostraError
+from rostra.wire.methods.mesh import REFUSED_TRAFFIC_REPORT
 from rostra.wire.values.durations import SECOND
 
 LOOK_S = 1.0
@@ -37,6 +45,7 @@ LOOK_S = 1.0
 LOOKS_MIN = 5
 ALARM_S = 14 * 86400
 _UNREADABLE = re.compile("unable to read file|Invalid path|unable to add filesystem watch")
+_PAUSED = "it refuses new calls: it is in maintenance mode, and the catalog cannot be updated"
 
 log = _log.get("agent.envoy")
 
@@ -53,8 +62,6 @@ def status_of(envoys: Envoys, row: ServiceRow) -> Json:
         public = next(iter(gateway.listeners), None)
     problem = envoys.configs.revocations.problem_of(row.id)
     unapplied = _unapplied(envoys, row)
-    outages = filter(None, envoys.key_set_problems.get(row.id, {}).values())
-    expiring = _expiring_certificates(envoys, row.id)
     engines = {
         "builtin": envoys.runs_builtin(row.id),
         "envoy": name,
@@ -70,28 +77,34 @@ def status_of(envoys: Envoys, row: ServiceRow) -> Json:
         "PublicListener": {"Address": public.host, "Port": public.port} if public and public.port else None,
         "LeafValidBefore": show_time(leaf.valid_before_ms / 1000) if leaf else None,
         "TokenProblem": {"Reason": problem.reason, "Fix": problem.fix} if problem else None,
-        "Problems": list(dict.fromkeys([*problems_of(envoys, row.id), *expiring, *outages])),
+        "Problems": _all_problems(envoys, row),
         "Authorizers": list(_authorizers(view.traffic)) if view else [],
         "Handovers": envoys.handover_notes(row.id),
         "Notes": list(dict.fromkeys([*(fed.compiled.notes if fed and fed.compiled else ()), *unapplied.notes])),
     }
-    builtin = [row.id] if row.kind == MESH else [row.id, ""]
-    status["Problems"] += reload_problems(envoy_name(name), *map(builtin_name, builtin if engines["builtin"] else ()))
     if envoys.local.is_cut_off():
         status["Offline"] = True
         status["Notes"] += envoys.local.port_warnings(row)
     if row.id in envoys.configs.paused:
-        status["Notes"].append("it refuses new calls: it is in maintenance mode, and the catalog cannot be updated")
+        status["Notes"].append(_PAUSED)
     if feed and feed.short_drain and str(feed.short_drain) not in status["Problems"]:
         status["Notes"].append(str(feed.short_drain))
     if reached := envoys.reached_limits.of(service_of(row)):
         status["LimitsReached"] = reached
-        status["Problems"] += envoys.reached_limits.problems_of(service_of(row))
     if invalid := leaf_problem(envoys.configs, row.id):
         status["LeafProblem"] = {"Reason": invalid, "Fix": CLOCK_REMEDY}
     if row.id in envoys.local.drains.proxies:  # nothing is left to fix
         status |= {"DrainsUntil": show_time(envoys.local.drains.ends_at(row.id)), "Problems": [], "Notes": []}
     return status | ({"MeshGateway": _routes_of(gateway)} if gateway else {})
+
+
+def _all_problems(envoys: Envoys, row: ServiceRow) -> list[str]:
+    outages = filter(None, envoys.key_set_problems.get(row.id, {}).values())
+    found = list(dict.fromkeys([*problems_of(envoys, row.id), *_expiring_certificates(envoys, row.id), *outages]))
+    processes = [envoy_name(envoys.name_of(row.id))]
+    if envoys.runs_builtin(row.id):
+        processes += map(builtin_name, [row.id] if row.kind == MESH else [row.id, ""])
+    return found + reload_problems(*processes) + envoys.reached_limits.problems_of(service_of(row))
 
 
 def _authorizers(traffic: Traffic) -> Iterator[Json]:
@@ -155,22 +168,83 @@ def certificate_ends(envoys: Envoys, proxy_id: str) -> Iterator[tuple[str, float
             yield name.replace(":", "/", 1).lower(), ends
 
 
-async def report_problems(envoys: Envoys) -> None:
-    """Poll the proxies until cancelled. Log each lasting problem, and show it as a check of the proxy."""
-    await envoys.is_needed.wait()
+class LeaderReport:
+    """The problems of this host's proxies, as the leader is to list them."""
+
+    def __init__(self) -> None:
+        self._rows: list[Row] = []
+        self._has_changed = asyncio.Event()
+
+    def set(self, rows: list[Row]) -> None:
+        rows = sorted(rows, key=lambda row: (row[2] == WARNING, row))[: refused_traffic.OF_NODE_MAX]
+        if rows != self._rows:
+            self._rows = rows
+            self._has_changed.set()
+
+    async def keep_sending(self, servers: Servers) -> None:
+        """Send each change, and repeat the report while there are problems. Runs until cancelled."""
+        while True:
+            await wait_at_most(REPORT_EVERY_S if self._rows else None, self._has_changed.wait())
+            self._has_changed.clear()
+            with suppress(RostraError):  # an older server, or no leader: the previous report expires by itself
+                await servers.call(REFUSED_TRAFFIC_REPORT, {"rows": self._rows})
+
+
+async def report_problems(envoys: Envoys, report: LeaderReport) -> None:
+    """Poll the proxies until cancelled, and put each lasting problem into `report`.
+
+    On a host that needs Envoy, also log the problem, and show it as a check of the proxy.
+    """
     seen: dict[str, dict[str, int]] = {}
     while True:
         await asyncio.sleep(LOOK_S)
         before, seen = seen, {}
+        rows = []
+        has_envoy = envoys.is_needed.is_set()
         for proxy_id in {*before, *(i for i, one in envoys.local.services.items() if one.row.kind)}:
             await next_slice()
-            status = status_of(envoys, row) if (row := envoys.proxy(proxy_id)) else {"Problems": [], "Notes": []}
-            looks = {text: before.get(proxy_id, {}).get(text, 0) + 1 for text in status["Problems"] + status["Notes"]}
-            for text in (text for text, count in looks.items() if count == LOOKS_MIN):
-                log.warn("proxy configuration is not fully applied", proxy=proxy_id, problem=text)
+            row = envoys.proxy(proxy_id)
+            problems, notes = _problems_and_notes(envoys, row) if row else ([], [])
+            looks = {text: before.get(proxy_id, {}).get(text, 0) + 1 for text in problems + notes}
             seen |= {proxy_id: looks} if looks else {}
-            lasting = [text for text in status["Problems"] if looks[text] >= LOOKS_MIN]
-            envoys.local.report_proxy_problem(proxy_id, "\n".join(lasting))
+            lasting = [text for text in problems if looks[text] >= LOOKS_MIN]
+            if has_envoy:
+                for text in (text for text, count in looks.items() if count == LOOKS_MIN):
+                    log.warn("proxy configuration is not fully applied", proxy=proxy_id, problem=text)
+                envoys.local.report_proxy_problem(proxy_id, "\n".join(lasting))
+            if looks.get(_PAUSED, 0) >= LOOKS_MIN:
+                lasting.append(_PAUSED)
+            if row and proxy_id not in envoys.local.drains.proxies:
+                rows += _reported(envoys, row, problems, lasting)
+        report.set(rows)
+
+
+def _problems_and_notes(envoys: Envoys, row: ServiceRow) -> tuple[list[str], list[str]]:
+    if envoys.is_needed.is_set():
+        status = status_of(envoys, row)
+        return status["Problems"], status["Notes"]
+    return _all_problems(envoys, row), [_PAUSED] if row.id in envoys.configs.paused else []
+
+
+def _reported(envoys: Envoys, row: ServiceRow, problems: list[str], lasting: list[str]) -> list[Row]:
+    """Return the proxy's row for the leader, if it has one. A certain refusal is reported without delay."""
+    feed = envoys.feed_of(row.id)
+    check = envoys.local.checks.get(f"_refusing:{row.id}")
+    causes = envoys.configs.revocations.problem_of(row.id), leaf_problem(envoys.configs, row.id)
+    if cause := next(filter(None, causes), check.row.output if check else ""):
+        effect = REFUSES_ALL
+        texts = [str(cause)]
+    elif feed and feed.refuses_traffic(row.id):
+        effect = REFUSES_SOME
+        texts = problems
+    elif lasting:
+        effect = REFUSES_SOME if any(map(describes_refusal, lasting)) else WARNING
+        texts = lasting
+    else:
+        return []
+    problem = "; ".join(sorted(texts, key=describes_refusal, reverse=True))
+    end = refused_traffic.TEXT_CHARS_MAX
+    return [(row.id[:end], service_of(row)[:end], effect, problem[:end])]
 
 
 def problems_of(envoys: Envoys, proxy_id: str) -> Iterator[str]:

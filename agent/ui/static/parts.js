@@ -47,6 +47,7 @@ export const toneOf = (word) => Object.keys(TONES).find((tone) => TONES[tone].in
 export const toned = (tone, word) => html`<span class="badge ${tone}">${word}</span>`;
 export const badge = (word) => (word ? toned(toneOf(word), word) : text(""));
 export const code = (value) => html`<div class="mono">${text(value)}</div>`;
+export const withCode = (text) => text.split("`").map((part, at) => (at % 2 ? html`<code>${part}</code>` : part));
 export const hash = (value) => html`<span class="mono" title=${value}>${cut(value || "–", 18)}</span>`;
 export const link = (address, name) => html`<a href=${address}><bdi>${cut(name, 80)}</bdi></a>`;
 export const nodeLink = (name) => (name ? link(to("nodes", { name }), name) : text(""));

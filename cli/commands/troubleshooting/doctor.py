@@ -31,6 +31,8 @@ if TYPE_CHECKING:
 
 #: Timeout of one request to the agent.
 ANSWER_S = 2.0
+#: The number of lines about refused traffic, and of those about other problems of the datacenter's proxies.
+TRAFFIC_SHOWN_MAX = 10
 FAILED = 1
 CANNOT_RUN = 2
 _CONFIG = (".json", ".hcl")
@@ -45,8 +47,10 @@ def _doctor(call: Call) -> int:
 
 def _examined(call: Call) -> int:
     from rostra.agent.doctor.examine import gather, read_configuration
-    from rostra.agent.doctor.findings import examine
+    from rostra.agent.doctor.findings import TESTS, examine
 
+    if unknown := set(call["ignore"]) - {test.name for test in TESTS}:
+        raise Failed(f"-ignore: there is no test {min(unknown)!r}; the report shows the names of all tests")
     given = [*call["config-dir"], *call["config-file"]]
     _check_access(given or [CONFIG_DIR])
     if not given and os.path.isdir(CONFIG_DIR) and any(one.endswith(_CONFIG) for one in os.listdir(CONFIG_DIR)):
@@ -64,7 +68,7 @@ def _examined(call: Call) -> int:
             return Failed(e.message, CANNOT_RUN)
 
     findings = examine(gather(config, given, problems, https_problem, ask_agent))
-    results = [_result(one) for one in findings]
+    results = [_result(one, is_ignored=one.name in call["ignore"]) for one in findings]
     shown = {
         "Node": config.node_name if config is not None else "",
         **diagnosis.verdict(results),
@@ -86,12 +90,13 @@ def _check_access(places: list[str]) -> None:
         raise Failed(f"{place}: permission denied; run rostra doctor as root", CANNOT_RUN)
 
 
-def _result(one: Finding) -> Result:
+def _result(one: Finding, *, is_ignored: bool) -> Result:
     from rostra.agent.doctor.findings import FAULT
 
     if one.not_run:
-        return Result(SKIP if one.not_run.is_skipped else NOT_APPLICABLE, one.name, one.not_run.reason)
-    if one.status == FAULT:
+        is_skipped = one.not_run.is_skipped and not is_ignored
+        return Result(SKIP if is_skipped else NOT_APPLICABLE, one.name, one.not_run.reason)
+    if one.status == FAULT and not is_ignored:
         status = FAIL
     elif one.found:
         status = NOTE
@@ -145,8 +150,8 @@ def _ask_agent(
     api = _with_conditions(api._replace(leader=leader), client)
     api = _with_offline_status(api, client)
     api = _with_refusals(api, client)
-    if config.server and leader:
-        api = _with_refusing_sidecars(api, client)
+    if config.server:
+        api = _with_refused_traffic(api, client)
     # While the agent is down, any program may listen on its port, so send tokens only to its Unix socket.
     if not _is_socket_of(config, client.address):
         why = f"tokens are sent only to the agent's Unix socket, and the agent was reached at {client.address}"
@@ -292,11 +297,33 @@ def _with_offline_status(api: AgentStatus, client: Client) -> AgentStatus:
     return api._replace(offline=OfflineStatus(found["Offline"], part("DNS"), part("Mesh")))
 
 
+def _with_refused_traffic(api: AgentStatus, client: Client) -> AgentStatus:
+    """Add the first few refusals and warnings of the whole datacenter, and count the others."""
+    if not api.leader:
+        return api._replace(traffic_skipped="the cluster has no leader")
+    try:
+        found = client.get(path("internal", "refused-traffic"))
+    except Failed as e:
+        if isinstance(e, ApiError) and e.code in (404, 501):  # an older agent or server
+            return _with_refusing_sidecars(api, client)
+        return api._replace(traffic_skipped=f"the list of refused traffic could not be read: {e}")
+    traffic = []
+    for is_refusal, total in ((True, found["Refusals"]), (False, found["Warnings"])):
+        rows = [one for one in found["Problems"] if (one["Status"] == "critical") == is_refusal][:TRAFFIC_SHOWN_MAX]
+        for one in rows:
+            subject = f"{one['ServiceID']} on {one['Node']}" if one["ServiceID"] else one["Node"]
+            traffic.append((f"{subject} {one['Effect']}: {one['Problem']}", one["Remedy"], is_refusal))
+        if total > len(rows):
+            more = f"{total - len(rows)} more {'refuse traffic' if is_refusal else 'have a problem'}"
+            traffic.append((more, "see the overview of the web UI, which lists up to 100", is_refusal))
+    return api._replace(traffic=tuple(traffic))
+
+
 def _with_refusing_sidecars(api: AgentStatus, client: Client) -> AgentStatus:
     """Add the sidecars of the whole datacenter that refuse all calls, as far as the client's token may read them."""
     with suppress(Failed):
         checks = client.get(path("health", "state", "critical"), {"filter": 'CheckID matches "^_refusing:"'})
-        return api._replace(envoy_problems=tuple(refusals_in(checks or ())))
+        return api._replace(traffic=tuple((line, "", True) for line in refusals_in(checks or ())))
     return api
 
 
@@ -408,8 +435,9 @@ def _with_proxies(api: AgentStatus, client: Client) -> AgentStatus:
         gateways=tuple(one["ID"] for one in services if one.get("Kind") in ("api-gateway", "ingress-gateway")),
         envoy_versions=tuple(sorted({one["Envoy"]["Version"] for one in found if one.get("Envoy")})),
         proxies_skipped=hidden if is_filtered or client.was_filtered else "",
-        envoy_problems=api.envoy_problems
-        + tuple(f"{one['ID']}: {text}" for one in found if one["ID"] not in closed for text in one["Problems"]),
+        envoy_problems=tuple(
+            f"{one['ID']}: {text}" for one in found if one["ID"] not in closed for text in one["Problems"]
+        ),
         proxy_token_problems=tuple((f"{i} is closed because {why['Reason']}", why["Fix"]) for i, why in closed.items()),
     )
 
@@ -422,6 +450,7 @@ COMMANDS = {
         (
             Flag("config-dir", f"Configuration directory of the agent. Default: {CONFIG_DIR}. Repeatable.", "texts"),
             Flag("config-file", "Configuration file of the agent. Repeatable.", "texts"),
+            Flag("ignore", "A test whose result must not affect the verdict and exit status. Repeatable.", "texts"),
             FORMAT,
         ),
         http_flags="agent",
@@ -429,6 +458,7 @@ COMMANDS = {
         text="Run it as root or as the agent's user. It changes nothing, and the agent need not be running.\n"
         "Exit status: 0 if all tests passed, 1 if one failed, 2 if it cannot read the agent's directories, a\n"
         "-config-file or the token, 3 if no test failed but some were skipped.\n"
+        "On a server, the test refused-traffic covers the whole datacenter. A script can leave it out with -ignore.\n"
         "docs/reference/diagnostics.md explains each test.\n"
         "If the host is healthy, continue with `rostra mesh check SERVICE` for a failing call,\n"
         "`rostra explain service NAME` for a missing instance, or `rostra history list` for recent changes.",

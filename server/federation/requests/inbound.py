@@ -159,6 +159,7 @@ METHODS: dict[str, bool] = {
     members.COORDINATE_UPDATE: True,
     mesh.FLOWS_GATHER: True,
     mesh.REFUSALS_LIST: True,
+    mesh.REFUSED_TRAFFIC_LIST: True,
     mesh.HOST_DENIES_LIST: True,
     sessions.SESSION_RENEW: True,
     sessions.LOCK_STATE: True,

@@ -142,7 +142,7 @@ ONLY_OURS = re.compile(
     "|/v1/internal/ui/(catalog-overview|gateway-intentions|service-topology)"
     "|/v1/internal/recovery-report"
     "|/v1/connect/host-denies"
-    "|/v1/internal/(page/|refused-registrations|registration-problems)|/v1/connect/intentions/(explain|lint)"
+    "|/v1/internal/(page/|refused-(registrations|traffic)|registration-problems)|/v1/connect/intentions/(explain|lint)"
     "|POST /v1/operator/raft/peer|PUT /v1/agent/service/register/preview|/v1/config/(apply|schema)"
     "|/v1/(link|internal/(link-diagnosis|mesh-check)|operator/(overrides|primary))"
 )

@@ -950,6 +950,19 @@ def test_a_host_deny_is_shown(browser: Any, module_processes: Processes) -> None
 
 
 @pytest.mark.nightly
+def test_overview_shows_a_proxy_that_refuses_traffic(browser: Any, module_processes: Processes) -> None:
+    acls = f'acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{MANAGEMENT}" }} }}'
+    flags = f"-hcl={acls}", '-hcl=service { name = "billing" port = 80 connect { sidecar_service {} } }'
+    api = ApiWithToken(module_processes.server("closing", *flags, wait=False).api, MANAGEMENT)
+    eventually("it is closed", lambda: api.get("/v1/internal/refused-traffic").json()["Refusals"], 30)
+    tab = Visit(browser, api.address, MANAGEMENT)
+    with tab.context:
+        tab.open("overview", "refused in 1 place")
+        tab.sees("billing-sidecar-proxy", "closing", "refuses all calls", within='[aria-label="Refused traffic"]')
+    assert tab.faults == []
+
+
+@pytest.mark.nightly
 def test_a_refused_registration_shows_its_reason(browser: Any, module_processes: Processes) -> None:
     acls = f'acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{MANAGEMENT}" }} }}'
     flags = f"-hcl={acls}", '-hcl=service { name = "billing" port = 80 }'

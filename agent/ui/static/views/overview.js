@@ -3,7 +3,10 @@
 import { to } from "../address.js";
 import { usePolled } from "../api.js";
 import { CHECKS, useHealth, worstFirst } from "../catalog.js";
-import { Heading, Lazy, Problem, Tile, badge, html, link, nodeLink, number, sum, tags, time } from "../parts.js";
+import {
+  Heading, Lazy, Problem, Tile, badge, html, link, nodeLink, number, sum, tags, time, withCode,
+} from "../parts.js";
+import { RefusedTraffic, useRefusedTraffic } from "../refused-traffic.js";
 import { Refused, useRefused } from "../refused.js";
 import { seesAll } from "../session.js";
 import { isRemote } from "../sites.js";
@@ -11,7 +14,6 @@ import { Table } from "../table.js";
 import { ENDS, Gaps, edgeAddress, errorShare, errors, isFailing, rate, useFlows } from "../traffic.js";
 import { Changes } from "./timeline.js";
 
-const withCode = (text) => text.split("`").map((part, at) => (at % 2 ? html`<code>${part}</code>` : part));
 const CONDITIONS = [
   ["Status", "Status", badge], ["Node", "Node", nodeLink], ["Process"], ["Part"],
   ["Problem", "Problem", withCode], ["Remedy", "Remedy", withCode],
@@ -37,7 +39,8 @@ function andPlanned(said, count) {
   return said.tone === "good" ? { tone: "info", note } : { ...said, note: `${said.note}, ${note}` };
 }
 
-function ofTraffic(flows) {
+function ofTraffic(flows, refusals) {
+  if (refusals) return { tone: "bad", note: `refused in ${number(refusals)} ${refusals > 1 ? "places" : "place"}` };
   if (!flows.rows) return {};
   const [failed, denied] = ["Failed", "Denied"].map((field) => sum(flows.rows, field));
   const note = `${number(failed)} failed, ${number(denied)} denied`;
@@ -65,6 +68,7 @@ export default function Overview({ me }) {
   const conditions = usePolled(me.may("read", "operator") && !isRemote() && "agent/conditions", 5000).data?.Conditions;
   const flows = useFlows();
   const refused = useRefused().data;
+  const traffic = useRefusedTraffic();
   const { refusedInstances = [], refusedNodes = [] } =
     Object.groupBy(refused ?? [], (one) => (one.ServiceID ? "refusedInstances" : "refusedNodes"));
   const calls = flows.rows?.filter((flow) => flow.Denied || isFailing(flow));
@@ -98,8 +102,9 @@ export default function Overview({ me }) {
       ${me.may("read", "operator") && html`<${ServersTile} />`}
       <${Tile} label="Traffic, 5 minutes" href=${to("topology")}
         value=${flows.rows?.length ? rate(sum(flows.rows, "Rate")) : flows.rows || flows.error ? "–" : undefined}
-        ...${ofTraffic(flows)} />
+        ...${ofTraffic(flows, traffic?.Refusals)} />
     </div>
+    <${RefusedTraffic} found=${traffic} />
     ${conditions?.length > 0 && html`
       <${Table} title="Problems of the servers and this agent" rows=${worstFirst(conditions)} columns=${CONDITIONS}
         size=${10} />`}

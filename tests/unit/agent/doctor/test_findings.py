@@ -121,6 +121,7 @@ CASES: list[tuple[str, str, dict[str, Any]]] = [
     ("parts", "mesh CA", {"api": api(conditions=(("server s1, mesh CA: no key", "rotate it", True),))}),
     ("proxy-tokens", "db is closed", {"api": api(proxy_token_problems=(("db is closed", "register it again"),))}),
     ("envoy", "web-proxy: Envoy refuses", {"api": api(envoy_problems=("web-proxy: Envoy refuses",))}),
+    ("refused-traffic", "edge on c1", {"api": api(traffic=(("edge on c1 refuses traffic", "undo it", True),))}),
     ("proxies", "web-proxy: nothing listens on port 21000", {"api": api(proxies=(("web-proxy", 21000),))}),
     ("node-certificate", "expired 40 days ago", {"certificates": node_certificate(-90, -40)}),
     ("node-certificate", "expires in 2 hours, and should", {"certificates": node_certificate(-3, 0.1)}),
