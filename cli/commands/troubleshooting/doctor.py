@@ -321,10 +321,11 @@ def _with_refused_traffic(api: AgentStatus, client: Client) -> AgentStatus:
 
 def _with_refusing_sidecars(api: AgentStatus, client: Client) -> AgentStatus:
     """Add the sidecars of the whole datacenter that refuse all calls, as far as the client's token may read them."""
+    checks = None
     with suppress(Failed):
         checks = client.get(path("health", "state", "critical"), {"filter": 'CheckID matches "^_refusing:"'})
-        return api._replace(traffic=tuple((line, "", True) for line in refusals_in(checks or ())))
-    return api
+    note = "the running release reports only sidecars that refuse all calls", "upgrade all servers", False
+    return api._replace(traffic=(*((line, "", True) for line in refusals_in(checks or ())), note))
 
 
 def _with_site(api: AgentStatus, *clients: Client) -> AgentStatus:
