@@ -101,6 +101,8 @@ class Agent:
     authorize_recent: Callable[[Caller], Awaitable[Known]] | None = None
     #: Returns the seconds since the agent last heard from a server that had a leader.
     without_leader_s: Callable[[], float] = field(default=lambda: 0.0)
+    #: Returns whether that has happened since the agent started.
+    has_reached_leader: Callable[[], bool] = field(default=lambda: True)
     start_index: StartIndex = field(default_factory=StartIndex)
     known_locks: KnownLocks = field(default_factory=KnownLocks)
     listing_indexes: ListingIndexes = field(default_factory=ListingIndexes)

@@ -9,6 +9,7 @@ import sys
 from collections.abc import Sequence
 from functools import partial
 
+from rostra.agent import restarts
 from rostra.agent.config import ConfigErrors, load
 from rostra.agent.http.server import sockets
 from rostra.runtime.observability import log_queue
@@ -27,7 +28,10 @@ def main(argv: Sequence[str]) -> int:
         for problem in e.problems:
             print(escape(f"rostra agent: {problem}"), file=sys.stderr)
         return 1
-    sockets.open_early(config)
+    if not stored_sockets.IS_AWAITED:
+        stored_sockets.set_deadline(restarts.clients_may_wait_s(config))
+    if stored_sockets.left_s():
+        sockets.open_early(config)
     from rostra.agent.run import run_agent
 
     return run_agent(config, partial(load, argv))

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import signal
+from collections.abc import Callable
 
+from rostra.agent import restarts
 from rostra.agent.cluster.connection.server_link import ServerLink
 from rostra.agent.offline.state import OfflineState
 from rostra.agent.registration.anti_entropy import AntiEntropy
@@ -35,6 +37,7 @@ class Departure:
         self.link: ServerLink
         self.offline: OfflineState | None = None
         self.sync: AntiEntropy | None = None
+        self.may_have_lock_holders: Callable[[], bool] = lambda: True
 
     async def leave(self, sync: AntiEntropy) -> None:
         """Leave the cluster and stop the agent. If the servers refuse, raise their error and keep running."""
@@ -77,8 +80,9 @@ class Departure:
             log.warn(
                 "cannot announce this restart to the servers: the node fails if the restart is slow", reason=e.message
             )
-            stored_sockets.store(stored_sockets.UNANNOUNCED_S)
+            stored_sockets.store(0.0 if self.may_have_lock_holders() else stored_sockets.UNANNOUNCED_S)
         else:
+            restarts.note_acknowledged(self._node.config)
             stored_sockets.store(stored_sockets.ANNOUNCED_S)
 
     async def announce_move(self) -> None:
@@ -86,3 +90,4 @@ class Departure:
         if self.link.connected:
             with contextlib.suppress(RostraError):
                 await self.link.call(MEMBER_RESTART, {}, timeout_s=ANNOUNCE_S)
+                restarts.note_acknowledged(self._node.config)

@@ -104,6 +104,7 @@ def build_agent(
         authorize=authorize,
         authorize_recent=authorize_recent,
         without_leader_s=link.without_leader_s,
+        has_reached_leader=lambda: link.has_reached_leader,
     )
     return agent, reload
 

@@ -99,6 +99,7 @@ class RunningAgent:
         await start_offline_state(lifetime, link, agent, known)
         reload.parts.append(partial(apply_config, node, lifetime, link, agent))
         http = build_http(lifetime, agent, reload)
+        self.departure.may_have_lock_holders = http.lock_clients.may_have_holders
         if not config.dev:
             await open_join_port(node, lifetime, link, known)
         connection.start(agent.tokens)

@@ -7,7 +7,7 @@ A lock holder keeps working while its request waits, so the wait has a limit:
 3. The deadline is the name of one more stored descriptor, which stays until no client waits. If the store is not empty
    soon after the deadline, no agent is running. The unit's `ExecStopPost=` then makes systemd close the sockets.
 
-At any other start, the agent opens its HTTP sockets early, and they wait here in the same way.
+At some other starts (`agent/restarts.py`), the agent opens its HTTP sockets early, and they wait here in the same way.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ if TYPE_CHECKING:
 
 #: How long clients wait if the servers expect the restart. The node fails after 20 s.
 ANNOUNCED_S = 18.0
-#: How long they wait if the servers could not be told. The node then fails after 4 s.
+#: How long they wait if the servers could not be told, and no client can hold a lock.
 UNANNOUNCED_S = 8.0
-#: How long they wait at any other start. Lock holders have then already seen their connections close.
+#: How long they wait at a node's first start.
 STARTUP_S = 60.0
 #: True if sockets were kept across a restart, so that clients may already be waiting.
 IS_AWAITED = bool(systemd.PASSED_FDS)
@@ -38,24 +38,37 @@ _lock = threading.Lock()
 _unclaimed: dict[str, int] = {}
 _listening: dict[str, tuple[int, os.stat_result]] = {}
 _serving_loop: asyncio.AbstractEventLoop | None = None
+_deadline = 0.0
 _has_expired = False
 _timer: threading.Timer | None = None
 
 
 def take_over() -> None:
     """Take the stored sockets from systemd, and enforce their deadline. Call this first, and `finish` when ready."""
-    global _timer
-    left_s = ANNOUNCED_S if IS_AWAITED else STARTUP_S  # earlier releases store no deadline
+    for_s = ANNOUNCED_S  # earlier releases store no deadline
     for name, fd in systemd.PASSED_FDS.items():
         if name.startswith(_DEADLINE):
-            left_s = min(left_s, float(name.removeprefix(_DEADLINE)) - time.monotonic())
+            for_s = min(for_s, float(name.removeprefix(_DEADLINE)) - time.monotonic())
             os.close(fd)
         else:
             _unclaimed[name] = fd
             systemd.remove_fd(name)
-    _timer = threading.Timer(left_s, _expire)  # a thread, because much of the startup blocks
+    if IS_AWAITED:
+        set_deadline(for_s if _unclaimed else 0.0)  # a deadline without sockets is left by an agent that crashed
+
+
+def set_deadline(in_s: float) -> None:
+    """Close the HTTP sockets that are still unclaimed after `in_s` seconds. Call this at most once."""
+    global _deadline, _timer
+    _deadline = time.monotonic() + in_s
+    _timer = threading.Timer(in_s, _expire)  # a thread, because much of the startup blocks
     _timer.daemon = True
     _timer.start()
+
+
+def left_s() -> float:
+    """Return for how many more seconds clients may wait for this start."""
+    return max(0.0, _deadline - time.monotonic())
 
 
 def hold(what: str, host: str, port: int, listener: socket.socket) -> None:
@@ -97,8 +110,13 @@ def finish() -> None:
 
 
 def store(for_s: float) -> None:
-    """Hand the listening sockets to systemd. The next agent must serve them within `for_s` seconds."""
+    """Hand the listening sockets to systemd. The next agent must serve them within `for_s` seconds.
+
+    With 0, the HTTP ports close with this process.
+    """
     for name, (fd, status) in _listening.items():
+        if name.startswith("http") and not for_s:
+            continue
         with suppress(OSError):  # the listener may have been closed, and its number reused
             if os.path.samestat(os.fstat(fd), status):
                 systemd.store_fd(name, fd)

@@ -38,6 +38,10 @@ class KnownLocks:
         #: The size of each (key, session) that a client has tried to acquire, and has not released.
         self._acquired = LimitedMap[tuple[str, str], int](BYTES_MAX, lambda size: size)
 
+    @property
+    def has_acquisitions(self) -> bool:
+        return len(self._acquired) > 0
+
     def note(self, command: SetKey) -> None:
         """Note a client's lock operation, before it is sent."""
         if command.acquire:

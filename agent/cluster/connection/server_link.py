@@ -145,6 +145,8 @@ class ServerLink(ServerRequests):
         self._leaderless = False  # the server that was left last knew no leader, and none has since
         self._leader_known_at = -math.inf  # when the latest response to a ping reported a leader
         self._leader_contact_at = self._loop.time()
+        #: True once a server has reported a leader.
+        self.has_reached_leader = False
         self._outage_ended_at = -math.inf
         #: When this host's server process last closed its connection (monotonic seconds). See `server_fallback.py`.
         self.own_server_closed_at = -math.inf
@@ -182,6 +184,7 @@ class ServerLink(ServerRequests):
         if at - self._leader_contact_at > OUTAGE_S:
             self._outage_ended_at = at
         self._leader_contact_at = max(self._leader_contact_at, at)
+        self.has_reached_leader |= at > -math.inf
 
     def measure(self, metrics: Metrics) -> None:
         metrics.gauge("session.connected", lambda: int(self.connected))

@@ -4,6 +4,9 @@ A holder keeps working for as long as its blocking query waits. But the servers 
 its locks are free after the default lock delay of 15 s. Within those 19 s, `consul lock` must get four errors, one a
 second, and then give its program 5 s to exit. So its retries must not wait for a leader either.
 
+The servers' clock does not restart with the agent. Until a new agent has reached a leader, the requests therefore wait
+only briefly, unless its start has a later deadline (`agent/restarts.py`).
+
 A read of keys keeps waiting if its watch shows that it concerns no lock (`agent/cluster/caching/known_locks.py`).
 """
 
@@ -15,11 +18,15 @@ from collections.abc import Awaitable, Callable
 from rostra.agent.cluster.caching.known_locks import KnownLocks
 from rostra.agent.cluster.caching.live import Live
 from rostra.agent.http.routing import Request, Response, Route
-from rostra.runtime.process import systemd
+from rostra.runtime.process import stored_sockets, systemd
 from rostra.wire.errors import NoLeader
 
 #: Requests fail once the agent has had no contact with a leader for this long.
 NO_LEADER_S = 9.0
+#: The time in which a new agent must reach a leader. With 9 s before a crash and three retries, it totals 13 s.
+FIRST_CONTACT_S = 1.0
+#: After this time without a leader, every holder has given up or has lost its lock.
+LOCK_FREE_S = 19.0
 #: The interval at which waiting requests are checked. It also paces a client that retries without a pause.
 CHECK_EVERY_S = 0.1
 #: The limit on watches that are examined in one step of the event loop.
@@ -45,17 +52,28 @@ class LockClients:
     """The waiting requests that may monitor a lock. They share one timer, which calls `on_failure` if they fail."""
 
     def __init__(
-        self, without_leader_s: Callable[[], float], on_failure: Callable[[], None], locks: KnownLocks
+        self,
+        without_leader_s: Callable[[], float],
+        on_failure: Callable[[], None],
+        locks: KnownLocks,
+        has_reached_leader: Callable[[], bool] = lambda: True,
     ) -> None:
+        self._has_reached_leader = has_reached_leader
         self._without_leader_s = without_leader_s
         self._on_failure = on_failure
         self._locks = locks
         self._waiting: dict[asyncio.Timeout, Request] = {}
         self._spared: dict[asyncio.Timeout, Request] = {}  # these concern no lock during this outage
         self._is_checking = False
+        self._has_served = False
+
+    def may_have_holders(self) -> bool:
+        """Return whether a client of this agent may believe that it holds a lock."""
+        return (self._has_served or self._locks.has_acquisitions) and self._without_leader_s() < LOCK_FREE_S
 
     async def serve(self, request: Request, serving: Awaitable[Response]) -> Response:
         """Return the result of `serving`. Raises NoLeader if the agent is without a leader for too long."""
+        self._has_served = True
         if request.method == "PUT" or (request.query.has("consistent") and request.query.has("index")):
             systemd.shorten_watchdog(FROZEN_S, for_s=HOLDER_S)
         if not self._is_checking:
@@ -80,7 +98,7 @@ class LockClients:
 
     def _check(self) -> None:
         self._is_checking = False
-        is_outage = self._without_leader_s() >= NO_LEADER_S
+        is_outage = self._without_leader_s() >= self._patience_s()
         if not is_outage:
             self._waiting |= self._spared
             self._spared.clear()
@@ -90,6 +108,9 @@ class LockClients:
             self._check_later(0)
         elif self._waiting or self._spared:
             self._check_later()
+
+    def _patience_s(self) -> float:
+        return NO_LEADER_S if self._has_reached_leader() or stored_sockets.left_s() else FIRST_CONTACT_S
 
     def _fail_holders(self) -> None:
         verdicts: dict[Live[object], bool] = {}

@@ -102,7 +102,9 @@ class HttpServer:
         self._refusals = RateLimited(log, REFUSED_EVERY_S)
         self.fast_reads = FastReads(agent.results, agent.metrics)
         # A retry on the fast path would wait for a leader.
-        self._lock_clients = LockClients(agent.without_leader_s, self.fast_reads.clear, agent.known_locks)
+        self.lock_clients = LockClients(
+            agent.without_leader_s, self.fast_reads.clear, agent.known_locks, agent.has_reached_leader
+        )
         self._histograms: dict[str, Histogram] = {}
         self.first_reads = FirstReads(agent, self._routes, self.fast_reads, self._histogram)
         self.fast_writes = FastWrites(agent.servers, self._refused, self._histogram("PUT /v1/kv/{key}"))
@@ -322,7 +324,7 @@ class HttpServer:
             request.pieces = self._pieces(connection, head, route)
         serving = self._serve(connection, request, route)
         if may_monitor_lock(request, route) and self._needs_servers(request, route):
-            serving = self._lock_clients.serve(request, serving)
+            serving = self.lock_clients.serve(request, serving)
         return await serving, f"{method} {route.path}"
 
     def _needs_servers(self, request: Request, route: Route) -> bool:

@@ -11,6 +11,7 @@ import pytest
 
 from rostra.agent.config import Config
 from rostra.agent.http.server import sockets
+from rostra.runtime.storage.data_directory import DataDirectory
 from tests.support.processes import Ports, Process, Processes, eventually, new_host
 
 #: An agent that prints its modules and waits for SIGUSR1 before it imports `run.py`.
@@ -98,6 +99,15 @@ def test_slow_start_closes_the_port_until_the_agent_serves(processes: Processes)
     agent.send(signal.SIGUSR1)
     eventually("the agent runs", lambda: "agent is running" in agent.log, PATIENCE_S)
     socket.create_connection((host, ports.http)).close()
+
+
+def test_port_stays_closed_during_an_unexpected_restart(processes: Processes) -> None:
+    host = new_host()
+    ports = Ports.free(host)
+    DataDirectory.lock(processes.directory / "data", "agent.lock").release()
+    paused(processes, host, ports)
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection((host, ports.http))
 
 
 def test_second_agent_leaves_the_addresses_of_the_first_alone(processes: Processes) -> None:

@@ -159,6 +159,20 @@ def test_requests_during_an_agent_restart_wait_and_are_served(processes: Process
             assert again.wait(50) == 0
 
 
+def test_unacknowledged_restart_closes_the_http_port_of_a_lock_holder(processes: Processes, systemd: Systemd) -> None:
+    cluster = ProcessCluster(processes, ["s1"], ["c1"])
+    cluster.start("s1")
+    cluster.start("c1", env={"NOTIFY_SOCKET": str(systemd.path)})
+    cluster.wait_until_healthy()
+    agent = cluster.agents["c1"]
+    eventually("it is ready", lambda: "READY=1" in systemd.hear(), 20)
+    agent.api.get("/v1/kv/job/.lock?consistent")
+    cluster.agents["s1"].process.kill_tree()
+    assert systemd.stop(agent.process, signal.SIGUSR2) == 0
+    systemd.hear()
+    assert {name.split()[0] for name in systemd.kept} == {"dns/udp", "dns/tcp", "deadline"}
+
+
 def test_waiting_client_gets_an_error_if_the_start_outlasts_the_deadline() -> None:
     hangs = "import signal; from rostra.agent import main; main.load = lambda _: signal.pause(); main.main([])"
     with (

@@ -9,9 +9,16 @@ import pytest
 
 from rostra.agent.api import kv
 from rostra.agent.cluster.caching.known_locks import KnownLocks
-from rostra.agent.http.blocking.lock_clients import NO_LEADER_S, LockClients, may_monitor_lock
+from rostra.agent.http.blocking.lock_clients import (
+    FIRST_CONTACT_S,
+    LOCK_FREE_S,
+    NO_LEADER_S,
+    LockClients,
+    may_monitor_lock,
+)
 from rostra.agent.http.routing import Request, Response
 from rostra.cli.jobs.mutex import SEMAPHORE_FLAGS
+from rostra.runtime.process import stored_sockets
 from rostra.server.state.engine.rows import KVRow
 from rostra.server.state.key_value.kv import GetKey, KeyNames, ListKeys, SetKey
 from rostra.wire.errors import NoLeader
@@ -34,6 +41,25 @@ async def test_request_outlasts_a_short_outage_and_fails_in_a_long_one() -> None
         await clients.serve(Request("GET", "/v1/kv/a?index=5", {}), asyncio.Future[Response]())
     assert outages_s == []
     assert failed.is_set()
+
+
+@pytest.mark.parametrize(("left_s", "limit_s"), [(0, FIRST_CONTACT_S), (5, NO_LEADER_S)])
+async def test_new_agent_fails_requests_promptly_unless_its_start_is_expected(left_s, limit_s, monkeypatch) -> None:
+    monkeypatch.setattr(stored_sockets, "left_s", lambda: left_s)
+    outages_s = [limit_s - 0.1, limit_s]
+    clients = LockClients(lambda: outages_s.pop(0), lambda: None, KnownLocks(), has_reached_leader=lambda: False)
+    with pytest.raises(NoLeader):
+        await clients.serve(Request("GET", "/v1/kv/a?consistent", {}), asyncio.Future[Response]())
+    assert outages_s == []
+
+
+@pytest.mark.parametrize(("outage_s", "expected"), [(NO_LEADER_S, True), (LOCK_FREE_S, False)])
+def test_client_that_acquired_a_lock_may_hold_it_until_it_is_free(outage_s: float, expected: bool) -> None:
+    locks = KnownLocks()
+    clients = LockClients(lambda: outage_s, lambda: None, locks)
+    assert not clients.may_have_holders()
+    locks.note(ACQUIRE)
+    assert clients.may_have_holders() == expected
 
 
 SESSION = "aaaaaaaa-0000-4000-8000-000000000001"
