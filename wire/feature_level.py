@@ -66,6 +66,7 @@ from typing import Any, NamedTuple
 #:    `Word` and `AllowPreflight` in JWT requirements.
 #: 9:
 #:    The RPC methods `refused-traffic.*`.
+#:    The RPC method `member.revoke-previous`, and the report of `member.revoke`.
 LEVEL = 9
 #: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2

@@ -16,21 +16,17 @@ from rostra import CONSUL_API_VERSION
 from rostra.runtime.concurrency.slices import ESSENTIAL, in_slices, next_slice
 from rostra.runtime.observability.log import RateLimited, get
 from rostra.server.leader.failure_detector import BACK_S, GRACE_S, PARTING_S, FailureDetector, Node, Round
+from rostra.server.leader.revocation import revoke_node
 from rostra.server.node.server_node import ServerNode
 from rostra.server.raft.configuration import REPLICA, voters
-from rostra.server.state.access.acl import DeleteTokens, TokenRow
-from rostra.server.state.access.workload_tokens import agent_node
 from rostra.server.state.discovery.catalog import SERF_HEALTH, Deregister, Register
 from rostra.server.state.engine.rows import MemberRow
-from rostra.server.state.federation.local_override import BlockToken
-from rostra.server.state.federation.primary_owned import is_own_token
 from rostra.server.state.membership.cluster import ForgetNode, SetMemberStatus
-from rostra.server.state.membership.departure import ForgetHolders, RemoveMember
-from rostra.server.state.membership.join_token import RevokeJoinToken, of_agent
-from rostra.server.state.membership.revoked import RevokeKey
+from rostra.server.state.membership.departure import RemoveMember
+from rostra.server.state.membership.join_token import RevokeJoinToken
 from rostra.wire.errors import Conflict, NoLeader, NotFound, RostraError, Timeout
 from rostra.wire.methods import Done
-from rostra.wire.methods.members import REPORT_AGENTS, ConnectedAgents
+from rostra.wire.methods.members import REPORT_AGENTS, ConnectedAgents, Revocation
 from rostra.wire.rpc import RpcClient
 
 log = get("leader")
@@ -178,55 +174,10 @@ class NodeHealth:
         await self._take_out(member, prune=prune)
         log.info("node force-left", node=name, pruned=prune)
 
-    async def revoke(self, name: str) -> None:
-        """Revoke a node's key, even if the node is alive, and delete the ACL tokens that were created for its agent.
-
-        Raises NotFound or Conflict.
-        """
-        node = self._node
-        member = node.store.tables.members.get(name)
-        if member is None:
-            await self._revoke_removed(name)
-            return
-        await node.own_write(RevokeKey(name, member.key_hash), hold_s=2)
-        tables = node.store.tables
-        names = [one for one in tables.members.rows.values() if one.key_hash == member.key_hash]
-        tokens = await node.read(lambda tables: list(tables.tokens.rows.values()))
-        await self._revoke_tokens([row for one in names for row in tokens if self._is_agent_token(row, one.name)])
-        for one in names:
-            await self._take_out(one, prune=True)
-        log.warn("node revoked permanently", node=name, key=member.key_hash)
-
-    async def _revoke_removed(self, name: str) -> None:
-        """Revoke the keys of the removed nodes that could return under this name. Raises NotFound."""
-        node = self._node
-        holders = await node.read(lambda tables: tuple(tables.holders_named.get(name, ())))
-        if not holders:
-            raise NotFound(f"no member is called {name!r}")
-        for _, key_hash in holders:
-            await node.own_write(RevokeKey(name, key_hash), hold_s=2)
-            log.warn("node revoked permanently", node=name, key=key_hash)
-        await node.own_write(ForgetHolders(holders), hold_s=2)
-
-    def _is_agent_token(self, token: TokenRow, name: str) -> bool:
-        """Return whether a join, `rostra init`, a rebuild or Ansible created this token for the agent of `name`."""
-        if token.description.startswith(of_agent(name)) or agent_node(token, self._node.datacenter) == name.lower():
-            return True
-        identity = ("node", name.lower(), (self._node.datacenter,))
-        return token.description.partition(",")[0] == f"agent of {name}" and identity in token.identities
-
-    async def _revoke_tokens(self, rows: list[TokenRow]) -> None:
-        """Delete the agent tokens of a revoked node. A secondary cannot delete a global one, and blocks it instead.
-
-        A global token may belong to another datacenter's node of the same name, which its node identity shows.
-        """
-        node = self._node
-        own = tuple(row.accessor for row in rows if is_own_token(node.tables, row))
-        if own:
-            await node.own_write(DeleteTokens(own), hold_s=2)
-        for row in rows:
-            if row.accessor not in own and any(node.datacenter in datacenters for _, _, datacenters in row.identities):
-                await node.own_write(BlockToken(row.accessor), hold_s=2)
+    async def revoke(self, name: str, *, key_hash: str | None = None, only_previous: bool = False) -> Revocation:
+        """Revoke a node, even if it is alive: see `revoke_node`. Raises NotFound or Conflict."""
+        take_out = partial(self._take_out, prune=True)
+        return await revoke_node(self._node, name, take_out, key_hash=key_hash, only_previous=only_previous)
 
     async def leave(self, name: str, key_hash: str) -> None:
         """Remove a node that is leaving gracefully. Idempotent. Raises Conflict for a server that the quorum needs.

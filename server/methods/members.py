@@ -29,6 +29,7 @@ from rostra.wire.methods.members import (
     MEMBER_LEAVE,
     MEMBER_RESTART,
     MEMBER_REVOKE,
+    MEMBER_REVOKE_PREVIOUS,
     MEMBER_USAGE,
     REPORT_AGENTS,
     AgentKey,
@@ -36,8 +37,9 @@ from rostra.wire.methods.members import (
     ConnectedAgents,
     ForceLeave,
     JoinAddresses,
-    MemberName,
     NodeCoordinate,
+    Revocation,
+    RevokeRequest,
     Usage,
 )
 
@@ -83,6 +85,7 @@ class MemberMethods:
             handle(MEMBER_RESTART, self.restart, by_node_key),
             handle(MEMBER_USAGE, self.usage, by_node_key),
             handle(MEMBER_REVOKE, self.revoke, operator_write),
+            handle(MEMBER_REVOKE_PREVIOUS, self.revoke_previous, operator_write),
             handle(JOIN_FOUND, self.join_found, by_node_key),
         )
 
@@ -123,14 +126,22 @@ class MemberMethods:
 
         return await self._node.forwarder.call(MEMBER_FORCE_LEAVE, request, caller, leave, timeout_s=6.0)
 
-    async def revoke(self, peer: Peer, args: MemberName, caller: Caller | None) -> Done:
+    async def revoke(self, peer: Peer, args: RevokeRequest, caller: Caller | None) -> Revocation | Done:
+        node = self._node
         name = text_in(args, "name", 128)
+        key_hash = args.get("key_hash") if peer.role == "server" else None
+        if key_hash is None:
+            await node.barrier("default")
+            member = node.tables.members.get(name)
+            key_hash = member.key_hash if member is not None else ""
+        request = RevokeRequest(name=name, key_hash=key_hash)
+        revoke = partial(self._leader.health.revoke, name, key_hash=key_hash)
+        return await node.forwarder.call(MEMBER_REVOKE, request, caller, revoke, timeout_s=6.0)
 
-        async def revoke() -> Done:
-            await self._leader.health.revoke(name)
-            return ()
-
-        return await self._node.forwarder.call(MEMBER_REVOKE, {"name": name}, caller, revoke, timeout_s=6.0)
+    async def revoke_previous(self, peer: Peer, args: RevokeRequest, caller: Caller | None) -> Revocation:
+        name = text_in(args, "name", 128)
+        revoke = partial(self._leader.health.revoke, name, only_previous=True)
+        return await self._node.forwarder.call(MEMBER_REVOKE_PREVIOUS, {"name": name}, caller, revoke, timeout_s=6.0)
 
     async def leave(self, peer: Peer, args: CallingNode, caller: Caller | None) -> Done:
         member = calling_node(self._node, peer, args)

@@ -270,6 +270,7 @@ CHANGES: dict[str, tuple[str, str, Any]] = {
     "restores a snapshot": ("PUT", "/v1/snapshot", b"x"),
     "makes a join token": ("PUT", "/v1/operator/join-token", {}),
     "revokes a node": ("PUT", "/v1/operator/node/s1/revoke", None),
+    "revokes a previous node": ("PUT", "/v1/operator/node/s1/revoke-previous", None),
     "rotates the mesh's root": ("PUT", "/v1/connect/ca/rotation", None),
     "sets the mesh's CA up": ("PUT", "/v1/connect/ca/configuration", {"Provider": "consul"}),
     "brings a root of its own": ("PUT", "/v1/connect/ca/chain", {"Chain": "x"}),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import uuid
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
@@ -15,13 +16,21 @@ from rostra.server.leader import departures, duties, failure_detector
 from rostra.server.node.authorizers import stored_hash
 from rostra.server.state.access.acl import DeleteToken, SetToken
 from rostra.server.state.access.token_holders import reported_changes
+from rostra.server.state.discovery.catalog import Register
 from rostra.server.state.federation.local_override import BlockToken
 from rostra.server.state.federation.primary import PrimaryRow
 from rostra.server.state.membership.cluster import BindNode, SetMemberStatus
-from rostra.server.state.membership.departure import CountAbsence, RecordUsage, RemoveMember, SettleTokens
+from rostra.server.state.membership.departure import (
+    CountAbsence,
+    ForgetHolders,
+    RecordUsage,
+    RemoveMember,
+    SettleTokens,
+)
+from rostra.server.state.membership.join_token import SetJoinToken, UseJoinToken
 from rostra.server.wiring.server import Server
 from rostra.wire.conventions.local_accessor import service_accessor
-from rostra.wire.errors import BadRequest
+from rostra.wire.errors import BadRequest, NoLeader, NotFound
 from rostra.wire.methods.members import MEMBER_USAGE
 from tests.support.servers import Cluster
 from tests.support.waiting import eventually
@@ -70,6 +79,13 @@ class Site:
         member = self.tables.members.rows[name]
         gained, released = reported_changes(self.tables, member, hashes)
         await self.write(RecordUsage(name, member.key_hash, 0, tuple(gained), tuple(released)))
+
+    async def operator_token(self, name: str) -> str:
+        """Create an agent token as the manual says, which is not a generated token."""
+        return await self.token("", identities=(("node", name, ("dc1",)), ("builtin/dns", "", ())))
+
+    async def revoke(self, name: str, **options: Any) -> Any:
+        return await self.server.parts.leader.health.revoke(name, **options)
 
     def valid(self) -> set[str]:
         return set(self.tables.accessors)
@@ -211,3 +227,162 @@ async def test_connected_agent_enrols_again_after_its_removal_and_bad_reports_ar
             await link.call(MEMBER_USAGE, {"tokens": tokens, "reconnect_timeout_ms": timeout_ms})
     await site.remove("a")
     await eventually(lambda: "a" in site.tables.members.rows, 30)
+
+
+def outcomes(report: Any) -> dict[str, str]:
+    return {token["description"]: token["outcome"] for token in report["tokens"]}
+
+
+@pytest.mark.parametrize("how", ["alive", "failed", "left", "removed", "forgotten"])
+async def test_revocation_deletes_the_same_tokens_however_the_node_left(site: Site, how: str) -> None:
+    await site.join("a")
+    await site.join("b")
+    await site.operator_token("a")
+    shared = await site.service_token("a")
+    released = await site.service_token("a", "db")
+    await site.uses("a", await site.agent_token("a"), shared)
+    await site.uses("b", shared, released)
+    if how in ("failed", "left"):
+        await site.write(SetMemberStatus("a", how))
+    if how == "left":
+        await eventually(lambda: site.tables.suspended_tokens.rows)
+    if how in ("removed", "forgotten"):
+        await site.remove("a")
+        await site.write(Register("a", "192.0.2.1"))
+    if how == "forgotten":
+        await site.write(ForgetHolders((("a", "a"),)))
+
+    report = await site.revoke("a")
+
+    assert not site.valid()
+    assert not site.tables.suspended_tokens.rows
+    assert {token["outcome"] for token in report["tokens"]} == {"deleted"}
+    assert [token["users"] for token in report["tokens"] if "service" in token["description"]] == [["b"], ["b"]]
+    assert report["has_key"] == ("a" in site.tables.revoked.rows) == (how != "forgotten")
+    assert ("a" in site.tables.nodes.rows) == (how == "forgotten")
+    with pytest.raises(NotFound, match="no member is called 'a'"):
+        await site.revoke("a")
+
+
+async def test_revocation_names_the_credentials_that_it_leaves_valid(site: Site) -> None:
+    await site.join("a")
+    await site.join("b")
+    borrowed = {await site.agent_token("b"), await site.service_token("b")}
+    await site.uses("a", *borrowed)
+    await site.uses("b", *borrowed)
+    own = await site.token("deploy", identities=(("node", "a", ("dc1",)),))
+    for token_id, uses in (("used up", 1), ("fleet", 2)):
+        expires_ms = site.server.node.wall_ms() + WEEK_MS
+        await site.write(SetJoinToken(token_id, {"ca_pem": "CA", "expires_ms": expires_ms, "uses": uses}))
+        await site.write(UseJoinToken(token_id, "a", "a"))
+
+    report = await site.revoke("a")
+
+    assert site.valid() == {*borrowed, own}
+    assert outcomes(report) == dict.fromkeys(
+        ("agent of b, by join token 1", "service web on node b", "deploy"), "valid"
+    )
+    assert report["join_tokens"] == ["fleet"]
+
+
+async def test_revocation_follows_a_renamed_key_but_spares_the_owner_of_a_name_that_it_took(site: Site) -> None:
+    await site.join("a")
+    await site.join("victim")
+    await site.agent_token("a")
+    kept = {await site.agent_token("victim"), await site.operator_token("victim")}
+    await site.remove("a")
+    await site.remove("victim")
+    await site.join("victim", key="a")
+
+    report = await site.revoke("a")
+
+    assert report["removed"] == ["victim"]
+    await site.join("victim")
+    assert site.valid() == kept
+
+
+async def test_previous_node_is_revoked_without_the_member_that_reuses_its_name(site: Site) -> None:
+    await site.join("a", "stolen")
+    await site.join("b")
+    stolen = await site.service_token("a")
+    await site.uses("a", stolen)
+    await site.uses("b", stolen)
+    await site.remove("a")
+    await site.join("a", "new")
+    kept = {await site.agent_token("a"), await site.operator_token("a")}
+    await site.uses("a", *kept)
+
+    report = await site.revoke("a", only_previous=True)
+
+    assert site.valid() == kept
+    assert list(site.tables.revoked.rows) == ["stolen"]
+    assert site.tables.members.rows["a"].status == "alive"
+    assert outcomes(report) == {"service web on node a": "deleted", "": "valid"}
+
+
+async def test_revoking_a_member_revokes_its_predecessors_unless_they_were_renamed(site: Site) -> None:
+    tokens = {}
+    for key in ("renamed", "gone"):
+        await site.join("a", key)
+        tokens[key] = await site.service_token("a", key)
+        await site.uses("a", tokens[key])
+        await site.remove("a")
+    await site.join("b", "renamed")
+    await site.uses("b", tokens["renamed"])
+    await site.join("a", "stolen")
+
+    report = await site.revoke("a")
+
+    assert set(site.tables.revoked.rows) == {"gone", "stolen"}
+    assert site.valid() == {tokens["renamed"]}
+    assert report["spared"] == ["b"]
+
+
+@pytest.mark.parametrize("failing_write", range(1, 5))
+async def test_interrupted_revocation_resumes_and_spares_a_successor(
+    site: Site, monkeypatch: pytest.MonkeyPatch, failing_write: int
+) -> None:
+    await site.join("a", "stolen")
+    await site.operator_token("a")
+    await site.uses("a", await site.service_token("a"))
+    write = site.server.node.own_write
+    task = asyncio.current_task()
+    writes = []
+
+    async def lose_leadership(command: Any, **options: Any) -> Any:
+        if asyncio.current_task() is task:
+            writes.append(command)
+            if len(writes) == failing_write:
+                raise NoLeader()
+        return await write(command, **options)
+
+    monkeypatch.setattr(site.server.node, "own_write", lose_leadership)
+    with pytest.raises(NoLeader):
+        await site.revoke("a")
+
+    report = await site.revoke("a", key_hash="stolen")
+
+    assert report["is_resumed"] == (failing_write > 1)
+    assert not site.valid()
+    assert "a" not in site.tables.members.rows
+    await site.join("a", "new")
+    new = await site.agent_token("a")
+    await site.revoke("a", key_hash="stolen")
+    assert site.valid() == {new}
+    assert list(site.tables.revoked.rows) == ["stolen"]
+
+
+async def test_secondary_blocks_the_global_tokens_of_a_removed_node(site: Site) -> None:
+    await site.join("a")
+    await site.operator_token("a")
+    await site.uses("a", await site.service_token("a"))
+    await site.service_token("a", "elsewhere")
+    site.tables.primary.put("", PrimaryRow(datacenter="dc2", epoch=1, federation_id="f"))
+    await site.remove("a")
+
+    report = await site.revoke("a")
+
+    assert outcomes(report)[""] == outcomes(report)["service web on node a"] == "blocked"
+    assert {token["accessor"] for token in report["tokens"] if token["outcome"] == "blocked"} == set(
+        site.tables.blocks.rows
+    )

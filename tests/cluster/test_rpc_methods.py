@@ -25,7 +25,7 @@ WIRE_NAMES = """
     flows.gather flows.questions glance.certificate glance.changes glance.disks glance.services heard
     join-token.create join.attempts join.found kv.changes
     lock.why log.configure member.force-leave member.leave member.other-instances member.restart
-    member.usage raft.checksums
+    member.revoke-previous member.usage raft.checksums
     host-denies.list host-denies.report refused-traffic.list refused-traffic.report
     member.revoke node.certificate node.join node.report ping probe.ask probe.orders probe.proof raft.add-peer
     raft.configuration raft.moved raft.remove-peer raft.transfer-leader raft.waiting recovery-key.set

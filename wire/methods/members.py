@@ -22,9 +22,31 @@ MEMBER_USAGE = Method[Usage, Done]("member.usage")
 ForceLeave = TypedDict("ForceLeave", {"name": str, "prune": bool})
 MEMBER_FORCE_LEAVE = Method[ForceLeave, Done]("member.force-leave")
 
-MemberName = TypedDict("MemberName", {"name": str})
-#: Remove a node and refuse its key from now on.
-MEMBER_REVOKE = Method[MemberName, Done]("member.revoke")
+
+class RevokedToken(TypedDict):
+    accessor: str
+    description: str
+    outcome: str  # "deleted", "blocked" or "valid"
+    reason: str  # why it stays valid
+    users: Sequence[str]  # the other nodes that hold it
+
+
+class Revocation(TypedDict):
+    has_key: bool  # False if the servers have forgotten the node's key, and found only its tokens
+    is_resumed: bool  # an earlier attempt had revoked the key
+    removed: Sequence[str]  # the members that had a revoked key
+    spared: Sequence[str]  # the nodes that have or had the name, with another key
+    tokens: Sequence[RevokedToken]
+    omitted: int  # the number of further tokens
+    join_tokens: Sequence[str]  # the IDs of those that the node has used, and that still admit nodes
+
+
+#: The agent's server adds `key_hash`, the key that has the name or "", so that a retry spares the name's next owner.
+RevokeRequest = TypedDict("RevokeRequest", {"name": str, "key_hash": NotRequired[str]})
+#: Remove a node, refuse its key from now on, and delete its tokens. A leader below feature level 9 replies `Done`.
+MEMBER_REVOKE = Method[RevokeRequest, Revocation | Done]("member.revoke")
+#: The same for the previous nodes with a name, but not for the member that has it now.
+MEMBER_REVOKE_PREVIOUS = Method[RevokeRequest, Revocation]("member.revoke-previous")
 
 
 class ConnectedAgents(TypedDict, total=False):

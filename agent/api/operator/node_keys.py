@@ -10,13 +10,45 @@ from rostra.agent.http.routing import Request, Response, Route, json_response, n
 from rostra.runtime.clocks.wall_clock import show_time
 from rostra.server.state.engine.rows import read_row
 from rostra.server.state.membership.revoked import RestoreKey, RevokedKeys, RevokedRow
-from rostra.wire.methods.members import MEMBER_REVOKE
+from rostra.wire.methods.members import MEMBER_REVOKE, MEMBER_REVOKE_PREVIOUS, Revocation
 
 
 async def revoke(request: Request, agent: Agent) -> Response:
-    """Disconnects a node from all servers, removes it from the cluster, and refuses its key from now on."""
-    await agent.servers.call(MEMBER_REVOKE, {"name": request.params["node"]}, caller=request.caller)
-    return json_response(True)
+    """Disconnects a node from all servers, removes it from the cluster, refuses its key from now on, and deletes the
+    tokens that were created for it. Returns `true`, or with `?report` an object whose `Tokens` each have an `Outcome`:
+    `deleted`, `blocked` or `valid`. Servers below feature level 9 give no report.
+    """
+    wants_report = request.query.flag("report")
+    reply = await agent.servers.call(MEMBER_REVOKE, {"name": request.params["node"]}, caller=request.caller)
+    return json_response(_report(reply) if wants_report and isinstance(reply, dict) else True)
+
+
+async def revoke_previous(request: Request, agent: Agent) -> Response:
+    """Revokes the removed nodes that had this name, and spares the member that has it now. Returns the same report."""
+    reply = await agent.servers.call(MEMBER_REVOKE_PREVIOUS, {"name": request.params["node"]}, caller=request.caller)
+    return json_response(_report(reply))
+
+
+def _report(revocation: Revocation) -> dict[str, object]:
+    tokens = [
+        {
+            "AccessorID": token["accessor"],
+            "Description": token["description"],
+            "Outcome": token["outcome"],
+            "Reason": token["reason"],
+            "UsedBy": token["users"],
+        }
+        for token in revocation["tokens"]
+    ]
+    return {
+        "KeyRevoked": revocation["has_key"],
+        "Resumed": revocation["is_resumed"],
+        "RemovedMembers": revocation["removed"],
+        "SparedNodes": revocation["spared"],
+        "Tokens": tokens,
+        "OmittedTokens": revocation["omitted"],
+        "ValidJoinTokens": revocation["join_tokens"],
+    }
 
 
 async def revoked(request: Request, agent: Agent) -> Response:
@@ -32,7 +64,8 @@ async def restore(request: Request, agent: Agent) -> Response:
 
 
 ROUTES = not_forwarded(
-    Route("PUT", "/v1/operator/node/{node}/revoke", revoke, at_servers, query=parameters()),
+    Route("PUT", "/v1/operator/node/{node}/revoke", revoke, at_servers, query=parameters("report")),
+    Route("PUT", "/v1/operator/node/{node}/revoke-previous", revoke_previous, at_servers, query=parameters()),
     Route("GET", "/v1/operator/revoked-keys", revoked, at_servers, query=parameters()),
     Route("DELETE", "/v1/operator/revoked-key/{key}", restore, at_servers, query=parameters()),
 )

@@ -8,6 +8,7 @@ from typing import Any
 from rostra.cli.api import ApiError, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.cluster import cluster_ca, health_guard
+from rostra.cli.commands.cluster.node_revoke import revoke
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import columns, joined, note, say
 
@@ -237,14 +238,6 @@ def _list_features(call: Call) -> None:
 # -- usage -------------------------------------------------------------------------------------------------------------
 
 
-def _revoke(call: Call) -> None:
-    if not call.args:
-        raise Failed("Missing NODE argument: rostra operator node revoke NODE")
-    with failing("Error revoking the node"):
-        call.client.put(path("operator", "node", call.args[0], "revoke"))
-    say(f"{call.args[0]} is disconnected, and its key is revoked.")
-
-
 def _list_revoked(call: Call) -> None:
     with failing("Error listing the revoked keys"):
         found = call.client.get(path("operator", "revoked-keys"))
@@ -377,13 +370,20 @@ COMMANDS = {
         example="rostra operator feature list",
     ),
     "node revoke": Command(
-        "operator node revoke NODE",
-        "Disconnect a node immediately and revoke its key",
-        _revoke,
+        "operator node revoke [options] NODE",
+        "Disconnect a node immediately, revoke its key and delete its tokens",
+        revoke,
+        (
+            Flag(
+                "previous",
+                "Revoke only the removed nodes that had this name, not the member that has it now.",
+                "switch",
+            ),
+        ),
         http_flags="agent",
         max_args=1,
-        text="Use this for a compromised or stolen host. Remove a server first with `rostra operator raft"
-        " remove-peer`.",
+        text="Use this for a compromised or stolen host, even after its removal. It lists the tokens that it deletes,"
+        " and those that stay valid. Remove a server first with `rostra operator raft remove-peer`.",
         example="rostra operator node revoke web-3",
     ),
     "node list-revoked": Command(

@@ -226,6 +226,8 @@ def test_a_node_whose_key_was_revoked_is_cut_off_and_does_not_come_back(
     eventually("it is a member", lambda: founded.members().get("lost") == "client", 20)
     done = founded.server.rostra("operator", "node", "revoke", "lost", token=founded.management)
     assert done.status == 0, done.err
+    assert done.out.splitlines()[:2] == ["lost is disconnected, and its key is revoked.", "Deleted tokens:"]
+    assert "agent of lost, by join token" in done.out
     eventually("it is no member", lambda: (now := founded.members()) and "lost" not in now)
     eventually(
         "its agent says why it is alone",

@@ -10,7 +10,7 @@ version_added: 0.2.0
 description:
   - A server first leaves the Raft configuration. That is refused if the others would have no quorum.
   - Then the node and its services leave the catalog.
-  - Its node key and agent token are revoked, and so are the tokens that the plays created for programs on it.
+  - Its node key is revoked. Its agent token and generated tokens are deleted, even if other nodes use them.
   - Run it against an agent on another host. The removed host's files are not touched.
 author:
   - The authors of Rostra (@rostra)
@@ -51,6 +51,11 @@ was_server:
   description: Whether the node was a server.
   returned: success
   type: bool
+tokens:
+  description: The node's tokens, each with C(AccessorID), C(Description) and C(Outcome) (deleted, blocked or valid).
+  returned: success
+  type: list
+  elements: dict
 """
 
 import time
@@ -75,7 +80,7 @@ def server(api, name):
 
 
 def take_out(api, name, until):
-    """Remove the node. This is idempotent. Raises Refused."""
+    """Remove the node, and return the result of `revoke`. This is idempotent. Raises Refused."""
     while listed := server(api, name):
         try:
             api.ask("DELETE", ["operator", "raft", "peer"], query={"id": listed["ID"]})
@@ -83,21 +88,35 @@ def take_out(api, name, until):
             if "another change" not in str(e) or time.monotonic() > until:
                 raise
             time.sleep(0.5)
-    api.ask("PUT", ["operator", "node", name, "revoke"])
+    return revoke(api, name, "revoke")
+
+
+def revoke_removed(api, name, force):
+    """Revoke a node that is no member any more. Return the result of `revoke`, or None. Raises Refused.
+
+    Without `force`, a name whose key is unknown keeps its tokens, because they may be meant for a new host.
+    """
+    for action in ("revoke",) if force else ("revoke-previous", "revoke"):  # older versions have only the last
+        try:
+            return revoke(api, name, action)
+        except Refused as e:
+            if "no member is called" in str(e):
+                return None
+            if action == "revoke":
+                raise
+    return None
+
+
+def revoke(api, name, action):
+    """Revoke the node, and delete the plays' tokens for it, which a secondary only blocks. List its tokens."""
+    report = api.ask("PUT", ["operator", "node", name, action], query={"report": "true"})
+    deleted = set()
     for token in api.ask("GET", ["acl", "tokens"]) or ():
         if token["Description"].startswith("rostra-") and token["Description"].endswith(f" on {name}"):
             api.ask("DELETE", ["acl", "token", token["AccessorID"]])
-
-
-def revoke_removed(api, name):
-    """Revoke a node that is no member any more, but could return. Return whether there was one. Raises Refused."""
-    try:
-        api.ask("PUT", ["operator", "node", name, "revoke"])
-    except Refused as e:
-        if "no member is called" not in str(e):
-            raise
-        return False
-    return True
+            deleted.add(token["AccessorID"])
+    tokens = report["Tokens"] if isinstance(report, dict) else []
+    return [{**token, "Outcome": "deleted"} if token["AccessorID"] in deleted else token for token in tokens]
 
 
 def main():
@@ -124,11 +143,13 @@ def main():
             time.sleep(0.5)
             found = member(api, name)
         changed = bool(found or listed)
+        tokens = None
         if changed and not module.check_mode:
-            take_out(api, name, until)
+            tokens = take_out(api, name, until)
         elif not module.check_mode:
-            changed = revoke_removed(api, name)
-    module.exit_json(changed=changed, was_server=bool(listed))
+            tokens = revoke_removed(api, name, force)
+            changed = tokens is not None
+    module.exit_json(changed=changed, was_server=bool(listed), tokens=tokens or [])
 
 
 if __name__ == "__main__":
