@@ -14,6 +14,8 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 
+from rostra.acl.host_deny import HostDeny
+from rostra.acl.intention import ANY
 from rostra.agent.cluster.interface import Servers
 from rostra.agent.definitions.proxy_kinds import SIDECAR
 from rostra.agent.definitions.proxy_support import ProxySettings, Report
@@ -26,7 +28,7 @@ from rostra.agent.xds.traffic import Traffic
 from rostra.connect_proxy.gateway.snapshot import SITE, GatewaySnapshot
 from rostra.connect_proxy.snapshot import Leaf
 from rostra.mesh.fields import Json
-from rostra.mesh.gateways import MESH
+from rostra.mesh.gateways import MESH, TERMINATING
 from rostra.runtime.clocks.wall_clock import show_time
 from rostra.runtime.concurrency.slices import next_slice
 from rostra.runtime.concurrency.tasks import wait_at_most
@@ -229,11 +231,9 @@ def _problems_and_notes(envoys: Envoys, row: ServiceRow) -> tuple[list[str], lis
 def _reported(envoys: Envoys, row: ServiceRow, problems: list[str], lasting: list[str]) -> list[Row]:
     """Return the proxy's row for the leader, if it has one. A certain refusal is reported without delay."""
     feed = envoys.feed_of(row.id)
-    check = envoys.local.checks.get(f"_refusing:{row.id}")
-    causes = envoys.configs.revocations.problem_of(row.id), leaf_problem(envoys.configs, row.id)
-    if cause := next(filter(None, causes), check.row.output if check else ""):
+    if cause := _why_all_calls_are_refused(envoys, row):
         effect = REFUSES_ALL
-        texts = [str(cause)]
+        texts = [cause]
     elif feed and feed.refuses_traffic(row.id):
         effect = REFUSES_SOME
         texts = problems
@@ -245,6 +245,16 @@ def _reported(envoys: Envoys, row: ServiceRow, problems: list[str], lasting: lis
     problem = "; ".join(sorted(texts, key=describes_refusal, reverse=True))
     end = refused_traffic.TEXT_CHARS_MAX
     return [(row.id[:end], service_of(row)[:end], effect, problem[:end])]
+
+
+def _why_all_calls_are_refused(envoys: Envoys, row: ServiceRow) -> str:
+    configs = envoys.configs
+    if problem := configs.revocations.problem_of(row.id) or leaf_problem(configs, row.id):
+        return str(problem)
+    if row.kind in (SIDECAR, TERMINATING) and HostDeny(ANY, ANY) in configs.host_denies.current:
+        return "its host denies every caller, by `rostra intention block` or because its file of host denies is damaged"
+    check = envoys.local.checks.get(f"_refusing:{row.id}")
+    return check.row.output if check else ""
 
 
 def problems_of(envoys: Envoys, proxy_id: str) -> Iterator[str]:

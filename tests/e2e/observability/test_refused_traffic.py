@@ -1,8 +1,9 @@
-"""`doctor` on a server reports what another host refuses, without a token, in a cluster with ACLs and default deny."""
+"""`doctor` on a server reports what another host refuses, with default-deny ACLs and without a valid token."""
 
 from __future__ import annotations
 
 import json
+import os
 import re
 from dataclasses import dataclass
 from typing import Any
@@ -27,7 +28,8 @@ class Site:
     api: Api  # of the client, with the management token
 
     def doctor(self, *flags: str) -> Done:
-        return self.server.rostra("doctor", f"-config-dir={self.server.directory}/config", "-format=json", *flags)
+        directory = f"-config-dir={self.server.directory}/config"
+        return self.server.rostra("doctor", directory, "-format=json", *flags, token="unknown")
 
     def reports(self, status: str, pattern: str) -> Any:
         """Wait until the server's only finding about traffic matches, and return the whole report."""
@@ -79,6 +81,21 @@ def test_proxy_whose_token_is_refused_is_reported_until_it_is_deregistered(site:
 
     site.api.done("/v1/agent/service/deregister/web")
     site.reports("healthy", "")
+
+
+@pytest.mark.nightly
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_host_that_denies_every_caller_is_reported(site: Site) -> None:
+    port = free_port(site.client.address)
+    site.api.done(
+        "/v1/agent/service/register", {"Name": "db", "Port": 80, "Connect": {"SidecarService": {"Port": port}}}
+    )
+    socket = f"-http-addr=unix://{site.client.directory}/data/agent.sock"
+    site.client.rostra("intention", "block", socket, "*", "*")
+    site.reports("fault", "db-sidecar-proxy on c1 refuses all calls: its host denies every caller.*")
+    site.client.rostra("intention", "unblock", socket, "*", "*")
+    site.reports("healthy", "")
+    site.api.done("/v1/agent/service/deregister/db")
 
 
 @needs_envoy
