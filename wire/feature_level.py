@@ -67,6 +67,7 @@ from typing import Any, NamedTuple
 #: 9:
 #:    The RPC methods `refused-traffic.*`.
 #:    The RPC method `member.revoke-previous`, and the report of `member.revoke`.
+#:    A restore gives no two nodes one ID. `migration.import` raises the minimum index of KV queries.
 LEVEL = 9
 #: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2
@@ -119,6 +120,7 @@ def newer_fields(cls: type) -> Mapping[str, int]:
     }
 
 
+@functools.cache
 def width_at(row: Any, level: int) -> int | None:
     """Return how many fields a row type has at this feature level, or None if it has all its current fields.
 

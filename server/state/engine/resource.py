@@ -47,7 +47,21 @@ class Table(Generic[K, R]):
     ordered, `order` holds its sorted keys.
     """
 
-    __slots__ = ("changed", "derived", "get", "key", "load", "make", "name", "order", "part", "rows", "stays", "width")
+    __slots__ = (
+        "changed",
+        "derived",
+        "get",
+        "is_bookkeeping",
+        "key",
+        "load",
+        "make",
+        "name",
+        "order",
+        "part",
+        "rows",
+        "stays",
+        "width",
+    )
 
     def __init__(
         self,
@@ -60,6 +74,7 @@ class Table(Generic[K, R]):
         ordered: bool = False,
         stays: bool | Callable[[K], bool] = False,
         part: str = "",
+        is_bookkeeping: bool = False,
     ) -> None:
         """Declare a table.
 
@@ -68,6 +83,8 @@ class Table(Generic[K, R]):
 
         `part` names the group of tables ("acl", "ca" or "operator") as which an operator can exclude this table from a
         restore. With "", the table is always restored.
+
+        `is_bookkeeping` marks records of past changes, such as tombstones. A difference in them stops no server.
         """
         if (make is None) != (key is None):
             raise TypeError(
@@ -85,6 +102,7 @@ class Table(Generic[K, R]):
         self.derived: list[str] = []
         self.stays = stays
         self.part = part
+        self.is_bookkeeping = is_bookkeeping
         self.rows: dict[K, R] = {}
         self.get = self.rows.get
         self.order: list[K] | None = [] if ordered else None
@@ -197,11 +215,12 @@ class Resource(Lookups):
         self.deletions: dict[str, Deletions] = {}  # by floor
         #: Prefix -> a function that normalizes watch keys which older versions spelled differently.
         self.spelling: dict[str, Callable[[str], str]] = {}
-        #: Prefix -> the names that exist, and (index, watch key) of the deleted ones. An entry is stale if the name was
-        #: created again: its watch key then has another index.
+        #: Prefix -> the names that exist, and (index, watch key) of the deleted ones.
         self._things: dict[str, tuple[Container[str], SortedList]] = {}
-        self.watch_keys: Table[str, int] = Table("granules", load=self._load_watch_keys)
-        self.floors: Table[str, int] = Table("floors", load=self._load_floors)
+        self.watch_keys: Table[str, int] = Table(
+            "granules", None, self._watch_key_changed, load=self._load_watch_keys, is_bookkeeping=True
+        )
+        self.floors: Table[str, int] = Table("floors", load=self._load_floors, is_bookkeeping=True)
         for resource in type(self).__mro__[:-1]:
             if "declare" in vars(resource):
                 self._add(resource)
@@ -235,18 +254,7 @@ class Resource(Lookups):
         without a record. `floor` is the name under which that minimum is stored.
         """
         gone: SortedList = SortedList()
-        rows = self.watch_keys.rows
-
-        def oldest() -> Iterator[tuple[int, str]]:
-            outdated = 0
-            for index, watch_key in paced(gone):
-                if rows.get(watch_key) == index:
-                    break
-                outdated += 1
-            del gone[:outdated]
-            return (entry for entry in paced(gone) if rows.get(entry[1]) == entry[0])
-
-        self.deletions[floor] = Deletions(self.watch_keys, oldest)
+        self.deletions[floor] = Deletions(self.watch_keys, lambda: iter(gone))
         for family, things in families.items():
             self._things[family] = things, gone
             self.index_of[family] = lambda _: self.floors.rows[floor]
@@ -254,14 +262,14 @@ class Resource(Lookups):
     def record_change(self, watch_key: str, index: int) -> None:
         """Record that the thing named by `watch_key` was created, changed or deleted at `index`."""
         rows = self.watch_keys.rows
-        if rows.get(watch_key) == index:
-            return
+        old = rows.get(watch_key)
         rows[watch_key] = index
-        family, _, name = watch_key.partition(":")
-        if family in self._things:
-            things, gone = self._things[family]
-            if name not in things:
-                gone.add((index, watch_key))
+        self._watch_key_changed(watch_key, old, index)  # also if they are equal: all parts of a command have one index
+
+    def rebuild_tombstones(self) -> None:
+        """Decide again which watch keys are tombstones. Call this after changing rows without a `Tx`."""
+        for watch_key, index in paced(self.watch_keys.rows.items()):
+            self._watch_key_changed(watch_key, index, index)
 
     def reapable(self, floor: str, below: int, at_most: int) -> int:
         """Choose the index below which the next `ReapTombstones` command should drop tombstones.
@@ -280,6 +288,15 @@ class Resource(Lookups):
     def row_count(self) -> int:
         """Return the number of rows in memory, including those of a paused command."""
         return sum(len(table.rows) for table in self.all)
+
+    def _watch_key_changed(self, watch_key: str, old: int | None, new: int | None) -> None:
+        family, _, name = watch_key.partition(":")
+        if family in self._things:
+            things, gone = self._things[family]
+            if old is not None:
+                gone.discard((old, watch_key))
+            if new is not None and name not in things:
+                gone.add((new, watch_key))
 
     def _load_watch_keys(self, rows: Iterable[tuple[str, int]]) -> None:
         known = self.watch_keys.rows

@@ -46,10 +46,10 @@ class HistoryResource(
         self.history_prefixes: tuple[str, ...] = ()
         self.history_limits = LimitsRow()
         self.history_scopes: Table[Pair, ScopeRow] = Table(
-            "history-scopes", ScopeRow, self._scope_changed, key=lambda row: (row.kind, row.prefix)
+            "history-scopes", ScopeRow, self._scope_changed, key=lambda row: (row.kind, row.prefix), is_bookkeeping=True
         )
         self.history_gaps: Table[tuple[str, int], GapRow] = Table(
-            "history-gaps", GapRow, key=lambda row: (row.kind, row.until_index)
+            "history-gaps", GapRow, key=lambda row: (row.kind, row.until_index), is_bookkeeping=True
         )
         self.history_settings: Table[str, LimitsRow] = Table(
             "history-limits", LimitsRow, self._limits_changed, key=lambda _: ""

@@ -113,7 +113,7 @@ class VersionLog:
     table: Table[VersionKey, VersionRow] = field(init=False, compare=False)
 
     def __post_init__(self) -> None:
-        self.table = Table(TABLE_PREFIX + self.kind, VersionRow, self._changed, key=version_key)
+        self.table = Table(TABLE_PREFIX + self.kind, VersionRow, self._changed, key=version_key, is_bookkeeping=True)
 
     def names_under(self, prefix: str, after: str | None = None) -> Iterator[str]:
         """Iterate in order over the names with this prefix that have versions, starting after the given name."""

@@ -234,7 +234,7 @@ class KVResource(Resource, commands=(SetKey, DeleteKey, DeleteTree), queries=(Ge
         self.kv: Table[str, KVRow] = Table("kv", KVRow, self._kv_changed, key=lambda row: row.key, load=self._load_keys)
         # A tombstone is added on deletion and removed when the key is written again, so they are ordered by index.
         self.tombstones: Table[str, int] = Table(
-            "tombstones", None, self._tombstone_changed, load=self._load_tombstones
+            "tombstones", None, self._tombstone_changed, load=self._load_tombstones, is_bookkeeping=True
         )
         self.deletions["kv"] = Deletions(
             self.tombstones, lambda: zip(self.tombstones.rows.values(), self.tombstones.rows, strict=True)

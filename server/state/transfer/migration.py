@@ -34,6 +34,8 @@ _NEXT = {
     GOING_BACK: (FOLLOWING, WRITING_BEHIND),
     FINAL: ("",),
 }
+#: From this feature level on, an import raises the minimum index of KV queries.
+IMPORT_FLOOR_LEVEL = 9
 _WATCH_KEY = "table:migration"
 NOT_MIGRATING = "this cluster is not migrating: begin with `rostra migrate follow`"
 
@@ -226,6 +228,9 @@ class ImportRows(ServerCommand):
             tx.effect(SessionCreated(session.id))
         for fields in self.keys:
             _import_key(tx, KVRow(*fields))
+        if self.keys and tables.level >= IMPORT_FLOOR_LEVEL:
+            # The rows have Consul's indexes. Without this, a listing's index would fall when a snapshot is loaded.
+            tx.put(tables.floors, "kv", tx.index)
         for key in self.deleted_keys:
             if (old := tables.kv.get(key)) is not None:
                 remove_row(tx, key, _ending(tables, "deleted", old.session))

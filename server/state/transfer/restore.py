@@ -34,6 +34,8 @@ CHUNKS_MAX = 4096
 INDEX_MARGIN = 100_000_000
 #: Far below 2**53, above which some JSON clients round numbers.
 RAISED_INDEX_MAX = 1 << 48
+#: From this feature level on, a restored node loses its ID if a node of another name keeps that ID.
+UNIQUE_IDS_LEVEL = 9
 _OTHER = "another state was sent meanwhile, or this one too slowly: nothing was replaced"
 
 
@@ -160,6 +162,7 @@ def take_over(new: Tables, old: Tables, *, keeps_replicated: bool = False) -> No
     there = {table.part for table in new.all if table.rows}
     if keeps_replicated:
         overwrite(new, list(_replicated_changes(new, old)))
+        new.rebuild_tombstones()
     for old_table, new_table in zip(old.all, new.all):
         new_table.take_over(old_table, wholly=new_table.part not in ("", *there))
     name_of = new.node_by_id.get
@@ -167,6 +170,9 @@ def take_over(new: Tables, old: Tables, *, keeps_replicated: bool = False) -> No
         if node.id and name_of(node.id) != name:
             row = new.nodes.get(new.node_name(name))
             if row is not None:
+                other = new.nodes.get(name_of(node.id, ""))
+                if other is not None and other is not row and old.level >= UNIQUE_IDS_LEVEL:
+                    new.nodes.put(other.name, other._replace(id=""))
                 new.nodes.put(row.name, row._replace(id=node.id))
 
 

@@ -21,7 +21,7 @@ from rostra.server.state.engine.rows import IntentionRow
 from rostra.server.state.federation.primary import SetPrimary
 from rostra.server.state.federation.primary_owned import is_for_primary
 from rostra.server.state.federation.replication import ApplyReplicated, ClaimStream, StageReplicated, pack_change
-from rostra.server.state.membership.cluster import RaiseLevel
+from rostra.server.state.membership.cluster import RaiseLevel, ReapTombstones
 from rostra.server.state.mesh.config_entry import ChangeEntries
 from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
@@ -29,6 +29,7 @@ from rostra.wire.errors import BadRequest, Conflict
 from rostra.wire.feature_level import LEVEL
 from tests.support.entries import encode_entry
 from tests.support.state.log import CLUSTER, FOUNDING, Log, loaded
+from tests.support.state.restore import dump, replace
 
 HASH = "ab" * 32
 WEB = {"Kind": "service-defaults", "Name": "web"}
@@ -253,3 +254,30 @@ async def test_token_has_its_old_or_its_new_permissions_throughout_a_large_batch
     for between in seen:
         assert all(grants in (old.get(key), seen[-1].get(key)) for key, grants in between.items())
         assert between.keys() >= old.keys() & seen[-1].keys()
+
+
+@pytest.mark.parametrize("is_deleted", [True, False])
+def test_transaction_in_parts_leaves_a_tombstone_only_for_a_deleted_destination(log, is_deleted):
+    def source(name: str, exists: bool) -> tuple[str, tuple[str, str], IntentionRow | None]:
+        return "intentions", (name, "db"), IntentionRow(name, "db", "allow") if exists else None
+
+    log.do(applying(source("a", True), source("b", is_deleted)))
+    log.do(StageReplicated("s", 0, pack_change(*source("a", False))))
+    log.do(applying(source("b", not is_deleted), staged=1))
+
+    assert log.do(ReapTombstones("intentions", log.store.index + 1)) == is_deleted
+    assert ("intention:db" in log.store.tables.watch_keys.rows) != is_deleted
+
+
+def test_restore_at_a_secondary_has_the_tombstones_of_the_intentions_that_it_keeps(log):
+    def allowed(destination: str, exists: bool) -> tuple[str, tuple[str, str], IntentionRow | None]:
+        return "intentions", ("web", destination), IntentionRow("web", destination, "allow") if exists else None
+
+    log.do(applying(allowed("deleted", True), allowed("created", True), index=5))
+    log.do(applying(allowed("created", False)))
+    chunks = dump(log.store)
+    log.do(applying(allowed("deleted", False), allowed("created", True)))
+    replace(log, chunks)
+
+    assert log.do(ReapTombstones("intentions", log.store.index)) == 1
+    assert "intention:created" in log.store.tables.watch_keys.rows

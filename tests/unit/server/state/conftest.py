@@ -6,7 +6,10 @@ import pytest
 
 from rostra.server.state.membership.cluster import Bootstrap, RaiseLevel
 from rostra.wire.feature_level import LEVEL
+from tests.support.state.derived import derived_data_is_checked
 from tests.support.state.log import FOUNDING, Log, loaded
+
+__all__ = ["derived_data_is_checked"]
 
 
 def _new() -> Log:

@@ -12,6 +12,7 @@ from rostra.server.state.key_value.kv import (
     SetKey,
 )
 from rostra.server.state.key_value.session import CreateSession
+from rostra.server.state.transfer.migration import BeginMigration, ImportRows
 from rostra.wire.errors import BadRequest
 
 
@@ -203,3 +204,9 @@ def test_invalidated_key_outside_the_prefix_has_no_row(log):
     assert ListKeys("a/y").row(log.store.view(), "a/x") is None
     assert KeyNames("a/y").row(log.store.view(), "a/x") is None
     assert GetKey("a").row(log.store.view(), "a/x") is None
+
+
+def test_listing_of_imported_keys_keeps_its_index_through_a_snapshot(log, reloaded):
+    log.do(BeginMigration(("http://10.0.0.5:8500",), "sealed", (), 390))
+    log.do(ImportRows(0, keys=(("app/a", b"1", 0, 0, "", 7, 8),)))
+    assert reloaded(log.store).evaluate(ListKeys("app/")).index == log.index_of(ListKeys("app/"))

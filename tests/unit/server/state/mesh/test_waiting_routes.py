@@ -64,6 +64,6 @@ def test_route_cannot_wait_beside_older_servers(early_log):
     with pytest.raises(BadRequest, match='has protocol "tcp"'):
         early_log.do(ChangeEntries((route("web"),)))
     early_log.do(RaiseLevel(8))
-    early_log.store.tables.links.rows["dc2"] = LinkRow("dc2", level=7, primary="dc1")
+    early_log.store.tables.links.put("dc2", LinkRow("dc2", level=7, primary="dc1"))
     with pytest.raises(BadRequest, match='has protocol "tcp"'):
         early_log.do(ChangeEntries((route("web"),)))

@@ -137,6 +137,16 @@ def test_a_node_that_is_there_keeps_its_id_so_that_its_agent_can_register_it(log
     assert log.ask(ServiceInstances("web"))
 
 
+def test_restore_gives_no_two_nodes_one_id(log, make_log) -> None:
+    moved = f"{1:08}-0000-0000-0000-{0:012}"
+    other = make_log()
+    other.do(Register("n1", "10.0.0.1"))
+    other.do(Register("n2", "10.0.0.2", node_id=moved))
+    log.do(Register("n1", "10.0.0.2", node_id=moved))
+    replace(log, dump(other.store))
+    assert {name: row.id for name, row in log.ask(Nodes()).items()} == {"n1": moved, "n2": ""}
+
+
 def test_restore_honours_the_requested_minimum_index(log) -> None:
     fill(log)
     chunks = dump(log.store)
