@@ -59,6 +59,7 @@ class ServerSettings:
     health_history_mb: int = 64
     max_feature_level: int = 0  # 0: not set
     max_feature_level_where: str = ""
+    stop_on_divergence: bool = True
     log_level: str = "info"
     log_json: bool = False
     log_outputs: dict[str, Any] | None = None  # fields of `LogOutputs`

@@ -23,7 +23,7 @@ from rostra.wire.errors import BadRequest, Conflict, RostraError
 from rostra.wire.values.address import host_port
 
 
-def check_server_data(directory: Path, node_id: str, node_name: str) -> Incarnation:
+def check_server_data(directory: Path, node_id: str, node_name: str, *, stop_on_divergence: bool) -> Incarnation:
     """Return the record of this server's starts.
 
     Raises UnusableData if a file is missing or damaged, and Conflict if the configured node ID or name has changed.
@@ -34,7 +34,8 @@ def check_server_data(directory: Path, node_id: str, node_name: str) -> Incarnat
             f" -peers={path}` applies and removes it (`rostra recover plan {directory}` shows what that"
             " costs); or remove it yourself, and the server starts as before"
         )
-    check_not_diverged(directory, node_name)
+    if stop_on_divergence:
+        check_not_diverged(directory, node_name)
     has_log = has_journal(directory / "server" / "raft")
     try:
         stored = load(directory / "server" / FILE_NAME)

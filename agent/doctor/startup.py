@@ -35,7 +35,9 @@ def files_problem(config: Config) -> str:
         if config.server:
             from rostra.server.startup_checks import check_raft_log, check_server_data
 
-            incarnation = check_server_data(root, config.node_id, config.node_name)
+            incarnation = check_server_data(
+                root, config.node_id, config.node_name, stop_on_divergence=config.stop_on_divergence
+            )
             if host.holder(root / "server" / "lock") is None:  # a running server changes these files
                 check_raft_log(root, config.node_name, incarnation)
     except RostraError as error:

@@ -142,6 +142,8 @@ class Config:
         "Run a read replica: a server that receives all data but never votes.")
     max_feature_level: int = setting(0, HELD_LEVEL, "max_feature_level", "max-feature-level",
         "Write nothing that a release of this feature level cannot read, so that an upgrade can be rolled back.")
+    stop_on_divergence: bool = setting(True, SWITCH, "stop_on_divergence", "",
+        "Stop this server if a quorum of the others contradicts its data. If false, it only reports that.")
     node_name: str = setting("", TEXT, "node_name", "node",
         "Name of this node, unique in the cluster. Default: the host name.")
     node_id: str = setting("", TEXT, "node_id", "node-id",

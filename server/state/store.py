@@ -54,6 +54,8 @@ from rostra.wire.reasons import REASONS_LEVEL
 CHECKPOINT_ENTRIES = 10_000
 #: A *span* of commands ends at each multiple of this index. Unlike `history`, its checksum covers nothing earlier.
 SPAN_COMMANDS = 100
+#: The bits of a span's checksum that cover only changes of data. The higher bits also cover results and bookkeeping.
+DATA_BITS = (1 << 32) - 1
 #: The number of spans whose checksums are kept.
 SPANS_MAX = 2048
 #: Items packed at a time for the history checksum. The array header has 1 byte below 16 items, and 3 below 65,536.
@@ -125,7 +127,8 @@ class Store:
         #: differently. Snapshots include it, since it cannot be derived from the rows.
         self.history = 0
         self._spans: dict[int, int] = {}  # the index at which a span ended -> its checksum
-        self._span_checksum = 0  # of the current span
+        self._span_history = 0  # like `history`, for the current span
+        self._span_data = 0  # the sum of the checksums of its changes of data, so that their order does not matter
         self._has_whole_span = True  # False if a snapshot was loaded during the current span
         self._done: list[object] = []  # changes and results not yet in `history`
         #: Commands that this server has decoded already, when it proposed them; see `expect`.
@@ -374,11 +377,15 @@ class Store:
     def _note_changes(self, changes: list[Any]) -> None:
         done = self._done
         is_listed = False
+        seed = self.index % SPAN_COMMANDS
         for table, key, _, row in changes:
             if table.name in LISTED_TABLES:
                 is_listed = True
             width = table.width  # equal for all versions, whatever fields each of them knows
-            done += (table.name, key, row if width is None or row is None else row[:width])
+            change = (table.name, key, row if width is None or row is None else row[:width])
+            done += change
+            if not table.is_bookkeeping:
+                self._span_data += crc32(_pack(change), seed)
         if is_listed:
             self._observe("timeline", self.timeline.note_changes)
         if len(done) > _FOLD_ITEMS:
@@ -522,16 +529,20 @@ class Store:
         The current span is included, so that idle servers can be compared.
         """
         if self._has_whole_span and self.index % SPAN_COMMANDS and not self.is_partly_applied:
-            return {self.index: self._span_checksum, **self._spans}
+            return {self.index: self._span_checksum(), **self._spans}
         return dict(self._spans)
+
+    def _span_checksum(self) -> int:
+        return self._span_history >> 1 << 32 | self._span_data & DATA_BITS  # fits a signed 64-bit integer
 
     def _end_span(self) -> None:
         self._fold()
         if self._has_whole_span:
-            self._spans[self.index] = self._span_checksum
+            self._spans[self.index] = self._span_checksum()
         if len(self._spans) > SPANS_MAX:
             del self._spans[next(iter(self._spans))]
-        self._span_checksum = 0
+        self._span_history = 0
+        self._span_data = 0
         self._has_whole_span = True
 
     def _fold(self) -> None:
@@ -542,7 +553,7 @@ class Store:
             # Skip the array header, so that the checksum does not depend on how entries were batched.
             data = memoryview(_pack(part))[1 if len(part) < 16 else 3 :]
             self.history = crc32(data, self.history)
-            self._span_checksum = crc32(data, self._span_checksum)
+            self._span_history = crc32(data, self._span_history)
         done.clear()
 
     def _note_checkpoint(self) -> None:

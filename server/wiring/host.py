@@ -39,7 +39,9 @@ class Host:
         self._lock = DataDirectory.lock(directory / "server")
         listener: socket.socket | None = None
         try:
-            self.incarnation = check_server_data(directory, s.node_id, s.node_name)
+            self.incarnation = check_server_data(
+                directory, s.node_id, s.node_name, stop_on_divergence=s.stop_on_divergence
+            )
             set_aside_unusable(directory, of_server=True)
             self.identity = NodeIdentity.open(directory, s.node_name, parse_secrets(s.secrets), node_id=s.node_id)
             listener = listen(s.bind, s.rpc_port)

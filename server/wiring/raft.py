@@ -43,9 +43,8 @@ class RaftRunner:
         self._parts = parts
         self._position = LogPosition(host, lifetime)
         self._raft: RaftLog | None = None
-        self.divergence = DivergenceMonitor(
-            parts.node, host.directory, self.step_down, lambda: lifetime.exit(EXIT_DAMAGED)
-        )
+        stop = (lambda: lifetime.exit(EXIT_DAMAGED)) if host.settings.stop_on_divergence else None
+        self.divergence = DivergenceMonitor(parts.node, host.directory, self.step_down, stop)
 
     async def start(self, membership: Membership) -> RaftLog | None:
         """Open and replay the Raft log, and return it. Exit the process if it cannot be opened."""

@@ -83,3 +83,19 @@ async def test_divergence_is_found_among_the_maximum_number_of_spans(tmp_path, m
 
         await cluster.diverge(cluster.servers["s2"])
         assert await eventually(lambda: cluster.exits) == {"s2": 78}
+
+
+async def test_setting_turns_the_exit_into_a_report_and_lets_a_stopped_server_start(tmp_path):
+    async with WatchedCluster(tmp_path) as cluster:
+        await cluster.leading()
+        await cluster.diverge(cluster.servers["s2"])
+        await eventually(lambda: cluster.exits)
+        await cluster.stop("s2")
+        cluster.exits.clear()
+
+        server = await cluster.start("s2", stop_on_divergence=False)
+        await eventually(lambda: any(each.part == divergence.MARKER for each in conditions.current()))
+        await cluster.diverge(server)
+        await eventually(lambda: any("A quorum agrees against" in each.problem for each in conditions.current()))
+        assert await server.node.own_write(SetKey("later", b""))
+        assert cluster.exits == {}

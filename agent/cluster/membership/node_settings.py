@@ -84,6 +84,7 @@ def server_settings(config: Config) -> dict[str, object]:
         "first_entries": config.first_entries.reveal(),
         "max_feature_level": config.max_feature_level,
         "max_feature_level_where": config.max_feature_level_where,
+        "stop_on_divergence": config.stop_on_divergence,
         "log_level": config.log_level,
         "log_json": config.log_json,
         "log_outputs": log_outputs(config)._asdict(),

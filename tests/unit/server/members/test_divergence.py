@@ -8,7 +8,10 @@ from types import SimpleNamespace
 import pytest
 
 from rostra.runtime.concurrency.tasks import Tasks
+from rostra.runtime.observability import conditions
+from rostra.runtime.storage.damaged_files import UnusableData
 from rostra.server.members import divergence
+from rostra.server.members.build import build_id, source_hash
 from rostra.server.members.divergence import DivergenceMonitor
 from rostra.server.raft.configuration import REPLICA, VOTER, Member
 from rostra.wire.errors import Denied
@@ -16,9 +19,12 @@ from rostra.wire.methods.raft import CHECKSUMS_LEVEL, COMPARE_CHECKSUMS
 
 
 class Servers:
-    """Each string of `histories` is a server, and each of its letters is a span's checksum. A "-" is unknown."""
+    """Each string of `histories` is a server, and each of its letters is a span's checksum. A "-" is unknown.
 
-    def __init__(self, directory, histories, *, seed=0, replicas="", upgraded="", removes_stopped=False):
+    A capital letter has the data of its small letter, and other bookkeeping.
+    """
+
+    def __init__(self, directory, histories, *, seed=0, replicas="", upgraded="", removes_stopped=False, may_stop=True):
         self.stopped = set()
         self._chance = random.Random(seed)
         self._upgraded = upgraded
@@ -30,11 +36,16 @@ class Servers:
         self.monitors = {}
         (directory / "server").mkdir(exist_ok=True)
         for name, history in zip(names, histories, strict=True):
-            spans = {index: ord(letter) for index, letter in enumerate(history) if letter != "-"}
+            spans = {
+                index: ord(letter) << 32 | ord(letter.lower())
+                for index, letter in enumerate(history, 1)
+                if letter != "-"
+            }
             node = SimpleNamespace(name=name, raft=self._raft, peer=partial(self._client, name))
             node.store = SimpleNamespace(span_checksums=spans.copy)
             node.tables = SimpleNamespace(members=SimpleNamespace(rows=rows))
-            self.monitors[name] = DivergenceMonitor(node, directory, self._delay, partial(self._stop, name))
+            stop = partial(self._stop, name) if may_stop else None
+            self.monitors[name] = DivergenceMonitor(node, directory, self._delay, stop)
 
     async def run(self):
         async with Tasks("test") as tasks:
@@ -77,6 +88,9 @@ def no_pauses(monkeypatch):
         ("x a a", {}, "0"),
         ("x x a a a", {}, "01"),
         ("a a a x", {"replicas": "3"}, "3"),
+        ("x a A", {}, "0"),
+        ("A a a", {}, ""),
+        ("x a a", {"may_stop": False}, ""),
         ("x a", {}, ""),
         ("x a -", {}, ""),
         ("x y z", {}, ""),
@@ -101,4 +115,37 @@ async def test_majority_keeps_running_although_every_server_is_outvoted(tmp_path
 async def test_client_cannot_report_checksums(tmp_path):
     handler = Servers(tmp_path, ["a"]).monitors["0"].table[COMPARE_CHECKSUMS]
     with pytest.raises(Denied):
-        await handler.run(SimpleNamespace(role="client"), {"build": divergence.BUILD, "spans": [(0, 0)]}, None)
+        await handler.run(SimpleNamespace(role="client"), {"build": build_id(), "spans": [(0, 0)]}, None)
+
+
+async def test_difference_in_bookkeeping_is_one_warning(tmp_path):
+    servers = Servers(tmp_path, ["aA", "aa", "aa"])
+    await servers.run()
+    assert [(each.part, each.is_critical) for each in conditions.current()] == [(divergence.BOOKKEEPING_PART, False)]
+
+    conditions.reset()
+    await servers.run()
+    assert conditions.current() == []
+
+
+@pytest.mark.parametrize(("subject", "may_be_healthy"), [("state", True), ("data", False)])
+def test_marker_of_the_release_that_compared_tombstones_gets_another_hint(tmp_path, subject, may_be_healthy):
+    (tmp_path / "server").mkdir()
+    (tmp_path / divergence.MARKER).write_text(f"This server's {subject} had diverged at index 200.\n")
+    with pytest.raises(UnusableData, match="force-leave -prune s1") as refusal:
+        divergence.check_not_diverged(tmp_path, "s1")
+    assert ("Delete this file" in refusal.value.message) == may_be_healthy
+
+
+def test_build_depends_on_the_source_and_not_on_its_place(tmp_path):
+    for place in ("wheel/server", "repository/server", "checkout"):
+        (tmp_path / place).mkdir(parents=True)
+    (tmp_path / "checkout/server").symlink_to(tmp_path / "repository/server")
+    assert source_hash(tmp_path / "wheel") != source_hash(tmp_path / "checkout")
+
+    for place in ("wheel", "checkout"):
+        (tmp_path / place / "server/store.py").write_text("LIMIT = 1")
+    assert source_hash(tmp_path / "wheel") == source_hash(tmp_path / "checkout")
+
+    (tmp_path / "repository/server/store.py").write_text("LIMIT = 2")
+    assert source_hash(tmp_path / "wheel") != source_hash(tmp_path / "checkout")

@@ -19,7 +19,7 @@ from rostra.server.state.engine.watch_keys import watch_key_hash
 from rostra.server.state.key_value.kv import DeleteKey, DeleteTree, GetKey, KeyNames, ListKeys, SetKey
 from rostra.server.state.key_value.session import CreateSession, DestroySession, Sessions
 from rostra.server.state.membership.cluster import RaiseLevel, ReapTombstones
-from rostra.server.state.store import Store
+from rostra.server.state.store import DATA_BITS, Store
 from rostra.server.state.tables import Tables
 from rostra.wire.codec import Vocabulary
 from rostra.wire.errors import BadRequest, Conflict, Internal
@@ -297,6 +297,36 @@ def test_span_checksums_ignore_the_earlier_history_and_omit_the_span_of_a_snapsh
         upgraded.store.apply_all(log.entries[-1:])
     assert upgraded.store.span_checksums().keys() == {200, 210}
     assert upgraded.store.span_checksums().items() < log.store.span_checksums().items()
+
+
+def test_difference_in_tombstones_never_reaches_the_checksum_of_data(make_log):
+    logs = (make_log(), make_log())
+    for log in logs:
+        for key in ("a", "b"):
+            log.do(SetKey(key, b""))
+            log.do(DeleteKey(key))
+        log.register("n1", "web")
+        log.do(Deregister("n1"))
+    damaged = logs[0].store.tables
+    damaged.tombstones.remove("a")
+    damaged.tombstones.remove("b")
+    damaged.watch_keys.remove("service:web")
+
+    for log in logs:
+        log.do(SetKey("a", b"again"))
+        for floor in ("kv", "services"):
+            log.do(ReapTombstones(floor, log.store.index))
+        log.register("n1", "web")
+    one, other = (log.store.span_checksums()[log.store.index] for log in logs)
+    assert one != other
+    assert one & DATA_BITS == other & DATA_BITS
+
+
+def test_checksum_of_data_differs_for_another_value(make_log):
+    logs = (make_log(), make_log())
+    for log, value in zip(logs, (b"1", b"2")):
+        log.do(SetKey("a", value))
+    assert len({log.store.span_checksums()[log.store.index] & DATA_BITS for log in logs}) == 2
 
 
 def test_a_replayed_log_makes_the_same_store(log):
