@@ -13,6 +13,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
+from unicodedata import normalize
 
 from rostra.wire.values.pattern import whole_pattern
 
@@ -20,6 +21,7 @@ from rostra.wire.values.pattern import whole_pattern
 VALUES_MAX = 32
 #: Above this many distinct values, a Regex never matches all of them: Envoy needs one copy of it per value.
 REGEX_VALUES_MAX = 4
+_LABEL_CHARS_MAX = 63
 
 COMPARISONS: dict[str, Callable[[bytes, bytes], bool]] = {
     "Exact": bytes.__eq__,
@@ -40,6 +42,23 @@ MERGED_NAMES = frozenset(_MERGED.split())
 def canonical_name(name: str) -> str:
     """Return a header's name in lower case, with HTTP/2's `:authority` as `host`."""
     return "host" if name.lower() == ":authority" else name.lower()
+
+
+def ascii_host(host: str) -> str:
+    """Return a host name as clients send it: with each non-ASCII label in Punycode (RFC 5891, 4.4)."""
+
+    def encoded(label: re.Match[str]) -> str:
+        if label[0].isascii() or len(label[0]) > _LABEL_CHARS_MAX or not label[0].isprintable():
+            return label[0]
+        return "xn--" + normalize("NFC", label[0].lower()).encode("punycode").decode()
+
+    return host if host.isascii() else re.sub(r"[^.:]+", encoded, host)
+
+
+def with_ascii_host(test: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a header test in which a literal host name is written as clients send it."""
+    ways = COMPARISONS.keys() & test.keys() if canonical_name(test["Name"]) == "host" else ()
+    return {**test, **{way: ascii_host(test[way]) for way in ways}}
 
 
 def is_merged(name: str) -> bool:
@@ -88,6 +107,7 @@ def header_matches(test: Mapping[str, object], lines: Sequence[str], is_deny: bo
     """
     if not lines or "Present" in test:
         return bool(lines) != ("Invert" in test)
+    test = with_ascii_host(test)
     joined, values = values_of(canonical_name(str(test["Name"])), lines)
     results = (_value_matches(test, value) for value in {joined, *values})
     if needs_every_value(test, is_deny):

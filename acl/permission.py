@@ -184,9 +184,12 @@ def _token_lacks(jwt: Json, request: HttpRequest) -> str:
 # -- paths ------------------------------------------------------------------------------------------------------------
 
 
-def plain_path(path: str) -> str:
-    """Normalize a path: decode escapes, and collapse each run of slashes, backslashes and `.` segments to one slash."""
-    return re.sub(r"[/\\](?:\.?[/\\])*", "/", unquote(path))
+def plain_path(path: str, errors: str = "replace") -> str:
+    """Normalize a path: decode escapes, and collapse each run of slashes, backslashes and `.` segments to one slash.
+
+    `errors` is the error handler for escapes that are not UTF-8.
+    """
+    return re.sub(r"[/\\](?:\.?[/\\])*", "/", unquote(path, errors=errors))
 
 
 def readings(target: str) -> list[str]:

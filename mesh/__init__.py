@@ -2,6 +2,7 @@
 
 fields.py        the schema system: decoding, validation, rendering and JSON Schema
 kinds/           the schema of each kind of configuration entry; `entries.py` decodes any of them
+expressions.py   regular expressions as Envoy compiles them
 chain.py         compiles discovery chains; `graph.py` validates entries against each other
 bootstrap.py     the order in which bootstrap entries are written, and substitutes for refused intentions
 merge.py         merges central defaults into a proxy's registration; `proxy_config.py` has its `config` keys

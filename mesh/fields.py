@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, ClassVar, NamedTuple, TypeVar
 
+from rostra.mesh.expressions import with_position
 from rostra.mesh.support import (
     AS_BLOCK,
     Support,
@@ -169,7 +170,8 @@ class Decoder:
             try:
                 whole_pattern(text)
             except BadRequest as error:
-                at.reject(f"{at.path[-1]} is not a valid RE2 regular expression: {error.message}")
+                reason = with_position(text, error.message)
+                at.reject(f"{at.path[-1]} is not a valid RE2 regular expression: {reason}")
 
 
 class Cursor(NamedTuple):

@@ -244,7 +244,7 @@ async def errors_of_write(request: Request, entry: Json) -> list[FieldError]:
     errors = errors_of_new_write(entry)
     if errors:
         with suppress(Denied):
-            query = ConfigEntries(entry["Kind"], entry["Name"])
+            query = ConfigEntries(entry["Kind"], entry["Name"], with_peers=entry["Kind"] == INTENTIONS)
             rows = (await request.reads.agent.results.fetch(query, token=request.token)).rows
             return errors_of_new_write(entry, entries_in(rows).get(key_of(entry)))
     return errors

@@ -17,10 +17,13 @@ from itertools import islice
 from urllib.parse import urlsplit
 
 from rostra.agent.views.api_json import INSTANCE_FIELDS
+from rostra.agent.xds.filters import key_formats
+from rostra.mesh import expressions
 from rostra.mesh.entries import Decoded, decode
 from rostra.mesh.fields import ERRORS_MAX, Decoder, FieldError, Json, Path
 from rostra.mesh.hosts import Host
 from rostra.mesh.kinds.defaults import config_errors
+from rostra.mesh.kinds.extensions import expressions_in
 from rostra.mesh.proxy_config import PROXY, respelled
 from rostra.mesh.unapplied import never_applied, refusals, with_protocol_key
 from rostra.runtime.concurrency.slices import next_slice
@@ -28,6 +31,7 @@ from rostra.runtime.parsing.filter import compiled
 from rostra.wire.errors import BadRequest
 
 _RSA_BITS_MIN = 2048
+_CURVES = ("secp256r1", "secp384r1", "secp521r1")
 #: The members that a key of each type needs, one letter each (RFC 7518, 6).
 _OF_KEY = {"RSA": "ne", "EC": "xy", "OKP": "x", "oct": "k"}
 
@@ -64,7 +68,26 @@ def errors_of_new_write(entry: Json, stored: Json | None = None) -> list[FieldEr
     found = [FieldError(one.refusal, one.setting.path) for one in refused]
     if entry.get("Config") != with_protocol_key(stored or {}).get("Config"):
         found += [FieldError(text, ("Config",)) for text in config_errors(respelled(PROXY, entry.get("Config")))]
+    if rejected := _rejected_by_envoy(entry):
+        known = _rejected_by_envoy(stored) if stored else {}
+        found += [error for value, error in rejected.items() if value not in known]
     return found[:ERRORS_MAX]
+
+
+def _rejected_by_envoy(entry: Json) -> dict[str, FieldError]:
+    """Return the errors for which Envoy would reject the resources of a valid entry, by the value that causes each."""
+    if entry["Kind"] == "jwt-provider":
+        return {repr((error.path, entry[str(error.path[0])])): error for error in key_formats.errors_in(entry)}
+    if entry["Kind"] == "inline-certificate":
+        error = _error_in_chain(entry["Certificate"])
+        return {entry["Certificate"]: FieldError(error, ("Certificate",))} if error else {}
+    decoder = Decoder([])
+    decode(entry, decoder)
+    found = {}
+    for text, at in (expressions_in(entry) | decoder.patterns).items():
+        if error := expressions.error_in(text):
+            found[text] = FieldError(f"{at.prefix}{at.path[-1]} cannot be compiled by Envoy: {error}", at.path)
+    return found
 
 
 def _judge(entry: Json, decoder: Decoder) -> Iterator[None]:
@@ -76,6 +99,9 @@ def _judge(entry: Json, decoder: Decoder) -> Iterator[None]:
     if entry.get("Kind") == "ingress-gateway" and not decoder.errors:
         decoder.errors += islice(_shared_hosts(entry), ERRORS_MAX)
     yield from decoder.compile_patterns()
+    for text in decoder.patterns:
+        yield
+        expressions.error_in(text)  # caches the result for `errors_of_new_write`, which cannot pause
     for name, subset in entry.get("Subsets", {}).items():
         yield
         try:
@@ -146,3 +172,26 @@ def _of_certificate(entry: Json) -> list[FieldError]:
     if isinstance(public, RSAPublicKey) and public.key_size < _RSA_BITS_MIN:
         return [FieldError(f"key length must be at least {_RSA_BITS_MIN} bits", ("PrivateKey",))]
     return []
+
+
+def _error_in_chain(chain: str) -> str:
+    """Return why Envoy cannot serve this certificate chain, or ""."""
+    from cryptography import x509
+    from cryptography.exceptions import UnsupportedAlgorithm
+    from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
+
+    is_leaf_skipped = chain.partition("-----BEGIN CERTIFICATE")[0][-1:] not in ("", "\n")  # as after a byte order mark
+    if is_leaf_skipped or not key_formats.has_certificates(chain):
+        return "Certificate has an incomplete or damaged block: give whole certificates in PEM format"
+    try:
+        leaf = x509.load_pem_x509_certificate(chain.encode())
+        key = leaf.public_key()
+        has_name = bool(leaf.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)) or any(
+            one.oid == x509.SubjectAlternativeName.oid for one in leaf.extensions
+        )
+    except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion, x509.DuplicateExtension):
+        return "failed to parse certificate PEM"
+    curve = key.curve.name if isinstance(key, ec.EllipticCurvePublicKey) else ""
+    if not isinstance(key, rsa.RSAPublicKey | ed25519.Ed25519PublicKey) and curve not in _CURVES:
+        return "Certificate must have an RSA or Ed25519 key, or an ECDSA key of P-256, P-384 or P-521"
+    return "" if has_name else "Certificate must have a common name or a subject alternative name"

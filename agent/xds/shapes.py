@@ -11,9 +11,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from rostra.agent.xds import defaults
+from rostra.acl.headers import with_ascii_host
+from rostra.agent.xds import defaults, spellings
 from rostra.agent.xds.traffic import Switchover
 from rostra.connect_proxy.snapshot import Address
+from rostra.mesh import expressions
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.extensions import Extension
 from rostra.mesh.kinds.telemetry import Policy
@@ -42,8 +44,8 @@ MAYBE = "maybe"
 _VARIABLE = re.compile(
     r"%(?:(?:DOWNSTREAM_(?:REMOTE|LOCAL)|UPSTREAM_REMOTE)_ADDRESS(?:_WITHOUT_PORT)?|HOSTNAME|PROTOCOL|START_TIME|)%|%"
 )
-#: Tokens of a regular expression: a quoted literal, an end anchor, an escape, a character class.
-_OF_PATTERN = re.compile(r"\\Q(.*?)(?:\\E|\Z)|(\$|\\z)|\\.|\[\^?\]?(?:\\.|\[:\w+:\]|[^\]])*+\]", re.DOTALL)
+#: Envoy's limit on the name of a query parameter.
+_PARAMETER_BYTES_MAX = 1024
 _QUERY = r"(?:\?\C*)?"
 #: Envoy stores nanoseconds in 63 bits and adds to them, so durations are capped well below that.
 _DURATION_NS_MAX = 10**9 * SECOND
@@ -200,6 +202,11 @@ def regex(pattern: str) -> Json:
     return {"safe_regex": {"regex": pattern}}
 
 
+def of_header(expression: str) -> Json:
+    """Return the matcher for a user's expression, in which a repetition applies to all bytes of a character."""
+    return regex(expressions.with_literals(expression, "(?:{})".format))
+
+
 def header(name: str, value: str, *, adds: bool = False) -> Json:
     action = "APPEND_IF_EXISTS_OR_ADD" if adds else "OVERWRITE_IF_EXISTS_OR_ADD"
     return {"header": {"key": name, "value": value}, "append_action": action} | some(keep_empty_value=not value)
@@ -231,12 +238,13 @@ def value_test(test: Json) -> Json:
     if "Present" in test:
         return {"name": test["Name"], "present_match": True}
     plain = {way.lower(): test[way] for way in ("Exact", "Prefix", "Suffix", "Contains") if way in test}
-    match = plain | some(ignore_case="IgnoreCase" in test) if plain else regex(test["Regex"])
+    match = plain | some(ignore_case="IgnoreCase" in test) if plain else of_header(test["Regex"])
     return {"name": test["Name"], "string_match": match}
 
 
 def header_test(test: Json) -> Json:
     """Convert a config entry's test of a header to Envoy's matcher, in which the Host header is called `:authority`."""
+    test = with_ascii_host(test)
     return value_test(test | {"Name": ":authority"} if test["Name"].lower() == "host" else test)
 
 
@@ -254,23 +262,62 @@ def header_tests(match: Json) -> list[Json]:
 def path_test(match: Json) -> Json:
     """Return the path of an HTTP match as a matcher on the `:path` header, which also contains the query."""
 
-    def embedded(part: re.Match[str]) -> str:
-        if part[2]:
+    def embedded(token: re.Match[str]) -> str:
+        if token[0] in ("$", r"\z"):
             return f"(?:{_QUERY}$)"
-        if part[1] is None:
-            return part[0]
-        return rf"\Q{part[1]}\E"
+        return token[0] if token["quoted"] is None else rf"\Q{token['quoted']}\E"
 
-    whole = re.escape(match.get("PathExact", "")) or _OF_PATTERN.sub(embedded, match.get("PathRegex", ""))
+    whole = expressions.TOKEN.sub(embedded, _path_expression(match)) or re.escape(match.get("PathExact", ""))
     test = regex(f"(?:{whole}){_QUERY}") if whole else {"prefix": match.get("PathPrefix", "/")}
     return {"name": ":path", "string_match": test}
 
 
-def route_match(match: Json) -> Json:
-    path = some(path=match.get("PathExact"), prefix=match.get("PathPrefix"))
-    found = regex(match["PathRegex"]) if "PathRegex" in match else path or {"prefix": "/"}
+def route_matches(match: Json) -> list[Json]:
+    """Return Envoy's route matches for an HTTP match: one for each spelling of the names of its query parameters."""
+    found = some(path=match.get("PathExact"), prefix=match.get("PathPrefix")) or {"prefix": "/"}
+    if expression := _path_expression(match):
+        found = regex(expression)
     found |= {"case_sensitive": False} if "CaseInsensitive" in match else {}
-    return found | some(headers=header_tests(match), query_parameters=[*map(value_test, match.get("QueryParam", ()))])
+    found |= some(headers=header_tests(match))
+    tests = [*map(_parameter_test, match.get("QueryParam", ()))]
+    names = [_parameter_names(test["name"]) for test in tests]
+    return [
+        found | some(query_parameters=[test | {"name": its[i % len(its)]} for test, its in zip(tests, names)])
+        for i in range(max(map(len, names), default=1))
+    ]
+
+
+def prefix_rewrite(match: Json, path: str) -> Json:
+    """Return the fields of a route action that replace the part of the path that `match` has matched with `path`."""
+    if "PathRegex" in match or not (literal := _spelled_literal(match)):
+        return {"prefix_rewrite": path}
+    return {"regex_rewrite": {"pattern": {"regex": f"^{literal}"}, "substitution": path.replace("\\", "\\\\")}}
+
+
+def _path_expression(match: Json) -> str:
+    """Return the regular expression for the path of an HTTP match, or "" if comparing strings is enough."""
+    if "PathRegex" in match:
+        return spellings.in_expression(match["PathRegex"])
+    literal = _spelled_literal(match)
+    return literal + r"\C*" if literal and "PathPrefix" in match else literal
+
+
+def _spelled_literal(match: Json) -> str:
+    path = match.get("PathExact") or match.get("PathPrefix", "/")
+    return spellings.of_path(path, ignores_case="CaseInsensitive" in match) if spellings.has_several(path) else ""
+
+
+def _parameter_test(test: Json) -> Json:
+    """Return the matcher for a query parameter. Envoy compares it without decoding it."""
+    if "Regex" in test:
+        return {"name": test["Name"], "string_match": regex(spellings.in_expression(test["Regex"]))}
+    if spellings.has_several(test.get("Exact", "")):
+        return {"name": test["Name"], "string_match": regex(spellings.of_parameter(test["Exact"]))}
+    return value_test(test)
+
+
+def _parameter_names(name: str) -> list[str]:
+    return [one for one in spellings.uniform(name) if len(one.encode()) <= _PARAMETER_BYTES_MAX]
 
 
 def narrowed(route: Json, *tests: Json) -> Json:

@@ -172,7 +172,7 @@ _UPSTREAMS = Table(
 )
 _NO_ADDRESS = "Destination must contain at least one valid address"
 _DESTINATION = Table(
-    Subfield("Addresses", Many(NAME), "IP addresses or host names.", rule=_addresses, required=_NO_ADDRESS),
+    Subfield("Addresses", Many(parts.HOST), "IP addresses or host names.", rule=_addresses, required=_NO_ADDRESS),
     Subfield(
         "Port", Number(0, 65535, "Invalid Port number {}"), "Port of the destination.", required="Invalid Port number 0"
     ),

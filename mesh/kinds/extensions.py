@@ -218,6 +218,15 @@ def read_extension(stored: Json) -> Extension:
     return Extension(stored["Name"], "Required" in stored, arguments)
 
 
+def expressions_in(entry: Json) -> dict[str, Cursor]:
+    """Return the regular expressions in the arguments of an entry's extensions, each with its position."""
+    decoder = Decoder([])
+    for i, stored in enumerate(entry.get("EnvoyExtensions", ())):
+        if table := _ARGUMENTS.get(stored["Name"]):
+            table.read(stored.get("Arguments", {}), Cursor(decoder, ("EnvoyExtensions", i, "Arguments")))
+    return decoder.patterns
+
+
 def extensions_in(entries: Iterable[Json]) -> tuple[Extension, ...]:
     """Return the extensions of these entries that can be applied. The table of support reports the others."""
     stored = (one for entry in entries for one in entry.get("EnvoyExtensions", ()))

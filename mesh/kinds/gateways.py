@@ -110,7 +110,7 @@ _INGRESS_SERVICE = Table(
     Subfield("Name", NAME, "A service, or `*` for the services with that protocol and a `NAME-sidecar-proxy`."),
     Subfield(
         "Hosts",
-        Many(NAME),
+        Many(parts.HOST),
         "Host names to match. Default: `NAME.ingress.*`.",
         rule=lambda hosts: (problem for host in hosts for problem in _host(host)),
         always=True,
@@ -301,7 +301,13 @@ _POLICY = Table(
 )
 _API_LISTENER = Table(
     Subfield("Name", NAME, "Required. Routes refer to the listener by it."),
-    Field("Hostname", NAME, "Only requests for this host; it may begin with `*.`.", rule=_host, support=Support(HTTP)),
+    Field(
+        "Hostname",
+        parts.HOST,
+        "Only requests for this host; it may begin with `*.`.",
+        rule=_host,
+        support=Support(HTTP),
+    ),
     needed("Port", Number(0, 65535, "listener port {} not in the range 1-65535"), "Port to listen on.", AS_BLOCK),
     needed(
         "Protocol",
@@ -422,7 +428,7 @@ _REQUEST_FILTERS = Table(
         Table(
             Subfield(
                 "Path",
-                TEXT,
+                parts.NEW_PATH,
                 "Replaces the matched prefix, which then matches only whole segments. With `exact` or `regex`, it "
                 "replaces the whole path.",
                 rule=parts.new_path,
@@ -480,7 +486,7 @@ HTTP_ROUTE = Kind(
     _PARENTS,
     Field(
         "Hostnames",
-        Many(NAME),
+        Many(parts.HOST),
         "Host names to match. Default: the listener's.",
         rule=_hostnames,
         support=Support(Proxy.API_HTTP),

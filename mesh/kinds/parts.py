@@ -5,7 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from typing import Any
+from urllib.parse import quote
 
+from rostra.acl.headers import ascii_host
 from rostra.acl.identity import BadIdentity, ServiceIdentity
 from rostra.mesh.fields import (
     Cursor,
@@ -63,9 +65,16 @@ class _Default(Text):
         return ""
 
 
+def _percent_encoded(path: str) -> str:
+    return re.sub(r"[^\x00-\x7f]+", lambda text: quote(text[0]), path) if path.isprintable() else path
+
+
 TEXT = Text()
 LONG_TEXT = Text(chars_max=64 << 10)
 NAME = _Name(chars_max=255)
+#: These two are stored in ASCII, the only form that earlier releases accept.
+HOST = _Name(chars_max=255, case=ascii_host)
+NEW_PATH = Text(case=_percent_encoded)
 SWITCH = Switch()
 COUNT = Number()
 PORT = Number(0, 65535)
@@ -169,7 +178,7 @@ def one_line(text: str) -> Iterator[str]:
 
 def new_path(path: str) -> Iterator[str]:
     if not re.fullmatch(r"/[!-~]*", path):
-        yield f"{path[:64]!r} is not a valid path: begin it with /, and percent-encode spaces and non-ASCII characters"
+        yield f"{path[:64]!r} is not a valid path: begin it with /, and percent-encode spaces and control characters"
 
 
 def header_name(name: str) -> Iterator[str]:
@@ -177,10 +186,15 @@ def header_name(name: str) -> Iterator[str]:
         yield f"{name[:64]!r} is not a valid header name"
 
 
+def is_changeable(header: str) -> bool:
+    """Return whether Envoy lets a route set or remove this header."""
+    return not header.startswith(":") and header.lower() != "host"
+
+
 def _changeable(headers: Json | tuple[str, ...]) -> Iterator[str]:
     for name in headers:
         yield from header_name(name)
-        if name.startswith(":") or name.lower() == "host":
+        if not is_changeable(name):
             yield f'the header "{name[:64]}" cannot be changed'
         yield from one_line(headers[name]) if isinstance(headers, dict) else ()
 

@@ -66,7 +66,7 @@ _MIRROR = Table(
 _DESTINATION = Table(
     *_WHERE_TO,
     *parts.TENANCY,
-    Subfield("PrefixRewrite", TEXT, "Replaces the matched part of the path.", rule=parts.new_path),
+    Subfield("PrefixRewrite", parts.NEW_PATH, "Replaces the matched part of the path.", rule=parts.new_path),
     Subfield("Mirror", _MIRROR, "Receives a copy of the requests. Its responses are discarded.", "Rostra"),
     *parts.TIMEOUTS,
     *parts.RETRIES,

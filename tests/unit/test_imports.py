@@ -121,6 +121,7 @@ PURE = {
         "json",
         "re",
         "typing",
+        "unicodedata",
         "urllib",
         "zlib",
     },
@@ -132,6 +133,7 @@ PURE = {
             "datetime",
             "difflib",
             "enum",
+            "functools",
             "ipaddress",
             "hashlib",
             "itertools",
@@ -141,6 +143,7 @@ PURE = {
             "re",
             "shlex",
             "typing",
+            "urllib",
         ]
     ),
     "server.state": {

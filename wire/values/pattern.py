@@ -40,6 +40,26 @@ def whole_pattern(text: str) -> Callable[[str], bool]:
     return _compiled(text).fullmatch
 
 
+def latin1_error(text: str) -> str:
+    """Return why RE2 cannot compile the UTF-8 bytes of a regular expression in Latin-1 mode, or ""."""
+    import re2
+
+    options = re2.Options()
+    options.log_errors = False
+    options.encoding = re2.Options.Encoding.LATIN1
+    try:
+        re2.compile(text.encode(), options)
+    except re2.error as e:
+        return _message(e)
+    re2.purge()
+    return ""
+
+
+def _message(error: Exception) -> str:
+    reason = error.args[0]
+    return f"error parsing regexp: {reason.decode(errors='replace') if isinstance(reason, bytes) else reason}"
+
+
 def _bounded(text: str, search: Callable[[str], object], steps: int) -> Callable[[str], bool]:
     chars_max = WORK_MAX // steps
 
@@ -91,9 +111,7 @@ def _compiled(text: str) -> _Compiled:
     try:
         regexp = re2.compile(text, options)
     except re2.error as e:
-        reason = e.args[0]
-        shown = reason.decode(errors="replace") if isinstance(reason, bytes) else reason
-        raise BadRequest(f"error parsing regexp: {shown}") from None
+        raise BadRequest(_message(e)) from None
     re2.purge()  # its own cache would keep as many expressions again
     steps = regexp.programsize
     return _Compiled(regexp, _bounded(text, regexp.search, steps), _bounded(text, regexp.fullmatch, steps))

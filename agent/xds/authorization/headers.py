@@ -33,7 +33,7 @@ def per_route(tests: Iterable[Json]) -> Json:
     Return {} if none of the matches compares header values.
     """
     by_name: dict[str, dict[str, Json]] = {}
-    for test in filter(headers.compares_values, tests):
+    for test in map(headers.with_ascii_host, filter(headers.compares_values, tests)):
         comparisons = by_name.setdefault(headers.canonical_name(test["Name"]), {})
         comparisons |= {one["id"]: one for one in _comparisons(test)}
     if not by_name:
@@ -53,6 +53,7 @@ def rule(test: Json, is_deny: bool) -> Json:
     """Return the RBAC rule for one header match of an intention's permission. `is_deny` is true if the permission
     denies.
     """
+    test = headers.with_ascii_host(test)
     found = {"header": shapes.header_test(test)}
     if headers.compares_values(test) and headers.needs_every_value(test, is_deny):
         found = all_of([found, _every_value(test)])
@@ -69,7 +70,7 @@ def has_too_many_values(name: str) -> Json:
 def _some_value(test: Json) -> Json:
     """Return a rule that matches if the header is repeated and at least one of its values passes the test."""
     if "Regex" in test:
-        matcher = {"list_match": {"one_of": {"string_match": shapes.regex(test["Regex"])}}}
+        matcher = {"list_match": {"one_of": {"string_match": shapes.of_header(test["Regex"])}}}
         return _recorded(test["Name"], ["values"], matcher)
     return any_of([_recorded(test["Name"], ["matched", one["id"]], _IS_SET) for one in _comparisons(test)])
 
@@ -86,7 +87,7 @@ def _every_value(test: Json) -> Json:
     """Return a rule that matches if the header is not repeated, or all of its values pass the test."""
     name = test["Name"]
     if "Regex" in test:
-        matcher = {"string_match": shapes.regex(test["Regex"])}
+        matcher = {"string_match": shapes.of_header(test["Regex"])}
         each = [_recorded(name, [f"value{i + 1}"], matcher) for i in range(headers.REGEX_VALUES_MAX)]
         return any_of([negated(_recorded(name, ["is_repeated"], _IS_SET)), all_of(each)])
     return all_of([negated(_recorded(name, ["missed", one["id"]], _IS_SET)) for one in _comparisons(test)])

@@ -22,7 +22,7 @@ from rostra.acl.headers import compared_names
 from rostra.acl.identity import ServiceIdentity
 from rostra.acl.intention import ANY, HERE, Origin, applies, decide, qualified, split_source
 from rostra.acl.permission import HttpIntention, plain_path
-from rostra.agent.xds import shapes
+from rostra.agent.xds import shapes, spellings
 from rostra.agent.xds.authorization import headers, jwt_reasons, jwt_rules, preflights
 from rostra.agent.xds.authorization.rules import (
     ALL,
@@ -37,6 +37,7 @@ from rostra.agent.xds.authorization.rules import (
 from rostra.agent.xds.shapes import Compiled, Own, extension, per_route, regex
 from rostra.agent.xds.traffic import Inbound
 from rostra.connect_proxy.snapshot import Site
+from rostra.mesh.expressions import literal_prefix
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.parts import can_be_service
 
@@ -194,9 +195,9 @@ def may_fit(match: Json) -> str:
     For a `PathRegex`, this covers every path that begins with the pattern's literal prefix.
     """
     if "PathExact" in match:
-        path = plain_path(match["PathExact"])
-        return _spellings(path, True) + f"{_DOT}?" * path.endswith("/") + _CUT
-    return _spellings(plain_path(match.get("PathPrefix") or _literal_begin(match["PathRegex"])), True) + r"\C*"
+        path = match["PathExact"]
+        return _spellings(path, True) + f"{_DOT}?" * plain_path(path).endswith("/") + _CUT
+    return _spellings(match.get("PathPrefix") or literal_prefix(match["PathRegex"]), True) + r"\C*"
 
 
 def _connects(default_allow: bool, one: HttpIntention | None) -> bool:
@@ -295,9 +296,9 @@ def _fits(permission: Json) -> Json:
     is_deny = permission["Action"] == "deny"
     rules = [{"header": test} for test in shapes.header_tests({"Methods": match.get("Methods", ())})]
     if path := match.get("PathExact") or match.get("PathPrefix"):
-        surely = _spellings(plain_path(path), False) + r"\C*" * ("PathPrefix" in match)
+        surely = _spellings(path, False) + r"\C*" * ("PathPrefix" in match)
         rules.append(_path(may_fit(match) if is_deny else surely))
-    if (pattern := match.get("PathRegex")) and is_deny:
+    if (pattern := spellings.in_expression(match.get("PathRegex", ""))) and is_deny:
         rules.append(any_of([_path(pattern), all_of([_path(may_fit(match)), _path(rf"{_ODD}|\C*%\C*")])]))
     elif pattern:
         rules += [_path(pattern), negated(_path(_ODD))]
@@ -305,24 +306,17 @@ def _fits(permission: Json) -> Json:
     return all_of([*rules, jwt_rules.meets(permission["JWT"])] if "JWT" in permission else rules)
 
 
-def _spellings(path: str, with_parameters: bool) -> str:
-    """Return a regular expression for all paths that `plain_path` normalizes to `path`.
+def _spellings(path: str, is_wide: bool) -> str:
+    """Return a regular expression for all paths that `plain_path` normalizes as it does `path`.
 
-    `with_parameters` also allows a `;` parameter in each segment, which Java servers drop.
+    `is_wide` also allows a `;` parameter in each segment, which Java servers drop, and partly encoded characters.
     """
-    end = _PARAMETERS * with_parameters + _SLASH
+    end = _PARAMETERS * is_wide + _SLASH
 
     def of(char: str) -> str:
-        escaped = "".join(f"%{byte:02x}" for byte in char.encode())
-        return f"{end}(?:{_DOT}?{end})*" if char == "/" else rf"(?:\x{{{ord(char):x}}}|(?i:{escaped}))"
+        return f"{end}(?:{_DOT}?{end})*" if char == "/" else spellings.of_character(char, may_mix=is_wide)
 
-    return "".join(map(of, path))
-
-
-def _literal_begin(pattern: str) -> str:
-    """Return a literal prefix of all paths that the regular expression matches, which may be empty."""
-    plain = re.match(r"\^?((?:[\w/-](?![*?{]))*)", pattern)
-    return plain[1] if plain and "|" not in pattern else ""
+    return "".join(map(of, plain_path(path, "surrogateescape")))
 
 
 def _none_of(words: list[str]) -> str:

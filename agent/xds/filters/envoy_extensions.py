@@ -16,6 +16,7 @@ from rostra.agent.xds.shapes import LISTENERS, AppliedExtension, Compiled, durat
 from rostra.agent.xds.traffic import Outbound, Traffic
 from rostra.agent.xds.upstreams import clusters, routes
 from rostra.connect_proxy.snapshot import Endpoint
+from rostra.mesh import expressions
 from rostra.mesh.authorizers import Recursion
 from rostra.mesh.fields import Json, snake
 from rostra.mesh.kinds.extensions import API_GATEWAY, INBOUND, Authorizer, Extension
@@ -234,4 +235,9 @@ def _headers(compiled: Compiled, given: tuple[Json, ...]) -> list[Json]:
 
 
 def _matchers(given: tuple[Json, ...]) -> Json:
-    return some(patterns=[shapes.regex(one["SafeRegex"]) if "SafeRegex" in one else snake(one) for one in given])
+    """Return matchers for header names. These are ASCII, so `widened` does not change what an expression matches."""
+    return some(
+        patterns=[
+            shapes.regex(expressions.widened(one["SafeRegex"])) if "SafeRegex" in one else snake(one) for one in given
+        ]
+    )

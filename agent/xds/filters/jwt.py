@@ -18,6 +18,7 @@ from rostra.agent.xds.filters import jwt_keys
 from rostra.agent.xds.shapes import BY_ADS, EXTENSIONS, JWT_SUFFIX, ROUTES, Compiled, Key, some, typed
 from rostra.agent.xds.traffic import Entries
 from rostra.mesh.fields import Json
+from rostra.mesh.kinds.parts import is_changeable
 
 _FILTER = "filters.http.jwt_authn.v3.JwtAuthentication"
 #: The requirements that consume no token, and the tokens of all providers. `consume NAME` is for a single provider.
@@ -61,7 +62,8 @@ def names_in(requirements: Iterable[Json]) -> set[str]:
 
 def payload_header(provider: Json) -> str:
     """Return the header in which a jwt-provider entry forwards verified payloads, or ""."""
-    return str(provider.get("Forwarding", {}).get("HeaderName", "")).lower()
+    name = str(provider.get("Forwarding", {}).get("HeaderName", "")).lower()
+    return name if is_changeable(name) else ""
 
 
 def add_filter(compiled: Compiled, stat: str, entries: Mapping[str, Json]) -> Verifier:
@@ -165,7 +167,7 @@ def _provider(compiled: Compiled, name: str, entry: Json) -> Json:
         from_params=[one["Name"] for one in found_in("QueryParam")],
         from_cookies=[one["Name"] for one in found_in("Cookie")],
         forward=any("Forward" in one for one in found_in("Header")),
-        forward_payload_header=forwarding.get("HeaderName"),
+        forward_payload_header=payload_header(entry) and forwarding["HeaderName"],
         pad_forward_payload_header="PadForwardPayloadHeader" in forwarding,
         clock_skew_seconds=entry.get("ClockSkewSeconds", 30),
         jwt_cache_config=some(jwt_cache_size=entry.get("CacheConfig", {}).get("Size")),

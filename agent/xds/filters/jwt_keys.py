@@ -16,7 +16,8 @@ from hashlib import blake2b
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
-from rostra.agent.xds import defaults, tls
+from rostra.agent.xds import defaults, invalid_matches, tls
+from rostra.agent.xds.filters import key_formats
 from rostra.agent.xds.shapes import (
     CLUSTERS,
     ENDPOINTS,
@@ -30,7 +31,7 @@ from rostra.agent.xds.shapes import (
 )
 from rostra.agent.xds.upstreams.clusters import add_cluster
 from rostra.connect_proxy.snapshot import Endpoint
-from rostra.mesh.fields import Json, snake
+from rostra.mesh.fields import Json, dotted, snake
 from rostra.wire.values.address import is_address
 from rostra.wire.values.durations import MILLISECOND, SECOND
 
@@ -73,8 +74,12 @@ def system_bundle() -> str:
 def source(compiled: Compiled, name: str, entry: Json) -> Json:
     """Return the fields of an Envoy provider that give it the keys of the jwt-provider `entry`."""
     keys = entry["JSONWebKeySet"]
+    for error in key_formats.errors_in(entry):
+        field = f"jwt-provider/{entry['Name']}: {dotted(error.path)}"
+        compiled.problems.append(invalid_matches.problem(field, error.message, "the provider verifies no token"))
+        return {"local_jwks": {"inline_string": key_formats.NOBODYS}}
     local = keys.get("Local", {})
-    inline = base64.b64decode(local.get("JWKS", "")).decode(errors="replace")
+    inline = "JWKS" in local and key_formats.local_key_set(local["JWKS"])
     return some(
         local_jwks=some(inline_string=inline, filename=local.get("Filename")),
         remote_jwks="Remote" in keys and _remote(compiled, name, keys["Remote"]),
@@ -150,7 +155,8 @@ def _seconds(text: str) -> float:
 
 
 def _remote(compiled: Compiled, name: str, remote: Json) -> Json:
-    url = urlsplit(remote["URI"])
+    uri = key_formats.ascii_uri(remote["URI"])
+    url = urlsplit(uri)
     way = remote.get("JWKSCluster", {})
     again = remote.get("RetryPolicy", {})
     host = url.hostname or ""
@@ -173,7 +179,7 @@ def _remote(compiled: Compiled, name: str, remote: Json) -> Json:
         backoff = {"BaseInterval": min(SECOND, backoff["MaxInterval"])} | backoff
     pauses = {key: duration(ns) for key, ns in snake(backoff).items()}
     return some(
-        http_uri={"uri": remote["URI"], "cluster": cluster, "timeout": timeout},
+        http_uri={"uri": uri, "cluster": cluster, "timeout": timeout},
         cache_duration=duration(max(1, remote.get("CacheDuration", 600 * SECOND) // SECOND) * SECOND),
         # Only keys that Envoy fetches in the background stay in use after a failed fetch.
         async_fetch={"fast_listener": True, "failed_refetch_duration": _REFETCH},

@@ -13,9 +13,9 @@ from collections.abc import Iterable, Iterator
 from datetime import datetime
 
 from rostra.acl.intention import ANY
-from rostra.agent.xds import shapes
+from rostra.agent.xds import invalid_matches, shapes
 from rostra.agent.xds.authorization.rbac import source_suffix
-from rostra.agent.xds.shapes import extension, header, per_route, share, some
+from rostra.agent.xds.shapes import Compiled, extension, header, per_route, share, some
 from rostra.agent.xds.traffic import Inbound
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.parts import can_be_service
@@ -48,10 +48,13 @@ def http_filters(*, injects_faults: bool = True) -> list[Json]:
     return [one | {"disabled": True} for one in filters]
 
 
-def with_faults(inbound: Inbound, route: Json, trust_domain: str = "") -> Iterator[Json]:
+def with_faults(compiled: Compiled, inbound: Inbound, route: Json, trust_domain: str = "") -> Iterator[Json]:
     """Yield a route for each injected fault, and then the catch-all `route` itself."""
     entry = inbound.entry("fault-injection")
-    for fault in entry.get("Faults", ()):
+    for i, fault in enumerate(entry.get("Faults", ())):
+        where = f"fault-injection/{inbound.service}: Faults[{i}].Match.HTTP"
+        if invalid_matches.report(compiled, http_match(fault), where, "the fault is not injected"):
+            continue
         until = {"name": _NOW, "range_match": {"end": int(datetime.fromisoformat(entry["Until"]).timestamp())}}
         sources = fault.get("Sources", (ANY,))
         some_of = share(fault.get("Percentage", 100))
@@ -59,26 +62,31 @@ def with_faults(inbound: Inbound, route: Json, trust_domain: str = "") -> Iterat
             delay="Delay" in fault and {"fixed_delay": shapes.duration(fault["Delay"]), "percentage": some_of},
             abort="Abort" in fault and {"http_status": fault["Abort"], "percentage": some_of},
         )
-        its = {"match": shapes.route_match(http_match(fault)), "typed_per_filter_config": per_route(_FAULT, **effects)}
-        yield shapes.narrowed(route | its, until, *([] if ANY in sources else [_from(sources, inbound, trust_domain)]))
+        callers = [] if ANY in sources else [_from(sources, inbound, trust_domain)]
+        for match in shapes.route_matches(http_match(fault)):
+            its = {"match": match, "typed_per_filter_config": per_route(_FAULT, **effects)}
+            yield shapes.narrowed(route | its, until, *callers)
     yield route
 
 
-def rates(inbound: Inbound, trust_domain: str = "", *, trusts_hops: bool = False) -> Json:
+def rates(compiled: Compiled, inbound: Inbound, trust_domain: str = "", *, trusts_hops: bool = False) -> Json:
     """Return a virtual host's rate limit config. A request needs a token from every bucket that it matches.
 
     With `trusts_hops`, a caller is the client address that a load balancer reports.
     """
     entry = inbound.entry("rate-limit")
-    together = entry.get("InstanceLevel") or inbound.entry("service-defaults").get("RateLimits", {}).get(
-        "InstanceLevel"
-    )
-    buckets = [(conditions, rate, False) for conditions, rate in _buckets(together or {}, [])]
+    together = entry.get("InstanceLevel")
+    where = f"rate-limit/{inbound.service}: InstanceLevel"
+    if not together:
+        together = inbound.entry("service-defaults").get("RateLimits", {}).get("InstanceLevel", {})
+        where = f"service-defaults/{inbound.service}: RateLimits.InstanceLevel"
+    buckets = [(conditions, rate, False) for conditions, rate in _buckets(compiled, where, together, [])]
     named = [source["Name"] for source in entry.get("Sources", ())]
-    for source in entry.get("Sources", ()):
+    for i, source in enumerate(entry.get("Sources", ())):
+        where = f"rate-limit/{inbound.service}: Sources[{i}]"
         is_any = source["Name"] == ANY
         who = _holds([_from(named if is_any else [source["Name"]], inbound, trust_domain)], not is_any)
-        buckets += [(conditions, rate, is_any) for conditions, rate in _buckets(source, [who])]
+        buckets += [(conditions, rate, is_any) for conditions, rate in _buckets(compiled, where, source, [who])]
     if not buckets:
         return {}
     actions = []
@@ -104,16 +112,19 @@ def rates(inbound: Inbound, trust_domain: str = "", *, trusts_hops: bool = False
     )
 
 
-def _buckets(rate: Json, conditions: list[Json]) -> Iterator[tuple[list[Json], Json]]:
+def _buckets(compiled: Compiled, where: str, rate: Json, conditions: list[Json]) -> Iterator[tuple[list[Json], Json]]:
     """Yield the match conditions and the rate of each token bucket of one rate limit.
 
     Each item of `rate["Routes"]` has its own bucket, and a request uses the first one that matches. All other requests
     share one more bucket, if `rate` itself sets `RequestsPerSecond`.
     """
-    for route in rate.get("Routes", ()):
-        tests = [shapes.path_test(route), *shapes.header_tests(route)]
+    effect = "the limit applies, besides the others, to the requests that it might match"
+    for i, route in enumerate(rate.get("Routes", ())):
+        match = invalid_matches.widened(route)
+        tests = [shapes.path_test(match), *shapes.header_tests(match)]
         yield [*conditions, _holds(tests, True)], route
-        conditions = [*conditions, _holds(tests, False)]
+        if not invalid_matches.report(compiled, route, f"{where}.Routes[{i}]", effect):
+            conditions = [*conditions, _holds(tests, False)]
     if "RequestsPerSecond" in rate:
         yield conditions, rate
 

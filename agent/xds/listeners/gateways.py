@@ -8,7 +8,7 @@ from itertools import groupby
 from operator import itemgetter
 from typing import NamedTuple
 
-from rostra.agent.xds import defaults, proxy_protocol, shapes, tls
+from rostra.agent.xds import defaults, invalid_matches, proxy_protocol, shapes, spellings, tls
 from rostra.agent.xds.authorization import jwt_reasons, jwt_rules, rbac
 from rostra.agent.xds.authorization.rules import ALL, all_of, any_of, denied_by, metadata, negated
 from rostra.agent.xds.filters import forwarded, jwt, limits
@@ -19,7 +19,7 @@ from rostra.agent.xds.traffic import Inbound, Outbound
 from rostra.agent.xds.upstreams import routes
 from rostra.agent.xds.upstreams.routes import Leg, Step
 from rostra.connect_proxy.snapshot import Address
-from rostra.mesh import gateways
+from rostra.mesh import expressions, gateways
 from rostra.mesh.fields import Json
 from rostra.mesh.hosts import Host
 from rostra.mesh.proxy_config import ANY_PORT, HTTPS_REDIRECTS, PROXY_PROTOCOL_PORTS, PROXY_PROTOCOL_SOURCES
@@ -56,11 +56,14 @@ def add_ingress(compiled: Compiled, own: Inbound, binds: tuple[Address, ...], up
         sds = general.get("SDS", {}) | settings.get("SDS", {})
         is_enabled = "Enabled" in settings and listener.get("TLS") != {}  # Enabled = false is stored as {}
         shown = _discovered(sds) or [tls.secret(tls.leaf_name(compiled.own, own.service))] * is_enabled
-        chains = [
-            tls.from_callers(settings, protocol, _discovered(sds | its))
-            | {"filter_chain_match": {"server_names": names}}
-            for its, names in _server_names(compiled, listener, [one for _, one in found])
-        ]
+        chains = []
+        for its, names in _server_names(compiled, listener, [one for _, one in found]):
+            if "*" in names:  # it is no server name: the default chain serves it
+                shown = _discovered(sds | its)
+                names.remove("*")
+            if names:
+                chain = tls.from_callers(settings, protocol, _discovered(sds | its))
+                chains.append(chain | {"filter_chain_match": {"server_names": names}})
         chains += [tls.from_callers(settings, protocol, shown)] if shown else []
         _listen(compiled, own, listener, binds, chains, filters)
 
@@ -137,7 +140,7 @@ def add_api(compiled: Compiled, own: Inbound, binds: tuple[Address, ...], upstre
     compiled.problems += _unused_settings(own.config, entry)
     port = itemgetter("Port")
     known = [route for key, route in sorted(own.entries.items()) if key[0] in gateways.ROUTES]
-    compiled.problems += _waiting(known)
+    compiled.problems += [*_waiting(known), *_invalid(known)]
     guards: dict[str, list[Json]] = {}
     for listener in entry.get("Listeners", ()):
         for rule in (rule for route in gateways.bound(entry, listener, known) for rule in route.get("Rules", ())):
@@ -187,6 +190,18 @@ def _waiting(known: list[Json]) -> Iterator[str]:
             yield f"{route['Kind']}/{route['Name']}: {why}{effect}"
 
 
+def _invalid(known: list[Json]) -> Iterator[str]:
+    """Yield a problem for each regular expression of these routes that Envoy cannot compile."""
+    rules = ((route["Name"], i, rule) for route in known for i, rule in enumerate(route.get("Rules", ())))
+    for name, i, rule in rules:
+        for j, match in enumerate(rule.get("Matches", ())):
+            tests = {f"{key}[{k}]": one for key in ("Headers", "Query") for k, one in enumerate(match.get(key, ()))}
+            for field, test in {"Path": match.get("Path", {}), **tests}.items():
+                if test.get("Match") == "regex" and (error := expressions.error_in(test.get("Value", ""))):
+                    where = f"http-route/{name}: Rules[{i}].Matches[{j}].{field}.Value"
+                    yield invalid_matches.problem(where, error, invalid_matches.REFUSES)
+
+
 class _BoundRule(NamedTuple):
     """A rule of an http-route at one listener, with its host names and all JWT requirements that apply to it."""
 
@@ -228,8 +243,9 @@ def _hosts(
                 _first_removing(one, removed) | _demanding(tokens, verifier)
                 for one in _of_rule(compiled, rule, match, upstreams)
             ]
-            found += [_other_spellings(match)] if tokens else []
-            rank = ("PathExact" in match, "PathRegex" in match, len(match.get("PathPrefix", "/")))
+            found += _other_spellings(invalid_matches.widened(match)) if tokens else []
+            encoded = spellings.uniform(match.get("PathPrefix", "/"))[-1]
+            rank = ("PathExact" in match, "PathRegex" in match, len(encoded))
             tests = (len(match.get(name, ())) for name in ("Methods", "Header", "QueryParam"))
             pair = (*rank, *tests), found
             for host in hosts:
@@ -261,13 +277,14 @@ def _first_removing(route: Json, headers: list[str]) -> Json:
     return removing(route)
 
 
-def _other_spellings(match: Json) -> Json:
-    """Return a route that refuses percent-encoded spellings of the path of `match`, such as `/a%3Ab` for `/a:b`.
+def _other_spellings(match: Json) -> list[Json]:
+    """Return the routes that refuse percent-encoded spellings of the path of `match`, such as `/a%3Ab` for `/a:b`.
 
-    It follows a rule that requires a JWT. Without it, such a request could fall through to a rule that requires none.
+    They follow a rule that requires a JWT. Otherwise such a request could fall through to a rule that requires none.
     """
-    route = routes.refusal(shapes.route_match(match | {"PathRegex": rbac.may_fit(match)}), 400, "ambiguous_path")
-    return shapes.narrowed(route, {"name": ":path", "string_match": shapes.regex(r"[^?]*%\C*")})
+    is_encoded = {"name": ":path", "string_match": shapes.regex(r"[^?]*%\C*")}
+    matches = shapes.route_matches(match | {"PathRegex": rbac.may_fit(match)})
+    return [shapes.narrowed(routes.refusal(one, 400, "ambiguous_path"), is_encoded) for one in matches]
 
 
 def _of_rule(compiled: Compiled, rule: Json, match: Json, upstreams: Upstreams) -> Iterator[Json]:
@@ -276,6 +293,9 @@ def _of_rule(compiled: Compiled, rule: Json, match: Json, upstreams: Upstreams) 
     The splitter and resolver of each destination service always apply. A service-router applies only if the rule has a
     single service, does not rewrite the path, and does not match the path by regular expression.
     """
+    if invalid_matches.errors_in(match):
+        yield from routes.of_invalid(match)
+        return
     services = [one for one in rule.get("Services", ()) if _speaks(upstreams, one["Name"].lower(), "http")]
     filters = rule.get("Filters", {}) | (services[0].get("Filters", {}) if len(services) == 1 else {})
     to = some(PrefixRewrite=filters.get("URLRewrite", {}).get("Path"))
@@ -295,6 +315,7 @@ def _of_rule(compiled: Compiled, rule: Json, match: Json, upstreams: Upstreams) 
 
     steps = [routes.steps_of(upstreams[one["Name"].lower()]) for one in services]
     if len(services) == 1 and "PrefixRewrite" not in to and "PathRegex" not in match:
+        routes.report_router(compiled, upstreams[services[0]["Name"].lower()])
         for step in steps[0][:-1]:
             query = {"QueryParam": (*step.match.get("QueryParam", ()), *match.get("QueryParam", ()))}
             both = step._replace(match=step.match | query, to=step.to | to)
@@ -391,7 +412,7 @@ def _of_requests(
         ignore_port_in_host_matching=True,
         request_headers_to_remove=[*limits.OWN_HEADERS],
         response_headers_to_remove=[UNSENT, DENIED],
-        typed_per_filter_config=limits.rates(own, trusts_hops=bool(hops)) | rbac.for_demands([*demands]),
+        typed_per_filter_config=limits.rates(compiled, own, trusts_hops=bool(hops)) | rbac.for_demands([*demands]),
     )
     tokens = [
         *([verifier.http_filter()] if verifier else []),
@@ -439,6 +460,9 @@ def _listen(
     secured: list[Json],
     filters: list[Json],
 ) -> None:
+    if "'cluster_name': None" in repr(secured):
+        compiled.problems.append(f"port {listener['Port']} is closed: its TLS.SDS needs a ClusterName")
+        return
     chains = [chain | {"filters": filters} for chain in secured or [{}]]
     if "api_config_source" in repr(secured) and "envoy_extra_static_clusters_json" not in own.config:
         compiled.problems.append(

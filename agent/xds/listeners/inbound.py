@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rostra.agent.xds import defaults, shapes, tls
+from rostra.agent.xds import defaults, invalid_matches, shapes, tls
 from rostra.agent.xds.authorization import jwt_reasons, rbac
 from rostra.agent.xds.authorization.rules import FILTER, RULE
 from rostra.agent.xds.filters import jwt, jwt_routes, limits, open_connections
@@ -70,6 +70,8 @@ def filters(compiled: Compiled, inbound: Inbound, name: str, action: Json) -> li
 
 
 def _of_requests(compiled: Compiled, inbound: Inbound, name: str, action: Json) -> Json:
+    intentions = tuple(invalid_matches.of_intention(compiled, one) for one in inbound.intentions)
+    inbound = inbound._replace(intentions=intentions)
     config = inbound.config
     http = compiled.own.mesh.get("HTTP", {})
     domain = compiled.own.trust_domain
@@ -79,8 +81,9 @@ def _of_requests(compiled: Compiled, inbound: Inbound, name: str, action: Json) 
     }
     if inbound.protocol not in ("tcp", "http"):
         action.setdefault("retry_policy", _AFTER_GOAWAY)
-    host = routes.host(name, limits.with_faults(inbound, {"match": {"prefix": "/"}, "route": action}, domain))
-    host["typed_per_filter_config"] = rbac.of_requests(compiled, inbound) | limits.rates(inbound, domain)
+    route = {"match": {"prefix": "/"}, "route": action}
+    host = routes.host(name, limits.with_faults(compiled, inbound, route, domain))
+    host["typed_per_filter_config"] = rbac.of_requests(compiled, inbound) | limits.rates(compiled, inbound, domain)
     verifying = []
     if providers := jwt.providers_in(inbound.entries):
         verifier = jwt.add_filter(compiled, name, providers)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from rostra.agent.xds import defaults, shapes
+from rostra.agent.xds import defaults, shapes, spellings
 from rostra.agent.xds.authorization import rbac
 from rostra.agent.xds.chain_matchers import selecting
 from rostra.agent.xds.filters import application_probe
@@ -99,7 +99,7 @@ def add_exposed(compiled: Compiled, paths: tuple[Json, ...], at: Address, local:
         protocol = path.get("protocol", "http")
         settings = defaults.application_pool(protocol, {}) | defaults.breakers(defaults.EXPOSED_LIMITS)
         cluster = _add_local(compiled, f"exposed_cluster_{to.port}_{protocol}", to, settings)
-        found.append({"match": {"path": path["path"]}, "route": {"cluster": cluster}})
+        found += [{"match": {"path": one}, "route": {"cluster": cluster}} for one in spellings.uniform(path["path"])]
     stat = f"exposed_path_filter_{name}_{at.port}"
     named = compiled.add(ROUTES, stat, {"virtual_hosts": [routes.host(stat, found)]})
     only = shapes.http_proxy(compiled.own.stat(stat), named, {}, **defaults.for_untrusted({}))

@@ -28,6 +28,9 @@ def add_terminating(
     owners: dict[str, str] = {}
     for linked in sorted(services, key=lambda one: -len(one.inbound.service)):  # service a.b wins over b's subset a
         service = linked.inbound.service
+        if "*" in service:
+            compiled.problems.append(f"the service {service} cannot be reached: a server name cannot contain *")
+            continue
         free = {}
         for subset, priorities in linked.endpoints.items():
             what = f"the subset {subset} of {service}" if subset else f"the service {service}"

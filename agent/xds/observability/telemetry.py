@@ -10,7 +10,7 @@ from __future__ import annotations
 from functools import cache
 from importlib.resources import files
 
-from rostra.agent.xds import proxy_protocol, shapes
+from rostra.agent.xds import proxy_protocol, shapes, spellings
 from rostra.agent.xds.authorization import jwt_reasons
 from rostra.agent.xds.authorization.rules import FILTER, RULE
 from rostra.agent.xds.shapes import LISTENERS, ROUTES, Compiled, Own, extension, per_route, some, typed
@@ -52,9 +52,9 @@ def observe(compiled: Compiled, is_edge: bool) -> None:
 def _context(tracing: Json, is_edge: bool) -> Json:
     """Return the per-route filter context that tracing.lua reads."""
     routes = [
-        {"prefix": route.get("PathPrefix", ""), "share": route["Sampling"]}
-        | some(methods=dict.fromkeys(route.get("Methods", ()), True))
+        {"prefix": prefix, "share": route["Sampling"]} | some(methods=dict.fromkeys(route.get("Methods", ()), True))
         for route in tracing.get("Routes", ())
+        for prefix in spellings.uniform(route.get("PathPrefix", ""))
     ]
     doubts = is_edge and not tracing.get("TrustCallers")
     return some(

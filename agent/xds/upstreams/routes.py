@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from rostra.agent.xds import defaults, shapes
+from rostra.agent.xds import defaults, invalid_matches, shapes
 from rostra.agent.xds.observability import flows
 from rostra.agent.xds.shapes import REASON, UNSENT, Compiled, duration, header, header_changes, some, typed
 from rostra.agent.xds.traffic import Outbound
@@ -87,16 +87,32 @@ def legs_of(outbound: Outbound, node: str) -> list[Leg]:
 
 def of_chain(compiled: Compiled, outbound: Outbound) -> list[Json]:
     """Return all Envoy routes of an upstream, and add their clusters."""
+    report_router(compiled, outbound)
     return [route for step in steps_of(outbound) for route in of_step(compiled, step, legs_of(outbound, step.node))]
 
 
-def of_step(compiled: Compiled, step: Step, legs: list[Leg]) -> list[Json]:
-    """Return the Envoy routes for one route of a discovery chain.
+def report_router(compiled: Compiled, outbound: Outbound) -> None:
+    """Add a problem for each invalid match of an upstream's service-router."""
+    for i, step in enumerate(steps_of(outbound)):
+        where = f"service-router/{outbound.name}: Routes[{i}].Match.HTTP"
+        invalid_matches.report(compiled, step.match, where, invalid_matches.REFUSES)
 
-    Those for streams come first, then one for requests with a safe method if they get extra retries, then the rest.
-    """
+
+def of_step(compiled: Compiled, step: Step, legs: list[Leg]) -> list[Json]:
+    """Return the Envoy routes for one route of a discovery chain."""
+    if invalid_matches.errors_in(step.match):
+        return of_invalid(step.match)
+    return [route for match in shapes.route_matches(step.match) for route in _of_match(compiled, step, legs, match)]
+
+
+def of_invalid(match: Json) -> list[Json]:
+    """Return the routes that refuse the requests of an invalid HTTP match, so that no later route serves them."""
+    return [refusal(one, 503, "invalid_route") for one in shapes.route_matches(invalid_matches.widened(match))]
+
+
+def _of_match(compiled: Compiled, step: Step, legs: list[Leg], match: Json) -> list[Json]:
+    """Return the routes for streams, then one for safe methods if they get extra retries, then one for the rest."""
     to = step.to
-    match = shapes.route_match(step.match)
     for leg in legs:  # even at weight 0, to keep connections and stats
         add_resolver(compiled, leg.outbound, leg.resolver)
     legs = _in_use(compiled, legs)
@@ -111,7 +127,7 @@ def of_step(compiled: Compiled, step: Step, legs: list[Leg]) -> list[Json]:
         timeout=duration(timeout_ns),
         idle_timeout=("IdleTimeout" in to or timeout_ns > _IDLE_NS) and duration(to.get("IdleTimeout", timeout_ns)),
         max_stream_duration=is_grpc and _UNTIL_DEADLINE,
-        prefix_rewrite=to.get("PrefixRewrite"),
+        **(shapes.prefix_rewrite(step.match, to["PrefixRewrite"]) if "PrefixRewrite" in to else {}),
         retry_policy=to.get("NumRetries") != 0 and _retries(to, count),
         hash_policy=next(filter(None, (hash_policies(leg.node) for leg in legs)), None),
     )

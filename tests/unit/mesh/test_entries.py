@@ -52,7 +52,7 @@ def test_all_errors_are_reported_with_path_and_suggestion() -> None:
         {"Destination": {"num_retrys": 1, "RequestTimeout": "soon"}},
     ]
     method, name, duration, regex = faults("service-router", Routes=routes)
-    assert regex.endswith("invalid perl operator: (?= (at Routes[0].Match.HTTP.PathRegex)")
+    assert regex.endswith("invalid perl operator: (?=, at character 1 (at Routes[0].Match.HTTP.PathRegex)")
     assert method.startswith('Route[0] Methods contains an invalid method "FETCH"; it may be GET, ')
     assert name == 'invalid config key "Routes[1].Destination.num_retrys"; did you mean "NumRetries"?'
     assert duration == "Routes[1].Destination.RequestTimeout must be a duration such as \"5s\", not 'soon'"

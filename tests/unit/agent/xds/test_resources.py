@@ -157,7 +157,7 @@ def test_inline_certificate_is_served_and_its_key_redacted() -> None:
 
 def test_rate_limit_entry_overrides_the_rate_of_service_defaults() -> None:
     def rates(*given: Any) -> Any:
-        return limits.rates(Inbound("api", {}, (), by_key(*given)))
+        return limits.rates(Compiled(Own("api", "td", "dc1", True, {}, (), "")), Inbound("api", {}, (), by_key(*given)))
 
     rate = {"InstanceLevel": {"RequestsPerSecond": 5, "Routes": {"PathPrefix": "/a", "RequestsPerSecond": 2}}}
     defaults = entry("service-defaults", "api", RateLimits=rate)

@@ -160,7 +160,11 @@ def test_qualified_intention_wins_except_over_a_more_specific_deny(site, qualifi
 def test_fault_for_a_named_source_does_not_match_a_peers_service() -> None:
     faults = {"Until": "2999-01-01T00:00:00+00:00", "Faults": [{"Sources": ["web"], "Abort": 503}]}
     inbound = Inbound("db", {}, (), {("fault-injection", "db"): faults}, SITES)
-    route = next(limits.with_faults(inbound, {"match": {"prefix": "/"}}, OURS.trust_domain))
+    route = next(
+        limits.with_faults(
+            Compiled(Own("db", "td", "dc1", True, {}, (), "")), inbound, {"match": {"prefix": "/"}}, OURS.trust_domain
+        )
+    )
     pattern = re.sub(r"\\[QE]", "", route["match"]["headers"][-1]["string_match"]["safe_regex"]["regex"])
     assert {site for site, uri in WEB.items() if re.fullmatch(pattern, uri)} == {"", "dc2"}
 
