@@ -12,6 +12,7 @@ from typing import NamedTuple
 from rostra.acl.authorizer import Authorizer
 from rostra.mesh.fields import Cursor, Decoder, FieldError, Json, did_you_mean
 from rostra.mesh.kinds import defaults, gateways, intentions, routing, telemetry, traffic
+from rostra.mesh.kinds.extensions import expressions_in
 from rostra.mesh.kinds.kind import OF_SERVICE, Kind
 from rostra.wire.errors import BadRequest
 
@@ -81,6 +82,13 @@ def decode(given: object, decoder: Decoder | None = None) -> Decoded:
     entry = kind.table.read(given, Cursor(decoder)) or {}
     decoder.errors += map(FieldError, too_large(entry))
     return Decoded({"Kind": kind.name, "Name": kind.only_name} | entry, decoder.errors)
+
+
+def expressions_of(entry: Json) -> dict[str, Cursor]:
+    """Return the regular expressions of a valid entry, each with its first position."""
+    decoder = Decoder([])
+    decode(entry, decoder)
+    return expressions_in(entry) | decoder.patterns
 
 
 def too_large(decoded: object) -> list[str]:

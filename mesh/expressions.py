@@ -68,6 +68,16 @@ def with_literals(expression: str, spell: Callable[[str], str]) -> str:
     return expression if expression.isascii() else TOKEN.sub(replaced, expression)
 
 
+def unicode_feature(expression: str) -> str:
+    """Return a part of an expression that has its meaning for non-ASCII characters only in UTF-8 mode, or ""."""
+    for token in TOKEN.finditer(expression):
+        is_class = token[0].startswith("[")
+        if (is_class and not token[0].isascii()) or (token["quoted"] is None and re.search(r"\\[pP]", token[0])):
+            return token[0]
+    flags = re.search(r"\(\?[msU]*i[msU]*[:)]", expression)
+    return flags[0] if flags and not expression.isascii() else ""
+
+
 def widened(expression: str) -> str:
     """Return an expression that Envoy can compile, and that matches all that `expression` could mean. It may be "".
 

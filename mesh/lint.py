@@ -13,7 +13,8 @@ from rostra.acl.claims import INTEGER_MAX, text_of
 from rostra.acl.intention import ANY, qualified, split_source
 from rostra.acl.permission import plain_path
 from rostra.mesh.chain import protocol_of
-from rostra.mesh.entries import INTENTIONS, EntryKey, Find, services_of
+from rostra.mesh.entries import INTENTIONS, EntryKey, Find, expressions_of, services_of
+from rostra.mesh.expressions import unicode_feature
 from rostra.mesh.fields import Json, Path, dotted
 from rostra.mesh.jwt_requirements import claims_of, holders
 from rostra.mesh.kinds.parts import HTTP_PROTOCOLS, REQUEST_TIMEOUT_NS, can_be_service
@@ -53,6 +54,10 @@ def remarks(
     if entry["Kind"] in _OF_KIND:
         yield from _OF_KIND[entry["Kind"]](entry, find)
     yield from _jwt_rules(entry)
+    for expression, at in expressions_of(entry).items():
+        if feature := unicode_feature(expression):
+            text = f"Envoy matches bytes, so {feature[:64]} works only for ASCII: list other characters, as in (é|É)"
+            yield LintWarning(_HARMLESS, text, at.path)
     for one in unapplied_in(entry, find):
         is_essential = one.is_protective or entry["Kind"] == "fault-injection"
         yield LintWarning("not-http" if is_essential else _HARMLESS, one.reason, one.setting.path)

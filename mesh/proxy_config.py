@@ -55,8 +55,8 @@ def _fields(type: Type, names: str, support: Support) -> list[Field]:
 
 
 def _host_port(text: str) -> Iterator[str]:
-    found = re.fullmatch(r"(?:|localhost|[0-9]+(?:\.[0-9]+){3}|\[[0-9a-fA-F:]+\]):([0-9]{1,5})", text)
-    if found is None or int(found[1]) > 65535:
+    found = re.fullmatch(r"(?:|localhost|([0-9.]+)|\[([0-9a-fA-F]*:[0-9a-fA-F:]+)\]):([0-9]{1,5})", text)
+    if found is None or int(found[3]) > 65535 or any(_networks([*filter(None, found.group(1, 2))])):
         yield f'"{text[:64]}" is not an IP address with a port'
 
 

@@ -19,11 +19,10 @@ from urllib.parse import urlsplit
 from rostra.agent.views.api_json import INSTANCE_FIELDS
 from rostra.agent.xds.filters import key_formats
 from rostra.mesh import expressions
-from rostra.mesh.entries import Decoded, decode
+from rostra.mesh.entries import Decoded, decode, expressions_of
 from rostra.mesh.fields import ERRORS_MAX, Decoder, FieldError, Json, Path
 from rostra.mesh.hosts import Host
 from rostra.mesh.kinds.defaults import config_errors
-from rostra.mesh.kinds.extensions import expressions_in
 from rostra.mesh.proxy_config import PROXY, respelled
 from rostra.mesh.unapplied import never_applied, refusals, with_protocol_key
 from rostra.runtime.concurrency.slices import next_slice
@@ -81,10 +80,8 @@ def _rejected_by_envoy(entry: Json) -> dict[str, FieldError]:
     if entry["Kind"] == "inline-certificate":
         error = _error_in_chain(entry["Certificate"])
         return {entry["Certificate"]: FieldError(error, ("Certificate",))} if error else {}
-    decoder = Decoder([])
-    decode(entry, decoder)
     found = {}
-    for text, at in (expressions_in(entry) | decoder.patterns).items():
+    for text, at in expressions_of(entry).items():
         if error := expressions.error_in(text):
             found[text] = FieldError(f"{at.prefix}{at.path[-1]} cannot be compiled by Envoy: {error}", at.path)
     return found

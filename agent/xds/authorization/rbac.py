@@ -16,6 +16,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator
 from itertools import groupby
+from os.path import commonprefix
 from urllib.parse import quote
 
 from rostra.acl.headers import compared_names
@@ -324,6 +325,10 @@ def _none_of(words: list[str]) -> str:
 
     The alternatives are spelled out character by character, because RE2 has no negative lookahead.
     """
+    if shared := commonprefix(words):  # noqa: RUF071 - without recursion, which a long name would exhaust
+        opened = "".join(f"(?:{re.escape(char)}" for char in shared)
+        closed = "".join(f"|[^/{re.escape(char)}][^/]*)?" for char in reversed(shared))
+        return opened + _none_of([word[len(shared) :] for word in words]) + closed
     rests = {first: [word[1:] for word in those] for first, those in groupby(words, lambda word: word[:1])}
     ways = [re.escape(first) + _none_of(those) for first, those in rests.items() if first]
     ways.append(f"[^/{re.escape(''.join(rests))}][^/]*")

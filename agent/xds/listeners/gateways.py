@@ -8,6 +8,7 @@ from itertools import groupby
 from operator import itemgetter
 from typing import NamedTuple
 
+from rostra.acl.headers import ascii_host
 from rostra.agent.xds import defaults, invalid_matches, proxy_protocol, shapes, spellings, tls
 from rostra.agent.xds.authorization import jwt_reasons, jwt_rules, rbac
 from rostra.agent.xds.authorization.rules import ALL, all_of, any_of, denied_by, metadata, negated
@@ -73,7 +74,7 @@ def _ingress_hosts(compiled: Compiled, listener: Json, found: list[tuple[Outboun
     claims = [
         (written, outbound, service)
         for outbound, service in found
-        for written in service.get("Hosts", (f"{outbound.name}.ingress.*",))
+        for written in service.get("Hosts", (f"{ascii_host(outbound.name)}.ingress.*",))
     ]
     # Earlier versions stored entries in which two services spell one host differently. The plain spelling wins.
     claims.sort(key=lambda claim: claim[0].lower() != str(Host.of(claim[0])))

@@ -29,8 +29,8 @@ from tests.support.site_certs import OURS
 
 Entries = Mapping[EntryKey, Json]
 SIDECAR = "connect-proxy"
-#: The service of each kind of proxy.
-PROXIES = {SIDECAR: "api", gateways.API: "edge", gateways.INGRESS: "ingress", gateways.TERMINATING: "exit"}
+#: The service of each kind of proxy. The sidecar's is the one that has intentions.
+PROXIES = {SIDECAR: "", gateways.API: "edge", gateways.INGRESS: "ingress", gateways.TERMINATING: "exit"}
 HOSTS = {kind: f"127.0.{i}.1" for i, kind in enumerate(PROXIES)}
 CA = OURS
 _PAIR = CA.leaf("api")
@@ -39,11 +39,12 @@ _INSTANCES = ((Endpoint("127.0.0.1", 1), Endpoint("127.0.0.1", 2)),)
 
 
 def compiled_for(kind: str, entries: Entries, port: int = 21000, upstream_port: int = 21001) -> Compiled:
-    """Compile a proxy of `PROXIES`. The sidecar's first upstream is `api`, and it is also a transparent proxy."""
-    service = PROXIES[kind]
+    """Compile a proxy of `PROXIES`. The sidecar is transparent, and its first upstream is its own service."""
+    of_sidecar = next(one["Name"] for one in entries.values() if one["Kind"] == "service-intentions")
+    service = PROXIES[kind] or of_sidecar
     host = HOSTS[kind]
     at = Address(host, port)
-    names = ("api", "db") if kind == SIDECAR else ()
+    names = (service, "db") if kind == SIDECAR else ()
     proxy = {"destination_service_name": service, "upstreams": [{"destination_name": name} for name in names]}
     proxy = merged(proxy, entries.get)
     own = _inbound(service, entries)._replace(config=_without_hatches(proxy_config.PROXY, proxy))
@@ -65,7 +66,7 @@ def compiled_for(kind: str, entries: Entries, port: int = 21000, upstream_port: 
     else:
         traffic = traffic._replace(outbound=tuple(_behind(own.entry(kind), entries)))
     snapshot = ProxySnapshot(service, service, CA.trust_domain, "dc1", LEAF, (CA.cert_pem,), at, at)
-    return Compiler(f"{service}~").compile(snapshot, traffic)
+    return Compiler(f"{kind}~").compile(snapshot, traffic)
 
 
 def static_config(proxies: list[Compiled], entries: Entries) -> Json:

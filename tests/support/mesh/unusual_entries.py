@@ -15,6 +15,7 @@ from rostra.mesh.entries import KINDS, key_of
 from rostra.mesh.fields import Json
 from rostra.mesh.graph import contradictions
 from rostra.mesh.kinds import extensions
+from rostra.mesh.kinds.parts import can_be_service, is_name
 from tests.support.mesh.jwt import KEY, key_set, local_keys, requiring
 from tests.support.mesh.static_envoy import CA, LEAF, Entries
 from tests.support.mesh_entries import by_key, entry
@@ -45,15 +46,16 @@ _KEYS = (_JWK, _RSA, {"kty": "oct", "k": "c2VjcmV0"}, {"kty": "OKP", "crv": "Ed2
 _KEY_VALUES = ("", "A", "AA", "AQ", "Aw", "AQAB=", "AAEAAQ", "a+b/", "я", 1, None, "A" * 43, "_" * 4000, _JWK["y"])
 _KEY_NAMES = ("RS256", "PS256", "ES256", "ES384", "HS256", "EdDSA", "RSA-OAEP", "P-384", "X25519", "EC", "RSA", 1)
 _PEMS = (CA.cert_pem, LEAF.cert_pem + CA.cert_pem, LEAF.key_pem, CA.cert_pem[:200], LEAF.cert_pem + CA.cert_pem[:200])
-#: Raw Envoy configuration, and files and variables on a host.
+#: Raw Envoy configuration, files and variables on a host, and what needs a link or reaches no proxy.
 _NOT_GENERATED = {"EnvoyListenerJSON", "EnvoyClusterJSON", "Filename", "CAFile", "CertFile", "KeyFile"}
-_NOT_GENERATED |= {"EnvironmentVariable", "Kind", "Namespace", "Partition", "SamenessGroup", "Meta"}
+_NOT_GENERATED |= {"EnvironmentVariable", "Kind", "Namespace", "Partition", "SamenessGroup", "Meta", "Peer"}
 
 
 def unusual_entries(seed: int, changes: int) -> Iterator[tuple[str, Entries]]:
     """Yield valid sets of entries, each with a description of the one field in which it differs from the previous."""
     chance = Random(seed)
-    found = _usual()
+    found = _usual(*(_name(chance, last) for last in "12345"))
+    yield "the choice of names", found
     while changes:
         key = chance.choice([key for key in found for _ in range(_WEIGHTS.get(key[0], 1))])
         given = json.loads(json.dumps(found[key]))
@@ -71,31 +73,41 @@ def unusual_entries(seed: int, changes: int) -> Iterator[tuple[str, Entries]]:
 _WEIGHTS = {"service-intentions": 6, "service-router": 6, "http-route": 6, "jwt-provider": 3, "ingress-gateway": 3}
 
 
-def _usual() -> Entries:
+def _name(chance: Random, last: str) -> str:
+    while True:
+        name = _text(chance, "", 252) + last
+        if is_name(name) and can_be_service(name) and "*" not in name and not name.startswith("peer:"):
+            return name
+
+
+def _usual(api: str, web: str, billing: str, idp: str, shop: str) -> Entries:
+    """Return an entry of every kind, with these names of services, a jwt-provider and a certificate."""
     match = {"PathPrefix": "/a", "Header": {"Name": "a", "Exact": "a"}}
     routed = {"HTTP": match | {"QueryParam": {"Name": "a", "Exact": "a"}}}
     by_regex = {"PathRegex": "/b", "Header": {"Name": "host", "Regex": "a"}}
-    token = {"Providers": {"Name": "idp", "VerifyClaims": {"Path": ["a"], "Value": "a"}}}
+    token = {"Providers": {"Name": idp, "VerifyClaims": {"Path": ["a"], "Value": "a"}}}
     permissions = [
         {"Action": action, "HTTP": http, "JWT": jwt}
         for action, jwt in (("deny", None), ("allow", None), ("allow", token))
         for http in (match, by_regex)
     ]
+    sources = [{"Name": web, "Permissions": permissions}, {"Name": billing, "Action": "deny"}]
+    sources.append({"Name": "*", "Action": "allow"})
     routes = [{"Match": routed, "Destination": {"PrefixRewrite": "/"}}, {"Match": {"HTTP": by_regex}}]
     test = {"Match": "exact", "Name": "a", "Value": "a"}
     rules = [
         {"Matches": {"Path": {"Match": way, "Value": "/a"}, "Headers": test, "Query": test}, "Filters": filters}
         for way in ("prefix", "regex")
-        for filters in ({}, requiring("idp", "sso") | {"URLRewrite": {"Path": "/b"}})
+        for filters in ({}, requiring(idp, "sso") | {"URLRewrite": {"Path": "/b"}})
     ]
     discovered = {"SDS": {"ClusterName": "a", "CertResource": "a"}}
     listeners = [
         {"Name": "d", "Port": 8445, "Protocol": "http", "TLS": discovered},
         {"Name": "a", "Port": 8080, "Protocol": "http"},
-        {"Name": "b", "Port": 8443, "Protocol": "http", "TLS": {"Certificates": {"Name": "shop"}}},
+        {"Name": "b", "Port": 8443, "Protocol": "http", "TLS": {"Certificates": {"Name": shop}}},
         {"Name": "c", "Port": 8444, "Protocol": "tcp"},
     ]
-    served = [{"Name": "api", "Hosts": ["a.example"], "TLS": discovered}, {"Name": "web"}]
+    served = [{"Name": api, "Hosts": ["a.example"], "TLS": discovered}, {"Name": web}]
     checks = [
         {"Name": extensions.EXT_AUTHZ, "Arguments": {"Config": {way: {"Target": {"URI": "localhost:1"}}}}}
         for way in ("HttpService", "GrpcService")
@@ -109,24 +121,24 @@ def _usual() -> Entries:
         entry("proxy-defaults", "global", Config={"protocol": "http"}),
         entry("mesh", "mesh"),
         entry("exported-services", "default"),
-        entry("service-defaults", "api", EnvoyExtensions=checks, Expose={"Paths": {"ListenerPort": 8, "Path": "/"}}),
+        entry("service-defaults", api, EnvoyExtensions=checks, Expose={"Paths": {"ListenerPort": 8, "Path": "/"}}),
         entry("service-defaults", "db", Protocol="tcp"),
-        entry("service-defaults", "billing", Destination={"Addresses": ["a.example", "10.0.0.1"], "Port": 443}),
-        entry("service-resolver", "api", Subsets={"v1": {}}, LoadBalancer=balancer),
-        entry("service-splitter", "api", Splits=[{"Weight": 0.01}, {"Weight": 99.99, "ServiceSubset": "v1"}]),
-        entry("service-router", "api", Routes=routes),
-        entry("service-intentions", "api", Sources=[{"Name": "web", "Permissions": permissions}]),
-        entry("jwt-provider", "idp", JSONWebKeySet=local_keys(KEY)),
+        entry("service-defaults", billing, Destination={"Addresses": ["a.example", "10.0.0.1"], "Port": 443}),
+        entry("service-resolver", api, Subsets={"v1": {}}, LoadBalancer=balancer),
+        entry("service-splitter", api, Splits=[{"Weight": 0.01}, {"Weight": 99.99, "ServiceSubset": "v1"}]),
+        entry("service-router", api, Routes=routes),
+        entry("service-intentions", api, Sources=sources),
+        entry("jwt-provider", idp, JSONWebKeySet=local_keys(KEY)),
         entry("jwt-provider", "sso", JSONWebKeySet={"Remote": {"URI": "https://a.example", "JWKSCluster": trust}}),
-        entry("rate-limit", "api", InstanceLevel=rate, Sources=[rate | {"Name": "*"}]),
-        entry("fault-injection", "api", Faults=[fault], Until="2100-01-01T00:00:00Z"),
+        entry("rate-limit", api, InstanceLevel=rate, Sources=[rate | {"Name": "*"}]),
+        entry("fault-injection", api, Faults=[fault], Until="2100-01-01T00:00:00Z"),
         entry("telemetry", "global", Backend={"OTLP": "http://a"}, Tracing={"Enabled": 1}, AccessLogs={"Enabled": 1}),
         entry("ingress-gateway", "ingress", Listeners={"Port": 8080, "Protocol": "http", "Services": served}),
-        entry("terminating-gateway", "exit", Services=[{"Name": "api"}, {"Name": "billing"}]),
+        entry("terminating-gateway", "exit", Services=[{"Name": api}, {"Name": billing}]),
         entry("api-gateway", "edge", Listeners=listeners),
-        entry("http-route", "api", **edge, Rules=[rule | {"Services": {"Name": "api"}} for rule in rules]),
+        entry("http-route", api, **edge, Rules=[rule | {"Services": {"Name": api}} for rule in rules]),
         entry("tcp-route", "db", **edge, Services={"Name": "db"}),
-        entry("inline-certificate", "shop", Certificate=LEAF.cert_pem, PrivateKey=LEAF.key_pem),
+        entry("inline-certificate", shop, Certificate=LEAF.cert_pem, PrivateKey=LEAF.key_pem),
         entry("file-system-certificate", "unused", Certificate="/a", PrivateKey="/b"),
     )
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import re2
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -221,3 +222,11 @@ def first_route(bind: Address | None, *stored: Any) -> Any:
     chain = compile_chain("api", by_key(*stored).get, Options("dc1", "td.consul")).chain
     compiled = Compiled(Own("web", "td.consul", "dc1", True, {}, (), ""))
     return routes.of_chain(compiled, Outbound(chain, {}, {}, bind))[0]["route"]
+
+
+def test_handshake_refuses_a_source_with_a_long_name_in_another_script() -> None:
+    deny = HttpIntention("я" * 253, "db", "deny")
+    (matcher,) = rbac.callers(Compiled(Own("db", "td", "dc1", True, {}, (), "")), Inbound("db", {}, (deny,), {}))
+    matches = re2.compile(matcher["safe_regex"]["regex"]).fullmatch
+    uris = ["spiffe://td/ns/default/dc/dc1/svc/" + "%D1%8F" * count for count in (252, 253, 254)]
+    assert [bool(matches(uri)) for uri in uris] == [True, False, True]
