@@ -37,7 +37,14 @@ NEVER_SUCCEED = {
     ],
     "it needs a real Consul; see test_same_results.py": ["rostra migrate own-ports"],
     "it needs a real Consul; see test_nomad_migration.py": ["rostra migrate grpc"],
-    "it needs root and nftables; see test_keep_redirect.py": ["rostra migrate keep-redirect"],
+    "it needs root and nftables; see test_keep_redirect.py": [
+        "rostra migrate keep-redirect",
+        "rostra connect keep-redirect",
+    ],
+    "they need root on agent.sock, as `rostra intention block` has": [
+        "PUT /v1/connect/host-denies",
+        "DELETE /v1/connect/host-denies",
+    ],
     "its exit status depends on the host, so only its JSON is recorded": ["rostra doctor"],
 }
 
