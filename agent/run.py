@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 from rostra.agent.cluster.connection.server_process import ServerProcess
 from rostra.agent.cluster.membership.node_settings import data_dir, log_outputs, server_settings
 from rostra.agent.config import Config, ConfigErrors, load
+from rostra.agent.config.drain_default import record_default
 from rostra.agent.own_address import AddressWatch
 from rostra.agent.startup_checks import check_agent_data, check_trust, lapse_message
 from rostra.runtime.concurrency.tasks import (
@@ -103,6 +104,8 @@ def main_server(argv: Sequence[str]) -> int:
         check_trust(config)
         if not _join(config):
             return 0
+        if data_dir(config):  # before this process writes the traces of a newer release
+            record_default(config.data_dir, drains=config.drains_by_default)
         resume()
         watch = AddressWatch(config, partial(load, ["-server", *argv]))
         return run(ServerSettings.from_map(server_settings(config)), ready, None, watch.run)
@@ -169,6 +172,7 @@ def _lock(config: Config) -> DataDirectory | None:
     from rostra.runtime.storage.data_directory import DataDirectory, set_aside_unusable
 
     lock = DataDirectory.lock(config.data_dir, "agent.lock")
+    record_default(config.data_dir, drains=config.drains_by_default)
     _make_private(config)
     check_agent_data(config)
     set_aside_unusable(lock.path, of_server=False)

@@ -90,13 +90,6 @@ class Decoder:
         have been ignored.
         """
         path = (*at.path, key)
-        if raw is not None and (advice := table.unsupported.get(folded(key))):
-            at.note(
-                FieldError(
-                    f'invalid config key "{dotted(path)}": it is not supported; {advice}', path, is_decoding=True
-                )
-            )
-            return
         if self.ignored is not None:
             if table.keep_zero and raw == 0 and len(self.ignored) < _COMPARED_MAX:
                 may_ignore = not difflib.get_close_matches(folded(key[:64]), table.keep_zero, n=1, cutoff=0.8)
@@ -106,7 +99,8 @@ class Decoder:
                 self.ignored.append(path)
                 return
         if len(self.errors) < ERRORS_MAX:
-            hint = did_you_mean(key, table.by_name)
+            advice = table.unsupported.get(folded(key))
+            hint = f": it is not supported; {advice}" if advice else did_you_mean(key, table.by_name)
             at.note(FieldError(f'invalid config key "{dotted(path)}"{hint}', path, is_decoding=True))
 
     def value(self, field: Field, raw: object, at: Cursor) -> object:
@@ -456,6 +450,8 @@ class Field:
     always: bool = False
     #: Zero or false differs from not set.
     keeps_zero: bool = False
+    #: With `keeps_zero`: a zero under a similar name is an error. False if a release has accepted that.
+    guards_zero: bool = True
     #: A previous name that is still accepted.
     alias: str = ""
     #: The name in the HTTP API, for fields whose `name` is in snake_case.
@@ -482,8 +478,7 @@ class Table(Type):
     copy Consul's handling of JSON request bodies: `is_strict` refuses unknown fields, and `has_snake` also accepts the
     snake_case names of string and integer fields.
 
-    `unsupported` maps blocks of Consul that Rostra lacks to what to use instead. Zeros in them have a meaning, so
-    they are refused even if they look empty. Clients send null for an unset block.
+    `unsupported` maps blocks of Consul that Rostra lacks to what to use instead.
     """
 
     def __init__(
@@ -504,7 +499,7 @@ class Table(Type):
         self.by_name = {field.name: field for field in self.fields}
         self.in_files = {field.name: field for field in self.fields if field.in_files}
         self.required = [field for field in self.fields if field.required]
-        self.keep_zero = [folded(field.name) for field in self.fields if field.keeps_zero]
+        self.keep_zero = [folded(field.name) for field in self.fields if field.keeps_zero and field.guards_zero]
         self._spelled = {folded(name): field for field in self.fields for name in (field.name, field.alias) if name}
         self._by_api_name = {field.api.lower(): field for field in self.fields}
 

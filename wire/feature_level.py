@@ -74,6 +74,8 @@ FIRST_LEVEL = 2
 #: The lowest value of `max_feature_level`. Tests roll back to every kept release from this level on.
 HELD_LEVEL_MIN = 5
 
+#: In a server's hello to a client that has just been upgraded. Older releases ignore it.
+PREVIOUS_VERSION_FIELD = "previous_version"
 VERSION_CHARS_MAX = 64
 WHERE_CHARS_MAX = 256
 

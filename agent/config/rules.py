@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
+from rostra.agent.config.drain_default import drains_by_default
 from rostra.agent.config.node_name import default_node_name
 from rostra.agent.config.problems import BAD, LoadState
 from rostra.agent.config.reconnect import check_reconnect_timeouts
@@ -52,6 +53,7 @@ def settle(found: LoadState) -> None:
     _settle_acls(found)
     _settle_staleness(found)
     _settle_rest(found)
+    _settle_drain_timeout(found)
     check_reconnect_timeouts(found)
     if found.values["node_networks"] and not found.problems:
         _check_own_network(found)
@@ -383,6 +385,14 @@ def _settle_rest(found: LoadState) -> None:
     for name, value in v["http_response_headers"].items():
         if not _HEADER.fullmatch(f"{name}: {value}"):
             found.reject_setting("http_response_headers", f"{name!a} and its value are not a valid HTTP header")
+
+
+def _settle_drain_timeout(found: LoadState) -> None:
+    v = found.values
+    v["is_drain_timeout_set"] = "drain_timeout_s" in found.origins
+    v["drains_by_default"] = v["dev"] or not v["data_dir"] or drains_by_default(v["data_dir"])
+    if not v["is_drain_timeout_set"] and not v["drains_by_default"]:
+        v["drain_timeout_s"] = 0.0
 
 
 def _check_own_network(found: LoadState) -> None:

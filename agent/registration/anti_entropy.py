@@ -24,7 +24,7 @@ import heapq
 import random as _random
 import time
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -556,6 +556,7 @@ class AntiEntropy:
         self._waiting: dict[asyncio.Future[None], int] = {}  # -> the change number that the caller waits for
         self._failing_since: float | None = None
         self._failure = ""
+        self._denied_since: float | None = None  # since when the servers refuse to read with the agent's token
         self._omits_locality = False  # until the next full round, see `_send`
         self._is_token_denied = False  # the agent's token, by the watches
         self._sees_all = True  # False if the last direct read may have lacked rows
@@ -571,9 +572,11 @@ class AntiEntropy:
     def measure(self, metrics: Metrics) -> None:
         metrics.alias("sync.round", self._rounds)
         metrics.gauge("sync.refused", lambda: len(self._refusals))
-        metrics.gauge(
-            "sync.failing_seconds", lambda: time.monotonic() - self._failing_since if self._failing_since else 0
-        )
+        metrics.gauge("sync.failing_seconds", self._failing_s)
+
+    def _failing_s(self) -> float:
+        since = [at for at in (self._failing_since, self._denied_since) if at is not None]
+        return time.monotonic() - min(since) if since else 0
 
     async def start(self) -> None:
         self._tasks.supervise("sync", self._run)
@@ -758,9 +761,13 @@ class AntiEntropy:
         token = self.tokens.agent
         read = NodeView(None, {}, {})
         self._sees_all = False
-        with suppress(Denied):
+        try:
             services = await self.results.fetch(NodeServices(self.identity.name), token=token)
             checks = await self.results.fetch(NodeChecks(self.identity.name), token=token)
+        except Denied:
+            self._denied_since = self._denied_since or time.monotonic()
+        else:
+            self._denied_since = None
             read = NodeView.of(services.rows, checks.rows)
             self._sees_all = not (services.hides or checks.hides)
         watched = NodeView(None, {}, {}) if self._is_token_denied else read

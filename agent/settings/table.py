@@ -556,6 +556,9 @@ class Config:
     trust_domain: str = ""
     #: The settings, such as `http_addrs`, whose `::` stands for `0.0.0.0` too.
     implied_ipv4: tuple[str, ...] = ()
+    #: False on a host whose default of `proxy.drain_timeout` is 0s: see `agent/config/drain_default.py`.
+    drains_by_default: bool = True
+    is_drain_timeout_set: bool = False
     warnings: tuple[str, ...] = ()
     #: Those of the warnings that `rostra doctor` repeats.
     concerns: tuple[str, ...] = ()

@@ -13,11 +13,13 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+from rostra.agent.cluster.connection.server_link import ServerLink
 from rostra.agent.cluster.connection.server_process import ServerProcess
 from rostra.agent.cluster.membership.discovery import Discovery
 from rostra.agent.cluster.membership.node_settings import data_dir
 from rostra.agent.cluster.sites.wan_join import ConfiguredLinks
 from rostra.agent.config import Config
+from rostra.agent.config.drain_default import UNRECORDED_VERSION, record_default
 from rostra.agent.config.reconnect import SHORT_TIMEOUT_REMEDY, short_timeout
 from rostra.agent.context import Agent
 from rostra.agent.handlers import Handlers
@@ -27,6 +29,7 @@ from rostra.agent.registration.local import LocalAgent
 from rostra.agent.registration.refusals import report_refusals
 from rostra.agent.registration.usage_report import UsageReport
 from rostra.agent.reload import Reload
+from rostra.agent.settings.table import DEFAULTS
 from rostra.agent.telemetry.statsd import push_to_statsd
 from rostra.agent.wiring.connection import Connection
 from rostra.agent.wiring.departure import Departure
@@ -47,6 +50,7 @@ from rostra.runtime.observability import log as logging
 from rostra.runtime.observability.loop_lag import LoopSteps
 from rostra.runtime.observability.metrics import Metrics
 from rostra.runtime.process import systemd, tuning
+from rostra.wire.feature_level import PREVIOUS_VERSION_FIELD
 
 log = logging.get("agent")
 
@@ -102,6 +106,7 @@ class RunningAgent:
         self.departure.may_have_lock_holders = http.lock_clients.may_have_holders
         if not config.dev:
             await open_join_port(node, lifetime, link, known)
+        link.on_connected.append(partial(_restore_drain_default, link, agent))
         connection.start(agent.tokens)
         self._tasks.start("learn the start index", agent.start_index.learn(link))
         await self._start_local_state(agent.local, reload)
@@ -199,3 +204,12 @@ class RunningAgent:
     def _configured_links(self, agent: Agent) -> ConfiguredLinks:
         discovery = Discovery(self._tasks, self.node.config.retry_interval_wan_s)
         return ConfiguredLinks(self._link, agent.results, agent.tokens, lambda: self.node.config, discovery)
+
+
+def _restore_drain_default(link: ServerLink, agent: Agent) -> None:
+    """Recognize a client that has run the release which drains, but has no trace of that in its data directory."""
+    config = agent.config
+    if not config.drains_by_default and link.server_hello.get(PREVIOUS_VERSION_FIELD) == UNRECORDED_VERSION:
+        record_default(config.data_dir, drains=True)
+        if not config.is_drain_timeout_set:
+            agent.local.drain_timeout_s = DEFAULTS["drain_timeout_s"]

@@ -397,6 +397,7 @@ PASSIVE_HEALTH = Subfield(
             "connections with targets at other sites. 0: they eject none.",
             "2.1",
             keeps_zero=True,
+            guards_zero=False,
             support=Support(ENVOYS),
         ),
         Field(
@@ -406,6 +407,7 @@ PASSIVE_HEALTH = Subfield(
             "EnforcingConsecutiveGatewayFailure. 0: they eject none.",
             "2.1",
             keeps_zero=True,
+            guards_zero=False,
             support=Support(ENVOYS),
         ),
         Field(
@@ -414,6 +416,7 @@ PASSIVE_HEALTH = Subfield(
             "Probability, in percent, that those responses cause an ejection.",
             "2.1",
             keeps_zero=True,
+            guards_zero=False,
             support=Support(ENVOYS),
         ),
         title="Passive health check",

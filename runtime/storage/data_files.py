@@ -59,6 +59,7 @@ FILES = (
     DataFile("host-denies.json", is_essential=True, caveat="the host denies all mesh callers instead"),
     DataFile("sidecar-ports", kind="directory"),
     DataFile("sidecar-ports/*.json"),
+    DataFile("drain-default.*", kind="output"),
     DataFile("draining", kind="directory"),
     DataFile("draining/*.json"),
     DataFile("proxies.json"),

@@ -140,6 +140,8 @@ class Enrolment:
                 raise Conflict(self._why_taken(peer, known) or problem)
             if known is None or known.key_hash != peer.key_hash:
                 await self._check_new(peer, None if known is None or known.key_hash == gone else known)
+            elif known.version != about.version:
+                peer.previous_version = known.version
             await self._node.own_write(
                 BindNode(
                     name=peer.name,

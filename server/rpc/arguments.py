@@ -44,6 +44,8 @@ class Peer:
     #: The feature level and the version that its hello announces.
     level: int = 1
     version: str = ""
+    #: The version that the cluster had recorded for this node, if it was another one.
+    previous_version: str = ""
     hold: Hold | None = None
     clients: set[str] = field(default_factory=set)
     #: The newest expiry of a token that a barrier has reported to it, in milliseconds since 1970.

@@ -61,7 +61,7 @@ from rostra.wire.bounds import NODE_NAME_RULE, is_node_name
 from rostra.wire.codec import Unknown
 from rostra.wire.conventions.link_routing import may_have_link_name
 from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError
-from rostra.wire.feature_level import hold_in, level_in, version_in
+from rostra.wire.feature_level import PREVIOUS_VERSION_FIELD, hold_in, level_in, version_in
 from rostra.wire.reads.barrier_record import HELLO_FIELD, RECORD_LEVEL
 from rostra.wire.reasons import Reason
 from rostra.wire.rpc import (
@@ -589,7 +589,8 @@ class Endpoint:
         connection.on_lost = lost
         connection.raise_bound(PEER_FRAME_BYTES_MAX if peer.role == "server" else RPC_FRAME_BYTES_MAX)
         shared = {HELLO_FIELD: self._record_id} if peer.local and self._record_id and peer.level >= RECORD_LEVEL else {}
-        connection.send(hello("ok", **self._about(), **shared))
+        upgrade = {PREVIOUS_VERSION_FIELD: peer.previous_version} if peer.previous_version else {}
+        connection.send(hello("ok", **self._about(), **shared, **upgrade))
         while not peer.local and len(of_node) > CONNECTIONS_OF_A_NODE_MAX:
             next(iter(of_node)).abort("too many connections of one node")
         return served

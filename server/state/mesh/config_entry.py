@@ -28,6 +28,7 @@ from rostra.mesh.entries import (
     kind_named,
     lines,
     may_write,
+    without_zeros_of_level_8,
 )
 from rostra.mesh.fields import ERRORS_MAX, Json, repeated
 from rostra.mesh.gateways import (
@@ -130,6 +131,8 @@ class ChangeEntries:
 
     def before_log(self, leader: Leader) -> ChangeEntries:
         writes = tuple(map(checked, self.writes))
+        if leader.tables.level < 8:
+            writes = tuple(map(without_zeros_of_level_8, writes))
         keys = [*map(key_of, writes), *map(_key, self.deletes)]
         for kind, name in repeated(keys):
             raise BadRequest(f"{kind}/{name} is named twice")

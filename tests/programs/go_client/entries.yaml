@@ -204,12 +204,12 @@ stored:
 
 # The error must contain the key.
 refused:
-  ExtAuthz: {Kind: api-gateway, Name: x, Listeners: [*listener], ExtAuthz: {Enabled: false}}
-  Filters.ExtAuthz: {Kind: http-route, Name: x, Rules: [{Filters: {ExtAuthz: {Enabled: false}}}]}
+  ExtAuthz: {Kind: api-gateway, Name: x, Listeners: [*listener], ExtAuthz: {Enabled: true}}
+  Filters.ExtAuthz: {Kind: http-route, Name: x, Rules: [{Filters: {ExtAuthz: {Enabled: true}}}]}
   Filters.ExtProc: {Kind: http-route, Name: x, Rules: [{Filters: {ExtProc: [{Mode: disabled}]}}]}
   Limits.PassiveHealthCheck:
-    {Kind: service-defaults, Name: x, UpstreamConfig: {Defaults: {Limits: {PassiveHealthCheck: {EnforcingConsecutive5xx: 0}}}}}
-  '"config"': {Kind: rate-limit, Name: global, Config: {ReadRate: 0}}
+    {Kind: service-defaults, Name: x, UpstreamConfig: {Defaults: {Limits: {PassiveHealthCheck: {EnforcingConsecutive5xx: 50}}}}}
+  '"config"': {Kind: rate-limit, Name: global, Config: {ReadRate: 10}}
   CaCertificateProviderInstance:
     <<: *provider
     JSONWebKeySet:

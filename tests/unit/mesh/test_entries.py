@@ -13,7 +13,7 @@ from docs.generate import entries_page
 from rostra.agent.config.check_entries import read_entry
 from rostra.mesh import fields
 from rostra.mesh.entries import KINDS, decode, key_of, schema, show
-from rostra.mesh.fields import Decoder
+from rostra.mesh.fields import Decoder, dotted
 from rostra.mesh.graph import contradictions_among
 from rostra.mesh.lint import remarks_among
 from rostra.runtime.parsing.hcl import parse_hcl
@@ -174,6 +174,13 @@ def test_inline_certificate_needs_matching_key_in_private_key_field() -> None:
         ),
     ],
 )
-def test_unsupported_block_is_refused_even_with_only_zeros(kind: str, fields: Any, path: str) -> None:
-    errors = decode({"Kind": kind, "Name": "a", **fields}, Decoder(ignored=[])).errors
-    assert f'"{path}": it is not supported' in str(errors[0])
+def test_unsupported_block_with_only_zeros_is_ignored_with_a_warning(kind: str, fields: Any, path: str) -> None:
+    ignored: list[Any] = []
+    errors = decode({"Kind": kind, "Name": "a", **fields}, Decoder(ignored)).errors
+    assert not [error for error in errors if error.is_decoding]
+    assert list(map(dotted, ignored)) == [path]
+
+
+def test_unsupported_block_with_a_value_is_refused_with_advice() -> None:
+    errors = decode({"Kind": "api-gateway", "Name": "a", "ExtAuthz": {"Enabled": True}}, Decoder(ignored=[])).errors
+    assert '"ExtAuthz": it is not supported; builtin/ext-authz' in str(errors[0])

@@ -13,6 +13,7 @@ import pytest
 from rostra.agent.registration import anti_entropy
 from rostra.agent.registration.anti_entropy import NodeView, plan, tags_to_adopt
 from rostra.runtime.observability import log
+from rostra.runtime.observability.metrics import Metrics
 from rostra.server.state.discovery.catalog import Deregister, NodeServices, Register
 from rostra.server.state.discovery.health import NodeChecks
 from rostra.server.state.engine.rows import CheckRow, NodeRow, ServiceRow
@@ -320,6 +321,29 @@ async def test_an_agent_whose_token_is_refused_waits_before_it_tries_again(monke
         w.servers.refuse.clear()
         await w.local.register_service({"Name": "web"})
         await eventually(lambda: "web" in w.services())
+
+
+async def test_sync_counts_as_failing_while_the_agent_token_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with world() as w:
+        metrics = Metrics()
+        w.sync.measure(metrics)
+
+        def failing_s() -> float:
+            return dict(metrics.gauges())["consul.sync.failing_seconds", ()]
+
+        async def refuse(*_: Any, **__: Any) -> None:
+            raise Denied("ACL not found")
+
+        monkeypatch.setattr(w.sync.results, "fetch", refuse)
+        w.sync.tokens.agent = "unknown"
+        w.sync.trigger()
+        await eventually(failing_s)
+        assert await w.sync.settled(within_s=60) == ""
+        assert failing_s()
+        monkeypatch.undo()
+        w.sync.tokens.agent = "known"
+        w.sync.trigger()
+        await eventually(lambda: not failing_s())
 
 
 async def test_settled_waits_for_latest_change() -> None:

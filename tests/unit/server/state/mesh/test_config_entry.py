@@ -225,5 +225,5 @@ def test_zero_consecutive_failures_are_stored_from_level_8_on() -> None:
     command = ChangeEntries((entry("tcp-route", "r", Services={"Name": "db", "Limits": limits}),))
     (stored,) = command.before_log(SimpleNamespace(tables=SimpleNamespace(level=8))).writes
     assert stored["Services"][0]["Limits"] == limits
-    with pytest.raises(Conflict, match="Consecutive5xx = 0 needs level 8"):
-        command.before_log(SimpleNamespace(tables=SimpleNamespace(level=7)))
+    (stored,) = command.before_log(SimpleNamespace(tables=SimpleNamespace(level=7))).writes
+    assert stored["Services"][0]["Limits"] == {"PassiveHealthCheck": {}}
