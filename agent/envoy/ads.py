@@ -28,6 +28,7 @@ from rostra.acl.authorizer import DENIED
 from rostra.agent.cluster.access.authorizers import Known
 from rostra.agent.cluster.access.token_watches import TokenState
 from rostra.agent.envoy.instances import Envoys
+from rostra.agent.envoy.start_gate import StartGate
 from rostra.agent.envoy.stream import Feed, closed_routes
 from rostra.agent.envoy.supervision.short_drain import short_drain_of
 from rostra.agent.proxycfg.envoy_snapshots import Setting
@@ -36,7 +37,7 @@ from rostra.agent.xds import protos
 from rostra.agent.xds.abridged import abridged
 from rostra.agent.xds.bootstrap import CONNECTIONS_MAX, MEMORY_BYTES, SHARES_PORTS
 from rostra.agent.xds.filters import executable_memory
-from rostra.agent.xds.program import RESET_OBSTACLE, STARTED
+from rostra.agent.xds.program import RESET_OBSTACLE, STARTED, SUCCESSOR
 from rostra.agent.xds.resources import dump
 from rostra.agent.xds.session import Session, Update
 from rostra.agent.xds.shapes import LISTENERS, ROUTES
@@ -139,6 +140,7 @@ class Ads(Server):
         if self._is_own:
             shares_ports = SHARES_PORTS in request.node.metadata.fields
             feed = _feed_of(envoys, partial(envoys.served_by, name), is_delta, name=name, shares_ports=shares_ports)
+            feed.gate = StartGate(feed.session, feed.rejections, SUCCESSOR in request.node.metadata.fields)
             obstacle = request.node.metadata.fields.get(RESET_OBSTACLE)
             feed.name = name
             feed.host_names = host_names.saved_in(envoys.directory)
@@ -348,8 +350,16 @@ def _feed_of(
             unknown_keys_log=f"../{name}.unknown_keys" if name in envoys.reporting_keys else "",
         )
 
+    def predecessor() -> Feed | None:
+        older = (one for one in reversed(envoys.feeds) if one.name == name and one.started_s < weak_feed.started_s)
+        return next((one for one in older if not one.is_held), None)
+
     session = Session(is_delta, envoys.updates.add)
-    feed = Feed(envoys.configs, session, proxy_ids, setting, envoys.compiling, envoys.files, is_shared)
+    previous = envoys.previous_versions(name) if name else None
+    feed = Feed(
+        envoys.configs, session, proxy_ids, setting, envoys.compiling, envoys.files, is_shared, previous=previous
+    )
+    feed.predecessor = predecessor
     weak_feed: Feed = weakref.proxy(feed)  # the feed holds `setting`
     return feed
 

@@ -27,6 +27,7 @@ from rostra.agent.definitions.proxy_kinds import BUILTIN, PROXIES, SIDECAR
 from rostra.agent.envoy.admin import ADMIN_SOCKET, ADS_SOCKET, any_listens
 from rostra.agent.envoy.credentials.file_watches import FileWatches
 from rostra.agent.envoy.handover import Handover
+from rostra.agent.envoy.previous_versions import PreviousVersions
 from rostra.agent.envoy.reached_limits import ReachedLimits
 from rostra.agent.envoy.supervision.leftover_files import remove_leftover_files
 from rostra.agent.proxycfg.placement import Placement, Role, Step, wanted_by
@@ -180,6 +181,7 @@ class Envoys:
     _chosen: dict[str, str] = field(default_factory=dict)  # by proxy ID: the Envoy that fits its current settings
     _processes: dict[str, Json] = field(default_factory=dict)  # the last result of `processes`
     _pages: dict[str, str] = field(default_factory=dict)  # by proxy ID; see `metrics_addresses`
+    _previous: dict[str, PreviousVersions] = field(default_factory=dict)  # by name of an Envoy
     _remover: Callable[[], None] | None = None
 
     def start(self) -> None:
@@ -373,6 +375,12 @@ class Envoys:
     def feed_named(self, name: str) -> Feed | None:
         """Return the ADS stream of the newest process of an Envoy that the agent runs."""
         return next((feed for feed in reversed(self.feeds) if name and feed.name == name), None)
+
+    def previous_versions(self, name: str) -> PreviousVersions:
+        """Return what the processes of an Envoy that the agent runs share. Those of ended Envoys are forgotten."""
+        in_use = {*self.names, *(feed.name for feed in self.feeds)}
+        self._previous = {its: one for its, one in self._previous.items() if its in in_use}
+        return self._previous.setdefault(name, PreviousVersions(self.directory / f"{name}.previous"))
 
     def view_of(self, proxy_id: str) -> View | None:
         feed = self.feed_of(proxy_id)

@@ -108,7 +108,7 @@ class Move:
             self.successor = ""
         elif self.successor:
             await self._take_over(self.successor, is_slow=waited_s > SLOW_S)
-        elif self.wanted != self.serving and may_start and waited_s > SETTLE_S and self._has_room():
+        elif self.wanted != self.serving and may_start and waited_s > SETTLE_S and self._can_start():
             self.successor = self.wanted
             self.draining.pop(self.wanted, None)
         if self.roles != before:
@@ -118,6 +118,14 @@ class Move:
             if clock() - since > RETIRED_S_MAX or (clock() - since > SETTLE_S and await self._is_idle(name)):
                 self.draining.pop(name, None)
         return self.roles != before
+
+    def _can_start(self) -> bool:
+        feed = self._host.feed_named(self.serving)
+        # The other Envoy would have no previous version of a rejected resource.
+        if feed and feed.has_other_version(self._id) and not _awaits_script(feed.all_proxies[self._id]):
+            self.problem = "the move to another Envoy waits until you correct what Envoy has rejected"
+            return False
+        return self._has_room()
 
     def _has_room(self) -> bool:
         emptied = self.draining.keys() - self._host.serving_names - {self.wanted}
@@ -173,6 +181,14 @@ class Move:
 
     def _pids(self, name: str) -> list[int]:
         return list(processes_in(self._host.directory / name).values())
+
+
+def _awaits_script(fed: Fed) -> bool:
+    """Return whether a sidecar refuses calls until it has an Envoy that may run its required script."""
+    if fed.view is None or fed.view.traffic.may_run_scripts:
+        return False
+    traffic = fed.view.traffic
+    return any(one.is_required and not one.authorizer for one in traffic.own.extensions(traffic.kind))
 
 
 def _addresses(proxies: Iterable[Fed]) -> set[Address]:

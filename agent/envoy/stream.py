@@ -13,12 +13,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import closing, suppress
-from dataclasses import dataclass, field
+from dataclasses import InitVar, dataclass, field
 from hashlib import blake2b
 
 from rostra.agent.cluster.access.authorizers import Known
 from rostra.agent.envoy.credentials.file_resources import FileResources
 from rostra.agent.envoy.credentials.file_watches import FileWatches
+from rostra.agent.envoy.previous_versions import PreviousVersions
+from rostra.agent.envoy.rejections import Rejections
+from rostra.agent.envoy.start_gate import StartGate
 from rostra.agent.envoy.supervision.short_drain import ShortDrain
 from rostra.agent.proxycfg.envoy_mesh_gateway import EnvoyMeshGateway
 from rostra.agent.proxycfg.envoy_snapshots import EnvoyProxy, Setting, View
@@ -37,12 +40,14 @@ from rostra.server.state.mesh.authority import Holder
 #: How long a shared Envoy's first response waits for its slowest proxy. That response lets a successor take over.
 ALL_KNOWN_S = 10.0
 AGAIN_S = 2.0
-#: How often to check whether the first lookup of a host name has ended.
-LOOKUP_POLL_S = 0.1
+#: How often to check whether the first lookup of a host name has ended, and whether a new Envoy may start.
+POLL_S = 0.1
 #: The first pause between attempts to bind a port that another Envoy is closing.
 REBIND_S = 0.01
 #: A limit, because Envoy chooses the names that it requests, and each closed route has to be encoded.
 CLOSED_ROUTES_MAX = 16_384
+#: The most rejected parts of one resource that a proxy's status names.
+PARTS_SHOWN_MAX = 16
 #: Name prefixes of the listeners and routes that enforce intentions, in a sidecar and in a terminating gateway.
 _WITH_INTENTIONS = ("public_listener", "default:", "upstream.")
 
@@ -73,7 +78,6 @@ class Fed:
     compiled_s: float = 0.0
     held: Holder | None = None
     is_behind: bool = False  # Envoy has rejected a resource that enforces intentions
-    is_unprotected: bool = False  # and its previous version may lack a protection
     drains: bool = False  # `compiled` has no listeners, because another Envoy has taken over
     unfit: dict[Key, str] = field(default_factory=dict)
     answers: Answers = field(default_factory=dict)  # for the host names in `compiled`
@@ -90,7 +94,7 @@ class Fed:
         self, view: View, drains: bool, host_names: HostNames | None = None
     ) -> tuple[Compiled, dict[Key, Encoded | None]]:
         """Compile the xDS resources; return them and the encoded changes. Runs in a worker thread."""
-        compiled = self._compiler.compile(view.snapshot, view.traffic, is_behind=self.is_unprotected, drains=drains)
+        compiled = self._compiler.compile(view.snapshot, view.traffic, drains=drains)
         self.answers = host_names.resolve(compiled) if host_names else {}
         before = self.compiled.resources if self.compiled else {}
         changes: dict[Key, Encoded | None] = dict.fromkeys(before.keys() - compiled.resources.keys())
@@ -99,12 +103,9 @@ class Fed:
         for key, body in compiled.resources.items():
             if before.get(key) is not body and before.get(key) != body:
                 try:
-                    changes[key] = protos.encode(key[0], executable_memory.avoid(body) if must_adapt else body)
+                    changes[key] = protos.encode_or_reject(key, executable_memory.avoid(body) if must_adapt else body)
                 except ValueError as error:
                     unfit[key] = str(error)[:500]
-                    if key in before and fallbacks.digest(key[0], body) != fallbacks.digest(key[0], before[key]):
-                        with suppress(ValueError):  # an escape hatch may lack even a valid address
-                            changes[key] = protos.encode(key[0], fallbacks.closed(key[0], before[key]))
         self.unfit = unfit
         return compiled, changes
 
@@ -142,8 +143,21 @@ class Feed:
     #: `all_proxies` also has the sidecars that are moving to or from this Envoy, while another one serves them.
     proxies: dict[str, Fed] = field(default_factory=dict)
     all_proxies: dict[str, Fed] = field(default_factory=dict)
+    #: The stream of the process from which this one takes over in a hot restart, if that process is connected.
+    predecessor: Callable[[], Feed | None] = field(default=lambda: None)
+    previous: InitVar[PreviousVersions | None] = None
+    #: Set for the agent's own Envoys.
+    gate: StartGate | None = None
     _closed_routes: set[str] = field(default_factory=set)
     _woken: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def __post_init__(self, previous: PreviousVersions | None) -> None:
+        self.rejections = Rejections(self.session, previous or PreviousVersions())
+
+    @property
+    def is_held(self) -> bool:
+        """True while this Envoy process may not accept connections yet."""
+        return self.gate is not None and not self.gate.is_open
 
     @property
     def resets(self) -> bool:
@@ -201,12 +215,12 @@ class Feed:
             while True:
                 self._woken.clear()
                 await self._refresh(clock)
-                for key, rejected, accepted, is_partial in list(session.unprotected()):
-                    fallback = await asyncio.to_thread(protos.fallback, key[0], rejected, accepted, is_partial)
-                    await send(session.fall_back(key, fallback, clock()))
+                if await self.rejections.advance(self._compiled_with, send):
+                    self.wake()
                 now = clock()
                 withheld = [name for fed in self.all_proxies.values() for name in fed.unresolved]
                 session.withhold(withheld, now)
+                self._update_gate(now)
                 for update in list(session.updates(now)):
                     await send(update)
                 self._acknowledge()
@@ -214,7 +228,7 @@ class Feed:
                     fed.followed.closed or fed.answers for fed in self.all_proxies.values()
                 )
                 pause_s = AGAIN_S if is_waiting else 60
-                due_at = min(session.due_at(now) + 0.002, now + (LOOKUP_POLL_S if withheld else pause_s))
+                due_at = min(session.due_at(now) + 0.002, now + (POLL_S if withheld or self.is_held else pause_s))
                 await wait_at_most(due_at - clock(), self._woken.wait())
 
     def is_current(self, proxy_id: str) -> bool:
@@ -234,16 +248,37 @@ class Feed:
         for (kind, name), why in sorted(self._refused(fed).items()):
             if name in tested and scripts.LOAD_ERROR in why:
                 yield scripts.load_problem(tested[name], why)
+            elif parts := self.rejections.parts_of((kind, name)):
+                yield from (f"Envoy rejected {one.name}: {one.reason}. {one.effect}" for one in parts[:PARTS_SHOWN_MAX])
             else:
-                yield f"Envoy rejected the {kind.removesuffix('s')} {name.removeprefix(fed.scope)}: {why}"
+                source = fed.compiled.sources.get((kind, name)) if fed.compiled else None
+                advice = f". Check {source}" if source else ""
+                yield f"Envoy rejected the {kind.removesuffix('s')} {name.removeprefix(fed.scope)}: {why}{advice}"
         if self.refuses_traffic(proxy_id):
-            yield "a rejected resource changes a protection, so the affected traffic is refused until you correct it"
+            yield "the affected traffic is refused until you correct what Envoy has rejected"
         yield from fed.files.problems()
         yield from dict.fromkeys(fed.compiled.problems if fed.compiled else ())
 
     def refuses_traffic(self, proxy_id: str) -> bool:
         """Return whether the proxy refuses some traffic because Envoy has rejected a resource."""
-        return any(map(self.session.has_fallback, self._refused(self.all_proxies[proxy_id])))
+        if self.is_held:
+            serving = self.predecessor()
+            return serving is not None and proxy_id in serving.all_proxies and serving.refuses_traffic(proxy_id)
+        return any(map(self.rejections.refuses_traffic, self._refused(self.all_proxies[proxy_id])))
+
+    def has_other_version(self, proxy_id: str) -> bool:
+        """Return whether the proxy serves with a previous version or a fallback of a rejected resource."""
+        fed = self.all_proxies.get(proxy_id)
+        return fed is not None and any(map(self.session.active, self._refused(fed)))
+
+    def _compiled_with(self, key: Key) -> Compiled | None:
+        found = (fed.compiled for fed in self.all_proxies.values() if fed.compiled and key in fed.compiled.resources)
+        return next(found, None)
+
+    def _update_gate(self, now: float) -> None:
+        if self.gate and not self.gate.is_open:
+            serving = self.predecessor()
+            self.gate.update(serving.rejections if serving and serving.rejections.is_settled else None, now)
 
     def _refused(self, fed: Fed) -> dict[Key, str]:
         own = fed.compiled.resources if fed.compiled else {}
@@ -267,15 +302,12 @@ class Feed:
             if proxy_id in closed:
                 self._close(fed, clock())
                 continue
-            fed.files.note_answers(self.session)
+            fed.files.note_answers(self.session, self.rejections.probed_parts)
             missing = [key for key in self._refused(fed) if not fed.files.is_in_effect(key)]
-            behind = [key for key in missing if key[1].removeprefix(fed.scope).startswith(_WITH_INTENTIONS)]
-            fed.is_behind = bool(behind)
-            is_unprotected = any(key in fed.unfit or not self.session.keeps_protections(key) for key in behind)
+            fed.is_behind = any(name.removeprefix(fed.scope).startswith(_WITH_INTENTIONS) for _, name in missing)
             drains = self.role_of(proxy_id) is Role.DRAINS
-            is_stale = fed.followed.view is not fed.view or is_unprotected != fed.is_unprotected or drains != fed.drains
+            is_stale = fed.followed.view is not fed.view or drains != fed.drains
             if fed.followed.view is not None and (is_stale or have_changed(fed.answers)):
-                fed.is_unprotected = is_unprotected
                 before = fed.compiled
                 async with self.compiling:
                     view = fed.followed.view
@@ -289,7 +321,6 @@ class Feed:
                 self._want(changes, clock())
                 self.session.postpone(jwt.postponed(before.resources if before else {}, compiled.resources), clock())
                 self.session.postpone(older_connections.postponed(before or Compiled(compiled.own), compiled), clock())
-                self.wake()  # an encoding failure may have changed `is_behind`
             elif changes := await fed.files.changes():
                 self._want(changes, clock())
         await self._close_routes(clock)

@@ -1,24 +1,21 @@
-"""Build the *fallback* of a rejected resource: a version that refuses the traffic whose protections have changed.
+"""Build the *fallbacks* of a resource that Envoy has rejected, from the last version that it accepted.
 
-Envoy keeps the previous version of a resource that it rejects, and that version may lack a JWT requirement, a deny or
-TLS. The partial fallback reuses the routes, filter chains and JWT providers whose protections still suffice, and closes
-the others. If Envoy rejects that too, the whole resource is closed.
+That *previous* version may serve only while it has the desired protections, such as JWT requirements, denies and TLS.
+Otherwise the changed filter chains, or else the whole resource, are closed. Route configurations and JWT filters have a
+narrower fallback, which `rejected_parts.py` builds.
 """
 
 from __future__ import annotations
 
 import json
-import secrets
 from collections.abc import Iterator
-from copy import deepcopy
 from hashlib import blake2b
 
-from rostra.agent.xds.authorization.rules import ALL, FILTER
 from rostra.agent.xds.shapes import CLUSTERS, EXTENSIONS, LISTENERS, ROUTES
 from rostra.agent.xds.upstreams import routes
 from rostra.mesh.fields import Json
 
-_REASON = "configuration_rejected"
+REASON = "configuration_rejected"
 #: The fields that protect, at any depth. L4 intentions are absent, because the TLS handshake enforces them too.
 _PROTECTIVE = {
     CLUSTERS: {"transport_socket"},
@@ -42,77 +39,55 @@ def digest(kind: str, body: Json) -> str:
     return blake2b(text.encode(), digest_size=8).hexdigest()
 
 
-def partial(kind: str, rejected: Json, accepted: Json) -> Json:
-    """Return the fallback that keeps as much as possible of `accepted`, which is {} if that version is unknown."""
-    if kind == ROUTES:
-        hosts = {host["domains"][0]: host for host in accepted.get("virtual_hosts", ())}
-        kept = [_host(host, hosts.get(host["domains"][0], {})) for host in rejected.get("virtual_hosts", ())]
-        return rejected | {"virtual_hosts": kept}
-    if kind == LISTENERS:
-        return rejected | {"filter_chains": [_chain(one, accepted) for one in rejected.get("filter_chains", ())]}
-    if kind == EXTENSIONS:
-        config = rejected["typed_config"]
-        previous = accepted.get("typed_config", {}).get("providers", {})
-        providers = {name: _provider(one, previous.get(name, {})) for name, one in config.get("providers", {}).items()}
-        return rejected | {"typed_config": config | {"providers": providers}}
-    return closed(kind, rejected)
+def closing(kind: str, rejected: Json, previous: Json) -> Iterator[Json]:
+    """Yield the versions that close what `previous` does not protect, the narrowest first. {} is an unknown version."""
+    if kind == LISTENERS and previous:
+        chains = rejected.get("filter_chains", ())
+        yield rejected | {"filter_chains": [_kept_or_closed(one, previous, one) for one in chains]}
+        # Envoy may reject the selector of a new chain, or a setting of the listener. The next version has neither.
+        if all(one.get("filters") or _counterpart(one, previous) for one in chains):
+            kept = previous.get("filter_chains", ())
+            wanted = [_counterpart(one, rejected) for one in kept]
+            yield previous | {"filter_chains": [_kept_or_closed(old, previous, new) for old, new in zip(kept, wanted)]}
+    yield closed(kind, previous or rejected)
 
 
-def closed(kind: str, body: Json, reason: str = _REASON) -> Json:
+def closed(kind: str, body: Json, reason: str = REASON) -> Json:
     """Return a version of a resource that serves nobody. A closed JWT filter verifies no token."""
-    found = _only(body, "name", "address", "enable_reuse_port", "socket_options")
+    found = only(body, "name", "address", "enable_reuse_port", "socket_options")
     if kind == ROUTES:
         found["virtual_hosts"] = [routes.host("closed", [routes.refusal({"prefix": "/"}, 503, reason)])]
     elif kind == LISTENERS:
         found["filter_chains"] = [{}]
     elif kind == EXTENSIONS:
-        found["typed_config"] = _only(body["typed_config"], "@type")
+        found["typed_config"] = only(body["typed_config"], "@type")
     return found
 
 
-def _host(host: Json, accepted: Json) -> Json:
-    by_match = {repr(route["match"]): route for route in reversed(accepted.get("routes", ()))}
-    found = deepcopy(host) | {
-        "routes": [_route(one, by_match.get(repr(one["match"]), {})) for one in host.get("routes", ())]
-    }
-    policies = _policies(found)
-    previous = _policies(accepted)
-    for name, policy in list(policies.items()):
-        if policy["permissions"] not in ([ALL], previous.get(name, {}).get("permissions")):
-            policies[f"{name} (Envoy rejected the routes)"] = policies.pop(name) | {"permissions": [ALL]}
-    return found
+def suffices(kind: str, previous: Json, wanted: Json) -> bool:
+    """Return whether the previous version of a part of a resource exists, and has the protections of the wanted one."""
+    # As JSON, because a stored version has lists in place of tuples.
+    protections = {json.dumps([*_fields(one, _PROTECTIVE[kind])], sort_keys=True) for one in (previous, wanted)}
+    return bool(previous) and len(protections) == 1
 
 
-def _policies(host: Json) -> Json:
-    """Return the deny policies with which a virtual host enforces intentions."""
-    for key in ("typed_per_filter_config", FILTER, "rbac", "shadow_rules", "policies"):
-        host = host.get(key, {})
-    return host
+def only(body: Json, *names: str) -> Json:
+    return {name: value for name, value in body.items() if name in names}
 
 
-def _route(route: Json, accepted: Json) -> Json:
-    if "route" not in route:  # it forwards nothing
-        return route
-    return accepted if _suffices(ROUTES, accepted, route) else routes.refusal(route["match"], 503, _REASON)
+def _kept_or_closed(chain: Json, previous: Json, wanted: Json) -> Json:
+    """Return the previous version of a filter chain if it protects as `wanted` does, or else one without filters."""
+    kept = _counterpart(chain, previous)
+    return kept if wanted.get("filters") and suffices(LISTENERS, kept, wanted) else _selector(chain)
 
 
-def _chain(chain: Json, listener: Json) -> Json:
-    selector = _only(chain, "name", "filter_chain_match")
-    same = (one for one in listener.get("filter_chains", ()) if _only(one, "name", "filter_chain_match") == selector)
-    accepted: Json = next(same, {})
-    return accepted if chain.get("filters") and _suffices(LISTENERS, accepted, chain) else selector
+def _counterpart(chain: Json, listener: Json) -> Json:
+    """Return the listener's filter chain that serves the same connections as `chain`, or {}."""
+    return next((one for one in listener.get("filter_chains", ()) if _selector(one) == _selector(chain)), {})
 
 
-def _provider(provider: Json, accepted: Json) -> Json:
-    """Return the accepted provider, or one with a key that nobody has. That one still clears its payload header."""
-    if _suffices(EXTENSIONS, accepted, provider):
-        return accepted
-    keys = {"keys": [{"kty": "oct", "alg": "HS256", "k": secrets.token_urlsafe(32)}]}
-    return _only(provider, *provider.keys() - {"remote_jwks"}) | {"local_jwks": {"inline_string": json.dumps(keys)}}
-
-
-def _suffices(kind: str, accepted: Json, wanted: Json) -> bool:
-    return bool(accepted) and [*_fields(wanted, _PROTECTIVE[kind])] == [*_fields(accepted, _PROTECTIVE[kind])]
+def _selector(chain: Json) -> Json:
+    return only(chain, "name", "filter_chain_match")
 
 
 def _fields(value: object, names: set[str]) -> Iterator[tuple[str, object]]:
@@ -127,7 +102,3 @@ def _fields(value: object, names: set[str]) -> Iterator[tuple[str, object]]:
     elif isinstance(value, list | tuple):
         for item in value:
             yield from _fields(item, names)
-
-
-def _only(body: Json, *names: str) -> Json:
-    return {name: value for name, value in body.items() if name in names}

@@ -51,6 +51,8 @@ _COUNTS_PENDING = "envoy.reloadable_features.least_request_lb_count_pending_requ
 RESET_OBSTACLE = "rostra_reset_obstacle"
 #: A key of the node metadata: when the process started, in monotonic seconds.
 STARTED = "rostra_started"
+#: A key of the node metadata: present if a hot restart has started the process.
+SUCCESSOR = "rostra_successor"
 #: Otherwise Envoy warns for each listener that `allow_custom_methods` is marked as work in progress.
 _QUIET = ("--component-log-level", "misc:error")
 _PR_SET_NO_NEW_PRIVS = 38
@@ -189,6 +191,8 @@ def main(directory: str, memory_bytes: str, start_fd: str, *rest: str) -> None:
         heap_bytes = defaults.heap_bytes(int(memory_bytes), threads)
         config = bootstrap(start._replace(files_max=files_max, memory_bytes=heap_bytes))
         config["node"]["metadata"][STARTED] = time.monotonic()
+        if dict(pairwise(rest)).get("--restart-epoch", "0") != "0":
+            config["node"]["metadata"][SUCCESSOR] = True
         if RESET_OBSTACLE in start.config:
             config["node"]["metadata"][RESET_OBSTACLE] = start.config[RESET_OBSTACLE]
         if executable_memory.is_denied():

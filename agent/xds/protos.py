@@ -14,9 +14,9 @@ from typing import Any
 
 from google.protobuf import descriptor_pb2, descriptor_pool, json_format, message_factory
 
-from rostra.agent.xds import fallbacks
+from rostra.agent.xds import fallbacks, rejected_parts
 from rostra.agent.xds.session import Asked, Encoded, Update
-from rostra.agent.xds.shapes import CLUSTERS, ENDPOINTS, EXTENSIONS, JWT_SUFFIX, LISTENERS, ROUTES, SECRETS
+from rostra.agent.xds.shapes import CLUSTERS, ENDPOINTS, EXTENSIONS, JWT_SUFFIX, LISTENERS, ROUTES, SECRETS, Key
 from rostra.mesh.fields import Json
 
 _POOL = descriptor_pool.DescriptorPool()
@@ -53,23 +53,29 @@ def encode(kind: str, body: Json) -> Encoded:
         message = json_format.ParseDict(body, _MESSAGES[kind](), descriptor_pool=_POOL)
     except (json_format.Error, TypeError, KeyError) as error:
         raise ValueError(str(error).partition("\n")[0].rpartition(" field: ")[2]) from None
-    # Hash the dict, because bytes inside a protobuf Any have no fixed order and a version must survive agent restarts.
-    version = blake2b(repr(body).encode(), digest_size=8).hexdigest()
     is_jwt_filter = kind == EXTENSIONS and body["name"].endswith(JWT_SUFFIX)
-    encoded = Encoded(version, message.SerializeToString(), "tls_certificate" in body, is_jwt_filter)
+    flags = "tls_certificate" in body, is_jwt_filter, "validation_context" in body
+    encoded = Encoded(_version(body), message.SerializeToString(), *flags, body=body)
     return encoded.protecting(fallbacks.digest(kind, body))
 
 
-def fallback(kind: str, rejected: Encoded, accepted: bytes, is_partial: bool) -> Encoded:
-    """Encode a fallback for a rejected resource. `accepted` is the last version that Envoy accepted, or empty."""
-    body = _decode(kind, rejected.data)
-    body = fallbacks.partial(kind, body, _decode(kind, accepted)) if is_partial else fallbacks.closed(kind, body)
-    return encode(kind, body).protecting(rejected.protections)
+def encode_or_reject(key: Key, body: Json) -> Encoded:
+    """Encode a resource. If that fails, return a version that Envoy rejects, so that it gets the usual fallback.
+
+    Raises ValueError for the kinds that have no such version.
+    """
+    try:
+        return encode(key[0], body)
+    except ValueError as error:
+        if (rejected := rejected_parts.probe(key)) is None:
+            raise
+        encoded = encode(key[0], rejected)._replace(version=_version(body), body=body, encoding_error=str(error)[:500])
+        return encoded.protecting(fallbacks.digest(key[0], body))
 
 
-def _decode(kind: str, data: bytes) -> Json:
-    message = _MESSAGES[kind].FromString(data)
-    return dict(json_format.MessageToDict(message, preserving_proto_field_name=True, descriptor_pool=_POOL))
+def _version(body: Json) -> str:
+    # Hash the dict, because bytes inside a protobuf Any have no fixed order and a version must survive agent restarts.
+    return blake2b(repr(body).encode(), digest_size=8).hexdigest()
 
 
 def asked(request: Any, is_delta: bool) -> Asked:
@@ -98,13 +104,14 @@ def _payload(resource: Encoded) -> bytes:
     Envoy remembers the hash of a secret even if it rejects the secret. If the same bytes were resent, Envoy would
     acknowledge them without loading them: the error would be hidden, and the certificate's files never reread. Envoy
     ignores the password, because the key is not encrypted. The same holds for a JWT filter, which gets a random
-    requirement that no route selects, and for a CA file, which gets a random name in a field that only gRPC reads.
+    requirement that no route selects, and for a validation context, which gets a random name in a field that only gRPC
+    reads.
     """
     if resource.is_jwt_filter:
         extension = _MESSAGES[EXTENSIONS].FromString(resource.data)
         extension.typed_config.value += _JWT_FILTER(requirement_map={secrets.token_hex(8): {}}).SerializeToString()
         return bytes(extension.SerializeToString())
-    if resource.is_ca_file:
+    if resource.is_validation_context:
         ignored = {"ca_certificate_provider_instance": {"instance_name": secrets.token_hex(8)}}
         unique = _MESSAGES[SECRETS](validation_context=ignored)
     elif resource.is_certificate:

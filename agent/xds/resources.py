@@ -40,13 +40,11 @@ class Compiler:
         self._parts: dict[str, tuple[tuple[object, ...], Compiled]] = {}
         self._marked_routes: dict[str, Json] = {}
 
-    def compile(
-        self, snapshot: ProxySnapshot, traffic: Traffic, *, is_behind: bool = False, drains: bool = False
-    ) -> Compiled:
+    def compile(self, snapshot: ProxySnapshot, traffic: Traffic, *, drains: bool = False) -> Compiled:
         """Return the proxy's resources. With `drains`, leave out its listeners."""
         s = snapshot
         mesh = traffic.own.entries.get(("mesh", "mesh"), {})
-        own = Own(s.service, s.trust_domain, s.datacenter, s.default_allow, mesh, s.targets, self._scope, is_behind)
+        own = Own(s.service, s.trust_domain, s.datacenter, s.default_allow, mesh, s.targets, self._scope)
         own = own._replace(
             flow_log=traffic.flow_log,
             unknown_keys_log=traffic.unknown_keys_log,
@@ -92,6 +90,9 @@ class Compiler:
             whole.notes += compiled.notes
             whole.public_refusal = whole.public_refusal or compiled.public_refusal
             whole.required_marks |= compiled.required_marks
+            whole.origins |= compiled.origins
+            whole.sources |= compiled.sources
+            whole.replaceable |= compiled.replaceable
             whole.chains |= compiled.chains
             whole.switchovers |= compiled.switchovers
             whole.addresses |= compiled.addresses

@@ -4,19 +4,22 @@ Updates are ordered make-before-break. Listeners and routes are sent only after 
 which it does once the clusters have warmed up. A cluster is removed some time after the last route that used it.
 
 If Envoy rejects a resource (NACK), it keeps the last good version. The rejected version is resent with backoff, because
-the cause may be temporary, such as a port that is in use. If the two versions differ in their protections, Envoy gets a
-fallback meanwhile (`fallbacks.py`). Times are monotonic seconds. See Envoy's "xDS REST and gRPC protocol".
+the cause may be temporary, such as a port that is in use. Meanwhile, `fallback_search.py` sends *trials*: probes and
+fallbacks, which do not replace the desired version. Times are monotonic seconds. See Envoy's "xDS REST and gRPC
+protocol".
 """
 
 from __future__ import annotations
 
 import math
+import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import count
 from typing import NamedTuple
 
-from rostra.agent.xds.shapes import CLUSTERS, ENDPOINTS, EXTENSIONS, JWT_SUFFIX, KINDS, LISTENERS, ROUTES, Key
+from rostra.agent.xds.shapes import CLUSTERS, ENDPOINTS, EXTENSIONS, JWT_SUFFIX, KINDS, LISTENERS, ROUTES, SECRETS, Key
+from rostra.mesh.fields import Json
 from rostra.wire.errors import BadRequest
 
 #: The longest that a cluster which does not warm up may delay routes, and so denies.
@@ -34,24 +37,34 @@ UNANSWERED_MAX = 16_384
 #: The limit on the unanswered versions of a listener or route. Without it, a deny would queue behind a burst of edits.
 IN_FLIGHT_MAX = 2
 REASON_CHARS_MAX = 500
-#: A rejected resource has a partial fallback and a closed one.
-_FALLBACKS = 2
 #: The end of a fallback's version, by which an agent that has restarted recognizes it.
 _FALLBACK_SUFFIX = "-fallback"
 #: Wildcard subscriptions: Envoy gets all resources of these kinds, and requests the others by name.
 _WHOLE = (CLUSTERS, LISTENERS)
 #: Part of a type URL in every resource that enforces intentions.
 _RBAC = b".rbac.v3."
+#: The cause in a message that also quotes the whole resource.
+_VIOLATION = re.compile(r"Proto constraint validation failed \((.*)\)")
 
 
 class Encoded(NamedTuple):
-    """A serialized xDS resource. The flags mark a private key, a JWT filter and a CA file: see `protos._payload`."""
+    """A serialized xDS resource. For the flags, see `protos._payload`."""
 
     version: str
     data: bytes
     is_certificate: bool = False
     is_jwt_filter: bool = False
-    is_ca_file: bool = False
+    is_validation_context: bool = False
+    #: What `data` encodes, and why it cannot, if `data` is a version that Envoy rejects instead.
+    body: Json = {}
+    encoding_error: str = ""
+
+    @property
+    def is_fallback(self) -> bool:
+        return self.version.endswith(_FALLBACK_SUFFIX)
+
+    def as_fallback(self) -> Encoded:
+        return self._replace(version=self.version + _FALLBACK_SUFFIX)
 
     @property
     def protections(self) -> str:
@@ -60,6 +73,9 @@ class Encoded(NamedTuple):
 
     def protecting(self, digest: str) -> Encoded:
         return self._replace(version=f"{digest}|{self.version.rpartition('|')[2]}".removeprefix("|"))
+
+
+_UNKNOWN = Encoded("", b"")
 
 
 class Asked(NamedTuple):
@@ -99,16 +115,7 @@ class _Sent(NamedTuple):
     names: list[str]
     at: float
     resources: Mapping[str, Encoded]
-    is_fallback: bool = False
-
-
-class _Active(NamedTuple):
-    """A resource's state in Envoy. `accepted` is its last version that was not a fallback, or empty if unknown."""
-
-    protections: str = ""
-    accepted: bytes = b""
-    is_fallback: bool = False
-    rejected_fallbacks: int = 0
+    is_trial: bool = False
 
 
 class Session:
@@ -131,7 +138,9 @@ class Session:
         self._postponed: dict[Key, float] = {}
         self._warming: dict[str, float] = {}  # new clusters that Envoy has not answered, with their deadlines
         self._withheld: dict[str, float] = {}  # clusters, with the time since which they wait
-        self._active: dict[Key, _Active] = {}
+        self._active: dict[Key, Encoded] = {}
+        self._accepted: dict[Key, Encoded] = {}
+        self._trial_answers: dict[Key, tuple[str, str]] = {}  # the last nonce, and its rejection
         self._suspects: set[Key] = set()
         self._nonces = count(1)
         self.refused: dict[Key, Refusal] = {}
@@ -162,32 +171,36 @@ class Session:
         for name in self._withheld.keys() - self._sent[CLUSTERS].keys():
             self._warming[name] = self._withheld[name] + NEW_CLUSTER_S
 
-    def unprotected(self) -> Iterator[tuple[Key, Encoded, bytes, bool]]:
-        """Yield each rejected resource that needs a fallback, followed by the arguments for `protos.fallback`."""
-        for key in filter(self.answer_to, self.refused):
-            # Only on an incremental stream does Envoy say which resources it had before.
-            active = self._active.get(key, None if self._is_delta else _Active())
-            wanted = self._wanted[key[0]][key[1]]
-            if active and active.protections != wanted.protections and active.rejected_fallbacks < _FALLBACKS:
-                yield key, wanted, active.accepted, not active.rejected_fallbacks
+    def wanted(self, key: Key) -> Encoded | None:
+        return self._wanted[key[0]].get(key[1])
 
-    def fall_back(self, key: Key, fallback: Encoded, now: float) -> Update:
-        """Return the response that sends a fallback. The desired version is still retried."""
+    def active(self, key: Key) -> Encoded | None:
+        """Return the version that Envoy has, or None. Of a version from an earlier stream, only the name is known."""
+        # Only on an incremental stream does Envoy say which resources it had before.
+        return self._active.get(key, None if self._is_delta else _UNKNOWN)
+
+    def accepted(self, key: Key) -> Encoded | None:
+        """Return the last desired version that Envoy accepted, or None if it is unknown."""
+        return self._accepted.get(key)
+
+    def names_sent(self, kind: str) -> Collection[str] | None:
+        """Return the resources that Envoy has been sent on any stream, or None before its first request of the kind."""
+        return self._sent[kind].keys() if kind in self._asked else None
+
+    def try_out(self, key: Key, trial: Encoded, now: float) -> Update:
+        """Return the response that sends a trial. The desired version is still retried."""
         kind, name = key
-        fallback = fallback._replace(version=fallback.version + _FALLBACK_SUFFIX)
         nonce = str(next(self._nonces))
-        self._unanswered[nonce] = _Sent(kind, [], now, {name: fallback}, is_fallback=True)
+        self._unanswered[nonce] = _Sent(kind, [], now, {name: trial}, is_trial=True)
+        if kind == CLUSTERS:
+            self._resend_endpoints(name)
         others = self._wanted[kind] if kind in _WHOLE and not self._is_delta else {}
-        return Update(kind, nonce, others | {name: fallback})
+        return Update(kind, nonce, others | {name: trial})
 
-    def has_fallback(self, key: Key) -> bool:
-        return key in self._active and self._active[key].is_fallback
-
-    def keeps_protections(self, key: Key) -> bool:
-        """Return whether a resource has protections, and the version in Envoy is known to have the desired ones."""
-        active = self._active.get(key, _Active())
-        wanted = self._wanted[key[0]].get(key[1])
-        return wanted is not None and not active.is_fallback and active.protections == wanted.protections != ""
+    def trial_answer(self, key: Key, nonce: str) -> str | None:
+        """Return why Envoy rejected the trial that was sent with `nonce`, "" if it accepted it, or None if unknown."""
+        answered, rejection = self._trial_answers.get(key, (None, ""))
+        return rejection if answered == nonce else None
 
     def postpone(self, keys: Iterable[Key], now: float) -> None:
         """Delay the update of these resources, if Envoy has an earlier version. Their next change ends the delay."""
@@ -217,8 +230,7 @@ class Session:
             self._sent[kind] = dict(asked.has)
             self._owed |= {kind} & {*_WHOLE}
             for name, version in asked.has.items():
-                is_fallback = version.endswith(_FALLBACK_SUFFIX)
-                self._active[kind, name] = _Active(Encoded(version, b"").protections, is_fallback=is_fallback)
+                self._active[kind, name] = Encoded(version, b"")
                 if name in self._wanted[kind]:
                     self._note_wanted((kind, name), self._wanted[kind][name])
             for name in asked.has.keys() - self._wanted[kind].keys():
@@ -229,6 +241,8 @@ class Session:
         new, gone = (asked.names, asked.dropped) if self._is_delta else ({*asked.names} - names, names - {*asked.names})
         names.difference_update(gone)
         names.update(new)
+        for name in {*gone} - names:
+            self._active.pop((kind, name), None)
         for name in {*gone, *new} - asked.has.keys():
             self._again(kind, name)
             self.refused.pop((kind, name), None)
@@ -267,7 +281,7 @@ class Session:
         kind, name = key
         if name not in self._wanted[kind] or self._sent[kind].get(name) != self._wanted[kind][name].version:
             return None
-        if any(one.kind == kind and name in one.resources for one in self._unanswered.values()):
+        if any(one.kind == kind and name in one.names for one in self._unanswered.values()):
             return None
         return self.refused[key].reason if key in self.refused else ""
 
@@ -276,6 +290,12 @@ class Session:
         is_busy = any(one.kind in kinds for one in self._unanswered.values())
         is_behind = any(self._changed[kind] for kind in kinds if kind in self._asked)
         return LISTENERS in self._asked and not (self._owed or is_busy or is_behind)
+
+    @property
+    def is_idle(self) -> bool:
+        """True if Envoy has responded to every update, and only withheld clusters remain to be sent."""
+        others = (kind for kind in KINDS if kind != CLUSTERS)
+        return self.has_all(*others) and not self._unanswered and self._changed[CLUSTERS] <= self._withheld.keys()
 
     def _leave(self, key: Key, now: float) -> None:
         self._going[key] = now if key[0] == LISTENERS else now + LINGER_S
@@ -290,30 +310,41 @@ class Session:
         sent = (one.at for one in self._unanswered.values() if one.kind == CLUSTERS)
         return min((*sent, *self._withheld.values()), default=-math.inf) + WARMING_S
 
-    def _note_wanted(self, key: Key, wanted: Encoded) -> None:
-        """Allow new fallbacks for a new version, and recognize the version that Envoy has from an earlier stream."""
-        if active := self._active.get(key):
-            accepted = wanted.data if self.answer_to(key) == "" else active.accepted
-            self._active[key] = active._replace(accepted=accepted, rejected_fallbacks=0)
+    def _resend_endpoints(self, cluster: str) -> None:
+        """A changed cluster starts without endpoints, and warms up only once they are resent."""
+        self._again(ENDPOINTS, cluster)
+        self._active.pop((ENDPOINTS, cluster), None)
 
-    def _note_active(self, sent: _Sent, error: str) -> None:
+    def _note_wanted(self, key: Key, wanted: Encoded) -> None:
+        """Recognize the version that Envoy has from an earlier stream."""
+        if key in self._active and self._active[key].version == wanted.version:
+            self._accepted[key] = wanted
+
+    def _note_active(self, sent: _Sent, asked: Asked) -> None:
         """Record what Envoy has after an update. Of a complete list, it rejects only the resources that it names."""
+        error = asked.error
         is_list = sent.kind in _WHOLE and not self._is_delta and error.startswith("Error adding/updating")
         for name in sent.resources.keys() & self._wanted[sent.kind].keys():
             key = sent.kind, name
-            active = self._active.get(key, _Active())
-            if not error or (is_list and name not in error):
-                accepted = active.accepted if sent.is_fallback else sent.resources[name].data
-                self._active[key] = _Active(sent.resources[name].protections, accepted, sent.is_fallback)
-            elif sent.is_fallback:
-                self._active[key] = active._replace(rejected_fallbacks=active.rejected_fallbacks + 1)
+            is_accepted = not error or (is_list and name not in error)
+            if is_accepted:
+                self._active[key] = sent.resources[name]
+            elif sent.kind == SECRETS and key in self._active and not sent.is_trial:
+                # Envoy still serves the last version, but would build its next TLS context from the rejected one.
+                self._active[key] = Encoded(_FALLBACK_SUFFIX * self._active[key].is_fallback, b"")
+            if sent.is_trial:
+                self._trial_answers[key] = asked.nonce, "" if is_accepted else _shortened(error)
+            if is_accepted and not sent.is_trial:
+                self._accepted[key] = sent.resources[name]
+            elif is_accepted and key not in self.refused:  # it has replaced a retry that succeeded meanwhile
+                self._again(*key)
 
     def _answered(self, asked: Asked, now: float) -> None:
         sent = self._unanswered.pop(asked.nonce)
         kind = sent.kind
         names = sent.names
         self._took_ms((now - sent.at) * 1000)
-        self._note_active(sent, asked.error)
+        self._note_active(sent, asked)
         if not self._is_delta:  # in state-of-the-world, Envoy may answer only the newest
             earlier = [n for n, one in self._unanswered.items() if one.kind == kind and int(n) < int(asked.nonce)]
             names = [*names, *(name for nonce in earlier for name in self._unanswered.pop(nonce).names)]
@@ -327,7 +358,8 @@ class Session:
                 self._again(*key)
             elif name in blamed and name in self._wanted[kind] and key not in self._going:
                 pause_s = min(2 * self.refused[key].pause_s, AGAIN_MAX_S) if key in self.refused else AGAIN_S
-                self.refused[key] = Refusal(_shortened(asked.error), now + pause_s, pause_s)
+                reason = self._wanted[kind][name].encoding_error or _shortened(asked.error)
+                self.refused[key] = Refusal(reason, now + pause_s, pause_s)
             else:
                 self.refused.pop(key, None)
 
@@ -384,7 +416,7 @@ class Session:
         if not self._sent[kind].get(name):
             return False
         data = self._wanted[kind][name].data
-        is_protected = self._wanted[kind][name].protections == self._active.get((kind, name), _Active()).protections
+        is_protected = self._wanted[kind][name].protections == self._active.get((kind, name), _UNKNOWN).protections
         may_wait = kind in (LISTENERS, ROUTES) and _RBAC not in data and is_protected
         return (kind, name) in self._postponed or (may_wait and any(one.encode() in data for one in self._warming))
 
@@ -398,7 +430,8 @@ class Session:
             if not name.startswith(self.unknown):
                 del self._going[kind, name]
                 self._wanted[kind].pop(name, None)
-                self._active.pop((kind, name), None)
+                for table in (self._active, self._accepted, self._trial_answers):
+                    table.pop((kind, name), None)
                 told += [name] if self._sent[kind].pop(name, None) is not None and kind in _WHOLE else []
         return tuple(told)
 
@@ -410,8 +443,8 @@ class Session:
             if kind == CLUSTERS and name not in self._sent[kind]:
                 self._warming[name] = now + NEW_CLUSTER_S
             self._sent[kind][name] = wanted[name].version
-            if kind == CLUSTERS:  # a changed cluster warms up only once its endpoints are resent
-                self._again(ENDPOINTS, name)
+            if kind == CLUSTERS:
+                self._resend_endpoints(name)
         shown = wanted if kind in _WHOLE and not self._is_delta else names
         return Update(kind, nonce, {name: wanted[name] for name in shown}, removed)
 
@@ -423,8 +456,10 @@ def _address(listener: str) -> str:
 
 def _shortened(reason: str) -> str:
     """Return a NACK's message, shortened and without private keys: Envoy may quote a whole resource in it."""
+    if reason.endswith("...(truncated)"):  # the reason follows the quoted resource
+        return "its message is truncated; Envoy's log has the reason, after the resource"
+    if violation := _VIOLATION.search(reason):
+        reason = violation[1].rpartition("caused by ")[2]
     line = "it quotes a key" if "PRIVATE KEY" in reason else " ".join(reason.split())
     half = REASON_CHARS_MAX // 2
-    if line.endswith("...(truncated)"):  # the reason follows the quoted resource
-        return f"{line[:half]} … Envoy truncated this message; Envoy's log has the reason, after the resource"
     return line if len(line) <= 2 * half else f"{line[:half]} … {line[-half:]}"

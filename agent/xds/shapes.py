@@ -29,6 +29,8 @@ Key = tuple[str, str]
 BY_ADS = {"ads": {}, "resource_api_version": "V3"}
 #: A JWT filter's resource is named by its listener's stat prefix and this suffix.
 JWT_SUFFIX = "~jwt"
+#: A key of a route while it is compiled: its `Origin`. Envoy never gets it.
+ORIGIN = "@origin"
 #: A response header: why Envoy itself generated the response.
 REASON = "x-rostra-reason"
 #: A response header: which rule denied the request.
@@ -64,8 +66,6 @@ class Own(NamedTuple):
     mesh: Json
     targets: tuple[str, ...]
     scope: str
-    #: Envoy has rejected a listener or routes that enforce intentions, and may lack one of their protections.
-    is_behind: bool = False
     #: The FIFO through which Envoy feeds the flow log, or "".
     flow_log: str = ""
     telemetry: Policy = Policy()
@@ -93,6 +93,13 @@ class Own(NamedTuple):
         """
         source = re.sub(r"[^\w-]", "_", self.service)
         return name.replace(":", "_") + (f".source~{source}" if self.scope else "")
+
+
+class Origin(NamedTuple):
+    """The entry and rule that a route comes from. With `has_default`, a later route has the same protections."""
+
+    name: str = ""
+    has_default: bool = False
 
 
 class AppliedExtension(NamedTuple):
@@ -128,6 +135,12 @@ class Compiled:
     switchovers: dict[str, Switchover] = field(default_factory=dict)
     #: The host and port of each listener, or its path and 0.
     addresses: set[tuple[str, int]] = field(default_factory=set)
+    #: By route configuration: the origin of each route of each virtual host.
+    origins: dict[Key, list[list[Origin]]] = field(default_factory=dict)
+    #: For other resources: the entries from which they are compiled, as text for an operator.
+    sources: dict[Key, str] = field(default_factory=dict)
+    #: The certificates that share a filter chain with others, and so must not be missing.
+    replaceable: set[Key] = field(default_factory=set)
     #: The listeners of this part are left out, but their open connections still need its other resources.
     drains: bool = False
 
@@ -135,20 +148,27 @@ class Compiled:
         """Add a resource, and return the scoped name by which others refer to it."""
         name = self.own.scope + name
         body = {key: value for key, value in body.items() if key != "@type"}  # an escape hatch may include it
+        if kind == ROUTES:
+            hosts = body.get("virtual_hosts", ())
+            self.origins[kind, name] = [[route.get(ORIGIN, Origin()) for route in host["routes"]] for host in hosts]
+            body |= some(virtual_hosts=[host | {"routes": [*map(_without_origin, host["routes"])]} for host in hosts])
         self.resources[kind, name] = body | {"cluster_name" if kind == ENDPOINTS else "name": name}
         return name
 
     def listener(
         self, name: str, at: Address, chains: list[Json], public: Iterable[Address] = (), /, **more: object
-    ) -> None:
-        """Add a listener. If other hosts dial it, `public` has all of its addresses, and `::` may accept IPv4 too."""
+    ) -> str:
+        """Add a listener, and return its name.
+
+        If other hosts dial it, `public` has all of its addresses, and `::` may accept IPv4 too.
+        """
         where: Json = {"pipe": {"path": at.path, "mode": at.mode}} if at.path else address(at.host, at.port)
         if at.host == "::" and implies_ipv4(one.host for one in public if one.port == at.port):
             where["socket_address"]["ipv4_compat"] = True
         self.addresses.add((at.path, 0) if at.path else (where["socket_address"]["address"], at.port))
         # With reuse_port, each worker has its own socket, and any two Envoys could share a port unnoticed.
         body = {"address": where, "enable_reuse_port": False, "filter_chains": chains}
-        self.add(LISTENERS, f"{name}:{at.path or f'{at.host}:{at.port}'}", body | some(**more))
+        return self.add(LISTENERS, f"{name}:{at.path or f'{at.host}:{at.port}'}", body | some(**more))
 
     def movable(self, at: Address) -> Json:
         """Return the socket options (SO_REUSEPORT) that let the built-in proxy take over this listener's port.
@@ -373,3 +393,7 @@ def grpc_stats(protocol: str) -> list[Json]:
     Per-method stats stay off, because clients could fill Envoy's memory by calling arbitrary method names.
     """
     return [extension("filters.http.grpc_stats.v3.FilterConfig")] if protocol == "grpc" else []
+
+
+def _without_origin(route: Json) -> Json:
+    return {key: value for key, value in route.items() if key != ORIGIN} if ORIGIN in route else route

@@ -10,15 +10,25 @@ import os
 from collections.abc import Callable, Iterator, Mapping
 from copy import deepcopy
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from rostra.agent.envoy.credentials.file_formats import CA, JWKS, PAIR, expiry
 from rostra.agent.envoy.credentials.file_watches import FileWatch, FileWatches, Source, Version
 from rostra.agent.envoy.credentials.key_watches import KeyWatch
 from rostra.agent.xds import fallbacks, protos
 from rostra.agent.xds.filters import jwt_keys
+from rostra.agent.xds.rejected_parts import RejectedPart, provider_label
 from rostra.agent.xds.session import Encoded, Session
 from rostra.agent.xds.shapes import EXTENSIONS, JWT_SUFFIX, SECRETS, Key
 from rostra.mesh.fields import Json
+
+
+class _Reference(NamedTuple):
+    """The `DataSource` messages that name the files of one source. `part` is the name of a `RejectedPart`."""
+
+    kind: str
+    data_sources: list[Json]
+    part: str = ""
 
 
 @dataclass
@@ -65,7 +75,7 @@ class FileResources:
             if key in before and before[key].body == body:
                 self._resources[key] = before[key]
             elif (references := _references(key, body)) or _is_inline_certificate(key) or has_remote_keys:
-                self._resources[key] = _Resource(body, [self._watch(*one) for one in references])
+                self._resources[key] = _Resource(body, [self._watch(one.kind, one.data_sources) for one in references])
             if has_remote_keys and not self._by_hand:
                 self._follow_keys(key, resources, before.get(key))
         for watch in _watches_of(before):
@@ -87,17 +97,20 @@ class FileResources:
                 found[key] = await asyncio.to_thread(_encode, key, resource.body, versions, keys)
         return found
 
-    def note_answers(self, session: Session) -> None:
-        """Record which of the last `changes` Envoy has accepted or rejected."""
+    def note_answers(self, session: Session, probed_parts: Callable[[Key], list[RejectedPart] | None]) -> None:
+        """Record which of the last `changes` Envoy has accepted or rejected. See `Rejections.probed_parts`."""
         for key, resource in self._resources.items():
             if resource.sent is None or (rejection := session.answer_to(key)) is None:
                 continue
+            if (parts := probed_parts(key) if rejection else []) is None:
+                continue
+            # One bad provider must not hold back the keys of the others.
+            reasons = {part.name: part.reason for part in parts}
+            otherwise = "" if parts else rejection
             for name, key_watch in resource.key_watches.items():
-                key_watch.answered(resource.sent_keys.get(name), rejection)
-            if rejection and not resource.is_accepted and len(set(resource.watches)) > 1:
-                continue  # one bad file must not hold back the others, which other proxies may use
-            for watch, version in zip(resource.watches, resource.sent):
-                watch.answered(version, rejection)
+                key_watch.answered(resource.sent_keys.get(name), reasons.get(f"jwt-provider/{name}", otherwise))
+            for reference, watch, version in zip(_references(key, resource.body), resource.watches, resource.sent):
+                watch.answered(version, reasons.get(reference.part, otherwise))
             if rejection:
                 continue
             if resource.sent:
@@ -149,26 +162,26 @@ def _is_inline_certificate(key: Key) -> bool:
     return key[0] == SECRETS and key[1].startswith("inline-certificate:")
 
 
-def _references(key: Key, body: Json) -> list[tuple[str, list[Json]]]:
-    """Return the kind of each source in a resource, and the `DataSource` messages that name its files."""
+def _references(key: Key, body: Json) -> list[_Reference]:
     found = []
     if key[0] == SECRETS and (pair := body.get("tls_certificate")):
-        found = [(PAIR, [pair["certificate_chain"], pair["private_key"]])]
+        found = [_Reference(PAIR, [pair["certificate_chain"], pair["private_key"]])]
     elif key[0] == SECRETS:
-        found = [(CA, [body["validation_context"].get("trusted_ca", {})])]
+        found = [_Reference(CA, [body["validation_context"].get("trusted_ca", {})])]
     elif key[0] == EXTENSIONS and key[1].endswith(JWT_SUFFIX):
-        found = [(JWKS, [one.get("local_jwks", {})]) for one in body["typed_config"].get("providers", {}).values()]
-    return [(kind, data_sources) for kind, data_sources in found if "filename" in data_sources[0]]
+        providers = body["typed_config"].get("providers", {}).items()
+        found = [_Reference(JWKS, [one.get("local_jwks", {})], provider_label(name)) for name, one in providers]
+    return [one for one in found if "filename" in one.data_sources[0]]
 
 
 def _encode(key: Key, body: Json, versions: list[Version], keys: Mapping[str, str | None]) -> Encoded:
     protections = fallbacks.digest(key[0], body)  # without the content of files, whose last good version stays in use
     body = deepcopy(body)
-    for (_, data_sources), version in zip(_references(key, body), versions):
-        for data_source, text in zip(data_sources, version.texts):
+    for reference, version in zip(_references(key, body), versions):
+        for data_source, text in zip(reference.data_sources, version.texts):
             data_source.clear()
             data_source["inline_string"] = text
     jwt_keys.insert_keys(key, body, keys)
-    encoded = protos.encode(key[0], body).protecting(protections)
+    encoded = protos.encode_or_reject(key, body).protecting(protections)
     stamps = "".join(one.stamp for one in versions)
-    return encoded._replace(version=encoded.version + stamps, is_ca_file="validation_context" in body)
+    return encoded._replace(version=encoded.version + stamps)

@@ -214,7 +214,7 @@ def _passes(own: Own, inbound: Inbound, origin: Origin) -> dict[str, bool]:
     default_allow = origin.default(own.default_allow)
 
     def may_pass(one: HttpIntention | None) -> bool:
-        if one is None or inbound.protocol == "tcp" or own.is_behind or not one.has_http_rules:
+        if one is None or inbound.protocol == "tcp" or not one.has_http_rules:
             return _connects(default_allow, one)
         return default_allow or not one.permissions or any(p["Action"] == "allow" for p in one.permissions)
 

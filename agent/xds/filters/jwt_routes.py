@@ -34,6 +34,8 @@ def split(own: Own, inbound: Inbound, verifier: jwt.Verifier, plain: list[Json])
     """Yield copies of the routes in `plain` for each JWT rule, and for all other requests."""
     payloads = sorted({*map(jwt.payload_header, jwt.providers_in(inbound.entries).values())} - {""})
     unverified = [route | {"request_headers_to_remove": payloads} for route in plain if payloads]
+    origin = shapes.Origin(f"a JWT rule of service-intentions/{inbound.service}")
+    plain = [route | {shapes.ORIGIN: origin} for route in plain]
     for rule in (*_of_service(own, inbound), _Rule([], [])):
         for route in [_without_filter(plain[-1])] if rule.requirements else unverified:
             yield shapes.narrowed(route, limits.LACKS_JWT_FILTER, *rule.tests)

@@ -15,7 +15,7 @@ from rostra.agent.xds.authorization.rules import ALL, all_of, any_of, denied_by,
 from rostra.agent.xds.filters import forwarded, jwt, limits
 from rostra.agent.xds.listeners import domains, https_redirect
 from rostra.agent.xds.observability import flows
-from rostra.agent.xds.shapes import DENIED, ROUTES, UNSENT, Compiled, some
+from rostra.agent.xds.shapes import DENIED, LISTENERS, ORIGIN, ROUTES, SECRETS, UNSENT, Compiled, Origin, some
 from rostra.agent.xds.traffic import Inbound, Outbound
 from rostra.agent.xds.upstreams import routes
 from rostra.agent.xds.upstreams.routes import Leg, Step
@@ -174,6 +174,8 @@ def add_api(compiled: Compiled, own: Inbound, binds: tuple[Address, ...], upstre
             hosts = _hosts(compiled, rules, upstreams, verifier, providers)
             filters = [_of_requests(compiled, own, first, hosts, verifier, _demands(rules))]
         shown = [tls.add_certificate(compiled, own.entries[key]) for key in wanted] or _discovered(settings["SDS"])
+        if len(shown) > 1:
+            compiled.replaceable |= {(SECRETS, one["name"]) for one in shown}
         _listen(
             compiled,
             own,
@@ -209,6 +211,7 @@ class _BoundRule(NamedTuple):
     rule: Json
     hosts: list[Host]
     tokens: list[Json]
+    origin: str
 
 
 def _bound_rules(
@@ -218,13 +221,14 @@ def _bound_rules(
     for listener, route in bound:
         # A request cannot select among the listeners of a port, so it must satisfy all that have this route.
         sharing = [one for one, its in bound if its is route]
-        for rule in route.get("Rules", ()):
+        for index, rule in enumerate(route.get("Rules", ())):
             # A service's owner can route its requests to another service. That must not bypass the other's JWT rules.
             named = {one["Name"].lower() for one in rule.get("Services", ())} & upstreams.keys()
             further = {one["Service"].lower() for name in named for one in upstreams[name].chain["Targets"].values()}
             tokens = [one for other in sharing for one in _tokens(other, rule)]
             tokens += [one for name in sorted(further - named) for one in guards.get(name, ())]
-            yield _BoundRule(rule, [*map(Host.of, gateways.hosts_of(route, listener))], tokens)
+            hosts = [*map(Host.of, gateways.hosts_of(route, listener))]
+            yield _BoundRule(rule, hosts, tokens, f"http-route/{route['Name']} Rules[{index}]")
 
 
 def _hosts(
@@ -237,7 +241,7 @@ def _hosts(
     ranked: dict[Host, list[tuple[tuple[int, ...], list[Json]]]] = {}
     payloads = {*map(jwt.payload_header, providers.values())} - {""}
     unverified = payloads - {jwt.payload_header(providers[name]) for name in verifier.providers}
-    for rule, hosts, tokens in rules:
+    for rule, hosts, tokens, origin in rules:
         removed = sorted(unverified if tokens else payloads)
         for match in map(_http_match, rule.get("Matches", ({},))):
             found = [
@@ -245,6 +249,7 @@ def _hosts(
                 for one in _of_rule(compiled, rule, match, upstreams)
             ]
             found += _other_spellings(invalid_matches.widened(match)) if tokens else []
+            found = [one | {ORIGIN: _origin_within(origin, one.get(ORIGIN))} for one in found]
             encoded = spellings.uniform(match.get("PathPrefix", "/"))[-1]
             rank = ("PathExact" in match, "PathRegex" in match, len(encoded))
             tests = (len(match.get(name, ())) for name in ("Methods", "Header", "QueryParam"))
@@ -264,6 +269,10 @@ def _hosts(
         domain: routes.host(domain, first + [route for group in groups for route in in_order(group)])
         for domain, groups in domains.candidates(ranked).items()
     }
+
+
+def _origin_within(rule: str, of_router: Origin | None) -> Origin:
+    return Origin(f"{rule} with {of_router.name}", has_default=True) if of_router else Origin(rule)
 
 
 def _first_removing(route: Json, headers: list[str]) -> Json:
@@ -321,7 +330,9 @@ def _of_rule(compiled: Compiled, rule: Json, match: Json, upstreams: Upstreams) 
             query = {"QueryParam": (*step.match.get("QueryParam", ()), *match.get("QueryParam", ()))}
             both = step._replace(match=step.match | query, to=step.to | to)
             for route in routes.of_step(compiled, both, list(legs(services[0], step))):
-                yield shapes.narrowed(route, shapes.path_test(match), *shapes.header_tests(match))
+                yield shapes.narrowed(
+                    route | {ORIGIN: Origin(step.origin)}, shapes.path_test(match), *shapes.header_tests(match)
+                )
     rest = [leg for service, its in zip(services, steps) for leg in legs(service, its[-1])]
     if "PrefixRewrite" not in to or "PathPrefix" not in match:
         yield from routes.of_step(compiled, Step(match, to, ""), rest)
@@ -477,7 +488,9 @@ def _listen(
         logs = flows.of_proxy_headers(compiled.own)
     addresses = dict.fromkeys(Address(at.host, listener["Port"]) for at in binds)
     for at in addresses:
-        compiled.listener("ingress", at, chains, addresses, listener_filters=inspects, **_EDGE, **logs)
+        name = compiled.listener("ingress", at, chains, addresses, listener_filters=inspects, **_EDGE, **logs)
+        kind = gateways.API if own.entry(gateways.API) else gateways.INGRESS
+        compiled.sources[LISTENERS, name] = f"{kind}/{own.service}, proxy-defaults/global and the registration"
 
 
 def _speaks(upstreams: Upstreams, name: str, protocol: str) -> bool:

@@ -7,7 +7,19 @@ from rostra.agent.xds.authorization import jwt_reasons, rbac
 from rostra.agent.xds.authorization.rules import FILTER, RULE
 from rostra.agent.xds.filters import jwt, jwt_routes, limits, open_connections
 from rostra.agent.xds.observability import flows
-from rostra.agent.xds.shapes import DENIED, ROUTES, UNSENT, Compiled, duration, extension, header, local_reply, some
+from rostra.agent.xds.shapes import (
+    DENIED,
+    EXTENSIONS,
+    ROUTES,
+    SECRETS,
+    UNSENT,
+    Compiled,
+    duration,
+    extension,
+    header,
+    local_reply,
+    some,
+)
 from rostra.agent.xds.traffic import Inbound
 from rostra.agent.xds.upstreams import clusters, routes
 from rostra.mesh.fields import Json
@@ -37,6 +49,7 @@ def secured(compiled: Compiled, inbound: Inbound, roots: tuple[str, ...]) -> Jso
         accepted = [one for site in (None, *sites) for one in rbac.callers(compiled, inbound, site)]
         # A site that is not admitted matches no identity. Its roots serve only to name its refused callers.
         callers = tls.add_trust_domains(compiled, f"site-callers:{inbound.service}", roots, inbound.sites, accepted)
+    compiled.sources[SECRETS, callers] = f"service-intentions/{inbound.service}"
     shown = [tls.secret(tls.leaf_name(own, inbound.service))]
     return tls.from_callers(own.mesh.get("TLS", {}).get("Incoming", {}), inbound.protocol, shown, callers)
 
@@ -66,6 +79,7 @@ def filters(compiled: Compiled, inbound: Inbound, name: str, action: Json) -> li
         **flows.of_connections(compiled.own, inbound.service),
     )
     intentions = open_connections.discovered(compiled, name, rbac.of_connections(compiled.own, inbound))
+    compiled.sources[EXTENSIONS, intentions["name"]] = f"service-intentions/{inbound.service}"
     return [intentions, *limited, relay]
 
 

@@ -45,7 +45,8 @@ def add_public(
     for hatch in config.get("envoy_local_cluster_json", ()):
         compiled.add(CLUSTERS, "local_app", hatch)
     for hatch in config.get("envoy_public_listener_json", ()):
-        return _add_guarded(compiled, hatch, secured, rbac.of_connections(compiled.own, own))
+        _add_guarded(compiled, hatch, secured, rbac.of_connections(compiled.own, own))
+        return
     chains = [secured | {"filters": inbound.filters(compiled, own, "public_listener", {"cluster": cluster})}]
     for named in ports:
         name = named.server_name.partition(".")[0]
@@ -74,7 +75,8 @@ def add_public(
     inspectors = [*(_ORIGINAL if is_redirected else ()), *(_TLS_INSPECTOR if reads_hello else ())]
     if reads_hello and is_redirected and local.port not in (0, at.port):  # a plaintext server may speak first
         inspectors[-1] = inspectors[-1] | {"filter_disabled": _port_is(local.port)}
-    return compiled.listener("public_listener", at, chains, [at], listener_filters=inspectors, **more)
+    name = compiled.listener("public_listener", at, chains, [at], listener_filters=inspectors, **more)
+    compiled.sources[LISTENERS, name] = f"service-defaults/{own.service}, proxy-defaults/global and the registration"
 
 
 def add_drained_public(compiled: Compiled, *given: Any) -> None:

@@ -101,6 +101,9 @@ def add_resolver(compiled: Compiled, outbound: Outbound, resolver: str) -> str:
         )
         for i, target in enumerate(targets)
     ]
+    for member, service in zip(members, (target["Service"] for target in targets)):
+        compiled.sources[CLUSTERS, member] = f"service-resolver/{service}, service-defaults/{service} and the upstream"
+        compiled.sources[ENDPOINTS, member] = f"the instances of {service} in the catalog"
     if len(members) == 1:
         return members[0]
     whole = extension("clusters.aggregate.v3.ClusterConfig", clusters=members)

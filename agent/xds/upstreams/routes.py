@@ -14,7 +14,18 @@ from typing import NamedTuple
 
 from rostra.agent.xds import defaults, invalid_matches, shapes
 from rostra.agent.xds.observability import flows
-from rostra.agent.xds.shapes import REASON, UNSENT, Compiled, duration, header, header_changes, some, typed
+from rostra.agent.xds.shapes import (
+    ORIGIN,
+    REASON,
+    UNSENT,
+    Compiled,
+    Origin,
+    duration,
+    header,
+    header_changes,
+    some,
+    typed,
+)
 from rostra.agent.xds.traffic import Outbound
 from rostra.agent.xds.upstreams import remote
 from rostra.agent.xds.upstreams.clusters import CHOICES, CONNECT_ATTEMPTS, add_resolver, can_strand, healthy
@@ -49,6 +60,8 @@ class Step(NamedTuple):
     to: Json
     node: str
     mirror: str = ""
+    #: The entry and rule, for diagnostics.
+    origin: str = ""
 
 
 class Leg(NamedTuple):
@@ -70,10 +83,12 @@ def steps_of(outbound: Outbound) -> list[Step]:
     """Return the routes of a chain. The last one matches all requests."""
     start = outbound.chain["StartNode"]
     found = []
-    for route in outbound.chain["Nodes"][start].get("Routes", ()):
+    for index, route in enumerate(outbound.chain["Nodes"][start].get("Routes", ())):
         given = ROUTE.read(route["Definition"], Cursor(Decoder()))
-        found.append(Step(http_match(given), given.get("Destination", {}), route["NextNode"], route.get("MirrorNode")))
-    return found or [Step({}, {}, start)]
+        step = Step(http_match(given), given.get("Destination", {}), route["NextNode"], route.get("MirrorNode"))
+        found.append(step._replace(origin=f"service-router/{outbound.name} Routes[{index}]"))
+    last = found.pop() if found else Step({}, {}, start)
+    return [*found, last._replace(origin=f"the default route of {outbound.name}, from its splitter and resolver")]
 
 
 def legs_of(outbound: Outbound, node: str) -> list[Leg]:
@@ -88,7 +103,11 @@ def legs_of(outbound: Outbound, node: str) -> list[Leg]:
 def of_chain(compiled: Compiled, outbound: Outbound) -> list[Json]:
     """Return all Envoy routes of an upstream, and add their clusters."""
     report_router(compiled, outbound)
-    return [route for step in steps_of(outbound) for route in of_step(compiled, step, legs_of(outbound, step.node))]
+    return [
+        route | {ORIGIN: Origin(step.origin)}
+        for step in steps_of(outbound)
+        for route in of_step(compiled, step, legs_of(outbound, step.node))
+    ]
 
 
 def report_router(compiled: Compiled, outbound: Outbound) -> None:

@@ -96,16 +96,16 @@ def site(running):
     return running
 
 
-def test_rejected_routes_close_only_the_rule_with_a_new_jwt_requirement(site):
+def test_rejected_rule_keeps_its_previous_version_unless_it_has_a_new_jwt_requirement(site):
     others = rule("/", Headers=TOO_MANY), rule("/old", "one")
     write(site.agent, route(*others))
-    reports(site, "edge", "the route")
+    reports(site, "edge", "http-route/shop Rules[0]")
     reaches(site.edge, "api", path="/staff")
 
-    write(site.agent, route(*others, rule("/staff", "one")))
+    write(site.agent, route(*others, rule("/staff", "one", Headers=TOO_MANY), rule("/new", "one")))
     reaches(site.edge, 503, path="/staff")
     assert ask(site.edge, "/staff").text == "configuration rejected"
-    assert [ask(site.edge, path).status for path in ("/", "/old", "//staff")] == [200, 401, 400]
+    assert [ask(site.edge, path).status for path in ("/", "/old", "/new", "//staff")] == [200, 401, 401, 400]
     assert ask(site.edge, "/old", authorization=TOKEN).status == 200
     reports(site, "edge", "the affected traffic is refused")
 
@@ -219,13 +219,14 @@ def test_rejected_listener_without_a_new_protection_still_serves_callers_with_pe
 
 
 @pytest.mark.nightly
-def test_port_is_closed_if_envoy_rejects_the_partial_fallback(site, processes):
+def test_rejected_match_with_a_jwt_closes_the_paths_that_it_might_match(site, processes):
     start_envoy(site, processes, "edge", "edge", "GRPC")
     reaches(site.edge, "api")
-    write(site.agent, route(rule("/"), rule(TOO_LARGE, "one", match="regex")))
-    reaches(site.edge, 503)
-    write(site.agent, route(rule("/")))
+    write(site.agent, route(rule("/"), rule(f"/staff{TOO_LARGE}", "one", match="regex")))
+    reaches(site.edge, 503, path="/staff/a")
     reaches(site.edge, "api")
+    write(site.agent, route(rule("/")))
+    reaches(site.edge, "api", path="/staff/a")
 
 
 @pytest.mark.nightly

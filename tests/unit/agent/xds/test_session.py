@@ -104,11 +104,21 @@ def test_truncated_rejection_says_where_its_reason_is(session: Session) -> None:
     assert "Envoy's log" in session.refused[ROUTES, "r"].reason
 
 
-def test_fallback_is_recognized_after_an_agent_restart(session: Session) -> None:
-    fallback = session.fall_back((ROUTES, "r"), TWO.protecting("new"), 0).resources["r"]
+def test_fallback_is_recognized_after_an_agent_restart() -> None:
     restarted = Session(is_delta=True)
-    restarted.receive(Asked(ROUTES, has={"r": fallback.version, "other": TWO.protecting("new").version}), 0)
-    assert [restarted.has_fallback((ROUTES, name)) for name in ("r", "other")] == [True, False]
+    restarted.receive(Asked(ROUTES, has={"r": TWO.as_fallback().version, "other": TWO.version}), 0)
+    assert [restarted.active((ROUTES, name)).is_fallback for name in ("r", "other")] == [True, False]
+
+
+def test_desired_version_is_resent_if_a_fallback_has_overtaken_its_successful_retry(session: Session) -> None:
+    session.want({(ROUTES, "r"): TWO}, 0)
+    settle(session, refuses="r")
+    (retry,) = session.updates(AGAIN_S)
+    fallback = session.try_out((ROUTES, "r"), ONE.as_fallback(), AGAIN_S)
+    session.receive(Asked(ROUTES, retry.nonce), AGAIN_S)
+    session.receive(Asked(ROUTES, fallback.nonce), AGAIN_S)
+    assert settle(session, AGAIN_S) == ["routes r"]
+    assert session.active((ROUTES, "r")) == TWO
 
 
 def test_the_last_good_route_keeps_its_cluster(session: Session) -> None:
@@ -155,16 +165,3 @@ def test_new_protection_does_not_wait_longer_for_a_new_cluster(session: Session)
     session.want(MOVE | {(LISTENERS, "l"): Encoded("tls|2", b"new")}, 0)
     assert told(session.updates(0)) == ["clusters new"]
     assert "listeners l" in settle(session, WARMING_S)
-
-
-@pytest.mark.parametrize(("has", "count"), [({}, 0), ({"l": "tls|1"}, 0), ({"l": "1"}, 2)])
-def test_restarted_agent_sends_fallbacks_only_if_envoy_has_other_protections(has, count) -> None:
-    session = Session(is_delta=True)
-    session.unknown = ()
-    session.receive(Asked(LISTENERS, has=has), 0)
-    session.want({(LISTENERS, "l"): TWO.protecting("tls")}, 0)
-    settle(session, refuses="l")
-    for _ in range(count):
-        ((key, *_),) = session.unprotected()
-        session.receive(Asked(LISTENERS, session.fall_back(key, ONE, 0).nonce, "no"), 0)
-    assert list(session.unprotected()) == []

@@ -1,0 +1,58 @@
+"""Keep the last accepted version of each resource that an Envoy now rejects, for that Envoy's next process.
+
+The file exists only while something is rejected. It has no private keys of certificates: those stay in memory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from contextlib import suppress
+from pathlib import Path
+
+from rostra.agent.xds.session import Encoded
+from rostra.agent.xds.shapes import Key
+from rostra.runtime.observability import log as _log
+from rostra.runtime.storage.files import write_durably
+
+_limited = _log.RateLimited(_log.get("agent.envoy"), 60.0)
+
+
+class PreviousVersions:
+    """The previous versions of one Envoy. Call `load` before using `versions`, and `save` after changing them."""
+
+    def __init__(self, path: Path | None = None) -> None:
+        self._path = path
+        self._saved: dict[Key, str] | None = None
+        self._lock = asyncio.Lock()
+        self.versions: dict[Key, Encoded] = {}
+
+    async def load(self) -> None:
+        async with self._lock:
+            if self._saved is None:
+                self.versions = await asyncio.to_thread(self._read) if self._path else {}
+                self._saved = {key: one.version for key, one in self.versions.items()}
+
+    async def save(self) -> None:
+        async with self._lock:
+            storable = {key: one for key, one in self.versions.items() if not one.is_certificate}
+            versions = {key: one.version for key, one in storable.items()}
+            if self._path and versions != self._saved:
+                self._saved = versions
+                try:
+                    await asyncio.to_thread(_write, self._path, storable)
+                except OSError as error:
+                    _limited.warn("cannot store the resources that Envoy last accepted", reason=str(error))
+
+    def _read(self) -> dict[Key, Encoded]:
+        with suppress(OSError, ValueError, TypeError):
+            stored = json.loads(self._path.read_bytes()) if self._path else ()
+            return {(kind, name): Encoded(str(version), b"", body=dict(body)) for kind, name, version, body in stored}
+        return {}
+
+
+def _write(path: Path, versions: dict[Key, Encoded]) -> None:
+    if versions:
+        write_durably(path, json.dumps([[*key, one.version, one.body] for key, one in versions.items()]).encode())
+    else:
+        path.unlink(missing_ok=True)
