@@ -24,6 +24,8 @@ Row = tuple[str, str, str, str]
 _REFUSAL = re.compile(
     r"(?<!required extension )(?<!other keys )\b(is|are|were) (closed|refused)\b|\bis denied\b|\bfails? closed\b"
     r"|\brefuses (all|new|plain|every)\b|\brequests? gets? 50\d\b|\bhas no configuration\b|\bEnvoy is not running\b"
+    r"|\bthe (route refuses|permission denies|permission allows nothing|provider verifies no token)\b"
+    r"|\bcannot be reached: "
 )
 
 

@@ -1,8 +1,11 @@
 """The leader's list of what refuses traffic."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from rostra.acl.authorizer import EVERYTHING
+from rostra.agent.xds import invalid_matches
 from rostra.mesh.proxy_limits import OF_CAPACITY
 from rostra.server.methods.refusals import KEPT_S, ROWS_MAX
 from rostra.server.methods.refused_traffic import ProxyReports
@@ -113,6 +116,17 @@ def test_failed_server_is_listed_until_it_has_left(log):
 )
 def test_wording_tells_a_refusal_from_a_warning(problem, is_refusal):
     assert describes_refusal(problem) == is_refusal
+
+
+@pytest.mark.parametrize("action", ["allow", "deny"])
+def test_stored_rule_that_fails_closed_counts_as_a_refusal(action):
+    compiled = SimpleNamespace(problems=[])
+    match = {"PathRegex": r"/\x{4e00}"}
+    permissions = ({"Action": action, "HTTP": match},)
+    intention = SimpleNamespace(peer="", source="web", destination="api", permissions=permissions, _replace=dict)
+    invalid_matches.of_intention(compiled, intention)
+    invalid_matches.report(compiled, match, "service-router/api", invalid_matches.REFUSES)
+    assert [describes_refusal(problem) for problem in compiled.problems] == [True, True]
 
 
 def test_every_limit_of_capacity_counts_as_a_refusal():
