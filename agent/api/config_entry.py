@@ -75,7 +75,6 @@ from rostra.server.state.mesh.peer_intention import PeerIntentions
 from rostra.wire.bounds import check_arguments
 from rostra.wire.codec import encode_value
 from rostra.wire.errors import BadRequest, Denied, RostraError
-from rostra.wire.methods.raft import FEATURE_LIST
 from rostra.wire.values.durations import format_duration
 
 #: A JSON array of warnings. They are in a header because Consul's clients expect the body `true`.
@@ -326,10 +325,8 @@ async def _about(request: Request, agent: Agent, entry: Json) -> AsyncIterator[s
     names_sites = any("Peer" in source for source in entry.get("Sources", ()))
     for remark in remarks(entry, known.get, default_allow, await federated_datacenters(rows) if names_sites else ()):
         yield str(remark)
-    if entries.without_zeros_of_level_8(entry) != entry:
-        with suppress(RostraError):
-            if (await agent.servers.call(FEATURE_LIST, {}, caller=request.caller))["level"] < 8:
-                yield f"{entries.field_of_level_8(entry)} is ignored below feature level 8: write the entry again then"
+    if agent.servers.server_hello.get("level") in range(8) and entries.without_zeros_of_level_8(entry) != entry:
+        yield f"{entries.field_of_level_8(entry)} is ignored below feature level 8: write it again after the upgrade"
     if asks_http and not agent.is_remote and not agent.proxies.has_envoy:
         yield ONLY_TCP
     for text in await site_warnings(rows, datacenters_of(entry) - {agent.datacenter}, peers_of(entry)):
