@@ -239,11 +239,12 @@ class Resource(Lookups):
     def _add(self, resource: type[Resource]) -> None:
         """Declare a resource. Its other attributes count as derived from each table to which it gives a callback."""
         parts = vars(self)
-        callbacks = {name: getattr(part, "changed", None) for name, part in parts.items()}
+        count = len(parts)
+        callbacks = {part: part.changed for part in parts.values() if type(part) is Table}
         resource.declare(self)
-        derived = [name for name, part in parts.items() if name not in callbacks and not isinstance(part, Table)]
-        for name, part in parts.items():
-            if isinstance(part, Table) and part.changed is not callbacks.get(name):
+        derived = [name for name, part in islice(parts.items(), count, None) if type(part) is not Table]
+        for part in parts.values() if derived else ():
+            if type(part) is Table and part.changed is not callbacks.get(part):
                 part.derived += derived
 
     def has_watch_keys(self, floor: str, **families: Container[str]) -> None:

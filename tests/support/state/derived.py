@@ -5,6 +5,7 @@ The comparison follows all attributes of `Tables`, so it covers a new table or i
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
@@ -21,6 +22,7 @@ from rostra.server.state.transfer.migration import IMPORT_FLOOR_LEVEL
 
 #: While a test fills the state with more commands of one kind than this, the intervals between the checks double.
 FILLING_COMMANDS = 32
+SMALL_ROWS = 256
 
 
 def _directory_indexes(tables: Tables) -> dict[str, int]:
@@ -65,18 +67,19 @@ def derived_data_is_checked(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make every `Store` of a test call `check_derived_data` after its commands."""
     apply_all = Store.apply_all
     checked: set[tuple[int, int]] = set()  # the examples of a property test share their first commands
-    run = SimpleNamespace(kinds=None, length=0)  # of the latest calls with the same kinds of commands
+    repeats = Counter[str]()  # by the kind of command; in a small state, another kind resets it
 
-    def is_filling(entries: Sequence[bytes]) -> bool:
-        kinds = {read_entry(entry)[4] for entry in entries[:1]}
-        run.length = run.length + 1 if kinds == run.kinds else 1
-        run.kinds = kinds
-        return run.length > FILLING_COMMANDS and run.length.bit_count() > 1
+    def is_filling(store: Store, entry: bytes) -> bool:
+        kind = read_entry(entry)[4]
+        if repeats.keys() != {kind} and store.tables.row_count() <= SMALL_ROWS:
+            repeats.clear()
+        repeats[kind] += 1
+        return repeats[kind] > FILLING_COMMANDS and repeats[kind].bit_count() > 1
 
     def checking(store: Store, entries: Sequence[bytes]) -> Any:
         outcome = apply_all(store, entries)
         state = (store.index, store.history)
-        if not store.is_partly_applied and not is_filling(entries) and state not in checked:
+        if outcome[0] and not store.is_partly_applied and not is_filling(store, entries[0]) and state not in checked:
             checked.add(state)
             check_derived_data(store.tables)
         return outcome
@@ -87,9 +90,11 @@ def derived_data_is_checked(monkeypatch: pytest.MonkeyPatch) -> None:
 def check_derived_data(tables: Tables) -> None:
     """Raise AssertionError if anything in `tables` differs from what is rebuilt from their snapshot."""
     loader = Loader(_QuickTables())
-    for chunk in filter(None, capture(SimpleNamespace(index=1, history=0, tables=tables, clients=Clients()))):
+    filled = SimpleNamespace(all=[table for table in tables.all if table.rows])
+    for chunk in filter(None, capture(SimpleNamespace(index=1, history=0, tables=filled, clients=Clients()))):
         loader.feed(chunk)
     _compare(tables, loader.tables, "tables")
+    vars(loader.tables).clear()  # breaks reference cycles, which are slow to collect
 
 
 class _QuickTables(Tables):
@@ -135,7 +140,11 @@ def _compare_dicts(kept: dict[Any, Any], rebuilt: dict[Any, Any], path: str) -> 
 
 def _compare_objects(kept: Any, rebuilt: Any, path: str) -> None:
     for name in (*getattr(kept, "__dict__", ()), *getattr(kept, "__slots__", ())):
+        one = getattr(kept, name)
+        other = getattr(rebuilt, name)
+        if type(one) is dict and not one and not other:  # most are empty
+            continue
         if visible := VISIBLE.get(name):
             _compare(visible(kept), visible(rebuilt), f"{path}.{name}")
         elif name not in ("all", "_by_name"):  # the same tables again
-            _compare(getattr(kept, name), getattr(rebuilt, name), f"{path}.{name}")
+            _compare(one, other, f"{path}.{name}")
