@@ -68,6 +68,7 @@ from typing import Any, NamedTuple
 #:    The RPC methods `refused-traffic.*`.
 #:    The RPC method `member.revoke-previous`, and the report of `member.revoke`.
 #:    A restore gives no two nodes one ID. `migration.import` raises the minimum index of KV queries.
+#:    A restore keeps the catalog rows that agents own, and settles generated tokens at once.
 LEVEL = 9
 #: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2

@@ -27,7 +27,7 @@ from rostra.wire.archive import PIECE_BYTES, STATE_BYTES_MAX, Archive, ArchiveWr
 from rostra.wire.conventions.site_changes import describe, to_json
 from rostra.wire.errors import Conflict
 from rostra.wire.methods import StreamMethod
-from rostra.wire.methods.backup import SNAPSHOT_PREVIEW, SNAPSHOT_RESTORE, SNAPSHOT_SAVE, RestoreRequest
+from rostra.wire.methods.backup import SNAPSHOT_PREVIEW, SNAPSHOT_RESTORE, SNAPSHOT_SAVE, RestoreRequest, TokenLoss
 from rostra.wire.transport.frames import unpack
 
 T = TypeVar("T")
@@ -91,13 +91,27 @@ async def restore(request: Request, agent: Agent) -> Response:
 async def preview(request: Request, agent: Agent) -> Response:
     """Compares an archive with the current ACLs, entries and intentions, and changes nothing. Returns `NeedsForce`,
     and in `Sites` what each `Datacenter` would lose (`Lost`) and get back (`Returning`). At a secondary, `KeepsDataOf`
-    names the primary.
+    names the primary. `TokenLosses` lists the running services and agents that would be left without a token, up to
+    1,024 of `TokenLossCount`.
 
     Beyond Consul: the whole route.
     """
     reply = await _upload(request, agent, SNAPSHOT_PREVIEW)
     sites = to_json(reply["sites"])
-    return json_response({"NeedsForce": reply["needs_force"], "KeepsDataOf": reply["kept"], "Sites": sites})
+    found: dict[str, object] = {"NeedsForce": reply["needs_force"], "KeepsDataOf": reply["kept"], "Sites": sites}
+    if "token_losses" in reply:  # an older server cannot tell
+        found["TokenLosses"] = [_loss_json(loss) for loss in reply["token_losses"]]
+        found["TokenLossCount"] = reply["token_loss_count"]
+    return json_response(found)
+
+
+def _loss_json(loss: TokenLoss) -> dict[str, object]:
+    return {
+        "Node": loss["node"],
+        "ServiceID": loss["service_id"],
+        "AccessorID": loss["accessor"],
+        "Certain": loss["is_certain"],
+    }
 
 
 async def _upload(request: Request, agent: Agent, method: StreamMethod[RestoreRequest, T]) -> T:

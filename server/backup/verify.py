@@ -16,11 +16,14 @@ from rostra.runtime.storage.files import atomic_file
 from rostra.server.backup.dump import DumpReader, load_dump
 from rostra.server.backup.recovery_data import RecoveryData
 from rostra.server.state.engine.resource import Table
+from rostra.server.state.engine.transaction import Tx
 from rostra.server.state.history.versions import TABLE_PREFIX
 from rostra.server.state.tables import Tables
+from rostra.server.state.transfer.agent_rows import AGENT_ROWS_LEVEL, keep_agent_rows
 from rostra.server.state.transfer.restore import take_over
 from rostra.wire.archive import FORMAT, Archive, Origin
 from rostra.wire.errors import BadRequest
+from rostra.wire.feature_level import LEVEL
 
 if TYPE_CHECKING:
     from rostra.runtime.storage.recovery_key import RecoveryKey
@@ -130,14 +133,18 @@ def save(path: Path, pieces: Iterable[bytes]) -> Saved:
         return look(file)
 
 
-def changes(present: Tables, saved: Tables, *, keeps_replicated: bool = False) -> list[Change]:
+def changes(
+    present: Tables, saved: Tables, *, keeps_replicated: bool = False, level: int = LEVEL, is_foreign: bool = False
+) -> list[Change]:
     """Return the changes that a restore would make to each table.
 
     `present` is the cluster's current state, and `saved` is the snapshot's state. Neither argument is usable
-    afterwards.
+    afterwards. `level` is the cluster's feature level, and `is_foreign` means that another cluster saved the snapshot.
     """
     before = {table.name: dict(table.rows) for table in _shown(present)}
     take_over(saved, present, keeps_replicated=keeps_replicated)
+    if level >= AGENT_ROWS_LEVEL:
+        keep_agent_rows(Tx(saved), present, is_foreign=is_foreign)
     return [_compared(table, before[table.name]) for table in _shown(saved)]
 
 

@@ -11,12 +11,14 @@ from typing import Any
 
 import msgpack
 
+from rostra.runtime.concurrency.slices import each_in_slices
 from rostra.runtime.observability.log import get
 from rostra.runtime.tls.secret import Secret
 from rostra.server.backup.dump import LOST_WRITES_MAX, DumpReader
 from rostra.server.ca.seal_keys import SealKeys
 from rostra.server.federation.replication.comparison import differences, listed, pairs_between, summary
 from rostra.server.federation.replication.protocol import Rows
+from rostra.server.methods.restore_tokens import token_losses
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import acl_write, handle_stream, method_table
@@ -39,6 +41,8 @@ log = get("server")
 _COMPARED = ("policies", "roles", "tokens", "methods", "bindings", "intentions", "peer_intentions", "entries")
 #: A write between the comparison and the replacement causes another comparison, up to this many in all.
 COMPARISONS_MAX = 10
+#: The number of services and agents without a token that a preview lists.
+TOKEN_LOSSES_MAX = 1024
 
 
 class Restores:
@@ -64,8 +68,15 @@ class Restores:
         await node.barrier("default")
         comparison = await node.read(partial(_Comparison, node, saved), once=True)
         sites = await comparison.sites()
+        losses = await token_losses(node, await comparison.acls_afterwards())
         await stream.authorize()
-        return {"sites": sites, "needs_force": comparison.is_guarded and bool(sites), "kept": comparison.kept}
+        return {
+            "sites": sites,
+            "needs_force": comparison.is_guarded and bool(sites),
+            "kept": comparison.kept,
+            "token_losses": losses[:TOKEN_LOSSES_MAX],
+            "token_loss_count": len(losses),
+        }
 
     async def _restore(
         self, peer: Peer, args: RestoreRequest, caller: Caller | None, stream: ServedBytes
@@ -146,8 +157,9 @@ class _SavedRows:
     """Collects a snapshot's rows of the compared tables."""
 
     def __init__(self, tables: Tables) -> None:
-        self._tables = {table_of(tables, name).name: (name, table_of(tables, name)) for name in _COMPARED}
-        self._rows: dict[str, dict[Any, Any]] = {name: {} for name in _COMPARED}
+        names = (*_COMPARED, "suspended_tokens")
+        self._tables = {table_of(tables, name).name: (name, table_of(tables, name)) for name in names}
+        self._rows: dict[str, dict[Any, Any]] = {name: {} for name in names}
 
     def add(self, chunk: bytes) -> None:
         stored_name, *rest = msgpack.unpackb(chunk, use_list=False)
@@ -170,7 +182,8 @@ class _Comparison:
 
     def __init__(self, node: ServerNode, saved: _SavedRows, tables: Tables) -> None:
         self._node = node
-        self._saved = saved.restored()
+        self._saved = dict(saved.restored())
+        self._suspended = self._saved.pop("suspended_tokens", {})
         self._current = {name: table_of(tables, name).rows for name in self._saved}
         self.secondaries = () if followed(tables) else tuple(secondaries(tables))
         #: The primary whose data the restore leaves as it is, or "".
@@ -190,6 +203,18 @@ class _Comparison:
         elsewhere = await listed("", shared)
         sites = [here, *(elsewhere._replace(datacenter=name) for name in self.secondaries)]
         return [site for site in sites if not site.is_empty]
+
+    async def acls_afterwards(self) -> Rows:
+        """Return the tokens, roles and policies as they would be after the restore, or {} if it keeps them all."""
+        if "tokens" not in self._saved:
+            return {}
+        rows = {name: self._saved[name] for name in ("tokens", "roles", "policies")}
+        if self.kept:
+            current = await self._node.read(lambda _: {name: self._current[name].copy() for name in rows}, once=True)
+            tokens = {key: row async for key, row in each_in_slices(rows["tokens"].items()) if row.is_local}
+            tokens |= {key: row async for key, row in each_in_slices(current["tokens"].items()) if not row.is_local}
+            rows = current | {"tokens": tokens}
+        return rows | {"suspended_tokens": self._suspended}
 
 
 def _is_shared(name: str, key: Any, row: object) -> bool:

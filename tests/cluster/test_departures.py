@@ -13,8 +13,9 @@ from typing import Any
 import pytest
 
 from rostra.server.leader import departures, duties, failure_detector
+from rostra.server.methods.restore_tokens import token_losses
 from rostra.server.node.authorizers import stored_hash
-from rostra.server.state.access.acl import DeleteToken, SetToken
+from rostra.server.state.access.acl import MANAGEMENT, DeleteToken, SetPolicy, SetToken
 from rostra.server.state.access.token_holders import reported_changes
 from rostra.server.state.discovery.catalog import Register
 from rostra.server.state.federation.local_override import BlockToken
@@ -28,11 +29,13 @@ from rostra.server.state.membership.departure import (
     SettleTokens,
 )
 from rostra.server.state.membership.join_token import SetJoinToken, UseJoinToken
+from rostra.server.state.transfer.restore import ReplaceState, StageState
 from rostra.server.wiring.server import Server
 from rostra.wire.conventions.local_accessor import service_accessor
 from rostra.wire.errors import BadRequest, NoLeader, NotFound
 from rostra.wire.methods.members import MEMBER_USAGE
 from tests.support.servers import Cluster
+from tests.support.state.restore import dump
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -204,6 +207,52 @@ async def test_restored_token_of_a_removed_node_is_suspended_again(site: Site) -
     site.tables.tokens.put(accessor, site.tables.suspended_tokens.remove(accessor))
     await site.write(SettleTokens())
     assert not site.valid()
+
+
+async def test_restore_does_not_suspend_the_token_of_a_node_that_has_returned(site: Site) -> None:
+    await site.join("a")
+    token = await site.service_token("a")
+    await site.remove("a")
+    chunks = dump(site.server.node.store)
+    await site.join("a")
+    for number, chunk in enumerate(chunks):
+        await site.write(StageState("upload", number, chunk))
+    await site.write(ReplaceState("upload", len(chunks)))
+    assert site.valid() == {token}
+
+
+async def test_preview_names_the_running_services_that_would_lose_their_token(site: Site) -> None:
+    async def run(name: str, service: str, **fields: object) -> None:
+        await site.write(Register(name, "127.0.0.1", service={"name": service, **fields}))
+
+    async def create_token(name: str, service: str, service_id: str) -> None:
+        identities = (("service", service, ()),)
+        accessor = service_accessor(name, service_id)
+        await site.token(f"service {service_id} on node {name}", accessor, identities=identities)
+        await run(name, service, id=service_id)
+
+    for name in ("a", "failed"):
+        await site.join(name)
+    await create_token("a", "web", "older")
+    await site.write(SetPolicy("p", {"name": "p", "rules": 'service "db" { policy = "read" }'}))
+    await site.token("widened later", policies=("p",))
+    tables = site.tables
+    saved = {name: dict(getattr(tables, name).rows) for name in ("tokens", "suspended_tokens", "roles", "policies")}
+    await site.write(SetPolicy("p", {"name": "p", "rules": 'service "db" { policy = "write" }'}, exists=True))
+    await run("a", "db")
+    await run("a", "unrelated")
+    await site.token("an operator", policies=(MANAGEMENT,))
+    await site.uses("a", await site.agent_token("a"))
+    await create_token("a", "web", "newer")
+    proxy = {"destination_service_name": "web", "destination_service_id": "newer"}
+    await run("a", "web-sidecar-proxy", kind="connect-proxy", port=1, proxy=proxy)
+    await create_token("failed", "web", "web")
+    await site.write(SetMemberStatus("failed", "failed"))
+
+    losses = await token_losses(site.server.node, saved)
+
+    found = [(loss["service_id"], loss["is_certain"]) for loss in losses]
+    assert found == [("", True), ("newer", True), ("web-sidecar-proxy", True), ("db", False)]
 
 
 async def test_secondary_keeps_global_tokens_and_resumes_its_own_as_local(site: Site) -> None:

@@ -18,8 +18,19 @@ Restored = TypedDict("Restored", {"index": int, "sites": Sequence[Sequence[Any]]
 #: Replace the state with an uploaded dump. The reply is only the index of the new state if the request lacks the key
 #: `force`, or if the server is below feature level 6.
 SNAPSHOT_RESTORE = StreamMethod[RestoreRequest, int | Restored]("snapshot.restore")
-#: `kept` is the primary whose data a restore at this secondary leaves as it is, or "".
-RestorePreview = TypedDict("RestorePreview", {"sites": Sequence[Sequence[Any]], "needs_force": bool, "kept": str})
+#: A service instance, or with `service_id` "" an agent, that would lose its token or the permission to register.
+#: Unless `is_certain`, the servers do not know whether it uses that token.
+TokenLoss = TypedDict("TokenLoss", {"node": str, "service_id": str, "accessor": str, "is_certain": bool})
+
+
+class RestorePreview(TypedDict):
+    sites: Sequence[Sequence[Any]]
+    needs_force: bool
+    kept: str  # the primary whose data a restore at this secondary leaves as it is, or ""
+    token_losses: NotRequired[Sequence[TokenLoss]]  # the first ones
+    token_loss_count: NotRequired[int]
+
+
 SNAPSHOT_PREVIEW = StreamMethod[RestoreRequest, RestorePreview]("snapshot.preview")
 
 #: `id` is "" if the cluster has no recovery key.

@@ -6,7 +6,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from itertools import groupby
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
@@ -74,12 +75,41 @@ def _restore(call: Call) -> None:
         if call["preview"]:
             _preview(call, file)
             return
+        if "acl" not in call["keep"].split(","):
+            _warn_of_token_losses(call, file)
         query = {"keep": call["keep"]} | ({"force": "true"} if call["force"] else {})
         with failing("Error restoring snapshot"):
             reply = call.client.upload(path("snapshot"), file, query, within_s=RESTORE_S)
     for line in describe(call.client.decoded(reply)["Sites"], is_done=True) if reply.body else reply.warnings:
         note(line)
     say("Restored snapshot")
+
+
+def _warn_of_token_losses(call: Call, file: IO[bytes]) -> None:
+    """Print the services that the restore will leave without a token. A failure here must not prevent the restore."""
+    if not file.seekable():
+        return
+    with suppress(Failed):  # an older agent lacks the route, and the restore reports any other error
+        for line in _token_losses(_upload_for_preview(call, file)):
+            note(line)
+    file.seek(0)
+
+
+def _token_losses(compared: Any) -> Iterator[str]:
+    """Yield the lines that list the `TokenLosses` of a preview, with the remedy."""
+    losses = compared.get("TokenLosses", ())
+    headings = {
+        True: "Warning: the restore leaves these running services and agents without a working token:",
+        False: "Warning: these running services and agents may use a token that the restore removes or restricts:",
+    }
+    for is_certain, group in groupby(losses, lambda loss: loss["Certain"]):
+        yield headings[is_certain]
+        for loss in group:
+            yield f"  {loss['ServiceID'] or 'the agent'} on {loss['Node']} (token {loss['AccessorID']})"
+    if losses:
+        if more := compared["TokenLossCount"] - len(losses):
+            yield f"  and {more} more"
+        yield "To keep the current tokens and policies, restore with -keep=acl."
 
 
 def _restore_part(call: Call, flags: list[str]) -> None:
@@ -113,13 +143,19 @@ def _preview(call: Call, file: IO[bytes]) -> None:
     with failing("Error verifying snapshot"), _reporting_errors(Path(call.args[0])):
         saved = look(file, parts(call["keep"]))
     compared = _compare_at_servers(call, file)
-    found = changes(now.tables, saved.tables, keeps_replicated=bool(compared.get("KeepsDataOf")))
+    found = changes(
+        now.tables,
+        saved.tables,
+        keeps_replicated=bool(compared.get("KeepsDataOf")),
+        level=now.origin.level,
+        is_foreign=saved.origin.cluster_id != now.origin.cluster_id,
+    )
     lines = {change.kind: list(change.describe()) for change in found}
     for line in (line for each in lines.values() for line in each):
         say(line)
     if same := [kind for kind, each in lines.items() if not each]:
         say(f"Unchanged: {', '.join(same)}")
-    for line in describe(compared.get("Sites", ())):
+    for line in (*describe(compared.get("Sites", ())), *_token_losses(compared)):
         say(line)
     for line in losses(now.tables, saved.tables, keeps_replicated=bool(compared.get("KeepsDataOf"))):
         note(line)
@@ -132,12 +168,16 @@ def _preview(call: Call, file: IO[bytes]) -> None:
 
 def _compare_at_servers(call: Call, file: IO[bytes]) -> Any:
     """Return what a restore would change at each site, or {} if the servers cannot tell, as older ones cannot."""
-    file.seek(0)
     try:
-        reply = call.client.upload(path("snapshot", "preview"), file, {"keep": call["keep"]}, within_s=RESTORE_S)
+        return _upload_for_preview(call, file)
     except Failed as e:
         note(f"Warning: cannot list the changes by datacenter: {e.message}")
         return {}
+
+
+def _upload_for_preview(call: Call, file: IO[bytes]) -> Any:
+    file.seek(0)
+    reply = call.client.upload(path("snapshot", "preview"), file, {"keep": call["keep"]}, within_s=RESTORE_S)
     return call.client.decoded(reply)
 
 
@@ -296,6 +336,9 @@ value, so it gets mode 0600. The CAs' private keys are encrypted or left out. To
 Replaces the cluster's data atomically on all servers. A damaged file is refused, and nothing changes. If all servers
 are lost, use `rostra recover rebuild` instead. A restore at a primary also rolls back its secondaries. A secondary
 keeps what its primary owns. A full restore refuses -stale.
+
+The services and checks that agents have registered stay as they are. Without -keep=acl, the command first lists the
+running services that will lose their token, and then restores. Use -preview to see that list without restoring.
 
 With one of -prefix, -entry and -policy, everything else stays as it is, and the token needs permission only for that
 part. -keep and -force are then refused, and so is a restore that would change a locked key.

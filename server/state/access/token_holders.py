@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from rostra.server.state.access.acl import TokenRow, delete_token, permissions_changed
 from rostra.server.state.access.generated_tokens import described_node, is_for_service, is_generated
+from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.pacing import paced
 from rostra.server.state.engine.rows import MemberRow
 from rostra.server.state.engine.transaction import Tables, Tx
@@ -47,7 +48,7 @@ class HolderRow(NamedTuple):
         return self.state in (REMOVED, REPLACED)
 
 
-def holder_of(tables: Tables, member: MemberRow) -> HolderRow:
+def holder_of(tables: Lookups, member: MemberRow) -> HolderRow:
     """Return a member's holder, which is empty if none is stored."""
     return tables.holders.get((member.name, member.key_hash)) or HolderRow(member.name, member.key_hash)
 

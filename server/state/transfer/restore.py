@@ -6,6 +6,8 @@ cluster itself are kept: its members, their keys and the deduplication table. Th
 (PARTS) are also kept if the snapshot has none. The new index is higher than those of both the old state and the
 snapshot, so that a blocking query's index never decreases.
 
+The catalog rows that agents own are kept too (`agent_rows.py`).
+
 A secondary also keeps its copy of what the primary owns, because the snapshot's copy may lack revocations.
 """
 
@@ -20,11 +22,14 @@ from rostra.server.state.engine.pacing import paced
 from rostra.server.state.engine.resource import Resource, Table
 from rostra.server.state.engine.snapshot import Loader
 from rostra.server.state.engine.transaction import OperatorCommand, ServerCommand, Tables, Tx
+from rostra.server.state.engine.watch_keys import parent_directories
 from rostra.server.state.federation.independence import is_newly_independent
 from rostra.server.state.federation.lineage import LINEAGE_LEVEL, last_replicated_change, lineage_of, new_span, only_for
 from rostra.server.state.federation.primary import followed, has_reached_primary
 from rostra.server.state.federation.replication import REPLICATED, Change, is_replicated, overwrite, table_of
 from rostra.server.state.history.restoring import adapt_history, add_gaps
+from rostra.server.state.membership.departure import SettleTokens
+from rostra.server.state.transfer.agent_rows import AGENT_ROWS_LEVEL, keep_agent_rows
 from rostra.wire.errors import BadRequest, Conflict
 from rostra.wire.feature_level import Since
 
@@ -75,6 +80,8 @@ class StageState(ServerCommand):
 class ReplaceState(ServerCommand):
     """Replace the state with the staged snapshot, once all chunks are sent. The new index is at least `index`.
 
+    Only a snapshot of another cluster has an `index`.
+
     With `compared_at`, nothing is replaced if ACLs, entries or intentions have changed after that index. `followers`
     are the secondaries that the operator agreed to roll back too; it is None if the replicated rows stay the same.
     """
@@ -104,6 +111,8 @@ class ReplaceState(ServerCommand):
         add_gaps(new, loaded.index, index, tx.at_ms)
         adapt_history(new, tables, index, tx.at_ms, keeps_replicated=keeps_replicated(tables))
         take_over(new, tables, keeps_replicated=keeps_replicated(tables))
+        if tables.level >= AGENT_ROWS_LEVEL:
+            _adapt_to_agents(tx, new, index, is_foreign=bool(self.index))
         if is_newly_independent(new):
             new.independence.put("", index)
         new.replaced.put("", index)
@@ -174,6 +183,19 @@ def take_over(new: Tables, old: Tables, *, keeps_replicated: bool = False) -> No
                 if other is not None and other is not row and old.level >= UNIQUE_IDS_LEVEL:
                     new.nodes.put(other.name, other._replace(id=""))
                 new.nodes.put(row.name, row._replace(id=node.id))
+
+
+def _adapt_to_agents(tx: Tx, new: Tables, index: int, *, is_foreign: bool) -> None:
+    """Make the restored catalog and generated tokens agree with the current agents, before any reader sees them."""
+    changes = Tx(new)
+    changes.begin(index, tx.cluster_id, tx.at_ms, tx.actor)
+    keep_agent_rows(changes, tx.tables, is_foreign=is_foreign)
+    SettleTokens().apply(changes)
+    # The store commits only `tx`. It needs no effects, because a restore counts as every kind of effect.
+    for watch_key, _ in paced(changes.invalidated):
+        new.record_change(watch_key, index)
+    for key in paced(changes.keys):
+        new.kv_directories.update(dict.fromkeys(parent_directories(key), index))
 
 
 def _replicated_changes(saved: Tables, current: Tables) -> Iterator[Change]:

@@ -111,6 +111,26 @@ def test_restore_sends_the_file_and_what_to_keep(rostra_cli: Any, agent: Agent, 
     assert agent.asked[-1].query == {"keep": "ca,acl"}
 
 
+def test_restore_first_lists_the_services_that_lose_their_token(
+    rostra_cli: Any, agent: Agent, data: bytes, tmp_path: Path
+) -> None:
+    file = tmp_path / "a.snap"
+    file.write_bytes(data)
+    losses = [{"Node": "n1", "ServiceID": name, "AccessorID": "t", "Certain": bool(name)} for name in ("web", "")]
+    agent.on("PUT", f"{SNAPSHOT}/preview", {"Sites": [], "TokenLosses": losses, "TokenLossCount": 3})
+    agent.on("PUT", SNAPSHOT, b"")
+    done = rostra_cli("snapshot", "restore", str(file))
+    assert done.out == "Restored snapshot\n"
+    assert [asked.path for asked in agent.asked] == [f"{SNAPSHOT}/preview", SNAPSHOT]
+    assert agent.asked[-1].body == data
+    assert done.err.splitlines()[1::2] == [
+        "  web on n1 (token t)",
+        "  the agent on n1 (token t)",
+        "To keep the current tokens and policies, restore with -keep=acl.",
+    ]
+    assert rostra_cli("snapshot", "restore", "-preview", str(file)).out.endswith(done.err)
+
+
 def test_a_preview_changes_nothing(rostra_cli: Any, agent: Agent, data: bytes, log: Log, tmp_path: Path) -> None:
     file = tmp_path / "a.snap"
     log.do(SetKey("b", b"1"))

@@ -129,12 +129,11 @@ def test_a_node_that_is_there_keeps_its_id_so_that_its_agent_can_register_it(log
     now = f"{2:08}-0000-0000-0000-{0:012}"
     passing = ({"id": "serfHealth", "status": "passing"},)
     other = make_log()
-    other.do(Register("S1", "10.0.0.1", node_id=former, checks=passing, service={"name": "web"}))
+    other.do(Register("S1", "10.0.0.1", node_id=former, checks=passing))
     log.do(Register("s1", "10.0.0.1", node_id=now, checks=passing))
     replace(log, dump(other.store))
     assert log.do(Register("s1", "10.0.0.9", node_id=now)) is True
     assert [row.id for row in log.ask(Nodes()).values()] == [now]
-    assert log.ask(ServiceInstances("web"))
 
 
 def test_restore_gives_no_two_nodes_one_id(log, make_log) -> None:
