@@ -103,6 +103,7 @@ MEANINGS = {
     "recurse": "all keys with this prefix",
     "relay-factor": "a number up to 5; has no effect",
     "release": "ID of the session that releases the lock on the key",
+    "report": "return the deleted and the remaining tokens instead of `true`",
     "resource": "the ACL resource, such as `service` or `key`",
     "role": "only tokens that have the role with this ID",
     "replace-existing-checks": "deregister the service's checks that are not in the body",
