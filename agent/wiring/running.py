@@ -29,7 +29,6 @@ from rostra.agent.registration.local import LocalAgent
 from rostra.agent.registration.refusals import report_refusals
 from rostra.agent.registration.usage_report import UsageReport
 from rostra.agent.reload import Reload
-from rostra.agent.settings.table import DEFAULTS
 from rostra.agent.telemetry.statsd import push_to_statsd
 from rostra.agent.wiring.connection import Connection
 from rostra.agent.wiring.departure import Departure
@@ -212,4 +211,4 @@ def _restore_drain_default(link: ServerLink, agent: Agent) -> None:
     if not config.drains_by_default and link.server_hello.get(PREVIOUS_VERSION_FIELD) == UNRECORDED_VERSION:
         record_default(config.data_dir, drains=True)
         if not config.is_drain_timeout_set:
-            agent.local.drain_timeout_s = DEFAULTS["drain_timeout_s"]
+            agent.local.drain_timeout_s = Config().drain_timeout_s
