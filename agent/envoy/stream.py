@@ -249,7 +249,9 @@ class Feed:
             if name in tested and scripts.LOAD_ERROR in why:
                 yield scripts.load_problem(tested[name], why)
             elif parts := self.rejections.parts_of((kind, name)):
-                yield from (f"Envoy rejected {one.name}: {one.reason}. {one.effect}" for one in parts[:PARTS_SHOWN_MAX])
+                for part in parts[:PARTS_SHOWN_MAX]:
+                    effect = "The new process waits" if self.is_held else part.effect
+                    yield f"Envoy rejected {part.name}: {part.reason}. {effect}"
             else:
                 source = fed.compiled.sources.get((kind, name)) if fed.compiled else None
                 advice = f". Check {source}" if source else ""

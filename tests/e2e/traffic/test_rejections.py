@@ -143,6 +143,11 @@ class Site:
 
         eventually("the problems are reported", look, WAIT_S, 0.2)
 
+    def refusing_proxies(self):
+        """Return the proxies that `doctor` on a server and the web UI list as refusing traffic."""
+        problems = self.agent.api.get("/v1/internal/refused-traffic").json()["Problems"]
+        return {one["ServiceID"] for one in problems if one["Status"] == "critical"}
+
     def reload(self):
         expected = self.takeovers() + 2
         self.unit.send(signal.SIGHUP)
@@ -206,6 +211,7 @@ def test_rejections_of_every_type_fail_no_other_call_through_reloads_and_restart
         "the rejected provider": (site.get(site.edge, "/new", host="shop.test", authorization=TOKEN), 401),
     }
     site.wait_until_serving()
+    eventually("the servers know", lambda: site.refusing_proxies() == {"edge", "api-sidecar-proxy"}, WAIT_S)
 
     with site.without_wrong_results():
         site.reload()
@@ -234,6 +240,7 @@ def test_successor_that_rejects_what_its_predecessor_accepts_gets_no_connection(
         site.unit.send(signal.SIGHUP)
         site.reports("http-route/www Rules[2]", "the previous one keeps serving")
         assert site.takeovers() == 1  # that of the sidecars
+        assert site.refusing_proxies() == set()
         write(site.agent, route("www", rule("/"), rule("/staff", "first")))
         eventually("the gateway's successor has taken over", lambda: site.takeovers() == 2, WAIT_S)
 
