@@ -17,6 +17,7 @@ from itertools import islice
 from urllib.parse import urlsplit
 
 from rostra.agent.views.api_json import INSTANCE_FIELDS
+from rostra.agent.xds import shapes
 from rostra.agent.xds.filters import key_formats
 from rostra.mesh import expressions
 from rostra.mesh.entries import Decoded, decode, expressions_of
@@ -80,11 +81,23 @@ def _rejected_by_envoy(entry: Json) -> dict[str, FieldError]:
     if entry["Kind"] == "inline-certificate":
         error = _error_in_chain(entry["Certificate"])
         return {entry["Certificate"]: FieldError(error, ("Certificate",))} if error else {}
-    found = {}
+    found = dict(_too_many_headers(entry))
     for text, at in expressions_of(entry).items():
         if error := expressions.error_in(text):
             found[text] = FieldError(f"{at.prefix}{at.path[-1]} cannot be compiled by Envoy: {error}", at.path)
     return found
+
+
+def _too_many_headers(route: Json) -> Iterator[tuple[str, FieldError]]:
+    for i, rule in enumerate(route.get("Rules", ())):
+        for service in rule.get("Services", ()):
+            changes = [
+                [change for holder in (rule, service) for change in holder.get(side, {}).get("Headers", ())]
+                for side in ("Filters", "ResponseFilters")
+            ]
+            if shapes.adds_too_many(shapes.header_changes(*changes)):
+                message = f"a rule may add at most {shapes.ADDED_HEADERS_MAX} headers to a request or response"
+                yield repr(changes), FieldError(message, ("Rules", i))
 
 
 def _judge(entry: Json, decoder: Decoder) -> Iterator[None]:

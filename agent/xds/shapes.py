@@ -46,6 +46,7 @@ MAYBE = "maybe"
 _VARIABLE = re.compile(
     r"%(?:(?:DOWNSTREAM_(?:REMOTE|LOCAL)|UPSTREAM_REMOTE)_ADDRESS(?:_WITHOUT_PORT)?|HOSTNAME|PROTOCOL|START_TIME|)%|%"
 )
+ADDED_HEADERS_MAX = 1000
 #: Envoy's limit on the name of a query parameter.
 _PARAMETER_BYTES_MAX = 1024
 _QUERY = r"(?:\?\C*)?"
@@ -251,6 +252,11 @@ def header_changes(requests: Iterable[Json], responses: Iterable[Json]) -> Json:
         ]
         found[f"{side}_headers_to_remove"] = [name for change in changes for name in change.get("Remove", ())]
     return some(**found)
+
+
+def adds_too_many(changes: Json) -> bool:
+    """Return whether Envoy rejects a route or a weighted cluster for the number of headers that it adds."""
+    return any(len(changes.get(f"{side}_headers_to_add", ())) > ADDED_HEADERS_MAX for side in ("request", "response"))
 
 
 def value_test(test: Json) -> Json:

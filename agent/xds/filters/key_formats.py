@@ -59,6 +59,7 @@ def ascii_uri(uri: str) -> str:
         return ""
     scheme, user, host, port, rest = found.groups("")
     host = ascii_host(host)
+    rest = "/" + rest if rest.startswith("#") else rest  # Envoy's parser needs a path before a fragment
     user = user and quote(user[:-1], "%;:&=+$,!*'()") + "@"
     return scheme + user + host + port + quote(rest, punctuation) if _HOST.fullmatch(host) else ""
 

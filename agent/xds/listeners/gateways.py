@@ -91,7 +91,8 @@ def _ingress_hosts(compiled: Compiled, listener: Json, found: list[tuple[Outboun
         if len(set(names)) == 1 and not candidates[-1].port:
             return routes.host(names[0], chains[names[0]]) | changes[names[0]]
         each = [(route, name) for one, name in zip(candidates, names) for route in one.restrict(chains[name])]
-        return routes.host(names[0], [_then_changed(route, changes[name]) for route, name in each])
+        each = [(_then_changed(route, changes[name]), name) for route, name in each]
+        return routes.host(names[0], [routes.if_too_many_headers(compiled, one, name) or one for one, name in each])
 
     return {
         domain: virtual_host([one for group in groups for one in group])

@@ -157,6 +157,8 @@ def _of_match(compiled: Compiled, step: Step, legs: list[Leg], match: Json) -> l
         cluster = add_resolver(compiled, legs[0].outbound, step.mirror)
         action["request_mirror_policies"] = [{"cluster": cluster, "runtime_fraction": copies}]
     route = {"match": match, "route": action} | changes_of(to)
+    if refused := if_too_many_headers(compiled, route, legs[0].outbound.name):
+        return [refused]
     streams = list(_for_streams(route, to, legs[0].outbound.chain["Protocol"], configured_ns))
     if is_grpc or any(field.name in to for field in RETRIES):
         return [*streams, route]
@@ -166,6 +168,18 @@ def _of_match(compiled: Compiled, step: Step, legs: list[Leg], match: Json) -> l
     safe = action | {"retry_policy": _retries(policy, count)}
     safe |= some(hedge_policy=hedges and {"hedge_on_per_try_timeout": True})
     return [*streams, shapes.narrowed(route | {"route": safe}, *_SAFE), route]
+
+
+def if_too_many_headers(compiled: Compiled, route: Json, service: str) -> Json:
+    """Return a refusal in place of a route that adds more headers than Envoy allows, and report it. Else return {}."""
+    holders = (route, *route.get("route", {}).get("weighted_clusters", {}).get("clusters", ()))
+    if not any(map(shapes.adds_too_many, holders)):
+        return {}
+    compiled.problems.append(
+        f"a route to {service} is refused: its http-route, ingress-gateway, service-router and service-splitter "
+        f"entries together may add {shapes.ADDED_HEADERS_MAX} headers to a request or response"
+    )
+    return refusal(route["match"], 503, "invalid_route")
 
 
 def connect_retries() -> Json:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import socket
 import ssl
 import subprocess
@@ -32,6 +33,7 @@ from tests.support.traffic import needs_envoy
 pytestmark = needs_envoy
 Call = Callable[..., str]
 HAN = r"[\x{4e00}-\x{9fa5}]+"
+ADDED = [{"Add": {f"x-{i}-{j}": "1" for j in range(32)}} for i in range(32)]
 NO_KEYS = {"Local": {"JWKS": "eyJrZXlzIjpbeyJrdHkiOiJSU0EiLCJuIjoiQSIsImUiOiJBIn1dfQ=="}}
 
 
@@ -89,6 +91,7 @@ def all_entries(gateway_port: int) -> Any:
         rule("longer", "prefix", "/€/a"),
         rule("invalid", "regex", f"/han/{HAN}", **requiring("idp")),
         rule("no keys", "prefix", "/other", **requiring("other")),
+        rule("headers", "prefix", "/many") | {"ResponseFilters": {"Headers": ADDED}},
         rule("rest", "prefix", "/"),
     ]
     return by_key(
@@ -225,6 +228,10 @@ def test_invalid_route_refuses_only_what_it_might_match(call: Call, who: str) ->
     assert call("upstream", "/a", x_team="報告") == "503"
 
 
+def test_route_that_adds_too_many_headers_refuses_its_requests(call: Call) -> None:
+    assert call("gateway", "/many") == "503"
+
+
 def test_provider_without_a_usable_key_verifies_no_token(call: Call) -> None:
     assert call("gateway", "/other", **bearer()["headers"]) == "401"
 
@@ -232,11 +239,12 @@ def test_provider_without_a_usable_key_verifies_no_token(call: Call) -> None:
 def test_problems_name_the_entry_and_the_field() -> None:
     problems = [text for kind in (SIDECAR, API) for text in compiled_for(kind, all_entries(1)).problems]
 
-    assert {text.partition(": \\")[0].partition(": [")[0].partition(": JWKS has")[0] for text in problems} == {
+    assert {re.split(r": (?:\[|JWKS has|its)", text)[0] for text in problems} == {
         "service-intentions/api: source old: Permissions[0].HTTP.PathRegex",
         "service-intentions/api: source old: Permissions[1].HTTP.PathRegex",
         "service-router/api: Routes[4].Match.HTTP.PathRegex",
         "service-router/api: Routes[5].Match.HTTP.Header[0].Regex",
         "http-route/shop: Rules[3].Matches[0].Path.Value",
+        "a route to shop is refused",
         "jwt-provider/other: JSONWebKeySet.Local.JWKS",
     }

@@ -10,7 +10,7 @@ import pytest
 
 from rostra.agent.xds.program import find_envoy
 from tests.support.mesh_entries import all_http, entry, intentions, permission
-from tests.support.processes import eventually, free_port, new_host
+from tests.support.processes import REPO, eventually, free_port, new_host
 from tests.support.traffic import (
     ONE_THREAD,
     App,
@@ -28,8 +28,8 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow, needs_envoy]
 SECRET = b"s" * 33
 KEYS = {"keys": [{"kty": "oct", "alg": "HS256", "k": base64.b64encode(SECRET).decode()}]}
 TOKEN = "Bearer " + jwt.encode({"aud": "shop"}, SECRET)
-#: Envoy rejects a route that adds more than 1,000 headers.
-TOO_MANY = [{"Add": {f"x-{i}-{j}": "1" for j in range(32)}} for i in range(32)]
+#: tests/support/rejecting makes Envoy reject a route with this header.
+REJECTED = [{"Add": {"x-rejected": "1"}}]
 #: The Envoy of `start_envoy` rejects this expression.
 TOO_LARGE = "/" + "a{1000}b{1000}" * 3
 
@@ -78,6 +78,7 @@ def running(module_processes):
     host = new_host()
     port = free_port(host)
     settings = f"-hcl=ports {{ grpc = {port} }}", "-hcl=proxy { escape_hatches = true }"
+    module_processes.env["PYTHONPATH"] = str(REPO / "tests/support/rejecting")
     agent = module_processes.dev("site", ONE_THREAD, *settings, host=host)
     write(agent, all_http())
     with closing(App(host, "api")) as app:
@@ -97,12 +98,12 @@ def site(running):
 
 
 def test_rejected_rule_keeps_its_previous_version_unless_it_has_a_new_jwt_requirement(site):
-    others = rule("/", Headers=TOO_MANY), rule("/old", "one")
+    others = rule("/", Headers=REJECTED), rule("/old", "one")
     write(site.agent, route(*others))
     reports(site, "edge", "http-route/shop Rules[0]")
     reaches(site.edge, "api", path="/staff")
 
-    write(site.agent, route(*others, rule("/staff", "one", Headers=TOO_MANY), rule("/new", "one")))
+    write(site.agent, route(*others, rule("/staff", "one", Headers=REJECTED), rule("/new", "one")))
     reaches(site.edge, 503, path="/staff")
     assert ask(site.edge, "/staff").text == "configuration rejected"
     assert [ask(site.edge, path).status for path in ("/", "/old", "/new", "//staff")] == [200, 401, 401, 400]

@@ -7,9 +7,11 @@ import re
 import subprocess
 from collections.abc import Mapping
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 from rostra.agent.proxycfg.destinations import endpoints_by_subset, upstreams_by_address
+from rostra.agent.proxycfg.sites import Sites
 from rostra.agent.xds import protos
 from rostra.agent.xds.bootstrap import Start, bootstrap
 from rostra.agent.xds.program import find_envoy
@@ -35,6 +37,7 @@ HOSTS = {kind: f"127.0.{i}.1" for i, kind in enumerate(PROXIES)}
 CA = OURS
 _PAIR = CA.leaf("api")
 LEAF = Leaf(_PAIR.cert_pem, _PAIR.key_pem)
+_UNLINKED: Any = SimpleNamespace(rows_if_any=lambda query: {})
 _INSTANCES = ((Endpoint("127.0.0.1", 1), Endpoint("127.0.0.1", 2)),)
 
 
@@ -55,7 +58,7 @@ def compiled_for(kind: str, entries: Entries, port: int = 21000, upstream_port: 
         upstreams[0] = upstreams[0]._replace(bind=Address(host, upstream_port))
         upstreams[1] = upstreams[1]._replace(virtual="240.0.0.1")
         destinations = {one["Name"]: one["Destination"] for one in entries.values() if "Destination" in one}
-        upstreams += [_outbound(one, entries) for one in upstreams_by_address((), destinations, print)]
+        upstreams += [_outbound(one, entries) for one in upstreams_by_address((), destinations, lambda _: None)]
         exposed = [one for one in proxy.get("expose", {}).get("paths", ()) if {"listener_port", "path"} <= {*one}]
         traffic = traffic._replace(
             outbound=tuple(upstreams), redirected=(Address("127.0.9.1", upstream_port),), exposed=tuple(exposed)
@@ -113,6 +116,7 @@ def _outbound(upstream: Json, entries: Entries) -> Outbound:
     config = _without_hatches(proxy_config.UPSTREAM, upstream)
     options = Options("dc1", CA.trust_domain, protocol=config.get("protocol", ""))
     chain = compile_chain(upstream["destination_name"], entries.get, options).chain
+    chain, _ = Sites(_UNLINKED, options, "caller").extended(chain)
     return Outbound(chain, config, dict.fromkeys(chain["Targets"], _INSTANCES), dialed=upstream.get("dialed"))
 
 

@@ -46,9 +46,14 @@ _KEYS = (_JWK, _RSA, {"kty": "oct", "k": "c2VjcmV0"}, {"kty": "OKP", "crv": "Ed2
 _KEY_VALUES = ("", "A", "AA", "AQ", "Aw", "AQAB=", "AAEAAQ", "a+b/", "я", 1, None, "A" * 43, "_" * 4000, _JWK["y"])
 _KEY_NAMES = ("RS256", "PS256", "ES256", "ES384", "HS256", "EdDSA", "RSA-OAEP", "P-384", "X25519", "EC", "RSA", 1)
 _PEMS = (CA.cert_pem, LEAF.cert_pem + CA.cert_pem, LEAF.key_pem, CA.cert_pem[:200], LEAF.cert_pem + CA.cert_pem[:200])
-#: Raw Envoy configuration, files and variables on a host, and what needs a link or reaches no proxy.
+#: A block may have only one of these fields.
+_ALTERNATIVES = {"PathExact", "PathPrefix", "PathRegex", "Present", "Exact", "Prefix", "Suffix", "Contains", "Regex"}
+_ALTERNATIVES |= {"Value", "Word", "InlineString", "InlineBytes", "SafeRegex"}
+#: Raw Envoy configuration, files and variables on a host, and what reaches no proxy.
 _NOT_GENERATED = {"EnvoyListenerJSON", "EnvoyClusterJSON", "Filename", "CAFile", "CertFile", "KeyFile"}
-_NOT_GENERATED |= {"EnvironmentVariable", "Kind", "Namespace", "Partition", "SamenessGroup", "Meta", "Peer"}
+_NOT_GENERATED |= {"EnvironmentVariable", "Kind", "Namespace", "Partition", "SamenessGroup", "Meta"}
+#: How often entries of these kinds are changed, relative to the others.
+_WEIGHTS = {"service-intentions": 6, "service-router": 6, "http-route": 6, "jwt-provider": 3, "ingress-gateway": 3}
 
 
 def unusual_entries(seed: int, changes: int) -> Iterator[tuple[str, Entries]]:
@@ -68,9 +73,6 @@ def unusual_entries(seed: int, changes: int) -> Iterator[tuple[str, Entries]]:
             found = after
             changes -= 1
             yield f"{entries.title(changed)}: {change}", found
-
-
-_WEIGHTS = {"service-intentions": 6, "service-router": 6, "http-route": 6, "jwt-provider": 3, "ingress-gateway": 3}
 
 
 def _name(chance: Random, last: str) -> str:
@@ -93,12 +95,15 @@ def _usual(api: str, web: str, billing: str, idp: str, shop: str) -> Entries:
     ]
     sources = [{"Name": web, "Permissions": permissions}, {"Name": billing, "Action": "deny"}]
     sources.append({"Name": "*", "Action": "allow"})
-    routes = [{"Match": routed, "Destination": {"PrefixRewrite": "/"}}, {"Match": {"HTTP": by_regex}}]
+    headers = {"RequestHeaders": {"Add": {"a": "a"}}, "ResponseHeaders": {"Remove": ["a"]}}
+    tries = {"RequestTimeout": 2**63 - 1, "PerTryTimeout": "1s"}
+    routes = [{"Match": routed, "Destination": {"PrefixRewrite": "/"} | headers | tries}, {"Match": {"HTTP": by_regex}}]
+    filtered = requiring(idp, "sso") | {"URLRewrite": {"Path": "/b"}, "Headers": headers["RequestHeaders"]}
     test = {"Match": "exact", "Name": "a", "Value": "a"}
     rules = [
         {"Matches": {"Path": {"Match": way, "Value": "/a"}, "Headers": test, "Query": test}, "Filters": filters}
         for way in ("prefix", "regex")
-        for filters in ({}, requiring(idp, "sso") | {"URLRewrite": {"Path": "/b"}})
+        for filters in ({}, filtered)
     ]
     discovered = {"SDS": {"ClusterName": "a", "CertResource": "a"}}
     listeners = [
@@ -107,13 +112,16 @@ def _usual(api: str, web: str, billing: str, idp: str, shop: str) -> Entries:
         {"Name": "b", "Port": 8443, "Protocol": "http", "TLS": {"Certificates": {"Name": shop}}},
         {"Name": "c", "Port": 8444, "Protocol": "tcp"},
     ]
-    served = [{"Name": api, "Hosts": ["a.example"], "TLS": discovered}, {"Name": web}]
+    served = [{"Name": api, "Hosts": ["a.example"], "TLS": discovered}, {"Name": web} | headers]
     checks = [
         {"Name": extensions.EXT_AUTHZ, "Arguments": {"Config": {way: {"Target": {"URI": "localhost:1"}}}}}
         for way in ("HttpService", "GrpcService")
     ]
     rate = {"RequestsPerSecond": 1, "Routes": [match | {"RequestsPerSecond": 1}, by_regex | {"RequestsPerSecond": 1}]}
-    balancer = {"Policy": "ring_hash", "HashPolicies": [{"Field": "cookie", "FieldValue": "a"}]}
+    cookie = {"Field": "cookie", "FieldValue": "a", "CookieConfig": {"TTL": 1}}
+    balancer = {"Policy": "ring_hash", "HashPolicies": [cookie], "RingHashConfig": {"MinimumRingSize": 2}}
+    limits = {"Limits": {"MaxConnections": 1}, "PassiveHealthCheck": {"MaxFailures": 1}}
+    of_api = {"EnvoyExtensions": checks, "UpstreamConfig": {"Defaults": limits, "Overrides": limits | {"Name": "db"}}}
     trust = {"TLSCertificates": {"TrustedCA": {"InlineString": CA.cert_pem}}}
     fault = {"Match": routed, "Abort": 500}
     edge = {"Parents": {"Name": "edge"}}
@@ -121,10 +129,11 @@ def _usual(api: str, web: str, billing: str, idp: str, shop: str) -> Entries:
         entry("proxy-defaults", "global", Config={"protocol": "http"}),
         entry("mesh", "mesh"),
         entry("exported-services", "default"),
-        entry("service-defaults", api, EnvoyExtensions=checks, Expose={"Paths": {"ListenerPort": 8, "Path": "/"}}),
+        entry("service-defaults", api, **of_api, Expose={"Paths": {"ListenerPort": 8, "Path": "/"}}),
         entry("service-defaults", "db", Protocol="tcp"),
         entry("service-defaults", billing, Destination={"Addresses": ["a.example", "10.0.0.1"], "Port": 443}),
         entry("service-resolver", api, Subsets={"v1": {}}, LoadBalancer=balancer),
+        entry("service-resolver", "db", Failover={"*": {"Service": "other"}}, LoadBalancer={"Policy": "least_request"}),
         entry("service-splitter", api, Splits=[{"Weight": 0.01}, {"Weight": 99.99, "ServiceSubset": "v1"}]),
         entry("service-router", api, Routes=routes),
         entry("service-intentions", api, Sources=sources),
@@ -155,12 +164,16 @@ def _change(chance: Random, table: fields.Table, block: Json) -> str:
     old = block.get(field.name)
     if isinstance(kind, fields.Table) and isinstance(old, dict) and chance.random() < 0.95:
         return f"{field.name}.{_change(chance, kind, old)}"
+    if isinstance(kind, fields.MapOf) and isinstance(kind.item, fields.Table) and old:
+        return f"{field.name}.{_change(chance, kind.item, old[min(old)])}"
     if isinstance(kind, fields.Many) and isinstance(old, list) and old:
         if isinstance(kind.item, fields.Table) and chance.random() < 0.9:
             i = chance.randrange(len(old))
             return f"{field.name}[{i}].{_change(chance, kind.item, old[i])}"
         old.append(chance.choice((deepcopy(chance.choice(old)), _value(chance, field.name, kind.item))))
     else:
+        if rivals := [name for name in sorted(block) if {name, field.name} <= _ALTERNATIVES]:
+            del block[chance.choice(rivals)]
         block[field.name] = _value(chance, field.name, kind)
     return f"{field.name} = {block[field.name]!a:.300}"
 
@@ -180,6 +193,8 @@ def _value(chance: Random, name: str, kind: fields.Type) -> Any:
         known = _generated(kind)
         chosen = [*kind.required, *chance.sample(known, min(len(known), chance.randint(1, 2)))]
         return {field.name: _value(chance, field.name, field.type) for field in chosen}
+    if name in ("Add", "Set") and isinstance(kind, fields.MapOf) and chance.random() < 0.3:
+        return {f"x-{i}": "a" for i in range(kind.count_max)}
     if isinstance(kind, fields.Many):
         return [_value(chance, name, kind.item) for _ in range(chance.choice((1, 1, 2)))]
     if isinstance(kind, fields.MapOf):

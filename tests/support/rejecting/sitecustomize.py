@@ -11,6 +11,7 @@ import sys
 DAMAGE = {
     "connect_timeout": ("7.777s", "-1s"),
     "address": ("127.77.77.77", "no address"),
+    "key": ("x-rejected", ""),
     "max_request_headers_kb": (77, 99_999),
     "suffix": ("/svc/unmatchable", ""),
 }

@@ -66,6 +66,7 @@ def with_key(**key: str) -> Any:
 
 
 CHECK = {"GrpcService": {"Target": {"URI": ":1"}}, "AllowedHeaders": {"SafeRegex": r"a\777"}}
+ADDED = [{"Add": {f"x-{i}-{j}": "1" for j in range(32)}} for i in range(32)]
 PAIR = MeshCA().leaf("api")
 
 
@@ -83,6 +84,7 @@ PAIR = MeshCA().leaf("api")
             entry("service-defaults", "a", EnvoyExtensions={"Name": EXT_AUTHZ, "Arguments": {"Config": CHECK}}),
             "(at EnvoyExtensions[0].Arguments.Config.AllowedHeaders[0].SafeRegex)",
         ),
+        (entry("http-route", "a", Rules={"Filters": {"Headers": ADDED}, "Services": {"Name": "a"}}), "1000 headers"),
         (with_key(kty="RSA", n="AQAB", e="AQAB"), "n must be a modulus"),
         (with_key(kty="EC", x="AQ", y="AQ"), "must be a point"),
         (with_key(kty="oct", k="AQAB", alg="RS256"), "alg must be"),
