@@ -21,6 +21,7 @@ SEEN = {
     ("runtime.network.names", "_start_thread"): "gives each user of a lookup its outcome, whatever fails",
     ("runtime.concurrency.side_threads", "_start_thread"): "gives each caller its outcome, whatever fails",
     ("runtime.observability.log_queue", "start"): "counts the lines that it cannot write, and never ends",
+    ("runtime.process.systemd", "_postpone"): "drops a message that it cannot send, and ends with its backlog",
     ("runtime.process.lifeline", "watch"): "its last act is to end the process",
     ("connect_proxy.run", "_die_with"): "its last act is to end the process",
     ("connect_proxy.source", "start"): "the thread's hook ends the process",

@@ -301,7 +301,8 @@ def _do(part: Any, tx: Tx) -> Iterable[Row]:
 
 def _at_level(row: Any, tables: Tables) -> Any:
     """Return the row without fields above the current feature level: all servers must compute the same result."""
-    width = width_at(type(row), tables.level)
+    row_type: Any = type(row)  # mypy does not know that a class is hashable
+    width = width_at(row_type, tables.level)
     return row if width is None else row[:width]
 
 
