@@ -250,8 +250,8 @@ class Feed:
                 yield scripts.load_problem(tested[name], why)
             elif parts := self.rejections.parts_of((kind, name)):
                 for part in parts[:PARTS_SHOWN_MAX]:
-                    effect = "The new process waits" if self.is_held else part.effect
-                    yield f"Envoy rejected {part.name}: {part.reason}. {effect}"
+                    effect = "the new process waits" if self.is_held else part.effect
+                    yield f"Envoy rejected {part.name}, so {effect}: {part.reason}"
             else:
                 source = fed.compiled.sources.get((kind, name)) if fed.compiled else None
                 advice = f". Check {source}" if source else ""

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from rostra.agent.xds.authorization.rules import ALL, FILTER, deny_policies, negated
-from rostra.agent.xds.fallbacks import REASON, only, suffices
+from rostra.agent.xds.fallbacks import REASON, closed, only, suffices
 from rostra.agent.xds.shapes import (
     CLUSTERS,
     EXTENSIONS,
@@ -64,7 +64,9 @@ def probe(key: Key, parts: Iterable[Json] = ()) -> Json | None:
         named = [routes.host("part", (), [f"{i}.{_PROBE}"]) | host for i, host in enumerate(hosts)]
         return found | {"virtual_hosts": [*named, routes.host("end", (), [_PROBE, _PROBE])]}
     if has_parts(key):
-        providers = {str(i): part for i, part in enumerate(parts)}
+        providers: Json = {}
+        for index, part in enumerate(parts):
+            providers |= {f"{index} {its}" if its in providers else its: one for its, one in part.items()}
         unmet = {"end": {"provider_name": _PROBE}}
         config = typed("filters.http.jwt_authn.v3.JwtAuthentication", providers=providers, requirement_map=unmet)
         return found | {"typed_config": config}
@@ -91,27 +93,25 @@ class Repair:
         self.body = self._table(body, previous) if kind == ROUTES else self._jwt_filter(body, previous)
 
     def _table(self, table: Json, previous: Json) -> Json:
-        settings = self._with_valid_policies(_without(table, "name", "virtual_hosts"))
-        hosts = table.get("virtual_hosts", ())
-        if reason := self._judge(settings):
-            settings = self._previous_settings("the listener", reason, settings, _without(previous, "virtual_hosts"))
-            if settings is None:
-                return only(table, "name") | {"virtual_hosts": [_closed_host(routes.host("closed", ()))]}
+        wanted = self._with_valid_policies(_without(table, "name", "virtual_hosts"))
+        settings = self._settings("the listener", self._judge(wanted), wanted, _without(previous, "virtual_hosts"))
+        if settings is None:
+            return closed(ROUTES, table)
         by_domain = {host["domains"][0]: host for host in previous.get("virtual_hosts", ())}
         repaired = []
-        for index, host in enumerate(hosts):
+        for index, host in enumerate(table.get("virtual_hosts", ())):
             if reason := self._judge({"virtual_hosts": [only(host, "name", "domains")]}):
-                self.rejected.append(RejectedPart(f"the host {host['domains'][0]!r}", reason, "It is not served", True))
+                self.rejected.append(RejectedPart(f"the host {host['domains'][0]!r}", reason, "it is not served", True))
             else:
                 repaired.append(self._host(index, host, by_domain.get(host["domains"][0], {})))
         return settings | only(table, "name") | {"virtual_hosts": repaired}
 
     def _host(self, index: int, host: Json, previous: Json) -> Json:
-        settings: Json | None = self._with_valid_policies(_without(host, "name", "domains", "routes"))
-        if reason := self._judge({"virtual_hosts": [settings]}):
-            settings = self._previous_settings(host["name"], reason, settings, _without(previous, "routes"))
+        wanted = self._with_valid_policies(_without(host, "name", "domains", "routes"))
+        reason = self._judge({"virtual_hosts": [wanted]})
+        settings = self._settings(host["name"], reason, wanted, _without(previous, "routes"))
         if settings is None:
-            return _closed_host(host)
+            return only(host, "name", "domains") | {"routes": [routes.refusal(_EVERY_PATH, 503, REASON)]}
         by_match = {_text(route["match"]): route for route in reversed(previous.get("routes", ()))}
         origins = next(iter(self._origins[index:]), None) or [Origin()]
         repaired = []
@@ -124,30 +124,32 @@ class Repair:
                 repaired.append(route)
         return settings | only(host, "name", "domains") | {"routes": repaired}
 
-    def _previous_settings(self, owner: str, reason: str, wanted: Json, previous: Json) -> Json | None:
-        """Return the previous settings of a route configuration or a virtual host, if they protect as well."""
+    def _settings(self, owner: str, reason: str, wanted: Json, previous: Json) -> Json | None:
+        """Return the settings for a route configuration or a virtual host, or None if it must be closed."""
+        if not reason:
+            return wanted
         name = f"the headers, limits or extensions of {owner}"
         if suffices(ROUTES, previous, wanted):
-            self.rejected.append(RejectedPart(name, reason, "Their previous version stays in use"))
+            self.rejected.append(RejectedPart(name, reason, "their previous version stays in use"))
             return previous
-        self.rejected.append(RejectedPart(name, reason, "Its requests get 503", True))
+        self.rejected.append(RejectedPart(name, reason, "its requests get 503", True))
         return None
 
     def _route(self, origin: Origin, reason: str, route: Json, previous: Json) -> list[Json]:
         """Return what replaces a rejected route."""
         name = origin.name
         if suffices(ROUTES, previous, route) and not self._judge_route(previous):
-            self.rejected.append(RejectedPart(name, reason, "Its previous version stays in use"))
+            self.rejected.append(RejectedPart(name, reason, "its previous version stays in use"))
             return [previous]
         match = route["match"]
-        effect = "Its requests get 503"
+        effect = "its requests get 503"
         if self._judge_match(match):
             protects = "route" not in route or FILTER in route.get(_CONFIGS, ())
             if origin.has_default or not protects:
-                self.rejected.append(RejectedPart(name, reason, "It matches no request"))
+                self.rejected.append(RejectedPart(name, reason, "it matches no request"))
                 return []
             match = self._wider_match(match)
-            effect = "All requests that it might match get 503"
+            effect = "all requests that it might match get 503"
         self.rejected.append(RejectedPart(name, reason, effect, True))
         return [routes.refusal(match, 503, REASON)]
 
@@ -180,7 +182,7 @@ class Repair:
         if not (reason := self._judge_rule(rule)):
             return name, policy
         if is_intention:
-            effect = "It denies each request of that source which depends on the rejected condition"
+            effect = "it denies each request of that source which depends on the rejected condition"
             self.rejected.append(RejectedPart(f"the intention {name.partition(': ')[0]}", reason, effect, True))
             name += " (Envoy rejected a condition)"
         return name, policy | {"permissions": [self._assuming(rule, matches=True)]}
@@ -206,16 +208,16 @@ class Repair:
         return body | {"typed_config": config | {"providers": providers}}
 
     def _provider(self, name: str, provider: Json, previous: Json) -> Json:
-        if not (reason := self._judge(provider)):
+        if not (reason := self._judge({name: provider})):
             return provider
-        if suffices(EXTENSIONS, previous, provider) and not self._judge(previous):
-            self.rejected.append(RejectedPart(provider_label(name), reason, "Its previous version stays in use"))
+        if suffices(EXTENSIONS, previous, provider) and not self._judge({name: previous}):
+            self.rejected.append(RejectedPart(provider_label(name), reason, "its previous version stays in use"))
             return previous
-        self.rejected.append(RejectedPart(provider_label(name), reason, "Its tokens are refused", True))
+        self.rejected.append(RejectedPart(provider_label(name), reason, "its tokens are refused", True))
         # The replacement must still clear the payload header, which a client could forge.
         keys = {"local_jwks": {"inline_string": _NOBODYS_KEYS}}
         choices = _without(provider, "remote_jwks") | keys, only(provider, "forward_payload_header") | keys
-        return next((one for one in choices if not self._judge(one)), keys)
+        return next((one for one in choices if not self._judge({name: one})), keys)
 
     def _judge_route(self, route: Json) -> str:
         return self._judge({"virtual_hosts": [{"routes": [route]}]})
@@ -226,10 +228,6 @@ class Repair:
     def _judge_rule(self, rule: Json) -> str:
         config = per_route("filters.http.rbac.v3.RBACPerRoute", rbac={"shadow_rules": deny_policies([("", ALL, rule)])})
         return self._judge({"virtual_hosts": [{_CONFIGS: config}]})
-
-
-def _closed_host(host: Json) -> Json:
-    return only(host, "name", "domains") | {"routes": [routes.refusal(_EVERY_PATH, 503, REASON)]}
 
 
 def _text(value: Json) -> str:

@@ -334,10 +334,18 @@ class Session:
                 self._active[key] = Encoded(_FALLBACK_SUFFIX * self._active[key].is_fallback, b"")
             if sent.is_trial:
                 self._trial_answers[key] = asked.nonce, "" if is_accepted else _shortened(error)
+            if is_accepted and sent.is_trial and sent.resources[name].is_validation_context:
+                self._retry_certificates()
             if is_accepted and not sent.is_trial:
                 self._accepted[key] = sent.resources[name]
             elif is_accepted and key not in self.refused:  # it has replaced a retry that succeeded meanwhile
                 self._again(*key)
+
+    def _retry_certificates(self) -> None:
+        """Resend the rejected certificates now. Envoy rejects them too while it holds a rejected validation context."""
+        for key, refusal in self.refused.items():
+            if (wanted := self.wanted(key)) and wanted.is_certificate:
+                self.refused[key] = refusal._replace(again_at=0.0)
 
     def _answered(self, asked: Asked, now: float) -> None:
         sent = self._unanswered.pop(asked.nonce)

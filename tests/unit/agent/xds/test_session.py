@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from rostra.agent.xds.session import AGAIN_S, LINGER_S, NAMES_MAX, WARMING_S, Asked, Encoded, Session, Update
-from rostra.agent.xds.shapes import CLUSTERS, ENDPOINTS, KINDS, LISTENERS, ROUTES
+from rostra.agent.xds.shapes import CLUSTERS, ENDPOINTS, KINDS, LISTENERS, ROUTES, SECRETS
 from rostra.wire.errors import BadRequest
 
 ONE = Encoded("1", b"")
@@ -119,6 +119,15 @@ def test_desired_version_is_resent_if_a_fallback_has_overtaken_its_successful_re
     session.receive(Asked(ROUTES, fallback.nonce), AGAIN_S)
     assert settle(session, AGAIN_S) == ["routes r"]
     assert session.active((ROUTES, "r")) == TWO
+
+
+def test_rejected_certificate_is_resent_as_soon_as_a_validation_context_is_restored(session: Session) -> None:
+    roots = Encoded("1", b"", is_validation_context=True)
+    session.want({(SECRETS, "leaf"): Encoded("1", b"", is_certificate=True), (SECRETS, "roots"): roots}, 0)
+    session.receive(Asked(SECRETS, names=("leaf", "roots")), 0)
+    settle(session, refuses="leaf")
+    session.receive(Asked(SECRETS, session.try_out((SECRETS, "roots"), roots, 0).nonce), 0)
+    assert "secrets leaf" in settle(session)
 
 
 def test_the_last_good_route_keeps_its_cluster(session: Session) -> None:
