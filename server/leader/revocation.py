@@ -79,6 +79,8 @@ async def revoke_node(
     `only_previous` spares any member with the name.
     """
     target = await node.read(partial(_target, name=name, key_hash="" if only_previous else key_hash))
+    if not target.keys and (spellings := [one for one in target.spared if one != name and one.lower() == name.lower()]):
+        raise NotFound(f"nothing was revoked: the node is called {spellings[0]!r}")
     # Without a key, the name may be that of a Consul agent whose tokens a migration has copied.
     is_unknown = not target.keys and (only_previous or bool(node.tables.migration.rows))
     findings = [] if is_unknown else await _findings(node, target)

@@ -313,6 +313,20 @@ async def test_revocation_deletes_the_same_tokens_however_the_node_left(site: Si
         await site.revoke("a")
 
 
+@pytest.mark.parametrize("is_removed", [False, True])
+async def test_name_in_another_case_revokes_nothing(site: Site, is_removed: bool) -> None:
+    await site.join("a")
+    token = await site.operator_token("a")
+    await site.uses("a", await site.service_token("a"))
+    if is_removed:
+        await site.remove("a")
+
+    with pytest.raises(NotFound, match="nothing was revoked: the node is called 'a'"):
+        await site.revoke("A")
+
+    assert token in site.valid()
+
+
 async def test_revocation_names_the_credentials_that_it_leaves_valid(site: Site) -> None:
     await site.join("a")
     await site.join("b")

@@ -11,6 +11,7 @@ from typing import Any, ClassVar
 
 import pytest
 
+from rostra import __version__
 from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.cluster.connection.server_link import ServerLink
 from rostra.runtime.observability import log as logging
@@ -296,6 +297,9 @@ async def test_streams_need_permissions_and_unknown_ones_are_refused(tmp_path: P
                 check=lambda error: error.reason is Reason.UNKNOWN_REQUEST,
             ):
                 await asked
+        session.server_hello["version"] = __version__  # so the refusal can only be that of another server
+        with pytest.raises(BadRequest, match="forwarded to an older server, which does not support this: unknown act"):
+            await session.call("snapshot.save", {})
         server.node._authorize = lambda caller: Nothing()
         for kind in ("snapshot.save", "server.log"):
             with pytest.raises(Denied):

@@ -16,6 +16,7 @@ from contextlib import closing
 from dataclasses import replace
 from typing import Any, TypeVar, cast
 
+from rostra import __version__
 from rostra.agent.cluster.interface import Barrier, Delta, Mode, R, Result
 from rostra.agent.cluster.server_lag import ServerLag
 from rostra.server.state.engine.protocols import Command, Query
@@ -318,9 +319,9 @@ class ServerRequests:
             return refusal
         version = self.server_hello.get("version", "")
         what = refusal.message.partition(":")[0]
-        return BadRequest(
-            f"the server runs version {version}, which does not support this: {what}", Reason.UNKNOWN_REQUEST
-        )
+        is_forwarded = version == __version__  # a server of this version knows every request of this agent
+        who = "the request was forwarded to an older server" if is_forwarded else f"the server runs version {version}"
+        return BadRequest(f"{who}, which does not support this: {what}", Reason.UNKNOWN_REQUEST)
 
 
 async def by_deadline(

@@ -29,7 +29,10 @@ def revoke(call: Call) -> None:
         report = call.client.decoded(reply)
     if not isinstance(report, dict):
         say(f"{name} is disconnected, and its key is revoked.")
-        note("Warning: an older agent or server may have left tokens valid. Check `rostra acl token list`.")
+        note(
+            "Warning: an older agent or server may have left tokens valid. Check `rostra acl token list`,"
+            " or run this command again after the upgrade."
+        )
         return
     if not report["KeyRevoked"]:
         say(f"{name} is not a member, and no key is left to revoke: it was revoked before, or removed long ago.")
