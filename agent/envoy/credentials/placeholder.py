@@ -1,6 +1,7 @@
 """A certificate that no client trusts, to stand in for a rejected one.
 
-Envoy refuses every TLS connection of a filter chain that lacks one of its certificates, whatever host the client names.
+Envoy keeps a certificate that it has rejected. It then cannot build the TLS context of a filter chain that lists it,
+and refuses the connections for all other certificates too.
 """
 
 from __future__ import annotations

@@ -246,20 +246,22 @@ def test_successor_that_rejects_what_its_predecessor_accepts_gets_no_connection(
 
 
 @pytest.mark.nightly
-def test_rejected_certificate_does_not_close_the_port_for_the_others(site, tmp_path):
+def test_rejected_certificate_does_not_close_the_port_for_the_others(site):
     def use(*certificates):
         tls = {"Certificates": [{"Kind": one["Kind"], "Name": one["Name"]} for one in certificates]}
         secured = {"Name": "https", "Protocol": "http", "Port": at[1], "TLS": tls}
         write(site.agent, *certificates, entry("api-gateway", "edge", Listeners=[site.listener, secured]))
 
     at = site.host, free_port(site.host)
-    files = issue(tmp_path, 90)
+    site.processes.directory.chmod(0o755)  # Envoy has another user
+    files = issue(site.processes.directory / "files", 90)
     pems = {"Certificate": (files / "cert").read_text(), "PrivateKey": (files / "key").read_text()}
     good = entry("inline-certificate", "good", **pems)
     use(good)
     eventually("TLS is served", lambda: served(at) == 90, WAIT_S)
-    use(good, entry("file-system-certificate", "missing", Certificate="/no/such/cert", PrivateKey="/no/such/key"))
-    site.reports("file-system-certificate:missing")
+    (files / "key").write_text("no key")
+    use(good, entry("file-system-certificate", "broken", Certificate=f"{files}/cert", PrivateKey=f"{files}/key"))
+    site.reports("file-system-certificate:broken")
     eventually("the other certificate is served", lambda: served(at) == 90, WAIT_S)
     site.calls["TLS"] = partial(served, at), 90
     with site.without_wrong_results():
