@@ -15,6 +15,7 @@ from rostra.acl.authorizer import Authorizer
 from rostra.server.methods.node_reports import LatestReports
 from rostra.server.methods.refusals import KEPT_S, ROWS_MAX
 from rostra.server.state.discovery.catalog import REPORTED
+from rostra.server.state.engine.pacing import paced
 from rostra.server.state.engine.rows import PROXY_PROBLEM
 from rostra.server.state.tables import Tables
 from rostra.wire.conventions.refused_traffic import (
@@ -73,16 +74,16 @@ class ProxyReports:
 def _in_state(tables: Tables, reporting: set[str]) -> Iterator[_Found]:
     """Yield what the members and the checks show. The checks of a node that is not alive are outdated."""
     alive = set()
-    for member in tables.members.rows.values():
+    for member in paced(list(tables.members.rows.values())):
         if member.status == "alive":
             alive.add(tables.node_name(member.name))
             if member.name not in reporting:
                 yield from _of_proxy_checks(tables, tables.node_name(member.name))
         elif member.status == "failed" and member.role == "server":
             yield _Found(member.name, "", "", SERVER_DOWN, _SERVER_PROBLEM)
-    for key in tables.ailing:
-        check = tables.checks.rows[key]
-        if check.output.endswith(REPORTED) and check.node in alive:
+    for key in paced(list(tables.ailing)):
+        check = tables.checks.rows.get(key)  # it may have been removed during a pause
+        if check and check.output.endswith(REPORTED) and check.node in alive:
             problem = f"its check {check.id} has failed, and cannot recover because the servers refuse its updates"
             yield _Found(check.node, check.service_id, check.service_name, WITHDRAWN, problem[:TEXT_CHARS_MAX])
 

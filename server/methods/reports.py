@@ -95,7 +95,7 @@ class ReportMethods:
         can = EVERYTHING if is_unfiltered else self._node.can(caller)
 
         async def show() -> RefusedTraffic:
-            return await self._node.read(partial(self._proxies.listed, can, time.monotonic()))
+            return await self._node.read_in_slices(partial(self._proxies.listed, can, time.monotonic()))
 
         asked = TrafficFilter(unfiltered=is_unfiltered)
         return await self._node.forwarder.call(REFUSED_TRAFFIC_LIST, asked, caller, show, timeout_s=2.0)
