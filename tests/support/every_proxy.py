@@ -164,6 +164,10 @@ class EveryProxy(ExitStack):
         notes = [note for proxy in proxies for note in proxy["Handovers"]]
         return any("is moving to" in note or "is starting to listen" in note for note in notes)
 
+    def envoys_are_current(self):
+        proxies = self.agent.api.get("/v1/agent/connect/proxies").json()
+        return all(proxy["Envoy"]["Current"] for proxy in proxies if proxy["Envoy"])
+
     def connect(self, proxy, *, tls=None, source="web", site=None, has_sni=True, outgoing=False):
         """Connect to the proxy's public listener, or to that of its upstream. `site` is the agent of the caller."""
         port = self._upstream_ports[proxy] if outgoing and proxy in SIDECARS else self.ports[proxy]

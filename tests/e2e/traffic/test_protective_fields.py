@@ -177,6 +177,8 @@ def run_trial(mesh, name, trial, proxies=None):
     mesh.configure(proxies, trial.beside | {trial.block or name.partition(" ")[0]: trial.value})
     expect(mesh, proxies, False, trial.stopped)
     eventually("each port has one proxy", lambda: not mesh.shares_a_port(), 20)
+    if name in EXTENSIONS:  # a script moves its sidecar, and the first refusal may have come from the other Envoy
+        eventually("each Envoy has its configuration", mesh.envoys_are_current, 20)
     if trial.permitted is not None:
         expect(mesh, proxies, True, trial.permitted)
     assert [proxy for proxy in proxies if mesh.passes(proxy, **trial.stopped)] == []
