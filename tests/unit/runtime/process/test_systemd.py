@@ -46,9 +46,14 @@ def test_event_loop_runs_while_systemd_is_stalled_and_pings_do_not_pile_up(tmp_p
     program = """
 import asyncio
 async def main():
+    attempts = asyncio.Queue()
+    def tell(state, real=systemd._tell):
+        real(state)
+        attempts.put_nowait(state)
+    systemd._tell = tell
     watchdog = asyncio.create_task(systemd.run_watchdog())
     for _ in range(20):
-        await asyncio.sleep(0.001)
+        await attempts.get()
     systemd.ready()
     print(flush=True)
     sys.stdin.read()
