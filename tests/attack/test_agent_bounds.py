@@ -42,7 +42,7 @@ def agent(module_processes: Processes) -> Agent:
 
 
 @pytest.mark.parametrize(("what", "extra", "bound"), HOSTILE, ids=[what for what, _, _ in HOSTILE])
-@pytest.mark.nightly
+@pytest.mark.long
 def test_agent_refuses_what_exceeds_server_limits(
     agent: Agent, tmp_path: Path, what: str, extra: dict[str, Any], bound: str
 ) -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from tests.support import processes as support
 from tests.support.floods import worked_s
-from tests.support.marks import nightly_except
+from tests.support.marks import long_except
 from tests.support.processes import Agent, Ports, eventually, new_host
 from tests.support.waiting import PATIENCE
 
@@ -79,7 +79,7 @@ def check(agent: Agent, name: str) -> dict[str, str]:
     return found
 
 
-@pytest.mark.parametrize("what", nightly_except(TARGETS, "a body without an end", "a head without an end"))
+@pytest.mark.parametrize("what", long_except(TARGETS, "a body without an end", "a head without an end"))
 def test_endless_response_blocks_nobody_and_its_status_decides(agent: Agent, what: str) -> None:
     head, again, status = TARGETS[what]
     targets = [Target(head, again) for _ in range(4)]

@@ -78,7 +78,7 @@ class Meter:
 
 
 @pytest.mark.slow
-@pytest.mark.nightly
+@pytest.mark.long
 def test_keys_of_twice_the_size_of_the_cache_do_not_stay_in_memory(processes: Processes) -> None:
     meter = Meter(processes.dev("distinct"))
     meter.http(long_key, range(9000), "404")

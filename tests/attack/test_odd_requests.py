@@ -13,7 +13,7 @@ from tests.fuzz.api import NO_NAMESPACE
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_every_route_answers_whatever_it_is_sent() -> None:
     """The fuzzer runs as a process of its own, because it moves into a network namespace."""
     command = [sys.executable, "-m", "tests.fuzz.api", "--seed=1", "-n5000"]

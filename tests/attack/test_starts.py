@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.marks import nightly_except
+from tests.support.marks import long_except
 from tests.support.processes import ROSTRA, Agent, Processes, eventually, run
 from tests.support.sandbox import has_core_dumps_disabled
 
@@ -38,14 +38,14 @@ def full_outputs() -> None:
 
 
 @pytest.mark.parametrize("surround", [close_all, close_outputs, full_outputs], ids=lambda f: f.__name__)
-@pytest.mark.nightly
+@pytest.mark.long
 def test_an_agent_runs_whatever_its_standard_files_are(processes: Processes, surround: Callable[[], None]) -> None:
     agent = processes.agent("odd", "-dev", preexec_fn=surround)
     eventually("it answers", lambda: agent.api.write_key("a", "b"), 20)
     assert agent.process.stop() == 0
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_paths_are_utf_8_in_every_locale(processes: Processes) -> None:
     processes.env |= {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
     directory = processes.directory / "dätä"
@@ -102,7 +102,7 @@ def stopped(processes: Processes) -> Agent:
     return agent
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_obstacle_to_the_servers_socket_is_set_aside(processes: Processes, stopped: Agent) -> None:
     assert stopped.data_dir is not None
     (stopped.data_dir / "server" / "core.sock").mkdir()
@@ -113,7 +113,7 @@ def test_obstacle_to_the_servers_socket_is_set_aside(processes: Processes, stopp
 
 
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("unshare") is None, reason="needs root and unshare")
-@pytest.mark.parametrize("part", nightly_except([".", "server/raft", "tls"], "."))
+@pytest.mark.parametrize("part", long_except([".", "server/raft", "tls"], "."))
 def test_read_only_file_system_is_reported_before_start(processes: Processes, stopped: Agent, part: str) -> None:
     assert stopped.data_dir is not None
     place: Path = stopped.data_dir / part

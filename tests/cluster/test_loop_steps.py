@@ -19,7 +19,7 @@ REPO = Path(__file__).resolve().parents[2]
 
 
 @pytest.mark.cluster
-@pytest.mark.nightly
+@pytest.mark.long
 def test_300_watchers_of_1000_instances_do_not_block_the_loop() -> None:
     network = f"127.{100 + os.getpid() % 100}.{os.getpid() // 100 % 250}."  # all of 127/8 is this host
     done = subprocess.run(

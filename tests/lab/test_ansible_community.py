@@ -36,7 +36,7 @@ def _collection() -> Path | None:
 COLLECTION = _collection()
 pytestmark = [
     pytest.mark.lab,
-    pytest.mark.nightly,
+    pytest.mark.long,
     pytest.mark.skipif(not IS_HERE, reason="no ansible-playbook: `make lab` installs it"),
     pytest.mark.skipif(COLLECTION is None, reason="no community.general with consul modules: `make lab` installs it"),
 ]

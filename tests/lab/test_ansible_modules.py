@@ -73,7 +73,7 @@ MODULES: dict[str, tuple[dict[str, Any], dict[str, Any], dict[str, Any], str]] =
 
 
 @pytest.mark.parametrize("module", MODULES)
-@pytest.mark.nightly
+@pytest.mark.long
 def test_module_creates_supports_check_mode_is_idempotent_and_removes(
     ansible: Ansible, closed: Agent, module: str
 ) -> None:
@@ -106,7 +106,7 @@ def test_module_creates_supports_check_mode_is_idempotent_and_removes(
     assert closed.api.address in unknown["msg"]
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_pruning_removes_only_the_owners_unlisted_objects(ansible: Ansible, closed: Agent) -> None:
     def role(**variables: Any) -> dict[str, Any]:
         include = {"name": "rostra.rostra.rostra", "tasks_from": "content.yml"}
@@ -146,7 +146,7 @@ def test_pruning_removes_only_the_owners_unlisted_objects(ansible: Ansible, clos
     assert _content(closed) == {name: ["theirs"] for name in ("keys", "policies", "intentions")}
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_entries_are_written_in_any_order_and_removed_with_their_owner(ansible: Ansible, closed: Agent) -> None:
     def entries(owner: str, *wanted: dict[str, Any], **keywords: Any) -> Task:
         return task(closed, "config_entry", {"owner": owner, "entries": wanted}, diff=True, **keywords)
@@ -205,7 +205,7 @@ def test_the_secret_of_a_token_stays_in_its_file_on_the_host(ansible: Ansible, c
     assert "does not hold its secret" in lost["msg"]
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_snapshot_is_saved_only_after_a_change_and_restore_is_previewed(ansible: Ansible, closed: Agent) -> None:
     file = ansible.directory / "state.snap"
     options = {"path": str(file), "program": ROSTRA[0]}

@@ -8,12 +8,7 @@ from tests.support.lab.plays import play
 from tests.support.lab.site import APPLICATION, TOKEN
 from tests.support.processes import eventually
 
-pytestmark = [
-    pytest.mark.lab,
-    pytest.mark.timeout(1800),
-    # Every CI run installs hosts with the role, but has time to do so only once.
-    pytest.mark.replaced_by("tests/lab/test_site.py", "tests/lab/test_package.py"),
-]
+pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800)]
 
 
 @pytest.fixture(scope="module")
@@ -59,7 +54,7 @@ def test_root_checks_the_mesh_without_a_token(ansible):
     assert "SKIP" in client.call("runuser", "-u", "nobody", "--", "rostra", "mesh", "check", "web").stdout
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_pending_setting_is_shown_and_applied_and_a_failed_restart_is_repaired(ansible):
     client = ansible.lab.hosts["c1"]
     variables = ansible.inventory["all"]["vars"]

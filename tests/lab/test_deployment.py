@@ -13,7 +13,7 @@ from tests.programs.applications.servers import PREFIX, needs_servers
 from tests.support.processes import REPO, eventually
 from tests.support.traffic import needs_envoy
 
-pytestmark = [pytest.mark.lab, pytest.mark.nightly, pytest.mark.timeout(900), needs_envoy, needs_servers]
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(900), needs_envoy, needs_servers]
 
 MANAGEMENT = "0e3b4f6a-6d0c-4b4e-8f57-0d5a3c1f9b21"
 ROUNDS = 3

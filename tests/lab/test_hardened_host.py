@@ -12,7 +12,7 @@ from tests.support.lab.plays import REACHED, play
 from tests.support.lab.site import APPLICATION, SERVICES
 from tests.support.processes import REPO, eventually
 
-pytestmark = [pytest.mark.lab, pytest.mark.nightly, pytest.mark.timeout(2400)]
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(2400)]
 
 #: Red Hat's Python in FIPS mode.
 FIPS = "import hashlib; hashlib.blake2b = lambda data=b'': hashlib.new('disabled')"

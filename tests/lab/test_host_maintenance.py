@@ -11,7 +11,7 @@ from tests.support.mesh_entries import entry
 from tests.support.processes import eventually
 from tests.support.releases import release
 
-pytestmark = [pytest.mark.lab, pytest.mark.nightly, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(1800)]
 
 UNITS = ("rostra", "rostra-server", "rostra-proxies")
 KEEPER = "rostra-redirect-15001"

@@ -15,7 +15,7 @@ from tests.support.lab.collection import Ansible, installed, wheels_of
 from tests.support.lab.packages import UNITS, install
 from tests.support.processes import REPO, eventually
 
-pytestmark = [pytest.mark.lab, pytest.mark.nightly, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(1800)]
 
 TOKEN = "-token-file=/srv/token"
 

@@ -8,7 +8,7 @@ from tests.support.lab.collection import Ansible, installed
 from tests.support.lab.packages import released_wheelhouse
 from tests.support.lab.plays import play
 
-pytestmark = [pytest.mark.lab, pytest.mark.nightly, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(1800)]
 
 WITH_PROXIES = ("restart", "-e", "rostra_restart_proxies=true")
 

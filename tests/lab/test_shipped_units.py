@@ -22,7 +22,7 @@ from tests.support.mesh.extensions import script
 from tests.support.mesh_entries import entry
 from tests.support.processes import eventually
 
-pytestmark = [pytest.mark.lab, pytest.mark.nightly, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(1800)]
 
 KEY = ec.generate_private_key(ec.SECP256R1())
 TOKEN = f"Authorization: Bearer {jwt.encode({'iss': 'lab', 'exp': 2**32}, KEY, 'ES256')}\r\n"

@@ -20,7 +20,7 @@ from tests.support.lab.site import APPLICATION, REACH, SERVERS, SERVICES, TOKEN,
 from tests.support.processes import REPO, Timed, eventually
 from tests.support.traffic import example
 
-pytestmark = [pytest.mark.lab, pytest.mark.nightly, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(3600)]
 
 AGENTS = ("web-1", "api-1", "job-1")
 

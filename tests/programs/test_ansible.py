@@ -15,7 +15,7 @@ from tests.support.ansible import IS_HERE, Ansible
 
 pytestmark = [
     pytest.mark.programs,
-    pytest.mark.nightly,
+    pytest.mark.long,
     pytest.mark.skipif(not (IS_HERE and find_spec("ansible_collections")), reason="needs Ansible: the extra `lab`"),
 ]
 

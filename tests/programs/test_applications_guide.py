@@ -15,7 +15,7 @@ from tests.programs.isolation import isolated_network
 from tests.support.applications_guide import example
 from tests.support.processes import REPO, ROSTRA, Agent, Ports, eventually, processes, run
 
-pytestmark = [pytest.mark.programs, pytest.mark.nightly]
+pytestmark = [pytest.mark.programs, pytest.mark.long]
 
 NODE_CLIENT = REPO / "tests" / "e2e" / "node_client"
 HOST = "127.0.0.1"

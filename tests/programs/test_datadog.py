@@ -10,7 +10,7 @@ from tests.programs.traced_shop import CALL, Span, TracedShop, await_chain, chec
 from tests.support.processes import eventually
 from tests.support.traffic import needs_envoy
 
-pytestmark = [pytest.mark.programs, pytest.mark.nightly, needs_envoy, needs("python/requirements.txt")]
+pytestmark = [pytest.mark.programs, pytest.mark.long, needs_envoy, needs("python/requirements.txt")]
 
 # The namespace is private, so the test agent can have its usual ports.
 DATADOG = Client(8126)

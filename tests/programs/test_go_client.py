@@ -23,7 +23,7 @@ RUN_S = 600
 
 pytestmark = [
     pytest.mark.programs,
-    pytest.mark.nightly,
+    pytest.mark.long,
     pytest.mark.skipif(GO is None, reason="go is not on the PATH"),
 ]
 

@@ -12,7 +12,7 @@ from tests.programs.site import WAIT_S, Client, grant, needs
 from tests.support.processes import eventually, free_port
 
 HAPROXY = "/usr/sbin/haproxy"
-pytestmark = [pytest.mark.programs, pytest.mark.nightly, needs(HAPROXY)]
+pytestmark = [pytest.mark.programs, pytest.mark.long, needs(HAPROXY)]
 
 CONFIG = """
 global

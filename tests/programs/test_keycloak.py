@@ -21,7 +21,7 @@ from tests.support.mesh_entries import all_http, entry
 from tests.support.processes import eventually, free_port
 from tests.support.traffic import App, At, ask, needs_envoy
 
-pytestmark = [pytest.mark.programs, pytest.mark.nightly, needs_envoy, needs("/usr/bin/jq", "/usr/bin/curl")]
+pytestmark = [pytest.mark.programs, pytest.mark.long, needs_envoy, needs("/usr/bin/jq", "/usr/bin/curl")]
 
 PATHS = ("/", "/admin", "/contacts")
 #: The guide promises that a new key works within this time.

@@ -30,7 +30,7 @@ LONG = [
 
 
 @pytest.mark.parametrize("form", ["short", pytest.param("full", marks=LONG), pytest.param("faults", marks=LONG)])
-@pytest.mark.nightly
+@pytest.mark.long
 def test_cluster_moves_back_and_forth_without_losing_a_lock_or_a_write(form):
     done = subprocess.run([sys.executable, "-m", "tests.programs.migration.run", form], cwd=REPO, check=False)
 

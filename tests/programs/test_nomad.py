@@ -146,7 +146,7 @@ def test_sidecars_carry_calls_until_an_intention_denies_them(site, nomad, backen
 
 
 @needs_mesh
-@pytest.mark.nightly
+@pytest.mark.long
 def test_ingress_gateway_leads_into_the_mesh(site, nomad, backend):
     port = free_port(HOST)
     site.intention("ingress", backend, "allow")
@@ -163,7 +163,7 @@ def test_ingress_gateway_leads_into_the_mesh(site, nomad, backend):
 
 
 @needs_mesh
-@pytest.mark.nightly
+@pytest.mark.long
 def test_terminating_gateway_leads_out_of_the_mesh(site, nomad):
     port = free_port(HOST)
     site.start(site.web_server("legacy", port))
@@ -182,7 +182,7 @@ def test_terminating_gateway_leads_out_of_the_mesh(site, nomad):
 
 
 @needs_mesh
-@pytest.mark.nightly
+@pytest.mark.long
 def test_mesh_gateway_passes_a_call_to_a_sidecar(site, nomad, backend):
     port = free_port(HOST)
     # Registering a mesh gateway needs mesh:write, which a service identity does not have.

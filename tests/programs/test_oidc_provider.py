@@ -128,7 +128,7 @@ def test_client_secret_is_never_shown_and_survives_an_update(site, provider):
     assert log_in(site, provider, "confidential", "ann")[0].popen.returncode == 0
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_web_ui_shows_an_auth_method_without_its_client_secret(site, provider):
     with chromium() as browser:
         tab = Visit(browser, site.agent.api.address, site.management_token)

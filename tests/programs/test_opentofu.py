@@ -9,7 +9,7 @@ import pytest
 from tests.programs.site import PREFIX, WAIT_S, grant, needs
 from tests.support.processes import eventually
 
-pytestmark = [pytest.mark.programs, pytest.mark.nightly, needs("bin/tofu")]
+pytestmark = [pytest.mark.programs, pytest.mark.long, needs("bin/tofu")]
 
 APPLY = ("apply", "-auto-approve", "-lock-timeout=2m")
 

@@ -15,7 +15,7 @@ from tests.support.processes import eventually, free_port
 
 COLLECTD = "/usr/sbin/collectd"
 STATSD = RECEIVERS / "node_modules/statsd/stats.js"
-pytestmark = [pytest.mark.programs, pytest.mark.nightly, needs(COLLECTD, STATSD)]
+pytestmark = [pytest.mark.programs, pytest.mark.long, needs(COLLECTD, STATSD)]
 
 WRITES = 200
 TIMER = "consul.kvs.apply"

@@ -11,7 +11,7 @@ from tests.programs.site import PREFIX, WAIT_S, needs
 from tests.support.processes import processes, run
 from tests.support.site_pair import MANAGEMENT, SitePair
 
-pytestmark = [pytest.mark.programs, pytest.mark.nightly, needs("bin/terraform", "plugins")]
+pytestmark = [pytest.mark.programs, pytest.mark.long, needs("bin/terraform", "plugins")]
 
 PROJECT = """
 terraform {

@@ -10,7 +10,7 @@ from tests.programs.isolation import isolated_network
 from tests.programs.site import PREFIX, WAIT_S, needs
 from tests.support.processes import eventually, processes, run
 
-pytestmark = [pytest.mark.programs, pytest.mark.nightly, needs("bin/terraform", "plugins")]
+pytestmark = [pytest.mark.programs, pytest.mark.long, needs("bin/terraform", "plugins")]
 
 PROJECT = """
 terraform {

@@ -16,7 +16,7 @@ from tests.support.mesh_entries import all_http, entry
 from tests.support.processes import eventually, free_port
 from tests.support.traffic import App, ask, needs_envoy
 
-pytestmark = [pytest.mark.programs, pytest.mark.nightly, needs_envoy]
+pytestmark = [pytest.mark.programs, pytest.mark.long, needs_envoy]
 
 #: The upstreams of web, and the status that each gives. None is a closed connection.
 UPSTREAMS = {"api": 200, "db": 200, "billing": 200, "ldap": 200, "gone": 503, "till": 503, "vault": None}

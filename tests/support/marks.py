@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 
-def nightly_except(cases: Collection[Any], *in_every_run: Any) -> list[Any]:
-    """Return the values of one parameter. All but those `in_every_run` are marked `nightly`."""
-    assert all(case in cases for case in in_every_run), f"{in_every_run} are not all among the cases"
-    return [pytest.param(case, marks=() if case in in_every_run else pytest.mark.nightly) for case in cases]
+def long_except(cases: Collection[Any], *in_ci: Any) -> list[Any]:
+    """Return the values of one parameter. All but those `in_ci` are marked `long`."""
+    assert all(case in cases for case in in_ci), f"{in_ci} are not all among the cases"
+    return [pytest.param(case, marks=() if case in in_ci else pytest.mark.long) for case in cases]

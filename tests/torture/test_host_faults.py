@@ -16,7 +16,7 @@ from tests.torture.locks import ALONE, OVERLAP, holder_program
 
 @pytest.mark.slow
 @pytest.mark.netns
-@pytest.mark.nightly
+@pytest.mark.long
 def test_each_host_fault_stays_where_it_starts():
     if os.geteuid() != 0 or shutil.which("nft") is None:
         pytest.skip("needs root and nftables")

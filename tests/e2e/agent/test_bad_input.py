@@ -54,7 +54,7 @@ _FILES = [
 
 
 @pytest.mark.parametrize(("name", "text", "message"), _FILES, ids=[name for name, _, _ in _FILES])
-@pytest.mark.nightly
+@pytest.mark.long
 def test_configuration_error_names_file_line_and_column(
     processes: Processes, tmp_path: Path, name: str, text: str, message: str
 ) -> None:
@@ -108,7 +108,7 @@ def test_the_secret_is_never_printed(processes: Processes) -> None:
     assert "very" not in done.err + done.out
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_ignored_consul_keys_give_one_warning(processes: Processes, tmp_path: Path) -> None:
     file = tmp_path / "consul.hcl"
     file.write_text('raft_protocol = 3\nsegments = []\ndisable_update_check = true\nacl { role_ttl = "1s" }\n')
@@ -149,7 +149,7 @@ def test_unreachable_join_address_is_logged_once_per_interval_and_retried(proces
     assert agent.process.stop() == 0
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_a_join_address_that_starts_to_answer_is_joined(processes: Processes) -> None:
     first = processes.server("s1")
     flags = [f"-retry-join={first.host}:{first.ports.serf}", "-retry-interval=1s", "-log-level=warn"]
@@ -302,7 +302,7 @@ def _has_limit(pid: int, limit: int) -> bool:
     return _open_files(pid) == (limit, limit)
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_low_file_descriptor_limit_is_raised(processes: Processes) -> None:
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     agent = processes.agent("x", "-dev", preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (256, hard)))
@@ -314,7 +314,7 @@ def test_low_file_descriptor_limit_is_raised(processes: Processes) -> None:
     assert "low file descriptor limit" not in agent.process.log
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_low_hard_file_descriptor_limit_gives_one_warning(processes: Processes) -> None:
     agent = processes.agent(
         "x", "-dev", "-log-level=warn", preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (256, 256))

@@ -18,7 +18,7 @@ def pipe():
         os.close(end)
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_agent_works_while_its_log_is_not_read(processes: Processes, pipe):
     reader, writer = pipe
     agent = processes.agent("dev", "-dev", preexec_fn=lambda: os.dup2(writer, 2))

@@ -407,7 +407,7 @@ async def read_forward(http, url, seen, *, is_blocking, outage_at=None):
 
 
 @pytest.mark.slow
-@pytest.mark.nightly
+@pytest.mark.long
 @pytest.mark.parametrize("consul_api", ["1.8", "1.22"])
 async def test_no_route_goes_back_with_an_outdated_server_or_after_restarts(processes, consul_api):
     asyncio.get_running_loop().set_debug(False)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from rostra.agent.settings.joins import has_sdk
-from tests.support.marks import nightly_except
+from tests.support.marks import long_except
 
 ISOLATED = ["unshare", "--net", "--map-root-user", "sh", "-ec", 'ip link set lo up; exec "$@"', "sh"]
 AWS = "region=eu-west-1 tag_key=role tag_value=server secret_access_key=s3cret access_key_id="
@@ -42,7 +42,7 @@ OUTCOMES = {
 
 @pytest.mark.e2e
 @pytest.mark.slow
-@pytest.mark.parametrize("provider", nightly_except(OUTCOMES, "aws"))
+@pytest.mark.parametrize("provider", long_except(OUTCOMES, "aws"))
 def test_provider_finds_tagged_instances_and_reports_no_credentials(provider, tmp_path):
     if not has_sdk(provider):
         pytest.skip(f"the SDK is not installed: pip install -c constraints.txt -e '.[{provider}]'")

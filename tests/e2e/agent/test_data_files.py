@@ -10,7 +10,7 @@ import pytest
 from rostra.agent.config import load
 from rostra.agent.doctor import startup
 from rostra.runtime.storage.data_files import classify
-from tests.support.marks import nightly_except
+from tests.support.marks import long_except
 from tests.support.processes import ROSTRA, ProcessCluster, eventually
 
 pytestmark = pytest.mark.slow
@@ -91,8 +91,8 @@ def nodes(crashed):
             agent.process.kill_tree()
 
 
-@pytest.mark.parametrize("kind", nightly_except(KINDS, "truncated"))
-@pytest.mark.nightly
+@pytest.mark.parametrize("kind", long_except(KINDS, "truncated"))
+@pytest.mark.long
 def test_nodes_set_aside_all_expendable_files_and_stay_in_maintenance(module_processes, nodes, kind):
     expected = set()
     for agent in nodes.agents.values():

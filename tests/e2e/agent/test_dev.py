@@ -67,7 +67,7 @@ def test_a_signal_ends_agent_and_children_in_two_seconds_with_status_0(processes
     assert list((processes.directory / "tmp").iterdir()) == []  # its state in memory left no file behind
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_a_signal_with_waiting_clients_still_ends_it_in_two_seconds(processes: Processes) -> None:
     agent = processes.dev()
     index = int(agent.api.get("/v1/catalog/services").headers["X-Consul-Index"])
@@ -80,7 +80,7 @@ def test_a_signal_with_waiting_clients_still_ends_it_in_two_seconds(processes: P
         connection.close()
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_lists_stay_complete_and_sorted_when_changed_while_watched(processes: Processes) -> None:
     agent = processes.dev()
     names = [f"k/{n:02}" for n in range(80)]
@@ -104,7 +104,7 @@ def test_lists_stay_complete_and_sorted_when_changed_while_watched(processes: Pr
     assert "Traceback" not in agent.process.log
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_ctrl_c_to_the_process_group_shuts_down_cleanly(processes: Processes) -> None:
     agent = processes.dev()
     tree = agent.process.tree()
@@ -115,7 +115,7 @@ def test_ctrl_c_to_the_process_group_shuts_down_cleanly(processes: Processes) ->
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
-@pytest.mark.nightly
+@pytest.mark.long
 def test_signal_during_startup_leaves_nothing_behind(processes: Processes, number: int) -> None:
     for delay_s in (0.0, 0.08, 0.16, 0.3):
         agent = processes.agent("early", "-dev")
@@ -157,7 +157,7 @@ def test_killed_server_process_restarts_without_data_loss(processes: Processes) 
     eventually("its node passes again", agent.is_registered, 10)
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_killed_dev_server_process_restarts(processes: Processes) -> None:
     agent = processes.dev()
     agent.api.done("/v1/agent/service/register", {"Name": "web", "Port": 80})
@@ -234,7 +234,7 @@ def _has_grown(found: dict[str, str], wanted: int) -> bool:
         ("server", "-server-port", "ports.server"),
     ],
 )
-@pytest.mark.nightly
+@pytest.mark.long
 def test_a_port_in_use_is_named_with_the_flag_that_changes_it(
     processes: Processes, which: str, flag: str, key: str
 ) -> None:
@@ -255,7 +255,7 @@ def test_a_port_in_use_is_named_with_the_flag_that_changes_it(
     eventually("no process is left", lambda: not processes.left(), 2)
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_a_join_port_in_use_ends_the_agent(processes: Processes) -> None:
     host = new_host()
     ports = Ports.free(host)
@@ -270,7 +270,7 @@ def test_a_join_port_in_use_ends_the_agent(processes: Processes) -> None:
     ]
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_a_pid_file_that_cannot_be_written_is_one_line(processes: Processes) -> None:
     done = processes.rostra("agent", "-dev", "-pid-file=/does/not/exist.pid")
     assert done.status == 1
@@ -280,7 +280,7 @@ def test_a_pid_file_that_cannot_be_written_is_one_line(processes: Processes) -> 
     )
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_an_address_that_this_host_does_not_have_is_named_with_its_flag(processes: Processes) -> None:
     host = new_host()
     for flag, said in (("-bind", "192.0.2.1 is not an address of this host"), ("-client", "change it with -client")):
@@ -291,7 +291,7 @@ def test_an_address_that_this_host_does_not_have_is_named_with_its_flag(processe
         assert flag in done.err.splitlines()[-1]
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_a_second_agent_on_the_same_data_directory_is_refused_and_the_first_goes_on(processes: Processes) -> None:
     first = processes.server()
     assert first.data_dir is not None
@@ -350,7 +350,7 @@ def _contents(directory: Path) -> dict[str, bytes]:
     return {str(p.relative_to(directory)): p.read_bytes() for p in sorted(directory.rglob("*")) if p.is_file()}
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_a_long_data_directory_works_and_leaves_no_socket_behind(processes: Processes) -> None:
     deep = processes.directory / ("d" * 60) / ("e" * 60)
     agent = processes.server(data_dir=deep)
@@ -359,7 +359,7 @@ def test_a_long_data_directory_works_and_leaves_no_socket_behind(processes: Proc
     assert list((processes.directory / "tmp").iterdir()) == []
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_agent_creates_no_process_group_and_children_hold_its_lifeline(processes: Processes) -> None:
     agent = processes.dev()
     for pid in agent.process.tree():

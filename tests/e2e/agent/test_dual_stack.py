@@ -50,7 +50,7 @@ def register(agent, name, kind, **proxy):
 
 @needs_envoy
 @pytest.mark.parametrize(("bind", "advertised"), [("::", IPV4), ("0.0.0.0", IPV6)])
-@pytest.mark.nightly
+@pytest.mark.long
 def test_wildcard_bind_address_covers_the_advertised_address(processes, bind, advertised):
     Path("/proc/sys/net/ipv6/bindv6only").write_text("1")  # of this namespace
     settings = f'-hcl=bind_addr = "{bind}" advertise_addr = "{advertised}" encrypt = "{generate_secret()}"'
@@ -99,7 +99,7 @@ def test_ipv6_wildcard_does_not_expose_the_api_on_ipv4_by_default(processes):
     assert "serves only IPv6" in agent.process.log
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_agent_starts_if_the_implied_ipv4_port_is_taken(processes):
     ports = Ports.free(LOCAL)
     with socket.create_server((IPV4, ports.dns)):

@@ -56,7 +56,7 @@ def test_client_discovers_its_server_and_recovers_without_it(processes: Processe
         assert json.load(answer)["Config"]["NodeName"] == "c1"
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_checks_use_the_agents_certificate_after_a_reload(processes: Processes):
     directory = processes.directory
     for words in (["ca", "create"], ["cert", "create", "-server"]):

@@ -87,7 +87,7 @@ class Site:
         eventually("the client is offline", lambda: self.get("agent/offline").json()["Offline"], 60)
 
 
-@pytest.mark.parametrize("version", ["1.8", pytest.param("1.22", marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("version", ["1.8", pytest.param("1.22", marks=pytest.mark.long)])
 def test_a_restarted_agent_answers_each_token_as_the_servers_did(processes, version):
     site = Site(processes, ["s1"], STORES, f'-hcl=consul_api = "{version}"')
     writer = site.new_token()
@@ -149,7 +149,7 @@ def test_a_restarted_agent_answers_each_token_as_the_servers_did(processes, vers
         assert key.result().text == "back"
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_default_settings_answer_only_stale_and_cached_reads_of_services(processes):
     site = Site(processes, ["s1"])
     assert site.client.dig("db.service.consul")
@@ -164,7 +164,7 @@ def test_default_settings_answer_only_stale_and_cached_reads_of_services(process
         assert site.get(path).status == 500
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 @pytest.mark.parametrize(("count", "number"), [(2, signal.SIGKILL), (3, signal.SIGKILL), (3, signal.SIGSTOP)])
 def test_a_running_application_loses_no_read(processes, count, number):
     site = Site(processes, ["s1", "s2", "s3"], STORES)

@@ -84,7 +84,7 @@ def test_agent_notifies_ready_watchdog_reloading_and_stopping(processes: Process
 
 
 @pytest.mark.parametrize("unit", ["server", "connect proxies"])
-@pytest.mark.nightly
+@pytest.mark.long
 def test_other_units_notify_systemd_too(processes: Processes, systemd: Systemd, unit: str) -> None:
     env = {"NOTIFY_SOCKET": str(systemd.path), "WATCHDOG_USEC": "200000"}
     host = new_host()
@@ -202,7 +202,7 @@ def test_session_renewal_shortens_the_watchdog(processes: Processes, systemd: Sy
 
 
 @pytest.mark.parametrize(("leaves", "status"), [("true", "left"), ("false", "failed")])
-@pytest.mark.nightly
+@pytest.mark.long
 def test_terminated_node_leaves_if_configured(processes: Processes, leaves: str, status: str) -> None:
     cluster = ProcessCluster(processes, ["s1"], ["c1"], f"-hcl=leave_on_terminate = {leaves}")
     cluster.start()
@@ -234,7 +234,7 @@ def test_draining_node_is_hidden_from_discovery_and_still_serves(processes: Proc
         agent.process.kill_tree()
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_a_node_that_announces_a_restart_stays_while_one_that_stops_later_fails(processes: Processes) -> None:
     cluster = ProcessCluster(processes, ["s1"], ["c1", "c2"], "-hcl=leave_on_terminate = true")
     cluster.start()

@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.processes import Api, ProcessCluster, Processes, eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.nightly]
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 WEB = "/v1/health/service/web"
 

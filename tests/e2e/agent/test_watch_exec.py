@@ -199,7 +199,7 @@ def test_the_real_consul_executes_commands_and_watches_here(agent: Agent) -> Non
         assert json.loads(theirs.out) == json.loads(ours.out)
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_a_handler_ends_with_the_agent(processes: Processes) -> None:
     agent = processes.dev("w2", '-hcl=watches { type = "nodes" args = ["sleep", "4322"] }')
     (pid,) = eventually("it runs", lambda: running(agent, "sleep 4322"))
@@ -207,7 +207,7 @@ def test_a_handler_ends_with_the_agent(processes: Processes) -> None:
     assert not is_alive(pid)
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_jobs_are_taken_as_soon_as_the_default_token_is_set(processes: Processes, tmp_path: Path) -> None:
     acl = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": "root"}}
     started = tmp_path / "started"

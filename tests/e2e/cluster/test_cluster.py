@@ -256,7 +256,7 @@ def test_agent_attaches_to_a_separate_server_unit_and_leaves_it_running(processe
     assert agent.process.tree() == [agent.process.pid]
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_a_separate_server_takes_a_snapshot_before_it_stops_if_its_log_is_long(processes: Processes) -> None:
     host = new_host()
     data = processes.directory / "s1"

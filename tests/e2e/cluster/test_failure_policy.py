@@ -79,7 +79,7 @@ class Site:
         eventually("the client fails", lambda: self.api.check_status(client) == "critical", 40)
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_each_part_fails_alone(processes):
     site = Site(processes)
     server_pid = site.server.server_pid()

@@ -120,7 +120,7 @@ def test_logs_of_a_new_cluster_give_no_wrong_advice(machine: Machine) -> None:
     assert all("admitted automatically" in line for line in logs.splitlines() if "add-peer" in line), logs
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_printed_remedy_replaces_a_server_with_a_damaged_raft_log(machine: Machine) -> None:
     def rostra(*words: str) -> Done:
         host, ports = machine.nodes["s1"]
@@ -161,7 +161,7 @@ def test_management_token_file_is_private_and_never_overwritten(machine: Machine
     assert not (machine.root / "other/rostra.hcl").exists()
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_init_and_rebuild_start_the_agent_although_their_output_is_closed(machine: Machine) -> None:
     node = machine.root / "piped"
     token = machine.root / "piped.token"

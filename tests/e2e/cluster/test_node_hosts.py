@@ -126,7 +126,7 @@ def test_cloned_server_does_not_displace_the_original(hosts: list[Host]) -> None
     original.resolves("consul", *(server.address for server in servers))
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_changed_address_is_advertised_or_fails_the_node(hosts: list[Host]) -> None:
     server, default, template, literal, nat, _ = hosts
     start_servers(server)

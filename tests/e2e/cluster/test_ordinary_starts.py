@@ -47,7 +47,7 @@ def wait_for_log(agent: Agent, text: str) -> None:
     eventually(f"it logs {text!r}", lambda: text in agent.process.log, 30)
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_recreated_nodes_keep_their_names_and_a_first_join_waits_for_a_moved_server(processes: Processes) -> None:
     server = start(processes, "server", "s1", *ALONE)
     wait_for_members(server, s1=server)

@@ -72,7 +72,7 @@ def test_change_completes_after_its_client_disconnects(cluster: ProcessCluster) 
     eventually("in the catalog as well", lambda: names <= set(api.get("/v1/catalog/services").json()))
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_without_a_leader_change_is_acknowledged_in_time_with_a_sync_error(
     processes: Processes,
 ) -> None:

@@ -10,7 +10,7 @@ from tests.support.hosts.first_service import Site
 from tests.support.hosts.init import Host
 from tests.support.processes import Processes, eventually
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.nightly]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.long]
 
 
 @pytest.mark.timeout(240)

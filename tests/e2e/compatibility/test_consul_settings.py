@@ -81,7 +81,7 @@ def test_server_with_the_usual_files_of_consul(tmp_path, processes):
     eventually("the change is applied", lambda: ask("GET", "kv/a", token=CLUSTER_ID)[0] == 403)
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_servers_with_connect_disabled_and_allowed_networks(processes):
     host = new_host()
     of_client = new_host()

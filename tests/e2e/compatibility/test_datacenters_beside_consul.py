@@ -26,7 +26,7 @@ from tests.support.processes import REPO, Api, Processes, dig, eventually, free_
 from tests.support.real_consul import CONSUL, Asked, needs_consul
 from tests.support.site_pair import MANAGEMENT, SitePair
 
-pytestmark = [pytest.mark.slow, pytest.mark.nightly, pytest.mark.e2e]
+pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.e2e]
 
 STORIES = Path(__file__).with_name("datacenters_beside_consul")
 FILES = sorted(STORIES.glob("[0-9]*.txt"))

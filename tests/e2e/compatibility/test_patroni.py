@@ -111,7 +111,7 @@ def nodes(processes: Processes, cluster: ProcessCluster) -> Iterator[tuple[Node,
             print(f"--- Patroni {node.name}\n{node.log[-6000:]}")  # shown where the test failed
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_single_primary_when_it_dies_or_freezes_together_with_the_raft_leader(
     processes: Processes, cluster: ProcessCluster, nodes: tuple[Node, Node]
 ) -> None:

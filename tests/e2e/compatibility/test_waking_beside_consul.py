@@ -218,7 +218,7 @@ def test_each_difference_is_documented():
 @needs_consul
 @pytest.mark.slow
 @pytest.mark.e2e
-@pytest.mark.nightly
+@pytest.mark.long
 @pytest.mark.parametrize("consul_api", ["1.8", "1.22"])
 async def test_the_same_writes_wake_the_same_queries(processes, consul_api):
     asyncio.get_running_loop().set_debug(False)

@@ -109,7 +109,7 @@ def test_units_and_configuration_in_the_operator_docs_are_complete(processes: Pr
     assert checked.stderr == ""
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_the_demo_plays_to_its_end_and_leaves_no_process(processes: Processes) -> None:
     demo = processes.start([sys.executable, REPO / "deploy/local/demo.py"], env={"ROSTRA_BIN": ROSTRA[0]})
     try:

@@ -37,7 +37,7 @@ def test_tutorial_has_at_most_20_commands_and_hides_none() -> None:
 
 @pytest.mark.slow
 @needs_envoy
-@pytest.mark.nightly
+@pytest.mark.long
 def test_tutorial_builds_a_cluster_with_a_canary_and_a_gateway(processes: Processes) -> None:
     hosts = {
         address: new_host() for address in sorted(set(_ADDRESS.findall(PAGE.read_text() + SITES_PAGE.read_text())))

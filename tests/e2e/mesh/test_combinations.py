@@ -51,7 +51,7 @@ def stack() -> Iterator[ExitStack]:
 
 
 @pytest.mark.parametrize("selection", SELECTIONS)
-@pytest.mark.nightly
+@pytest.mark.long
 def test_core_scenario(selection: Selection, stack: ExitStack, processes: Processes) -> None:
     try:
         scenario = Scenario(Mesh(selection, processes, stack), stack)

@@ -17,7 +17,7 @@ from uuid import uuid4
 import pytest
 
 from tests.support.gateway_sites import gateway
-from tests.support.marks import nightly_except
+from tests.support.marks import long_except
 from tests.support.mesh_entries import entry, intentions
 from tests.support.processes import ROSTRA, Agent, Processes, eventually, free_port, new_host
 from tests.support.traffic import (
@@ -114,7 +114,7 @@ def stack() -> Iterator[ExitStack]:
         yield stack
 
 
-@pytest.fixture(scope="module", params=nightly_except(("", "shared = true", "shared = false"), ""))
+@pytest.fixture(scope="module", params=long_except(("", "shared = true", "shared = false"), ""))
 def agent(request: pytest.FixtureRequest, module_processes: Processes) -> Iterator[Agent]:
     secret = uuid4()
     acl = f'-hcl=acl {{ enabled = true, tokens {{ initial_management = "{secret}", default = "{secret}" }} }}'
@@ -124,7 +124,7 @@ def agent(request: pytest.FixtureRequest, module_processes: Processes) -> Iterat
     agent.process.stop(within_s=30)
 
 
-@pytest.mark.parametrize("engine", nightly_except(CONFIGS, "builtin", "http"))
+@pytest.mark.parametrize("engine", long_except(CONFIGS, "builtin", "http"))
 def test_calls_finish_and_upstreams_work_until_a_deny_or_a_revocation(agent: Agent, stack, engine: str) -> None:
     api = Instance(agent, stack, engine)
     token = agent.api.put("/v1/acl/token", {"ServiceIdentities": [{"ServiceName": api.name}]}).json()
@@ -149,7 +149,7 @@ def test_calls_finish_and_upstreams_work_until_a_deny_or_a_revocation(agent: Age
     closes(api.upstream)
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 @pytest.mark.parametrize("order", ["same ID", "new ID", "overlapping"])
 @pytest.mark.parametrize("engine", ["builtin", "http"])
 def test_successor_takes_all_ports_without_a_failed_call(agent: Agent, stack, engine: str, order: str) -> None:
@@ -184,7 +184,7 @@ def test_successor_takes_all_ports_without_a_failed_call(agent: Agent, stack, en
     reaches(api.upstream, "db")
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 @pytest.mark.parametrize("suffix", ["", "-next"])
 @pytest.mark.parametrize("engine", ["builtin", "http"])
 def test_another_service_does_not_get_the_identity_with_the_port(agent: Agent, stack, engine: str, suffix: str) -> None:
@@ -198,7 +198,7 @@ def test_another_service_does_not_get_the_identity_with_the_port(agent: Agent, s
     assert served.json()["headers"]["x-forwarded-client-cert"][0].endswith("/svc/other")
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_connections_that_may_be_a_successors_outlast_the_timeout(processes: Processes, stack) -> None:
     agent = with_db(processes.dev("host", ONE_THREAD, '-hcl=proxy { drain_timeout = "1s" }'), stack)
     instances = [Instance(agent, stack, engine).register() for engine in (*CONFIGS, "builtin")]
@@ -217,7 +217,7 @@ def test_connections_that_may_be_a_successors_outlast_the_timeout(processes: Pro
     eventually("the drains end", lambda: "Drains" not in agent.api.get("/v1/agent/connect/proxies?draining").text, 60)
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_gateways_stop_listening_and_finish_their_calls(processes: Processes, stack) -> None:
     agent = processes.dev("host", *FLAGS)
     app = stack.enter_context(closing(App(agent.host, "db")))
@@ -236,7 +236,7 @@ def test_gateways_stop_listening_and_finish_their_calls(processes: Processes, st
         assert ask(connection, "/events?30").status == 200
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 @pytest.mark.parametrize("acls", ["false", "true"])
 def test_drain_ends_also_for_proxies_started_by_hand(processes: Processes, stack, acls: str) -> None:
     host = new_host()
@@ -266,7 +266,7 @@ def test_drain_ends_also_for_proxies_started_by_hand(processes: Processes, stack
     assert "draining" not in agent.said("proxy", "status")
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_drain_of_a_removed_file_continues_after_a_crash_of_the_agent(processes: Processes, stack) -> None:
     data = processes.directory / "data"
     file = processes.directory / "agent.json"

@@ -107,7 +107,7 @@ def fleet(running: Fleet) -> Fleet:
     return running
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_near_instances_are_preferred_while_they_are_healthy(fleet: Fleet) -> None:
     write(fleet.agents["far"], *example("Locality"))
     for how, name in (("pass", "near"), ("fail", "far"), ("pass", "near")):
@@ -193,7 +193,7 @@ def test_envoy_exits_with_its_supervisor(fleet: Fleet) -> None:
 
 
 @pytest.mark.parametrize(("version", "told"), [("", "Envoy is not installed"), ("1.20.3", "is Envoy 1.20.3, and")])
-@pytest.mark.nightly
+@pytest.mark.long
 def test_without_usable_envoy_tcp_works_and_health_check_gives_the_reason(
     processes: Processes, version: str, told: str
 ) -> None:
@@ -283,7 +283,7 @@ def test_manually_started_envoy_serves_the_proxy_while_its_token_allows(closed: 
     closed.is_served_by("envoy")
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_an_envoy_started_by_hand_needs_no_handover(closed: Closed, processes: Processes) -> None:
     agent = closed.agent
     token = closed.token_of("solo")
@@ -406,7 +406,7 @@ def test_client_with_too_many_streams_is_disconnected(closed: Closed) -> None:
     assert "Traceback" not in closed.agent.process.log
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_escape_hatches_apply_if_enabled_and_keep_intentions(processes: Processes) -> None:
     agent = processes.dev("open", "-hcl=proxy { escape_hatches = true }")
     write(agent, all_http())

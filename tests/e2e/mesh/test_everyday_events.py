@@ -38,7 +38,7 @@ def scenario(processes):
         print("", *found.results, sep="\n")
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_short_form(scenario):
     scenario.edits()
     scenario.reloads()

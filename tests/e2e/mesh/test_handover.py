@@ -190,7 +190,7 @@ def test_open_connections_outlive_a_handover_and_still_obey_intentions(site: Sit
 
 
 @pytest.mark.slow
-@pytest.mark.nightly
+@pytest.mark.long
 def test_port_that_the_envoys_of_two_agents_share_is_reported(processes: Processes) -> None:
     first, second = (processes.dev(name, ONE_THREAD) for name in ("first", "second"))
     port = free_port(first.host)

@@ -119,7 +119,7 @@ def test_only_root_can_act_and_other_hosts_show_the_deny(processes):
 
 
 @needs_envoy
-@pytest.mark.nightly
+@pytest.mark.long
 def test_every_proxy_denies_through_a_reboot_and_the_return_of_the_servers(processes, monkeypatch):
     cluster = started(processes, "-hcl=offline_start { mesh = true }")
     client = cluster.agents["c1"]
@@ -163,7 +163,7 @@ def test_every_proxy_denies_through_a_reboot_and_the_return_of_the_servers(proce
 
 
 @needs_envoy
-@pytest.mark.nightly
+@pytest.mark.long
 @pytest.mark.parametrize("protocol", ["tcp", "http"])
 def test_maintenance_reaches_dns_and_mesh_callers_without_servers(processes, protocol):
     cluster = started(processes)
@@ -200,7 +200,7 @@ def test_maintenance_reaches_dns_and_mesh_callers_without_servers(processes, pro
         eventually("listeners open", lambda: "refuse new" not in client.api.get("/v1/agent/conditions").text, 60, 0.5)
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_proxies_for_which_the_agent_has_no_snapshot(processes):
     cluster = ProcessCluster(processes, ["s1"], ["c1"], "-hcl=offline_start { dns = false }")
     cluster.start()
@@ -232,7 +232,7 @@ def test_proxies_for_which_the_agent_has_no_snapshot(processes):
 
 
 @needs_envoy
-@pytest.mark.nightly
+@pytest.mark.long
 def test_proxies_of_a_release_without_host_denies_obey_and_its_agent_does_not_start(processes):
     previous = release("0.5.0.dev0", processes.directory / "previous")
     data = processes.directory / "data"
@@ -256,7 +256,7 @@ def test_proxies_of_a_release_without_host_denies_obey_and_its_agent_does_not_st
         assert {"db", "api"}.isdisjoint(map(responder, upstreams))
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 @pytest.mark.skipif(not IS_HERE, reason="needs Ansible: the extra `lab`")
 def test_the_play_works_without_servers_and_names_unreachable_hosts(processes, tmp_path, monkeypatch, capsys):
     cluster = ProcessCluster(processes, ["s1"], ["c1"], "-max-feature-level=7")

@@ -7,7 +7,7 @@ import pytest
 
 from rostra.runtime.network import names
 from tests.support.hosts.doctor import why_not
-from tests.support.marks import nightly_except
+from tests.support.marks import long_except
 from tests.support.mesh_entries import entry
 from tests.support.processes import ROSTRA, Agent, Ports, eventually, free_port, new_host
 from tests.support.traffic import ONE_THREAD, App, ask, caller, mesh_client, needs_envoy, reaches, serve, status, write
@@ -47,7 +47,7 @@ def agent(module_processes):
     return agent
 
 
-@pytest.mark.parametrize("engine", nightly_except(["builtin", "envoy", "http"], "envoy"))
+@pytest.mark.parametrize("engine", long_except(["builtin", "envoy", "http"], "envoy"))
 def test_localhost_is_either_loopback_address(agent, engine):
     config = {"protocol": "http"} if engine == "http" else {"engine": engine}
     exposed = agent.host, free_port(agent.host)
@@ -67,7 +67,7 @@ def test_localhost_is_either_loopback_address(agent, engine):
             reaches(at, engine)
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_authorization_server_on_localhost_may_listen_on_ipv6(agent):
     with closing(app_at("::1", "authz")) as authz, closing(App(agent.host, "guarded")) as app:
         server = {"HttpService": {"Target": {"URI": f"localhost:{authz.port}", "Timeout": "20s"}}}
@@ -79,7 +79,7 @@ def test_authorization_server_on_localhost_may_listen_on_ipv6(agent):
         eventually("the check passes", lambda: agent.said("mesh", "check", "guarded"), 20, 0.5)
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_external_service_follows_its_name(agent, module_processes):
     hosts = module_processes.directory / "hosts"
     with closing(app_at("::1", "old")) as old, closing(app_at(new_host(), "new", old.port)) as new:
@@ -101,7 +101,7 @@ def test_external_service_follows_its_name(agent, module_processes):
         reaches(at, "new")
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_envoy_does_not_resolve_a_name_during_the_agents_first_lookup(agent, module_processes):
     """The agent asks a name server that never responds. Envoy's resolver would find the name in /etc/hosts."""
     files = module_processes.directory

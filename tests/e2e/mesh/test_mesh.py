@@ -207,7 +207,7 @@ def test_unsupervised_sidecar_outlives_the_agent(processes: Processes) -> None:
     api.close()
 
 
-@pytest.mark.parametrize(("shared", "count"), [("false", 2), pytest.param("true", 1, marks=pytest.mark.nightly)])
+@pytest.mark.parametrize(("shared", "count"), [("false", 2), pytest.param("true", 1, marks=pytest.mark.long)])
 def test_proxies_in_their_own_unit_keep_serving_while_the_agent_is_replaced(
     processes: Processes, shared: str, count: int
 ) -> None:

@@ -105,7 +105,7 @@ def test_rotate_prints_its_steps_and_ends_when_no_node_is_pending(agent: Agent) 
     assert active(agent)["ID"] != first["ID"]
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_custom_root_is_accepted_once_and_its_key_is_never_shown(agent: Agent, tmp_path: Path) -> None:
     outside = OutsideCa(tmp_path / "ca")
     assert "PrivateKey must be an unencrypted EC or RSA key" in configure(agent, PrivateKey="x").err
@@ -117,7 +117,7 @@ def test_custom_root_is_accepted_once_and_its_key_is_never_shown(agent: Agent, t
     assert "PRIVATE" not in ca(agent, "get-config").out + agent.process.log
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_expiring_root_is_a_warning_and_then_critical(agent: Agent) -> None:
     for days_old, code in ((600, 429), (950, 503)):
         root, key_pem = create_root("old.consul", int(time.time() - days_old * 86400) * 1000, 1, ttl_s=1000 * 86400)
@@ -127,7 +127,7 @@ def test_expiring_root_is_a_warning_and_then_critical(agent: Agent) -> None:
         assert ca(agent, "status").status == 2
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_external_root_is_validated_before_use(agent: Agent, tmp_path: Path) -> None:
     outside = OutsideCa(tmp_path / "ca")
     first = active(agent)
@@ -183,7 +183,7 @@ def test_vault_signs_the_intermediate_and_its_token_goes_nowhere_else(agent: Age
     assert "the request to Vault failed" in ca(agent, "rotate").err
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_cluster_bootstraps_ca_and_entries_from_files_and_renews_vault_token(
     processes: Processes, tmp_path: Path
 ) -> None:
@@ -249,7 +249,7 @@ def load(meshes: list[Mesh], each_second: int) -> Iterator[Counter[bool]]:
             assert connection.recv(1) == b"x"
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_a_rotation_waits_for_stragglers_outlives_kills_and_fails_no_handshake(processes: Processes) -> None:
     """`bench/mesh/rotation.py` does the same with a real partition and 500 connections a second."""
     cluster = ProcessCluster(processes, ["s1", "s2", "s3"], ["c1", "c2", "c3"])

@@ -22,7 +22,7 @@ def intentions(service, **source):
 
 @pytest.mark.parametrize(
     ("protocol", "engine"),
-    [("tcp", "builtin"), *(pytest.param(one, "envoy", marks=pytest.mark.nightly) for one in ("tcp", "http"))],
+    [("tcp", "builtin"), *(pytest.param(one, "envoy", marks=pytest.mark.long) for one in ("tcp", "http"))],
 )
 def test_wait_ends_only_when_the_last_obstacle_is_gone(module_processes, agent, protocol, engine):
     web = f"web-{protocol}-{engine}"
@@ -45,7 +45,7 @@ def test_wait_ends_only_when_the_last_obstacle_is_gone(module_processes, agent, 
     assert waiting.lines[-1] == f"The upstreams of {web} work: {api}"
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_refused_test_path_and_unselected_upstreams_do_not_block(agent):
     write(agent, entry("service-defaults", "orders", Protocol="http"))
     with closing(App(agent.host, "orders")) as app:

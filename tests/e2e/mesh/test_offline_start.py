@@ -70,7 +70,7 @@ def test_every_proxy_starts_without_servers(processes, monkeypatch):
         assert all_work()
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_a_mesh_gateway_starts_without_servers(processes):
     cluster = ProcessCluster(processes, ["s1"], ["c1"], STORES_MESH)
     cluster.start()

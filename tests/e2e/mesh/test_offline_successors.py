@@ -8,7 +8,7 @@ from tests.support.mesh_entries import entry
 from tests.support.processes import ProcessCluster, eventually
 from tests.support.traffic import ONE_THREAD, App, ask, caller, calling, needs_envoy, reaches, status, who, write
 
-pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.nightly, needs_envoy]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.long, needs_envoy]
 
 #: The built-in proxy serves the first, and Envoy the second.
 SERVICES = ("db", "api")

@@ -173,7 +173,7 @@ def test_reload_waits_at_the_limit_of_draining_processes(host):
     host.assert_serving()
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_running_envoy_survives_a_restart_of_the_agent_with_a_broken_program(host, processes):
     agent = host.agent
     running = host.proxies()

@@ -61,7 +61,7 @@ def test_metrics_have_all_series_of_live_sidecars_and_no_others(processes):
         eventually("the removed sidecars have no series", is_as_before, 30, 0.5)
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_files_of_an_envoy_end_with_it(processes):
     agent = processes.server("s1", ONE_THREAD, NO_DRAIN, "-hcl=proxy { shared = false }")
     write(agent, entry("proxy-defaults", "global", Config={"protocol": "http"}))

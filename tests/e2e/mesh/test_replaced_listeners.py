@@ -13,7 +13,7 @@ from tests.support.waiting import eventually
 pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_envoy]
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 async def test_envoy_is_reloaded_when_replaced_listeners_pile_up(processes, monkeypatch):
     monkeypatch.setattr(replaced_listeners, "POLL_S", 0.05)
     agent = processes.server("s1", ONE_THREAD)

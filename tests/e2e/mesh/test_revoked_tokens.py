@@ -374,7 +374,7 @@ def test_blocking_query_ends_when_its_token_loses_the_permission(host: Host) -> 
             assert [connection.getresponse().status for connection in connections] == [403] * 3
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_neither_the_leaf_nor_the_proxy_of_a_deleted_token_holds_up_a_rotation(processes: Processes) -> None:
     """On an agent of its own: any other leaf would be renewed at a random time within 30 seconds."""
     agent = processes.dev("n2", acl_flag(str(uuid.uuid4())), ONE_THREAD)

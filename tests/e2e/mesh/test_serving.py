@@ -24,7 +24,7 @@ def sidecars(agent: Agent, query: str = "") -> dict[str, list[str]]:
 
 
 @needs_envoy
-@pytest.mark.nightly
+@pytest.mark.long
 def test_instances_with_a_warning_serve_through_both_proxies(tmp_path):
     with processes() as started, closing(App("127.0.0.1", "a")) as first, closing(App("127.0.0.1", "b")) as second:
         agent = started.dev("dev", ONE_THREAD, f"-config-dir={tmp_path}")

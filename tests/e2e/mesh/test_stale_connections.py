@@ -12,7 +12,7 @@ from tests.support.mesh_entries import entry
 from tests.support.processes import ROSTRA, eventually, new_host, processes
 from tests.support.traffic import ONE_THREAD, App, At, caller, needs_envoy, reaches, serve, write
 
-pytestmark = [pytest.mark.e2e, pytest.mark.nightly, needs_envoy]
+pytestmark = [pytest.mark.e2e, pytest.mark.long, needs_envoy]
 
 #: WebSocket text frames: a masked "a", and the application's response.
 SENT = b"\x81\x81\0\0\0\0a"

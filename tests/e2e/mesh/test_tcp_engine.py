@@ -126,7 +126,7 @@ def test_refused_token_closes_inbound_and_outbound_connections(processes: Proces
     assert gets_closed(web)
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_connection_reaches_the_application_from_its_handshake_until_the_deregistration(processes, stack) -> None:
     site = site_of(processes.dev("slow", TCP_ENGINE, ONE_THREAD, '-hcl=proxy { drain_timeout = "1s" }'), stack)
     agent = site.agent
@@ -174,7 +174,7 @@ def test_without_permission_to_reset_a_deny_drains_the_listener(processes: Proce
     eventually("new connections are denied", lambda: not heard(at))
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_without_envoy_the_builtin_proxy_serves_and_the_status_says_so(processes: Processes, stack: ExitStack) -> None:
     processes.env["ROSTRA_ENVOY"] = str(processes.directory / "missing")
     site = site_of(processes.dev("bare", TCP_ENGINE), stack)

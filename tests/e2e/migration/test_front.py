@@ -46,7 +46,7 @@ def watch_until(key: str, value: str) -> None:
             index = connection.headers["X-Consul-Index"]
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_host_is_fronted_cut_over_moved_back_and_retired(namespace: None, processes: Processes, tmp_path: Path) -> None:
     host = Host(processes, tmp_path)
     rules = 'node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }'
@@ -243,7 +243,7 @@ def following(namespace: None, processes: Processes, tmp_path: Path) -> Host:
     return host
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_names_that_consul_hides_stay_hidden(following: Host) -> None:
     def is_hidden() -> bool:
         eventually("DNS answers", lambda: dig_short(HOST, 8600, "o.node.consul") == [HOST], 30)
@@ -266,7 +266,7 @@ def test_names_that_consul_hides_stay_hidden(following: Host) -> None:
     assert is_hidden()
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_front_names_the_hosts_rules_that_bypass_it(following: Host) -> None:
     def set_rules(*rules: str) -> None:
         chain = f"chain c {{ type nat hook output priority -100; {'; '.join(rules)}; }}"

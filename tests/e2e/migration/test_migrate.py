@@ -110,7 +110,7 @@ def test_with_a_record_consuls_revocations_apply_and_local_writes_stay(sides: Si
     assert {sides.rostra("GET", f"/v1/kv/{key}")[0]["Value"] for key in ("moved", "both", "own")} == {"Mg=="}
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_services_keep_their_health_when_our_agent_takes_over(sides: Sides) -> None:
     sides.copy()  # the services need their token, also if no other test has run
     up = HealthPage("127.0.0.1")

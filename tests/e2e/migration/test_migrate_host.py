@@ -60,7 +60,7 @@ def checks(ask: Ask) -> dict[str, tuple[str, str, str]]:
     return {row["CheckID"]: (row["Name"], row["Status"], row["Notes"]) for row in rows}
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_host_keeps_its_tokens_settings_maintenance_and_registrations(processes: Processes, tmp_path: Path) -> None:
     ours = tmp_path / "rostra.d"
     theirs = tmp_path / "consul.d"

@@ -324,7 +324,7 @@ def test_finalize_rotates_the_root_and_leaves_no_trace(pair: Pair) -> None:
     eventually("secrets are only hashed", lambda: APP not in str(pair.rostra("GET", "/v1/acl/tokens")))
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_abandoned_migration_without_acls_leaves_no_copied_agent(processes: Processes, tmp_path: Path) -> None:
     agent = processes.server("other")
     with running_consul() as address:

@@ -516,7 +516,7 @@ CONSEQUENCES = {
 
 
 @pytest.mark.parametrize("made", FAULTS)
-@pytest.mark.nightly
+@pytest.mark.long
 def test_only_the_injected_fault_is_reported(hosts: Hosts, made: str) -> None:
     name, found, seed = FAULTS[made]
 
@@ -530,7 +530,7 @@ def test_only_the_injected_fault_is_reported(hosts: Hosts, made: str) -> None:
         eventually("it is named", lambda: is_named(look), 15)
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_an_envoy_that_is_needed_and_missing_is_named(processes: Processes) -> None:
     processes.env["ROSTRA_ENVOY"] = str(processes.directory / "none")
     agent = processes.dev()
@@ -547,7 +547,7 @@ def test_an_envoy_that_is_needed_and_missing_is_named(processes: Processes) -> N
     eventually("it is named", is_named, 15)
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_agent_on_other_ports_does_not_fail_without_its_configuration(processes: Processes) -> None:
     agent = processes.dev()
     by_flag = processes.rostra("doctor", "-format=json", f"-http-addr={agent.api.address}")
@@ -561,6 +561,6 @@ def test_agent_on_other_ports_does_not_fail_without_its_configuration(processes:
             assert "-config-dir" in findings[name]["Found"]
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_no_fault_remains(hosts: Hosts) -> None:
     eventually("no fault is named", lambda: hosts.faults(Look()) == [], 30)

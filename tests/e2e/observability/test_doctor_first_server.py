@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.processes import ProcessCluster, eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.nightly]
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 
 @pytest.fixture(scope="module")

@@ -277,7 +277,7 @@ def test_bad_queries_are_refused_and_no_traffic_is_not_an_error(mesh: Mesh) -> N
     assert mesh.front.said("mesh", "top", "nobody") == "no traffic in the last 5m\n"
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_unreachable_host_is_reported_and_returns_with_its_flows(mesh: Mesh, module_processes: Processes) -> None:
     counted(mesh.of["web"][0], 5, "/kept")
     mesh.row("by=route,node", Route="/kept", Node="back", Requests=5)

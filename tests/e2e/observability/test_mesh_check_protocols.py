@@ -87,7 +87,7 @@ def test_grpc_service_gets_a_grpc_call(agent, rpc):
     shows(agent, "-path=/shop.Cart/Get web rpc", 2, "UNAVAILABLE from a proxy")
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 @pytest.mark.parametrize("protocol", ["grpc", "http2"])
 def test_grpc_service_passes_behind_gateways(agent, rpc, protocol):
     listener = {"Port": free_port(agent.host), "Protocol": protocol, "Services": [{"Name": protocol}]}
@@ -125,7 +125,7 @@ def test_malformed_response_is_named(agent):
             server.shutdown()
 
 
-@pytest.mark.parametrize("limit", ["MaxConnections", pytest.param("MaxInboundConnections", marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("limit", ["MaxConnections", pytest.param("MaxInboundConnections", marks=pytest.mark.long)])
 def test_limit_of_the_builtin_proxy_is_named(agent, limit):
     name = limit.lower()
     with closing(EchoServer(agent.host, name)) as db:

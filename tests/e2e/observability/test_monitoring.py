@@ -260,7 +260,7 @@ def test_every_alert_uses_metrics_that_agents_export(watched: Watched) -> None:
         assert set(rule["annotations"]) == {"summary", "description", "action"}, rule["name"]
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_each_alert_fires_when_it_should() -> None:
     beside = Path(str(PROMETHEUS)).with_name("promtool")
     promtool = str(beside) if beside.exists() else shutil.which("promtool")

@@ -83,7 +83,7 @@ def test_proxy_whose_token_is_refused_is_reported_until_it_is_deregistered(site:
     site.reports("healthy", "")
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_host_that_denies_every_caller_is_reported(site: Site) -> None:
     port = free_port(site.client.address)
@@ -99,7 +99,7 @@ def test_host_that_denies_every_caller_is_reported(site: Site) -> None:
 
 
 @needs_envoy
-@pytest.mark.nightly
+@pytest.mark.long
 def test_problem_of_a_gateway_is_a_note_unless_it_refuses_traffic(site: Site) -> None:
     site.api.done("/v1/agent/service/register", {"Name": "edge", "Kind": "api-gateway"})
     site.reports("healthy", "edge on c1 has a problem: it leads nowhere.*")

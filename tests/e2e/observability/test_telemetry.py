@@ -349,7 +349,7 @@ def test_missing_collector_delays_no_request_and_is_logged_and_counted(shop: Sho
     eventually("it has recovered", lambda: "telemetry (traces)" not in shop.agent.api.get("/v1/agent/conditions").text)
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_example_exports_writes_logs_and_metrics_of_client_and_server(
     module_processes: Processes, tmp_path: Path
 ) -> None:

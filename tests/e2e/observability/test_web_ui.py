@@ -232,7 +232,7 @@ def shoot(tab: Visit, name: str, directory: str = "build/page") -> None:
 
 
 @pytest.mark.parametrize("view", [pytest.param(view, marks=[pytest.mark.long] * (view in LESSER)) for view in VIEWS])
-@pytest.mark.nightly
+@pytest.mark.long
 def test_view_shows_the_cluster_and_passes_axe(tab: Visit, view: str) -> None:
     tab.open(view, *VIEWS[view])
     shoot(tab, view)
@@ -371,7 +371,7 @@ def test_a_failing_check_reaches_the_list_of_services_and_the_last_changes(tab: 
     tab.sees("critical", "queue", within='[aria-label="Changes in the last hour"] tr')
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_maintenance_is_no_problem_and_services_are_filtered(tab: Visit, shop: Shop) -> None:
     shop.api.done("/v1/agent/service/register", {"Name": "batch", "Meta": {"external-source": "nomad"}})
     shop.api.done("/v1/agent/service/maintenance/batch?enable=true&reason=new+disk")
@@ -463,7 +463,7 @@ def test_versions_show_a_diff_as_text_and_a_rollback_does_only_what_it_previewed
         ("gone", "acl/policy", {"Name": "gone", "Rules": 'key "a" {\n  policy = "read"\n}'}),
     ],
 )
-@pytest.mark.nightly
+@pytest.mark.long
 def test_timeline_leads_to_the_rollback_of_a_deletion(tab: Visit, shop: Shop, name: str, route: str, body: Any) -> None:
     made = shop.api.put(f"/v1/{route}", body).json()
     where = f"/v1/{route}"
@@ -514,7 +514,7 @@ def choose_range(tab: Visit, since: str, until: str) -> None:
     tab.press("Apply")
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_failing_instance_is_named_and_a_past_range_applies_to_every_tab(tab: Visit, shop: Shop) -> None:
     port = shop.local.get("/v1/agent/service/api-2-sidecar-proxy").json()["Port"]
     rows = [[["batch", "allowed", "", "", port], "failed", [41, 41, 0, 0, 0]]]
@@ -539,7 +539,7 @@ def test_failing_instance_is_named_and_a_past_range_applies_to_every_tab(tab: Vi
     assert not tab.is_wider_than_the_window()
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_audit_has_a_time_range(tab: Visit) -> None:
     tab.open("audit?kind=kv&since=1d", "key=shop/leader")
     choose_range(tab, "2020-01-31T14:00", "2020-01-31T15:00")
@@ -591,7 +591,7 @@ def test_a_slow_save_does_not_undo_a_later_navigation(tab: Visit, shop: Shop) ->
     assert tab.page.url == f"{tab.origin}/ui/nodes"
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_a_slow_login_opens_the_view_that_was_chosen_last(visitor: Visit) -> None:
     visitor.open("services", "ACL token")
     visitor.field("SecretID").fill(MANAGEMENT)
@@ -667,7 +667,7 @@ def test_without_a_token_the_login_form_comes_first_and_nothing_is_green(visitor
     assert visitor.page.locator("main .good").count() == 0
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_a_link_survives_the_login_and_new_tabs_share_the_login_until_logout(visitor: Visit) -> None:
     visitor.open("dc1/services/mail/instances", "ACL token")
     visitor.field("SecretID").fill(MANAGEMENT)
@@ -748,7 +748,7 @@ def test_session_is_invalidated_after_a_confirmation(tab: Visit, shop: Shop) -> 
     assert shop.api.get("/v1/kv/stuck").status == 404
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_restricted_token_is_not_told_that_hidden_objects_are_absent(browser: Any, shop: Shop) -> None:
     rules = " ".join(f'{what} {{ policy = "read" }}' for what in ('service "api"', 'node "c1"', 'session "s1"'))
     shop.api.done("/v1/acl/policy", {"Name": "onlooker", "Rules": rules})
@@ -766,14 +766,14 @@ def test_restricted_token_is_not_told_that_hidden_objects_are_absent(browser: An
     assert tab.faults == []
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_sessions_need_no_permission_without_acls(browser: Any, module_processes: Processes) -> None:
     tab = Visit(browser, module_processes.dev("open").api.address)
     with tab.context:
         tab.open("dc1/nodes/open/lock-sessions", "This node has no lock sessions")
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_auth_method_is_followed_until_it_is_deleted(tab: Visit, shop: Shop) -> None:
     tab.open("dc1/acls/auth-methods", "pipeline")
     shop.api.done("/v1/acl/auth-method", shop.method | {"Name": "new", "DisplayName": "<b>x"})
@@ -783,7 +783,7 @@ def test_auth_method_is_followed_until_it_is_deleted(tab: Visit, shop: Shop) -> 
     tab.sees("The auth method new does not exist")
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_timeline_tells_an_expired_token_from_a_deleted_one(tab: Visit, shop: Shop) -> None:
     revoked = shop.api.put("/v1/acl/token", {"Description": "revoked", "ExpirationTTL": "1h"}).json()["AccessorID"]
     shop.api.request("DELETE", f"/v1/acl/token/{revoked}")
@@ -793,7 +793,7 @@ def test_timeline_tells_an_expired_token_from_a_deleted_one(tab: Visit, shop: Sh
     shop.shell("rostra history list -kind=token -deleted | grep 'expired: brief'")
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_last_seen_ignores_later_successful_calls(tab: Visit, shop: Shop) -> None:
     def counted() -> Any:
         return shop.api.get("/v1/connect/flows?destination=fax").json()["Flows"]
@@ -906,7 +906,7 @@ def test_the_key_editor_highlights_and_checks_json(tab: Visit) -> None:
     assert tab.page.get_by_role("button", name="as CLI").all_inner_texts() == ["Copy as CLI", 'Copy "Delete" as CLI']
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_a_restore_is_one_row_of_the_audit_log(browser: Any, module_processes: Processes) -> None:
     api = module_processes.server("solo").api
     eventually("the server takes writes", lambda: api.put("/v1/kv/a", b"1").status == 200)
@@ -919,7 +919,7 @@ def test_a_restore_is_one_row_of_the_audit_log(browser: Any, module_processes: P
 
 
 @needs_consul
-@pytest.mark.nightly
+@pytest.mark.long
 def test_the_overview_shows_a_migration_while_it_lasts(browser: Any, module_processes: Processes) -> None:
     agent = module_processes.server("migrating")
     tab = Visit(browser, agent.api.address)
@@ -935,7 +935,7 @@ def test_the_overview_shows_a_migration_while_it_lasts(browser: Any, module_proc
     assert tab.faults == []
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_a_host_deny_is_shown(browser: Any, module_processes: Processes) -> None:
     agent = module_processes.server("denying")
@@ -949,7 +949,7 @@ def test_a_host_deny_is_shown(browser: Any, module_processes: Processes) -> None
     assert tab.faults == []
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_overview_shows_a_proxy_that_refuses_traffic(browser: Any, module_processes: Processes) -> None:
     acls = f'acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{MANAGEMENT}" }} }}'
     flags = f"-hcl={acls}", '-hcl=service { name = "billing" port = 80 connect { sidecar_service {} } }'
@@ -962,7 +962,7 @@ def test_overview_shows_a_proxy_that_refuses_traffic(browser: Any, module_proces
     assert tab.faults == []
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_a_refused_registration_shows_its_reason(browser: Any, module_processes: Processes) -> None:
     acls = f'acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{MANAGEMENT}" }} }}'
     flags = f"-hcl={acls}", '-hcl=service { name = "billing" port = 80 }'

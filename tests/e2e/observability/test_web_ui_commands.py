@@ -60,7 +60,7 @@ def results(agent, tab, path, view, edit, action):
 
 
 @pytest.mark.parametrize("kind", OBJECTS)
-@pytest.mark.nightly
+@pytest.mark.long
 def test_acl_editor_keeps_hidden_fields_by_command_and_by_button(api, tab, kind):  # noqa: F811
     name, body = OBJECTS[kind]
     made = api.put(kind, Description="to be cleared", **body)

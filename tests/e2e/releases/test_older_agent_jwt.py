@@ -13,7 +13,7 @@ from tests.support.processes import ProcessCluster, eventually, free_port
 from tests.support.releases import release
 from tests.support.traffic import ONE_THREAD, App, ask, caller, needs_envoy, reaches, serve, write
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.nightly, needs_envoy]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.long, needs_envoy]
 WORD = {"JWT": {"Providers": [{"Name": "sso", "VerifyClaims": [{"Path": ["scope"], "Word": "a"}]}]}}
 
 

@@ -15,7 +15,7 @@ from tests.support.releases import release
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_calls_from_a_peer_avoid_an_old_agent_until_it_is_upgraded(processes: Processes) -> None:
     home, shop = (processes.server(name, wait=False) for name in ("home", "shop"))
     old = processes.agent(

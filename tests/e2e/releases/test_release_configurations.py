@@ -90,7 +90,7 @@ def test_configuration_is_accepted(
 @pytest.mark.slow
 @pytest.mark.usefixtures("namespaces")
 @pytest.mark.parametrize("batch", range(BATCHES))
-@pytest.mark.nightly
+@pytest.mark.long
 def test_agents_start_with_configurations(batch: int, processes: Processes, certificates: Path) -> None:
     directories = {name: processes.directory / name.replace(":", "-") for name in STARTED[batch::BATCHES]}
     agents = []

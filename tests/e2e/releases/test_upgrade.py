@@ -13,7 +13,7 @@ import pytest
 from rostra import __version__
 from rostra.runtime.tls.secret import generate_secret
 from rostra.wire.feature_level import FIRST_LEVEL, LEVEL
-from tests.support.marks import nightly_except
+from tests.support.marks import long_except
 from tests.support.mesh.two_services import register
 from tests.support.processes import EchoServer, ProcessCluster, Processes, eventually
 from tests.support.releases import PREVIOUS_LEVEL_VERSION, VERSIONS, release, versions_with_long
@@ -22,7 +22,7 @@ from tests.support.upgrades.fleet import CLIENTS, NEW, SERVERS, Fleet
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_mixed_versions_work_and_feature_level_rises_with_the_last_server(processes: Processes) -> None:
     fleet = Fleet(processes, "0.1.0", writes_per_s=40, questions_per_s=80)
     agents = fleet.cluster.agents
@@ -84,7 +84,7 @@ def test_rolling_upgrade_and_rollback_lose_nothing(processes: Processes, version
     fleet.judge()
 
 
-@pytest.mark.parametrize("version", nightly_except(VERSIONS, PREVIOUS_LEVEL_VERSION))
+@pytest.mark.parametrize("version", long_except(VERSIONS, PREVIOUS_LEVEL_VERSION))
 def test_old_and_new_proxies_work_with_both_servers_and_fail_closed_on_l7_rules(
     processes: Processes, version: str
 ) -> None:

@@ -16,7 +16,7 @@ from tests.support.releases import release
 from tests.support.traffic import ONE_THREAD, App, ask, caller, calling, heard, needs_envoy, reaches, serve, write
 from tests.support.websockets import count_echoes, open_websockets
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.nightly, needs_envoy]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.long, needs_envoy]
 
 
 def register_services(agent, stack):

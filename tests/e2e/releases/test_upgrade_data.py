@@ -99,7 +99,7 @@ def test_cluster_with_acls_keeps_its_data_and_permissions(processes: Processes, 
         assert_permissions()
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_cluster_with_a_shared_secret_keeps_its_data_and_intentions(processes: Processes) -> None:
     """Release 0.1.0 has no ACLs. Its clusters are secured by `encrypt`, mutual TLS and intentions."""
     cluster = ProcessCluster(processes, ["s1"], ["c1"])
@@ -122,7 +122,7 @@ def test_cluster_with_a_shared_secret_keeps_its_data_and_intentions(processes: P
         eventually("the stored deny for all takes effect", lambda: not mesh.greeted())
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_servers_of_level_1_must_be_upgraded_together_and_the_log_says_so(processes: Processes) -> None:
     cluster = ProcessCluster(processes, ["s1", "s2", "s3"], ["c1"])
     cluster.start(env=release(LEVEL_1, processes.directory))

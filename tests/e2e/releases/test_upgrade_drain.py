@@ -9,7 +9,7 @@ import pytest
 from tests.support.processes import Agent, ProcessCluster, Processes, eventually, free_port
 from tests.support.releases import release
 
-pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.nightly]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.long]
 
 
 def drains(agent: Agent, name: str) -> bool:

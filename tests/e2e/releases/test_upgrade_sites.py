@@ -113,7 +113,7 @@ def wait_for_replicated_writes(writer: Writer, secondary: ProcessCluster) -> Non
         pytest.param(("dc1", "dc2"), id="primary first", marks=pytest.mark.long),
     ],
 )
-@pytest.mark.nightly
+@pytest.mark.long
 def test_linked_sites_upgrade_under_load_and_lose_nothing(processes: Processes, order: tuple[str, str]) -> None:
     old = release("0.3.0.dev0", processes.directory)
 
@@ -234,7 +234,7 @@ def test_secured_secondary_keeps_dns_and_the_mesh_and_a_deny_stops_calls(process
     assert dc2.api.get(f"/v1/acl/tokens?token={SECRETS['dc1']}").status == 403
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_empty_secondary_gets_the_intentions_of_the_primary_only_after_link_follow(processes: Processes) -> None:
     dc1, dc2 = start_old_sites(processes, "dc1", "dc2")
     dc1.said("intention", "create", "-deny", "*", "*")
@@ -250,7 +250,7 @@ def test_empty_secondary_gets_the_intentions_of_the_primary_only_after_link_foll
     eventually("the primary's deny applies", lambda: not is_allowed(dc2), 30)
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_secondary_whose_primary_does_not_exist_keeps_making_its_own_changes(processes: Processes) -> None:
     (dc2,) = start_old_sites(processes, "dc2")
 

@@ -33,7 +33,7 @@ def site(module_processes: Processes) -> Site:
     return found
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_refused_registration_is_shown_on_every_node_until_it_is_fixed(site: Site) -> None:
     (refused,) = eventually("the leader has the report", lambda: site.get(REFUSED), 20)
     assert refused["Node"] == "c1"

@@ -125,7 +125,7 @@ def test_health_only_gets_worse_without_a_token(site: Site) -> None:
     site.shows("_service_maintenance:job", None)
 
 
-@pytest.mark.parametrize("loss", ["deleted", "narrowed", pytest.param("restarted", marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("loss", ["deleted", "narrowed", pytest.param("restarted", marks=pytest.mark.long)])
 def test_failures_are_reported_without_the_agents_token(site: Site, loss: str) -> None:
     own = site.new_agent_token()
     site.ask("PUT", "agent/check/register", {"Name": "disk", **TTL})

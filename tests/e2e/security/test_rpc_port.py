@@ -202,7 +202,7 @@ def test_refused_connections_are_counted_and_leak_no_memory(unmoved: House) -> N
 
 @pytest.mark.parametrize("port", ["rpc", "join"])
 @pytest.mark.parametrize("part", ["nothing", "half a TLS hello", "a TLS hello"])
-@pytest.mark.nightly
+@pytest.mark.long
 def test_five_hundred_idle_connections_are_closed_and_block_nobody(unmoved: House, port: str, part: str) -> None:
     data = {
         "nothing": b"",
@@ -222,7 +222,7 @@ def test_five_hundred_idle_connections_are_closed_and_block_nobody(unmoved: Hous
             assert rpc_attack.until_closed(sock, began).closed_after_s < BOUND_S
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_server_that_lost_its_bootstrap_state_refuses_to_start(processes: Processes) -> None:
     data_dir = processes.directory / "s1"
     agent = processes.server("s1")
@@ -238,7 +238,7 @@ def test_server_that_lost_its_bootstrap_state_refuses_to_start(processes: Proces
     assert "Traceback" not in again.process.log
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_node_name_conflict_is_logged_once_and_agent_keeps_running(processes: Processes) -> None:
     secret = base64.b64encode(os.urandom(32)).decode()
     server = processes.server("s1", f"-encrypt={secret}")

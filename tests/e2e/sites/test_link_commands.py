@@ -53,7 +53,7 @@ def test_links_are_made_shown_and_removed(processes: Processes) -> None:
     assert not [agent.name for agent in (dc1, dc2, dc3) if token.read_text().strip() in agent.process.log]
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_two_development_agents_link_as_soon_as_they_name_a_leader(processes: Processes) -> None:
     dc1 = processes.agent("a", "-dev")
     eventually("dc1 has a leader", lambda: dc1.api.get("/v1/status/leader").json(), 30)

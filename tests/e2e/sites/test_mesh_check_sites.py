@@ -19,7 +19,7 @@ from tests.support.federation.mesh_check import serve, shows
 from tests.support.processes import REPO, Agent, EchoServer, Processes, eventually, free_port
 from tests.support.traffic import App, At, needs_envoy, write
 
-pytestmark = [pytest.mark.slow, pytest.mark.nightly, pytest.mark.e2e]
+pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.e2e]
 
 
 class Sites(NamedTuple):

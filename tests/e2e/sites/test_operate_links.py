@@ -75,7 +75,7 @@ def test_both_sites_show_the_replication_without_acls(pair: Pair) -> None:
     assert re.search(r"Replication: +running, from dc1", pair.secondary.said("link", "status"))
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_web_ui_shows_a_new_datacenter_without_a_reload(pair: Pair) -> None:
     with chromium() as browser:
         tab = Visit(browser, pair.secondary.api.address)
@@ -91,7 +91,7 @@ def test_web_ui_shows_a_new_datacenter_without_a_reload(pair: Pair) -> None:
         assert tab.faults == []
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_web_ui_switches_sites_and_keeps_the_last_known_data(pair: Pair) -> None:
     with chromium() as browser:
         at_primary = Visit(browser, pair.primary.api.address)

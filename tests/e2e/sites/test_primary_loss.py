@@ -42,7 +42,7 @@ def reports_conflict(agent: Agent, other: str) -> bool:
     return is_in_state and advice in agent.process.log and f'link_conflict{{datacenter="{other}"}} 1' in metrics
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_secondary_outlives_its_primary_and_the_returning_primary_follows_it(processes: Processes) -> None:
     dc1 = start(processes, "dc1", tokens=f'tokens {{ initial_management = "{SECRET}" }}')
     eventually("dc1 has its management token", lambda: status_of(dc1, "acl/token/self") == 200, 30)

@@ -61,7 +61,7 @@ def lose_primary(processes, tmp_path, secondary_environment=None):
     return primary, secondary, key, snapshot, admin, revoked, newer
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_rebuild_needs_force_if_a_secondary_cannot_be_compared(processes, tmp_path):
     primary, _, key, snapshot, *_ = lose_primary(processes, tmp_path, release("0.3.0.dev0", processes.directory))
 
@@ -72,7 +72,7 @@ def test_rebuild_needs_force_if_a_secondary_cannot_be_compared(processes, tmp_pa
     assert "dc2 may have revocations that the snapshot lacks" in refused.err
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_rebuild_of_a_primary_undoes_no_revocation_at_its_secondary(processes, tmp_path):
     primary, secondary, key, snapshot, admin, revoked, newer = lose_primary(processes, tmp_path)
 
@@ -101,7 +101,7 @@ def test_rebuild_of_a_primary_undoes_no_revocation_at_its_secondary(processes, t
     assert status_of(secondary, created["SecretID"]) == 200
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_rebuilt_primary_keeps_its_agent_token_when_it_follows_its_secondary(processes, tmp_path):
     primary, secondary, key, snapshot, admin, revoked, newer = lose_primary(processes, tmp_path)
     secrets_in(rebuild(primary, key, snapshot, "-force"))

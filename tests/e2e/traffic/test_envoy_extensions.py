@@ -98,7 +98,7 @@ def test_idle_connection_does_not_bypass_a_new_extension(site, is_script):
         reaches(at, "api")
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_authorization_moves_a_tcp_listener_to_envoy(processes):
     agent = processes.dev("site", ONE_THREAD)
     with closing(App(agent.host, "api")) as app, closing(AuthorizationServer("grpc")) as server:
@@ -177,7 +177,7 @@ def test_stalled_handover_does_not_bypass_authorization(processes, service, dire
 
 
 @pytest.mark.parametrize("is_draining", [False, True])
-@pytest.mark.nightly
+@pytest.mark.long
 def test_built_in_proxy_closes_inbound_connections_that_it_cannot_authorize(processes, is_draining):
     agent = processes.dev()
     write(agent, intentions("api", web="allow"))

@@ -59,7 +59,7 @@ def test_certificate_is_followed_without_closing_connections(site: Site, files: 
         assert who(ask(connection)) == "api"
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_previous_pair_outlasts_unusable_files_a_restart_and_a_reload(site: Site, files: Path) -> None:
     at = site.edge("kept", issue(files, 30))
     site.serves("kept", at, 30)
@@ -84,7 +84,7 @@ def test_previous_pair_outlasts_unusable_files_a_restart_and_a_reload(site: Site
     site.reports("kept", "")
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_envoy_started_by_hand_reads_its_files_again(site: Site, files: Path) -> None:
     hidden = site.edge("hidden", Path("/proc/self/cwd"), issue(files, 30))  # the agent sees other files there
     visible = site.edge("visible", files, files)
@@ -100,7 +100,7 @@ def test_envoy_started_by_hand_reads_its_files_again(site: Site, files: Path) ->
     eventually("it reads them again", lambda: served(hidden) == 40, 2 * WAIT_S, 0.5)
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["managed", "manual"])
 def test_terminating_gateway_follows_its_files(site: Site, files: Path, name: str) -> None:
     context = serving(issue(files / "server", 30))
@@ -128,7 +128,7 @@ def test_terminating_gateway_follows_its_files(site: Site, files: Path, name: st
         assert [who(ask(at)) for _ in range(2)] == [503, 503]
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_jwt_provider_follows_its_files(site: Site, files: Path) -> None:
     def new_key() -> tuple[Any, str]:
         key = ec.generate_private_key(ec.SECP256R1())

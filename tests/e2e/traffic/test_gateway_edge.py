@@ -202,7 +202,7 @@ def test_invalid_ports_disable_the_proxy_protocol(agent: Agent, gateway: Any) ->
     eventually("also with TLS", lambda: get(connect(gateway.tls, BALANCER, V1), uses_tls=True).status == 200)
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 @pytest.mark.skipif(not Path(HAPROXY).exists(), reason=f"{HAPROXY} missing: run tests/programs/install.sh")
 @pytest.mark.parametrize("option", ["send-proxy", "send-proxy-v2"])
 def test_behind_haproxy(agent: Agent, gateway: Any, module_processes: Processes, tmp_path: Path, option: str) -> None:
@@ -220,7 +220,7 @@ def test_behind_haproxy(agent: Agent, gateway: Any, module_processes: Processes,
     haproxy.stop()
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_mesh_check_passes(agent: Agent, gateway: Any) -> None:
     said = agent.said("mesh", "check", gateway.kind)
     assert "the application sent data" in said

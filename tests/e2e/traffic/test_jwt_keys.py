@@ -22,7 +22,7 @@ from tests.support.mesh_entries import entry, intentions, permission
 from tests.support.processes import eventually
 from tests.support.traffic import At, ask, caller, needs_envoy, serve, status, write
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.nightly, needs_envoy]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.long, needs_envoy]
 WAIT_S = 60
 DENY = permission("deny", PathPrefix="/")
 

@@ -234,7 +234,7 @@ def test_refusals_before_routing_are_counted(site: Site) -> None:
         flow(site.agent, "denied&by=destination,rule", Destination="(unknown)", Rule=f"edge: {cause}")
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_ingress_gateway_counts_rate_limits_and_proxy_headers(site: Site) -> None:
     agent = site.agent
     at = agent.host, free_port(agent.host)
@@ -254,7 +254,7 @@ def test_ingress_gateway_counts_rate_limits_and_proxy_headers(site: Site) -> Non
     flow(agent, "by=rule", Rule="ingress: PROXY header from an unlisted address", Denied=1)
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_explain_names_the_reason_and_what_it_has_not_verified(site: Site, tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text(token("unknown"))

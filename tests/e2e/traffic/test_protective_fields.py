@@ -252,7 +252,7 @@ def test_keys_from_an_unverified_provider_admit_nobody(mesh, monkeypatch):
 
 
 @pytest.mark.parametrize("proxy", CLAIMS[CUSTOM_LISTENER])
-@pytest.mark.nightly
+@pytest.mark.long
 def test_custom_listener_applies_its_own_filters(mesh, proxy):
     filters = "type.googleapis.com/envoy.extensions.filters.network"
     deny = {"@type": f"{filters}.rbac.v3.RBAC", "stat_prefix": "deny", "rules": {}}

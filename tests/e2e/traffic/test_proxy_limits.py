@@ -183,7 +183,7 @@ def small_host(processes, stack, files_max, *flags):
     return agent, app, *upstreams
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_one_sidecar_cannot_take_all_connections_of_a_shared_envoy(processes, stack):
     agent, _, greedy, modest = small_host(processes, stack, 2048)
 
@@ -202,7 +202,7 @@ def test_one_sidecar_cannot_take_all_connections_of_a_shared_envoy(processes, st
     reaches(greedy, "app")
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_envoy_refuses_requests_instead_of_running_out_of_memory(processes, stack):
     agent, _, greedy, modest = small_host(processes, stack, FILES_MAX, "-hcl=proxy { envoy_memory_mb = 256 }")
     envoys = envoys_below(agent.process.pid)
@@ -222,7 +222,7 @@ def test_envoy_refuses_requests_instead_of_running_out_of_memory(processes, stac
     assert envoys_below(agent.process.pid) == envoys
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.skipif(FILES_MAX < 16_384, reason="too few file descriptors")
 def test_10000_websockets_pass_one_gateway(processes, stack):

@@ -116,7 +116,7 @@ def test_writes_warn_or_are_refused(agent, db):
     assert agent.api.get("/v1/discovery-chain/db").json()["Chain"]["Protocol"] == "http"
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_stored_field_fails_diagnostics_and_traffic_flows(processes: Processes):
     stored = entry("service-defaults", "db", EnvoyExtensions=[{"Name": "builtin/wasm", "Required": True}])
     file = processes.directory / "entries.json"

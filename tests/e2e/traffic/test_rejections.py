@@ -233,7 +233,7 @@ def test_rejections_of_every_type_fail_no_other_call_through_reloads_and_restart
     site.reports(*diagnostics)
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_successor_that_rejects_what_its_predecessor_accepts_gets_no_connection(site):
     site.rejects_more.touch()
     with site.without_wrong_results():
@@ -245,7 +245,7 @@ def test_successor_that_rejects_what_its_predecessor_accepts_gets_no_connection(
         eventually("the gateway's successor has taken over", lambda: site.takeovers() == 2, WAIT_S)
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_rejected_certificate_does_not_close_the_port_for_the_others(site):
     def use(*certificates):
         tls = {"Certificates": [{"Kind": one["Kind"], "Name": one["Name"]} for one in certificates]}

@@ -179,7 +179,7 @@ def test_rejected_listener_with_new_tls_serves_no_plain_text(site, tracing):
     eventually("TLS is served", serves_tls)
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_rejected_cluster_with_new_tls_settings_gets_no_traffic(site):
     def configure(**tls):
         given = {"type": "STATIC", "load_assignment": {"cluster_name": "a", "endpoints": [{"lb_endpoints": [member]}]}}
@@ -219,7 +219,7 @@ def test_rejected_listener_without_a_new_protection_still_serves_callers_with_pe
         eventually("the new permission applies", lambda: statuses() == [200, 200, 403])
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_rejected_match_with_a_jwt_closes_the_paths_that_it_might_match(site, processes):
     start_envoy(site, processes, "edge", "edge", "GRPC")
     reaches(site.edge, "api")
@@ -230,7 +230,7 @@ def test_rejected_match_with_a_jwt_closes_the_paths_that_it_might_match(site, pr
     reaches(site.edge, "api", path="/staff/a")
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_rejected_permissions_deny_their_caller_on_an_open_connection(site, processes):
     start_envoy(site, processes, "api", "api-sidecar-proxy", "DELTA_GRPC")
     with closing(over_tls(site.public, mesh_client(site.agent, "web"), "any")) as connection:

@@ -11,7 +11,7 @@ from tests.programs.isolation import isolated_network
 from tests.support.processes import processes
 from tests.support.traffic import needs_envoy
 
-pytestmark = [pytest.mark.programs, pytest.mark.nightly, needs_envoy, needs_servers]
+pytestmark = [pytest.mark.programs, pytest.mark.long, needs_envoy, needs_servers]
 
 #: Each server is registered as this many services. Each has its own connection pools, so their pauses can overlap.
 SERVICES = 5

@@ -16,7 +16,7 @@ from tests.programs.applications.exchanges import EXCHANGES, REPLIES, WEB
 from tests.programs.applications.paths import Paths
 from tests.programs.applications.servers import SERVERS, needs_servers, start_servers
 from tests.programs.isolation import isolated_network
-from tests.support.marks import nightly_except
+from tests.support.marks import long_except
 from tests.support.processes import REPO, processes
 from tests.support.traffic import needs_envoy
 
@@ -53,14 +53,14 @@ def changes_of(site, server, name):
     return [change for path in seen for change in changes(seen["direct"], seen[path], name, server, path)]
 
 
-@pytest.mark.parametrize("case", nightly_except(CASES, *SHORT_FORM), ids="-".join)
+@pytest.mark.parametrize("case", long_except(CASES, *SHORT_FORM), ids="-".join)
 def test_exchange_has_only_listed_differences(site, case):
     unlisted = [change for change in changes_of(site, *case) if not name_of(change)]
     lines = [f"{one.path}: {one.field} is {one.mesh[:200]!r}, but directly {one.direct[:200]!r}" for one in unlisted]
     assert not lines, "\n".join(lines)
 
 
-@pytest.mark.nightly
+@pytest.mark.long
 def test_each_listed_difference_still_occurs(site):
     assert not set(DIFFERENCES) - {name_of(change) for case in CASES for change in changes_of(site, *case)}
 

@@ -106,7 +106,7 @@ def wait_for_writes(pools: dict[str, list[Connection]]) -> dict[str, float]:
     return done
 
 
-@pytest.mark.parametrize("has_gateways", [False, pytest.param(True, marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("has_gateways", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_pools_follow_a_redis_switchover(has_gateways):
     with isolated_network(), processes() as started, ExitStack() as stack:
         ports = [free_port(LOOPBACK) for _ in range(2)]

@@ -21,7 +21,7 @@ from tests.support import dns_client
 from tests.support.applications_guide import example
 from tests.support.processes import eventually, processes
 
-pytestmark = [pytest.mark.programs, pytest.mark.nightly]
+pytestmark = [pytest.mark.programs, pytest.mark.long]
 
 #: Spring's defaults, plus a margin.
 INSTANCE_CACHE_S = 35 + 2

@@ -13,7 +13,7 @@ from tests.programs.site import WAIT_S, Site
 from tests.programs.spring.application import GENERATIONS, Application, guide_settings, policy
 from tests.support.processes import HealthPage, eventually
 
-pytestmark = [pytest.mark.programs, pytest.mark.nightly]
+pytestmark = [pytest.mark.programs, pytest.mark.long]
 
 GREETING = "kv/config/web/greeting"
 #: The default of `limits.http_max_conns_per_client`.

@@ -9,7 +9,7 @@ from tests.fuzz.api import NO_NAMESPACE
 from tests.sim.links.run import SCENARIOS
 from tests.support.processes import REPO, die_with_parent
 
-pytestmark = [pytest.mark.slow, pytest.mark.nightly, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(1800)]
 
 SEEDS = 100
 SEEDS_PER_TEST = 25

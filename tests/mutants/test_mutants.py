@@ -7,7 +7,7 @@ import pytest
 from tests.mutants.catalogue import MUTANTS
 from tests.mutants.run import BOUND_S, Copy, try_mutant
 
-pytestmark = [pytest.mark.slow, pytest.mark.nightly, pytest.mark.timeout(3 * BOUND_S)]
+pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(3 * BOUND_S)]
 
 
 @pytest.fixture(scope="module")
