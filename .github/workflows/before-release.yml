@@ -7,22 +7,33 @@ permissions:
   contents: read
 
 jobs:
-  target:
-    name: ${{ matrix.target }}
+  suite:
+    name: ${{ matrix.suite }}
     strategy:
       fail-fast: false
       matrix:
-        target: [mutants, test-combinations, test-container, sim-links, torture, torture-sites, fuzz-http, fuzz-api, fuzz-dns]
-        include:
-          - { target: fuzz-dns, packages: bind9-dnsutils }
-          - { target: test-combinations, packages: bind9-dnsutils iproute2 nftables }
-          - { target: test-container, packages: bind9-dnsutils crun iproute2 mmdebstrap podman }
-          - { target: torture, packages: bind9-dnsutils iproute2 libfaketime nftables }
-          - { target: torture-sites, packages: bind9-dnsutils iproute2 nftables vde-switch vde-wirefilter }
+        suite: [all, lab]
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 240
     container:
       image: buildpack-deps:bookworm
+      # Tests create namespaces, cgroups and overlay mounts. An overlay cannot be written on the container's own.
+      options: --privileged --init --cgroupns=host --volume /tmp --sysctl net.ipv6.conf.all.disable_ipv6=0
+    env:
+      DEBIAN_11_MIRROR: ${{ vars.DEBIAN_11_MIRROR }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+          fetch-depth: 0 # tests build earlier releases from their commits
+      - run: git config --global --add safe.directory "$PWD"
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      - run: bash .ci/run install ${{ matrix.suite }}
+
+  image: buildpack-deps:bookworm
       # The combination and container tests, the torture tests and the API fuzzer create namespaces.
       options: --privileged --init --volume /tmp
     steps:

@@ -20,7 +20,6 @@ ENVOY_GLIBC = (2, 31)
 HEADER_PACKAGES = {"ctypes": "libffi-dev", "sqlite3": "libsqlite3-dev", "ssl": "libssl-dev", "zlib": "zlib1g-dev"}
 #: The programs whose package has another name.
 PROGRAM_PACKAGES = {
-    "dig": "bind9-dnsutils (Debian, Ubuntu) or bind-utils (Fedora, RHEL)",
     "dpkg-deb": "dpkg",
     "actionlint": "actionlint (conda-forge)",
 }

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Generator
+
 import pytest
 
 from tests.support import processes as support
@@ -17,3 +19,13 @@ def cluster(module_processes: support.Processes) -> support.ProcessCluster:
     cluster.start()
     cluster.wait_until_healthy()
     return cluster
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Function) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Add the logs of the test's processes to the report of a failure."""
+    report = yield
+    if report.failed and report.when != "teardown":
+        for name in item.funcargs.keys() & {"processes", "module_processes"}:
+            report.sections.append(("process logs", item.funcargs[name].logs()))
+    return report

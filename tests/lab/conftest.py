@@ -10,8 +10,8 @@ import pytest
 
 from tests.lab import hosts
 from tests.support.hosts.fixtures import module_processes  # noqa: F401 - a fixture
+from tests.support.lab.builds import built
 from tests.support.lab.collection import ANSIBLE, TREES
-from tests.support.processes import REPO
 
 
 @pytest.fixture(scope="module")
@@ -33,5 +33,4 @@ def lab() -> Iterator[hosts.Lab]:
 @pytest.fixture(scope="module")
 def wheelhouse(lab: hosts.Lab) -> Path:
     """As `make wheelhouse` builds it, by this checkout."""
-    said = hosts.run("make", "-s", "-C", str(REPO), "wheelhouse").split()
-    return REPO / said[-1]
+    return built("wheelhouse")

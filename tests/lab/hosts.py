@@ -16,8 +16,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from tests.support.lab.builds import locked
 from tests.support.processes import eventually
 from tests.support.waiting import PATIENCE
+from tests.tiers.results import add_cpu_time
 
 PACKAGES = (
     "systemd,systemd-sysv,dbus,iproute2,python3,python3-venv,openssh-server,nftables,ca-certificates,procps,dnsutils"
@@ -52,10 +54,11 @@ def run(*words: str, stdin: str = "", timeout_s: float = 300.0) -> str:
 def root_tree(cache: Path, suite: str = "bookworm", packages: str = PACKAGES) -> Path:
     """A minimal Debian, built once."""
     tree = cache / suite
-    if not tree.exists():
+    with locked(tree):
+        if tree.exists():
+            return tree
         sources = Path("/etc/apt/sources.list.d/debian.sources").read_text()
         mirror = next(line.split()[1] for line in sources.splitlines() if line.startswith("URIs"))
-        cache.mkdir(parents=True, exist_ok=True)
         partial = cache / f"{suite}.partial"
         shutil.rmtree(partial, ignore_errors=True)
         no_docs = [f"--dpkgopt=path-exclude=/usr/share/{each}/*" for each in ("locale", "doc", "man")]
@@ -129,6 +132,11 @@ class Host:
         but_for_the_network = ("--mount", "--uts", "--ipc", "--pid", "--cgroup")
         for words in (("update",), ("install", "-y", "--no-install-recommends", *packages)):
             run(*self._inside(*but_for_the_network, "env", "DEBIAN_FRONTEND=noninteractive", "apt-get", "-qq", *words))
+
+    def cpu_s(self) -> float:
+        """Return the CPU time of all processes that the host has run."""
+        _name, microseconds, *_ = (CGROUPS[0] / self.namespace / "cpu.stat").read_text().split()
+        return int(microseconds) / 1e6
 
     def stand_still(self, still: bool) -> None:
         """Whether none of its processes runs, as on a virtual machine that is moved."""
@@ -218,6 +226,7 @@ class Lab:
         for host in self.hosts.values():
             with suppress(OSError, subprocess.SubprocessError, AssertionError):
                 host.cut_power()
+                add_cpu_time(host.cpu_s())
             subprocess.run(["umount", str(host.directory / "root")], check=False)
             for root in CGROUPS:
                 for group, _, _ in os.walk(root / host.namespace, topdown=False):

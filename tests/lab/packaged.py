@@ -3,15 +3,14 @@
 import http.client
 import json
 import socket
-from functools import cache
-from pathlib import Path
 from typing import Any
 
 from tests.lab import hosts
 from tests.lab.checkout import write_files
 from tests.support.isolation import in_namespace
+from tests.support.lab.builds import built
 from tests.support.lab.packages import UNITS, install
-from tests.support.processes import REPO, eventually
+from tests.support.processes import eventually
 
 #: Responds to every request with /srv/response, if that exists. Its arguments: a port or a path, and optionally a
 #: certificate, its key, and the CA of its clients.
@@ -39,11 +38,6 @@ if files:
     server.socket = context.wrap_socket(server.socket, server_side=True)
 server.serve_forever()
 """
-
-
-@cache
-def built(target: str) -> Path:
-    return REPO / hosts.run("make", "-s", "-C", str(REPO), target).split()[-1]
 
 
 def add_host(lab: hosts.Lab, name: str) -> hosts.Host:

@@ -6,11 +6,12 @@ import sys
 import pytest
 
 from tests.lab import hardened, hosts
+from tests.support.lab.builds import built
 from tests.support.lab.collection import TREES, Ansible, installed
 from tests.support.lab.intentions import ASK, PERMISSIONS, intentions
 from tests.support.lab.plays import REACHED, play
 from tests.support.lab.site import APPLICATION, SERVICES
-from tests.support.processes import REPO, eventually
+from tests.support.processes import eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(2400)]
 
@@ -49,8 +50,8 @@ def controller_of(lab, archives):
 
 @pytest.fixture(scope="module")
 def bare(lab):
-    built = hosts.run("make", "-s", "-C", str(REPO), "wheelhouse", "FOR=3.11 3.12", "ENVOY=1").split()[-1]
-    return controller_of(lab, REPO / built.replace("py3.12", "py*"))
+    archive = built("wheelhouse", "FOR=3.11 3.12", "ENVOY=1")
+    return controller_of(lab, archive.with_name(archive.name.replace("py3.12", "py*")))
 
 
 @pytest.fixture(scope="module")

@@ -7,6 +7,7 @@ import pytest
 
 from tests.lab import hosts, packaged
 from tests.lab.packaged import connect, findings, get, main_pid, served_connection, service
+from tests.support.lab.builds import built
 from tests.support.mesh_entries import entry
 from tests.support.processes import eventually
 from tests.support.releases import release
@@ -72,7 +73,7 @@ def test_upgrade_keeps_the_redirect_of_a_release_across_firewall_reloads(lab, ho
     host.said("env", "PYTHONPATH=/opt/released", *CONFIRM)
     assert "nothing would restore" in findings(host, "redirect")[0][1]
     with transparent_connection(host) as connection:
-        host.said("dpkg", "--install", f"/srv/{packaged.built('deb').name}")
+        host.said("dpkg", "--install", f"/srv/{built('deb').name}")
         assert findings(host, "redirect") == [("healthy", "")]
         assert not list(host.directory.glob("root/etc/systemd/system/*.nft"))
         for command in ("systemctl reload nftables", "systemctl restart nftables", "nft flush ruleset"):

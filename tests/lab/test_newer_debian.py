@@ -7,18 +7,19 @@ from pathlib import Path
 import pytest
 
 from tests.lab import hosts
+from tests.support.lab.builds import built
 from tests.support.lab.collection import TREES, Ansible, installed
 from tests.support.lab.intentions import ASK, PERMISSIONS, intentions
 from tests.support.lab.site import APPLICATION, REACH, SERVICES
-from tests.support.processes import REPO, eventually
+from tests.support.processes import eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(1800)]
 
 
 def test_hosts_of_two_debian_releases_carry_tcp_and_http(lab: hosts.Lab, wheelhouse: Path) -> None:
     installed(lab)
-    newer = REPO / hosts.run("make", "-s", "-C", str(REPO), "wheelhouse", "FOR=3.13").split()[-1]
-    envoy = REPO / hosts.run("make", "-s", "-C", str(REPO), "envoy-deb").split()[-1]
+    newer = built("wheelhouse", "FOR=3.13")
+    envoy = built("envoy-deb")
     web = lab.add("web-1", hosts.root_tree(TREES, "trixie"))
     api = lab.add("api-1")
 

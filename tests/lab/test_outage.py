@@ -17,6 +17,7 @@ import consul
 import pytest
 
 from tests.lab import hosts
+from tests.support.lab.builds import built
 from tests.support.lab.collection import Ansible, installed
 from tests.support.processes import REPO, Timed, eventually
 
@@ -135,7 +136,7 @@ class Site:
 @pytest.fixture(scope="module")
 def deployed(lab: hosts.Lab, wheelhouse: Path) -> Site:
     installed(lab)
-    envoy = REPO / hosts.run("make", "-s", "-C", str(REPO), "envoy-deb").split()[-1]
+    envoy = built("envoy-deb")
     about: dict[str, dict[str, Any]] = {}
     for name in (*SERVERS, *CLIENTS):
         host = lab.add(name)
@@ -182,9 +183,12 @@ def _service(name: str, upstream_ports: dict[str, int]) -> dict[str, Any]:
 
 @pytest.fixture
 def site(deployed: Site) -> Iterator[Site]:
+    """Provide the site. Every test begins with a reboot, so only files can pass a failure on to the next test."""
     yield deployed
     for name in CLIENTS:
-        journal = deployed.hosts[name].directory / "root/var/log/journal"
+        root = deployed.hosts[name].directory / "root"
+        (root / "var/lib/rostra/host-denies.json").unlink(missing_ok=True)
+        journal = root / "var/log/journal"
         print(hosts.run("journalctl", f"--directory={journal}", "--lines=30", "--identifier=rostra"))
 
 

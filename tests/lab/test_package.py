@@ -11,6 +11,7 @@ import pytest
 
 from rostra.wire.feature_level import LEVEL
 from tests.lab import hosts
+from tests.support.lab.builds import built
 from tests.support.lab.collection import Ansible, installed, wheels_of
 from tests.support.lab.packages import UNITS, install
 from tests.support.processes import REPO, eventually
@@ -23,7 +24,7 @@ TOKEN = "-token-file=/srv/token"
 @pytest.fixture(scope="module")
 def package(lab: hosts.Lab) -> Path:
     """As `make deb` builds it, by this checkout."""
-    return REPO / hosts.run("make", "-s", "-C", str(REPO), "deb").split()[-1]
+    return built("deb")
 
 
 def another(lab: hosts.Lab, version: str, *, starts: bool = True, level: int = LEVEL) -> Path:
@@ -82,7 +83,7 @@ def test_package_starts_nothing_keeps_data_on_upgrade_and_purges_cleanly(
 def test_sandboxed_agent_records_the_flows_of_envoy(lab: hosts.Lab, package: Path) -> None:
     host = lab.add("p2")
     install(host, package)
-    install(host, REPO / hosts.run("make", "-s", "-C", str(REPO), "envoy-deb").split()[-1])
+    install(host, built("envoy-deb"))
     configuration = """
         server = true
         bootstrap_expect = 1

@@ -4,6 +4,7 @@ import pytest
 
 from tests.lab import packaged
 from tests.lab.packaged import findings, get, main_pid, served_connection, service
+from tests.support.lab.builds import built
 from tests.support.lab.collection import Ansible, installed
 from tests.support.lab.packages import released_wheelhouse
 from tests.support.lab.plays import play
@@ -25,7 +26,7 @@ def ansible(lab, host, wheelhouse):
         "ansible_host": host.address,
         "ansible_user": "root",
         "rostra_wheelhouse": str(wheelhouse),
-        "rostra_envoy_package": str(packaged.built("envoy-deb")),
+        "rostra_envoy_package": str(built("envoy-deb")),
         "rostra_services": [service("api", config={"engine": "envoy"}), service("web", {"api": 9191})],
         "rostra_intentions": [{"source": "web", "destination": "api"}],
         "rostra_upgrade_hold": 1,

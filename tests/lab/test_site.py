@@ -15,9 +15,10 @@ import pytest
 
 from tests.lab import hosts
 from tests.lab.page import follow
+from tests.support.lab.builds import built
 from tests.support.lab.collection import Ansible, installed, wheels_of
 from tests.support.lab.site import APPLICATION, REACH, SERVERS, SERVICES, TOKEN, under_load
-from tests.support.processes import REPO, Timed, eventually
+from tests.support.processes import Timed, eventually
 from tests.support.traffic import example
 
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(3600)]
@@ -300,7 +301,7 @@ print(*sorted({ask() for _ in range(200)}))
 def test_a_canary_is_shifted_and_rolled_back(ansible: Ansible) -> None:
     host = ansible.lab.hosts
     every = ansible.inventory["all"]
-    package = REPO / hosts.run("make", "-s", "-C", str(REPO), "envoy-deb").split()[-1]
+    package = built("envoy-deb")
     about = every["children"]["rostra_agents"]["hosts"]
     for name, version in (("api-1", "v1"), ("job-1", "v2")):
         about[name]["rostra_services"] = [SERVICES["api-1"] | {"meta": {"version": version}}]

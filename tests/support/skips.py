@@ -1,6 +1,6 @@
 """A pytest plugin that keeps skipped tests from going unnoticed.
 
-`--list-skipped=FILE` writes their IDs to a file, from which `make test-skipped` runs them in a richer environment.
+`--list-skipped=FILE` writes their IDs to a file, from which CI runs them in a richer environment.
 If ROSTRA_ALLOWED_SKIPS is set, as in CI, every skip is a failure unless the file in that variable lists it.
 """
 
@@ -35,7 +35,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text("".join(f"{test}\n" for test in skipped))
     if skipped:
-        terminalreporter.write_line("Some tests need root or more software: see `make test-skipped`.")
+        terminalreporter.write_line("Some tests need root or more software: see docs/contributing/ci.md.")
 
 
 def pytest_configure(config: pytest.Config) -> None:

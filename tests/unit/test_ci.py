@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.processes import REPO, Done, run
 
-STAGES = ["install", "check", "demo", "test", "skipped", "slow", "programs", "conda", "lab", "cost"]
+STAGES = ["install", "check", "demo", "test", "skipped", "slow", "conda", "cost"]
 SKIPPING_TESTS = """
 import pytest
 
@@ -55,15 +55,12 @@ def test_skipped_tests_and_modules_are_listed_for_another_run(tmp_path: Path) ->
 
 def run_ci(checkout: Path, *stages: str, failing: str) -> Done:
     """Run `.ci/run` in a checkout whose commands only fail if they match the regular expression `failing`."""
-    for name in (".ci/install", ".ci/demo-on-python", ".ci/as-new-user", "bin/make"):
+    python_programs = (".venv-full/bin/python", ".venv-full/bin/pytest")
+    for name in (".ci/install", ".ci/demo-on-python", ".ci/as-new-user", "bin/make", *python_programs):
         program = checkout / name
         program.parent.mkdir(parents=True, exist_ok=True)
         program.write_text(f'#!/bin/sh\n! echo {program.name} "$@" | grep -Ex "{failing}"\n')
         program.chmod(0o755)
-    chooser = checkout / ".venv-full/bin/python"
-    chooser.parent.mkdir(parents=True)
-    chooser.write_text("#!/bin/sh\necho 7\n")
-    chooser.chmod(0o755)
     script = shutil.copy(REPO / ".ci/run", checkout / ".ci")
     return run(["bash", script, *stages], env={"PATH": f"{checkout}/bin:{os.environ['PATH']}"})
 
@@ -74,7 +71,7 @@ def summary(done: Done) -> dict[str, str]:
 
 @pytest.mark.parametrize(
     ("failing", "failed"),
-    [("", []), ("make test-programs", ["programs"]), ("as-new-user.*|demo.*", ["demo", "test", "conda"])],
+    [("", []), ("python .* slow", ["slow"]), ("as-new-user.*|demo.*", ["demo", "test", "conda"])],
 )
 def test_all_stages_run_and_each_failure_is_reported(tmp_path: Path, failing: str, failed: list[str]) -> None:
     done = run_ci(tmp_path, failing=failing)
@@ -83,8 +80,9 @@ def test_all_stages_run_and_each_failure_is_reported(tmp_path: Path, failing: st
     assert done.status == (1 if failed else 0)
 
 
-def test_failed_installation_ends_the_run(tmp_path: Path) -> None:
-    done = run_ci(tmp_path, failing="install.*")
+@pytest.mark.parametrize("stages", [(), ("install", "all")])
+def test_failed_installation_ends_the_run(tmp_path: Path, stages: tuple[str, ...]) -> None:
+    done = run_ci(tmp_path, *stages, failing="install.*")
 
     assert done.status == 1
     assert summary(done) == {"install": "FAILED"}
@@ -95,14 +93,6 @@ def test_one_stage_runs_alone(tmp_path: Path) -> None:
 
     assert done.status == 0
     assert summary(done) == {"slow": "ok"}
-
-
-@pytest.mark.parametrize("stage", ["slow", "programs", "lab"])
-def test_failed_stage_prints_the_command_that_repeats_its_share(tmp_path: Path, stage: str) -> None:
-    done = run_ci(tmp_path, stage, failing="make (test-|lab).*")
-
-    assert summary(done) == {stage: "FAILED"}
-    assert f"SHARE=7 .ci/run {stage}" in done.out
 
 
 def test_unknown_stage_is_refused(tmp_path: Path) -> None:

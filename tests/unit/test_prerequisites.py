@@ -48,11 +48,11 @@ def test_old_glibc_is_accepted_without_envoy():
 def test_all_missing_programs_are_named_before_anything_is_installed(tmp_path):
     (tmp_path / "sed").symlink_to(shutil.which("sed"))
 
-    done = make("test-slow", f"FULL_VENV={tmp_path}/venv", f"PYTHON={sys.executable}", path=str(tmp_path))
+    done = make("release", f"BUILD_VENV={tmp_path}/venv", f"PYTHON={sys.executable}", path=str(tmp_path))
 
     assert done.status != 0
-    assert "bind9-dnsutils" in done.err
-    assert "install the package openssl" in done.err
+    assert "install the package dpkg" in done.err
+    assert "install the package git" in done.err
     assert not (tmp_path / "venv").exists()
 
 

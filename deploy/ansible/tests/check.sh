@@ -1,5 +1,5 @@
 #!/bin/sh
-# make check-ansible. Both tools want the collection at the place where it would be installed.
+# Check the collection with ansible-lint and ansible-test sanity. Both tools want the collection at the place where it would be installed.
 set -eu
 tools=$PWD/build/ansible-tools
 [ -x "$tools/bin/ansible-lint" ] || {

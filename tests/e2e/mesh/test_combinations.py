@@ -1,6 +1,6 @@
 """The mesh's core scenario on real proxies, under a pairwise selection of features.
 
-`web` is allowed, and `reports` is denied. CI runs a few selections, and `make test-combinations` runs all.
+`web` is allowed, and `reports` is denied. CI runs a few selections, and the release tier runs all.
 """
 
 from __future__ import annotations

@@ -14,6 +14,7 @@ from typing import Any
 
 from rostra.wire.feature_level import LEVEL
 from tests.lab import hosts
+from tests.support.lab.builds import built
 from tests.support.processes import REPO
 from tests.support.waiting import PATIENCE
 
@@ -91,10 +92,10 @@ class Ansible:
 
 
 def wheels_of(lab: hosts.Lab, version: str, *, starts: bool = True, level: int = LEVEL) -> Path:
-    """A directory with the wheels that were built last; ours says that it is another version."""
+    """A directory with the wheels of this checkout, whose own wheel claims another version."""
     wheels = lab.directory / version
     wheels.mkdir()
-    for wheel in (REPO / "build/wheels").glob("*.whl"):
+    for wheel in built("wheelhouse").with_name("wheels").glob("*.whl"):
         if not wheel.name.startswith("rostra-"):
             (wheels / wheel.name).symlink_to(wheel)
             continue
