@@ -413,6 +413,10 @@ class Resolver:
         """Return the age in seconds of the catalog data that answers are built from; 0 while connected to a server."""
         return self._source.age_s
 
+    @property
+    def source(self) -> Source:
+        return self._source
+
     def follow(self, config: DnsConfig) -> None:
         """Apply a new configuration and clear the cache. Raises ValueError if it has no domain."""
         self._zones = config.zones
@@ -425,9 +429,13 @@ class Resolver:
         for key in list(self._cache):
             self._invalidate(key)
 
-    def expect_names(self, wait_s: float) -> None:
-        """For the next `wait_s` seconds, let queries wait for the list of services instead of failing without it."""
+    def expect_names(self, wait_s: float) -> Loading:
+        """For the next `wait_s` seconds, let queries wait for the list of services instead of failing without it.
+
+        Return what they wait for.
+        """
         self._first_names = Patience(self._source.names, wait_s)
+        return self._first_names
 
     def ask(self, source: Source) -> None:
         """Switch to another source of catalog data, and clear the cache."""
@@ -624,12 +632,12 @@ class Resolver:
         kind = lookup.kind
         if kind is Kind.OUTSIDE:
             return None
-        if kind is Kind.REVERSE:
-            return self._plan_reverse(lookup, qtype)
         if self._first_names is not None:
             if not self._first_names.is_ready:
                 return Wait(self._first_names)
             self._first_names = None
+        if kind is Kind.REVERSE:
+            return self._plan_reverse(lookup, qtype)
         soa = make_soa(config, lookup.zone, len(name), int(self._clock()))
         if lookup.datacenter and lookup.datacenter != self._own_datacenter and kind is not Kind.ADDRESS:
             return self._plan_elsewhere(lookup, qtype, soa, client)

@@ -24,7 +24,7 @@ from typing import cast
 from rostra.dns.alias import Ask, Known
 from rostra.dns.answer import DnsConfig
 from rostra.dns.load_shedding import Backlog
-from rostra.dns.message import ParsedRecord
+from rostra.dns.message import SERVFAIL, ParsedRecord, Query, parse_query
 from rostra.dns.rate_limit import AMPLIFICATION_MAX, UNTRUSTED_BYTES_MAX, UntrustedClients, over_tcp
 from rostra.dns.recurse import Recursor
 from rostra.dns.resolver import AliasLookup, Count, Draw, Explain, Resolver, Wait
@@ -71,6 +71,19 @@ _LOOK_EVERY = 64
 _SO_MEMINFO = 55
 _MEMINFO = struct.Struct("I28xI")
 
+#: Each reason for a SERVFAIL is logged at most once in this time.
+FAILURE_LOG_S = 60.0
+TOKEN_REFUSED = "the servers refuse the DNS token"  # noqa: S105
+NO_CATALOG = "no server has sent the list of services yet"
+NO_DATACENTER = "a datacenter or peer is unreachable or refuses the DNS token, and its last known data has no answer"
+NOT_LOADED = "the data for this name was refused, or did not arrive in time"
+TOO_MANY_PARKED = "too many queries are waiting for data from the servers"
+TOO_MANY_FORWARDED = "too many queries are waiting for the recursors"
+RECURSORS_SILENT = "no recursor responded"
+RECURSORS_FAILED = "the recursors responded with SERVFAIL"
+TOO_MANY_EXPLAINED = "too many explanations were requested"
+NOT_EXPLAINED = "the explanation failed; `rostra dns explain` shows why"
+
 #: 127.0.0.53:53, where systemd-resolved listens, as the kernel's table of sockets has it.
 _RESOLVED = ": 3500007F:0035 "
 
@@ -115,6 +128,7 @@ class DnsServer:
         self._queue_bytes = 0
         self.turns: Scheduler  # the loop's, from `start` on
         self._tasks = Tasks("dns")
+        self._failures = logging.RateLimited(log, FAILURE_LOG_S)
         self._udp: list[asyncio.BaseTransport] = []
         self._tcp: list[asyncio.Server] = []
         self._ticker: asyncio.TimerHandle | None = None
@@ -122,7 +136,7 @@ class DnsServer:
     def measure(self, metrics: Metrics) -> None:
         metrics.alias("dns.domain_query", self.of_names)
         metrics.alias("dns.ptr_query", self.of_addresses)
-        for name in ("queries", "nxdomain", "stale_queries", "dropped_queries"):
+        for name in ("queries", "nxdomain", "servfail", "stale_queries", "dropped_queries"):
             metrics.count(f"dns.{name}", 0)  # a counter that starts above 0 would hide its first increase
         metrics.total("dns.limited_queries", lambda: self.limited)
         metrics.gauge("dns.age_seconds", lambda: self.resolver.age_s)
@@ -131,6 +145,20 @@ class DnsServer:
         """Apply a new configuration."""
         self.resolver.follow(config)
         self._recursor = _recursor_of(config)
+
+    def use_source(self, source: Source) -> None:
+        """Switch to another source, such as that of a new token. Queries wait until it has loaded.
+
+        Parked queries move to it too, because the previous source may never load, or may reveal more.
+        """
+        self.resolver.ask(source)
+        names = self.resolver.expect_names(READY_TIMEOUT_S)
+        parked = [query for waiting in self._parked.values() for query in waiting]
+        for waiting in self._parked.values():
+            waiting.clear()
+        self._parked_count -= len(parked)
+        for query in parked:
+            self._park(names, *query)
 
     async def start(self) -> None:
         """Bind the sockets and start serving. Raises Conflict, with a hint for the operator, if binding fails."""
@@ -202,6 +230,8 @@ class DnsServer:
                     timer.add((perf_counter() - began) * 1000)
                 else:
                     self._untimed += 1
+                if found[3] & 15 == SERVFAIL:
+                    self._log_failure(packet, self._source_problem() or NO_DATACENTER)
                 reply(found)
             elif isinstance(found, Wait):
                 self._park(found.view, packet, reply, tcp)
@@ -243,7 +273,7 @@ class DnsServer:
 
     def _park(self, view: Loading, packet: bytes, reply: Reply, tcp: bool) -> None:
         if self._parked_count >= PARKED_MAX:
-            self._fail(packet, reply)
+            self._fail(packet, reply, TOO_MANY_PARKED)
             return
         self._parked_count += 1
         waiting = self._parked.get(id(view))
@@ -271,7 +301,7 @@ class DnsServer:
             if is_ready and view.is_ready:
                 self.answer(packet, reply, tcp=tcp, began=began)
             else:
-                self._fail(packet, reply)
+                self._fail(packet, reply, self._source_problem() or NOT_LOADED)
 
     def _look(self, found: AliasLookup, packet: bytes, reply: Reply, tcp: bool) -> None:
         if self._recursor is None or not self._recursor.has_room:
@@ -320,13 +350,15 @@ class DnsServer:
             conditions.report_defect("DNS", e, query=packet[:300].hex())
             answer = None
         if isinstance(answer, bytes):
+            if answer[3] & 15 == SERVFAIL:
+                self._log_failure(packet, self._source_problem() or NO_DATACENTER)
             reply(answer)
         else:
-            self._fail(packet, reply)
+            self._fail(packet, reply, self._source_problem() or NOT_LOADED)
 
     def _forward(self, packet: bytes, reply: Reply, tcp: bool) -> None:
         if self._recursor is None or not self._recursor.has_room:
-            self._fail(packet, reply)
+            self._fail(packet, reply, TOO_MANY_FORWARDED)
             return
         self._tasks.start("recurse", self._recurse(self._recursor, packet, reply, tcp))
 
@@ -334,15 +366,17 @@ class DnsServer:
         answer = await recursor.ask(packet, tcp=tcp)
         await self.turns.wait_turn()
         if answer is None:
-            self._fail(packet, reply)
+            self._fail(packet, reply, RECURSORS_SILENT)
         else:
+            if answer[3] & 15 == SERVFAIL:
+                self._log_failure(packet, RECURSORS_FAILED)
             reply(answer)
         await recursor.find_dead()
         await recursor.find_loops()
 
     def _start_explanation(self, name: bytes, packet: bytes, reply: Reply, tcp: bool) -> None:
         if self._explain is None or self._explained >= EXPLAINED_MAX or self._explaining >= EXPLAINING_MAX:
-            self._fail(packet, reply)
+            self._fail(packet, reply, TOO_MANY_EXPLAINED)
             return
         self._explained += 1
         self._explaining += 1
@@ -355,14 +389,27 @@ class DnsServer:
         except Exception as e:
             if not isinstance(e, RostraError):
                 conditions.report_defect("DNS", e, query=packet[:300].hex())
-            self._fail(packet, reply)
+            self._fail(packet, reply, NOT_EXPLAINED)
         finally:
             self._explaining -= 1
 
-    def _fail(self, packet: bytes, reply: Reply) -> None:
+    def _fail(self, packet: bytes, reply: Reply, reason: str) -> None:
+        self._log_failure(packet, reason)
         answer = self.resolver.fail(packet)
         if answer is not None:
             reply(answer)
+
+    def _source_problem(self) -> str:
+        """Return why the local catalog cannot be used, or ""."""
+        source = self.resolver.source
+        if source.is_ready:
+            return ""
+        return TOKEN_REFUSED if source.refusal else NO_CATALOG
+
+    def _log_failure(self, packet: bytes, reason: str) -> None:
+        query = parse_query(packet)
+        if isinstance(query, Query):
+            self._failures.warn("query failed with SERVFAIL", key=reason, name=".".join(query.labels), reason=reason)
 
     def _tick(self) -> None:
         self.of_names.add_instants(self.resolver.fast_path_hits + self._untimed)

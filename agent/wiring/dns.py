@@ -51,7 +51,7 @@ async def serve_dns(
             source = _dns_source(agent)
             token = tokens.dns
             translates = agent.config.translate_wan_addrs
-            dns.resolver.ask(source)
+            dns.use_source(source)
             before.close()
             follow_fleet()
 

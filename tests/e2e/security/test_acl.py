@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import json
 import threading
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
+from dnslib import RCODE, DNSRecord
 
 from tests.support.acl.default_deny import CLOSED, MANAGEMENT
 from tests.support.mesh.two_services import register
@@ -131,6 +134,38 @@ def test_dns_answers_with_the_agents_default_token(closed: ProcessCluster) -> No
     finally:
         assert ask(closed, "c1", "PUT", "/v1/agent/token/default", {"Token": ""}).status == 200
     eventually("and then not", lambda: "10.9.9.9" not in dig(agent.host, agent.ports.dns, "far.node.consul"), 10)
+
+
+def test_no_dns_query_fails_while_the_default_token_is_replaced(closed: ProcessCluster) -> None:
+    agent = closed.agents["c1"]
+    instance = {"Node": "steady", "Address": "10.9.9.8", "Service": {"Service": "steady"}}
+    assert ask(closed, "s1", "PUT", "/v1/catalog/register", instance).status == 200
+    questions = [("steady.service.consul", "A"), ("steady.node.consul", "A"), ("8.9.9.10.in-addr.arpa", "PTR")]
+
+    def replace_token() -> str:
+        token = ask(closed, "s1", "PUT", "/v1/acl/token", {"Policies": [{"Name": "global-management"}]}).json()
+        assert ask(closed, "c1", "PUT", "/v1/agent/token/default", {"Token": token["SecretID"]}).status == 200
+        return token["AccessorID"]
+
+    def rotate(previous: str) -> None:
+        for _ in range(20):
+            current = replace_token()
+            assert ask(closed, "s1", "DELETE", f"/v1/acl/token/{previous}").status == 200
+            previous = current
+
+    results = Counter[tuple[str, int]]()
+    try:
+        with ThreadPoolExecutor(1) as pool:
+            rotating = pool.submit(rotate, replace_token())
+            while not rotating.done():
+                for question in questions:
+                    packet = DNSRecord.question(*question).send(agent.host, agent.ports.dns, timeout=30)
+                    reply = DNSRecord.parse(packet)
+                    results[RCODE[reply.header.rcode], len(reply.rr)] += 1
+            rotating.result()
+    finally:
+        assert ask(closed, "c1", "PUT", "/v1/agent/token/default", {"Token": ""}).status == 200
+    assert set(results) == {("NOERROR", 1)}, results
 
 
 def _granted(answer: Answer) -> Answer:

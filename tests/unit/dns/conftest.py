@@ -72,6 +72,7 @@ class FakeCatalog:
 
     def __init__(self) -> None:
         self.is_ready = True
+        self.refusal = ""
         self.age_s = 0.0
         self.services: dict[str, FakeView] = {}
         self.meshed: dict[str, FakeView] = {}

@@ -129,7 +129,7 @@ async def test_queries_that_came_before_the_instances_are_all_answered_when_thes
         client.close()
 
 
-async def test_a_query_whose_instances_never_arrive_is_servfail(web: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_query_whose_instances_never_arrive_is_servfail(web: Any, monkeypatch: Any, capsys: Any) -> None:
     monkeypatch.setattr(serve, "READY_TIMEOUT_S", 0.05)
     web.services["web"].is_ready = False
     async with serving(web) as server:
@@ -137,9 +137,10 @@ async def test_a_query_whose_instances_never_arrive_is_servfail(web: Any, monkey
         client.send(question("web.service.consul"))
         assert (await client.next()).header.rcode == 2
         client.close()
+    assert serve.NOT_LOADED in capsys.readouterr().err
 
 
-async def test_parked_queries_are_bounded_and_the_rest_fail_at_once(web: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_parked_queries_are_bounded_and_the_rest_fail_at_once(web: Any, monkeypatch: Any, capsys: Any) -> None:
     monkeypatch.setattr(serve, "PARKED_MAX", 3)
     web.services["web"].is_ready = False
     async with serving(web) as server:
@@ -148,6 +149,7 @@ async def test_parked_queries_are_bounded_and_the_rest_fail_at_once(web: Any, mo
             client.send(question("web.service.consul"))
         assert [(await client.next()).header.rcode for _ in range(2)] == [2, 2]
         client.close()
+    assert capsys.readouterr().err.count(serve.TOO_MANY_PARKED) == 1
 
 
 async def test_tcp_answers_pipelined_queries(web: Any) -> None:
@@ -559,12 +561,24 @@ def _recursors(other: DnsServer) -> tuple[str, ...]:
     return (DEAD, f"127.0.0.1:{other.port}")
 
 
-async def test_recursors_that_are_all_dead_give_servfail(web: Any) -> None:
+async def test_recursors_that_are_all_dead_give_servfail(web: Any, capsys: Any) -> None:
     async with serving(web, recursors=(DEAD,)) as server:
         client = await UdpClient.connect(server)
         client.send(question("www.example.com"))
         assert (await client.next()).header.rcode == 2
         client.close()
+    assert serve.RECURSORS_SILENT in capsys.readouterr().err
+
+
+async def test_servfail_of_a_recursor_is_relayed_and_logged(web: Any, capsys: Any) -> None:
+    unloaded = type(web)()
+    unloaded.is_ready = False
+    async with serving(unloaded, domain="example") as other, serving(web, recursors=_recursors(other)) as server:
+        client = await UdpClient.connect(server)
+        client.send(question("www.service.example"))
+        assert (await client.next()).header.rcode == 2
+        client.close()
+    assert serve.RECURSORS_FAILED in capsys.readouterr().err
 
 
 async def test_an_alias_of_another_zone_is_answered_with_the_recursors_address(web: Any, catalog: Any) -> None:
