@@ -60,6 +60,7 @@ def unusual_entries(seed: int, changes: int) -> Iterator[tuple[str, Entries]]:
     """Yield valid sets of entries, each with a description of the one field in which it differs from the previous."""
     chance = Random(seed)
     found = _usual(*(_name(chance, last) for last in "12345"))
+    assert not (errors := _contradictions(found)), errors  # or nearly every change would be discarded
     yield "the choice of names", found
     while changes:
         key = chance.choice([key for key in found for _ in range(_WEIGHTS.get(key[0], 1))])
@@ -69,10 +70,14 @@ def unusual_entries(seed: int, changes: int) -> Iterator[tuple[str, Entries]]:
         if errors or key_of(changed) != key or changed == found[key] or errors_of_new_write(changed):
             continue
         after = found | {key: changed}
-        if not any(contradictions([(None, one) for one in after.values()], after.get, lambda _: (), "dc1")):
+        if not _contradictions(after):
             found = after
             changes -= 1
             yield f"{entries.title(changed)}: {change}", found
+
+
+def _contradictions(found: Entries) -> list[str]:
+    return list(contradictions([(None, one) for one in found.values()], found.get, lambda _: (), "dc1"))
 
 
 def _name(chance: Random, last: str) -> str:
@@ -131,6 +136,7 @@ def _usual(api: str, web: str, billing: str, idp: str, shop: str) -> Entries:
         entry("exported-services", "default"),
         entry("service-defaults", api, **of_api, Expose={"Paths": {"ListenerPort": 8, "Path": "/"}}),
         entry("service-defaults", "db", Protocol="tcp"),
+        entry("service-defaults", "other", Protocol="tcp"),
         entry("service-defaults", billing, Destination={"Addresses": ["a.example", "10.0.0.1"], "Port": 443}),
         entry("service-resolver", api, Subsets={"v1": {}}, LoadBalancer=balancer),
         entry("service-resolver", "db", Failover={"*": {"Service": "other"}}, LoadBalancer={"Policy": "least_request"}),
