@@ -189,6 +189,7 @@ async def play(directory: Path, pairs: int, seed: int, *, connected: int, with_c
             await asyncio.to_thread(compare, random.Random(seed), ours, theirs, pairs, connected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("with_consul", [False, pytest.param(True, marks=needs_consul)])
 async def test_check_match_authorize_and_the_proxy_agree_in_any_case(tmp_path: Path, with_consul: bool) -> None:
     await play(tmp_path, 200, 9, connected=2, with_consul=with_consul)

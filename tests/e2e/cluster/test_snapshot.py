@@ -73,7 +73,6 @@ def test_snapshot_restores_a_lost_cluster(processes: Processes) -> None:
     echo.close()
 
 
-@pytest.mark.smoke
 def test_dev_agent_restores_another_dev_agents_snapshot(processes: Processes, tmp_path: Path) -> None:
     """Without `encrypt` nobody could open the CA of the first one: it is not in the snapshot."""
     first = processes.dev("dev")

@@ -54,6 +54,7 @@ def test_instances_with_a_warning_serve_through_both_proxies(tmp_path):
         expect("a", "b")
 
 
+@pytest.mark.slow
 def test_sidecars_follow_maintenance_and_overridden_tags(tmp_path):
     sidecar = {"Port": free_port("127.0.0.1"), "Check": CHECK}
     service = {"Port": 1, "Tags": ["standby"], "EnableTagOverride": True}

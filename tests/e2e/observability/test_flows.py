@@ -94,7 +94,6 @@ def mesh(module_processes: Processes) -> Iterator[Mesh]:
         yield Mesh(cluster, app, of)
 
 
-@pytest.mark.smoke
 def test_request_is_counted_once_under_its_path_class(mesh: Mesh) -> None:
     for i in range(7):
         ask(mesh.of["web"][0], f"/orders/{1000 + i}/items?secret={i}")

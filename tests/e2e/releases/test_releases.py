@@ -85,7 +85,6 @@ def tables(chunks: list[bytes]) -> dict[str, Any]:
     return found
 
 
-@pytest.mark.smoke
 def test_everything_unknown_to_a_release_declares_its_feature_level(version: str, tmp_path: Path) -> None:
     known = json.loads(run_in(release(version, tmp_path), KNOWN))
     assert known["level"] == LEVELS[version]

@@ -122,6 +122,7 @@ def test_peer_that_announces_another_sites_root_does_not_lock_that_site_out(db, 
     assert is_admitted(db, THIRD.leaf("web"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("imitated", ["root", "intermediate", "root that is not self-signed"])
 @pytest.mark.parametrize(
     "copied",

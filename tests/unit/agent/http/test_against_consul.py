@@ -555,6 +555,7 @@ async def test_responses_match_consul(both: Any, story: Callable[[Both], None]) 
     await both(story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
 @pytest.mark.parametrize(
     "story", [random_keys, random_registrations, random_transactions], ids=lambda story: story.__name__

@@ -104,6 +104,7 @@ async def test_server_stops_only_if_a_quorum_agrees_against_it(tmp_path, histori
     assert await Servers(tmp_path, histories.split(), **options).run() == stopped
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("removes_stopped", [False, True])
 @pytest.mark.parametrize("count", [3, 5, 7])
 async def test_majority_keeps_running_although_every_server_is_outvoted(tmp_path, count, removes_stopped):

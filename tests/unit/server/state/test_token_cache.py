@@ -53,6 +53,7 @@ def random_change(chance, tables):
     return chance.choice([*writes * 3, DeletePolicy(policy), DeleteRole(role), DeleteToken(token)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("known_max", "dropped_max"), [(100, 100), (2, 100), (3, 2)])
 def test_agent_that_keeps_unreported_tokens_never_has_outdated_permissions(log, monkeypatch, known_max, dropped_max):
     monkeypatch.setattr(token_cache, "KNOWN_MAX", known_max)

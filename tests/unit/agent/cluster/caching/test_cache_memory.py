@@ -52,6 +52,7 @@ async def filter_of_a_watch(results: Results, n: int) -> None:
     await results.live(GetKey(str(n // 50))).render(view(f"{n}{LONG}"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ask", "count"),
     [

@@ -26,6 +26,7 @@ def cut(rows, query):
     return {"".join(key.removeprefix(query.prefix).partition(query.separator)[:2]) for key, _ in rows}
 
 
+@pytest.mark.slow
 def test_folder_is_listed_if_any_of_its_keys_is_readable(log):
     chance = random.Random(1)
     for _ in range(600):
@@ -64,6 +65,7 @@ def test_listing_is_not_shared_with_a_token_that_may_read_less(log):
     assert not has_permissions(NOT_SECRETS, recording.required or ())
 
 
+@pytest.mark.slow
 def test_index_of_a_prefix_is_that_of_its_last_write_or_deletion(log, monkeypatch):
     monkeypatch.setattr(range_max, "BLOCK_NAMES_MAX", 4)
     chance = random.Random(2)

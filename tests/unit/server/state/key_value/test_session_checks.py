@@ -42,6 +42,7 @@ def test_another_session_cannot_rely_on_the_critical_check(log):
         create(log, "b", "a")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [DestroySession("id-0"), Deregister("n1", check_id="0"), Deregister("n1")])
 def test_a_long_chain_of_sessions_ends_together(log, command):
     names = [str(i) for i in range(1100)]
