@@ -160,7 +160,7 @@ class HttpServer:
         value = config.kv_max_value_bytes
         transaction = config.txn_max_bytes
         sizes = {"/v1/kv/{key}": value, "/v1/txn": max(value, transaction)}
-        self._router = Router(replace(r, body_bytes_max=sizes.get(r.path, r.body_bytes_max)) for r in self._routes)
+        self._router = Router(replace(r, body_bytes_max=sizes[r.path]) if r.path in sizes else r for r in self._routes)
         self._clear_fast_path()
         self._update_fast_path()
         self._agent.fast_path.follow(config)
