@@ -18,7 +18,7 @@ from tests.support.distinct_requests import get, send_dns, send_http
 from tests.support.dns_floods import query
 from tests.support.processes import Agent, Processes
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.no_fork]
 
 AGENT_MIB_MAX = 256
 SERVER_MIB_MAX = 64

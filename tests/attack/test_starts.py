@@ -16,7 +16,7 @@ from tests.support.marks import long_except
 from tests.support.processes import ROSTRA, Agent, Processes, eventually, run
 from tests.support.sandbox import has_core_dumps_disabled
 
-pytestmark = [pytest.mark.slow, pytest.mark.e2e]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.no_fork]
 
 SECRET = f"-encrypt={base64.b64encode(os.urandom(32)).decode()}"
 

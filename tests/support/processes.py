@@ -29,6 +29,7 @@ from pathlib import Path
 from typing import Any, Self, TypeVar
 
 from tests.support import dns_client
+from tests.support.fork_server import Forked, ForkServer
 from tests.support.waiting import PATIENCE
 
 T = TypeVar("T")
@@ -45,6 +46,7 @@ ROSTRA = [str(_script)] if _script.exists() else [sys.executable, "-P", "-m", "r
 
 _hosts = itertools.count(1)
 _libc = ctypes.CDLL(None, use_errno=True)
+_fork_server = ForkServer()
 
 
 # -- waiting ---------------------------------------------------------------------------------------------------------
@@ -323,7 +325,7 @@ def freeze(pid: int) -> None:
 class Process:
     """One process that a test started; what it prints goes to a file."""
 
-    def __init__(self, popen: subprocess.Popen[bytes], log_path: Path) -> None:
+    def __init__(self, popen: subprocess.Popen[bytes] | Forked, log_path: Path) -> None:
         self.popen = popen
         self.log_path = log_path
 
@@ -444,9 +446,13 @@ class Agent:
 
 
 class Processes:
-    """A process manager that adopts orphans, stops everything at the end, and reports what survived."""
+    """A process manager that adopts orphans, stops everything at the end, and reports what survived.
 
-    def __init__(self) -> None:
+    With `may_fork`, it forks agents (`fork_server.py`), unless they have a special environment. It never forks a
+    restarted agent, which must not get the hash seed and the import time of its predecessor.
+    """
+
+    def __init__(self, *, may_fork: bool = False) -> None:
         # Short, because a unix socket's path is: pytest's own directories are not.
         self.directory = Path(tempfile.mkdtemp(prefix="rostra-e2e-"))
         self.env = {
@@ -456,6 +462,8 @@ class Processes:
             "PYTHONUNBUFFERED": "1",
         }
         (self.directory / "tmp").mkdir()
+        self._forkable_env = dict(self.env) if may_fork else None
+        self._agent_names: set[str] = set()
         self._started: list[Process] = []
         self._logs = itertools.count(1)
         self._before = set(descendants(os.getpid()))
@@ -472,8 +480,7 @@ class Processes:
         preexec_fn: Callable[[], None] | None = None,
     ) -> Process:
         """A process in a session of its own, its output in a log file."""
-        log_path = self.directory / f"{next(self._logs)}.log"
-        process = start(argv, log_path, {**self.env, **(env or {})}, cwd=cwd, preexec_fn=preexec_fn)
+        process = start(argv, self._new_log(), {**self.env, **(env or {})}, cwd=cwd, preexec_fn=preexec_fn)
         self._started.append(process)
         return process
 
@@ -493,8 +500,17 @@ class Processes:
         argv = ["agent", *flags, f"-node={name}", f"-bind={host}", f"-client={host}", *ports.flags]
         if data_dir is not None:
             argv.append(f"-data-dir={data_dir}")
-        process = self.start([*ROSTRA, *argv], env=env, preexec_fn=preexec_fn)
-        return Agent(name, host, ports, process, argv, data_dir, {**self.env, **(env or {})})
+        command = [*ROSTRA, *map(str, argv)]
+        whole_env = {**self.env, **(env or {})}
+        is_plain = whole_env == self._forkable_env and preexec_fn is None and name not in self._agent_names
+        self._agent_names.add(name)
+        if is_plain and _fork_server.can_fork(command):
+            log_path = self._new_log()
+            process = Process(_fork_server.fork(command, log_path, whole_env), log_path)
+            self._started.append(process)
+        else:
+            process = self.start(command, env=env, preexec_fn=preexec_fn)
+        return Agent(name, host, ports, process, argv, data_dir, whole_env)
 
     def dev(self, name: str = "dev", *flags: str, host: str = "", ports: Ports | None = None) -> Agent:
         """A `-dev` agent whose node is registered and passing."""
@@ -521,6 +537,9 @@ class Processes:
         """A command that ends by itself."""
         return run([*ROSTRA, *words], env={**self.env, **env}, timeout_s=timeout_s)
 
+    def _new_log(self) -> Path:
+        return self.directory / f"{next(self._logs)}.log"
+
     # -- ending
 
     def left(self) -> list[int]:
@@ -531,7 +550,8 @@ class Processes:
             if parent == me and state == "Z" and pid not in mine and pid not in self._before:
                 with contextlib.suppress(ChildProcessError):
                     os.waitpid(pid, os.WNOHANG)
-        return descendants(me, self._before)  # in one look: the processes of a module may start others meanwhile
+        # In one look: the processes of a module may start others meanwhile.
+        return descendants(me, {*self._before, _fork_server.pid})
 
     def close(self) -> list[str]:
         """Stop everything in reverse order; the command lines of what had to be killed."""
@@ -563,9 +583,9 @@ class Processes:
 
 
 @contextlib.contextmanager
-def processes() -> Iterator[Processes]:
+def processes(*, may_fork: bool = False) -> Iterator[Processes]:
     """`Processes` for a test or a module of tests. Fails when a process stayed."""
-    found = Processes()
+    found = Processes(may_fork=may_fork)
     try:
         yield found
     except BaseException:

@@ -28,7 +28,7 @@ from tests.support.processes import (
     send,
 )
 
-pytestmark = [pytest.mark.slow, pytest.mark.e2e]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.no_fork]
 
 
 def test_a_dev_agent_answers_and_lists_its_node_as_passing(processes: Processes) -> None:

@@ -23,7 +23,7 @@ from tests.support.processes import Agent, Ports, Processes, eventually, new_hos
 from tests.support.rpc_attack import Outcome, Target
 from tests.support.waiting import PATIENCE
 
-pytestmark = [pytest.mark.slow, pytest.mark.e2e]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.no_fork]
 
 #: An untrusted client has 3 s, and an enrolled node 15 s between two requests. Machines may be busy.
 BOUND_S = 6.0 * PATIENCE
