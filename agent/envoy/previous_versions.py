@@ -1,12 +1,15 @@
 """Keep the last accepted version of each resource that an Envoy now rejects, for that Envoy's next process.
 
-The file exists only while something is rejected. It has no private keys of certificates: those stay in memory.
+The file exists only while something is rejected, and shortly afterwards. It has no private keys of certificates: those
+stay in memory.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import time
+from collections.abc import Container
 from contextlib import suppress
 from pathlib import Path
 
@@ -14,6 +17,10 @@ from rostra.agent.xds.session import Encoded
 from rostra.agent.xds.shapes import Key
 from rostra.runtime.observability import log as _log
 from rostra.runtime.storage.files import write_durably
+
+#: How long a version outlasts the last sign of a rejection. An acknowledgement alone proves nothing, because a draining
+#: process acknowledges every listener without loading it. A stream with a rejection shows it at least once a minute.
+KEPT_S = 180.0
 
 _limited = _log.RateLimited(_log.get("agent.envoy"), 60.0)
 
@@ -25,7 +32,16 @@ class PreviousVersions:
         self._path = path
         self._saved: dict[Key, str] | None = None
         self._lock = asyncio.Lock()
+        self._rejected_at: dict[Key, float] = {}
         self.versions: dict[Key, Encoded] = {}
+
+    def note_rejected(self, keys: Container[Key]) -> None:
+        now = time.monotonic()
+        self._rejected_at = {key: now if key in keys else self._rejected_at.get(key, now) for key in self.versions}
+
+    def has_expired(self, key: Key) -> bool:
+        """Return whether no process has rejected the resource for `KEPT_S`. Call `note_rejected` first."""
+        return time.monotonic() >= self._rejected_at[key] + KEPT_S
 
     async def load(self) -> None:
         async with self._lock:

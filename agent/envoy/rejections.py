@@ -64,9 +64,10 @@ class Rejections:
                 self._begin(key, compiled_with(key))
             if self._is_current(key) and not self._progress[key].is_done:
                 is_due |= await self._step(key, self._progress[key], send)
+        self._previous.note_rejected(session.refused)
         for key in [*self._previous.versions]:
             is_unwanted = session.wanted(key) is None and not key[1].startswith(session.unknown)
-            if is_unwanted or session.answer_to(key) == "":
+            if is_unwanted or (session.answer_to(key) == "" and self._previous.has_expired(key)):
                 del self._previous.versions[key]
         await self._previous.save()
         return is_due

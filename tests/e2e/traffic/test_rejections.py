@@ -213,9 +213,11 @@ def test_rejections_of_every_type_fail_no_other_call_through_reloads_and_restart
     site.wait_until_serving()
     eventually("the servers know", lambda: site.refusing_proxies() == {"edge", "api-sidecar-proxy"}, WAIT_S)
 
-    with site.without_wrong_results():
+    # This connection keeps a draining process, which acknowledges every listener without loading it.
+    with site.without_wrong_results(), closing(http.client.HTTPConnection(*site.edge)) as idle:
+        idle.request("GET", "/", headers={"Host": "www.test"})
+        idle.getresponse().read()
         site.reload()
-    with site.without_wrong_results():
         site.restart_agent()
         site.reload()
         site.reports(*diagnostics)
