@@ -254,7 +254,7 @@ class Migration:
             self._record.await_progress()
         self._record.stop()
         print(self._record.table())
-        assert not self._record.failures()
+        assert not self._record.violations + self._record.failures()
         self._check_intentions("after retiring both hosts")
         assert self._nomad.allocation() == allocation
         with self._nomad.drained():

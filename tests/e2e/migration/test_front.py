@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from rostra.wire.methods.migration import HOLD_S_MAX
 from tests.support.migration.host import (
     HOST,
     MANAGEMENT,
@@ -26,7 +27,7 @@ from tests.support.migration.host import (
     mesh_call,
     namespace,
 )
-from tests.support.processes import Processes, dig_short, eventually, run
+from tests.support.processes import Processes, dig, dig_short, eventually, run
 from tests.support.real_consul import CONSUL, Asked, needs_consul
 from tests.support.traffic import needs_envoy
 
@@ -182,7 +183,8 @@ def _cut_over_and_back(host: Host) -> None:
         )
         with ThreadPoolExecutor() as pool:
             watcher = pool.submit(watch_until, "watched", command)
-            moving = pool.submit(host.migrate, command)
+            # The step undoes itself at this limit. The default of 3 s is too short on a busy machine.
+            moving = pool.submit(host.migrate, command, f"-hold={HOLD_S_MAX:g}s")
             written = 0
             while not moving.done():
                 assert ask("PUT", f"/v1/kv/during/{step}/{written}?cas=0")
@@ -247,7 +249,9 @@ def following(namespace: None, processes: Processes, tmp_path: Path) -> Host:
 def test_names_that_consul_hides_stay_hidden(following: Host) -> None:
     def is_hidden() -> bool:
         eventually("DNS answers", lambda: dig_short(HOST, 8600, "o.node.consul") == [HOST], 30)
-        return not dig_short(HOST, 8600, "hidden.service.consul")
+        response = dig(HOST, 8600, "hidden.service.consul")
+        assert "status: NXDOMAIN" in response or "ANSWER: 1," in response, response
+        return "status: NXDOMAIN" in response
 
     host = following
     assert is_hidden()

@@ -92,6 +92,9 @@ class Record:
                 if not (error or activity.may_fail or activity.has_ended or self._stopped.is_set()):
                     self.say(f"    {activity.name} failed: {failure!r:.300}")
                 error = repr(failure)
+            except Exception as failure:
+                self.require(False, f"{activity.name} has stopped with {failure!r}")
+                raise
             if not (activity.has_ended or self._stopped.is_set()):
                 activity.calls.append(Call(self.step, began, time.monotonic(), error))
 
@@ -119,7 +122,9 @@ class Record:
         self._stopped.set()
 
     def failures(self) -> list[str]:
-        return [
+        """Name the activities with unexpected failures, and those that never succeeded."""
+        idle = [one for one in self.activities if not one.has_ended and all(call.error for call in one.calls)]
+        return [f"{activity.name}: no call succeeded" for activity in idle] + [
             f"{failed[0].step}: {activity.name}: {len(failed)} calls failed, the first with {failed[0].error}"
             for activity in self.activities
             if (failed := activity.unexpected_failures())

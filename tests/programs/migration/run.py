@@ -61,6 +61,7 @@ class Migration:
             consul.fill(form.keys, form.sessions)
             record.say("Consul runs")
             self._workload = Workload(record, hosts, consul)
+        assert self._workload.bulk_counts() == (form.keys, form.sessions)
         rostra = starting.result()
         wait_until("Rostra is healthy", rostra.is_healthy)
         self._operator = Operator(record, hosts, rostra)

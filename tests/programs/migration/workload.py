@@ -101,6 +101,10 @@ class Workload:
         locks = self._read_locks()
         assert locks == self._locks, f"the locks were {self._locks}, and are {locks}"
 
+    def bulk_counts(self) -> tuple[int, int]:
+        """Return the number of keys below bulk/ that `check_data` compares, and of the sessions that lock them."""
+        return len(self._bulk), len({session for _, session, _ in self._bulk.values() if session})
+
     def check_data(self) -> None:
         """Check what is too expensive to check after each step."""
         require = self._record.require
