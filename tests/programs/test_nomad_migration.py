@@ -43,7 +43,7 @@ from tests.programs.nomad import (
 )
 from tests.programs.site import grant, needs
 from tests.support.isolation import in_namespace, require_namespaces
-from tests.support.processes import REPO, Processes, send
+from tests.support.processes import REPO, Processes, die_with_parent, send
 from tests.support.real_consul import needs_consul
 
 pytestmark = [
@@ -76,7 +76,7 @@ FROM_AGENT = (
 
 @pytest.mark.parametrize("form", ["redirect", "own-ports"])
 def test_job_on_a_moved_host_calls_and_is_called_by_a_host_that_has_not_moved(form):
-    done = subprocess.run([sys.executable, "-m", MODULE, form], cwd=REPO, check=False)
+    done = subprocess.run([sys.executable, "-m", MODULE, form], cwd=REPO, check=False, preexec_fn=die_with_parent)
 
     assert done.returncode == 0, f"see the output, and the process logs in build/migration/nomad-{form}"
 

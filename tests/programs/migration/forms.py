@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from tests.support.processes import REPO
+from tests.support.processes import REPO, die_with_parent
 from tests.support.real_consul import needs_consul
 
 MARKS = [
@@ -28,10 +28,11 @@ def run_form(form: str, *flags: str, name: str = "") -> None:
     shutil.rmtree(REPO / logs, ignore_errors=True)
     argv = [sys.executable, "-m", "tests.programs.migration.run", form, *flags, f"--logs={logs}"]
 
-    done = subprocess.run(argv, cwd=REPO, check=False)
+    done = subprocess.run(argv, cwd=REPO, check=False, preexec_fn=die_with_parent)
 
     assert done.returncode == 0, f"see the output, and the process logs in {logs}"
 
 
 def run_events(*phases: str) -> None:
+    """Run the events in these phases. `own-ports` takes effect only once in a run, and never in `following`."""
     run_form("events", f"--seed={SEED}", "--phases", *phases, name="-".join(("events", *phases)))

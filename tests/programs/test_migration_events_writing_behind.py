@@ -1,0 +1,11 @@
+"""Routine events in the phase `writing-behind` of a live migration. `migration/events.py` has the events."""
+
+from __future__ import annotations
+
+from tests.programs.migration.forms import MARKS, run_events
+
+pytestmark = MARKS
+
+
+def test_routine_events_break_neither_locks_nor_dns_nor_the_way_back():
+    run_events("writing-behind")
