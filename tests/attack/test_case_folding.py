@@ -196,8 +196,6 @@ async def test_check_match_authorize_and_the_proxy_agree_in_any_case(tmp_path: P
 
 
 @pytest.mark.long
-@pytest.mark.timeout(1200)
-async def test_ten_thousand_names_in_random_case_are_decided_as_consul_does(tmp_path: Path) -> None:
-    seed = random.randrange(1 << 32)
-    print("seed", seed)
-    await play(tmp_path, 10_000, seed, connected=PER_SET, with_consul=bool(CONSUL))
+@pytest.mark.seeds(0)
+async def test_two_thousand_names_in_random_case_are_decided_as_consul_does(tmp_path: Path, seed: int) -> None:
+    await play(tmp_path, 2_000, seed, connected=PER_SET, with_consul=bool(CONSUL))

@@ -1,16 +1,11 @@
-"""Hostile DNS packets: mutated queries, names that nobody has, and answers that no recursor gave.
-
-The seeds of the long forms come from the clock and are printed; `ROSTRA_SEED=` repeats a run.
-"""
+"""Hostile DNS packets: mutated queries, names that nobody has, and answers that no recursor gave."""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
-import os
 import random
 import socket
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -35,12 +30,6 @@ def agent(module_processes: Processes) -> Agent:
     agent.api.done("/v1/catalog/register", {"Node": "far", "Address": "10.9.9.9", "Service": service})
     eventually("DNS has it", lambda: agent.dig("web.service.consul") == ["10.0.0.1"], 10)
     return agent
-
-
-def _seed() -> int:
-    seed = int(os.environ.get("ROSTRA_SEED") or time.time_ns() % 1_000_000_007)
-    print(f"ROSTRA_SEED={seed}")
-    return seed
 
 
 def _probe(udp: socket.socket, probe: bytes) -> None:
@@ -126,8 +115,9 @@ def test_random_names_cost_the_servers_nothing(agent: Agent) -> None:
 
 
 @pytest.mark.long
-def test_100_000_random_names_cost_the_servers_nothing(agent: Agent) -> None:
-    _ask_names(agent, 100_000, _seed())
+@pytest.mark.seeds(100)
+def test_100_000_random_names_cost_the_servers_nothing(agent: Agent, seed: int) -> None:
+    _ask_names(agent, 100_000, seed)
 
 
 # -- answers that no recursor gave ----------------------------------------------------------------------------------

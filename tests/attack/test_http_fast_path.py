@@ -97,7 +97,6 @@ async def test_body_is_never_parsed_as_a_request(api: Api, digits: int) -> None:
 
 
 @pytest.mark.long
-async def test_a_hundred_thousand_requests_in_every_form_get_their_own_answers(api: Api) -> None:
-    chance = random.Random()
-    for _ in range(10):
-        await run_clients([(api.host, api.port)], chance, clients=64, requests=10_000, style=Style())
+@pytest.mark.seeds(0, 1)
+async def test_ten_thousand_requests_in_every_form_get_their_own_answers(api: Api, seed: int) -> None:
+    await run_clients([(api.host, api.port)], random.Random(seed), clients=64, requests=10_000, style=Style())

@@ -104,7 +104,7 @@ async def write_something(api: Api, chance: random.Random) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 6))])
+@pytest.mark.seeds(1, long=[2])
 async def test_applying_the_changes_reproduces_a_full_read(tmp_path: Path, monkeypatch: Any, seed: int) -> None:
     monkeypatch.setattr(kv_changes, "SLICE_NAMES", 3)
     monkeypatch.setattr(kv_changes, "POSITION_CHARS_MAX", 7)

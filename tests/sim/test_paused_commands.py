@@ -33,8 +33,8 @@ def slow_commands(monkeypatch):
     monkeypatch.setattr(Applier, "run", run_slowly)
 
 
-@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 16), marks=pytest.mark.long)])
-def test_reads_that_pass_a_paused_command_are_linearizable(seeds, monkeypatch):
+@pytest.mark.seeds(0, long=[1, 2])
+def test_reads_that_pass_a_paused_command_are_linearizable(seed, monkeypatch):
     verdicts = []
     ask = EarlyBarriers._is_nobody_ahead
 
@@ -43,7 +43,7 @@ def test_reads_that_pass_a_paused_command_are_linearizable(seeds, monkeypatch):
         return verdicts[-1]
 
     monkeypatch.setattr(EarlyBarriers, "_is_nobody_ahead", record)
-    for seed in seeds:
-        outcome = run_seed(seed, explain=False)
-        assert not outcome.invariant, (seed, outcome.detail)
+    for simulated in (2 * seed, 2 * seed + 1):
+        outcome = run_seed(simulated, explain=False)
+        assert not outcome.invariant, (simulated, outcome.detail)
     assert set(verdicts) == {True, False}

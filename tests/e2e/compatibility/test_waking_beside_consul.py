@@ -1,14 +1,13 @@
 """The same writes wake the same blocking queries in Rostra and in Consul 1.8.7, or the difference has a reason.
 
 One client follows each request on each side. After a write it has `slept`, got a `change` of the body, or got a
-`signal`: a new index with the same body. The variable `SEED` chooses another order of the writes.
+`signal`: a new index with the same body. The seed decides the order of the writes.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
-import os
 import random
 import re
 from contextlib import AsyncExitStack
@@ -24,8 +23,6 @@ from tests.support.consul.permissions import ACLS
 from tests.support.processes import REPO, new_host
 from tests.support.real_consul import needs_consul, running_consul
 from tests.support.waiting import eventually
-
-SEED = int(os.environ.get("SEED", "1"))
 
 LISTS = "(catalog/services|health/(node/.*|checks/.*|state/any))$"
 #: The requests whose signals clients use.
@@ -220,9 +217,10 @@ def test_each_difference_is_documented():
 @pytest.mark.e2e
 @pytest.mark.long
 @pytest.mark.parametrize("consul_api", ["1.8", "1.22"])
-async def test_the_same_writes_wake_the_same_queries(processes, consul_api):
+@pytest.mark.seeds(1)
+async def test_the_same_writes_wake_the_same_queries(processes, consul_api, seed):
     asyncio.get_running_loop().set_debug(False)
-    chance = random.Random(f"{SEED} {consul_api}")
+    chance = random.Random(f"{seed} {consul_api}")
     acls = "-hcl=" + ACLS % "deny"
     ours = processes.dev("o", acls, f'-hcl=consul_api = "{consul_api}"')
     async with AsyncExitStack() as stack:
@@ -245,4 +243,4 @@ async def test_the_same_writes_wake_the_same_queries(processes, consul_api):
                     await side.write(write)
                 for side in sides:
                     await side.read_all()
-                await eventually(partial(agree, name, *sides), 10, f"seed {SEED}")
+                await eventually(partial(agree, name, *sides), 10, f"seed {seed}")

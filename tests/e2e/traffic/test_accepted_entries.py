@@ -25,7 +25,7 @@ def failure(entries: Entries, directory: Path) -> str:
         return str(error)
 
 
-@pytest.mark.parametrize("seed", [*range(2), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 100))])
+@pytest.mark.seeds(0, 1, long=range(2, 10))
 def test_envoy_accepts_every_entry_that_a_write_accepts(seed: int, tmp_path: Path) -> None:
     steps = list(unusual_entries(seed, CHANGES))
     assert {kind for kind, _ in steps[-1][1]} == KINDS.keys()

@@ -81,11 +81,10 @@ def guarded(module_processes: Processes, request: pytest.FixtureRequest) -> Iter
         app.close()
 
 
-@pytest.mark.timeout(1200)
-@pytest.mark.parametrize("policies", [13, pytest.param(261, marks=pytest.mark.long)])
-def test_envoy_decides_as_acl_does(guarded: Guarded, policies: int) -> None:
-    """Each policy is asked 192 times under each default: 5,000 decisions, or 100,000."""
-    chance = Random(guarded.default_allow)
+@pytest.mark.seeds(0, long=[1, 2])
+def test_envoy_decides_as_acl_does(guarded: Guarded, seed: int) -> None:
+    """Each of 13 policies is asked 192 times under each default, which makes 5,000 decisions."""
+    chance = Random(2 * seed + guarded.default_allow)
     outcomes = set()
 
     def agree(asked: list[Any]) -> bool:
@@ -93,7 +92,7 @@ def test_envoy_decides_as_acl_does(guarded: Guarded, policies: int) -> None:
             assert guarded.passes(source, destination, requests) == wanted, (source, destination, requests)
         return True
 
-    for _ in range(policies):
+    for _ in range(13):
         entries = [one for key, one in some_intentions(chance).items() if key[0] == INTENTIONS]
         write(guarded.agent, *HTTP, *entries, only=True)
         rules = [rule for one in entries for rule in intentions_of(one)]

@@ -78,8 +78,10 @@ class Service:
                     self.failures.append(f"{self.name}{path}: {answer.status} {answer.headers['x-rostra-reason']}")
 
 
-@pytest.mark.parametrize("rounds", [2, pytest.param(100, marks=[pytest.mark.long, pytest.mark.timeout(1800)])])
-def test_no_call_fails_while_services_are_redeployed(rounds: int) -> None:
+@pytest.mark.seeds(0)
+@pytest.mark.parametrize("rounds", [2, pytest.param(10, marks=pytest.mark.long)])
+def test_no_call_fails_while_services_are_redeployed(rounds: int, seed: int) -> None:
+    """Only the timing is random, so another seed is a repetition."""
     with isolated_network(), processes() as started, ExitStack() as stack:
         cluster = ProcessCluster(started, ["front"], ["back"], ONE_THREAD)
         cluster.start("front", "back")

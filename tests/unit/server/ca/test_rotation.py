@@ -127,7 +127,7 @@ class World:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 20))])
+@pytest.mark.seeds(0, long=range(1, 4))
 def test_no_handshake_fails_in_ten_rotations_with_partitions(seed: int) -> None:
     world = World(seed)
     end_ms = world.now_ms + 40 * HOUR

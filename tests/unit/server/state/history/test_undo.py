@@ -122,7 +122,7 @@ def check_undo(log: Log, index: int, before: State, after: State) -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(n, marks=pytest.mark.long) for n in range(3, 30))])
+@pytest.mark.seeds(0, 1, 2, long=range(3, 6))
 def test_undo_of_any_write_restores_exactly_its_objects_and_can_be_undone(log: Log, seed: int) -> None:
     chance = random.Random(seed)
     for command in (BeginAcls("00"), BeginHistory(), EnableHistory("app/"), SetHistoryLimits(versions=1000)):

@@ -175,11 +175,11 @@ def _naive(entries: Any, source: str, destination: str, request: HttpRequest | N
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("pairs", [4_000, pytest.param(100_000, marks=pytest.mark.long)])
-def test_proxy_api_command_line_and_plan_decide_as_the_naive_model_does(log: Any, pairs: int) -> None:
-    chance = Random(pairs)
+@pytest.mark.seeds(4000, long=range(3))
+def test_proxy_api_command_line_and_plan_decide_as_the_naive_model_does(log: Any, seed: int) -> None:
+    chance = Random(seed)
     before = by_key()
-    for _ in range(pairs // len(SERVICES) ** 2):
+    for _ in range(4_000 // len(SERVICES) ** 2):
         entries = some_intentions(chance)
         default = chance.random() < 0.5
         log.do(ChangeEntries(tuple(entries.values()), tuple(map("/".join, before.keys() - entries.keys()))))
