@@ -1,8 +1,8 @@
 """The mutants: for each hazard of docs/internals/raft.md, the rule against it switched off, and the tests that must notice.
 
 A mutant is a replacement of exact text in one file of the product; each text must be there exactly once. Where a rule
-moves, its mutant moves with it. `tests` are pytest node ids; `seeds`, where there are any, are those of the simulator,
-which has to notice as well: that keeps the simulator honest.
+moves, its mutant moves with it. `tests` are pytest node ids. If a mutant has a `seed`, the simulator must notice it
+with that seed as well, which tests the simulator. `search.py` finds such a seed.
 """
 
 # ruff: noqa: E501 (exact texts of other files)
@@ -15,11 +15,6 @@ from pathlib import Path
 
 UNIT = "tests/unit/server/raft"
 
-#: Of the simulator, for mutants that it notices within a few: enough that another order of events changes nothing.
-SEEDS = 60
-#: The same for the scenario with several sites, whose seeds take longer.
-LINK_SEEDS = 12
-
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
@@ -30,7 +25,8 @@ class Mutant:
     file: str
     changes: tuple[tuple[str, str], ...]
     tests: tuple[str, ...]
-    seeds: range = range(0)
+    hangs: bool = False  # its tests notice it only by a timeout
+    seed: int | None = None
     scenario: str = "cluster"  # of the simulator: see seeds.py
 
     @property
@@ -52,10 +48,12 @@ class Mutant:
             ast.parse(self.mutated(source))
         except SyntaxError as e:
             return f"{self.id}: {self.file} does not parse with it: {e}"
-        return "" if self.tests or self.seeds else f"{self.id}: nothing is there to catch it"
+        return "" if self.tests or self.seed is not None else f"{self.id}: nothing is there to catch it"
 
 
-def _mutant(id: str, what: str, file: str, *changes: tuple[str, str], by: str, seeds: int = 0) -> Mutant:
+def _mutant(
+    id: str, what: str, file: str, *changes: tuple[str, str], by: str, hangs: bool = False, seed: int | None = None
+) -> Mutant:
     """`by`: lines "test_file test_name", the file without its beginning where it is a unit test of server/raft."""
     tests = []
     for line in by.split("\n"):
@@ -63,17 +61,17 @@ def _mutant(id: str, what: str, file: str, *changes: tuple[str, str], by: str, s
             file_name, _, test = line.strip().partition(" ")
             path = file_name if file_name.startswith("tests/") else f"{UNIT}/{file_name}"
             tests.append(f"{path}::{test.strip()}" if test else path)
-    return Mutant(id, what, file, changes, tuple(tests), range(seeds))
+    return Mutant(id, what, file, changes, tuple(tests), hangs, seed)
 
 
-def _link_mutant(id: str, what: str, file: str, *changes: tuple[str, str]) -> Mutant:
+def _link_mutant(id: str, what: str, file: str, *changes: tuple[str, str], seed: int) -> Mutant:
     """Return a mutant that the simulator's scenario with several sites must notice."""
-    return Mutant(id, what, file, changes, (), range(LINK_SEEDS), "links")
+    return Mutant(id, what, file, changes, (), seed=seed, scenario="links")
 
 
-def _procedure_mutant(id: str, what: str, file: str, *changes: tuple[str, str]) -> Mutant:
+def _procedure_mutant(id: str, what: str, file: str, *changes: tuple[str, str], seed: int) -> Mutant:
     """Return a mutant that the simulator's scenario with operators' procedures must notice."""
-    return Mutant(id, what, file, changes, (), range(SEEDS), "procedures")
+    return Mutant(id, what, file, changes, (), seed=seed, scenario="procedures")
 
 
 FILTER = "server/raft/message_filter.py"
@@ -121,7 +119,7 @@ MUTANTS: tuple[Mutant, ...] = (
         ("message = self._only_conflicts(message)", "pass"),
         by="""test_message_filter.py test_h2_a_late_heartbeat_truncates_nothing
         test_message_filter.py test_h2_entries_sent_twice_in_other_batches_truncate_nothing""",
-        seeds=200,  # it takes messages that overtake one another: one seed in a hundred
+        seed=23,
     ),
     _mutant(
         "H2.2",
@@ -150,7 +148,7 @@ MUTANTS: tuple[Mutant, ...] = (
         FILTER,
         ('"commit_index": min(message["commit_index"], end),', '"commit_index": end,'),
         by="test_message_filter.py test_h2_entries_that_come_again_commit_no_more_than_the_leader_says",
-        seeds=SEEDS,
+        seed=4,
     ),
     _mutant(
         "H3.1",
@@ -158,7 +156,7 @@ MUTANTS: tuple[Mutant, ...] = (
         SNAPSHOTTING,
         ("if not len(journal) or journal.term_at(found.index) != found.term:", "if True:"),
         by="test_snapshotting.py test_h3_restart_keeps_the_entries_after_the_snapshot",
-        seeds=SEEDS,
+        seed=1,
     ),
     _mutant(
         "H3.2",
@@ -195,7 +193,7 @@ MUTANTS: tuple[Mutant, ...] = (
         (" and segments[count + 1].first <= base:", ":"),
         by="""persistence/test_journal.py test_obsolete_segments_are_deleted_and_term_and_vote_survive
         persistence/test_journal.py test_power_failure_at_any_point_keeps_synced_records_and_invents_none""",
-        seeds=SEEDS,
+        seed=0,
     ),
     _mutant(
         "H5.1",
@@ -220,7 +218,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "            self._allocated = start + step",
         ),
         by="persistence/test_journal.py test_power_failure_at_any_point_keeps_synced_records_and_invents_none",
-        seeds=SEEDS,
+        seed=0,
     ),
     _mutant(
         "H5.4",
@@ -228,7 +226,7 @@ MUTANTS: tuple[Mutant, ...] = (
         JOURNAL,
         ('self._record(META_STRUCT.pack(META, term) + (votedForNodeId or "").encode())', "pass"),
         by="persistence/test_journal.py test_a_reopened_journal_has_its_entries_term_vote_and_commit_index",
-        seeds=SEEDS,
+        seed=2,
     ),
     _mutant(
         "H5.5",
@@ -285,7 +283,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "            if True:\n                done(seconds or 0.0)",
         ),
         by="test_log.py test_a_failed_disk_stops_the_process_and_nothing_is_acknowledged",
-        seeds=SEEDS,
+        seed=1,
     ),
     _mutant(
         "H7.3",
@@ -495,6 +493,7 @@ MUTANTS: tuple[Mutant, ...] = (
         ADAPTER,
         ("leaderFallbackTimeout=timing.election_min_s,", ""),
         by="test_log.py test_a_leader_that_hears_nobody_steps_down",
+        hangs=True,
     ),
     _mutant(
         "H15.1",
@@ -506,6 +505,7 @@ MUTANTS: tuple[Mutant, ...] = (
         ),
         ("except Exception as e:  # H15", "except ZeroDivisionError as e:  # H15"),
         by="test_promises.py test_h15_a_caller_that_gave_up_harms_nobody",
+        hangs=True,
     ),
     _mutant(
         "H16.1",
@@ -516,6 +516,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "        try:\n            self._turn()\n        except Exception:\n            self.turns.schedule()\n",
         ),
         by="test_log.py test_an_exception_in_apply_stops_the_process",
+        hangs=True,
     ),
     _mutant(
         "H16.2",
@@ -526,6 +527,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "            if kind != BATCH:\n                return True\n                raise",
         ),
         by="test_promises.py test_h16_unknown_entry_kind_stops_the_process",
+        hangs=True,
     ),
     _mutant(
         "H16.3",
@@ -544,6 +546,7 @@ MUTANTS: tuple[Mutant, ...] = (
         ('partial(Timeout, f"{why}: the write may or may not have been done")', "NoLeader"),
         by="""test_promises.py test_h17_queued_write_is_not_done_and_appended_write_is_unknown
         test_log.py test_leader_change_makes_writes_in_flight_unknown""",
+        hangs=True,
     ),
     _mutant(
         "H17.2",
@@ -552,6 +555,7 @@ MUTANTS: tuple[Mutant, ...] = (
         ("        fail_all((outcome for _, outcome in pending), NoLeader)\n", ""),
         by="""test_log.py test_stop_fails_all_waiters
         test_promises.py test_h17_queued_write_is_not_done_and_appended_write_is_unknown""",
+        hangs=True,
     ),
     _mutant(
         "H18.1",
@@ -566,7 +570,7 @@ MUTANTS: tuple[Mutant, ...] = (
         REPLICATION,
         ('if message["success"] and message["next_node_idx"] - 1 > self._journal.durable_index:', "if False:"),
         by="test_message_filter.py test_h19_an_answer_counts_when_the_leaders_own_disk_has_the_entry",
-        seeds=SEEDS,
+        seed=7,
     ),
     _mutant(
         "H19.2",
@@ -688,7 +692,8 @@ MUTANTS: tuple[Mutant, ...] = (
         FILTER,
         ("            self._membership.appended(entries)", "            pass"),
         by="tests/cluster/test_raft_cluster.py test_learner_replicates_without_voting_and_is_promoted",
-        seeds=SEEDS,
+        hangs=True,
+        seed=1,
     ),
     _mutant(
         "H21.2",
@@ -761,6 +766,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "if False and (lambda *_: _)(",
         ),
         by="tests/cluster/test_membership.py test_h21_returning_server_accepts_the_only_remaining_server",
+        hangs=True,
     ),
     _mutant(
         "H21.11",
@@ -793,6 +799,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "server/members/rediscovery.py",
         ("                self._accept_introduction(sender, reply, key_hash)", "                pass"),
         by="tests/cluster/test_membership.py test_h21_returning_server_follows_fully_replaced_cluster",
+        hangs=True,
     ),
     _mutant(
         "H21.15",
@@ -807,6 +814,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "server/members/rediscovery.py",
         ("            if self._should_search() or not self._has_asked:", "            if not self._has_asked:"),
         by="tests/sim/test_moves.py test_server_with_stale_addresses_is_found_by_the_majority",
+        hangs=True,
     ),
     _mutant(
         "MOVED.2",
@@ -814,6 +822,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "server/members/roster.py",
         ("m.name, *self._where(m), m.key_hash", "m.name, m.host, m.port, m.key_hash"),
         by="tests/sim/test_moves.py test_server_that_knows_all_addresses_shares_them",
+        hangs=True,
     ),
     _mutant(
         "MOVED.3",
@@ -821,6 +830,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "server/members/rediscovery.py",
         ("known = [host_port(*self._peers.where(m)) for m in others] + [", "known = ["),
         by="tests/sim/test_moves.py test_server_that_knows_all_addresses_shares_them",
+        hangs=True,
     ),
     _mutant(
         "MOVED.4",
@@ -873,6 +883,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "server/leader/node_health.py",
         ("        await self._forget_unused(unused, now)\n", ""),
         by="tests/attack/test_enrolment.py test_abandoned_names_are_limited_and_expire",
+        hangs=True,
     ),
     _mutant(
         "ENROL.3",
@@ -890,7 +901,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "",
         ),
         by="test_snapshotting.py test_nothing_is_applied_while_the_tables_are_copied",
-        seeds=SEEDS,
+        seed=19,
     ),
     _mutant(
         "H22.2",
@@ -922,6 +933,7 @@ MUTANTS: tuple[Mutant, ...] = (
         DRIVER,
         ("elif journal.last_index != last or replication.is_due:", "elif syncobj.heartbeat_is_due():"),
         by="test_promises.py test_h23_a_write_leaves_at_once_and_not_with_the_next_heartbeat",
+        hangs=True,
     ),
     _mutant(
         "H24.1",
@@ -941,7 +953,7 @@ MUTANTS: tuple[Mutant, ...] = (
         ),
         by="""test_log.py test_votes_wait_for_the_disk
         test_log.py test_a_follower_answers_heartbeats_while_its_disk_is_slow""",
-        seeds=SEEDS,
+        seed=0,
     ),
     _mutant(
         "ACK.2",
@@ -973,7 +985,7 @@ MUTANTS: tuple[Mutant, ...] = (
             'follower.echoed = max(follower.echoed, message["r"], self._clock())',
         ),
         by="test_promises.py test_the_lease_counts_from_when_a_round_was_sent_and_not_from_its_answer",
-        seeds=300,  # one in fifty reads while two servers believe that they lead
+        seed=19,
     ),
     _mutant(
         "LEASE.4",
@@ -1095,6 +1107,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "        (self.rounds[-1][2] if self.rounds else self.waiting).append(waiter)\n",
         ),
         by="test_promises.py test_read_never_joins_a_round_in_flight",
+        hangs=True,
     ),
     _mutant(
         "READINDEX.3",
@@ -1127,7 +1140,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "index = self._syncobj.commit_index()",
         ),
         by="test_log.py test_a_new_leader_reads_nothing_before_its_first_entry_is_committed",
-        seeds=SEEDS,
+        seed=1,
     ),
     _mutant(
         "NOOP.2",
@@ -1139,7 +1152,7 @@ MUTANTS: tuple[Mutant, ...] = (
         ),
         by="""test_log.py test_a_new_leader_reads_nothing_before_its_first_entry_is_committed
         test_promises.py test_a_new_leader_changes_no_members_before_its_first_entry_is_committed""",
-        seeds=SEEDS,
+        seed=1,
     ),
     _mutant(
         "MEMBERS.1",
@@ -1168,6 +1181,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "if False:",
         ),
         by="test_promises.py test_a_new_leader_changes_no_members_before_its_first_entry_is_committed",
+        hangs=True,
     ),
     _mutant(
         "MEMBERS.4",
@@ -1199,6 +1213,7 @@ MUTANTS: tuple[Mutant, ...] = (
         DRIVER,
         ("\n            and not self.transfer.in_progress\n", "\n"),
         by="test_promises.py test_transfer_waits_for_catch_up_and_blocks_writes",
+        hangs=True,
     ),
     _mutant(
         "TRANSFER.3",
@@ -1243,7 +1258,7 @@ MUTANTS: tuple[Mutant, ...] = (
         SNAPSHOTS,
         ("        file.sync()\n        name", "        name"),
         by="persistence/test_snapshots.py test_power_failure_leaves_the_old_or_the_new_snapshot_intact",
-        seeds=SEEDS,
+        seed=1,
     ),
     _mutant(
         "SNAP.5",
@@ -1268,6 +1283,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "                if True:\n                    if journal",
         ),
         by="test_snapshotting.py test_outdated_snapshot_rolls_nothing_back",
+        hangs=True,
     ),
     _mutant(
         "CRC.1",
@@ -1276,7 +1292,7 @@ MUTANTS: tuple[Mutant, ...] = (
         ("return body if zlib.crc32(body, crc_seed(salt, at)) == crc else None", "return body"),
         by="""persistence/test_journal.py test_a_flipped_bit_in_the_middle_is_refused_and_nothing_is_touched
         persistence/test_journal.py test_power_failure_at_any_point_keeps_synced_records_and_invents_none""",
-        seeds=SEEDS,
+        seed=12,
     ),
     _mutant(
         "CRC.2",
@@ -1359,7 +1375,7 @@ MUTANTS: tuple[Mutant, ...] = (
         JOURNAL,
         ("    if found.position < reached:\n", "    if False:\n"),
         by="test_peer_history.py test_journal_shorter_than_its_recorded_position_is_refused",
-        seeds=SEEDS,
+        seed=1,
     ),
     _mutant(
         "LIVED.3",
@@ -1415,6 +1431,7 @@ MUTANTS: tuple[Mutant, ...] = (
         STORAGE,
         ("            self._on_reached(self._reached)\n", ""),
         by="test_peer_history.py test_journal_position_is_reported_periodically",
+        hangs=True,
     ),
     _mutant(
         "LINK.1",
@@ -1432,6 +1449,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "self._stood_still = False",
         ),
         by="test_promises.py test_paused_leader_reads_messages_before_judging_peers",
+        hangs=True,
     ),
     _mutant(
         "PAUSE.2",
@@ -1439,6 +1457,7 @@ MUTANTS: tuple[Mutant, ...] = (
         STALLS,
         (" and not self._stood_still", ""),
         by="test_log.py test_server_makes_progress_when_every_turn_is_slow",
+        hangs=True,
     ),
     _mutant(
         "HANG.1",
@@ -1446,6 +1465,7 @@ MUTANTS: tuple[Mutant, ...] = (
         DRIVER,
         ("            self.syncobj.step_down()\n", "            pass\n"),
         by="test_log.py test_a_leader_whose_disk_hangs_lets_another_one_lead",
+        hangs=True,
     ),
     _mutant(
         "HANG.2",
@@ -1492,6 +1512,7 @@ MUTANTS: tuple[Mutant, ...] = (
         SNAPSHOTTING,
         ("            self._start(self._trim())  # the process", "            pass  # the process"),
         by="test_snapshotting.py test_restart_completes_an_interrupted_compaction",
+        hangs=True,
     ),
     _mutant(
         "ROOM.4",
@@ -1520,7 +1541,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "server/state/store.py",
         ("if client is not None and (earlier := client.results.get(sequence)) is not None:", "if earlier := None:"),
         by="tests/unit/server/state/test_store.py test_duplicate_entry_is_applied_once_with_the_same_result",
-        seeds=SEEDS,
+        seed=0,
     ),
     _mutant(
         "DEDUP.2",
@@ -1528,7 +1549,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "server/state/store.py",
         ("        self.clients = loaded.clients\n", ""),
         by="tests/unit/server/state/test_store.py test_a_restored_server_repeats_results_as_well",
-        seeds=SEEDS,
+        seed=1,
     ),
     _mutant(
         "DEDUP.3",
@@ -1536,7 +1557,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "server/state/engine/dedup.py",
         ("        if sequence < known:\n", "        if False:\n"),
         by="tests/unit/server/state/test_store.py test_results_are_forgotten_once_the_client_has_them",
-        seeds=SEEDS,
+        seed=10,
     ),
     _mutant(
         "PARTS.1",
@@ -1544,6 +1565,7 @@ MUTANTS: tuple[Mutant, ...] = (
         APPLYING,
         ("done += len(outcome)", "done += len(part)"),
         by="test_log.py test_half_applied_proposal_is_resumed_first",
+        hangs=True,
     ),
     _mutant(
         "PARTS.2",
@@ -1562,42 +1584,49 @@ MUTANTS: tuple[Mutant, ...] = (
             '                    if request[0] == "write":\n'
             '                        request = "write", (f"retry at {self._node.clock()}", 1, 1), *request[2:]\n',
         ),
+        seed=0,
     ),
     _link_mutant(
         "SITES.2",
         "a write whose response was lost on a link is reported as not done",
         "server/federation/requests/outbound.py",
         ("                    is_unknown |= changes and e.was_sent\n", ""),
+        seed=1,
     ),
     _link_mutant(
         "SITES.3",
         "a remote read skips the read barrier",
         "server/federation/reads/inbound_reads.py",
         ("await node.barrier(mode, is_of_query=True)", 'await node.barrier("stale")'),
+        seed=1,
     ),
     _link_mutant(
         "SITES.4",
         "a remote read joins a round that has already started",
         "runtime/concurrency/rounds.py",
         ("        async with state.slots:\n            state.waiting = None\n", "        async with state.slots:\n"),
+        seed=0,
     ),
     _link_mutant(
         "SITES.5",
         "a secondary keeps the rows that the primary deleted while they were disconnected",
         "server/federation/replication/receiver.py",
         ("batch.changes.setdefault((name, key), None)", "pass"),
+        seed=0,
     ),
     _link_mutant(
         "SITES.6",
         "the subscribers of a remote watch miss what changed while it reconnected",
         "server/federation/reads/mirror.py",
         ("if old is not None and (old.index, old.hides, old.rows) != (result.index, hides, result.rows):", "if False:"),
+        seed=2,
     ),
     _procedure_mutant(
         "SITES.7",
         "a forced promotion switches a secondary whose primary works",
         "server/federation/primary/promotion.py",
         ("        primary = self._node.followed\n", "        return False\n"),
+        seed=1,
     ),
     _procedure_mutant(
         "SITES.8",
@@ -1607,11 +1636,13 @@ MUTANTS: tuple[Mutant, ...] = (
             "not other.lacks_own_changes or",
             "other.own.lineage.position is None or other.own.lineage.position[0] == other.primary or not other.lacks_own_changes or",
         ),
+        seed=52,
     ),
     _procedure_mutant(
         "SITES.9",
         "link follow needs -force only for what would disappear",
         "server/federation/primary/following.py",
         ("self._needs_force(other)", "any(own is not None for own, _ in other.differences)"),
+        seed=9,
     ),
 )

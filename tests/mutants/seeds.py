@@ -1,8 +1,6 @@
-"""The simulator until the first broken invariant: `python -m tests.mutants.seeds FIRST COUNT [SCENARIO]`.
+"""Simulate seeds until one violates an invariant: `python -m tests.mutants.seeds SCENARIO START STOP`.
 
-The exit status is 3 if one is broken.
-
-What the simulator says of itself ("no exceptions", "sync on the loop") does not count: it is the mutant's clumsiness.
+The exit status is 3 for a violation, and 4 if the mutant only made the simulator itself fail, which catches nothing.
 """
 
 from __future__ import annotations
@@ -13,8 +11,8 @@ from functools import partial
 from tests.sim import run as cluster
 from tests.sim.links import run as links
 
-BROKEN = 3
-CLUMSY = 4
+VIOLATED = 3
+SIMULATOR_FAILED = 4
 NO_INVARIANTS = ("no exceptions", "sync on the loop")
 SCENARIOS = {
     "cluster": partial(cluster.run_seed, explain=False),
@@ -23,19 +21,18 @@ SCENARIOS = {
 }
 
 
-def main(first: int, count: int, scenario: str = "cluster") -> int:
-    clumsy = ""
-    for seed in range(first, first + count):
+def main(scenario: str, seeds: range) -> int:
+    status = 0
+    for seed in seeds:
         outcome = SCENARIOS[scenario](seed)
-        if outcome.invariant and outcome.invariant not in NO_INVARIANTS:
+        if outcome.invariant in NO_INVARIANTS:
+            print(f"seed {seed}: {outcome.invariant}: {outcome.detail}")
+            status = SIMULATOR_FAILED
+        elif outcome.invariant:
             print(f"seed {seed}: {outcome.invariant}")
-            return BROKEN
-        clumsy = clumsy or (f"seed {seed}: {outcome.invariant}: {outcome.detail}" if outcome.invariant else "")
-    if clumsy:
-        print(clumsy)
-        return CLUMSY
-    return 0
+            return VIOLATED
+    return status
 
 
 if __name__ == "__main__":
-    sys.exit(main(int(sys.argv[1]), int(sys.argv[2]), *sys.argv[3:]))
+    sys.exit(main(sys.argv[1], range(int(sys.argv[2]), int(sys.argv[3]))))
