@@ -3,13 +3,14 @@
     python -m tests.torture [--minutes 10] [--seed N] [--servers 3,5] [--faults raft|host] [--short] [--loopback]
 
 One cluster of each size gets the Raft faults of `faults.py`, and one more gets the host faults of `host_faults.py`.
+Each cluster runs beyond its share of the minutes until every kind of fault has occurred.
 
 Where namespaces can be had (as root, or as a user where the kernel permits it) the whole run has its own: network,
 mounts and processes end with it, however it ends. Elsewhere it runs on loopback with the faults that need none of that.
 Prints one block of totals. Exit status 1 for any violation: an acknowledged write lost, a history of a key that is not
 linearizable, a stale read in a mode that promises none, a write applied twice, servers that differ at the end, a victim
-that does not come back, a lock with two running holders, a failed lookup or mesh call between unaffected hosts.
-Histories and logs of a failed run are kept.
+that does not come back, a lock with two running holders, a failed lookup or mesh call between unaffected hosts, a kind
+of fault that never occurred. Histories and logs of a failed run are kept.
 """
 
 from __future__ import annotations
@@ -42,8 +43,8 @@ from tests.torture.hosts import Host, TortureCluster
 from tests.torture.locks import Locks
 
 SHOWN = 40
-#: Extra time for startup, the last faults, healing and checks.
-BEYOND_S = 400.0
+#: Extra time for startup, the kinds of fault that are still absent, healing and checks.
+BEYOND_S = 700.0
 #: A run with fewer acknowledged writes a minute proves nothing.
 LEAST_WRITES = 60
 #: Enough that waiting for one host never delays the work for another.
@@ -131,6 +132,8 @@ class Run:
             await asyncio.to_thread(self._check_ledgers)
         self._check_histories()
         self.violations += self.faults.violations + self.locks.violations
+        if not self.violations:  # a failed fault ends the injection
+            self.violations += [f"{kind}: never occurred" for kind in self.faults.absent()]
         done = sum(n for outcome, n in Counter(self.load.ledger.values()).items() if outcome == DONE)
         if done < LEAST_WRITES * (healed - began) / 60:
             self.violations.append(f"only {done} once-written keys were acknowledged: that shows nothing")

@@ -1,8 +1,9 @@
 """Fault injection, with one method for each kind: inject, wait, heal, and check that the victim recovers.
 
 `Faults.run` draws the kinds from a shuffled list at the requested rate, at most two at a time and never two on one
-server. The seed decides the order of kinds, victims and durations, but not how they interleave with client requests. A
-victim that does not recover in time is a violation.
+server. When the time is over, it injects the kinds that have not occurred yet. The seed decides the order of kinds,
+victims and durations, but not how they interleave with client requests. A victim that does not recover in time is a
+violation.
 """
 
 from __future__ import annotations
@@ -25,6 +26,8 @@ from tests.torture import tails
 from tests.torture.hosts import Host, TortureCluster
 
 AT_ONCE = 2
+#: How often a kind that has not occurred is tried after the end of the time.
+LATE_ATTEMPTS = 3
 FILL_BYTES = 256 << 10
 FILL_S = 25.0
 RAFT = "/v1/operator/raft/"
@@ -58,6 +61,10 @@ class Injector:
     def keep_only(self, kinds: Sequence[str]) -> None:
         """Keep only the kinds whose names contain one of these words."""
         self.kinds = {kind: run for kind, run in self.kinds.items() if any(word in kind for word in kinds)}
+
+    def absent(self) -> list[str]:
+        """Return the kinds that could be tried, but have not occurred."""
+        return [kind for kind in self.kinds if not self.counts[kind]]
 
     async def _one(self, kind: str) -> None:
         began = time.monotonic()
@@ -110,7 +117,7 @@ class Faults(Injector):
         self._add(members, "" if self._prepare_operator() else "no operator API")
 
     async def run(self, until: float) -> None:
-        """Inject faults until the given monotonic time. All victims have recovered on return."""
+        """Inject faults until the given monotonic time, and then the absent kinds. Return when all have healed."""
         bag: list[str] = []
         running: set[asyncio.Task[None]] = set()
         due = time.monotonic()
@@ -127,6 +134,12 @@ class Faults(Injector):
                 await asyncio.sleep(0.05)
         if running:
             await asyncio.wait(running)
+        for _ in range(LATE_ATTEMPTS):
+            for kind in self.absent():
+                if self.violations:
+                    return
+                await asyncio.sleep(60.0 / self._per_minute)
+                await self._one(kind)
 
     # -- victims
 

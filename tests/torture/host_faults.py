@@ -66,7 +66,7 @@ class HostFaults(Injector):
         self._add({"frozen agent of a lock holder": self._frozen_agent}, "outlasts a lock delay" if is_short else "")
 
     async def run(self, until: float) -> None:
-        """Inject faults without a pause until the given monotonic time. The short form ignores that time."""
+        """Inject each kind once. Except in the short form, go on without a pause until the given monotonic time."""
         self.probes.start(self._rng)
         try:
             await asyncio.to_thread(self._recovery.wait)
@@ -83,13 +83,12 @@ class HostFaults(Injector):
             await asyncio.to_thread(self.probes.stop)
 
     def _draw(self, until: float) -> Iterator[str]:
-        while self.kinds:
+        yield from self._rng.sample(list(self.kinds), len(self.kinds))
+        while self.kinds and not self._is_short:
             for kind in self._rng.sample(list(self.kinds), len(self.kinds)):
-                if time.monotonic() >= until and not self._is_short:
+                if time.monotonic() >= until:
                     return
                 yield kind
-            if self._is_short:
-                return
 
     # -- the faults
 

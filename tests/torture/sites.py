@@ -5,7 +5,8 @@
 Each site has three servers in network namespaces, and the sites are 40 ms apart. dc1 is the primary, and dc3 can only
 dial out. Clients at every site read and write the keys of every site, and change what the primary owns. Exit status 1
 for any violation: an acknowledged write lost, a write applied twice or despite "not done", a history that is not
-linearizable, a watch that misses its last change, or a secondary that does not converge. Logs of a failed run are kept.
+linearizable, a watch that misses its last change, or a secondary that does not converge. The run goes on until every
+kind of fault has occurred. Logs of a failed run are kept.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from tests.support.network import between, one_way
 from tests.support.processes import NotYet, Processes, eventually
 from tests.torture import checker
 from tests.torture.clients import Connection, Load, Lost, NeverSent, final_reads
+from tests.torture.faults import LATE_ATTEMPTS
 from tests.torture.history import DONE, NOT_DONE
 from tests.torture.hosts import Host
 from tests.torture.replicated import Changes, Watcher
@@ -40,6 +42,9 @@ ROUND_TRIP_MS = 40
 HEALS_S = 90.0
 #: A run with fewer acknowledged writes a minute from one site to another proves nothing.
 LEAST_WRITES = 10
+#: The kinds of fault, with their relative frequencies.
+CUTS = {"link cut": 1, "link cut one way": 1, "site cut off": 1}
+RESTARTS = {"leader killed": 5, "server restarted": 3, "site killed": 1}
 
 
 class Run:
@@ -80,7 +85,7 @@ class Run:
         running = asyncio.gather(*clients)
         watching = asyncio.gather(*(watcher.run() for watcher in self.watchers))
         beating = asyncio.gather(*(self._beat(site.servers[0]) for site in self.sites))
-        await asyncio.gather(self._repeat(self._cut, until), self._repeat(self._restart, until))
+        await asyncio.gather(self._repeat(self._cut, CUTS, until), self._repeat(self._restart, RESTARTS, until))
         self.note("all faults are over")
         with self._violation("after the last fault"):
             await asyncio.to_thread(self._wait_linked)
@@ -115,21 +120,27 @@ class Run:
 
     # -- faults: one of the network and one of the processes at a time
 
-    async def _repeat(self, fault: Callable[[random.Random], Awaitable[None]], until: float) -> None:
+    async def _repeat(
+        self, inject: Callable[[str, random.Random], Awaitable[None]], kinds: dict[str, int], until: float
+    ) -> None:
+        """Inject random kinds until the given monotonic time, and then the kinds that have not occurred."""
         rng = random.Random(self._rng.random())
         while time.monotonic() < until:
             await asyncio.sleep(rng.uniform(4, 16))
-            await fault(rng)
+            await inject(rng.choices(list(kinds), list(kinds.values()))[0], rng)
+        for kind in list(kinds) * LATE_ATTEMPTS:
+            if not self.faults[kind]:
+                await asyncio.sleep(rng.uniform(4, 16))
+                await inject(kind, rng)
+        self.violations += [f"{kind}: never occurred" for kind in kinds if not self.faults[kind]]
 
-    async def _cut(self, rng: random.Random) -> None:
+    async def _cut(self, kind: str, rng: random.Random) -> None:
         a, b, c = rng.sample(NAMES, 3)
-        kind, text, pairs = rng.choice(
-            [
-                ("link cut", f"{a} and {b}", between([a], [b])),
-                ("link cut one way", f"from {a} to {b}", one_way([a], [b])),
-                ("site cut off", a, between([a], [b, c])),
-            ]
-        )
+        text, pairs = {
+            "link cut": (f"{a} and {b}", between([a], [b])),
+            "link cut one way": (f"from {a} to {b}", one_way([a], [b])),
+            "site cut off": (a, between([a], [b, c])),
+        }[kind]
         for_s = rng.choice((0.5, 2, 4, 8, 15, 25)) * rng.uniform(0.8, 1.2)
         self.faults[kind] += 1
         self.note(f"{kind}: {text}, for {for_s:.1f} s")
@@ -137,10 +148,9 @@ class Run:
         await asyncio.sleep(for_s)
         await asyncio.to_thread(self.wan.unblock, pairs)
 
-    async def _restart(self, rng: random.Random) -> None:
+    async def _restart(self, kind: str, rng: random.Random) -> None:
         site = rng.choice(self.sites)
         leader = await asyncio.to_thread(site.some_leader, rng)
-        kind = rng.choices(("leader killed", "server restarted", "site killed"), (5, 3, 1))[0]
         if kind == "leader killed" and leader is None:
             kind = "server restarted"
         victims = {"leader killed": [leader], "site killed": site.servers}.get(kind) or [rng.choice(site.servers)]

@@ -1,15 +1,14 @@
-"""The short form of the host faults, and a test of the witness that detects two lock holders."""
+"""Each host fault once, and a test of the witness that detects two lock holders."""
 
 from __future__ import annotations
 
 import os
 import shutil
-import subprocess
-import sys
 
 import pytest
 
-from tests.support.processes import REPO, die_with_parent, eventually, processes
+from tests.support.modules import run_module
+from tests.support.processes import eventually, processes
 from tests.torture.fleet import missing_tools
 from tests.torture.locks import ALONE, OVERLAP, holder_program
 
@@ -17,17 +16,15 @@ from tests.torture.locks import ALONE, OVERLAP, holder_program
 @pytest.mark.slow
 @pytest.mark.netns
 @pytest.mark.long
-def test_each_host_fault_stays_where_it_starts():
+@pytest.mark.parametrize("form", ["--short", "--only=frozen"])
+@pytest.mark.seeds(1)
+def test_each_host_fault_stays_where_it_starts(form, seed):
     if os.geteuid() != 0 or shutil.which("nft") is None:
         pytest.skip("needs root and nftables")
     if reason := missing_tools():
         pytest.skip(reason)
-    argv = [sys.executable, "-m", "tests.torture", "--short", "--seed=1"]
 
-    # Linux divides CPU time among sessions, and the applications must not share theirs with all test workers.
-    done = subprocess.run(argv, cwd=REPO, start_new_session=True, preexec_fn=die_with_parent, check=False)
-
-    assert done.returncode == 0
+    assert run_module("tests.torture", "--faults=host", "--minutes=0", form, f"--seed={seed}") == 0
 
 
 def test_witness_detects_a_second_running_holder(tmp_path):
