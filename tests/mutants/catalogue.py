@@ -33,6 +33,11 @@ class Mutant:
     def hazard(self) -> str:
         return self.id.partition(".")[0]
 
+    @property
+    def is_of_pysyncobj(self) -> bool:
+        """Whether the hazard is one of the library's, which are numbered from H1."""
+        return self.hazard.removeprefix("H").isdigit()
+
     def mutated(self, source: str) -> str:
         for old, new in self.changes:
             source = source.replace(old, new)

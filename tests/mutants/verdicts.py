@@ -13,7 +13,7 @@ from tests.mutants.catalogue import Mutant
 from tests.mutants.tree import Failure, Tree
 
 #: The time limit of a test with a mutant that hangs. The test must also pass within it without the mutant.
-HANG_S = 20.0
+HANG_S = 15.0
 #: The time limit of any other test.
 TEST_S = 120.0
 #: The messages of an expired deadline: that of pytest, of asyncio, of the product, or of `eventually`.

@@ -1,0 +1,15 @@
+"""A test fails with each mutant of the rules of Raft and of Rostra, unless the mutant hangs."""
+
+import pytest
+
+from tests.mutants.catalogue import MUTANTS
+from tests.mutants.verdicts import check_fails
+
+pytestmark = [pytest.mark.slow, pytest.mark.long]
+
+SELECTED = [one for one in MUTANTS if one.tests and not one.hangs and not one.is_of_pysyncobj]
+
+
+@pytest.mark.parametrize("mutant", SELECTED, ids=lambda one: one.id)
+def test_mutant_fails_a_test(tree, baseline, mutant):
+    check_fails(tree, mutant)
