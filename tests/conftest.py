@@ -23,7 +23,7 @@ pytest.register_assert_rewrite("tests.support")  # before the first import from 
 
 from tests.support import clock  # noqa: E402
 
-pytest_plugins = ["tests.support.seeds", "tests.support.skips", "tests.tiers.results"]
+pytest_plugins = ["tests.support.fresh_fixtures", "tests.support.seeds", "tests.support.skips", "tests.tiers.results"]
 
 TESTS = Path(__file__).parent
 
