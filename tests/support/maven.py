@@ -7,8 +7,10 @@ import os
 import shutil
 from pathlib import Path
 
+from tests.support.lab.builds import locked
 from tests.support.processes import REPO, run
 
+#: One lock covers all builds, because they share Maven's local repository.
 BUILDS = REPO / "build" / "maven"
 #: These save CPU time in a JVM that runs for only a few minutes.
 JVM_OPTIONS = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-XX:-UsePerfData", "-Xmx512m")
@@ -31,11 +33,12 @@ def missing_tools() -> str:
 def download(artifact: str) -> Path:
     """Return the file of `GROUP:NAME:VERSION:TYPE[:CLASSIFIER]`. Call this outside a network namespace."""
     directory = BUILDS / artifact.replace(":", "-")
-    if not (directory / "complete").exists():
-        shutil.rmtree(directory, ignore_errors=True)
-        directory.mkdir(parents=True)
-        definitions = [f"-Dartifact={artifact}", f"-DoutputDirectory={directory / 'file'}"]
-        _complete(directory, [*_MAVEN, *definitions, f"{_DEPENDENCY_PLUGIN}:copy"])
+    with locked(BUILDS):
+        if not (directory / "complete").exists():
+            shutil.rmtree(directory, ignore_errors=True)
+            directory.mkdir(parents=True)
+            definitions = [f"-Dartifact={artifact}", f"-DoutputDirectory={directory / 'file'}"]
+            _complete(directory, [*_MAVEN, *definitions, f"{_DEPENDENCY_PLUGIN}:copy"])
     (file,) = (directory / "file").iterdir()
     return file
 
@@ -57,8 +60,9 @@ def build(project: Path, main_class: str, **properties: str) -> list[str]:
     command = [*_MAVEN, *definitions, *_GOALS]
     sources = [path.read_bytes() for path in sorted(project.rglob("*")) if path.is_file()]
     directory = BUILDS / hashlib.sha256(repr((command, sources)).encode()).hexdigest()[:16]
-    if not (directory / "complete").exists():
-        shutil.rmtree(directory, ignore_errors=True)
-        shutil.copytree(project, directory)
-        _complete(directory, command)
+    with locked(BUILDS):
+        if not (directory / "complete").exists():
+            shutil.rmtree(directory, ignore_errors=True)
+            shutil.copytree(project, directory)
+            _complete(directory, command)
     return ["java", *JVM_OPTIONS, "-cp", f"{directory}/target/classes:{directory}/target/dependency/*", main_class]
