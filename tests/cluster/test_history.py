@@ -289,6 +289,7 @@ async def test_history_is_exact_after_leader_changes_and_restarts(tmp_path: Path
                 await cluster.start(node.name)
 
 
+@pytest.mark.alone  # a busy machine causes elections
 @pytest.mark.parametrize("count", [3000, pytest.param(20_000, marks=pytest.mark.long)])
 async def test_large_tree_comes_back_beside_other_writes_and_is_pruned(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, count: int

@@ -73,6 +73,7 @@ def test_responses_fit_the_types_of_the_client(binaries, site):
     go_test(binaries, site, access(site, site.management_token) | keys, "-test.skip=FourServers")
 
 
+@pytest.mark.alone
 def test_four_test_servers_start_together(binaries, site):
     rounds = os.environ.get("ROSTRA_GO_STARTS")
     env = {"PATH": f"{binaries}:{os.environ['PATH']}"}

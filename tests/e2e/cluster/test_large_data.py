@@ -23,7 +23,7 @@ from bench.compare.large import blocking_queries
 from bench.processes import ROSTRA, eventually
 from tests.support.processes import new_host
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.alone, pytest.mark.timeout(1200)]
 
 SCALE = float(os.environ.get("ROSTRA_SCALE", "1"))
 KEYS = int(large_data.KEYS * SCALE)
