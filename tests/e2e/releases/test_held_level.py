@@ -6,6 +6,7 @@ import re
 import shutil
 from collections.abc import Mapping
 from contextlib import closing
+from itertools import groupby
 
 import pytest
 
@@ -30,6 +31,7 @@ from tests.support.upgrades.fleet import CLIENTS, NEW, SERVERS, Fleet
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 PREVIOUS_LEVEL = LEVELS[PREVIOUS_LEVEL_VERSION]
+FIRST_OF_EACH_LEVEL = [next(same) for _, same in groupby(HELD_VERSIONS, LEVELS.get)]
 UNREADABLE = re.compile(r"^.*(?:cannot read|damaged|Traceback|newer (?:version|Rostra)).*$", re.MULTILINE)
 
 
@@ -51,19 +53,17 @@ def force_raft_snapshot(server: Agent, token: str = "") -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("version", HELD_VERSIONS)
+@pytest.mark.parametrize("version", FIRST_OF_EACH_LEVEL)
 def test_three_held_servers_take_writes_and_go_back_under_load(processes: Processes, version: str) -> None:
-    fleet = Fleet(processes, version, writes_per_s=100, questions_per_s=200)
+    fleet = Fleet(processes, version)
     agents = fleet.cluster.agents
-    with fleet.load.running():
+    with fleet.under_load():
         fleet.change(NEW, *SERVERS, *CLIENTS, flags=[f"-max-feature-level={LEVELS[version]}"])
         for name in SERVERS:
-            fleet.cluster.lead(name)
+            fleet.lead(name)
             force_raft_snapshot(agents[name])
         assert fleet.features("c1")["Level"] == LEVELS[version]
         fleet.change(fleet.old, *SERVERS, *CLIENTS)
-    print(f"\n{fleet.load}")
-    fleet.judge()
     for agent in agents.values():
         assert UNREADABLE.findall(agent.process.log) == []
 

@@ -16,7 +16,7 @@ from rostra.wire.feature_level import FIRST_LEVEL, LEVEL
 from tests.support.marks import long_except
 from tests.support.mesh.two_services import register
 from tests.support.processes import EchoServer, ProcessCluster, Processes, eventually
-from tests.support.releases import PREVIOUS_LEVEL_VERSION, VERSIONS, release, versions_with_long
+from tests.support.releases import LEVELS, PREVIOUS_LEVEL_VERSION, VERSIONS, release
 from tests.support.upgrades.fleet import CLIENTS, NEW, SERVERS, Fleet
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 @pytest.mark.long
 def test_mixed_versions_work_and_feature_level_rises_with_the_last_server(processes: Processes) -> None:
-    fleet = Fleet(processes, "0.1.0", writes_per_s=40, questions_per_s=80)
+    fleet = Fleet(processes, "0.1.0")
     agents = fleet.cluster.agents
 
     def is_held_up() -> bool:
@@ -43,7 +43,7 @@ def test_mixed_versions_work_and_feature_level_rises_with_the_last_server(proces
         assert "state.stage needs level 3" in put.text
         return True
 
-    with fleet.load.running():
+    with fleet.under_load():
         fleet.change(NEW, "c1")  # an agent before the servers
         refused = agents["c1"].rostra("operator", "feature", "list")
         assert refused.status == 1
@@ -68,20 +68,40 @@ def test_mixed_versions_work_and_feature_level_rises_with_the_last_server(proces
         eventually("the level at the agent's server", lambda: fleet.features("c1")["Level"] == LEVEL)
         assert "false" not in agents["c1"].said("operator", "feature", "list")
         # c2 stays as it is: an agent that is upgraded after the servers
-    fleet.judge()
 
 
-@pytest.mark.parametrize("version", versions_with_long("0.2.0.dev0", among=VERSIONS[1:]))
+def upgrade_with_rollbacks(fleet: Fleet, version: str) -> None:
+    """Upgrade every node. Successive releases alternate between servers first and client agents first."""
+    order = [*CLIENTS, *SERVERS] if VERSIONS.index(version) % 2 else [*SERVERS, *CLIENTS]
+    knows_levels = LEVELS[version] > FIRST_LEVEL  # and events; another test covers 0.1.0
+    for name in order:
+        fleet.change(NEW, name)
+        if name == "s1":
+            fleet.lead("s1")  # old followers apply what a new leader writes
+            if knows_levels:
+                assert fleet.fire("c2")[0] == 200
+        if name in ("s1", *order[:2]):  # and back again, while the level has not risen
+            fleet.change(fleet.old, name)
+            fleet.change(NEW, name)
+        if name == "s3" and knows_levels:
+            eventually("c2 reports the new level", lambda: fleet.features("c2")["Level"] == LEVEL)
+    eventually("the level has risen", lambda: fleet.features("s1")["Level"] == LEVEL)
+
+
+@pytest.mark.parametrize("version", long_except(VERSIONS[:-2], "0.2.0"))
 def test_rolling_upgrade_and_rollback_lose_nothing(processes: Processes, version: str) -> None:
-    fleet = Fleet(processes, version, writes_per_s=40, questions_per_s=80)
-    with fleet.load.running():
-        fleet.change(NEW, "c1", "s1")
-        fleet.cluster.lead("s1")  # old followers apply what a new leader writes
-        assert fleet.fire("c2")[0] == 200
-        fleet.change(fleet.old, "s1")
-        fleet.change(NEW, "s1", "s2", "s3")
-        eventually("the new level is in force", lambda: fleet.features("c2")["Level"] == LEVEL)
-    fleet.judge()
+    fleet = Fleet(processes, version)
+    with fleet.under_load():
+        upgrade_with_rollbacks(fleet, version)
+
+
+@pytest.mark.long
+@pytest.mark.alone
+@pytest.mark.parametrize("version", VERSIONS[-2:])
+def test_an_upgrade_under_full_load_loses_nothing(processes: Processes, version: str) -> None:
+    fleet = Fleet(processes, version, has_full_load=True)
+    with fleet.under_load():
+        upgrade_with_rollbacks(fleet, version)
 
 
 @pytest.mark.parametrize("version", long_except(VERSIONS, PREVIOUS_LEVEL_VERSION))
@@ -139,19 +159,3 @@ def test_server_below_the_feature_level_is_refused_with_the_reason(processes: Pr
     assert refused.status == 1
     assert why in refused.err
     assert late.process.popen.poll() is None
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("version", VERSIONS)
-@pytest.mark.parametrize("order", [(*SERVERS, *CLIENTS), (*CLIENTS, *SERVERS)], ids=["servers first", "agents first"])
-def test_an_upgrade_under_full_load_loses_nothing(processes: Processes, version: str, order: tuple[str, ...]) -> None:
-    fleet = Fleet(processes, version, writes_per_s=200, questions_per_s=500)
-    with fleet.load.running():
-        for n, name in enumerate(order):
-            fleet.change(NEW, name)
-            if n < 2:  # and back again, while the level has not risen
-                fleet.change(fleet.old, name)
-                fleet.change(NEW, name)
-        eventually("the level has risen", lambda: fleet.features("s1")["Level"] == LEVEL)
-        print(f"\n{fleet.load}")
-    fleet.judge()

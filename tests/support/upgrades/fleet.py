@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 
 from tests.support.load import Load
 from tests.support.processes import ProcessCluster, Processes, eventually
@@ -18,7 +19,9 @@ NEW: dict[str, str] = {}
 class Fleet:
     """Three servers and two clients under load, all of one earlier release at first."""
 
-    def __init__(self, processes: Processes, version: str, *, writes_per_s: float, questions_per_s: float) -> None:
+    def __init__(self, processes: Processes, version: str, *, has_full_load: bool = False) -> None:
+        """The full load must reach its rate, so it needs an idle machine. The light load only has to progress."""
+        self._has_full_load = has_full_load
         self.old = release(version, processes.directory)
         self.cluster = cluster = ProcessCluster(processes, SERVERS, CLIENTS)
         cluster.start(env=self.old)
@@ -32,24 +35,45 @@ class Fleet:
         self.load = Load(
             [agent.api for agent in agents],
             [(agent.host, agent.ports.dns) for agent in agents],
-            writes_per_s=writes_per_s,
-            questions_per_s=questions_per_s,
+            writes_per_s=200 if has_full_load else 40,
+            questions_per_s=500 if has_full_load else 80,
             name=f"{NAME}.service.consul",
             address=ADDRESS,
         )
         self._pids = {name: self._pids_of(name) for name in cluster.agents}
+
+    @contextmanager
+    def under_load(self) -> Iterator[None]:
+        """Run the load during the block. Then check that it lost nothing, and that nothing else has restarted."""
+        with self.load.running():
+            self.load.wait_for_progress()
+            yield
+            self.load.wait_for_progress()
+        print(f"\n{self.load}")
+        assert {name: self._pids_of(name) for name in self._pids} == self._pids, "something else was restarted"
+        assert self.load.wrong == []
+        for agent in self.cluster.agents.values():
+            assert self.load.lost(agent.api) == []
+        if self._has_full_load:
+            assert self.load.shortfalls() == []
 
     def _pids_of(self, name: str) -> tuple[int, ...]:
         agent = self.cluster.agents[name]
         return (agent.process.pid, agent.server_pid()) if name in SERVERS else (agent.process.pid,)
 
     def change(self, version: Mapping[str, str], *names: str, flags: Sequence[str] = ()) -> None:
-        """These, one after the other, stop and start again as that version."""
+        """Restart these agents in turn as that version. The cluster serves load after each restart."""
         for name in names:
             self.cluster.agents[name].process.stop()
             self.cluster.start(name, env=version, flags=flags)
             self.cluster.wait_until_healthy()
             self._pids[name] = self._pids_of(name)
+            self.load.wait_for_progress()
+
+    def lead(self, name: str) -> None:
+        """Make that server the leader, and let it serve load."""
+        self.cluster.lead(name)
+        self.load.wait_for_progress()
 
     def features(self, name: str) -> dict[str, object]:
         found: dict[str, object] = self.cluster.agents[name].api.get("/v1/operator/features").json()
@@ -59,12 +83,3 @@ class Fleet:
         """A command that 0.1.0 does not know."""
         answer = self.cluster.agents[name].api.put("/v1/event/fire/deploy")
         return answer.status, answer.text
-
-    def judge(self) -> None:
-        """Once the load has ended."""
-        assert {name: self._pids_of(name) for name in self._pids} == self._pids, "something else was restarted"
-        assert self.load.wrong == []
-        assert self.load.acknowledged
-        assert self.load.answered
-        for agent in self.cluster.agents.values():
-            assert self.load.lost(agent.api) == []
