@@ -1,7 +1,7 @@
 """One client floods an agent's DNS port: the loop, other clients and the node do not feel it.
 
-What the flooding client gets is its own affair; the short form asks for one second of each kind, the long one for 30 s
-of each and of eight at once.
+What the flooding client gets is its own affair; the short form sends some kinds for one second each, and the long
+form sends all kinds for 30 s, several at once.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.dns_floods import KINDS, framed, query
-from tests.support.floods import MEASURED, Flood, metric, until_no_step_is_long
+from tests.support.floods import MEASURED, Flood, metric, mixtures, until_agent_has_worked, until_no_step_is_long
 from tests.support.processes import Agent, Processes, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
@@ -75,19 +75,20 @@ def test_flood_blocks_nobody_and_causes_no_server_reads(kind: str, agent: Agent,
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("kinds", [*([kind] for kind in KINDS), KINDS[:8], [KINDS[0]] * 8], ids="+".join)
+@pytest.mark.parametrize("kinds", mixtures(KINDS), ids="+".join)
 def test_floods_of_30_s_leave_no_trace(kinds: list[str], agent: Agent, unhurt: None) -> None:
     _ask(agent)
     before = metric(agent, "runtime.rss_bytes")
     for _ in until_no_step_is_long(agent):
-        flood = _flood(agent, 30.0, *kinds)
         waits = []
-        while flood.is_on:
-            began = time.monotonic()
-            _ask(agent)
-            waits.append(time.monotonic() - began)
-            assert agent.api.check_status("flooded") == "passing"
-        flood.done()
+        for _ in until_agent_has_worked(agent):
+            flood = _flood(agent, 30.0, *kinds)
+            while flood.is_on:
+                began = time.monotonic()
+                _ask(agent)
+                waits.append(time.monotonic() - began)
+                assert agent.api.check_status("flooded") == "passing"
+            assert min(flood.done()) > 0
     assert len(waits) > 50
     # Only the limited cache of repeated queries stays.
     eventually("memory is back", lambda: metric(agent, "runtime.rss_bytes") < before * 1.1 + (64 << 20), 15)

@@ -1,6 +1,6 @@
 """Clients that flood an agent's HTTP port, stop in the middle, or only hold connections: others do not feel it.
 
-A real agent. The short form asks for half a second of each kind, the long one for 30 s of each and of eight at once.
+A real agent. The short form sends each kind for half a second, and the long form for 30 s, several at once.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.floods import MEASURED, Flood, metric, until_no_step_is_long
+from tests.support.floods import MEASURED, Flood, metric, mixtures, until_agent_has_worked, until_no_step_is_long
 from tests.support.http_floods import KINDS
 from tests.support.processes import Agent, Processes, eventually
 
@@ -55,15 +55,16 @@ def test_flood_blocks_nobody(kind: str, agent: Agent, unhurt: None) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("kinds", [*([kind] for kind in KINDS), KINDS[:8], ["chunks"] * 8], ids="+".join)
+@pytest.mark.parametrize("kinds", mixtures(KINDS), ids="+".join)
 def test_floods_of_30_s_leave_no_trace(kinds: list[str], agent: Agent, unhurt: None) -> None:
     before = metric(agent, "runtime.rss_bytes")
     for _ in until_no_step_is_long(agent):
-        flood = _flood(agent, 30.0, *kinds)
-        while flood.is_on:
-            assert agent.api.get("/v1/kv/mine?raw").body == b"mine"
-            assert agent.api.check_status("flooded") == "passing"
-        flood.done()
+        for _ in until_agent_has_worked(agent):
+            flood = _flood(agent, 30.0, *kinds)
+            while flood.is_on:
+                assert agent.api.get("/v1/kv/mine?raw").body == b"mine"
+                assert agent.api.check_status("flooded") == "passing"
+            assert min(flood.done()) > 0
     eventually("memory is back", lambda: metric(agent, "runtime.rss_bytes") < before * 1.1 + (32 << 20), 15)
 
 

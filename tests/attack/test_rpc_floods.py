@@ -15,6 +15,7 @@ import ssl
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 import msgpack
@@ -32,6 +33,9 @@ from tests.support.waiting import PATIENCE
 pytestmark = pytest.mark.slow
 
 FLOOD_S = 1.5
+FLOOD_BYTES_MIN = 128 << 10
+#: How many times the honest client writes and reads during a flood.
+HONEST_ROUNDS = 4
 #: Limit on the server's work while a concurrent write and read wait.
 PATIENCE_S = 2.0
 BLOB_BYTES = 1 << 20
@@ -137,23 +141,35 @@ FLOODS = {
 }
 
 
-def flood(connection: ssl.SSLSocket, blobs: Iterator[bytes], until: float) -> bool:
-    """Send frames and read the responses. Return True if the server closed the connection."""
+def flood(connection: ssl.SSLSocket, blobs: Iterator[bytes], duration_s: float, honest: Honest) -> bool:
+    """Send frames and read the responses. Return True if the server closed the connection.
+
+    The flood outlasts `duration_s` until it has sent some frames, and the honest client has been served beside it.
+    """
     connection.setblocking(False)  # in one thread: a connection of OpenSSL does not bear two
     left = memoryview(b"")
     poll = select.poll()
     poll.register(connection, select.POLLIN | select.POLLOUT)
+    until = time.monotonic() + duration_s
+    rounds = honest.done + HONEST_ROUNDS
+    sent = 0
+
+    def is_on() -> bool:
+        return time.monotonic() < until or sent < FLOOD_BYTES_MIN or honest.done < rounds
+
     try:
-        while time.monotonic() < until:
+        while is_on():
             events = sum(mask for _, mask in poll.poll(200))
             with contextlib.suppress(ssl.SSLWantReadError, ssl.SSLWantWriteError):
-                while events & ~select.POLLOUT and time.monotonic() < until:
+                while events & ~select.POLLOUT and is_on():
                     if not connection.recv(1 << 18):
                         return True
             with contextlib.suppress(ssl.SSLWantReadError, ssl.SSLWantWriteError):
                 if events & select.POLLOUT:
                     left = left or memoryview(next(blobs))
-                    left = left[connection.send(left[: 64 << 10]) :]
+                    count = connection.send(left[: 64 << 10])
+                    left = left[count:]
+                    sent += count
     except OSError:
         return True
     return False
@@ -198,7 +214,7 @@ def test_malformed_flood_is_disconnected_and_blocks_nobody(victim: Victim, what:
     blobs, reason = VIOLATIONS[what]
     before = victim.lines("dropped a connection")
     with Honest(victim) as honest, victim.connect() as connection:
-        assert flood(connection, blobs(), time.monotonic() + 5.0 * PATIENCE), "the connection was not ended"
+        assert flood(connection, blobs(), 5.0 * PATIENCE, honest), "the connection was not ended"
         eventually("others go on", lambda: honest.done > 3)
     assert not honest.failed
     assert honest.slowest_s < PATIENCE_S
@@ -214,23 +230,16 @@ def test_malformed_flood_is_disconnected_and_blocks_nobody(victim: Victim, what:
 @pytest.mark.parametrize("what", FLOODS)
 def test_request_flood_is_throttled_and_blocks_nobody(victim: Victim, what: str) -> None:
     with Honest(victim) as honest, victim.connect() as connection:
-        flood(connection, FLOODS[what](), time.monotonic() + FLOOD_S)
+        flood(connection, FLOODS[what](), FLOOD_S, honest)
         eventually("others go on", lambda: honest.done > 3)
     assert not honest.failed
     assert honest.slowest_s < PATIENCE_S
 
 
 def test_eight_floods_of_one_node_together_hold_nobody_up(victim: Victim) -> None:
-    until = time.monotonic() + FLOOD_S
     with Honest(victim) as honest, contextlib.ExitStack() as stack:
         connections = [stack.enter_context(victim.connect()) for _ in range(8)]
-        floods = [
-            threading.Thread(target=flood, args=(connection, FLOODS["unknown verbs"](), until))
-            for connection in connections
-        ]
-        for thread in floods:
-            thread.start()
-        for thread in floods:
-            thread.join()
+        with ThreadPoolExecutor(len(connections)) as pool:
+            list(pool.map(lambda one: flood(one, FLOODS["unknown verbs"](), FLOOD_S, honest), connections))
     assert not honest.failed
     assert honest.slowest_s < PATIENCE_S

@@ -15,6 +15,8 @@ from tests.support.processes import REPO, Agent
 STEP_MS_MAX = 25
 #: The environment of an agent that is to see each such step.
 MEASURED = {"ROSTRA_LOOP_TICK_MS": "5"}
+#: The CPU time that a long flood must cost the agent.
+LONG_FLOOD_WORK_S = 5.0
 _TRIES = 4
 
 
@@ -34,6 +36,21 @@ class Flood:
     def done(self) -> list[int]:
         """Wait for the processes and return how much each one did."""
         return [int(process.communicate(timeout=60)[0]) for process in self._running]
+
+
+def mixtures(kinds: Sequence[str]) -> list[list[str]]:
+    """Return the floods of a long test: each kind in one of three groups, and eight of the first kind at once."""
+    return [*(list(kinds[first::3]) for first in range(3)), [kinds[0]] * 8]
+
+
+def until_agent_has_worked(agent: Agent) -> Iterator[None]:
+    """Give a turn for each long flood. On a busy machine, one flood may put too little load on the agent."""
+    began_s = worked_s(agent.process.pid)
+    for _ in range(_TRIES):
+        yield
+        if worked_s(agent.process.pid) - began_s >= LONG_FLOOD_WORK_S:
+            return
+    raise AssertionError(f"{_TRIES} floods cost the agent less than {LONG_FLOOD_WORK_S:g} s of CPU time")
 
 
 def until_no_step_is_long(agent: Agent) -> Iterator[None]:
