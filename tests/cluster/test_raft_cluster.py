@@ -420,8 +420,10 @@ async def test_under_load_heartbeats_are_in_time_to_keep_the_leader(cluster: Raf
     until = time.monotonic() + 1.0
 
     async def caller() -> None:
-        while time.monotonic() < until:
+        proposed = 0
+        while proposed < 10 or time.monotonic() < until:
             await propose(leader.raft, bytes(200))  # type: ignore[union-attr]
+            proposed += 1
 
     await asyncio.gather(*(caller() for _ in range(64)))
     assert leader.raft.is_leader is True

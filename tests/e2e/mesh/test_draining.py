@@ -8,7 +8,6 @@ import signal
 import socket
 from collections import Counter
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from itertools import count
 from typing import Any
@@ -20,6 +19,7 @@ from tests.support.gateway_sites import gateway
 from tests.support.marks import long_except
 from tests.support.mesh_entries import entry, intentions
 from tests.support.processes import ROSTRA, Agent, Processes, eventually, free_port, new_host
+from tests.support.repeating import repeating
 from tests.support.traffic import (
     ONE_THREAD,
     App,
@@ -161,24 +161,20 @@ def test_successor_takes_all_ports_without_a_failed_call(agent: Agent, stack, en
     slow.request("POST", "/slow")
     eventually("the call has arrived", lambda: api.app.seen["/slow"])
     results = Counter[Any]()
-    running = [True]
 
     def call() -> None:
-        while running:
-            results[who(ask(api.upstream, method="POST"))] += 1
+        results[who(ask(api.upstream, method="POST"))] += 1
 
-    with ThreadPoolExecutor() as pool, ExitStack() as ending:
-        ending.callback(running.clear)
-        calls = pool.submit(call)
+    with repeating(call, pause_s=0) as wait_for_calls:
         api.id += "" if order == "same ID" else "-next"
         if order == "overlapping":
             api.register()
         agent.api.done(f"/v1/agent/service/deregister/{api.name}")
         api.register()
+        wait_for_calls(10)
         api.app.status = lambda: 200
         assert slow.getresponse().status == 200
         assert who(ask(api.inbound())) == "api"
-    calls.result()
     assert set(results) == {"db"}
     agent.api.request("DELETE", f"/v1/acl/token/{token['AccessorID']}")
     reaches(api.upstream, "db")

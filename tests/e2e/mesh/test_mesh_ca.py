@@ -5,12 +5,11 @@ from __future__ import annotations
 import json
 import signal
 import socket
-import threading
 import time
 from collections import Counter
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -34,6 +33,7 @@ from tests.support.processes import (
     send,
 )
 from tests.support.real_vault import real_vault
+from tests.support.repeating import repeating
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
@@ -221,29 +221,19 @@ def test_cluster_bootstraps_ca_and_entries_from_files_and_renews_vault_token(
 
 
 @contextmanager
-def load(meshes: list[Mesh], each_second: int) -> Iterator[Counter[bool]]:
-    """64 connections stay open, and new ones are counted by whether they got through."""
-    ended = threading.Event()
-    began = time.monotonic()
-    threads = 8
-    counted: Counter[bool] = Counter()
+def load(meshes: list[Mesh]) -> Iterator[Callable[[int], None]]:
+    """Keep 64 connections open, and open up to 20 new ones a second. None may fail. Yields as `repeating` does."""
+    results: list[bool] = []
 
-    def call(n: int) -> list[bool]:
-        results: list[bool] = []
-        while not ended.wait(began + len(results) * threads / each_second - time.monotonic()):
-            results.append(meshes[n % len(meshes)].greeted())
-        return results
+    def call(mesh: Mesh) -> None:
+        results.append(mesh.greeted())
 
-    with ExitStack() as stack, ThreadPoolExecutor(threads) as pool:
+    with ExitStack() as stack:
         held = [stack.enter_context(meshes[n % len(meshes)].connect()) for n in range(64)]
         assert {connection.recv(3) for connection in held} == {b"api"}
-        calling = pool.map(call, range(threads))
-        try:
-            yield counted
-        finally:
-            ended.set()
-        for results in calling:
-            counted.update(results)
+        with repeating(*(partial(call, mesh) for mesh in meshes * 4), pause_s=0.4) as wait_for_rounds:
+            yield wait_for_rounds
+        assert all(results), Counter(results)
         for connection in held:
             connection.sendall(b"x")
             assert connection.recv(1) == b"x"
@@ -279,7 +269,7 @@ def test_a_rotation_waits_for_stragglers_outlives_kills_and_fails_no_handshake(p
         def hosts_with_connections() -> set[str]:
             return {row["Node"] for row in c3.api.get("/v1/connect/connections", timeout_s=60).json()["Connections"]}
 
-        with load(meshes, 20) as counted:
+        with load(meshes) as wait_for_rounds:
             eventually("any host lists those of all", lambda: hosts_with_connections() == {"c1", "c2"}, 30)
             for pid in (idle, c2.process.pid):
                 send(pid, signal.SIGSTOP)
@@ -291,6 +281,7 @@ def test_a_rotation_waits_for_stragglers_outlives_kills_and_fails_no_handshake(p
             send(c2.process.pid, signal.SIGCONT)
             eventually("one is left", lambda: behind() == {("c1", "idle-sidecar-proxy")}, 60)
             assert status(c1)["Step"] == "distributing"
+            wait_for_rounds(3)
             assert "is paused" in ca(c1, "rotate", "-pause").out
             send(idle, signal.SIGCONT)
             eventually("all trust it", lambda: not behind(), 30)
@@ -299,7 +290,8 @@ def test_a_rotation_waits_for_stragglers_outlives_kills_and_fails_no_handshake(p
             assert active(c1)["ID"] != first["ID"]
             kill(cluster.others(cluster.leading())[0])
             eventually("all have new leaves", lambda: status(c1)["Step"] == "retiring", 90, 0.5)
+            wait_for_rounds(3)
             eventually("the former root goes", lambda: ca(c1, "rotate", "-finish").status == 0, 30)
+            wait_for_rounds(3)
             assert not new_leaf_is_good_under(c1, first["RootCert"])
             assert all(mesh.greeted() for mesh in meshes * 8)
-        assert set(counted) == {True}, counted

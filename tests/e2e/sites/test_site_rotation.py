@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import signal
 import socket
-import threading
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -15,6 +14,7 @@ import pytest
 
 from rostra.runtime.tls.secret import generate_secret
 from tests.support.processes import Agent, EchoServer, Processes, eventually, free_port, freeze, send
+from tests.support.repeating import repeating
 
 pytestmark = [pytest.mark.long, pytest.mark.e2e]
 
@@ -49,19 +49,8 @@ def is_greeted(upstream: tuple[str, int]) -> bool:
 def calling(upstreams: list[tuple[str, int]]) -> Iterator[Counter[bool]]:
     """Open one connection after another, each with a handshake of its own, and count those that work and fail."""
     results = Counter[bool]()
-    stop = threading.Event()
-
-    def call() -> None:
-        while not stop.wait(0.02):
-            results.update(map(is_greeted, upstreams))
-
-    thread = threading.Thread(target=call)
-    thread.start()
-    try:
+    with repeating(lambda: results.update(map(is_greeted, upstreams)), pause_s=0.02):
         yield results
-    finally:
-        stop.set()
-        thread.join()
 
 
 def status(agent: Agent) -> Any:

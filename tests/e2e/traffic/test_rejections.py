@@ -4,7 +4,6 @@ import base64
 import http.client
 import json
 import signal
-import threading
 from collections import Counter
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
@@ -15,6 +14,7 @@ import pytest
 from tests.support.mesh.gateway_files import issue, served
 from tests.support.mesh_entries import all_http, entry, intentions, permission
 from tests.support.processes import REPO, ROSTRA, EchoServer, eventually, free_port, gone, new_host, send
+from tests.support.repeating import repeating
 from tests.support.traffic import (
     ONE_THREAD,
     App,
@@ -120,20 +120,9 @@ class Site:
     def without_wrong_results(self):
         """Make all calls, on new connections, for the time of the block."""
         wrong = Counter()
-        is_over = threading.Event()
-
-        def keep_calling():
-            while not is_over.wait(0.02):
-                wrong.update(self.wrong_results())
-
-        thread = threading.Thread(target=keep_calling)
-        thread.start()
-        try:
+        with repeating(lambda: wrong.update(self.wrong_results()), pause_s=0.02):
             yield
-        finally:
-            is_over.set()
-            thread.join()
-        assert wrong + Counter(self.wrong_results()) == {}
+        assert wrong == {}
 
     def reports(self, *texts):
         def look():

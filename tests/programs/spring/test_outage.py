@@ -5,11 +5,10 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 from uuid import uuid4
 
 import pytest
@@ -20,6 +19,7 @@ from tests.programs.spring.cluster import CLIENTS, DNS_PORT, SERVERS, WAIT_S, Sp
 from tests.support import dns_client
 from tests.support.applications_guide import example
 from tests.support.processes import eventually, processes
+from tests.support.repeating import repeating
 
 pytestmark = [pytest.mark.programs, pytest.mark.long]
 
@@ -103,24 +103,21 @@ def start(services: list[Service]) -> None:
 @contextmanager
 def traffic(services: list[Service]) -> Iterator[Callable[[float], object]]:
     """Repeat each probe in its own thread, and fail if one ever fails. Give a function that runs them for a time."""
-    stop = threading.Event()
     failures = []
 
-    def repeat(name: str, probe: Callable[[], object]) -> None:
-        while not stop.wait(0.3):
-            try:
-                assert probe()
-            except Exception as error:
-                failures.append(f"{time.strftime('%T', time.gmtime())} {name}: {error!r}")
-
-    probes = [probe for service in services for probe in service.probes().items()]
-    with ThreadPoolExecutor(len(probes)) as pool:
-        for probe in probes:
-            pool.submit(repeat, *probe)
+    def check(name: str, probe: Callable[[], object]) -> None:
         try:
-            yield stop.wait
-        finally:
-            stop.set()
+            assert probe()
+        except Exception as error:
+            failures.append(f"{time.strftime('%T', time.gmtime())} {name}: {error!r}")
+
+    def run_for(duration_s: float) -> None:
+        time.sleep(duration_s)  # Spring's timers must expire
+        wait_for_rounds(3)
+
+    checks = [partial(check, *probe) for service in services for probe in service.probes().items()]
+    with repeating(*checks, pause_s=0.3) as wait_for_rounds:
+        yield run_for
     assert not failures, "\n".join(failures)
 
 

@@ -26,6 +26,8 @@ SERVICES: dict[str, dict[str, object]] = {
 }
 
 REACH = ("python3", "-c", "import urllib.request as u; print(u.urlopen('http://127.0.0.1:9191/').status)")
+#: The share of each rate that `load.py` must reach. It is low, because the hosts and Ansible share one machine.
+RATE_SHARE_MIN = 0.1
 
 
 @contextmanager
@@ -53,3 +55,8 @@ def under_load(
             print(*failed, sep="\n")
             for each in host.values():
                 print(each.said("journalctl", "--output=short-unix", "--lines=80", "--identifier=rostra"))
+    for name, rates in load.items():
+        for kind, per_s in zip(("write", "question", "call"), rates, strict=True):
+            sent = found[name]["done"][kind] + len(found[name]["failed"][kind])
+            reached_per_s = sent / found[name]["took_s"]
+            assert reached_per_s >= RATE_SHARE_MIN * per_s, f"{name} sent {reached_per_s:.1f} of {per_s} {kind}s/s"
