@@ -33,19 +33,6 @@ jobs:
           init-shell: none
       - run: bash .ci/run install ${{ matrix.suite }}
 
-  image: buildpack-deps:bookworm
-      # The combination and container tests, the torture tests and the API fuzzer create namespaces.
-      options: --privileged --init --volume /tmp
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          persist-credentials: false
-      - name: Install Debian packages
-        run: |
-          apt-get update -qq
-          apt-get install -y -qq --no-install-recommends python3-venv ${{ matrix.packages }}
-      - run: make ${{ matrix.target }}
-
   image:
     runs-on: ubuntu-24.04
     timeout-minutes: 20

@@ -7,6 +7,6 @@ tables.py           lists the resources; everything below is derived from that l
 commands.py         all commands and queries, by kind
 required_level.py   the feature level that each command needs
 isolation.py        shows readers the previous state while a large command is paused
-traffic_problems.py finds what refuses traffic according to the members and the checks
+walks.py            iterates over large tables, for readers outside this package
 store.py            applies entries and evaluates queries
 """
