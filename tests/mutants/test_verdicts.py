@@ -1,4 +1,4 @@
-"""What counts as a catch, and how the copy reports the tests that it runs."""
+"""Tests the rules for catching a mutant, and the report of the tests that run in its copy."""
 
 import contextlib
 
@@ -20,7 +20,7 @@ TIMEOUTS = [
 ]
 TIMED_OUT = [Failure("test_a", TIMEOUTS[0])]
 TESTS = """
-import time
+import threading
 import pytest
 from rule import LIMIT
 
@@ -28,8 +28,8 @@ def test_fails():
     assert LIMIT == 1
 
 def test_hangs():
-    while LIMIT == 2:
-        time.sleep(0.01)
+    if LIMIT == 2:
+        threading.Event().wait()
 
 def test_skips():
     pytest.skip()

@@ -19,7 +19,6 @@ import re
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
@@ -57,13 +56,18 @@ class Forked:
                 self.returncode = os.waitstatus_to_exitcode(status) if pid else None
             return self.returncode
 
-    def wait(self, timeout: float = float("inf")) -> int:
-        deadline = time.monotonic() + timeout
-        while (status := self.poll()) is None:
-            if time.monotonic() >= deadline:
-                raise subprocess.TimeoutExpired(self.args, timeout)
-            time.sleep(0.01)
+    def wait(self, timeout: float | None = None) -> int:
+        if self.poll() is None:
+            waiter = threading.Thread(target=self._wait_for_exit, daemon=True)  # waitid has no timeout
+            waiter.start()
+            waiter.join(timeout)
+        if (status := self.poll()) is None:
+            raise subprocess.TimeoutExpired(self.args, timeout)
         return status
+
+    def _wait_for_exit(self) -> None:
+        with contextlib.suppress(ChildProcessError):
+            os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOWAIT)
 
 
 class ForkServer:

@@ -21,7 +21,7 @@ _outside_cpu_s: list[float] = []
 
 @dataclass
 class Result:
-    """What is known of one group."""
+    """The outcome and times of one group's tests."""
 
     finished: int = 0  # tests, whatever their outcome
     skipped: int = 0

@@ -138,7 +138,7 @@ class Faults(Injector):
             for kind in self.absent():
                 if self.violations:
                     return
-                await asyncio.sleep(60.0 / self._per_minute)
+                await asyncio.sleep(60.0 / self._per_minute)  # paces the late faults at the same rate
                 await self._one(kind)
 
     # -- victims
