@@ -84,9 +84,9 @@ bench: venv  ## Compare with the consul on the PATH, or AGAINST=another rostra; 
 
 ## Generated files and other checks
 
-site: $(SITE_VENV)/.installed  ## Build the manual as a searchable offline site in build/site; any warning is an error
+site: $(SITE_VENV)/.installed $(VENV)/.installed-lint  ## Build the manual as a searchable offline site in build/site; any warning is an error
 	@rm -rf build/site build/site-sources
-	@$(SITE_VENV)/bin/python docs/site/sources.py build/site-sources
+	@$(VENV)/bin/python -m docs.site.sources build/site-sources
 	@$(SITE_VENV)/bin/python -m sphinx --quiet --fail-on-warning --nitpicky --conf-dir docs/site \
 	  --doctree-dir build/site-sources/.doctrees build/site-sources build/site
 	@echo "open build/site/index.html in a browser"

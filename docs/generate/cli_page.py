@@ -1,4 +1,4 @@
-"""Generate docs/reference/cli.md from the CLI's commands. `make docs` writes it, and a test compares it."""
+"""Generate the CLI reference from the commands' help. Only the site has this page: see docs/site/sources.py."""
 
 from __future__ import annotations
 
@@ -7,16 +7,12 @@ import textwrap
 from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Sequence
 from itertools import groupby
-from pathlib import Path
 
 from rostra.cli.command import AGENT_FLAGS, FORMAT, SERVER_FLAGS, Command, Flag
 from rostra.cli.help import description, example_lines, in_order, paragraphs, synopsis
 from rostra.cli.main import GROUPS, commands_of
 
-PAGE = Path(__file__).parents[2] / "docs/reference/cli.md"
 _INTRODUCTION = """# CLI reference
-
-<!-- `make docs` generates this page from the commands in cli/. Edit their help texts, not this file. -->
 
 This page lists every `rostra` command. `rostra COMMAND -h` prints the same information, and an example. The
 [CLI conventions](cli-conventions.md) describe flag placement, JSON output, exit statuses and input files.
@@ -177,7 +173,3 @@ def _prose(text: str) -> str:
 def _escaped(text: str) -> str:
     """Escape what Markdown would interpret, except in code spans."""
     return re.sub(r"(`[^`]*`)|[*<$]", lambda found: found[1] or f"\\{found[0]}", text)
-
-
-def write() -> None:
-    PAGE.write_text(page())

@@ -1,7 +1,11 @@
-"""Prepare the repository's Markdown for Sphinx: `python docs/site/sources.py DIRECTORY`.
+"""Prepare the repository's Markdown for Sphinx: `python -m docs.site.sources DIRECTORY`.
 
 The pages keep their paths, with three changes: the index becomes the home page and supplies the navigation, the CLI
-reference is split into one page per command group, and each linked example file or directory gets a page that shows it.
+reference is generated with one page per command group, and each linked example file or directory gets a page that
+shows it.
+
+The repository has no CLI reference, so a page links a command to the section that explains `-h`, with the command as
+the link's text. In the site, such a link leads to the command's section.
 """
 
 from __future__ import annotations
@@ -12,6 +16,8 @@ import shutil
 import sys
 from pathlib import Path
 
+from docs.generate import cli_page
+
 REPO = Path(__file__).resolve().parents[2]
 _PATTERNS = ("[A-Z]*.md", "docs/**/*.md", "deploy/**/*.md", "bench/*.md")
 _INDEX = Path("docs/README.md")
@@ -21,6 +27,10 @@ _CLI = Path("docs/reference/cli.md")
 _PICTURES = Path("docs/pictures")
 #: The target of a relative link.
 _LINK = re.compile(r"\]\((?P<path>[\w./-]*)(?P<anchor>#[\w-]+)?\)")
+#: A link to the help of a command.
+COMMAND_LINK = re.compile(
+    r"\[(?P<text>`rostra (?P<command>[^`]+?)(?: -h)?`)\]\((?P<directory>[\w./-]*)cli-conventions\.md#getting-help\)"
+)
 
 
 class Site:
@@ -33,6 +43,7 @@ class Site:
         self._origins = {_HOME: _INDEX}
         #: The new page of each section that was split off, by its original page and anchor.
         self._moved: dict[tuple[Path, str], Path] = {}
+        self._add_cli_reference()
         self._add_navigation()
         self._split_cli_reference()
         for page in list(self._pages):
@@ -44,8 +55,18 @@ class Site:
             (directory / page).parent.mkdir(parents=True, exist_ok=True)
             (directory / page).write_text(text)
 
+    def _add_cli_reference(self) -> None:
+        def to_section(link: re.Match[str]) -> str:
+            return f"[{link['text']}]({link['directory']}{_CLI.name}#{link['command'].replace(' ', '-')})"
+
+        self._pages = {page: COMMAND_LINK.sub(to_section, text) for page, text in self._pages.items()}
+        self._pages[_CLI] = cli_page.page()
+        following = "- [CLI conventions]"
+        self._pages[_INDEX] = self._pages[_INDEX].replace(following, f"- [CLI](reference/{_CLI.name})\n{following}")
+
     def _add_navigation(self) -> None:
-        self._pages[_HOME] = self._pages.pop(_INDEX)
+        # A reader of the site need not be told how to build it.
+        self._pages[_HOME] = re.sub(r"(?m)^.*`make site`.*\n", "", self._pages.pop(_INDEX))
         for heading, section in _sections(self._pages[_HOME]).items():
             self._pages[_HOME] += _toctree(_listed_pages(_INDEX, section), heading)
         self._pages[_RECORDS] += _toctree(_listed_pages(_RECORDS, self._pages[_RECORDS]))
@@ -72,7 +93,7 @@ class Site:
         def rewritten(link: re.Match[str]) -> str:
             anchor = link["anchor"] or ""
             target = _resolve(origin, link["path"])
-            if not (REPO / target).exists():
+            if target != _CLI and not (REPO / target).exists():
                 return link[0]  # Sphinx reports it, unless it is in code
             if target == _INDEX:
                 target = _HOME

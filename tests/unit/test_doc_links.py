@@ -1,35 +1,17 @@
 """Links between the Markdown pages, and the pages that source files name, lead somewhere."""
 
 import re
-from functools import cache
 from pathlib import Path
+
+from tests.support.markdown import broken_links, is_broken, prose
 
 REPO = Path(__file__).parents[2]
 PAGES = sorted([*REPO.glob("*.md"), *(p for top in ("docs", "deploy", "bench") for p in (REPO / top).rglob("*.md"))])
 PAGES = [page for page in PAGES if not page.is_relative_to(REPO / "bench/out")]  # reports of `make bench`
 
 
-def prose(page):
-    return re.sub(r"(?ms)^ *```.*?^ *```", "", page.read_text())
-
-
-@cache
-def anchors(page):
-    headings = re.findall(r"(?m)^#+ (.*)", prose(page))
-    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
-
-
-def is_broken(page, anchor):
-    return not page.exists() or (bool(anchor) and page.suffix == ".md" and anchor not in anchors(page.resolve()))
-
-
 def test_links_in_pages_lead_to_existing_files_and_headings():
-    broken = [
-        f"{page.relative_to(REPO)}: {path}#{anchor}"
-        for page in PAGES
-        for path, anchor in re.findall(r"\]\(([\w./-]*)(?:#([\w-]+))?\)", prose(page))
-        if is_broken(page.parent / path if path else page, anchor)
-    ]
+    broken = broken_links(PAGES)
     assert not broken, "\n".join(broken)
 
 
