@@ -1,7 +1,18 @@
 """Signals: updates that raise a watch's index although its rows stay the same.
 
-Some Consul clients wait on one list, and read others when it returns. `docs/internals/reads.md` names them. A signal is
-sent as a delta that changes nothing, so mirrors and older agents accept it as any other delta.
+Some Consul clients wait on one list, and read others when it returns:
+
+- Spring's `ConfigWatch` blocks on its locations in turn, and keeps the first index of a missing one. Each missing
+  location must therefore return once a sibling has changed.
+- Spring's `ConsulCatalogWatch` publishes the index of `catalog/services` as the version of the whole catalog.
+- Fabio reads the instances only when `health/state/any` returns.
+
+Traefik and consul-template need no signal, because they ignore a response with the same body. Prometheus needs none,
+because it watches each service.
+
+A signal is sent as a delta that changes nothing, so mirrors and older agents accept it as any other delta. A query with
+`repeats_rows` sends its invalidated rows again. The signal of an empty listing is the removal of a row that does not
+exist.
 """
 
 from __future__ import annotations
