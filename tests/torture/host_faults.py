@@ -2,6 +2,9 @@
 
 They are injected one at a time. Each method proves that its fault took effect, excuses the probes that may fail, ends
 the fault, and waits for the recovery. The first fault that fails ends the run, because its damage would fail the rest.
+
+After each fault, all lookups and calls must succeed, new leaf certificates must verify, and no check or condition may
+stay critical. A token with a TTL of 20 hours and a key's history must survive.
 """
 
 from __future__ import annotations

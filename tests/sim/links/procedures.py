@@ -2,6 +2,14 @@
 
 Clients create and revoke tokens and allows between and during these procedures, links are cut, and servers restart. At
 the end, the operator makes every site follow one primary, and all must converge.
+
+An upgrade raises the feature level, and runs no older code. A seed also fails unless:
+
+- a revoked token or allow is valid again at a site only after a forced command that listed it for that site. The oracle
+  counts two exceptions: a site on its own lists a restore's changes but needs no `-force`, and a rebuild cannot list
+  what no reachable site knows;
+- a secondary whose primary works is not switched, one that is only behind does not stop, and an upgrade makes no site
+  follow.
 """
 
 from __future__ import annotations

@@ -3,6 +3,14 @@
 The sites are first linked without faults. Then faults are injected while agents write, read and watch across the links,
 and in some runs a secondary is promoted. After all faults are healed, every request must work again, and all watches
 and secondaries must converge, each within a time limit.
+
+A seed also fails unless:
+
+- an acknowledged write is applied, no write is applied twice (even by two primaries), and a write that was "not done"
+  is never applied;
+- default and consistent remote reads are linearizable, and a remote watch never goes back;
+- a secondary's policies, tokens and intentions are a state of the primary. Within a large batch, this holds for each
+  token separately.
 """
 
 from __future__ import annotations
