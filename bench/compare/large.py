@@ -1,4 +1,8 @@
-"""Measures single requests, first reads and memory at a server that holds large data."""
+"""Measures single requests, first reads and memory at a server that holds large data.
+
+CPU time covers the server and the client agent. Each read follows a write to the same table, and a token's deletion is
+measured until the nodes are quiet. Memory is measured after loading, and covers the server's agent and server process.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""One measurement of all requests, at a server's agent and at a client agent, with ACLs and default deny."""
+"""One measurement of all requests, at a server's agent and at a client agent, with ACLs and default deny.
+
+The DNS token reads the whole catalog, so both agents watch the names of all services. One client sends one request at a
+time to each. A count is the median of 40 requests, and includes the work after the response. Resuming a coroutine or a
+generator counts as a call. Timers, eviction, garbage collection, and time in C or in the kernel are not counted.
+"""
 
 from __future__ import annotations
 
