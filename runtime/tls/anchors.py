@@ -84,6 +84,10 @@ def pooled_anchors(
     OpenSSL picks an issuer by its subject and key identifier, prefers an anchor to a caller's intermediate, and tries
     no second one. So that no site can break the handshakes of others, a root that could be picked in place of another
     site's issuer is left out if it has another key, and is valid for both sites if it has the same key.
+
+    This cannot protect an external CA that omits key identifiers or does not derive them from its key, or an
+    intermediate that its site does not announce. An imitation of those refuses the site's callers, but gains no
+    identity.
     """
     issuers = [one for pem in local if (one := _read(pem))]
     for announced, is_root in ((remote, True), (intermediates or {}, False)):

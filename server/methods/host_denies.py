@@ -1,4 +1,7 @@
-"""The host denies that agents have reported, which the leader keeps in memory only to show them."""
+"""The host denies that agents have reported, which the leader keeps in memory only to show them.
+
+Reports cannot be verified, and many nodes can push out those of others. That changes only what diagnostics show.
+"""
 
 from __future__ import annotations
 

@@ -93,7 +93,11 @@ def test_idle_connections_slow_nobody_down(agent: Agent, unhurt: None) -> None:
 
 @pytest.mark.long
 def test_five_thousand_idle_connections_slow_nobody_down(agent: Agent, unhurt: None) -> None:
-    """That so many come and go in one moment does cost: SECURITY.md says how much."""
+    """Only their idle time is measured.
+
+    If all of them open, send or close at once, the agent is blocked for 20 to 50 ms, because the event loop handles
+    all ready sockets in one iteration.
+    """
     _hold(agent, 5000)
 
 
