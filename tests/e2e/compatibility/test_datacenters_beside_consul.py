@@ -20,9 +20,10 @@ from typing import Any
 
 import pytest
 
+from tests.support.consul.differences import is_listed
 from tests.support.consul.scripted_requests import Beside, requests
 from tests.support.hosts.prometheus import PROMETHEUS, targets
-from tests.support.processes import REPO, Api, Processes, dig, eventually, free_port, run
+from tests.support.processes import Api, Processes, dig, eventually, free_port, run
 from tests.support.real_consul import CONSUL, Asked, needs_consul
 from tests.support.site_pair import MANAGEMENT, SitePair
 
@@ -188,5 +189,4 @@ def test_known_differences_are_few_and_documented(record_property: Callable[[str
     different = [one for one in scripted if one.differs]
     record_property("told", f"two datacenters beside Consul: {dict(kinds)}; {len(different)} differ")
     assert len(scripted) - len(different) >= 150
-    page = (REPO / "docs/reference/differences.md").read_text()
-    assert not {one.why for one in different if not one.why or f"\n| {one.why}" not in page}
+    assert not {one.why for one in different if not is_listed(one.why, one.differs)}

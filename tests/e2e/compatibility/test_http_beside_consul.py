@@ -7,7 +7,7 @@ makes a request of each, `<x*600>` is 600 times x. Indented lines below it say m
     keep NAME                   `$NAME` is from now on the `ID` of the answer, on each side its own
     keep NAME from FIELD        the same of another field, or of a header
     await STATUS                repeat the request until both answer with this status, and only then compare
-    differs in ASPECTS: ROW     known to differ; ROW begins a row of docs/reference/differences.md that gives the reason
+    differs in ASPECTS: TOPIC   known to differ; TOPIC begins a topic of the manual's differences or of differences.toml
 
 An unknown difference fails the test, and so does a known one that is gone. So the share of equal answers follows
 from the files alone, and is the same in every run.
@@ -26,6 +26,7 @@ import pytest
 from rostra.agent.http.parameters import BLOCKING, EVERYWHERE, MODES
 from rostra.agent.http.routing import Route, Router
 from rostra.agent.routes import all_routes
+from tests.support.consul.differences import is_listed
 from tests.support.consul.permissions import ACLS
 from tests.support.consul.scripted_requests import (
     FILES,
@@ -34,7 +35,7 @@ from tests.support.consul.scripted_requests import (
     Beside,
     requests,
 )
-from tests.support.processes import REPO, Agent, Processes, eventually, new_host
+from tests.support.processes import Agent, Processes, eventually, new_host
 from tests.support.real_consul import Asked, needs_consul, running_consul
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
@@ -123,11 +124,9 @@ def test_nearly_all_responses_match(beside: Beside, record_property: Callable[[s
 
 
 def test_every_known_difference_has_its_row_in_the_docs() -> None:
-    rows = [
-        line[2:] for line in (REPO / "docs/reference/differences.md").read_text().splitlines() if line.startswith("| ")
-    ]
-    whys = {scripted.why for file in FILES + CLOSED for scripted in requests(file.read_text()) if scripted.differs}
-    assert not [why for why in {*whys, *HEADERS.values()} if not why or not any(row.startswith(why) for row in rows)]
+    scripted = [one for file in FILES + CLOSED for one in requests(file.read_text())]
+    assert not {one.why for one in scripted if one.differs and not is_listed(one.why, one.differs)}
+    assert not [why for why in HEADERS.values() if not is_listed(why)]
 
 
 #: What Consul 1.8.7 has not, and what would end both.

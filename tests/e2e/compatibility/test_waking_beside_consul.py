@@ -19,8 +19,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from rostra.agent.routes import all_routes
+from tests.support.consul.differences import IN_MANUAL, MINOR
 from tests.support.consul.permissions import ACLS
-from tests.support.processes import REPO, new_host
+from tests.support.processes import new_host
 from tests.support.real_consul import needs_consul, running_consul
 from tests.support.waiting import eventually
 
@@ -28,7 +29,7 @@ LISTS = "(catalog/services|health/(node/.*|checks/.*|state/any))$"
 #: The requests whose signals clients use.
 SIGNALLED = f"{LISTS}|kv/config/(none|app,dev).*[?]"
 INSTANCES = "waking of the lists of services and checks"
-#: (request, write, Consul's outcome, Rostra's outcome) as regular expressions, and the row of differences.md.
+#: (request, write, Consul's outcome, Rostra's outcome) as regular expressions, and the topic of the difference.
 DIFFERENCES = [
     ((f"^(?!{SIGNALLED})", "", "signal", "slept"), "blocking queries"),
     (("^kv/config/(none|app,dev)", "^(?!key)", "signal", "slept"), "a waiting query on an empty listing"),
@@ -208,8 +209,7 @@ def agree(name, consul, rostra):
 
 
 def test_each_difference_is_documented():
-    page = (REPO / "docs/reference/differences.md").read_text()
-    assert not [row for _, row in DIFFERENCES if f"\n| {row} |" not in page]
+    assert not [topic for _, topic in DIFFERENCES if topic not in IN_MANUAL + MINOR]
 
 
 @needs_consul

@@ -47,7 +47,7 @@ def shown(value: Any) -> Any:
         left_out = {"CreateIndex", "ModifyIndex", "CreatedAt", "UpdatedAt", "Hash", "consul", "LTime", "LockIndex"}
         left_out |= {"Index", "LastContact", "KnownLeader", "ConsistencyLevel"}  # of transactions that only read
         value = {k: shown(v) for k, v in as_in_1_8(value).items() if k not in left_out}
-        for name in ("Node", "ServiceID"):  # of which ours keeps one spelling, see docs/reference/differences.md
+        for name in ("Node", "ServiceID"):  # of which ours keeps one spelling, see compatibility/differences.toml
             if isinstance(value.get(name), str):
                 value[name] = value[name].lower()
         return {**value, "NodeChecks": value["NodeChecks"] or []} if "NodeChecks" in value else value

@@ -1,8 +1,8 @@
 """The same requests to our API and to a real Consul: same statuses, same bodies, but for ids, indexes and times.
 
 Runs where ROSTRA_CONSUL_BIN names a consul binary (1.8.7). What differs on purpose stands in
-docs/reference/differences.md and is
-not asked here. Texts are compared where clients match them: all but those of what cannot be decoded.
+docs/reference/differences.md or tests/e2e/compatibility/differences.toml, and is not asked here.
+Texts are compared where clients match them: all but those of what cannot be decoded.
 """
 
 from __future__ import annotations
