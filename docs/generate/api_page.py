@@ -2,11 +2,13 @@
 
 A route has its declaration (`Route` and `parameters` in agent/http) and the docstring of its handler: what it does, and
 after `Beyond Consul: ` what Consul lacks. MEANINGS describes the parameters. Permissions are traced in the code.
+The page only names the routes that are internal to Rostra's own programs.
 """
 
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import groupby
@@ -139,9 +141,12 @@ def told(of: Callable[..., Any]) -> tuple[str, str]:
 def tables(routes: Iterable[Route]) -> str:
     """All that follows BEGIN."""
     routes = sorted(routes, key=lambda route: (_resource(route), route.path, route.method))
+    internal = dict.fromkeys(f"`{route.path}`" for route in routes if _INTERNAL.match(route.path))
+    routes = [route for route in routes if not _INTERNAL.match(route.path)]
     parts = ["## Routes"]
     for resource, group in groupby(routes, _resource):
         parts += [f"### {resource}", table(_HEAD, _rows(list(group)))]
+    parts += ["### internal", f"These routes serve web UIs, the CLI and the built-in proxy: {', '.join(internal)}."]
     used = {name for route in routes for name in route.query or ()}
     parts += [
         "## Parameters",
@@ -153,6 +158,9 @@ def tables(routes: Iterable[Route]) -> str:
 _HEAD = ("Route", "Description", "Parameters", "Permissions")
 #: The parameters that the tables call "blocking".
 _BLOCKING_READ = frozenset({"index", "consistent", "stale"})
+_INTERNAL = re.compile(r"/v1/(internal/|agent/(connect/(proxy|flows)|migration)/)")
+#: A sentence that only describes Consul.
+_ABOUT_CONSUL = re.compile(r"(?:^|(?<=\.) )(?:In )?Consul\b.*?\.(?= |$)")
 _SECTIONS = {"links": "link", "peerings": "peering", "exported-services": "peering", "imported-services": "peering"}
 
 
@@ -166,8 +174,10 @@ def _rows(routes: list[Route]) -> list[tuple[str, ...]]:
     groups: dict[tuple[str, str], list[Route]] = {}
     for route in routes:
         text, better = told(route.handler)
-        if better:
-            text += f" {better}" if "Consul" in better.replace("X-Consul", "") else f" Beyond Consul: {better}"
+        if "Consul" in better.replace("X-Consul", ""):
+            text = f"{text} {_ABOUT_CONSUL.sub('', better).strip()}".strip()
+        elif better:
+            text += f" Beyond Consul: {better}"
         groups.setdefault((text, _listed(permissions_of(route))), []).append(route)
     rows = []
     for (text, permissions), group in groups.items():
