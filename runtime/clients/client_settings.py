@@ -44,7 +44,8 @@ def choose_token(environ: Mapping[str, str], token: str = "", token_file: str = 
     token applies. `flag` is the name by which error messages refer to the `token` argument.
 
     A file competes with a literal token if both are flags, or both are variables. Then the result has a warning, and
-    the literal token also applies if the file cannot be read.
+    the literal token also applies if the file cannot be read. Otherwise such a file is an error, because the caller
+    would act as the anonymous token, which revoking the intended token does not stop.
     """
     sources = [(token_file, token, flag)]
     for variable in (f"{prefix}_HTTP_TOKEN" for prefix in _PREFIXES):
