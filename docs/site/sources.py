@@ -20,6 +20,9 @@ from docs.generate import cli_page
 
 REPO = Path(__file__).resolve().parents[2]
 _PATTERNS = ("[A-Z]*.md", "docs/**/*.md", "deploy/**/*.md", "bench/*.md")
+#: Pages that the manual links to, but that are not in the navigation.
+_UNLISTED = "tests/*/README.md"
+_ORPHAN = "---\norphan: true\n---"
 _INDEX = Path("docs/README.md")
 _HOME = Path("index.md")
 _RECORDS = Path("docs/internals/adr/README.md")
@@ -39,6 +42,7 @@ class Site:
     def __init__(self) -> None:
         files = [file for pattern in _PATTERNS for file in REPO.glob(pattern)]
         self._pages = {file.relative_to(REPO): file.read_text() for file in files}
+        self._pages |= {file.relative_to(REPO): f"{_ORPHAN}\n\n{file.read_text()}" for file in REPO.glob(_UNLISTED)}
         #: The repository's page for each page that has another path in the site.
         self._origins = {_HOME: _INDEX}
         #: The new page of each section that was split off, by its original page and anchor.
@@ -106,7 +110,7 @@ class Site:
 
     def _add_example(self, path: Path) -> Path:
         """Add a page that shows a file, or all files of a directory, and return its path."""
-        parts = ["---\norphan: true\n---", f"# {path}"]
+        parts = [_ORPHAN, f"# {path}"]
         for file in [REPO / path, *sorted((REPO / path).rglob("*"))]:
             if file.is_file() and "__pycache__" not in file.parts:
                 parts.append(f"````{{code-block}} text\n:caption: {file.relative_to(REPO)}\n\n{file.read_text()}\n````")
