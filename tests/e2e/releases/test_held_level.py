@@ -129,7 +129,7 @@ def test_new_cluster_is_held_until_the_setting_is_removed(processes: Processes) 
     cluster.start("s3", env=NEW)
     cluster.wait_until_healthy()
     assert setting in s1.api.put("/v1/snapshot", newer_snapshot).text
-    assert setting in s1.said("operator", "feature", "list")
+    assert f"held by max_feature_level on s2 ({PREVIOUS_LEVEL})" in s1.rostra("operator", "feature", "list").err
     eventually("doctor names the others", lambda: "but not on s1, s3" in s1.rostra("doctor").out)
 
     restart_s2()
