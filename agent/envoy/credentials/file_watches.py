@@ -2,7 +2,8 @@
 
 Envoy notices only some ways of replacing a file, and a new Envoy process has no previous version to fall back on. So
 for its own Envoys, the agent reads the files as Envoy's user, checks them, and sends their content. It stores the last
-version that Envoy accepted, which stays in service while the files are unusable.
+version that Envoy accepted, which stays in service while the files are unusable. Deleting a file therefore revokes
+nothing, and a failed renewal closes no listener.
 
 An Envoy that was started by hand has an unknown user and file system, so it never gets content. It gets the paths, and
 is made to read them again every `REREAD_S`. So does any Envoy for files that the agent has never been able to use.

@@ -2,7 +2,8 @@
 
 An agent that joins a secondary gets a local token, which is anonymous at other sites. So whoever creates a join token
 there also creates this token at the primary, with their own permissions. Its secret is derived from this site's ACL
-hash key, and no agent learns it.
+hash key, and no agent learns it. That key is in the site's snapshots, but another derivation would invalidate the
+tokens that earlier releases have issued.
 """
 
 from __future__ import annotations

@@ -27,7 +27,8 @@ from rostra.wire.codec import Unknown
 from rostra.wire.errors import BadRequest, Conflict, NotFound
 from rostra.wire.feature_level import FIRST_LEVEL, LEVEL, Since, width_at
 
-#: The secret that holds the key of the cluster CA.
+#: The secret that holds the key of the cluster CA. It is not encrypted in the Raft log, because every earlier release
+#: reads it from there.
 CLUSTER_CA_KEY = "cluster-ca"
 #: During a rotation, the secret that holds the key of the next CA.
 NEXT_CA_KEY = "cluster-ca:next"
