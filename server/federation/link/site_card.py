@@ -19,8 +19,8 @@ from rostra.wire.values.address import is_address
 CARD_BYTES_MAX = 256 << 10
 #: Linked sites may be this many feature levels apart.
 LEVELS_APART_MAX = 1
-#: Feature levels that count as a lower one for that limit, because they changed nothing about links.
-_LINKS_AS = {7: 6, 8: 6}
+#: The last feature level that changed links. For that limit, the later levels up to `LEVEL` count as this one.
+_LINKS_CHANGED_LEVEL = 6
 #: The limit on the mesh gateways that a site announces as addresses of its links.
 GATEWAYS_MAX = 8
 #: The optional key of a card with which a site asks to be dialled only through its gateways.
@@ -88,7 +88,7 @@ def link_fields(card: object) -> dict[str, object]:
 
 def link_level(feature_level: int) -> int:
     """Return the level that a cluster announces to other sites, which compare it with their own."""
-    return _LINKS_AS.get(feature_level, feature_level)
+    return _LINKS_CHANGED_LEVEL if _LINKS_CHANGED_LEVEL < feature_level <= LEVEL else feature_level
 
 
 def level_problem(datacenter: str, its_level: int, our_level: int) -> str:

@@ -19,7 +19,7 @@ from rostra.runtime.tls.secret import generate_secret
 from rostra.wire.feature_level import LEVEL
 from tests.support.mesh.two_services import register
 from tests.support.processes import Agent, EchoServer, Ports, ProcessCluster, Processes, eventually, new_host
-from tests.support.releases import release
+from tests.support.releases import PREVIOUS_LEVEL_VERSION, release
 from tests.support.upgrades.data import call, restart
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
@@ -107,15 +107,18 @@ def wait_for_replicated_writes(writer: Writer, secondary: ProcessCluster) -> Non
 
 
 @pytest.mark.parametrize(
-    "order",
+    ("version", "order"),
     [
-        pytest.param(("dc2", "dc1"), id="secondary first"),
-        pytest.param(("dc1", "dc2"), id="primary first", marks=pytest.mark.long),
+        pytest.param("0.3.0.dev0", ("dc2", "dc1"), id="oldest release, secondary first"),
+        pytest.param("0.3.0.dev0", ("dc1", "dc2"), id="oldest release, primary first"),
+        pytest.param(PREVIOUS_LEVEL_VERSION, ("dc2", "dc1"), id="previous level, secondary first"),
     ],
 )
 @pytest.mark.long
-def test_linked_sites_upgrade_under_load_and_lose_nothing(processes: Processes, order: tuple[str, str]) -> None:
-    old = release("0.3.0.dev0", processes.directory)
+def test_linked_sites_upgrade_under_load_and_lose_nothing(
+    processes: Processes, version: str, order: tuple[str, str]
+) -> None:
+    old = release(version, processes.directory)
 
     def start(site: str, *flags: str) -> ProcessCluster:
         servers = [f"{site}-s{number}" for number in (1, 2, 3)]
