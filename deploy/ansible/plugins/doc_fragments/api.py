@@ -7,7 +7,9 @@ class ModuleDocFragment:
     DOCUMENTATION = r"""
 options:
   address:
-    description: The agent's address. V(unix:///var/lib/rostra/agent.sock) is the local agent's socket.
+    description:
+      - The agent's address. V(unix:///var/lib/rostra/agent.sock) is the local agent's socket.
+      - The variables C(http_proxy), C(https_proxy) and C(no_proxy) apply, except to sockets and loopback addresses.
     type: str
     default: http://127.0.0.1:8500
   token:

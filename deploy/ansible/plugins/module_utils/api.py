@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import ipaddress
 import json
 import os
 import re
@@ -10,9 +11,10 @@ import ssl
 import time
 import urllib.error
 import uuid
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from http.client import HTTPException
-from urllib.parse import quote, urlencode
+from socket import inet_aton
+from urllib.parse import quote, urlencode, urlsplit
 
 from ansible.module_utils.urls import Request, make_context
 
@@ -97,6 +99,7 @@ class Api:
                     "timeout": ANSWER_S,
                     "context": _tls_context(self._ca_file),
                     "unix_socket": socket,
+                    "use_proxy": not socket and not _is_this_host(url),
                 }
                 with Request().open(method, url, data, **how) as answer:
                     if answer.headers["X-Rostra-Synced"] == "false":
@@ -110,6 +113,19 @@ class Api:
                 if not is_early or time.monotonic() > deadline:
                     raise refused from None
             time.sleep(0.2)
+
+
+def _is_this_host(url: str) -> bool:
+    """Return whether a URL names this host. A proxy would get the token, and could not reach the agent."""
+    host = (urlsplit(url).hostname or "").rstrip(".")
+    with suppress(OSError):
+        host = str(ipaddress.ip_address(inet_aton(host)))  # short forms, such as 127.1
+    try:
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        return host.rpartition(".")[2] == "localhost"
+    address = getattr(address, "ipv4_mapped", None) or address
+    return address.is_loopback or address.is_unspecified
 
 
 def _tls_context(ca_file):
