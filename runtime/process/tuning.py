@@ -20,6 +20,9 @@ from typing import NamedTuple
 #: Maximum time that one thread runs Python while another waits. Shorter than any time slice of
 #: wire/transport/scheduler.py.
 THREAD_SWITCH_INTERVAL_S = 0.0001
+#: The oldest generation whose collection scans only new objects. Python 3.14.0 to 3.14.4 have an incremental collector,
+#: in which generation 1 means a share of the old objects.
+YOUNG_GENERATION = 0 if (3, 14) <= sys.version_info < (3, 14, 5) else 1
 YOUNG_INTERVAL_S = 0.1
 AGENT_YOUNG_INTERVAL_S = 0.25
 MEMORY_CHECK_INTERVAL_S = 5.0
@@ -83,7 +86,7 @@ async def collect_periodically() -> None:
     while True:
         for _ in range(max(1, round(PERIODIC_INTERVAL_S / AGENT_YOUNG_INTERVAL_S))):
             await asyncio.sleep(AGENT_YOUNG_INTERVAL_S)
-            gc.collect(1)
+            gc.collect(YOUNG_GENERATION)
         if sys.getallocatedblocks() - at_start <= PERIODIC_BLOCKS_MAX:
             gc.collect()
 
@@ -157,7 +160,7 @@ async def collect_young_objects() -> None:
     gc.unfreeze()  # moves the loaded state to the oldest generation without scanning it
     while True:
         await asyncio.sleep(YOUNG_INTERVAL_S)
-        gc.collect(1)
+        gc.collect(YOUNG_GENERATION)
 
 
 async def collect_leaks(rows: Callable[[], int], step_down: Callable[[], Awaitable[None]] | None = None) -> None:
