@@ -256,6 +256,12 @@ def apply(host: Host, name: str, target: Target, *, within_s: float = PROOF_S) -
         raise Failed(f"{name} is not running: start it, and point /etc/resolv.conf at it")
     if before == text and not any(map(host.misses, target.domains)):
         return False
+    if name == RESOLVED and _is_resolved_bypassed(host):
+        raise Failed(
+            f"applications cannot use {name}, because its stub listener is disabled: write `[Resolve]` and"
+            " `DNSStubListener=yes` to /etc/systemd/resolved.conf.d/stub-listener.conf, restart it, and link"
+            " /etc/resolv.conf to /run/systemd/resolve/stub-resolv.conf; or use dnsmasq or unbound"
+        )
     host.write(resolver.file, text)
     is_restarted = False
     try:
@@ -286,6 +292,18 @@ def apply(host: Host, name: str, target: Target, *, within_s: float = PROOF_S) -
             raise Failed(f"{first} Its file was restored, but {name} may be down now ({e})".lstrip()) from None
         raise
     return True
+
+
+def _is_resolved_bypassed(host: Host) -> bool:
+    """Return whether systemd-resolved has no listener and the C library does not ask it, as on Amazon Linux 2023."""
+    try:
+        text = host.run("systemd-analyze", "cat-config", "systemd/resolved.conf")
+    except Failed:
+        return False  # the test after the restart decides
+    settings = dict(re.findall(r"(?m)^\s*(\w+)[ \t]*=[ \t]*(\S*)", text))
+    has_stub = settings.get("DNSStubListener", "yes").lower() not in ("no", "false", "off", "0")
+    has_nss_module = re.search(r"(?m)^\s*hosts:[^#\n]*\bresolve\b", host.read("/etc/nsswitch.conf") or "")
+    return not (has_stub or settings.get("DNSStubListenerExtra") or has_nss_module)
 
 
 def _recipe(host: Host, name: str, target: Target) -> Resolver:

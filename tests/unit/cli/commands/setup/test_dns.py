@@ -26,11 +26,14 @@ class Booted(Host):
         self.is_asked = True
         self.refuses = ""
         self.servers = ""
+        self.resolved_conf = ""
         self.restarted_with: list[str | None] = []
 
     def run(self, *argv: str) -> str:
         if argv[0] == self.refuses or (argv[1] == "is-active" and argv[2] not in self.running):
             raise Failed(f"{argv[0]}: no")
+        if argv[1] == "cat-config":
+            return self.resolved_conf
         if argv[1] == "restart":
             self.restarted_with.append(self.read(RESOLVERS[argv[2]].file) or self.read(RESOLVED_LINK.file))
         return f"Global: {self.servers}\nLink 2 (eth0): 192.0.2.53\n"
@@ -106,6 +109,31 @@ def test_resolver_is_restarted_only_if_needed(resolver: str, tmp_path: Path) -> 
     assert host.restarted_with == [TARGET.text_for(resolver)]
     host.restarted_with.clear()  # as where a run broke off behind the writing
     assert apply(host, resolver, TARGET)
+
+
+def test_resolved_that_applications_cannot_reach_is_refused_before_any_change(tmp_path):
+    host = Booted(tmp_path, RESOLVED)
+    host.resolved_conf = "[Resolve]\n#DNSStubListener=yes\n\n[Resolve]\nDNSStubListener=no\n"
+    host.write("/etc/nsswitch.conf", "hosts: files dns myhostname # not resolve\n")
+    with pytest.raises(Failed, match="DNSStubListener=yes"):
+        apply(host, RESOLVED, TARGET)
+    assert host.restarted_with == []
+    assert host.read(RESOLVERS[RESOLVED].file) is None
+
+
+@pytest.mark.parametrize(
+    ("later_setting", "sources"),
+    [
+        ("DNSStubListener = yes", "dns"),
+        ("DNSStubListenerExtra=127.0.0.1", "dns"),
+        ("", "resolve [!UNAVAIL=return] dns"),
+    ],
+)
+def test_resolved_that_applications_reach_in_any_way_is_configured(later_setting, sources, tmp_path):
+    host = Booted(tmp_path, RESOLVED)
+    host.resolved_conf = f"[Resolve]\nDNSStubListener=no\n{later_setting}\n"
+    host.write("/etc/nsswitch.conf", f"hosts: files {sources}\n")
+    assert apply(host, RESOLVED, TARGET)
 
 
 def test_ineffective_or_invalid_file_is_rolled_back(tmp_path: Path) -> None:
