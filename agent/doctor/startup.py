@@ -47,9 +47,9 @@ def files_problem(config: Config) -> str:
 
 def trusts_secret(config: Config) -> bool:
     """Return whether this node trusts the holders of the shared secret. Raises UnusableData."""
-    if not has_certificate(config.data_dir):
-        return bool(config.encrypt.reveal())
-    return admits_by_secret(Path(config.data_dir))
+    if not config.encrypt.reveal():
+        return False
+    return not has_certificate(config.data_dir) or admits_by_secret(Path(config.data_dir))
 
 
 def other_servers(config: Config) -> list[str]:

@@ -6,11 +6,13 @@ from pathlib import Path
 import pytest
 
 from rostra.agent.config import load
+from rostra.agent.doctor import startup
 from rostra.agent.doctor.checklist import ITEMS
 from rostra.agent.doctor.facts import Facts
 from rostra.agent.doctor.findings import HEALTHY, TESTS, examine
 
 NAMES = {item.name for item in ITEMS}
+ENCRYPT = "-encrypt=U5nMDtFY3HYnsmEwLDyg1p7ZMDPM3bRSS9BKpFwqdbU="
 SAFE = 'acl { enabled = true default_policy = "deny" } token_dirs = "/run/secrets"'
 
 
@@ -58,3 +60,12 @@ def test_items_outside_the_configuration_are_reported():
 
 def test_closed_ports_and_unix_sockets_are_not_exposed():
     assert open_items('client_addr = "0.0.0.0" ports { dns = -1 } addresses { http = "unix:///run/a.sock" }') == {}
+
+
+@pytest.mark.parametrize(
+    ("flags", "is_admitted", "expected"), [([], True, False), ([ENCRYPT], True, True), ([ENCRYPT], False, False)]
+)
+def test_enrolled_node_trusts_only_a_secret_that_it_has(flags, is_admitted, expected, monkeypatch):
+    monkeypatch.setattr(startup, "has_certificate", lambda _: True)
+    monkeypatch.setattr(startup, "admits_by_secret", lambda _: is_admitted)
+    assert startup.trusts_secret(load(["-data-dir=/var/lib/rostra", "-bind=127.0.0.1", *flags])) is expected
