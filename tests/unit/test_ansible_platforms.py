@@ -110,3 +110,11 @@ def test_preflight_names_the_obstacle(template, facts, expected):
 
     (line,) = text.splitlines()
     assert expected in line
+
+
+@pytest.mark.parametrize(("release", "is_refused"), [("final", False), ("candidate", True)])
+def test_prerelease_of_python_is_refused(release, is_refused):
+    pytest.importorskip("ansible.module_utils.basic")
+    problem_of = runpy.run_path(str(REPO / "deploy/ansible/plugins/modules/rostra_host_info.py"))["problem_of"]
+    python = {"path": "/none", "library": "/none", "version": "3.11", "has_blake2": True, "missing": []}
+    assert ("is a prerelease" in problem_of(python | {"release": release})) is is_refused

@@ -84,6 +84,7 @@ print(json.dumps({
     "path": os.path.realpath(sys.executable),
     "library": os.path.realpath(os.__file__),
     "version": "%d.%d" % sys.version_info[:2],
+    "release": sys.version_info.releaselevel,
     "has_blake2": has_blake2,
     "has_venv": bool(importlib.util.find_spec("ensurepip")),
     "missing": [name for name in sys.argv[1:] if not importlib.util.find_spec("_" + name)],
@@ -117,6 +118,8 @@ def problem_of(python: dict[str, Any]) -> str:
     files = (python["path"], python["library"])
     if numbers(python["version"]) < [3, 11]:
         return "is too old"
+    if python["release"] != "final":
+        return "is a prerelease (install a final release under /opt, such as from uv or conda)"
     if any(file.startswith(HIDDEN) for file in files):
         return "is in a home or temporary directory, which the units cannot read (install it under /opt)"
     if any(is_private(Path(file)) for file in files if os.path.exists(file)):
