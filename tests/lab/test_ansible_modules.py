@@ -147,6 +147,19 @@ def test_pruning_removes_only_the_owners_unlisted_objects(ansible: Ansible, clos
 
 
 @pytest.mark.long
+def test_pruning_deletes_the_owners_deny_and_keeps_that_of_another_writer(ansible: Ansible, closed: Agent) -> None:
+    listed = [{"source": "x", "destination": "own", "action": "deny"}, {"source": "x", "destination": "changed"}]
+    ansible.play(task(closed, "intention", {"owner": "pruner", "intentions": listed}))
+    entry = {"Kind": "service-intentions", "Name": "changed", "Sources": [{"Name": "x", "Action": "deny"}]}
+    closed.api.done(f"/v1/config?token={MANAGEMENT}", entry)
+
+    (pruned,) = ansible.play(task(closed, "intention", {"owner": "pruner", "intentions": []}))
+
+    assert pruned["names"] == ["x => own"]
+    (deleted,) = ansible.play(task(closed, "intention", {"source": "x", "destination": "changed", "state": "absent"}))
+    assert deleted["diff"]["before"]["x => changed"]["Action"] == "deny"
+
+
 def test_entries_are_written_in_any_order_and_removed_with_their_owner(ansible: Ansible, closed: Agent) -> None:
     def entries(owner: str, *wanted: dict[str, Any], **keywords: Any) -> Task:
         return task(closed, "config_entry", {"owner": owner, "entries": wanted}, diff=True, **keywords)

@@ -1,7 +1,9 @@
 // The current intentions, and which of them applies to a pair of services.
 
 import { useMemo } from "./vendor/hooks.js";
-import { useLive } from "./api.js";
+import { useLive, usePolled } from "./api.js";
+
+const OWNERS_EVERY_MS = 30_000;
 
 /** The action of an intention that has permissions. */
 export const L7 = "L7 permissions";
@@ -18,6 +20,19 @@ export function sourceOf(name) {
 const keyOf = (source, destination) => `${source}\n${destination}`.toLowerCase();
 
 /**
+ * The rows with the `Owner` that the Ansible module has marked them with, instead of their entry's. An entry's write keeps
+ * the mark, so it covers a deny only if the owner has also recorded that action.
+ */
+export function useOwners(rows) {
+  const { data } = usePolled("connect/intentions", OWNERS_EVERY_MS);
+  return useMemo(() => {
+    const marked = data?.filter((one) => one.Meta?.owner && ["allow", one.Meta["owner-action"] ?? "allow"].includes(one.Action));
+    const owners = new Map(marked?.map((one) => [keyOf(one.SourceName, one.DestinationName), one.Meta.owner]));
+    return rows?.map((row) => ({ ...row, Owner: (!row.Peer && owners.get(keyOf(row.Name, row.Destination))) || row.Owner }));
+  }, [rows, data]);
+}
+
+/**
  * `own`: the action of the intention for exactly this pair. `holds`: the action that applies, by precedence.
  * `decision`: the same for a flow, where a required JWT also makes the result depend on the request.
  */
@@ -26,7 +41,8 @@ export function useIntentions() {
   const otherwise = entries.headers?.get("X-Rostra-Default-Intention");
   const found = useMemo(() => {
     const rows = entries.data?.flatMap((entry) => entry.Sources.map((one) => (
-      { ...one, Source: nameOf(one), Destination: entry.Name, Action: one.Action || L7, needsJwt: Boolean(entry.JWT) }
+      { ...one, Source: nameOf(one), Destination: entry.Name, Action: one.Action || L7, needsJwt: Boolean(entry.JWT),
+        Owner: entry.Meta?.["rostra-owner"] }
     )));
     const byPair = new Map(rows?.map((row) => [keyOf(row.Source, row.Destination), row]));
     const exact = (from, to) => byPair.get(keyOf(from, to));

@@ -13,6 +13,7 @@ from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, Flag
 from rostra.cli.commands.shared import versions
 from rostra.cli.entry_files import OWNERSHIP, applied, in_cluster, read_cluster, read_files
 from rostra.cli.errors import Failed, UsageError, failing
+from rostra.cli.intention_owners import warn_of_marked_sources
 from rostra.cli.output import as_json, columns, diff_line, joined, note, say
 from rostra.mesh.entries import INTENTIONS, KINDS, EntryKey, kind_named, schema, show, title
 from rostra.mesh.fields import Json
@@ -27,6 +28,8 @@ DIFFERS = 2  # exit status
 def _write(call: Call) -> None:
     entry = _single(call.args, in_cluster(call))
     with failing(f"Error writing config entry {title(entry)}"):
+        if entry["Kind"] == INTENTIONS:
+            warn_of_marked_sources(call.client, {entry["Name"]: entry})
         answer = _send(call, "PUT", path("config"), show(entry), _cas(call))
     if answer.text != "true":
         raise Failed(f"Config entry not updated: {title(entry)}: its ModifyIndex does not match -modify-index")
@@ -134,6 +137,9 @@ def _changes(call: Call) -> Json:
     for key in sorted(key for key in present if key[0] == INTENTIONS):
         for warning in _ended_denies(present[key], after.get(key)):
             note(f"Warning: {warning}")
+    changed = [(diff["Kind"], diff["Name"]) for diff in diffs if diff["Kind"] == INTENTIONS]
+    with failing("Error reading the owners of intentions"):
+        warn_of_marked_sources(call.client, {key[1]: after.get(key) for key in changed})
     return changes
 
 

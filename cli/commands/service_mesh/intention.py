@@ -19,6 +19,7 @@ from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.service_mesh import intention_check, mesh_flows
 from rostra.cli.commands.shared import host_denies, versions
 from rostra.cli.errors import Failed, failing
+from rostra.cli.intention_owners import owners, warn_of_owner
 from rostra.cli.outage import without_servers
 from rostra.cli.output import columns, note, paint, say
 from rostra.runtime.parsing.inputs import InputError, parse_json, read_text
@@ -43,6 +44,7 @@ def _create(call: Call) -> None:
                     f"an intention already exists: {source} => {destination} ({_action(old)}); use -replace to replace"
                     " it"
                 )
+            warn_of_owner(call.client, old or wanted | {"Meta": None})
             _write(call.client, wanted, old)
         say(f"{'Replaced' if old else 'Created'}: {title}")
 
@@ -145,6 +147,7 @@ def _delete(call: Call) -> None:
     found = _named(call, "intention delete [options] SRC DST | ID")
     _warn_of_local_deny(found)
     with failing("Error deleting the intention"):
+        warn_of_owner(call.client, found)
         if by_id or not _knows_exact(call.client):
             call.client.put(path("connect", "intentions", found["ID"]), method="DELETE")
         else:
@@ -170,6 +173,10 @@ def _list(call: Call) -> None:
     for row in found:
         names = _source(row), _action(row), row["DestinationName"]
         table.append([row.get("ID") or "", *names, str(row.get("Precedence", ""))])
+    with failing("Error listing the owners of intentions"):
+        found_owners = owners(call.client, found)
+    if any(found_owners):
+        table = [[*row, owner] for row, owner in zip(table, ["Owner", *found_owners], strict=True)]
     say(columns(table))
 
 

@@ -335,6 +335,18 @@ def test_intention_draft_is_linted_and_does_not_overwrite_concurrent_edits(tab: 
     assert left["Permissions"][0]["HTTP"]["Methods"] == ["GET"]
 
 
+def test_intention_shows_its_owner_in_the_list_and_the_editor(tab: Visit, shop: Shop) -> None:
+    exact = "/v1/connect/intentions/exact?source=owned&destination=ledger"
+    shop.api.done(exact, {"Action": "allow", "Meta": {"owner": "rostra.rostra.site"}})
+    tab.open("intentions")
+    tab.sees("rostra.rostra.site")
+    tab.open("intentions?source=owned&destination=ledger")
+    tab.sees('belongs to "rostra.rostra.site"')
+    tab.field("Action").select_option("remove")
+    tab.press("Save intention")
+    tab.page.wait_for_url("**/ui/intentions")
+
+
 def test_copied_flows_command_returns_the_displayed_rows(tab: Visit, shop: Shop) -> None:
     tab.open("flows?by=decisions&source=web&denied=true")
     tab.press("Copy as CLI")

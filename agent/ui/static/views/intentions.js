@@ -3,7 +3,7 @@
 import { useState } from "../vendor/hooks.js";
 import { amend, go, here } from "../address.js";
 import { part, usePolled } from "../api.js";
-import { useIntentions } from "../decisions.js";
+import { useIntentions, useOwners } from "../decisions.js";
 import { HostDenies } from "../host-denies.js";
 import { Card, Drawer, Field, Heading, Loaded, Tabs, badge, cut, html, link, toneOf } from "../parts.js";
 import { Exports, Table } from "../table.js";
@@ -11,7 +11,7 @@ import { ENDS } from "../traffic.js";
 import { IntentionEditor } from "./intention.js";
 
 const SIDE_MAX = 40;
-const COLUMNS = [...ENDS, ["Action", "Action", badge], ["Precedence"], ["Description"]];
+const COLUMNS = [...ENDS, ["Action", "Action", badge], ["Precedence"], ["Description"], ["Owner"]];
 const close = () => go(here({ source: "", destination: "", new: "", id: "" }));
 
 function Matrix({ intentions: { rows, own, holds }, query }) {
@@ -66,7 +66,9 @@ export default function Intentions({ query }) {
   const byId = usePolled(query.id && `connect/intentions/${part(query.id)}`, Infinity);
   const { tab = "list", source = byId.data?.SourceName, destination = byId.data?.DestinationName } = query;
   const intentions = useIntentions();
-  const { entries, rows, otherwise } = intentions;
+  const { entries, otherwise } = intentions;
+  const rows = useOwners(intentions.rows);
+  const owner = rows?.find((row) => row.Source === source && row.Destination === destination)?.Owner;
   const matrix = () => html`<${Matrix} intentions=${intentions} query=${query} />`;
   return html`
     <${Heading} title="Intentions">
@@ -82,6 +84,7 @@ export default function Intentions({ query }) {
         empty="No intentions found." />`}
     ${source && destination ? html`
       <${Drawer} key=${[source, destination].join()} title="${source} → ${destination}" close=${close}>
+        ${owner && html`<p class="note warn">This intention belongs to "${owner}", whose next run may undo a change.</p>`}
         <${IntentionEditor} source=${source} destination=${destination} done=${close} />
       <//>` : query.new && html`<${Drawer} title="New intention" close=${close}><${Pair} /><//>`}`;
 }

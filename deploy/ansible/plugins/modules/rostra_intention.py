@@ -63,7 +63,8 @@ options:
   owner:
     description:
       - Makes O(intentions) the complete set for this owner. The owner's other intentions are deleted.
-      - The owner is recorded as C(owner) in the intention's C(Meta).
+      - The owner is recorded as C(owner) in the intention's C(Meta), and its deny as C(owner-action).
+      - A deny or L7 intention that someone else has made of the owner's intention is not deleted.
     type: str
   prune_peers:
     description: Delete all other intentions whose source is at another site. They have no owner.
@@ -115,6 +116,8 @@ names:
 from ansible.module_utils.basic import AnsibleModule
 from ansible_collections.rostra.rostra.plugins.module_utils.api import ARGUMENTS, PRESENT_OR_ABSENT, asking, settle
 
+#: The key in `Meta` that tells the owner's deny from another writer's. The write of an entry keeps all of `Meta`.
+OWN_ACTION = "owner-action"
 PAIR = {"source": {"type": "str"}, "destination": {"type": "str"}}
 ABOUT = {
     "action": {"type": "str", "choices": ["allow", "deny"], "default": "allow"},
@@ -189,11 +192,21 @@ def main():
         for name, one in found.items():
             meta = one.get("Meta") or {}
             is_owned = module.params["prune_peers"] if one.get("SourcePeer") else owner and meta.get("owner") == owner
-            if name in wanted or (is_owned and one["DestinationName"].lower() not in kept):
+            is_pruned = is_owned and name not in wanted and one["DestinationName"].lower() not in kept
+            if (
+                is_pruned
+                and not one.get("SourcePeer")
+                and one.get("Action") not in ("allow", meta.get(OWN_ACTION, "allow"))
+            ):
+                module.warn(f"{name} is kept, because {owner} did not write its deny: use `rostra intention delete`")
+            elif is_pruned or name in wanted:
                 before[name] = {"Action": one.get("Action", ""), "Description": one["Description"], "Meta": meta}
         for name, one in wanted.items():
             if one["state"] == "present":
                 meta = {**before.get(name, {}).get("Meta", {}), **({} if name.startswith("peer:") else mark)}
+                meta.pop(OWN_ACTION, None)
+                if owner and "owner" in meta and one["action"] == "deny":
+                    meta[OWN_ACTION] = "deny"
                 after[name] = {"Action": one["action"], "Description": one["description"], "Meta": meta}
         for warning in ended_denies(found, before, after):
             module.warn(warning)

@@ -1,0 +1,69 @@
+"""Who manages an intention: an Ansible play, or the owner of its destination's configuration entry."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Any
+
+from rostra.acl.intention import qualified
+from rostra.cli.api import ApiError, Client, path
+from rostra.cli.entry_files import OWNER
+from rostra.cli.output import note
+from rostra.mesh.entries import INTENTIONS
+from rostra.mesh.fields import Json
+from rostra.mesh.kinds.intentions import intentions_of
+
+Row = Mapping[str, Any]
+
+
+def marked_owner(intention: Row) -> str:
+    """Return the owner that the Ansible module has marked an intention with, or "".
+
+    An entry's write keeps the mark. So it covers a deny only if the owner has also recorded that action.
+    """
+    meta = intention.get("Meta") or {}
+    return str(meta.get("owner", "")) if intention.get("Action") in ("allow", meta.get("owner-action", "allow")) else ""
+
+
+def owners(client: Client, intentions: Iterable[Row]) -> list[str]:
+    """Return the owner of each intention, or ""."""
+    entries = _listed(client, "config", INTENTIONS)
+    of_destination = {entry["Name"].lower(): (entry.get("Meta") or {}).get(OWNER, "") for entry in entries}
+    return [marked_owner(one) or of_destination.get(one["DestinationName"].lower(), "") for one in intentions]
+
+
+def warn_of_owner(client: Client, intention: Row) -> None:
+    """Warn if the intention that is about to change has an owner."""
+    (owner,) = owners(client, [intention])
+    if owner:
+        _warn(intention, owner)
+
+
+def warn_of_marked_sources(client: Client, entries: Mapping[str, Json | None]) -> None:
+    """Warn of each marked intention whose action changes. `entries` has the new entry of each destination, or None."""
+    if not entries:
+        return
+    actions = {
+        name.lower(): {one.source: one.action for one in (intentions_of(entry) if entry else ()) if not one.peer}
+        for name, entry in entries.items()
+    }
+    for intention in _listed(client, "connect", "intentions"):
+        new = actions.get(intention["DestinationName"].lower())
+        owner = marked_owner(intention)
+        if owner and new is not None and new.get(intention["SourceName"]) != intention["Action"]:
+            _warn(intention, owner)
+
+
+def _warn(intention: Row, owner: str) -> None:
+    source = qualified(intention.get("SourcePeer") or "", intention["SourceName"])
+    note(
+        f'Warning: {source} => {intention["DestinationName"]} belongs to "{owner}", whose next run may undo this'
+        " change: make the change in its inventory or files too"
+    )
+
+
+def _listed(client: Client, *parts: str) -> list[Row]:
+    with suppress(ApiError):  # Consul before 1.9 has no such entries, and a token may lack the permission
+        return client.find(path(*parts)) or []
+    return []
