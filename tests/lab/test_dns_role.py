@@ -14,7 +14,7 @@ from tests.lab import hosts
 from tests.support.lab.collection import Ansible, installed
 from tests.support.processes import eventually
 
-pytestmark = [pytest.mark.lab, pytest.mark.long]
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(1800)]
 
 ROLE = """
 - hosts: all
@@ -87,6 +87,7 @@ def test_host_resolves_services_and_keeps_its_resolver_for_other_names(ansible: 
     def files() -> str:
         return host.said("sh", "-c", "find /etc -type f -exec sha256sum {} + | sort -k2")
 
+    host.said("systemctl", "stop", *BEFORE)  # a failed test may have left one on port 53
     host.said("systemctl", "start", resolver)
     host.said(
         "sh", "-ec", f"{BEFORE[resolver]}; rm -f /etc/resolv.conf; echo nameserver $nameserver > /etc/resolv.conf"
@@ -105,7 +106,6 @@ def test_host_resolves_services_and_keeps_its_resolver_for_other_names(ansible: 
     assert _finds(host, "web.service.consul") == ITS_ANSWER
     assert files() == before
     assert _play(ansible, "-e", "rostra_dns_state=absent") == 0
-    host.said("systemctl", "stop", resolver)
 
 
 def test_the_agent_itself_can_be_the_resolver_on_port_53_without_being_root(ansible: Ansible) -> None:

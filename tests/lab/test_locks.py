@@ -13,7 +13,7 @@ from tests.lab.checkout import checkout_layer, start_cluster, write_files
 from tests.lab.hosts import Host, Lab
 from tests.support.processes import eventually
 
-pytestmark = [pytest.mark.lab, pytest.mark.long]
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(1800)]
 
 CLIENTS = ("consul", "rostra")
 #: It ignores SIGTERM, so it runs for as long as its client allows.

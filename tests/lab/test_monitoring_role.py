@@ -14,7 +14,7 @@ import pytest
 from tests.lab import hosts
 from tests.support.lab.collection import Ansible, installed
 
-pytestmark = [pytest.mark.lab, pytest.mark.long]
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(1800)]
 
 UNIT = "[Service]\\nExecStart=/bin/sleep infinity\\nExecReload=/bin/touch /run/reloaded\\n"
 PROMETHEUS = f"""

@@ -78,7 +78,7 @@ def run_in_batches(suite: Suite, paths: list[str], logs: Path) -> int:
 
     batches = make_batches(counts.keys() - results.keys(), Times.load(_recorded_times(suite)))
     with suppress(KeyboardInterrupt):
-        Runner(suite.markers, counts, logs, take).run(batches)
+        Runner(suite, counts, logs, take).run(batches)
 
     failed = sorted({test for result in results.values() for test in result.failed})
     not_run = len(counts) - len(results)

@@ -14,7 +14,6 @@ BATCH_S = 120
 BATCH_GROUPS_MAX = 25
 #: Most tests wait more than they compute. Beyond one batch per core, another starts only while this much is idle.
 IDLE_CORES_MIN = 0.3
-BATCHES_PER_CORE_MAX = 3
 
 
 class Batch(NamedTuple):
@@ -45,12 +44,12 @@ def make_batches(groups: Iterable[Group], times: Times) -> list[Batch]:
     return sorted(batches, key=lambda batch: (batch.is_alone, -batch.expected_s))
 
 
-def may_start(batch: Batch, running: Sequence[Batch], cores: int, idle_cores: float) -> bool:
+def may_start(batch: Batch, running: Sequence[Batch], cores: int, idle_cores: float, per_core_max: int) -> bool:
     if batch.is_alone:
         return not running
     if len(running) < cores:
         return True
-    return len(running) < BATCHES_PER_CORE_MAX * cores and idle_cores >= IDLE_CORES_MIN
+    return len(running) < per_core_max * cores and idle_cores >= IDLE_CORES_MIN
 
 
 def time_left_s(unfinished: Iterable[tuple[Batch, float]], parallelism: float) -> float:

@@ -12,6 +12,7 @@ class Suite(NamedTuple):
     command: str
     markers: str
     resumes: bool = False
+    batches_per_core_max: int = 3
 
 
 QUICK = Suite("quick", "make test", _QUICK)
@@ -21,7 +22,7 @@ SUITES = {
         QUICK,
         Suite("slow", ".ci/run slow", f"not long and not ({_QUICK})"),
         Suite("all", "make test-all", "not lab", resumes=True),
-        Suite("lab", "make lab", "lab", resumes=True),
+        Suite("lab", "make lab", "lab", resumes=True, batches_per_core_max=2),  # even idle hosts need CPU time
     )
 }
 

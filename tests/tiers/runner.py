@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from tests.tiers.batches import Batch, may_start, time_left_s
-from tests.tiers.definitions import Group
+from tests.tiers.definitions import Group, Suite
 from tests.tiers.results import Result, read_results
 
 #: Unlike `python -m pytest`, this keeps the repository's root off `sys.path`.
@@ -27,9 +27,9 @@ class Runner:
     """`counts` has the number of tests in each group. `on_result` is called for each group that has ended."""
 
     def __init__(
-        self, markers: str, counts: Mapping[Group, int], logs: Path, on_result: Callable[[Group, Result], None]
+        self, suite: Suite, counts: Mapping[Group, int], logs: Path, on_result: Callable[[Group, Result], None]
     ) -> None:
-        self._markers = markers
+        self._suite = suite
         self._counts = counts
         self._logs = logs
         self._on_result = on_result
@@ -43,12 +43,13 @@ class Runner:
         """Run the batches. After Ctrl-C, let pytest clean up, and report the groups that had finished."""
         self._waiting.extend(batches)
         cores = os.sched_getaffinity(0)
+        per_core_max = self._suite.batches_per_core_max
         meter = _IdleMeter(cores)
         try:
             while self._waiting or self._running:
                 running = [process.batch for process in self._running]
-                if self._waiting and may_start(self._waiting[0], running, len(cores), meter.idle_cores()):
-                    self._running.append(_Process(self._waiting.popleft(), self._markers, self._logs))
+                if self._waiting and may_start(self._waiting[0], running, len(cores), meter.idle_cores(), per_core_max):
+                    self._running.append(_Process(self._waiting.popleft(), self._suite.markers, self._logs))
                     meter = _IdleMeter(cores)
                 time.sleep(_POLL_S)
                 for process in [one for one in self._running if one.pytest.poll() is not None]:

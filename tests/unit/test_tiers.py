@@ -71,7 +71,7 @@ def test_batches_have_every_group_once_with_the_longest_first_and_those_alone_la
     ],
 )
 def test_another_batch_starts_only_if_there_is_room(batch, running, idle_cores, starts):
-    assert may_start(batch, [SHARED] * running, 2, idle_cores) == starts
+    assert may_start(batch, [SHARED] * running, 2, idle_cores, 3) == starts
 
 
 def test_time_left_counts_batches_that_run_alone_in_full():
