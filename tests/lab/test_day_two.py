@@ -62,7 +62,8 @@ def test_pending_setting_is_shown_and_applied_and_a_failed_restart_is_repaired(a
     variables["rostra_kv"] = {"app/color": "blue", "app/password": "hunter2"}
     of_server = ansible.inventory["all"]["children"]["rostra_servers"]["hosts"]["s1"]
     of_server["rostra_http_port"] = 9090  # the application has this port
-    output = play(ansible, "site", "--diff").stdout
+    done = play(ansible, "site", "--diff")
+    output = done.stdout + done.stderr
     assert output.count("+ ports.dns = 8653") == 2
     assert "blue" in output
     assert "hunter2" not in output

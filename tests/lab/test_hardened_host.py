@@ -83,7 +83,7 @@ def refusal(ansible, **variables):
     return done.stdout
 
 
-def test_one_unsupported_host_stops_the_play_before_any_change(bare):
+def test_unsupported_server_stops_the_play_before_any_change(bare):
     fips = bare.lab.hosts["api-1"].directory / "root/opt/python3.12/lib/python3.12/site-packages/fips.pth"
     fips.write_text(FIPS)
     output = refusal(bare)
@@ -96,6 +96,7 @@ def test_preflight_names_unusable_pythons_packages_and_directories(bare):
     host = bare.lab.hosts["web-1"]
     python = host.said("sh", "-c", "echo ~root/python").strip()
     host.said("cp", "/usr/bin/python3", python)
+    (bare.lab.directory / "a_arm64.deb").touch()
     output = refusal(bare, rostra_python=python, rostra_envoy_package="a_arm64.deb", rostra_install_dir="/tmp/rostra")
     assert f"{python} is in a home or temporary directory" in output
     assert f"{python} cannot be run" in output

@@ -24,9 +24,9 @@ TOKEN = "-token-file=/etc/rostra/management-token"
 WEB: dict[str, Any] = {"name": "web", "port": 8080, "check": {"tcp": "127.0.0.1:8080", "interval": "1s"}}
 #: Tasks at which a run is interrupted: during installation, bootstrap, joining, and provisioning of the hosts.
 BREAKS = (
-    "Install from the wheels",
-    "Start the first server",
-    "Create a join token for this host",
+    "Copy the archive",
+    "Configure this server to bootstrap a cluster",
+    "Ask the servers to create join tokens",
     "Encrypt the secret for the receiving node",
 )
 #: Of Ansible and of systemd themselves; a host that was only asked for its uptime has them, too.
@@ -107,6 +107,7 @@ def test_bare_hosts_get_a_cluster_a_service_and_an_intention(ansible: Ansible, b
         ansible.break_off("site", task)
     *_, members = follow(ansible, "Install")
     assert members.count(" alive ") == 4
+    assert ansible.lab.hosts["s1"].said("rostra", "join-token", "list", "-format=json", TOKEN).strip() == "[]"
     port_scan = [sys.executable, "-c", REACHED, ansible.lab.hosts["s1"].address]
     assert hosts.run(*hosts.in_namespace(ansible.lab.controller, port_scan)) == "[22]\n"
 

@@ -66,24 +66,31 @@ def ansible(bare: Ansible) -> Ansible:
     return bare
 
 
-def test_preflight_reports_all_problems_before_any_change(bare: Ansible) -> None:
-    wrong = {"rostra_wheelhouse": "gone-1.2.3-py3.9.tar.gz", "rostra_least_free_mb": 10**9, "rostra_node_name": "same"}
-    wrong |= {"rostra_bind_address": "10.0.0.1", "rostra_token_file": "/etc/token"}
-    wrong |= {"rostra_config_entries": [{"Kind": "service-intentions", "Name": "API"}]}
+def test_errors_in_the_inventory_are_reported_once_before_any_change(bare: Ansible) -> None:
+    def refusal(ansible: Ansible, **variables: Any) -> str:
+        done = ansible.play("site", "-e", json.dumps(variables))
+        assert done.returncode != 0
+        assert {changed for changed, _ in bare.changed(done).values()} == {0}
+        (message,) = re.findall(r"(?m)^fatal: .*", done.stdout)
+        return message
+
+    wrong = {"rostra_node_name": "same", "rostra_bind_address": "10.0.0.1", "rostra_token_file": "/etc/token"}
     even = copy.deepcopy(bare.inventory)
     even["all"]["children"]["rostra_servers"]["hosts"]["job-1"] = {}
-    done = Ansible(bare.lab, even).play("site", "-e", json.dumps(wrong))
-    assert done.returncode != 0
-    assert {changed for changed, _ in bare.changed(done).values()} == {0}
-    for name in bare.lab.hosts:
-        (said,) = re.findall(f'"msg": "{name}: (.*)"', done.stdout)
-        assert "gone-1.2.3-py3.9.tar.gz is not on the controller; " in said
-        assert "but needs 1000000000 (rostra_least_free_mb)" in said
-        assert "both have intentions for API" in said
-        for problem in ("also has same", "also has 10.0.0.1", "has 4 hosts", "access to /etc and"):
-            assert problem in said
-    mistyped = bare.play("site", "-e", '{"rostra_services": "web"}')
-    assert "'rostra_services'" in mistyped.stdout, mistyped.stdout
+    entry = {"Kind": "service-intentions", "Name": "API"}
+    said = refusal(Ansible(bare.lab, even), rostra_config_entries=[entry], **wrong)
+    for problem in (
+        "hosts have same",
+        "hosts have 10.0.0.1",
+        "has 4 hosts",
+        "access to /etc and",
+        "intentions for API",
+    ):
+        assert said.count(problem) == 1, said
+    assert "'rostra_services'" in refusal(bare, rostra_services="web")
+    assert "gone-1.2.3.tar.gz is not on the controller" in refusal(bare, rostra_wheelhouse="gone-1.2.3.tar.gz")
+    full = bare.play("site", "--limit=s1", "-e", "rostra_least_free_mb=1000000000")
+    assert "but needs 1000000000 (rostra_least_free_mb)" in full.stdout, full.stdout
 
 
 def test_bare_hosts_become_a_cluster_with_acls_and_a_mesh(ansible: Ansible) -> None:

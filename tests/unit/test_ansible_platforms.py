@@ -6,6 +6,7 @@ import tarfile
 import pytest
 from jinja2 import Environment, FileSystemLoader, StrictUndefined, select_autoescape
 
+from tests.support.ansible import Ansible
 from tests.support.processes import REPO
 
 choose = runpy.run_path(str(REPO / "deploy/ansible/plugins/filter/rostra_wheelhouse.py"))["choose"]
@@ -44,7 +45,9 @@ def pattern(tmp_path):
     ],
 )
 def test_host_gets_its_first_python_that_an_archive_fits(pattern, facts, archive, python):
-    assert choose(pattern, facts, False) == {"archive": pattern.replace("*", archive), "python": python}
+    chosen = choose(pattern, facts, False)
+    assert (chosen["archive"], chosen["python"]) == (pattern.replace("*", archive), python)
+    assert [wheel.partition("-")[0] for wheel in chosen["wheels"]] == ["cryptography", "google_re2", "rostra"]
 
 
 @pytest.mark.parametrize(
@@ -113,8 +116,9 @@ def test_preflight_names_the_obstacle(template, facts, expected):
 
 
 @pytest.mark.parametrize(("release", "is_refused"), [("final", False), ("candidate", True)])
-def test_prerelease_of_python_is_refused(release, is_refused):
+def test_prerelease_of_python_is_refused(release, is_refused, tmp_path, monkeypatch):
     pytest.importorskip("ansible.module_utils.basic")
+    monkeypatch.syspath_prepend(Ansible(tmp_path).directory)
     problem_of = runpy.run_path(str(REPO / "deploy/ansible/plugins/modules/rostra_host_info.py"))["problem_of"]
     python = {"path": "/none", "library": "/none", "version": "3.11", "has_blake2": True, "missing": []}
     assert ("is a prerelease" in problem_of(python | {"release": release})) is is_refused

@@ -1,29 +1,55 @@
 ---
-- name: Determine the hosts to remove Rostra from
-  hosts: &hosts "{{ rostra_destroy if rostra_destroy | default('all') != 'all' else 'rostra_servers:rostra_agents' }}"
-  become: true
+- name: Check the names of the hosts
+  hosts: all
   gather_facts: false
-  any_errors_fatal: true
   tasks:
     - name: Require rostra_destroy
       ansible.builtin.assert:
-        that: rostra_destroy is defined
+        that: rostra_destroy | default('', true) | string | length > 0
         quiet: true
         fail_msg: >-
           Name the hosts to remove Rostra from, with all its data and backups: -e rostra_destroy=web-1,
           or -e rostra_destroy=all for the whole cluster
       run_once: true
 
+    - name: Require that the inventory has each host
+      ansible.builtin.assert:
+        that: query('ansible.builtin.inventory_hostnames', item | regex_replace('^[!&]', '')) | length > 0
+        quiet: true
+        fail_msg: >-
+          Nothing was removed, because the inventory has no host {{ item }}. Add the host again. If it is gone for good,
+          run `rostra operator node revoke {{ item }}` on a server
+      loop: "{{ (rostra_destroy.split(',') if rostra_destroy is string else [rostra_destroy] | flatten) | map('trim') | select | list }}"
+      run_once: true
+
+- name: Determine the hosts to remove Rostra from
+  hosts: &hosts "{{ rostra_destroy if rostra_destroy | default('all') != 'all' else 'rostra_servers:rostra_agents' }}"
+  become: true
+  gather_facts: false
+  tasks:
     - name: Validate the sites
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: sites.yml
 
-    - name: Refuse to remove an agent that answers on Consul's ports
+    - name: Find a redirect from Consul's ports
       ansible.builtin.stat:
         path: /etc/rostra-front.nft # `rostra migrate front -undo` removes it
       register: rostra_redirect
-      failed_when: rostra_redirect.stat.exists
+
+    - name: Stop if an agent answers on Consul's ports
+      ansible.builtin.assert:
+        that: not rostra_redirect.stat.exists
+        quiet: true
+        fail_msg: "{{ inventory_hostname }} answers on Consul's ports: run `rostra migrate front -undo` there first"
+      any_errors_fatal: true
+
+    - name: Require the servers
+      ansible.builtin.import_role:
+        name: rostra.rostra.rostra
+        tasks_from: require_servers.yml
+      vars:
+        rostra_needs_all_servers: true
 
     - name: Find the servers that remain
       ansible.builtin.include_role:
@@ -43,7 +69,7 @@
       when: inventory_hostname not in groups['rostra_servers']
 
 - name: Remove the servers, one at a time
-  hosts: *hosts
+  hosts: "{{ ([rostra_destroy if rostra_destroy | default('all') != 'all' else 'rostra_servers'] | flatten) + ['&rostra_servers'] }}"
   become: true
   gather_facts: false
   any_errors_fatal: true
@@ -53,4 +79,13 @@
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: destroy.yml
-      when: inventory_hostname in groups['rostra_servers']
+
+- name: Summarize the run
+  hosts: *hosts
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Name the hosts that were skipped
+      ansible.builtin.import_role:
+        name: rostra.rostra.rostra
+        tasks_from: summary.yml

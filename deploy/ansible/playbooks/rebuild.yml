@@ -55,3 +55,13 @@
       when:
         - not ansible_check_mode and not rostra_rebuild_preview | default(false) | bool
         - rostra_trusted_cas | default([]) | length > 0
+
+- name: Summarize the run
+  hosts: rostra_servers:rostra_agents
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Name the hosts that were skipped
+      ansible.builtin.import_role:
+        name: rostra.rostra.rostra
+        tasks_from: summary.yml

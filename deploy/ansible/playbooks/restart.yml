@@ -4,12 +4,18 @@
   hosts: rostra_servers:rostra_agents
   become: true
   gather_facts: false
-  any_errors_fatal: true
   tasks:
     - name: Group the hosts by the result of their last restart
-      ansible.builtin.include_role:
+      ansible.builtin.import_role:
         name: rostra.rostra.rostra
         tasks_from: unfinished_restart.yml
+
+    - name: Require the servers
+      ansible.builtin.import_role:
+        name: rostra.rostra.rostra
+        tasks_from: require_servers.yml
+      vars:
+        rostra_needs_all_servers: true
 
 - name: Finish the earlier restarts
   hosts: "{{ groups['rostra_unfinished_restarts'] | default('!all') }}"
@@ -42,10 +48,31 @@
   any_errors_fatal: true
   tasks: *restart
 
-- name: Restart the client agents
+- name: Plan the batches of client agents
   hosts: rostra_agents:!rostra_servers
   become: true
   gather_facts: false
-  serial: "{{ rostra_agents_at_once | default(1) }}"
+  any_errors_fatal: true
+  tasks:
+    - name: Plan the batches
+      ansible.builtin.import_role:
+        name: rostra.rostra.rostra
+        tasks_from: plan_batches.yml
+
+- name: Restart the client agents
+  hosts: "{{ hostvars.localhost.rostra_rolling.hosts | default('!all') }}"
+  become: true
+  gather_facts: false
+  serial: "{{ hostvars.localhost.rostra_rolling.sizes | default(rostra_agents_at_once | default(1), true) }}"
   any_errors_fatal: true
   tasks: *restart
+
+- name: Summarize the run
+  hosts: rostra_servers:rostra_agents
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Name the hosts that were skipped
+      ansible.builtin.import_role:
+        name: rostra.rostra.rostra
+        tasks_from: summary.yml

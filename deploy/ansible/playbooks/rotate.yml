@@ -22,7 +22,7 @@
     - name: Rotate the agent token
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
-        tasks_from: rotate_agent_token.yml
+        tasks_from: rotate_agent_tokens.yml
 
     - name: Rotate the DNS token
       ansible.builtin.include_role:
@@ -59,3 +59,13 @@
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: rotate_management_token.yml
+
+- name: Summarize the run
+  hosts: rostra_servers:rostra_agents
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Name the hosts that were skipped
+      ansible.builtin.import_role:
+        name: rostra.rostra.rostra
+        tasks_from: summary.yml

@@ -27,9 +27,15 @@
   become: true
   gather_facts: false
   tasks:
-    - name: Install and configure
-      ansible.builtin.include_role:
+    - name: Validate the inventory
+      ansible.builtin.import_role:
         name: rostra.rostra.rostra
+        tasks_from: validate.yml
+
+    - name: Install and configure
+      ansible.builtin.import_role:
+        name: rostra.rostra.rostra
+        tasks_from: prepare.yml
 
 - name: Add new servers
   hosts: rostra_servers
@@ -54,3 +60,13 @@
         tasks_from: retire.yml
       vars:
         rostra_only_dead: false
+
+- name: Summarize the run
+  hosts: rostra_servers:rostra_agents
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Name the hosts that were skipped
+      ansible.builtin.import_role:
+        name: rostra.rostra.rostra
+        tasks_from: summary.yml

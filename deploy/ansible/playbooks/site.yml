@@ -3,11 +3,21 @@
   hosts: rostra_servers:rostra_agents
   become: true
   gather_facts: false
-  any_errors_fatal: true
   tasks:
-    - name: Install and configure
-      ansible.builtin.include_role:
+    - name: Validate the inventory
+      ansible.builtin.import_role:
         name: rostra.rostra.rostra
+        tasks_from: validate.yml
+
+    - name: Install and configure
+      ansible.builtin.import_role:
+        name: rostra.rostra.rostra
+        tasks_from: prepare.yml
+
+    - name: Require the servers
+      ansible.builtin.import_role:
+        name: rostra.rostra.rostra
+        tasks_from: require_servers.yml
 
 - name: Start the servers
   hosts: rostra_servers
@@ -37,34 +47,23 @@
         tasks_from: leaf_ttl.yml
       when: rostra_is_prepared is defined and rostra_leaf_cert_ttl | default('', true) | length > 0
 
-- name: Start the client agents
-  hosts: rostra_agents:!rostra_servers
+# The servers take part, because Ansible would end the whole run if all hosts of a play failed.
+- name: Start the client agents, and configure DNS forwarding and Prometheus
+  hosts: rostra_servers:rostra_agents
   become: true
   gather_facts: false
   tasks:
     - name: Join the cluster
       ansible.builtin.include_role:
-        name: rostra.rostra.rostra_agent
-      when: rostra_is_prepared is defined # a check ends before, on a new host
+        name: rostra.rostra.rostra
+        tasks_from: client.yml
+      when: rostra_is_prepared is defined and inventory_hostname not in groups['rostra_servers'] # a check ends before, on a new host
 
-- name: Configure DNS forwarding and Prometheus
-  hosts: rostra_servers:rostra_agents
-  become: true
-  gather_facts: false
-  tasks:
-    - name: Let DNS resolve the names of other sites
+    - name: Configure DNS forwarding and Prometheus
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
-        tasks_from: dns_token.yml
-      when: rostra_is_prepared is defined and rostra_follows_primary
-    - name: Configure DNS forwarding
-      ansible.builtin.include_role:
-        name: rostra.rostra.rostra_dns
-      when: rostra_is_prepared is defined and rostra_dns_state is defined
-    - name: Configure Prometheus
-      ansible.builtin.include_role:
-        name: rostra.rostra.rostra_monitoring
-      when: rostra_is_prepared is defined and rostra_monitoring | default(false)
+        tasks_from: site_extras.yml
+      when: rostra_is_prepared is defined and (rostra_follows_primary or rostra_dns_state is defined or rostra_monitoring | default(false))
 
 - name: Apply the cluster-wide configuration
   hosts: rostra_servers
@@ -85,3 +84,13 @@
         - rostra_is_prepared is defined
         - rostra_is_operator_host
         - rostra_recovery_key_dir | default('.') | length > 0
+
+- name: Summarize the run
+  hosts: rostra_servers:rostra_agents
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Name what is left to do
+      ansible.builtin.import_role:
+        name: rostra.rostra.rostra
+        tasks_from: site_summary.yml

@@ -3,13 +3,26 @@
   hosts: rostra_servers:rostra_agents
   become: true
   gather_facts: false
-  any_errors_fatal: true
   tasks:
-    - name: Install it beside the running version
-      ansible.builtin.include_role:
+    - name: Validate the inventory
+      ansible.builtin.import_role:
         name: rostra.rostra.rostra
+        tasks_from: validate.yml
+
+    - name: Install it beside the running version
+      ansible.builtin.import_role:
+        name: rostra.rostra.rostra
+        tasks_from: prepare.yml
       vars:
         rostra_only_installs: true # each host gets its configuration and units when it is its turn
+        rostra_needs_all_servers: true
+
+    - name: Require the servers
+      ansible.builtin.import_role:
+        name: rostra.rostra.rostra
+        tasks_from: require_servers.yml
+      vars:
+        rostra_needs_all_servers: true
 
 - name: Find the leader
   hosts: rostra_servers
@@ -47,11 +60,22 @@
         name: rostra.rostra.rostra
         tasks_from: exchange.yml
 
-- name: Upgrade the client agents
+- name: Plan the batches of client agents
   hosts: rostra_agents:!rostra_servers
   become: true
   gather_facts: false
-  serial: "{{ rostra_agents_at_once | default(1) }}"
+  any_errors_fatal: true
+  tasks:
+    - name: Plan the batches
+      ansible.builtin.import_role:
+        name: rostra.rostra.rostra
+        tasks_from: plan_batches.yml
+
+- name: Upgrade the client agents
+  hosts: "{{ hostvars.localhost.rostra_rolling.hosts | default('!all') }}"
+  become: true
+  gather_facts: false
+  serial: "{{ hostvars.localhost.rostra_rolling.sizes | default(rostra_agents_at_once | default(1), true) }}"
   any_errors_fatal: true
   tasks:
     - name: Upgrade the host
@@ -69,3 +93,13 @@
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: earlier_proxies.yml
+
+- name: Summarize the run
+  hosts: rostra_servers:rostra_agents
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Name the hosts that were skipped
+      ansible.builtin.import_role:
+        name: rostra.rostra.rostra
+        tasks_from: summary.yml

@@ -16,9 +16,12 @@ from rostra.wire.feature_level import LEVEL
 from tests.lab import hosts
 from tests.support.lab.builds import built
 from tests.support.processes import REPO
+from tests.support.releases import COMMITS
 from tests.support.waiting import PATIENCE
 
 ANSIBLE = Path(sys.executable).parent
+#: The release whose collection is compared with this one.
+RELEASED = "0.5.0.dev1"
 TREES = Path(os.environ.get("ROSTRA_LAB", REPO / "build" / "lab"))
 
 
@@ -28,12 +31,13 @@ class Ansible:
 
     lab: hosts.Lab
     inventory: dict[str, Any]
+    timeout_s: float = 300
 
     def play(self, name: str, *words: str) -> subprocess.CompletedProcess[str]:
         """A playbook of the collection, or the one at a path."""
         with self._begin(name, *words) as playing:
             try:
-                out, err = playing.communicate(timeout=300 * PATIENCE)
+                out, err = playing.communicate(timeout=self.timeout_s * PATIENCE)
             finally:
                 playing.kill()
         return subprocess.CompletedProcess(playing.args, playing.returncode, out, err)
@@ -63,6 +67,7 @@ class Ansible:
             "ANSIBLE_SSH_ARGS": ssh,
             "ANSIBLE_SSH_CONTROL_PATH_DIR": str(self.lab.directory / "cp"),  # another lab has the same addresses
             "ANSIBLE_FORKS": "10",
+            "ANSIBLE_INTERNAL_POLL_INTERVAL": "0.02",  # by default, a waiting controller wakes every millisecond
             "ANSIBLE_TIMEOUT": "60",  # for ssh to connect
             "ANSIBLE_HOME": str(self.lab.directory / "ansible"),
             "ANSIBLE_NOCOLOR": "1",
@@ -115,15 +120,16 @@ def wheels_of(lab: hosts.Lab, version: str, *, starts: bool = True, level: int =
     return wheels
 
 
-def installed(lab: hosts.Lab) -> None:
-    """The collection, for `play`."""
+def released_collection(lab: hosts.Lab) -> Path:
+    """Return the source of the collection of `RELEASED`. It needs the git history."""
+    archive = lab.directory / "released.tar"
+    hosts.run("git", "-C", str(REPO), "archive", f"--output={archive}", COMMITS[RELEASED], "deploy")
+    hosts.run("tar", "-C", str(lab.directory), "-xf", str(archive))
+    return lab.directory / "deploy/ansible"
+
+
+def installed(lab: hosts.Lab, source: Path = REPO / "deploy/ansible") -> None:
+    """Install the collection for `play`, in place of any other version."""
     env = {**os.environ, "ANSIBLE_HOME": str(lab.directory / "ansible")}
-    words = [
-        "collection",
-        "install",
-        "--offline",
-        str(REPO / "deploy/ansible"),
-        "-p",
-        str(lab.directory / "collections"),
-    ]
+    words = ["collection", "install", "--offline", "--force", str(source), "-p", str(lab.directory / "collections")]
     subprocess.run([ANSIBLE / "ansible-galaxy", *words], env=env, check=True, capture_output=True)

@@ -186,6 +186,16 @@ def asking(module, about):
         module.fail_json(msg=str(e))
 
 
+def accessor_of(api, secret):
+    """Return the AccessorID of the token with this secret, or None if there is none."""
+    try:
+        return api.ask("GET", ["acl", "token", "self"], as_who=secret)["AccessorID"]
+    except Refused as e:
+        if e.status != 403:
+            raise
+        return None
+
+
 def settle(module, before, after, write, result=None):
     """Call `write(name, wanted)` for each object that differs between `before` and `after`, and exit the module.
 

@@ -109,7 +109,7 @@ from ansible.module_utils.basic import AnsibleModule
 from ansible_collections.rostra.rostra.plugins.module_utils.api import (
     ARGUMENTS,
     PRESENT_OR_ABSENT,
-    Refused,
+    accessor_of,
     asked,
     asking,
     new_secret,
@@ -118,16 +118,6 @@ from ansible_collections.rostra.rostra.plugins.module_utils.api import (
     shown,
     written_links,
 )
-
-
-def accessor_of(api, secret):
-    """Return the AccessorID of the token with this secret, or None if there is none."""
-    try:
-        return api.ask("GET", ["acl", "token", "self"], as_who=secret)["AccessorID"]
-    except Refused as e:
-        if e.status != 403:
-            raise
-        return None
 
 
 def main():

@@ -59,10 +59,9 @@ passing:
   elements: str
 """
 
-import time
-
 from ansible.module_utils.basic import AnsibleModule
 from ansible_collections.rostra.rostra.plugins.module_utils.api import ARGUMENTS, asking
+from ansible_collections.rostra.rostra.plugins.module_utils.health_gates import await_checks
 
 
 def main():
@@ -77,23 +76,12 @@ def main():
         },
         supports_check_mode=True,
     )
-    given = module.params
-    began = since = time.monotonic()
-    with asking(module, f"the checks of {given['node']}") as api:
-        while True:
-            checks = {one["CheckID"]: one for one in api.ask("GET", ["health", "node", given["node"]]) or ()}
-            passing = sorted(name for name, one in checks.items() if one["Status"] == "passing")
-            awaited = [name for name in given["passing"] if name in checks or not given["may_be_gone"]]
-            failing = [name for name in awaited if name not in passing]
-            now = time.monotonic()
-            if not failing and now - since >= given["hold"]:
-                module.exit_json(changed=False, passing=passing)
-            if failing and now - began >= given["timeout"]:
-                why = [f"{name} ({checks.get(name, {}).get('Output', 'not found')[:200]})" for name in failing]
-                module.fail_json(msg=f"these checks of {given['node']} do not pass: {', '.join(why)}")
-            if failing:
-                since = now
-            time.sleep(0.25)
+    name = module.params["node"]
+    with asking(module, f"the checks of {name}") as api:
+        answer = await_checks(api, [{**module.params, "name": name}])[name]
+    if "error" in answer:
+        module.fail_json(msg=answer["error"])
+    module.exit_json(changed=False, passing=answer["passing"])
 
 
 if __name__ == "__main__":

@@ -16,20 +16,12 @@ options:
     description: The only Python to try. If it is empty, the module searches the path.
     type: str
     required: true
-  version_dir:
-    description: The directory of the version to install.
-    type: path
+  installation:
+    description: The role's variable C(rostra_installation).
+    type: dict
     required: true
-  config_dir:
-    description: The configuration directory.
-    type: path
-    required: true
-  data_dir:
-    description: The data directory.
-    type: path
-    required: true
-  user:
-    description: The user of the units.
+  envoy_package:
+    description: The file name of the wanted Debian package of Envoy, or nothing.
     type: str
     required: true
   server:
@@ -42,10 +34,8 @@ EXAMPLES = r"""
 - name: Inspect the host
   rostra.rostra.rostra_host_info:
     python: ""
-    version_dir: /opt/rostra/0.5.0
-    config_dir: /etc/rostra.d
-    data_dir: /var/lib/rostra
-    user: rostra
+    installation: "{{ rostra_installation }}"
+    envoy_package: ""
     server: false
 """
 
@@ -56,12 +46,10 @@ host:
   type: dict
 """
 
-import grp
 import hashlib
 import json
 import os
 import platform
-import pwd
 import re
 import shutil
 import stat
@@ -69,6 +57,9 @@ from pathlib import Path
 from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
+from ansible_collections.rostra.rostra.plugins.module_utils.agent_config import kept_settings
+from ansible_collections.rostra.rostra.plugins.module_utils.host_files import HostFiles
+from ansible_collections.rostra.rostra.plugins.module_utils.installation import Installation
 
 PYTHONS = ("/usr/bin/python3", "python3.14", "python3.13", "python3.12", "python3.11", "python3")
 UNITS = Path("/etc/systemd/system")
@@ -89,6 +80,12 @@ print(json.dumps({
     "has_venv": bool(importlib.util.find_spec("ensurepip")),
     "missing": [name for name in sys.argv[1:] if not importlib.util.find_spec("_" + name)],
 }))
+"""
+EXPIRY = """
+import sys, time
+from cryptography import x509
+certificate = x509.load_pem_x509_certificate(open(sys.argv[1], "rb").read(65536))
+print("expired" if certificate.not_valid_after_utc.timestamp() < time.time() else "valid")
 """
 
 
@@ -163,31 +160,22 @@ def runs_firewalld(module: AnsibleModule) -> bool:
     return module.run_command(["systemctl", "is-active", "firewalld.service"])[0] == 0
 
 
-def system(module: AnsibleModule) -> dict[str, Any]:
+def system(module: AnsibleModule, needs_python: bool) -> dict[str, Any]:
     library, version = platform.libc_ver()
     return {
         "machine": platform.machine(),
         "kernel": numbers(platform.release())[:2],
         "glibc": numbers(version)[:2] if library == "glibc" else [],
         "systemd": systemd_version(module),
-        "pythons": pythons(module),
+        "pythons": pythons(module) if needs_python else [],
         "nft": module.get_bin_path("nft") or "",
         "missing_programs": [name for name in ("tar", "gzip", "/bin/kill") if not shutil.which(name)],
         "has_dpkg": bool(shutil.which("dpkg") and read("/etc/debian_version")),
         "has_firewalld": runs_firewalld(module),
-        "searches_usr_local": "/usr/local/bin" in os.get_exec_path(),
         "ephemeral_ports": numbers(read("/proc/sys/net/ipv4/ip_local_port_range")) or [0, 0],
         "ptrace_scope": int(read("/proc/sys/kernel/yama/ptrace_scope") or 0),
         "destroys_sockets": "CONFIG_INET_DIAG_DESTROY is not set" not in read(f"/boot/config-{platform.release()}"),
     }
-
-
-def account(name: str) -> list[str]:
-    try:
-        user = pwd.getpwnam(name)
-        return [grp.getgrgid(user.pw_gid).gr_name, user.pw_dir, user.pw_shell]
-    except KeyError:
-        return []
 
 
 def anchors(data_dir: Path) -> list[str]:
@@ -199,52 +187,69 @@ def anchors(data_dir: Path) -> list[str]:
     return [hashlib.sha256(pem.strip().encode()).hexdigest() for pem in certificates]
 
 
-def units() -> dict[str, str]:
-    """Return the hashes of the unit files that have the right owner and mode."""
-    hashes = {}
-    for path in UNITS.glob("rostra*.service"):
-        found = path.lstat()
-        if (found.st_mode, found.st_uid, found.st_gid) == (0o100644, 0, 0):
-            hashes[path.name] = hashlib.sha256(path.read_bytes()).hexdigest()
-    return hashes
+def certificate_state(module: AnsibleModule, file: Path, python: str) -> str:
+    """Return "missing", "expired" or "valid". A damaged file counts as valid, because the agent reports it."""
+    if not file.exists():
+        return "missing"
+    if os.path.exists(python) and module.run_command([python, "-IBc", EXPIRY, str(file)])[1].strip() == "expired":
+        return "expired"
+    return "valid"
 
 
-def installation(given: dict[str, Any]) -> dict[str, Any]:
-    version_dir = Path(given["version_dir"])
-    config_dir = Path(given["config_dir"])
-    data_dir = Path(given["data_dir"])
-    has_version = (version_dir / "complete").exists() and (version_dir / "bin/python").exists()
-    directories = (version_dir.parent, config_dir, data_dir)
+def needs_envoy_package(module: AnsibleModule) -> bool:
+    if not module.params["envoy_package"] or not shutil.which("dpkg-query"):
+        return False
+    form = "--showformat=${db:Status-Status} ${Package}_${Version}_${Architecture}.deb"
+    found = module.run_command(["dpkg-query", "--show", form, "rostra-envoy"], expand_user_and_vars=False)[1]
+    return found != f"installed {module.params['envoy_package']}"
+
+
+def imported_services(config_dir: Path) -> list[str]:
+    """Return the names of the services that were imported from Consul."""
+    text = read(config_dir / "from-consul.json")
+    return [service["name"] for service in json.loads(text)["services"]] if text else []
+
+
+def state(module: AnsibleModule) -> dict[str, Any]:
+    wanted = module.params["installation"]
+    installation = Installation(module, wanted)
+    config_dir = Path(wanted["config_dir"])
+    data_dir = Path(wanted["data_dir"])
+    pending = HostFiles(module, dry_run=True)
+    installation.ensure(pending)
+    needs = {
+        "needs_file": installation.needs_file(),
+        "needs_envoy_package": needs_envoy_package(module),
+        "needs_activation": not os.path.lexists(installation.directory / "current"),
+    }
+    directories = (installation.directory, config_dir, data_dir)
     return {
-        "account": account(given["user"]),
+        **needs,
+        "needs_installation": bool(pending.diffs) or any(needs.values()),
         "anchors": anchors(data_dir),
-        "units": units(),
+        "certificate": certificate_state(module, data_dir / "tls/issued.pem", wanted["python"]),
+        "kept_settings": kept_settings(config_dir, data_dir),
+        "imported_services": imported_services(config_dir),
         "free_mb": shutil.disk_usage(nearest_existing(data_dir)).free // 2**20,
         "hidden_directories": [str(path) for path in directories if str(path.resolve()).startswith(HIDDEN)],
-        "is_noexec": bool(os.statvfs(nearest_existing(version_dir)).f_flag & os.ST_NOEXEC),
+        "is_noexec": bool(os.statvfs(nearest_existing(installation.version)).f_flag & os.ST_NOEXEC),
         "is_new": not (data_dir / "node-id").exists(),
+        "has_foreign_consul_command": installation.has_foreign_consul_command(),
         "has_package": os.path.exists("/usr/lib/systemd/system/rostra.service"),
         "has_own_unit": (UNITS / "rostra.service").exists(),
         "has_rules": (UNITS / "rostra-firewall.service").exists(),
+        "has_reserved_ports": (UNITS / "rostra-ports.service").exists(),
         "has_opened_ports": (config_dir / "firewalld.ports").exists(),
-        "has_version": has_version,
-        "has_private_version": has_version and not (version_dir / "bin").stat().st_mode & stat.S_IXOTH,
-        "has_envoy": has_version and (version_dir / "complete-envoy").exists(),
     }
 
 
 def main() -> None:
-    types = {
-        "python": "str",
-        "version_dir": "path",
-        "config_dir": "path",
-        "data_dir": "path",
-        "user": "str",
-        "server": "bool",
-    }
+    types = {"python": "str", "installation": "dict", "envoy_package": "str", "server": "bool"}
     options = {name: {"type": kind, "required": True} for name, kind in types.items()}
     module = AnsibleModule(argument_spec=options, supports_check_mode=True)
-    module.exit_json(changed=False, host={**system(module), **installation(module.params)})
+    found = state(module)
+    needs_python = found["needs_file"] or module.params["installation"]["is_packaged"]
+    module.exit_json(changed=False, host={**system(module, needs_python), **found})
 
 
 if __name__ == "__main__":

@@ -61,62 +61,8 @@ tokens:
 import time
 
 from ansible.module_utils.basic import AnsibleModule
-from ansible_collections.rostra.rostra.plugins.module_utils.api import ARGUMENTS, Refused, asking
-
-ALIVE = 1
-#: How long to wait while a dead node still appears alive, or another membership change is in progress.
-PATIENCE_S = 30
-
-
-def member(api, name):
-    """Return the node's entry in the member list, or None."""
-    return next((one for one in api.ask("GET", ["agent", "members"]) or () if one["Name"] == name), None)
-
-
-def server(api, name):
-    """Return the node's entry in the Raft configuration, or None."""
-    found = api.ask("GET", ["operator", "raft", "configuration"])["Servers"] or ()
-    return next((one for one in found if one["Node"] == name), None)
-
-
-def take_out(api, name, until):
-    """Remove the node, and return the result of `revoke`. This is idempotent. Raises Refused."""
-    while listed := server(api, name):
-        try:
-            api.ask("DELETE", ["operator", "raft", "peer"], query={"id": listed["ID"]})
-        except Refused as e:
-            if "another change" not in str(e) or time.monotonic() > until:
-                raise
-            time.sleep(0.5)
-    return revoke(api, name, "revoke")
-
-
-def revoke_removed(api, name, force):
-    """Revoke a node that is no member any more. Return the result of `revoke`, or None. Raises Refused.
-
-    Without `force`, a name whose key is unknown keeps its tokens, because they may be meant for a new host.
-    """
-    for action in ("revoke",) if force else ("revoke-previous", "revoke"):  # older versions have only the last
-        try:
-            return revoke(api, name, action)
-        except Refused as e:
-            if "no member is called" in str(e):
-                return None
-            if action == "revoke":
-                raise
-    return None
-
-
-def revoke(api, name, action):
-    """Revoke the node, and delete the plays' tokens for it, which a secondary only blocks. List its tokens."""
-    report = api.ask("PUT", ["operator", "node", name, action], query={"report": "true"})
-    deleted = set()
-    for token in api.ask("GET", ["acl", "tokens"]) or ():
-        if token["Description"].startswith("rostra-") and token["Description"].endswith(f" on {name}"):
-            api.ask("DELETE", ["acl", "token", token["AccessorID"]])
-            deleted.add(token["AccessorID"])
-    tokens = report["Tokens"] if isinstance(report, dict) else []
-    return [{**token, "Outcome": "deleted"} if token["AccessorID"] in deleted else token for token in tokens]
+from ansible_collections.rostra.rostra.plugins.module_utils import membership
+from ansible_collections.rostra.rostra.plugins.module_utils.api import ARGUMENTS, asking
 
 
 def main():
@@ -131,25 +77,20 @@ def main():
     )
     name = module.params["name"]
     force = module.params["force"]
-    until = time.monotonic() + PATIENCE_S
+    until = time.monotonic() + membership.PATIENCE_S
+    awaited = [] if force or module.check_mode else [name]
     with asking(module, f"{name} was not removed") as api:
-        found = member(api, name)
-        listed = server(api, name)
-        while found and found["Status"] == ALIVE and not force and not module.check_mode:
-            if time.monotonic() > until:
-                module.fail_json(
-                    msg=f"{name} ({found['Addr']}) is alive: stop its agent, or give the new node another name"
-                )
-            time.sleep(0.5)
-            found = member(api, name)
-        changed = bool(found or listed)
-        tokens = None
-        if changed and not module.check_mode:
-            tokens = take_out(api, name, until)
-        elif not module.check_mode:
-            tokens = revoke_removed(api, name, force)
-            changed = tokens is not None
-    module.exit_json(changed=changed, was_server=bool(listed), tokens=tokens or [])
+        was_server = name in membership.servers(api)
+        found = membership.members_after_failure_detection(api, awaited, until).get(name)
+        if awaited and found and found["Status"] == membership.ALIVE:
+            module.fail_json(msg=membership.still_alive(found))
+        is_known = bool(found) or was_server
+        if module.check_mode:
+            module.exit_json(changed=is_known, was_server=was_server, tokens=[])
+        report = membership.take_out(api, name, until) if is_known else membership.revoke_removed(api, name, force)
+        deleted = set() if report is None else membership.delete_host_tokens(api, [name])
+    tokens = [{**token, "Outcome": "deleted"} if token["AccessorID"] in deleted else token for token in report or ()]
+    module.exit_json(changed=report is not None, was_server=was_server, tokens=tokens)
 
 
 if __name__ == "__main__":

@@ -84,8 +84,8 @@ rostra_config_dir: /etc/rostra.d
 rostra_data_dir: /var/lib/rostra
 # The management token, on servers. Only root can read it.
 rostra_token_file: /etc/rostra/management-token
-# The server of this host's site on which the plays create tokens. Choose another if this one is lost.
-rostra_operator_host: "{{ rostra_site_servers | first }}"
+# The server of this host's site on which the plays create tokens: the first that can be reached.
+rostra_operator_host: "{{ (rostra_site_servers | reject('in', rostra_down_servers | default([])) | list + rostra_site_servers) | first }}"
 rostra_least_free_mb: 500
 rostra_firewall: false # whether to restrict the cluster's ports to its nodes with nftables
 # Whether to open the cluster's ports in firewalld, if it runs. Unset: true on a new host, and unchanged on any other.
@@ -96,6 +96,9 @@ rostra_firewalld_zone: "" # empty: the zone of the interface with rostra_bind_ad
 # a restart, so `hold` should be longer than their intervals.
 rostra_upgrade_hold: 12
 rostra_upgrade_timeout: 60
+# For upgrade.yml and restart.yml: the largest share of the client agents in one batch. A batch has at most half of a service's hosts.
+# 0: the batches have rostra_agents_at_once hosts, by default one.
+rostra_batch_percent: 0
 # Whether the play `restart` also restarts hosts on which no setting awaits a restart.
 rostra_restart_all: false
 # Whether it also restarts rostra-proxies.service if that is due, which closes the host's mesh connections, and how long the node is in

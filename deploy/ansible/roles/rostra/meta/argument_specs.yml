@@ -142,6 +142,9 @@ argument_specs:
       rostra_operator_host:
         type: str
         description: The server on which the plays create tokens and run cluster operations.
+      rostra_batch_percent:
+        type: int
+        description: The largest share of the client agents that a rolling play takes at once. A batch has at most half of a service's hosts.
       rostra_least_free_mb:
         type: int
         description: Minimum free space for the data directory, in MB.

@@ -1,11 +1,12 @@
 ---
 - name: Wait until all servers are healthy
-  ansible.builtin.include_tasks: healthy.yml
+  ansible.builtin.import_tasks: healthy.yml
 
 - name: List the passing checks
-  rostra.rostra.rostra_health_info:
-    address: "{{ rostra_api }}"
-    token_file: "{{ rostra_token_file }}"
-    node: "{{ rostra_node_name }}"
-  delegate_to: "{{ rostra_operator_host }}"
-  register: rostra_checks_now
+  ansible.builtin.import_tasks: ask_servers.yml
+  vars:
+    rostra_step: await_nodes
+
+- name: Remember the passing checks
+  ansible.builtin.set_fact:
+    rostra_checks_now: "{{ rostra_answer }}"

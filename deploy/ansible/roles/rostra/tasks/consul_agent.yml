@@ -37,6 +37,9 @@
   ansible.builtin.set_fact:
     rostra_was_consul_server: "{{ 'of a server' in rostra_taken.stdout | default('') }}"
 
+- name: List the imported services
+  ansible.builtin.import_tasks: inspect.yml
+
 - name: Allow the agent to register the imported services
   ansible.builtin.include_tasks: rights.yml
 

@@ -10,22 +10,18 @@
       when: inventory_hostname in groups['rostra_servers']
 
     - name: Remove the node from the cluster
-      rostra.rostra.rostra_node:
-        address: "{{ rostra_api }}"
-        token_file: "{{ rostra_token_file }}"
-        name: "{{ rostra_node_name }}"
-        state: absent
-        force: true
-      delegate_to: "{{ rostra_operator_host }}"
+      ansible.builtin.include_tasks: ask_servers.yml
+      vars:
+        rostra_step: remove_nodes
 
 - name: Delete the host's DNS token
-  rostra.rostra.rostra_acl_token:
-    address: "{{ rostra_api }}"
-    token_file: "{{ rostra_token_file }}"
-    description: rostra-dns on {{ rostra_node_name }}
-    state: absent
-  delegate_to: "{{ rostra_staying | first | default(inventory_hostname if rostra_is_server else rostra_operator_host) }}"
-  failed_when: false # the primary may be unreachable, and the token's only copy is deleted below
+  ansible.builtin.include_tasks: ask_servers.yml
+  vars:
+    rostra_step: delete_described_tokens
+    rostra_asked_server: "{{ rostra_staying | first | default(inventory_hostname if rostra_is_server else rostra_operator_host) }}"
+    rostra_request:
+      description: rostra-dns on {{ rostra_node_name }}
+    rostra_may_fail: true # the primary may be unreachable, and the token's only copy is deleted below
   when: rostra_is_follower and (rostra_staying | length > 0 or rostra_is_server or rostra_operator_host in rostra_members)
 
 - name: Remove DNS forwarding
@@ -68,9 +64,12 @@
     record: "{{ rostra_config_dir }}/firewalld.ports"
 
 - name: Remove the consul command
-  ansible.builtin.import_tasks: consul_command.yml
-  vars:
-    rostra_wants_consul_link: false
+  ansible.builtin.command:
+    argv: [find, /usr/local/bin/consul, -maxdepth, "0", -lname, "{{ rostra_program }}", -print, "{{ '-true' if ansible_check_mode else '-delete' }}"]
+  register: rostra_consul_link
+  changed_when: rostra_consul_link.stdout | length > 0
+  failed_when: false # there may be none
+  check_mode: false
 
 - name: Remove the package
   ansible.builtin.command:

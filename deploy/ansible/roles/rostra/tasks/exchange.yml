@@ -25,7 +25,7 @@
   when: not ansible_check_mode and rostra_is_due and rostra_current.stat.lnk_target == rostra_proven.stat.lnk_target
   block:
     - name: Check the health before the upgrade
-      ansible.builtin.import_tasks: before_restart.yml
+      ansible.builtin.include_tasks: before_restart.yml
 
     - name: Back up the configuration and units
       ansible.builtin.command:
@@ -66,23 +66,25 @@
         rostra_used: "{{ rostra_version }}"
 
     - name: Write the configuration and units
-      ansible.builtin.include_tasks: configure.yml
+      ansible.builtin.import_tasks: configure.yml
+      vars:
+        rostra_is_upgrade: true
 
     - name: Restart behind the health gates
-      ansible.builtin.import_tasks: restart_units.yml
+      ansible.builtin.include_tasks: restart_units.yml
 
     - name: Record the held feature level
       ansible.builtin.copy:
         dest: "{{ rostra_install_dir }}/held"
         content: "level {{ rostra_max_feature_level | int }}"
         mode: "0644"
-      when: rostra_held.stat.exists and rostra_held_level | int > 0
+      when: rostra_held.stat.exists and rostra_configured.held_level > 0
 
     - name: Record that no feature level is held
       ansible.builtin.file:
         path: "{{ rostra_install_dir }}/held"
         state: absent
-      when: rostra_held.stat.exists and rostra_held_level | int == 0
+      when: rostra_held.stat.exists and rostra_configured.held_level == 0
 
     - name: Mark the new version as healthy
       ansible.builtin.file:

@@ -1,21 +1,22 @@
 ---
 # Before anything listens.
+- name: List the current servers # including those that are about to leave
+  ansible.builtin.command:
+    argv: [rostra, operator, raft, list-peers, "-token-file={{ rostra_token_file }}"]
+  environment:
+    CONSUL_HTTP_ADDR: "{{ rostra_api }}"
+  delegate_to: "{{ item }}"
+  loop: "{{ rostra_play_operators }}"
+  run_once: true
+  ignore_unreachable: true
+  register: rostra_peers_now
+  changed_when: false
+  failed_when: false
+  check_mode: false
+
 - name: Restrict the cluster's ports to its nodes
   when: rostra_firewall | bool
   block:
-    - name: List the current servers # including those that are about to leave
-      ansible.builtin.command:
-        argv: [rostra, operator, raft, list-peers, "-token-file={{ rostra_token_file }}"]
-      environment:
-        CONSUL_HTTP_ADDR: "{{ rostra_api }}"
-      delegate_to: "{{ item }}"
-      loop: "{{ rostra_play_sites | map('extract', rostra_operators) if rostra_has_sites else [rostra_operator_host] }}"
-      run_once: true
-      register: rostra_peers_now
-      changed_when: false
-      failed_when: false
-      check_mode: false
-
     - name: Write the firewall rules and their unit
       ansible.builtin.template:
         src: "{{ item.key }}.j2"

@@ -1,12 +1,6 @@
 ---
-- name: Find the servers that belong to a cluster
-  ansible.builtin.stat:
-    path: "{{ rostra_data_dir }}/tls/issued.pem"
-  delegate_to: "{{ item }}"
-  loop: "{{ rostra_play_sites | map('extract', rostra_servers_by_site) | flatten if rostra_has_sites else rostra_site_servers }}"
-  run_once: true
-  ignore_unreachable: true
-  register: rostra_states
+- name: Probe the servers
+  ansible.builtin.import_tasks: probe_servers.yml
 
 - name: Record the cluster's servers
   ansible.builtin.set_fact:

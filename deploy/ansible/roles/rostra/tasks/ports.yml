@@ -23,7 +23,7 @@
   ansible.builtin.shell:
     cmd: systemctl disable --now rostra-ports.service && rm /etc/systemd/system/rostra-ports.service
     removes: /etc/systemd/system/rostra-ports.service
-  when: "'rostra-ports.service' in rostra_host.units and rostra_ports.ephemeral | length == 0"
+  when: rostra_host.has_reserved_ports and rostra_ports.ephemeral | length == 0
 
 - name: Open or close the cluster's ports in firewalld
   rostra.rostra.rostra_firewalld:

@@ -1,28 +1,29 @@
 ---
-- name: Validate the sites
-  ansible.builtin.import_tasks: sites.yml
+- name: Probe the servers
+  ansible.builtin.import_tasks: probe_servers.yml
 
 - name: Inspect the host
-  rostra.rostra.rostra_host_info:
-    python: "{{ '/usr/bin/python3' if rostra_is_packaged else rostra_python }}"
-    version_dir: "{{ rostra_install_dir }}/{{ rostra_version }}"
-    config_dir: "{{ rostra_config_dir }}"
-    data_dir: "{{ rostra_data_dir }}"
-    user: "{{ rostra_user }}"
-    server: "{{ inventory_hostname in groups['rostra_servers'] | default([]) }}"
-  register: rostra_looked
+  ansible.builtin.import_tasks: inspect.yml
 
-- name: Validate the inventory and the host
+- name: Stop if the controller lacks a file that a host needs
   ansible.builtin.assert:
-    that: rostra_problems | length == 0
+    that: rostra_lines | length == 0
     quiet: true
-    fail_msg: "{{ inventory_hostname }}: {{ rostra_problems | join('; ') }}"
+    fail_msg: "{{ rostra_lines }}"
+  run_once: true
+  any_errors_fatal: true
   vars:
-    rostra_problems: "{{ lookup('ansible.builtin.template', 'problems.j2') | default('', true) | split('\n') | map('trim') | select | list }}"
+    rostra_lines: "{{ lookup('ansible.builtin.template', 'file_problems.j2') | default('', true) | split('\n') | select | list }}"
 
-- name: Report the host's limitations
-  ansible.builtin.debug:
-    msg: "{{ rostra_limits }}"
+- name: Check that Rostra can run on the host
+  ansible.builtin.assert:
+    that: rostra_host_problems | length == 0
+    quiet: "{{ rostra_limits | length == 0 }}"
+    fail_msg: "{{ inventory_hostname }}: {{ rostra_host_problems | join('; ') }}"
+    success_msg: "{{ rostra_limits or 'Rostra can run here' }}"
   vars:
+    rostra_host_problems: "{{ lookup('ansible.builtin.template', 'host_problems.j2') | default('', true) | split('\n') | map('trim') | select | list }}"
     rostra_limits: "{{ lookup('ansible.builtin.template', 'platform_limits.j2') | default('', true) | split('\n') | select | list }}"
-  when: rostra_limits | length > 0
+
+- name: Require the servers
+  ansible.builtin.import_tasks: require_servers.yml

@@ -2,10 +2,6 @@
 # After a rebuild, the cluster does not know the token of an agent that joined, or got a new token, after the snapshot.
 # It is created again with the secret that the agent has, so the agent is neither reconfigured nor restarted.
 - name: Restore the agent's token if the snapshot lacks it
-  module_defaults:
-    group/rostra.rostra.rostra:
-      address: "{{ rostra_api }}"
-      token_file: "{{ rostra_token_file }}"
   block:
     - name: Copy the agent's token to a file in memory
       ansible.builtin.command:
@@ -42,41 +38,18 @@
           have new addresses, run rostra.rostra.site, and then this play again
 
     - name: Create the token again
+      ansible.builtin.include_tasks: restore_agent_token.yml
       when: rostra_own_token.rc != 0
-      block:
-        - name: Bring its secret to the first server
-          ansible.builtin.include_tasks: hand_over.yml
-          vars:
-            rostra_handed:
-              from: "{{ inventory_hostname }}"
-              file: "{{ rostra_on_the_way }}"
-              to: "{{ rostra_operator_host }}"
-              as: "{{ rostra_on_the_way }}"
-
-        - name: Create the policy for answering DNS queries
-          rostra.rostra.rostra_acl_policy:
-            name: rostra-agent-dns
-            rules: 'node_prefix "" { policy = "read" } service_prefix "" { policy = "read" } query_prefix "" { policy = "read" }'
-          delegate_to: "{{ rostra_operator_host }}"
-          throttle: 1 # the hosts share it
-
-        - name: Create the token
-          rostra.rostra.rostra_acl_token:
-            description: "agent of {{ rostra_node_name }}, created again on {{ now(utc=true, fmt='%Y-%m-%dT%H:%M:%SZ') }}"
-            node_identities: ["{{ rostra_node_name | lower }}"]
-            service_identities: "{{ rostra_all_services | map(attribute='name') | list }}"
-            policies: [rostra-agent-dns]
-            secret_file: "{{ rostra_on_the_way }}"
-          delegate_to: "{{ rostra_operator_host }}"
 
   always:
-    - name: Remove the copies of the secret
+    - name: Remove the copy of the secret
       ansible.builtin.file:
         path: "{{ rostra_on_the_way }}"
         state: absent
-      delegate_to: "{{ item }}"
-      loop: ["{{ inventory_hostname }}", "{{ rostra_operator_host }}"]
       changed_when: false
 
+- name: List the services that were imported from Consul
+  ansible.builtin.import_tasks: inspect.yml
+
 - name: Let it register its services
-  ansible.builtin.include_tasks: rights.yml
+  ansible.builtin.import_tasks: rights.yml

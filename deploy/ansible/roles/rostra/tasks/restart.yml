@@ -58,7 +58,7 @@
       when: not rostra_unfinished.stat.exists
       block:
         - name: Check the health before the restart
-          ansible.builtin.import_tasks: before_restart.yml
+          ansible.builtin.include_tasks: before_restart.yml
 
         - name: Save the passing checks
           ansible.builtin.copy:
@@ -73,7 +73,7 @@
       register: rostra_kept
 
     - name: Restart behind the health gates
-      ansible.builtin.import_tasks: restart_units.yml
+      ansible.builtin.include_tasks: restart_units.yml
       vars:
         rostra_before: "{{ rostra_kept.content | b64decode | from_json }}"
 

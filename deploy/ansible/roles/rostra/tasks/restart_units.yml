@@ -21,7 +21,7 @@
   ansible.builtin.file:
     path: "{{ rostra_data_dir }}/offline"
     state: absent
-  when: rostra_host_defaults is defined and 'mesh' not in rostra_host_defaults.stdout | from_json
+  when: "'mesh' in rostra_configured.unsupported | default([])"
 
 - name: Remove the stored services and keys if this version cannot keep them current
   ansible.builtin.file:
@@ -30,7 +30,7 @@
   loop: [catalog, keys]
   loop_control:
     loop_var: rostra_stored_file
-  when: rostra_host_defaults is defined and 'http' not in rostra_host_defaults.stdout | from_json
+  when: "'http' in rostra_configured.unsupported | default([])"
 
 - name: Wait until all servers are healthy again
   ansible.builtin.include_tasks: healthy.yml
@@ -39,12 +39,11 @@
   ansible.builtin.include_tasks: "{{ 'restart_proxies.yml' if rostra_before.drains | default(false) else 'proxies.yml' }}"
 
 - name: Verify that the checks still pass
-  rostra.rostra.rostra_health_info:
-    address: "{{ rostra_api }}"
-    token_file: "{{ rostra_token_file }}"
-    node: "{{ rostra_node_name }}"
-    passing: "{{ rostra_before.passing }}"
-    may_be_gone: "{{ rostra_configured | default({}) is changed }}" # the inventory may have removed a service
-    hold: "{{ rostra_upgrade_hold if rostra_before.passing | length > 1 else 0 }}" # one is the node's own
-    timeout: "{{ rostra_upgrade_timeout }}"
-  delegate_to: "{{ rostra_operator_host }}"
+  ansible.builtin.import_tasks: ask_servers.yml
+  vars:
+    rostra_step: await_nodes
+    rostra_request:
+      passing: "{{ rostra_before.passing }}"
+      may_be_gone: "{{ rostra_configured.config_changed | default(false) }}" # the inventory may have removed a service
+      hold: "{{ rostra_upgrade_hold if rostra_before.passing | length > 1 else 0 }}" # one is the node's own
+      timeout: "{{ rostra_upgrade_timeout }}"

@@ -20,12 +20,11 @@
         rostra_renews_tokens: true
 
     - name: Delete the temporary DNS token
-      rostra.rostra.rostra_acl_token:
-        address: "{{ rostra_api }}"
-        token_file: "{{ rostra_token_file }}"
-        description: rostra-dns-temporary on {{ rostra_node_name }}
-        state: absent
-      delegate_to: "{{ rostra_operator_host }}"
+      ansible.builtin.include_tasks: ask_servers.yml
+      vars:
+        rostra_step: delete_described_tokens
+        rostra_request:
+          description: rostra-dns-temporary on {{ rostra_node_name }}
 
     - name: Remove its file
       ansible.builtin.file:

@@ -37,11 +37,14 @@
   when: inventory_hostname == rostra_operator_host
 
 - name: Join the cluster
-  ansible.builtin.include_tasks: join.yml
+  ansible.builtin.include_tasks: "{{ 'would_join.yml' if ansible_check_mode else 'join.yml' }}"
   when: inventory_hostname not in rostra_members + [rostra_operator_host]
+  vars:
+    rostra_batch_hosts: "{{ ansible_play_batch }}"
 
 - name: Start the server and its agent
-  ansible.builtin.include_tasks: run.yml
+  ansible.builtin.import_tasks: run.yml
+  when: inventory_hostname in rostra_members + [rostra_operator_host]
 
 - name: Check for the management token
   ansible.builtin.stat:
@@ -68,6 +71,9 @@
 
 - name: Wait until all servers are healthy
   ansible.builtin.include_tasks: healthy.yml
+  vars:
+    rostra_excused_nodes: >- # a new server needs all others
+      {{ rostra_unreachable_servers | map('extract', rostra_fleet.node_names) | list if inventory_hostname in rostra_members else [] }}
 
 - name: Allow the agent to register its services
   ansible.builtin.include_tasks: rights.yml

@@ -1,10 +1,24 @@
 ---
 # Every playbook that changes something starts with this check. With `rostra_needs_one_site`, the run must be limited to one site.
-- name: Validate the sites of the inventory
+- name: List the errors in this host's variables
+  ansible.builtin.set_fact:
+    rostra_problems: "{{ rostra_type_errors or lookup('ansible.builtin.template', rostra_checker) | default('', true) | split('\n') | map('trim') | select | list }}"
+    # These matter only if the host turns out to need the file.
+    rostra_file_problems: "{{ rostra_missing_files if rostra_checks_all and not rostra_type_errors else {} }}"
+  vars:
+    rostra_checks_all: "{{ rostra_checks_all_variables | default(false) }}"
+    rostra_checker: "{{ 'inventory_problems.j2' if rostra_checks_all else 'site_problems.j2' }}"
+    rostra_type_errors: "{{ rostra_types.argument_errors | default([rostra_types.msg] if 'exception' in rostra_types else []) if rostra_checks_all else [] }}"
+  any_errors_fatal: true
+
+- name: Stop at an error in the inventory
   ansible.builtin.assert:
-    that: rostra_site_problems | length == 0
+    that: rostra_lines | length == 0
     quiet: true
-    fail_msg: "{{ inventory_hostname }}: {{ rostra_site_problems | join('; ') }}"
+    fail_msg: "{{ rostra_lines }}"
+  run_once: true
   any_errors_fatal: true
   vars:
-    rostra_site_problems: "{{ lookup('ansible.builtin.template', 'site_problems.j2') | default('', true) | split('\n') | map('trim') | select | list }}"
+    rostra_lines: >-
+      {{ ansible_play_batch | zip(ansible_play_batch | map('extract', hostvars) | map(attribute='rostra_problems', default=[]))
+      | rostra.rostra.rostra_report }}

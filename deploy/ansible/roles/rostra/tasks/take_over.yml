@@ -14,19 +14,12 @@
   register: rostra_taken
   changed_when: not rostra_taken.stdout.startswith('Unchanged')
 
-- name: Choose the settings that only new hosts get
-  ansible.builtin.import_tasks: host_defaults.yml
-  when: rostra_consul.rc == 0
-
 - name: Write the configuration with Consul's ports
-  ansible.builtin.template:
-    src: rostra.json.j2
-    dest: "{{ rostra_config_dir }}/rostra.json.next"
-    owner: root
-    group: "{{ rostra_group }}"
-    mode: "0640"
-    validate: "{{ rostra_program }} validate -quiet -config-format=json %s"
-  diff: false
+  rostra.rostra.rostra_configure:
+    installation: "{{ rostra_installation }}"
+    config: "{{ rostra_agent_config | to_json }}"
+    file: rostra.json.next
+    max_feature_level: "{{ rostra_max_feature_level }}"
   when: rostra_consul.rc == 0
 
 - name: Switch from Consul to Rostra

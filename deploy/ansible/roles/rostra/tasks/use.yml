@@ -11,7 +11,7 @@
       - "{{ rostra_install_dir }}/{{ rostra_used }}"
   environment:
     DEBIAN_FRONTEND: noninteractive
-    SYSTEMD_OFFLINE: "{{ rostra_current.stat.exists | int }}" # 1: the package leaves the restart to upgrade.yml
+    SYSTEMD_OFFLINE: "{{ 0 if rostra_is_first_use | default(false) else 1 }}" # 1: the package leaves the restart to upgrade.yml
   changed_when: true
   when: rostra_is_packaged
 

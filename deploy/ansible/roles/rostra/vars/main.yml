@@ -6,8 +6,64 @@ rostra_api: "unix://{{ rostra_data_dir }}/agent.sock"
 rostra_here: "{{ lookup('ansible.builtin.env', 'PWD') }}"
 # What preflight.yml has seen. One look costs a tenth of ten tasks that each look at one file.
 rostra_host: "{{ rostra_looked.host }}"
-# This host's `archive` and `python`, or a `problem`.
+# This host's `archive`, `wheels` and `python`, or a `problem`.
 rostra_choice: "{{ [rostra_here, rostra_wheelhouse] | path_join | rostra.rostra.rostra_wheelhouse(rostra_host, rostra_envoy | bool) }}"
+rostra_needs_archive: "{{ rostra_host.needs_file and not rostra_is_packaged }}"
+# For each need that rostra_host_info can report: why the controller cannot meet it, or "".
+rostra_missing_files:
+  needs_file: >-
+    {{ ('' if [rostra_here, rostra_package] | path_join is file else 'rostra_package: ' ~ rostra_package ~ ' is not on the controller')
+    if rostra_is_packaged else ([rostra_here, rostra_wheelhouse] | path_join | rostra.rostra.rostra_wheelhouse(none, false)).get('problem', '') }}
+  needs_envoy_package: >-
+    {{ '' if [rostra_here, rostra_envoy_package] | path_join is file else 'rostra_envoy_package: ' ~ rostra_envoy_package ~ ' is not on the controller' }}
+# What the modules need to know about the installation.
+rostra_installation:
+  version: "{{ rostra_version | default('none', true) }}"
+  is_packaged: "{{ rostra_is_packaged }}"
+  envoy: "{{ rostra_envoy | bool and not rostra_is_packaged }}"
+  consul_command: "{{ rostra_consul_command | bool }}"
+  user: "{{ rostra_user }}"
+  group: "{{ rostra_group }}"
+  install_dir: "{{ rostra_install_dir }}"
+  config_dir: "{{ rostra_config_dir }}"
+  data_dir: "{{ rostra_data_dir }}"
+  program: "{{ rostra_program }}"
+  python: "{{ rostra_own_python }}"
+  needrestart: "{{ lookup('ansible.builtin.file', 'needrestart/rostra.conf', rstrip=false) }}" # the package has the same file
+# What module_utils/agent_config.py composes rostra.json from.
+rostra_agent_config:
+  settings: "{{ rostra_settings | combine(rostra_optional_settings | dict2items | selectattr('value') | items2dict) }}"
+  switches:
+    mesh: "{{ none if rostra_offline_mesh is none else rostra_offline_mesh | bool }}"
+    http: "{{ none if rostra_offline_http is none else rostra_offline_http | bool }}"
+  key_prefixes: "{{ rostra_offline_key_prefixes }}"
+  kept_by_servers: >-
+    {{ rostra_site_servers | map('extract', hostvars) | map(attribute='rostra_looked.host.kept_settings', default={}) | list
+    if rostra_is_server else [] }}
+  overrides: "{{ rostra_config }}"
+rostra_settings: >-
+  {{ {'node_name': rostra_node_name, 'datacenter': rostra_datacenter, 'data_dir': rostra_data_dir, 'bind_addr': rostra_bind_address,
+  'client_addr': rostra_client_address, 'server': rostra_is_server, 'retry_join': rostra_server_addresses,
+  'ports': {'http': rostra_http_port | int, 'dns': rostra_dns_port | int, 'https': rostra_https_port | int or -1},
+  'addresses': {'https': rostra_bind_address}, 'acl': {'enabled': true, 'default_policy': 'deny', 'enable_token_persistence': true},
+  'services': rostra_all_services, 'checks': rostra_checks} }}
+rostra_optional_settings: >-
+  {{ {'consul_api': rostra_consul_api | default('', true) | string, 'advertise_addr_wan': rostra_wan_address,
+  'primary_datacenter': rostra_primary_datacenter if rostra_has_sites else ''} }}
+rostra_server_addresses: >-
+  {% set found = [] %}{% for host in rostra_site_servers %}{% set variables = hostvars[host] %}{%
+  set _ = found.append(variables.rostra_bind_address | default(variables.ansible_host | default(host))) %}{% endfor %}{{ found }}
+rostra_unit_texts: >-
+  {{ dict(rostra_unit_files | zip(query('ansible.builtin.template', *(rostra_unit_files | map('regex_replace', '$', '.j2'))))) }}
+# This host's result of tasks/ask_servers.yml.
+rostra_answer: >-
+  {{ rostra_site_answer.nodes[rostra_open_request.name] if 'nodes' in rostra_site_answer
+  else {'error': rostra_open_request.server ~ (' cannot be reached: ' if rostra_site_answer is unreachable else ': ') ~ rostra_site_answer.msg} }}
+rostra_site_answer: "{{ rostra_answers.results | selectattr('rostra_site_requests.0', 'eq', rostra_open_request.server) | first }}"
+# Hosts join, and get new agent tokens, in batches. A batch is known by the position of its first host in the play.
+rostra_batch_size: 100
+rostra_batch_start: "{{ ansible_play_hosts_all.index(inventory_hostname) // rostra_batch_size * rostra_batch_size }}"
+rostra_batch_hosts: "{{ ansible_play_hosts_all[rostra_batch | int:rostra_batch | int + rostra_batch_size] }}"
 rostra_ports: >-
   {{ {'server': rostra_is_server, 'services': rostra_all_services,
   'ports': {'http': rostra_http_port, 'dns': rostra_dns_port, 'https': rostra_https_port}}
@@ -21,8 +77,6 @@ rostra_gateway_service: >-
   {{ {'kind': 'mesh-gateway', 'name': 'mesh-gateway', 'port': rostra_mesh_gateway_port | int}
   | combine({'meta': {'dial-out': 'true'}} if rostra_mesh_gateway_dials_out | bool else {},
   {'tagged_addresses': {'wan': {'address': rostra_mesh_gateway_wan_address or rostra_bind_address, 'port': rostra_mesh_gateway_wan_port | int}}}) }}
-# The role that gives this host's agent the permissions of a mesh gateway. Deleting it takes them away.
-rostra_gateway_role: "rostra-gateway-{{ rostra_node_name | regex_replace('[^A-Za-z0-9_-]', '-') }}"
 rostra_units: "{{ ['rostra-server.service', 'rostra.service'] if rostra_is_server else ['rostra.service'] }}"
 rostra_unit_files: "{{ rostra_units + ['rostra-proxies.service'] }}" # rostra.service wants it
 rostra_is_packaged: "{{ rostra_package | length > 0 }}"
@@ -68,7 +122,6 @@ rostra_live_command: "{{ ['rostra', 'migrate'] + rostra_live_commands[rostra_mig
 rostra_on_the_way: "/run/rostra-secret-{{ rostra_node_name }}"
 # What a token of tasks/token.yml is called.
 rostra_purpose: "{{ rostra_wanted.policy }} on {{ rostra_node_name }}"
-rostra_rotates: "rostra-rotates-{{ rostra_node_name | regex_replace('[^A-Za-z0-9_-]', '-') }}"
 # Description of the management tokens that rotate.yml creates, followed by the previous token's accessor ID.
 # Later runs find these tokens by this text, so do not change it.
 rostra_management_purpose: may do everything, for the plays of Ansible, after
@@ -76,10 +129,6 @@ rostra_management_purpose: may do everything, for the plays of Ansible, after
 rostra_is_due: >-
   {{ [rostra_proven.stat.lnk_target, rostra_current.stat.lnk_target] != [rostra_version, rostra_version]
   or (rostra_held.stat.exists and rostra_held.stat.checksum != ('level ' ~ rostra_max_feature_level | int) | hash('sha1')) }}
-# The `max_feature_level` to write, or 0 if none is wanted or the active version lacks the setting.
-rostra_held_level: >-
-  {{ rostra_max_feature_level | int
-  if rostra_agent_flags is undefined or '-max-feature-level' in rostra_agent_flags.stdout ~ rostra_agent_flags.stderr else 0 }}
 # Whether a play waits until the server of this host has a vote.
 rostra_votes: "{{ rostra_is_server }}"
 # The plays take these over as a whole. So each has to be theirs by its name: not /etc, or /var/backups.
@@ -135,7 +184,9 @@ rostra_site_batch: "{{ ansible_play_batch | select('in', rostra_site_servers) | 
 rostra_operators: >-
   {% set found = {} %}{% for name, servers in rostra_servers_by_site.items() %}{%
   set chosen = hostvars[servers[0]].rostra_operator_host | default('') %}{%
-  set _ = found.update({name: chosen if chosen in servers else servers[0]}) %}{% endfor %}{{ found }}
+  set reachable = servers | reject('in', rostra_down_servers | default([])) | list %}{%
+  set _ = found.update({name: chosen if chosen in servers else (reachable + servers)[0]}) %}{% endfor %}{{ found }}
+rostra_play_operators: "{{ rostra_play_sites | map('extract', rostra_operators) | list if rostra_has_sites else [rostra_operator_host] }}"
 rostra_primary_host: "{{ rostra_operators[rostra_primary_datacenter] if rostra_is_follower else rostra_operator_host }}"
 # The states of a link that both sites have agreed to.
 rostra_linked_states: [establishing, active, failing, conflict]

@@ -1,0 +1,67 @@
+"""Compose a host's rostra.json from the inventory and from the settings that the host keeps.
+
+Some settings are defaults only for new hosts, because an upgrade must not put keys on disk, change the headers or reads
+that applications get, or remove nodes. Any other host keeps its values, or their absence.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+#: {key: its block} of the switches that are on for a new host. Older releases refuse some of them.
+NEW_HOST_SWITCHES = {"mesh": "offline_start", "http": "offline_start", "replace_forwarded_headers": "proxy"}
+NEW_SITE_RECONNECT_TIMEOUT = "168h"
+
+
+def kept_settings(config_dir: Path, data_dir: Path) -> dict[str, Any]:
+    """Return the values that the host keeps. None stands for an absent one. A new host lacks `reconnect_timeout`."""
+    config = {}
+    try:
+        config = json.loads((config_dir / "rostra.json").read_bytes())
+    except FileNotFoundError:
+        if not (data_dir / "node-id").exists():
+            return dict.fromkeys(NEW_HOST_SWITCHES, True)
+    except ValueError:
+        pass
+    kept = {key: _at(config, block, key) for key, block in NEW_HOST_SWITCHES.items()}
+    return {**kept, "reconnect_timeout": _at(config, "reconnect_timeout")}
+
+
+def compose(wanted: Mapping[str, Any], kept: Mapping[str, Any], unsupported: Collection[str], held_level: int) -> str:
+    """Return the file's text. `wanted` is the role's variable `rostra_agent_config`."""
+    config = wanted["settings"]
+    for key, block in NEW_HOST_SWITCHES.items():
+        chosen = wanted["switches"].get(key)
+        value = kept[key] if chosen is None else chosen
+        if value is not None and key not in unsupported:
+            config = _merged(config, {block: {key: value}})
+    if wanted["key_prefixes"] and "http" not in unsupported:
+        config = _merged(config, {"offline_start": {"key_prefixes": wanted["key_prefixes"]}})
+    # A new server copies the timeout, or its absence, from the existing servers.
+    timeouts = [one["reconnect_timeout"] for one in (kept, *wanted["kept_by_servers"]) if "reconnect_timeout" in one]
+    timeout = timeouts[0] if timeouts else NEW_SITE_RECONNECT_TIMEOUT
+    if config["server"] and timeout:
+        config = {**config, "reconnect_timeout": timeout}
+    if held_level:
+        config = {**config, "max_feature_level": held_level}
+    return json.dumps(_merged(config, wanted["overrides"]), indent=4, sort_keys=True) + "\n"
+
+
+def _merged(base: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+    merged = dict(base)
+    for key, value in changes.items():
+        are_blocks = isinstance(value, Mapping) and isinstance(base.get(key), Mapping)
+        merged[key] = _merged(base[key], value) if are_blocks else value
+    return merged
+
+
+def _at(value: Any, *keys: str) -> Any:
+    with suppress(KeyError, TypeError):
+        for key in keys:
+            value = value[key]
+        return value
+    return None

@@ -1,0 +1,191 @@
+#!/usr/bin/python
+"""Write a host's configuration and units."""
+
+from __future__ import annotations
+
+DOCUMENTATION = r"""
+module: rostra_configure
+short_description: Write a host's configuration and units
+version_added: 0.5.0
+description:
+  - Internal to the role C(rostra). Each file is validated before it replaces the previous one.
+author:
+  - The authors of Rostra (@rostra)
+options:
+  installation:
+    description: The role's variable C(rostra_installation).
+    type: dict
+    required: true
+  config:
+    description: The role's variable C(rostra_agent_config), as JSON text, so that no log shows its secrets.
+    type: str
+    required: true
+  file:
+    description: The file's name in the configuration directory.
+    type: str
+    default: rostra.json
+  units:
+    description: The text of each unit, by its name.
+    type: dict
+    default: {}
+  verifies_units:
+    description: Whether systemd can verify a unit before it is written.
+    type: bool
+    default: false
+  max_feature_level:
+    description: The feature level to hold, or 0.
+    type: int
+    default: 0
+  is_upgrade:
+    description: Whether another version has just been activated.
+    type: bool
+    default: false
+"""
+
+EXAMPLES = r"""
+- name: Write the configuration
+  rostra.rostra.rostra_configure:
+    installation: "{{ rostra_installation }}"
+    config: "{{ rostra_agent_config | to_json }}"
+"""
+
+RETURN = r"""
+is_installed:
+  description: Whether Rostra is installed. In check mode, a new host is not configured.
+  returned: success
+  type: bool
+config_changed:
+  description: Whether the configuration's text has changed.
+  returned: success
+  type: bool
+held_level:
+  description: The feature level that the configuration holds, or 0.
+  returned: success
+  type: int
+unsupported:
+  description: The switches that the active version refuses, if that had to be found out.
+  returned: success
+  type: list
+"""
+
+import json
+from functools import cache
+from pathlib import Path
+
+from ansible.module_utils.basic import AnsibleModule
+from ansible_collections.rostra.rostra.plugins.module_utils.agent_config import (
+    NEW_HOST_SWITCHES,
+    compose,
+    kept_settings,
+)
+from ansible_collections.rostra.rostra.plugins.module_utils.changes import changes
+from ansible_collections.rostra.rostra.plugins.module_utils.host_files import Access, HostFiles, read_text
+
+UNITS = Path("/etc/systemd/system")
+
+
+def run(module: AnsibleModule, *command: str, stdin: str | None = None) -> tuple[int, str]:
+    """Return the exit status, and all output."""
+    status, output, errors = module.run_command(list(command), data=stdin, expand_user_and_vars=False)
+    return status, (output + errors).strip()
+
+
+def level_to_hold(module: AnsibleModule) -> int:
+    """Return the `max_feature_level` to write, or 0 if none is wanted or the active version lacks the setting."""
+    wanted = module.params["max_feature_level"]
+    installation = module.params["installation"]
+    if wanted <= 0:
+        return 0
+    if "-max-feature-level" in run(module, installation["program"], "agent", "-help")[1]:
+        return wanted
+    level = run(module, installation["python"], "-Ic", "from rostra.wire.rpc import LEVEL; print(LEVEL)")[1]
+    if not level.isdigit() or int(level) > wanted:
+        module.fail_json(
+            msg=f"this version has feature level {level}, and cannot apply rostra_max_feature_level:"
+            " correct or remove that variable"
+        )
+    return 0
+
+
+def unsupported_switches(module: AnsibleModule) -> list[str]:
+    validate = (module.params["installation"]["program"], "validate", "-config-format=json", "/dev/stdin")
+    return [
+        key
+        for key, block in NEW_HOST_SWITCHES.items()
+        if block in run(module, *validate, stdin=json.dumps({block: {key: True}}))[1]
+    ]
+
+
+@cache
+def config_errors(module: AnsibleModule, text: str) -> str:
+    file = Path(module.tmpdir, "rostra.json")
+    file.write_text(text)
+    status, output = run(module, module.params["installation"]["program"], "validate", "-quiet", str(file))
+    return (output.replace(module.tmpdir + "/", "") or f"exit status {status}") if status else ""
+
+
+def write_config(module: AnsibleModule, files: HostFiles, held_level: int) -> dict[str, object]:
+    installation = module.params["installation"]
+    config_dir = Path(installation["config_dir"])
+    path = config_dir / module.params["file"]
+    wanted = json.loads(module.params["config"])
+    kept = kept_settings(config_dir, Path(installation["data_dir"]))
+    before = read_text(path)
+    text = compose(wanted, kept, (), held_level)
+    unsupported = []
+    if module.params["is_upgrade"] or (text != before and config_errors(module, text)):
+        unsupported = unsupported_switches(module)
+        text = compose(wanted, kept, unsupported, held_level)
+    if text != before and (errors := config_errors(module, text)):
+        module.fail_json(msg=f"the inventory's settings are invalid, so {path} was not changed: {errors}")
+    summary = "\n".join(changes(read_text(config_dir / "rostra.json") or "", text)) or "no setting has changed"
+    files.file(path, text, Access(0o640, "root", installation["group"]), summary=summary)
+    return {"config_changed": text != before, "unsupported": unsupported}
+
+
+def write_units(module: AnsibleModule, files: HostFiles) -> None:
+    units = module.params["units"]
+    changed = [name for name, text in units.items() if read_text(UNITS / name) != text]
+    if changed and module.params["verifies_units"]:
+        for name in changed:
+            Path(module.tmpdir, name).write_text(units[name])
+        status, output = run(module, "systemd-analyze", "verify", *(f"{module.tmpdir}/{name}" for name in changed))
+        if status:
+            module.fail_json(msg=f"systemd refuses the units, so they were not changed: {output}")
+    for name, text in units.items():
+        files.file(UNITS / name, text)
+
+
+def main() -> None:
+    module = AnsibleModule(
+        argument_spec={
+            "installation": {"type": "dict", "required": True},
+            "config": {"type": "str", "required": True, "no_log": True},
+            "file": {"type": "str", "default": "rostra.json"},
+            "units": {"type": "dict", "default": {}},
+            "verifies_units": {"type": "bool", "default": False},
+            "max_feature_level": {"type": "int", "default": 0},
+            "is_upgrade": {"type": "bool", "default": False},
+        },
+        supports_check_mode=True,
+    )
+    installation = module.params["installation"]
+    files = HostFiles(module, dry_run=module.check_mode)
+    try:
+        files.directory(Path(installation["config_dir"]), Access(0o750, "root", installation["group"]))
+        if module.check_mode and not Path(installation["program"]).exists():
+            module.warn("the preview of a new host ends here: it would be configured, join the cluster and start")
+            module.exit_json(changed=True, diff=files.diffs, is_installed=False)
+        held_level = level_to_hold(module)
+        record = Path(installation["install_dir"], "held")
+        if held_level and not record.exists():  # only an upgrade changes it, because only a restart changes the hold
+            files.file(record, f"level {held_level}")
+        result = write_config(module, files, held_level)
+        write_units(module, files)
+    except OSError as error:
+        module.fail_json(msg=f"the host was not configured: {error}")
+    module.exit_json(changed=bool(files.diffs), diff=files.diffs, is_installed=True, held_level=held_level, **result)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,18 @@
+---
+- name: Find the servers that belong to a cluster
+  ansible.builtin.stat:
+    path: "{{ rostra_data_dir }}/tls/issued.pem"
+    get_checksum: false
+    get_mime: false
+    get_attributes: false
+  delegate_to: "{{ item }}"
+  loop: "{{ rostra_play_sites | map('extract', rostra_servers_by_site) | flatten if rostra_has_sites else rostra_site_servers }}"
+  run_once: true
+  ignore_unreachable: true
+  failed_when: false
+  register: rostra_states
+
+- name: Record the servers that cannot be reached
+  ansible.builtin.set_fact:
+    rostra_down_servers: "{{ rostra_states.results | rejectattr('stat', 'defined') | map(attribute='item') | list }}"
+  run_once: true

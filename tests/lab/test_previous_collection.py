@@ -1,0 +1,49 @@
+"""This collection takes over the hosts that a released one installed."""
+
+import pytest
+
+from tests.support.lab.collection import Ansible, installed, released_collection
+from tests.support.lab.plays import play
+from tests.support.lab.site import APPLICATION, REACH, SERVICES
+from tests.support.processes import eventually
+
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(1800)]
+
+#: Opens a connection through the mesh, and uses it only when /run/send exists.
+HOLD = """
+import os, socket, time
+connection = socket.create_connection(("127.0.0.1", 9191))
+while not os.path.exists("/run/send"):
+    time.sleep(0.1)
+connection.sendall(b"GET / HTTP/1.0\\r\\n\\r\\n")
+open("/run/response", "wb").write(connection.recv(12))
+"""
+
+
+def test_takeover_changes_nothing_and_closes_no_connection(lab, wheelhouse):
+    installed(lab, released_collection(lab))
+    about = {name: {"ansible_host": lab.add(name).address, "rostra_services": [SERVICES[name]]} for name in SERVICES}
+    common = {
+        "rostra_wheelhouse": str(wheelhouse),
+        "ansible_user": "root",
+        "ansible_python_interpreter": "/usr/bin/python3",
+        "rostra_intentions": [{"source": "web", "destination": "api"}],
+        "rostra_firewall": True,
+    }
+    groups = {"rostra_servers": "api-1", "rostra_agents": "web-1"}
+    children = {group: {"hosts": {name: about[name]}} for group, name in groups.items()}
+    ansible = Ansible(lab, {"all": {"vars": common, "children": children}})
+    web = lab.hosts["web-1"]
+    lab.hosts["api-1"].said(*APPLICATION)
+    play(ansible, "site")
+    eventually("a call passes", lambda: web.said(*REACH) == "200\n", 30, 1)
+    web.said("systemd-run", "python3", "-c", HOLD)
+
+    installed(lab)
+    output = play(ansible, "site", "--diff").stdout
+
+    web.said("touch", "/run/send")
+    eventually("the old connection works", lambda: web.call("cat", "/run/response").stdout == "HTTP/1.0 200", 10)
+    assert "rostra.json" not in output
+    assert "firewall.nft" not in output
+    assert set(ansible.changed(play(ansible, "site")).values()) == {(0, 0)}

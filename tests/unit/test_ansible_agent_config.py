@@ -1,0 +1,45 @@
+"""The settings that the role enables only on new hosts."""
+
+import json
+import runpy
+
+import pytest
+
+from tests.support.processes import REPO
+
+agent_config = runpy.run_path(str(REPO / "deploy/ansible/plugins/module_utils/agent_config.py"))
+
+ON = {"offline_start": {"mesh": True}}
+NEW = {"offline_start": {"mesh": True, "http": True}}
+OFF = {"offline_start": {"mesh": False, "http": True}}
+REPLACES = {"proxy": {"replace_forwarded_headers": True}}
+WEEK = {"reconnect_timeout": "168h"}
+DAY = {"reconnect_timeout": "24h"}
+ALL_SWITCHES = ["mesh", "http", "replace_forwarded_headers"]
+#: The host's files, what differs from the role's defaults, and the expected settings.
+HOSTS = {
+    "new": ({}, {}, NEW | REPLACES | WEEK),
+    "new, declined": ({}, {"switches": {"mesh": False}}, OFF | REPLACES | WEEK),
+    "new, among servers with a timeout": ({}, {"kept_by_servers": [{}, DAY]}, NEW | REPLACES | DAY),
+    "new, among servers without one": ({}, {"kept_by_servers": [{"reconnect_timeout": None}]}, NEW | REPLACES),
+    "new, overridden": ({}, {"overrides": {"offline_start": {"mesh": False}} | DAY}, OFF | REPLACES | DAY),
+    "rerun": ({"rostra.json": NEW | REPLACES | DAY, "node-id": ""}, {}, NEW | REPLACES | DAY),
+    "upgraded with mesh": ({"rostra.json": ON, "node-id": ""}, {}, ON),
+    "upgraded": ({"rostra.json": {}, "node-id": ""}, {}, {}),
+    "upgraded, enabled": ({"rostra.json": {}, "node-id": ""}, {"switches": {"mesh": True}}, ON),
+    "set up by hand": ({"node-id": ""}, {}, {}),
+    "damaged": ({"rostra.json": [], "node-id": ""}, {}, {}),
+    "old release": ({"rostra.json": ON | REPLACES}, {"unsupported": ALL_SWITCHES, "key_prefixes": ["a/"]}, {}),
+}
+
+
+@pytest.mark.parametrize(("files", "given", "expected"), HOSTS.values(), ids=HOSTS)
+def test_only_new_hosts_get_the_new_defaults(files, given, expected, tmp_path):
+    for name, content in files.items():
+        (tmp_path / name).write_text(json.dumps(content))
+    wanted = {"settings": {"server": True}, "switches": {}, "key_prefixes": [], "kept_by_servers": [], "overrides": {}}
+
+    kept = agent_config["kept_settings"](tmp_path, tmp_path)
+    text = agent_config["compose"](wanted | given, kept, given.get("unsupported", ()), 0)
+
+    assert json.loads(text) == {"server": True} | expected
