@@ -1,0 +1,1 @@
+"""The cost of the play `site` for each host of a fleet."""
