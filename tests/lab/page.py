@@ -1,4 +1,4 @@
-"""docs/operate/ansible.md, as its readers follow it: each section's commands, in their order."""
+"""The Ansible pages of the manual, as readers follow them: each section's commands, in their order."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from tests.support.lab.collection import Ansible
 from tests.support.processes import REPO
 
-PAGE = REPO / "docs/operate/ansible.md"
+PAGES = (REPO / "docs/operate/ansible.md", REPO / "docs/operate/ansible-sites.md")
 _EXPORT = "CONSUL_HTTP_TOKEN_FILE=/etc/rostra/management-token"
 #: What the fixtures `wheelhouse` and `installed` do.
 PREPARING = ("make ", "ansible-galaxy ")
@@ -18,7 +18,7 @@ PREPARING = ("make ", "ansible-galaxy ")
 def sections() -> dict[str, list[str]]:
     """{heading: commands}"""
     found: dict[str, list[str]] = {}
-    for part in PAGE.read_text().split("\n## ")[1:]:
+    for part in (part for page in PAGES for part in page.read_text().split("\n## ")[1:]):
         text = re.sub(r"```.*?```", "", part, flags=re.DOTALL)
         found[part.splitlines()[0]] = re.findall(r"^(?: {4}| {7})(\S.*)$", text, re.MULTILINE)  # 7: in a numbered step
     return found
