@@ -109,7 +109,7 @@ def test_debian_package_is_accepted_only_on_debian(bare):
     package.touch()
     output = refusal(bare, rostra_package=str(package), rostra_envoy=False)
     assert "api-1: rostra_package needs Debian or Ubuntu" in output
-    assert "fatal: [web-1]" not in output
+    assert '"web-1: ' not in output
 
 
 def test_second_run_changes_nothing(ansible):

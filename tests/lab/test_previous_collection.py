@@ -45,5 +45,5 @@ def test_takeover_changes_nothing_and_closes_no_connection(lab, wheelhouse):
     web.said("touch", "/run/send")
     eventually("the old connection works", lambda: web.call("cat", "/run/response").stdout == "HTTP/1.0 200", 10)
     assert "rostra.json" not in output
-    assert "firewall.nft" not in output
+    assert "+++ after" not in output
     assert set(ansible.changed(play(ansible, "site")).values()) == {(0, 0)}

@@ -65,7 +65,16 @@
   gather_facts: false
   serial: "{{ hostvars.localhost.rostra_rolling.sizes | default(rostra_agents_at_once | default(1), true) }}"
   any_errors_fatal: true
-  tasks: *restart
+  tasks:
+    - name: Require the hosts of earlier batches
+      ansible.builtin.import_role:
+        name: rostra.rostra.rostra
+        tasks_from: require_earlier_batches.yml
+
+    - name: Restart the host if it is due
+      ansible.builtin.include_role:
+        name: rostra.rostra.rostra
+        tasks_from: restart.yml
 
 - name: Summarize the run
   hosts: rostra_servers:rostra_agents

@@ -78,6 +78,11 @@
   serial: "{{ hostvars.localhost.rostra_rolling.sizes | default(rostra_agents_at_once | default(1), true) }}"
   any_errors_fatal: true
   tasks:
+    - name: Require the hosts of earlier batches
+      ansible.builtin.import_role:
+        name: rostra.rostra.rostra
+        tasks_from: require_earlier_batches.yml
+
     - name: Upgrade the host
       ansible.builtin.include_role:
         name: rostra.rostra.rostra

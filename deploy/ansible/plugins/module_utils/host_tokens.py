@@ -95,6 +95,7 @@ def restore_agent_tokens(batch: Batch) -> Answers:
 
     def restore(node: Fields) -> None:
         links = {"policies": [AGENT_DNS_POLICY], "node_identities": [node["name"].lower()]}
+        links["service_identities"] = sorted(set(node["services"]))
         _create_token(batch, f"agent of {node['name']}, created again on {now}", links, node["sealed"])
 
     return batch.answer_each(restore)
@@ -171,7 +172,11 @@ def _ensure_policy(batch: Batch, name: str, rules: str) -> None:
     found = _policy(batch.api, name) or {}
     if found.get("Rules") != rules and batch.should(f"write the policy {name}"):
         path = ["acl", "policy", *([found["ID"]] if found else [])]
-        batch.api.ask("PUT", path, {**found, "Name": name, "Rules": rules})
+        try:
+            batch.api.ask("PUT", path, {**found, "Name": name, "Rules": rules})
+        except Refused:
+            if (_policy(batch.api, name) or {}).get("Rules") != rules:  # another host's call may have come first
+                raise
 
 
 def _ensure_links(batch: Batch, kind: str, listed: Fields, links: Fields) -> None:

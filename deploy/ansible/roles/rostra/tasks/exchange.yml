@@ -145,7 +145,8 @@
       ansible.builtin.fail:
         msg: >-
           {{ inventory_hostname }} was rolled back to {{ rostra_proven.stat.lnk_target }}, and the upgrade has stopped:
-          with {{ rostra_version }}, "{{ ansible_failed_task.name }}" failed: {{ ansible_failed_result.msg | default('') }}.
+          with {{ rostra_version }}, "{{ ansible_failed_task.name | default('another host of the batch') }}" failed:
+          {{ ansible_failed_result.msg | default('') }}.
           Last log lines: {{ rostra_why.stdout }}
 
 - name: Update the units that redirect to transparent proxies

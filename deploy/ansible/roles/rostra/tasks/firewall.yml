@@ -9,6 +9,8 @@
   loop: "{{ rostra_play_operators }}"
   run_once: true
   ignore_unreachable: true
+  # A task that runs once needs this too, or an unreachable server fails all hosts.
+  ignore_errors: true # noqa: ignore-errors
   register: rostra_peers_now
   changed_when: false
   failed_when: false

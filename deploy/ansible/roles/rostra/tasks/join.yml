@@ -22,17 +22,9 @@
       register: rostra_joined
 
   always:
-    - name: Revoke the batch's join tokens
-      rostra.rostra.rostra_nodes:
-        address: "{{ rostra_api }}"
-        token_file: "{{ rostra_token_file }}"
-        data_dir: "{{ rostra_data_dir }}"
-        step: revoke_join_tokens
-        nodes: "{{ item[1] }}"
-      loop: "{{ rostra_answers.results | default([]) | map(attribute='rostra_site_requests') | list }}"
-      loop_control:
-        label: "{{ item[0] }}"
-      delegate_to: "{{ item[0] }}"
-      run_once: true
-      ignore_unreachable: true
-      ignore_errors: true # they expire
+    - name: Revoke the join token
+      ansible.builtin.import_tasks: ask_servers.yml
+      vars:
+        rostra_step: revoke_join_tokens
+        rostra_candidates: "{{ rostra_batch_hosts }}"
+        rostra_may_fail: true # it expires

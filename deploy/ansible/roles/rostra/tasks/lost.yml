@@ -28,3 +28,4 @@
     rostra_is_led: >-
       {{ ansible_play_hosts | map('extract', hostvars, 'rostra_leader') | selectattr('json', 'defined')
       | map(attribute='json') | select | length > 0 }}
+  run_once: true

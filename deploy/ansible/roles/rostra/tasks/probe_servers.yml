@@ -9,6 +9,8 @@
   loop: "{{ rostra_play_sites | map('extract', rostra_servers_by_site) | flatten if rostra_has_sites else rostra_site_servers }}"
   run_once: true
   ignore_unreachable: true
+  # A task that runs once needs this too, or an unreachable server fails all hosts.
+  ignore_errors: true # noqa: ignore-errors
   failed_when: false
   register: rostra_states
 

@@ -86,6 +86,6 @@
     - name: Stop the restart
       ansible.builtin.fail:
         msg: >-
-          The restart has stopped at {{ inventory_hostname }}: "{{ ansible_failed_task.name }}" failed:
+          The restart has stopped at {{ inventory_hostname }}: "{{ ansible_failed_task.name | default('another host of the batch') }}" failed:
           {{ ansible_failed_result.stderr | default('', true) or ansible_failed_result.msg | default('') }}.
           See `journalctl --identifier=rostra` there, correct the host or the inventory, and run this play again

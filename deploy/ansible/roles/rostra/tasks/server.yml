@@ -39,8 +39,6 @@
 - name: Join the cluster
   ansible.builtin.include_tasks: "{{ 'would_join.yml' if ansible_check_mode else 'join.yml' }}"
   when: inventory_hostname not in rostra_members + [rostra_operator_host]
-  vars:
-    rostra_batch_hosts: "{{ ansible_play_batch }}"
 
 - name: Start the server and its agent
   ansible.builtin.import_tasks: run.yml

@@ -11,6 +11,8 @@
   run_once: true
   register: rostra_listed_members
   ignore_unreachable: true
+  # A task that runs once needs this too, or an unreachable server fails all hosts.
+  ignore_errors: true # noqa: ignore-errors
   failed_when: false
 
 - name: Name the members that the inventory lacks

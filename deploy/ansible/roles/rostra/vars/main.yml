@@ -33,9 +33,9 @@ rostra_installation:
 # What module_utils/agent_config.py composes rostra.json from.
 rostra_agent_config:
   settings: "{{ rostra_settings | combine(rostra_optional_settings | dict2items | selectattr('value') | items2dict) }}"
-  switches:
-    mesh: "{{ none if rostra_offline_mesh is none else rostra_offline_mesh | bool }}"
-    http: "{{ none if rostra_offline_http is none else rostra_offline_http | bool }}"
+  switches: >- # one expression, because Ansible before 2.19 turns a bare none into text
+    {{ {'mesh': none if rostra_offline_mesh is none else rostra_offline_mesh | bool,
+    'http': none if rostra_offline_http is none else rostra_offline_http | bool} }}
   key_prefixes: "{{ rostra_offline_key_prefixes }}"
   kept_by_servers: >-
     {{ rostra_site_servers | map('extract', hostvars) | map(attribute='rostra_looked.host.kept_settings', default={}) | list
@@ -55,7 +55,9 @@ rostra_server_addresses: >-
   set _ = found.append(variables.rostra_bind_address | default(variables.ansible_host | default(host))) %}{% endfor %}{{ found }}
 rostra_unit_texts: >-
   {{ dict(rostra_unit_files | zip(query('ansible.builtin.template', *(rostra_unit_files | map('regex_replace', '$', '.j2'))))) }}
-# This host's result of tasks/ask_servers.yml.
+# This host's request and result in tasks/ask_servers.yml.
+rostra_own_request: >-
+  {{ {'server': rostra_asked_server | default(rostra_operator_host), 'name': rostra_node_name | string} | combine(rostra_request | default({})) }}
 rostra_answer: >-
   {{ rostra_site_answer.nodes[rostra_open_request.name] if 'nodes' in rostra_site_answer
   else {'error': rostra_open_request.server ~ (' cannot be reached: ' if rostra_site_answer is unreachable else ': ') ~ rostra_site_answer.msg} }}
@@ -63,7 +65,7 @@ rostra_site_answer: "{{ rostra_answers.results | selectattr('rostra_site_request
 # Hosts join, and get new agent tokens, in batches. A batch is known by the position of its first host in the play.
 rostra_batch_size: 100
 rostra_batch_start: "{{ ansible_play_hosts_all.index(inventory_hostname) // rostra_batch_size * rostra_batch_size }}"
-rostra_batch_hosts: "{{ ansible_play_hosts_all[rostra_batch | int:rostra_batch | int + rostra_batch_size] }}"
+rostra_batch_hosts: "{{ ansible_play_hosts_all[rostra_batch | int : rostra_batch | int + rostra_batch_size] }}"
 rostra_ports: >-
   {{ {'server': rostra_is_server, 'services': rostra_all_services,
   'ports': {'http': rostra_http_port, 'dns': rostra_dns_port, 'https': rostra_https_port}}

@@ -23,6 +23,7 @@
     name: rostra.rostra.rostra
     tasks_from: token.yml
   vars:
+    rostra_calls_alone: true
     rostra_wanted:
       policy: rostra-monitoring
       rules: 'agent_prefix "" { policy = "read" } node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }'

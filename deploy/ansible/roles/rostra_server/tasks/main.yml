@@ -3,3 +3,5 @@
   ansible.builtin.include_role:
     name: rostra.rostra.rostra
     tasks_from: server.yml
+  vars:
+    rostra_calls_alone: true
