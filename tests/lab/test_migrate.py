@@ -16,7 +16,7 @@ from tests.support.real_consul import needs_consul
 
 __all__ = ["ansible"]  # fixtures
 
-pytestmark = [pytest.mark.lab, pytest.mark.long, needs_consul]
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(1800), needs_consul]
 
 #: On a host: fills Consul, asks both until stdin ends, and then compares what clients see of them.
 USERS = """

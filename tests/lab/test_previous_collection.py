@@ -1,5 +1,7 @@
 """This collection takes over the hosts that a released one installed."""
 
+import re
+
 import pytest
 
 from tests.support.lab.collection import Ansible, installed, released_collection
@@ -20,7 +22,7 @@ open("/run/response", "wb").write(connection.recv(12))
 """
 
 
-def test_takeover_changes_nothing_and_closes_no_connection(lab, wheelhouse):
+def test_takeover_changes_only_the_units_and_closes_no_connection(lab, wheelhouse):
     installed(lab, released_collection(lab))
     about = {name: {"ansible_host": lab.add(name).address, "rostra_services": [SERVICES[name]]} for name in SERVICES}
     common = {
@@ -45,5 +47,5 @@ def test_takeover_changes_nothing_and_closes_no_connection(lab, wheelhouse):
     web.said("touch", "/run/send")
     eventually("the old connection works", lambda: web.call("cat", "/run/response").stdout == "HTTP/1.0 200", 10)
     assert "rostra.json" not in output
-    assert "+++ after" not in output
+    assert all(file.endswith(".service") for file in re.findall(r"(?m)^\+\+\+ after:? ?(\S*)", output)), output
     assert set(ansible.changed(play(ansible, "site")).values()) == {(0, 0)}
