@@ -176,6 +176,7 @@ def test_host_recovers_from_a_30_second_pause(ansible: Ansible) -> None:
         print(f"\n{name} stood still for 30 s: all is back after {thawed.s:.0f} s")
 
 
+@pytest.mark.alone  # beside other labs, the restart takes longer than the servers wait
 def test_a_service_stays_while_its_agent_is_restarted(ansible: Ansible) -> None:
     host = ansible.lab.hosts
     dig_s1 = ("dig", "+short", "@127.0.0.1", "-p", "8600", "s1.node.consul")
@@ -230,6 +231,7 @@ def test_partitioned_host_keeps_calling_through_a_rotation(ansible: Ansible) -> 
 
 
 @pytest.mark.long
+@pytest.mark.alone  # beside other labs, a restart takes longer than the clients wait
 def test_upgrade_rolls_host_by_host(ansible: Ansible) -> None:
     host = ansible.lab.hosts
     (former,) = _versions(ansible)

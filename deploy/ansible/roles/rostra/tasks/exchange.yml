@@ -93,9 +93,10 @@
         state: link
 
   rescue:
-    - name: Read the new version's log
+    - name: Read the new version's log # of each unit, because a running agent reports the loss of its server
       ansible.builtin.command:
-        argv: [journalctl, --no-pager, --output=cat, --lines=3, --identifier=rostra]
+        argv: [journalctl, --no-pager, --output=cat, --lines=3, --identifier=rostra, "--unit={{ item }}"]
+      loop: "{{ rostra_units }}"
       register: rostra_why
       changed_when: false
 
@@ -147,7 +148,7 @@
           {{ inventory_hostname }} was rolled back to {{ rostra_proven.stat.lnk_target }}, and the upgrade has stopped:
           with {{ rostra_version }}, "{{ ansible_failed_task.name | default('another host of the batch') }}" failed:
           {{ ansible_failed_result.msg | default('') }}.
-          Last log lines: {{ rostra_why.stdout }}
+          Last log lines: {{ rostra_why.results | map(attribute='stdout') | join(' ') }}
 
 - name: Update the units that redirect to transparent proxies
   ansible.builtin.command:
