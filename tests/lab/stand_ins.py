@@ -1,21 +1,24 @@
 """Inventory hosts that do not exist, for plays on more hosts than one machine can boot.
 
 Ansible does all of its own work for them, but their `ssh` is a script that gives each module a fixed result. If the
-module `rostra_start` has a join token, the script runs this file, which enrols the node with the agent's own code.
+module `rostra_start` has a join token, the script runs this file, which runs a real agent until it has connected.
+The servers would remove a node that has enrolled but never connects.
 """
 
 from __future__ import annotations
 
-import asyncio
 import json
+import socket
+import subprocess
 import sys
 import tempfile
 from pathlib import Path
 from typing import Any
 
-from rostra.agent.cluster.membership.token_join import join
-from rostra.runtime.tls.join_token import parse_join_token
-
+#: The controller's address in the lab, and the port of the first stand-in's agent.
+_ADDRESS = "10.77.0.1"
+_FIRST_PORT = 10_000
+_CONNECTED = "connected to a server"
 _INSPECTED = {
     **dict.fromkeys(("needs_installation", "needs_file", "needs_envoy_package", "needs_activation"), False),
     **dict.fromkeys(("has_firewalld", "has_rules", "has_reserved_ports", "has_opened_ports", "has_package"), False),
@@ -48,11 +51,31 @@ def stand_ins(directory: Path, count: int, *, are_enrolled: bool) -> dict[str, A
     return {"hosts": hosts, "vars": {"ansible_ssh_executable": str(ssh), "ansible_user": "root"}}
 
 
+def _await_first_calls(agent_socket: str) -> None:
+    """Read through the servers, after the agent's first calls, by which they know that the node is in use."""
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.connect(agent_socket)
+        connection.sendall(b"GET /v1/catalog/nodes?consistent HTTP/1.0\r\n\r\n")
+        connection.recv(1)
+
+
 def main() -> None:
     arguments = json.loads("{" + ",".join(line for line in sys.stdin if line.startswith('"')) + "}")
-    with tempfile.TemporaryDirectory() as data_dir:
-        asyncio.run(join(parse_join_token(arguments["join_token"]), Path(data_dir), arguments["host"]))
-    print(json.dumps({"changed": True}))
+    name = arguments["host"]
+    ports = {"http": -1, "dns": -1, "serf_lan": _FIRST_PORT + int(name.removeprefix("x"))}
+    with tempfile.TemporaryDirectory() as directory:
+        config = {"node_name": name, "bind_addr": _ADDRESS, "data_dir": f"{directory}/data", "ports": ports}
+        file = Path(directory, "agent.json")
+        file.write_text(json.dumps(config | {"join_token": arguments["join_token"]}))
+        command = [Path(sys.executable).with_name("rostra"), "agent", f"-config-file={file}"]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as agent:
+            log = ""
+            while not ("agent is running" in log and _CONNECTED in log) and (line := agent.stdout.readline()):
+                log += line
+            if _CONNECTED in log:
+                _await_first_calls(f"{directory}/data/agent.sock")
+            agent.kill()
+    print(json.dumps({"changed": True, "failed": _CONNECTED not in log, "msg": log}))
 
 
 if __name__ == "__main__":

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 def play(ansible, *words):
     done = ansible.play(*words)
-    assert done.returncode == 0, done.stdout[-5000:] + done.stderr
+    assert done.returncode == 0, done.stdout.partition("PLAY RECAP")[0][-5000:] + done.stderr
     return done
 
 
