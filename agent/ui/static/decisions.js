@@ -19,16 +19,16 @@ export function sourceOf(name) {
 
 const keyOf = (source, destination) => `${source}\n${destination}`.toLowerCase();
 
-/**
- * The rows with the `Owner` that the Ansible module has marked them with, instead of their entry's. An entry's write keeps
- * the mark, so it covers a deny only if the owner has also recorded that action.
- */
+/** An entry's write keeps the mark of the Ansible module, so it covers a deny only if it records that action. */
+const isMarked = ({ Action, Meta }) => Meta?.owner && ["allow", Meta["owner-action"] ?? "allow"].includes(Action);
+
+/** The rows with the `Owner` that the Ansible module has marked them with, instead of their entry's. */
 export function useOwners(rows) {
   const { data } = usePolled("connect/intentions", OWNERS_EVERY_MS);
   return useMemo(() => {
-    const marked = data?.filter((one) => one.Meta?.owner && ["allow", one.Meta["owner-action"] ?? "allow"].includes(one.Action));
+    const marked = data?.filter(isMarked);
     const owners = new Map(marked?.map((one) => [keyOf(one.SourceName, one.DestinationName), one.Meta.owner]));
-    return rows?.map((row) => ({ ...row, Owner: (!row.Peer && owners.get(keyOf(row.Name, row.Destination))) || row.Owner }));
+    return rows?.map((row) => ({ ...row, Owner: owners.get(keyOf(row.Source, row.Destination)) ?? row.Owner }));
   }, [rows, data]);
 }
 

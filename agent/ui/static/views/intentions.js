@@ -84,7 +84,8 @@ export default function Intentions({ query }) {
         empty="No intentions found." />`}
     ${source && destination ? html`
       <${Drawer} key=${[source, destination].join()} title="${source} → ${destination}" close=${close}>
-        ${owner && html`<p class="note warn">This intention belongs to "${owner}", whose next run may undo a change.</p>`}
+        ${owner && html`
+          <p class="note warn">This intention belongs to "${owner}", whose next run may undo a change.</p>`}
         <${IntentionEditor} source=${source} destination=${destination} done=${close} />
       <//>` : query.new && html`<${Drawer} title="New intention" close=${close}><${Pair} /><//>`}`;
 }
