@@ -8,7 +8,7 @@ from rostra.agent.config import Config
 from rostra.agent.doctor import host
 from rostra.agent.startup_checks import check_agent_data
 from rostra.runtime.storage.data_directory import check_access, check_format
-from rostra.runtime.tls.identity import admits_by_secret, has_certificate
+from rostra.runtime.tls.identity import admits_by_secret, has_certificate, trusts_enrolment_ca
 from rostra.wire.errors import RostraError
 
 
@@ -47,9 +47,15 @@ def files_problem(config: Config) -> str:
 
 def trusts_secret(config: Config) -> bool:
     """Return whether this node trusts the holders of the shared secret. Raises UnusableData."""
-    if not config.encrypt.reveal():
-        return False
-    return not has_certificate(config.data_dir) or admits_by_secret(Path(config.data_dir))
+    from rostra.agent.cluster.membership.node_settings import FOUNDING_KEY
+
+    root = Path(config.data_dir)
+    if not has_certificate(root):
+        return bool(config.encrypt.reveal())
+    if config.encrypt.reveal():
+        return admits_by_secret(root)
+    # The secret may be on the agent's command line. The one that a first server makes for itself is not shared.
+    return trusts_enrolment_ca(root) and not (root / FOUNDING_KEY).exists()
 
 
 def other_servers(config: Config) -> list[str]:

@@ -445,6 +445,14 @@ def admits_by_secret(data_dir: Path) -> bool:
     return _read_trust(data_dir / "tls" / "trust.json")["enrolment"]
 
 
+def trusts_enrolment_ca(data_dir: Path) -> bool:
+    """Return whether this node was last started with a secret that it trusts. Raises UnusableData."""
+    cluster_anchors = _read_trust(data_dir / "tls" / "trust.json")["anchors_pem"]
+    with suppress(OSError):
+        return len(split_pem((data_dir / "tls" / "anchors.pem").read_text(errors="replace"))) > len(cluster_anchors)
+    return False
+
+
 def has_certificate(data_dir: str | os.PathLike[str]) -> bool:
     """Return whether this node has a certificate from the cluster CA, even a lapsed one."""
     directory = Path(data_dir) / "tls"

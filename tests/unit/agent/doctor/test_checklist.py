@@ -68,4 +68,5 @@ def test_closed_ports_and_unix_sockets_are_not_exposed():
 def test_enrolled_node_trusts_only_a_secret_that_it_has(flags, is_admitted, expected, monkeypatch):
     monkeypatch.setattr(startup, "has_certificate", lambda _: True)
     monkeypatch.setattr(startup, "admits_by_secret", lambda _: is_admitted)
+    monkeypatch.setattr(startup, "trusts_enrolment_ca", lambda _: False)
     assert startup.trusts_secret(load(["-data-dir=/var/lib/rostra", "-bind=127.0.0.1", *flags])) is expected
