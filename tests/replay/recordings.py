@@ -24,7 +24,7 @@ RECORDED = [version for version, level in LEVELS.items() if level >= 3]
 INTERFACE = "interface"
 ALL_SCENARIOS = [INTERFACE, *sorted(path.name for path in SCENARIOS.iterdir())]
 #: The feature levels of the scenarios that not every release can play.
-_SINCE = {"sites": 5, "unapplied": 5, "history": 6, "level-7": 7, "released": 7, "level-8": 8}
+_SINCE = {"sites": 5, "unapplied": 5, "history": 6, "level-7": 7, "released": 7, "level-8": 8, "level-9": 9}
 TRANSCRIPTS = REPO / "build/replay"
 
 
