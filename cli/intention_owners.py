@@ -1,4 +1,4 @@
-"""Who manages an intention: an Ansible play, or the owner of its destination's configuration entry."""
+"""Find the owner of an intention: an Ansible play, or the owner of its destination's configuration entry."""
 
 from __future__ import annotations
 

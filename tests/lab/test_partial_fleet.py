@@ -102,5 +102,5 @@ def test_deny_is_written_while_the_first_server_is_down_too_but_no_upgrade_begin
     play_without(ansible, "down,s1", "site")
 
     eventually("the call is denied", lambda: web.call(*REACH).returncode != 0, 20)
-    assert web.call("rostra", "intention", "check", "web", "api").stdout != "Allowed\n"
+    assert ansible.lab.hosts["s2"].call("rostra", "intention", "check", TOKEN, "web", "api").stdout == "Denied\n"
     assert "it needs the servers s1" in ansible.play("upgrade", "--limit=rostra_servers").stdout

@@ -11,12 +11,12 @@ from tests.support.processes import eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(1800)]
 
-#: Opens a connection through the mesh, and uses it only when /run/send exists.
+#: Opens a connection through the mesh, and uses it only after a write to the FIFO /run/send.
 HOLD = """
-import os, socket, time
+import socket
 connection = socket.create_connection(("127.0.0.1", 9191))
-while not os.path.exists("/run/send"):
-    time.sleep(0.1)
+open("/run/connected", "w").close()
+open("/run/send").read()
 connection.sendall(b"GET / HTTP/1.0\\r\\n\\r\\n")
 open("/run/response", "wb").write(connection.recv(12))
 """
@@ -39,12 +39,14 @@ def test_takeover_changes_only_the_units_and_closes_no_connection(lab, wheelhous
     lab.hosts["api-1"].said(*APPLICATION)
     play(ansible, "site")
     eventually("a call passes", lambda: web.said(*REACH) == "200\n", 30, 1)
+    web.said("mkfifo", "/run/send")
     web.said("systemd-run", "python3", "-c", HOLD)
+    eventually("the connection is open", lambda: web.call("test", "-e", "/run/connected").returncode == 0, 10)
 
     installed(lab)
     output = play(ansible, "site", "--diff").stdout
 
-    web.said("touch", "/run/send")
+    web.said("sh", "-c", "echo > /run/send")
     eventually("the old connection works", lambda: web.call("cat", "/run/response").stdout == "HTTP/1.0 200", 10)
     assert "rostra.json" not in output
     assert all(file.endswith(".service") for file in re.findall(r"(?m)^\+\+\+ after:? ?(\S*)", output)), output

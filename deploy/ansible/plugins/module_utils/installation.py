@@ -1,4 +1,4 @@
-"""What a host needs before it is configured: the account, the directories, a version of Rostra, and links to it."""
+"""Install a host's account, directories, version of Rostra, and the links to that version."""
 
 from __future__ import annotations
 

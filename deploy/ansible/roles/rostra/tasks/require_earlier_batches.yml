@@ -1,5 +1,5 @@
 ---
-# Ansible itself goes on with the next batch if a host has become unreachable.
+# Ansible itself continues with the next batch if a host has become unreachable.
 - name: Stop if a host of an earlier batch is lost
   ansible.builtin.assert:
     that: rostra_lost_hosts | length == 0
