@@ -183,12 +183,10 @@ def _service(name: str, upstream_ports: dict[str, int]) -> dict[str, Any]:
 
 @pytest.fixture
 def site(deployed: Site) -> Iterator[Site]:
-    """Provide the site. Every test begins with a reboot, so only files can pass a failure on to the next test."""
+    """Provide the site, and print the clients' logs afterwards. Every test begins with a reboot."""
     yield deployed
     for name in CLIENTS:
-        root = deployed.hosts[name].directory / "root"
-        (root / "var/lib/rostra/host-denies.json").unlink(missing_ok=True)
-        journal = root / "var/log/journal"
+        journal = deployed.hosts[name].directory / "root/var/log/journal"
         print(hosts.run("journalctl", f"--directory={journal}", "--lines=30", "--identifier=rostra"))
 
 
@@ -197,6 +195,8 @@ def _run_cluster_and_deny_job(site: Site, after_hours: int = 0) -> None:
     for name in BACKENDS:
         site.hosts[name].said("systemctl", "enable", "--now", "app")
     eventually("there is a leader", lambda: site.hosts["s1"].said("rostra", "kv", "put", TOKEN, "probe"), 30)
+    for name in BACKENDS:
+        site.hosts[name].call("rostra", "intention", "unblock", "job", "*")  # a failed test may have left this block
     site.set_intentions_of_job("-allow")
     site.wait_for_calls("web", *BACKENDS)
     site.wait_for_calls("job", *BACKENDS)
