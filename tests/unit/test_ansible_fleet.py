@@ -60,3 +60,15 @@ def test_batch_has_its_share_of_the_hosts_and_at_most_half_of_a_service(seed):
 def test_batches_are_filled():
     hosts = [(f"{service}-{number}", {service: 4}) for service in ("web", "api") for number in range(4)]
     assert batches(hosts, 50) == [["web-0", "web-1", "api-0", "api-1"], ["web-2", "web-3", "api-2", "api-3"]]
+
+
+@pytest.mark.parametrize("variable", ["rostra_intentions", "rostra_peer_intentions"])
+def test_misspelt_field_of_an_intention_fails_the_validation_of_the_inventory(variable):
+    yaml = pytest.importorskip("yaml")
+    arg_spec = pytest.importorskip("ansible.module_utils.common.arg_spec")
+    specs = yaml.safe_load((REPO / "deploy/ansible/roles/rostra/meta/argument_specs.yml").read_text())
+    validator = arg_spec.ArgumentSpecValidator({variable: specs["argument_specs"]["main"]["options"][variable]})
+    complete = {"source": "web", "destination": "db", "action": "deny", "description": "", "state": "absent"}
+    assert validator.validate({variable: [complete]}).error_messages == []
+    errors = validator.validate({variable: [{"source": "web", "dest": "db"}]}).error_messages
+    assert f"missing required arguments: destination found in {variable}" in errors

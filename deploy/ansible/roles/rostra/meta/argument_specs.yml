@@ -72,6 +72,12 @@ argument_specs:
         type: list
         elements: dict
         description: Intentions of this site for callers from other sites.
+        options: &intention
+          source: {type: str, required: true, description: "The calling service, or *."}
+          destination: {type: str, required: true, description: "The called service, or *."}
+          action: {type: str, choices: [allow, deny], description: The default is allow.}
+          description: {type: str, description: Why the intention exists.}
+          state: {type: str, choices: [present, absent], description: The default is present.}
       rostra_node_name:
         type: str
         description: Name of the node.
@@ -212,6 +218,7 @@ argument_specs:
         type: list
         elements: dict
         description: Intentions, which decide which services may connect.
+        options: *intention
       rostra_policies:
         type: dict
         description: ACL policies, as a map from name to rules.
