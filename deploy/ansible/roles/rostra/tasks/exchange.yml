@@ -146,9 +146,10 @@
       ansible.builtin.fail:
         msg: >-
           {{ inventory_hostname }} was rolled back to {{ rostra_proven.stat.lnk_target }}, and the upgrade has stopped:
-          with {{ rostra_version }}, "{{ ansible_failed_task.name | default('another host of the batch') }}" failed:
+          {% if ansible_failed_task is defined %}with {{ rostra_version }}, "{{ ansible_failed_task.name }}" failed:
           {{ ansible_failed_result.msg | default('') }}.
           Last log lines: {{ rostra_why.results | map(attribute='stdout') | join(' ') }}
+          {%- else %}another host of its batch has failed{% endif %}
 
 - name: Update the units that redirect to transparent proxies
   ansible.builtin.command:

@@ -82,10 +82,19 @@
         path: "{{ rostra_install_dir }}/restarting.json"
         state: absent
 
+  # The whole batch gets here, but only the hosts that failed have `ansible_failed_task`.
   rescue:
+    - name: Mark the restart as finished if this host has passed the last gate # only that gate's request has `hold`
+      ansible.builtin.file:
+        path: "{{ rostra_install_dir }}/restarting.json"
+        state: absent
+      when: ansible_failed_task is not defined and rostra_open_request.hold is defined and 'error' not in rostra_answer
+
     - name: Stop the restart
       ansible.builtin.fail:
         msg: >-
-          The restart has stopped at {{ inventory_hostname }}: "{{ ansible_failed_task.name | default('another host of the batch') }}" failed:
+          {% if ansible_failed_task is defined %}The restart has stopped at {{ inventory_hostname }}, before any later batch:
+          "{{ ansible_failed_task.name }}" failed:
           {{ ansible_failed_result.stderr | default('', true) or ansible_failed_result.msg | default('') }}.
           See `journalctl --identifier=rostra` there, correct the host or the inventory, and run this play again
+          {%- else %}Another host of the batch has failed{% endif %}
