@@ -1,6 +1,6 @@
 """Measure what the play `site` costs for each agent, and compare the counts with their budgets. It needs root.
 
-python -m bench.ansible [--fleet HOSTS]
+python -m bench.ansible [--fleet HOSTS] [--limit HOSTS]
 """
 
 from __future__ import annotations
@@ -81,19 +81,20 @@ def per_agent(ansible: Ansible) -> tuple[Counts, float]:
     return Counts(two.tasks, two.modules - one.modules, two.on_server - one.on_server), cpu_s
 
 
-def controller_cpu_s(ansible: Ansible, count: int) -> float:
-    """Return the controller's CPU time per host, for a run on `count` stand-ins that changes nothing."""
+def controller_cpu_s(ansible: Ansible, count: int, limit: int) -> float:
+    """Return the controller's CPU time per host, for a run that changes nothing on `limit` of `count` stand-ins."""
     inventory: dict[str, Any] = ansible.inventory["all"]["children"]
     inventory["rostra_agents"] = stand_ins(ansible.lab.directory, count, are_enrolled=True)
     before = resource.getrusage(resource.RUSAGE_CHILDREN)
-    play(ansible, "site", "--limit=rostra_agents")
+    play(ansible, "site", f"--limit=rostra_agents[0:{limit - 1}]")
     after = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return (after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime) / count
+    return (after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime) / limit
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--fleet", type=int, default=1000, help="the stand-ins of the large run; 0 leaves it out")
+    parser.add_argument("--fleet", type=int, default=1000, help="the stand-ins of the large inventory; 0 leaves it out")
+    parser.add_argument("--limit", type=int, default=100, help="how many of them the play runs on")
     options = parser.parse_args()
     if lacking := hosts.why_not():
         parser.error(f"the lab {lacking}")
@@ -114,7 +115,9 @@ def main() -> int:
         if options.fleet:
             ansible.lab.hosts["s1"].said("python3", "-c", CREATE_TOKENS, str(max(options.fleet, SMALL_FLEET)))
             for count in (SMALL_FLEET, options.fleet):
-                print(f"Controller CPU per host, {count} hosts: {controller_cpu_s(ansible, count):.2f} s", flush=True)
+                limit = min(count, options.limit)
+                cpu_s = controller_cpu_s(ansible, count, limit)
+                print(f"Controller CPU per host, on {limit} of {count} inventory hosts: {cpu_s:.2f} s", flush=True)
     if overruns:
         print(f"Over budget: {', '.join(overruns)}", file=sys.stderr)
     return 1 if overruns else 0
