@@ -91,7 +91,7 @@ def run_in_batches(suite: Suite, paths: list[str], logs: Path) -> int:
     skipped = sum(result.skipped for result in results.values())
     print(f"{tests} tests in {elapsed_s / 60:.0f} minutes: {len(failed)} failed, {skipped} skipped.")
     if not_run:
-        print(f"The run was interrupted, and {not_run} groups have not run.")
+        print(f"The run was interrupted. Groups that have not run: {not_run}.")
     if keeps_progress:
         _conclude(suite, progress, is_complete=has_passed and not paths)
     return 0 if has_passed else 1

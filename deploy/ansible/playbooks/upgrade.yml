@@ -36,7 +36,7 @@
         tasks_from: leader.yml
 
 - name: Upgrade the followers, one at a time
-  hosts: rostra_followers
+  hosts: "{{ groups['rostra_followers'] | default('!all') }}"
   become: true
   gather_facts: false
   serial: 1
