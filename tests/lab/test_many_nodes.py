@@ -9,7 +9,8 @@ from tests.support.lab.collection import Ansible, installed
 from tests.support.lab.plays import play
 from tests.support.lab.site import TOKEN
 
-pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(3600)]
+# Its forks use every core, and each batch must join before its tokens expire.
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.alone, pytest.mark.timeout(3600)]
 
 NODES = 300
 

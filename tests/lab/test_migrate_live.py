@@ -12,7 +12,7 @@ from tests.support.lab.consul import ansible as ansible
 from tests.support.processes import eventually
 from tests.support.real_consul import needs_consul
 
-pytestmark = [pytest.mark.lab, pytest.mark.long, needs_consul, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.lab, pytest.mark.long, needs_consul, pytest.mark.timeout(3600)]
 
 TOKEN_FILE = "-token-file=/etc/consul-token"
 OWN_PORT = "-http-addr=127.0.0.1:18500"

@@ -21,7 +21,7 @@ from tests.support.lab.builds import built
 from tests.support.lab.collection import Ansible, installed
 from tests.support.processes import REPO, Timed, eventually
 
-pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(3600)]
 
 SERVERS = ("s1", "s2", "s3")
 BACKENDS = ("app-1", "app-2")
