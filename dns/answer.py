@@ -16,6 +16,7 @@ from rostra.dns.message import (
     NAME_BYTES_MAX,
     NOERROR,
     NXDOMAIN,
+    POINTER_TO_QUESTION,
     TYPE_A,
     TYPE_AAAA,
     TYPE_ANY,
@@ -33,6 +34,7 @@ from rostra.dns.message import (
     encode_soa,
     encode_srv_record,
     encode_txt,
+    owned_by,
     owner_is_question,
 )
 from rostra.dns.name import Labels, Lookup, parse_zone
@@ -170,6 +172,7 @@ def plan_service(
         healthy = select_instances(instances, "", only_passing=config.only_passing) if lookup.tag else []
         has_below = any(tag.endswith(below) for i in healthy for tag in i.tags if "." in tag)
         has_below = has_below or (lookup.tag == "port" and any(i.ports for i in healthy))
+        has_below = has_below or (not lookup.tag and lookup.name.startswith("_"))  # `_SERVICE._TAG` lies below
         return plan_nothing(NOERROR if has_below else NXDOMAIN, soa)
     return _plan_instances(chosen, lookup.zone, qtype, config.ttl_of(lookup.name), config, soa, port)
 
@@ -235,26 +238,37 @@ def _srv_record(instance: Instance, zone: Labels, ttl_s: int, config: DnsConfig,
     if target is None:
         return None
     wire = encode_srv_record(ttl_s, 1, instance.weight, instance.ports[port] if port else instance.port, target)
-    glue = b""
-    if instance.ip:
-        glue_ttl_s = ttl_s if instance.has_own_address else config.node_ttl_s
-        glue = encode_record(b"", TYPE_A if len(instance.ip) == 4 else TYPE_AAAA, glue_ttl_s, instance.ip)
+    glue = _glue(instance, ttl_s if instance.has_own_address else config.node_ttl_s)
     record = Record(wire, instance.weight, target, len(wire) - len(target), glue)
     instance.encoded[key] = record
     return record
 
 
+def _ips(instance: Instance) -> tuple[bytes, ...]:
+    """Return at most one IP address of each family. The family of `Address` comes first, and HAProxy uses that one."""
+    return (instance.ips or (instance.ip,)) if instance.ip else ()
+
+
+def _address_type(ip: bytes) -> int:
+    return TYPE_A if len(ip) == 4 else TYPE_AAAA
+
+
+def _glue(instance: Instance, ttl_s: int) -> tuple[bytes, ...]:
+    return tuple([encode_record(b"", _address_type(ip), ttl_s, ip) for ip in _ips(instance)])
+
+
 def _srv_target(instance: Instance, zone: Labels) -> bytes | None:
     """Return the target name of an instance's SRV record, or None if that name is not valid in DNS.
 
-    The target is `<node>.node.<dc>.<domain>`, or `<hex>.addr.<dc>.<domain>` if the service has its own IP address. If
+    The target is `<node>.node.<dc>.<domain>`, or `<hex>.addr.<dc>.<domain>` if the service has its own IP addresses. If
     the address is a host name, the target is that name.
     """
     if not instance.ip:
         return _host_or_none(instance.host)
     try:
         if instance.has_own_address:
-            return encode_labels((instance.ip.hex(),)) + _encode_suffix("addr", instance.datacenter, zone)
+            label = b"".join(sorted(_ips(instance), key=len)).hex()
+            return encode_labels((label,)) + _encode_suffix("addr", instance.datacenter, zone)
         return _encode_node(instance.node, instance.datacenter, zone)
     except ValueError:
         return None
@@ -301,12 +315,24 @@ def plan_node(node: Node | None, qtype: int, config: DnsConfig, soa: bytes, *, h
 
 
 def plan_address(lookup: Lookup, qtype: int, config: DnsConfig, soa: bytes) -> AnswerPlan:
-    """Plan the answer for a name that encodes its own address, such as `0a000001.addr.dc1.consul`."""
-    ip = bytes.fromhex(lookup.name)
-    rtype = TYPE_A if len(ip) == 4 else TYPE_AAAA
-    if qtype not in (rtype, TYPE_ANY):
-        return plan_nothing(NOERROR, soa)
-    return AnswerPlan(records=[Record(owner_is_question(rtype, config.node_ttl_s, ip))])
+    """Plan the answer for a name that encodes its own address, such as `0a000001.addr.dc1.consul`.
+
+    The label has an IPv4 address, an IPv6 address, or both in this order.
+    """
+    packed = bytes.fromhex(lookup.name)
+    ips = (packed[:4], packed[4:]) if len(packed) == 4 + 16 else (packed,)
+    asked = [ip for ip in ips if qtype in (_address_type(ip), TYPE_ANY)]
+    records = [Record(owner_is_question(_address_type(ip), config.node_ttl_s, ip)) for ip in asked]
+    return AnswerPlan(records=records, needs_all_records=True) if records else plan_nothing(NOERROR, soa)
+
+
+def plan_soa_below(soa: bytes) -> AnswerPlan:
+    """Plan the answer to an SOA query for any name below the domain: the domain's SOA, with that name as its owner.
+
+    PgBouncer polls the SOA of a host name's parent, and resolves the host again when the serial changes. Consul leaves
+    the domain as the owner, but resolvers such as unbound discard a record that was not asked for.
+    """
+    return AnswerPlan(records=[owned_by(POINTER_TO_QUESTION, Record(soa))])
 
 
 def plan_servers(qtype: int, servers: Sequence[Instance], config: DnsConfig, soa: bytes) -> AnswerPlan:
@@ -326,11 +352,9 @@ def plan_apex(lookup: Lookup, qtype: int, servers: Sequence[Instance], config: D
             target = _srv_target(server, lookup.zone)
             if target is not None and server.ip:
                 wire = encode_record(soa[:2], TYPE_NS, config.node_ttl_s, target)  # the same owner as the SOA
-                rtype = TYPE_A if len(server.ip) == 4 else TYPE_AAAA
-                glue = encode_record(b"", rtype, config.node_ttl_s, server.ip)
-                ns[target] = Record(wire, 1, target, len(wire) - len(target), glue)
+                ns[target] = Record(wire, 1, target, len(wire) - len(target), _glue(server, config.node_ttl_s))
     if qtype == TYPE_SOA:
-        addresses = tuple(r.target + r.glue for r in ns.values())
+        addresses = tuple(r.target + glue for r in ns.values() for glue in r.glue)
         return AnswerPlan(records=[Record(soa)], authority=tuple(r.wire for r in ns.values()), additional=addresses)
     if qtype == TYPE_ANY:
         return AnswerPlan(records=[Record(soa), *ns.values()])

@@ -64,7 +64,7 @@ _HEADER = Struct(">HHHHH")  # flags and counts; the id is not read, only copied
 _TYPE_CLASS = Struct(">HH")
 _RECORD = Struct(">HHIH")
 _SRV = Struct(">HHHIHHHH")
-_POINTER_TO_QUESTION = b"\xc0\x0c"
+POINTER_TO_QUESTION = b"\xc0\x0c"
 _POINTER_MAX = 0x3FFF
 _RECORDS_MAX = 8  # in a query: one OPT, perhaps a TSIG
 #: Limit of records that are read from a recursor's reply.
@@ -226,8 +226,28 @@ def _skip_name(packet: bytes, at: int) -> int | None:
 
 
 def _bare(packet: bytes, flags: int, rcode: int) -> bytes:
-    """Encode a header-only reply, for a packet whose question cannot be echoed."""
-    return packet[:2] + _HEADER.pack(FLAG_QR | (flags & (0x7800 | FLAG_RD | FLAG_CD)) | rcode, 0, 0, 0, 0)
+    """Encode an error reply without a question. Without an OPT record, the client would blame EDNS (RFC 6891 §7)."""
+    opt = b"\0" + _RECORD.pack(TYPE_OPT, EDNS_ADVERTISED_BYTES, 0, 0) if _has_opt(packet) else b""
+    header = _HEADER.pack(FLAG_QR | (flags & (0x7800 | FLAG_RD | FLAG_CD)) | rcode, 0, 0, 0, bool(opt))
+    return packet[:2] + header + opt
+
+
+def _has_opt(packet: bytes) -> bool:
+    """Return whether an OPT record is among the first entries of a packet, which may be malformed."""
+    _, questions, *records = _HEADER.unpack_from(packet, 2)
+    at = 12
+    for number in range(min(questions + sum(records), 1 + _RECORDS_MAX)):
+        end = _skip_name(packet, at)
+        if end is None or end + _RECORD.size > len(packet):
+            return False
+        rtype, _, _, size = _RECORD.unpack_from(packet, end)
+        if number < questions:
+            at = end + _TYPE_CLASS.size
+        elif rtype == TYPE_OPT:
+            return True
+        else:
+            at = end + _RECORD.size + size
+    return False
 
 
 # -- records ------------------------------------------------------------------------------------------------------
@@ -295,16 +315,16 @@ def pointer(offset: int) -> bytes:
 class Record(NamedTuple):
     """One encoded record of the Answer section.
 
-    If the record refers to another name, as SRV does, `target` is that name and `glue` is its address record for the
-    Additional section. `target_at` is the offset of the name in `wire`, so that the glue's owner can be a compression
-    pointer to it.
+    If the record refers to another name, as SRV does, `target` is that name and `glue` has its address records for
+    the Additional section. `target_at` is the offset of the name in `wire`, so that the glue's owner can be a
+    compression pointer to it.
     """
 
     wire: bytes
     weight: int = 1
     target: bytes = b""
     target_at: int = 0
-    glue: bytes = b""  # type, class, TTL and address, without the owner
+    glue: tuple[bytes, ...] = ()  # each with type, class, TTL and address, without the owner
 
 
 def with_priority(record: Record, priority: int) -> Record:
@@ -330,7 +350,7 @@ class Sections(NamedTuple):
 
 
 def owner_is_question(rtype: int, ttl_s: int, rdata: bytes) -> bytes:
-    return encode_record(_POINTER_TO_QUESTION, rtype, ttl_s, rdata)
+    return encode_record(POINTER_TO_QUESTION, rtype, ttl_s, rdata)
 
 
 def assemble(
@@ -374,12 +394,13 @@ def assemble(
         if record.glue and record.target not in seen:
             name_at = at + record.target_at
             owner = pointer(name_at) if name_at <= _POINTER_MAX else record.target
-            left -= len(owner) + len(record.glue)
+            glue = owner + owner.join(record.glue)
+            left -= len(glue)
             if left < 0:
                 break
             seen.add(record.target)
-            out.append(owner + record.glue)
-            more += 1
+            out.append(glue)
+            more += len(record.glue)
         at += len(record.wire)
     for extra in extras:
         left -= len(extra)
@@ -397,7 +418,7 @@ def _fitting(records: Sequence[Record], room: int) -> Sequence[Record]:
     """
     left = room
     for count, record in enumerate(records):
-        left -= len(record.wire) + (2 + len(record.glue) if record.glue else 0)
+        left -= len(record.wire) + 2 * len(record.glue) + sum(map(len, record.glue))
         if left < 0:
             return records[: count or int(len(record.wire) <= room)]
     return records

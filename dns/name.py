@@ -13,6 +13,7 @@ them. That suffix has two labels, so it cannot be the name of a datacenter, and 
 from __future__ import annotations
 
 from enum import Enum
+from itertools import dropwhile
 from typing import NamedTuple
 
 TYPE_SRV = 33
@@ -105,7 +106,10 @@ def _parse_inside(labels: Labels, qtype: int, zone: Labels, datacenter: str) -> 
     else:
         # A (partial) suffix is an empty non-terminal: `_web._tcp.consul` and `web.service.default.ap.consul` lie below
         # one.
-        tails = (labels, labels[1:]) if labels[0] == "_tcp" else (labels, ("default", *labels), (datacenter, *labels))
+        tails: tuple[Labels, ...] = (labels, ("default", *labels), (datacenter, *labels))
+        if labels[0].startswith("_"):
+            suffix = tuple(dropwhile(lambda label: label.startswith("_"), labels))
+            tails = (suffix, labels)
         named = [_parse_suffix(tail, datacenter)[0] for tail in tails]
         if datacenter in named or labels in (("datacenters",), ("peer",)):
             return Lookup(Kind.EMPTY, zone=zone)
@@ -175,7 +179,7 @@ def _parse_query(parts: Labels, datacenter: str, zone: Labels) -> Lookup:
 def _parse_address(parts: Labels, datacenter: str, zone: Labels) -> Lookup:
     if not parts:
         return Lookup(Kind.EMPTY, zone=zone)
-    if len(parts) == 1 and len(parts[0]) in (8, 32) and _HEX.issuperset(parts[0]):
+    if len(parts) == 1 and len(parts[0]) in (8, 32, 40) and _HEX.issuperset(parts[0]):
         return Lookup(Kind.ADDRESS, parts[0], "", datacenter, zone)
     return Lookup(Kind.UNKNOWN, zone=zone)
 

@@ -34,6 +34,7 @@ from rostra.dns.answer import (
     plan_reverse,
     plan_servers,
     plan_service,
+    plan_soa_below,
     plan_texts,
 )
 from rostra.dns.datacenters import SILENT, UNREACHABLE, Patience, SiteInstances, aged, plan_all
@@ -184,6 +185,11 @@ def _wait_briefly(watched: _Watched) -> Wait | None:
 def _depending(plan: AnswerPlan | int, watched: Sequence[_Watched]) -> _Planned | int:
     """Pair a plan with the watches whose changes invalidate it. A bare rcode is returned unchanged."""
     return plan if isinstance(plan, int) else _Planned(plan, tuple(dict.fromkeys(watched)))
+
+
+def _plan_no_query(queries: LiveRows, lookup: Lookup, soa: bytes) -> AnswerPlan:
+    has_below = cast(QueriesView, queries).has_below(lookup.name)
+    return plan_nothing(NOERROR if has_below else NXDOMAIN, soa)
 
 
 class _Key(NamedTuple):
@@ -639,6 +645,8 @@ class Resolver:
         if kind is Kind.REVERSE:
             return self._plan_reverse(lookup, qtype)
         soa = make_soa(config, lookup.zone, len(name), int(self._clock()))
+        if qtype == TYPE_SOA and kind is not Kind.APEX and kind is not Kind.SERVERS:
+            return _Planned(plan_soa_below(soa))
         if lookup.datacenter and lookup.datacenter != self._own_datacenter and kind is not Kind.ADDRESS:
             return self._plan_elsewhere(lookup, qtype, soa, client)
         if kind is Kind.VIRTUAL:
@@ -682,7 +690,7 @@ class Resolver:
             return queries or SERVFAIL
         query = cast(QueriesView, queries.view).find(lookup.name, client)
         if query is None:
-            return _Planned(plan_nothing(NXDOMAIN, soa))
+            return _Planned(_plan_no_query(queries.view, lookup, soa))
         key = (Kind.CONNECT if query.is_connect else Kind.SERVICE, query.service, self._source)
         watched = self._watch(key)
         if isinstance(watched, Wait):
@@ -740,7 +748,7 @@ class Resolver:
             query = cast(QueriesView, view).find(lookup.name, client)
             if query is not None:
                 return self._plan_failover(lookup, query, qtype, soa, watched)
-            plan = plan_nothing(NXDOMAIN, soa)
+            plan = _plan_no_query(view, lookup, soa)
         elif kind is Kind.NODE:
             nodes = cast(NodesView, view)
             node = nodes.get(lookup.name)

@@ -186,6 +186,9 @@ class QueriesView(LiveRows, Protocol):
     def find(self, name: str, client: Subnet | None = None) -> PreparedQuery | None:
         """Return the prepared query with this lower-case name, or None. `client` is the EDNS client subnet, if any."""
 
+    def has_below(self, name: str) -> bool:
+        """Return whether a prepared query's name ends with a dot and this lower-case name."""
+
 
 class DatacentersView(LiveRows, Protocol):
     """This datacenter and the linked ones. It changes when a link is made or removed, or changes its state."""

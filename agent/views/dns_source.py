@@ -481,6 +481,9 @@ class _Queries(_Watched):
             return None
         return None if row is None else _Query(row, lambda node: self._nearness(node, client), self._peers)
 
+    def has_below(self, name: str) -> bool:
+        return name in definitions_in(self._live).dotted_suffixes
+
     def _nearness(self, node: str, client: Subnet | None) -> Nearness:
         """Return the estimated round-trip times from `node` to the other nodes.
 

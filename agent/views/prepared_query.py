@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
 from itertools import zip_longest
 from weakref import WeakKeyDictionary
 
@@ -55,6 +56,12 @@ class Definitions:
         """`named` holds the results of `by_name`."""
         self._rows = rows
         self._named = named
+
+    @cached_property
+    def dotted_suffixes(self) -> set[str]:
+        """What follows each dot of a name. DNS must not deny that these names exist. Computing them can pause."""
+        names = (name for name, _ in paced_items(dict(self._named)))
+        return {name[at + 1 :] for name in names for at, character in enumerate(name) if character == "."}
 
     def find(self, name: str) -> QueryRow | None:
         """Return the rendered query with this ID or name. Raises BadRequest for the ID of a template."""

@@ -70,6 +70,7 @@ NAMES = (
     "geo-search-x.query.consul none.query.consul _all._tcp.query.consul "
     f"0a000001.addr.consul 9.9.9.10.in-addr.arpa {SIX} 1.0.0.10.in-addr.arpa 8.8.8.8.in-addr.arpa www.example.com"
 ).split()
+EMPTY_NAMES = ["service.consul", "node.consul", "dc1.consul", "_v2.service.consul", "_v2.consul", "name.query.consul"]
 TYPES = ("A", "AAAA", "SRV", "TXT", "ANY", "CNAME", "MX", "PTR", "SOA", "NS")
 
 NODATA_SOA = "NODATA carries the SOA (RFC 2308)"
@@ -94,9 +95,7 @@ def reason(name: str, qtype: str) -> str:
         return "later versions know it"
     if name.lower().startswith("all.query.") and qtype == "SRV":
         return "the address of a node has the node's TTL, not that of the query"
-    if qtype in ("TXT", "SOA", "NS", "PTR") and (
-        ".query." in name or name.endswith((".service.consul", ".connect.consul"))
-    ):
+    if qtype in ("TXT", "NS", "PTR") and (".query." in name or name.endswith((".service.consul", ".connect.consul"))):
         return ONLY_ASKED
     if name == "ns.consul" and qtype not in ("SOA", "NS"):
         return "the name server that the SOA names has an address"
@@ -185,14 +184,18 @@ def _row(rr: Any) -> str:
     return f"{str(rr.rname).lower()} {rr.ttl} {dnslib.QTYPE[rr.rtype]} {data}"
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", NAMES + EMPTY_NAMES)
 def test_response_matches_consul_or_has_a_known_difference(name: str, both: Any) -> None:
     consul, ours = both
     wrong = {}
     for qtype in TYPES:
         expected = ask(consul, name, qtype)
         found = ask(ours, name, qtype)
-        if reason(name, qtype):
+        if qtype == "SOA" and name.endswith(".consul") and name != "ns.consul":
+            assert found["answer"] == [f"{name.lower().removesuffix('consul')}{row}" for row in expected["answer"]]
+        elif name in EMPTY_NAMES:
+            assert (found["rcode"], found["answer"]) == ("NOERROR", []), (name, qtype, found)
+        elif reason(name, qtype):
             assert found["rcode"] in ("NOERROR", "REFUSED", "NXDOMAIN"), (name, qtype, found)
         elif expected != found:
             wrong[qtype] = (expected, found)

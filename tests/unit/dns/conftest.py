@@ -46,7 +46,7 @@ class FakeView:
         return self.nodes.get(name)
 
     def has_below(self, name: str) -> bool:
-        return any(node.endswith("." + name) for node in self.nodes)
+        return any(node.endswith("." + name) for node in (*self.nodes, *self.queries))
 
     def service_at(self, ip: bytes) -> str:
         return self.services.get(ip, "")

@@ -15,11 +15,12 @@ EMPTY_NAME = "the name has others below it: NODATA, or resolvers that minimise n
 #: (name, type) → why we answer otherwise. What we answer instead is asserted in test_resolver.py.
 DIFFERENT = {
     ("web.service.consul.", "TXT"): "Consul answers addresses to a question for TXT",
-    ("web.service.consul.", "SOA"): "Consul answers the apex's SOA under another name; we say NODATA",
+    ("web.service.consul.", "SOA"): "the owner of the SOA is the name in the query",
     ("consul.", "A"): EMPTY_NAME,
     ("service.consul.", "A"): EMPTY_NAME,
     ("node.consul.", "A"): EMPTY_NAME,
     ("dc1.consul.", "A"): EMPTY_NAME,
+    ("_web.service.consul.", "A"): EMPTY_NAME,
     ("web.service.dc1.dc.consul.", "A"): "later versions know <dc>.dc",
     ("n1.node.consul.", "SRV"): "NODATA carries the SOA (RFC 2308)",
     ("n1.node.consul.", "AAAA"): "NODATA carries the SOA (RFC 2308)",

@@ -63,8 +63,6 @@ def test_edns_size_version_and_do_are_read() -> None:
         (header() + (b"\x3f" + b"a" * 63) * 4 + b"\0\0\x01\0\x01", FORMERR),
         (header() + WEB[:-1], FORMERR),
         (header(ar=1) + WEB, FORMERR),
-        (header(ar=1) + WEB + b"\0\0\x29\x10\0\0\0\0\0\0\x05", FORMERR),
-        (header(ar=2) + WEB + b"\0\0\x29\x10\0\0\0\0\0\0\0" * 2, FORMERR),
         (header(an=9) + WEB, FORMERR),
         (header(flags=0x0800) + WEB, NOTIMP),
         (header(flags=0x2000) + WEB, NOTIMP),
@@ -78,6 +76,26 @@ def test_malformed_packet_gets_a_header_only_error(packet: bytes, rcode: int) ->
     assert answer[:2] == packet[:2]
     assert answer[3] & 15 == rcode
     assert answer[2] & 0x80
+
+
+OPT = b"\0\0\x29\x10\0\0\0\0\0\0\0"
+
+
+@pytest.mark.parametrize(
+    ("packet", "rcode"),
+    [
+        (header(ar=1) + WEB + OPT[:-1] + b"\x05", FORMERR),
+        (header(ar=2) + WEB + OPT * 2, FORMERR),
+        (header(qd=0, ar=1) + OPT, FORMERR),
+        (header(qd=2, ar=1) + WEB + WEB + OPT, FORMERR),
+        (header(flags=0x7800, ar=1) + WEB + OPT, NOTIMP),
+        (header(flags=0x2800, ns=1, ar=1) + WEB + encode_record(b"\xc0\x0c", 1, 0, b"1234") + OPT, NOTIMP),
+    ],
+)
+def test_error_for_an_edns_query_has_an_opt_record(packet, rcode):
+    reply = dnslib.DNSRecord.parse(parse_query(packet))
+    assert reply.header.rcode == rcode
+    assert [rr.rtype for rr in reply.ar] == [dnslib.QTYPE.OPT]
 
 
 @pytest.mark.parametrize("packet", [b"", b"12345", header(flags=0x8000) + WEB, header(flags=0x8180)])
@@ -110,7 +128,8 @@ def test_parser_agrees_with_dnslib(labels: Any, qtype: int) -> None:
 def srv(n: int) -> Record:
     target = encode_host(f"node-{n}.node.dc1.consul")
     wire = encode_srv_record(0, 1, 1, 8000 + n, target)
-    return Record(wire, 1, target, len(wire) - len(target), encode_record(b"", 1, 0, bytes([10, 0, n >> 8, n & 255])))
+    glue = encode_record(b"", 1, 0, bytes([10, 0, n >> 8, n & 255]))
+    return Record(wire, 1, target, len(wire) - len(target), (glue,))
 
 
 def read(records: list[Record], room: int) -> Any:

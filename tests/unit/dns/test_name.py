@@ -64,7 +64,7 @@ def meaning(name: str, qtype: int = A, zones: Any = ZONES) -> Any:
         ("web.query.dc2.consul", Kind.QUERY, "web", ""),
         ("_tcp.query.consul", Kind.EMPTY, "", ""),
         ("query.consul", Kind.EMPTY, "", ""),
-        ("_web._tcp.consul", Kind.UNKNOWN, "", ""),
+        ("_web._tcp.consul", Kind.EMPTY, "", ""),
         ("1.0.0.10.in-addr.arpa", Kind.REVERSE, "0a000001", ""),
         ("0.0.10.in-addr.arpa", Kind.OUTSIDE, "", ""),
         ("256.0.0.10.in-addr.arpa", Kind.OUTSIDE, "", ""),

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from rostra.dns.answer import DnsConfig
 from rostra.dns.message import read_answers
 from rostra.dns.resolver import RENEWED_ORDERS_MAX, Forward, Wait
-from rostra.dns.source import Instance
+from rostra.dns.source import Instance, Node
 from tests.support.agent.dns_queries import FakeQuery
 from tests.support.dns_floods import query
 
@@ -76,7 +76,12 @@ def test_a_service_whose_instances_are_all_critical_does_not_exist(web: Any, ask
     ("name", "qtype"),
     [
         ("web.service.consul", "TXT"),
-        ("web.service.consul", "SOA"),
+        ("web.service.consul", "NS"),
+        ("_v1.service.consul", "A"),
+        ("_v1.service.dc1.consul", "SRV"),
+        ("_v1.consul", "A"),
+        ("_v1.consul", "SRV"),
+        ("_web._v1.dc1.consul", "A"),
         ("consul", "A"),
         ("service.consul", "A"),
         ("dc1.consul", "A"),
@@ -591,7 +596,7 @@ def test_a_name_with_others_below_it_is_nodata(web: Any, asking: Any) -> None:
     asker = asking(web)
     for name in ("_tcp.service.consul", "b.dotted.service.consul", "y.node.consul", "connect.consul"):
         assert asker.rcode(name) == "NOERROR", name
-    for name in ("c.dotted.service.consul", "z.node.consul", "_udp.service.consul"):
+    for name in ("c.dotted.service.consul", "z.node.consul", "udp.service.consul"):
         assert asker.rcode(name) == "NXDOMAIN", name
 
 
@@ -657,3 +662,43 @@ def test_no_packet_raises_and_every_reply_is_readable(
             assert dnslib.DNSRecord.parse(reply).header.qr == 1
             if not tcp:
                 assert len(reply) <= 4096
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["service", "web.service", "dead.service", "none.service", "service.dc2", "query", "n1.node", "ext.service", "x.y"],
+)
+def test_soa_query_below_the_domain_gets_the_serial_without_reading_the_catalog(name, web, asking):
+    web.is_ready = False
+    reply = asking(web).ask(f"{name}.consul", "SOA")
+    assert reply.header.rcode == 0
+    assert [(str(rr.rname), rr.rdata.times[0]) for rr in reply.rr] == [(f"{name}.consul.", 1_700_000_000)]
+    assert str(reply.rr[0].rdata.mname) == "ns.consul."
+    assert not web.asked
+
+
+def test_name_above_a_dotted_prepared_query_is_nodata(web, asking):
+    web.queries.queries["eu.shop"] = object()
+    assert asking(web).rcode("shop.query.consul") == "NOERROR"
+    assert asking(web).rcode("hop.query.consul") == "NXDOMAIN"
+
+
+@pytest.mark.parametrize(
+    "addresses",
+    [
+        {"ipv6": "fd00::1"},
+        {"address": "10.0.0.1", "ipv6": "fd00::1"},
+        {"address": "fd00::1", "ipv4": "10.0.0.1"},
+        {"address": "10.9.9.9", "ipv4": "10.0.0.1", "ipv6": "fd00::1"},
+    ],
+)
+def test_srv_target_of_a_dual_stack_instance_has_both_addresses(addresses, catalog, asking):
+    catalog.add("web", "n1", "10.0.0.1", port=80, **addresses)
+    catalog.nodes.nodes["n1"] = Node("n1", "dc1", "10.0.0.1", tagged={"lan_ipv6": "fd00::1"})
+    asker = asking(catalog)
+    reply = asker.ask("web.service.consul", "SRV")
+    target = str(reply.rr[0].rdata.target)
+    assert {(str(rr.rname), str(rr.rdata)) for rr in reply.ar} == {(target, "10.0.0.1"), (target, "fd00::1")}
+    assert (":" in str(reply.ar[0].rdata)) == (":" in addresses.get("address", ""))
+    assert asker.answers(target, "A") == ["10.0.0.1"]
+    assert asker.answers(target, "AAAA") == ["fd00::1"]
