@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -10,7 +11,7 @@ from rostra.cli.api import Client, path
 from rostra.cli.command import Call, Flag
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import joined, note
-from rostra.mesh.entries import EntryKey, decode, key_of, title
+from rostra.mesh.entries import KINDS, EntryKey, decode, key_of, title
 from rostra.mesh.fields import ERRORS_MAX, Cursor, Decoder, Json, Path, dotted, folded
 from rostra.mesh.kinds.intentions import SOURCE
 from rostra.runtime.parsing.hcl import Document, SyntaxProblem, parse_hcl
@@ -32,6 +33,11 @@ OWNERSHIP = (
     ),
 )
 _FILE_CHARS_MAX = 1 << 20
+_SUFFIXES = (".hcl", ".json")
+#: The kind of an entry in HCL, JSON or YAML.
+_KIND = re.compile(r"""(?i)\bkind["']?[ \t]*[:=][ \t]*["']?([a-z-]+)""")
+_NO_YAML = "YAML and Kubernetes resources are not supported: write the entry in HCL or JSON"
+_RENAME = "Its name must end in .hcl or .json, in lower case, and must not begin with a dot"
 
 
 class Written(NamedTuple):
@@ -61,11 +67,13 @@ class Written(NamedTuple):
 class Files(NamedTuple):
     """The result of reading configuration entries from files.
 
-    `written` has the valid entries. `faults` has a (location, message) pair for each error.
+    `written` has the valid entries. `faults` has a (location, message) pair for each error. `skipped` names
+    the other files of the directories that look like entries.
     """
 
     written: dict[EntryKey, Written]
     faults: list[tuple[str, str]]
+    skipped: list[str]
 
     @property
     def entries(self) -> dict[EntryKey, Json]:
@@ -84,15 +92,21 @@ def read_files(names: Sequence[str], stored: Callable[[Json], Json | None] = lam
 
     if not names:
         raise UsageError("give the files that hold the entries, or their directory")
-    found = Files({}, [])
+    found = Files({}, [], [])
     for name in dict.fromkeys(file for given in names for file in _files(given)):
+        if name not in names and not _is_named_as_entry(name):
+            if _looks_like_entry(name):
+                found.skipped.append(name)
+                reason = _NO_YAML if _is_yaml(name) else _RENAME
+                note(f"Warning: {name} looks like an entry, but was skipped. {reason}")
+            continue
         try:
             document = parse_hcl(read_text(name, _FILE_CHARS_MAX), name)
         except InputError as e:
             found.faults.append((e.where, e.reason))
             continue
         except SyntaxProblem as e:
-            found.faults.append((f"{e.file}:{e.line}:{e.column}", e.message))
+            found.faults.append((f"{e.file}:{e.line}:{e.column}", _NO_YAML if _is_yaml(name) else e.message))
             continue
         ignored: list[Path] = []
         entry, faults = read_entry(document.value, ignored)
@@ -199,7 +213,27 @@ def _files(name: str) -> Iterator[str]:
         return
     for directory, below, files in os.walk(name, onerror=fail, followlinks=True):
         below[:] = sorted(one for one in below if one[0] != ".")
-        yield from (os.path.join(directory, f) for f in sorted(files) if f.endswith((".hcl", ".json")) and f[0] != ".")
+        yield from (os.path.join(directory, file) for file in sorted(files))
+
+
+def _is_named_as_entry(name: str) -> bool:
+    return name.endswith(_SUFFIXES) and not os.path.basename(name).startswith(".")
+
+
+def _is_yaml(name: str) -> bool:
+    return name.lower().endswith((".yaml", ".yml"))
+
+
+def _looks_like_entry(name: str) -> bool:
+    """Return whether a file names a kind of entry, in any spelling. Editors' backups do not count."""
+    if name.endswith(("~", "#", ".swp")) or not os.path.isfile(name):
+        return False
+    try:
+        text = read_text(name, _FILE_CHARS_MAX)
+    except InputError:
+        return _is_yaml(name) or name.lower().endswith(_SUFFIXES)
+    known = {kind.replace("-", "") for kind in KINDS}
+    return any(kind.lower().replace("-", "") in known for kind in _KIND.findall(text))
 
 
 def _below(value: Any, step: str | int) -> tuple[Any, Any]:

@@ -29,6 +29,7 @@ ONLY_TCP = "only Envoy inspects requests: on a host without it, sources with Per
 _COMPARED_MAX = 32
 #: The rule for other fields without effect. `intention lint` omits it, because its findings fail a pipeline.
 _HARMLESS = "no-effect"
+_NAME_FIELDS = frozenset({"Name", "Service", "ServiceSubset", "Peer", "Datacenter"})
 
 
 class LintWarning(NamedTuple):
@@ -53,6 +54,7 @@ def remarks(
     """
     if entry["Kind"] in _OF_KIND:
         yield from _OF_KIND[entry["Kind"]](entry, find)
+    yield from _padded_names(entry)
     yield from _jwt_rules(entry)
     for expression, at in expressions_of(entry).items():
         if feature := unicode_feature(expression):
@@ -66,9 +68,9 @@ def remarks(
 
 
 def entry_warnings(entry: Json, find: Find) -> list[LintWarning]:
-    """Return only the warnings about fields and keys that are not applied, or apply only in part."""
-    found = remarks(entry, find) if entry["Kind"] != INTENTIONS else ()
-    return [one for one in found if one.rule in ("ignored", "not-http", "widening", _HARMLESS)]
+    """Return only the warnings about names with spaces, and fields that are not applied, or apply only in part."""
+    found = remarks(entry, find) if entry["Kind"] != INTENTIONS else _padded_names(entry)
+    return [one for one in found if one.rule in ("ignored", "not-http", "widening", "spaces", _HARMLESS)]
 
 
 def remarks_among(
@@ -92,6 +94,24 @@ def unnameable(name: str, at: Path = ()) -> Iterator[LintWarning]:
     """Warn if an intention's source or destination cannot be a service name in a certificate."""
     if name != ANY and not can_be_service(name):
         yield LintWarning("never-matches", f'"{name}" is not a valid service name in a certificate', at)
+
+
+def padded(name: str, at: Path = ()) -> Iterator[LintWarning]:
+    """Warn if a name begins or ends with white space, which is part of the name."""
+    if name != name.strip():
+        yield LintWarning("spaces", f'"{name}" does not match "{name.strip()}": remove the space around it', at)
+
+
+def _padded_names(value: object, at: Path = ()) -> Iterator[LintWarning]:
+    if isinstance(value, dict):
+        for key, inner in value.items():
+            if key in _NAME_FIELDS and isinstance(inner, str):
+                yield from padded(inner, (*at, key))
+            elif key != "Meta":
+                yield from _padded_names(inner, (*at, key))
+    elif isinstance(value, list | tuple):
+        for number, inner in enumerate(value):
+            yield from _padded_names(inner, (*at, number))
 
 
 def _intentions(entry: Json, find: Find) -> Iterator[LintWarning]:

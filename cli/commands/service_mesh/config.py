@@ -70,6 +70,8 @@ def _delete(call: Call) -> None:
 def _validate(call: Call) -> None:
     files = read_files(call.args)
     entries = files.entries
+    if files.skipped and not entries:
+        raise Failed(f"{', '.join(call.args)}: no file ends in .hcl or .json")
     for written in files.written.values():
         for warning in entry_warnings(written.entry, entries.get):
             note(f"Warning: {written.where(warning.path)}: {warning}")

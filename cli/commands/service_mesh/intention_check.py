@@ -146,6 +146,8 @@ def default_allows(client: Client) -> bool:
 def _lint(call: Call) -> int:
     files = read_files(call.args)
     found = [Finding("invalid", what, where, "error") for where, what in files.faults]
+    if not found and not files.written:
+        found.append(Finding("no-entries", "no file is named *.hcl or *.json", ", ".join(call.args), "error"))
     if not found:  # an invalid entry is left out, which would cause false findings in others
         found += [Finding("contradiction", problem, level="error") for problem in contradictions_among(files.entries)]
         default_allow = call["default"] == "allow" if call["default"] else None

@@ -65,3 +65,57 @@ def test_list_prints_the_entries_as_json_on_request(rostra_cli: Any, agent: Any)
     agent.on("GET", "/v1/config/service-defaults", entries)
     assert rostra_cli("config", "list", "-kind=service-defaults").out == "api\n"
     assert json.loads(rostra_cli("config", "list", "-kind=service-defaults", "-format=json").out) == entries
+
+
+KUBERNETES = "apiVersion: consul.hashicorp.com/v1alpha1\nkind: ServiceIntentions\nmetadata:\n  name: db\n"
+HCL = 'Kind = "service-defaults"\nName = "db"\n'
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "remedy"),
+    [
+        ("allow.yaml", KUBERNETES, "Kubernetes resources are not supported"),
+        ("db.HCL", HCL, "in lower case"),
+        ("db.hcl.txt", HCL, "must end in .hcl or .json"),
+        ("db", '{"kind":"service-defaults"}', "must end in .hcl or .json"),
+        (".db.hcl", HCL, "must not begin with a dot"),
+    ],
+)
+@pytest.mark.parametrize("command", ["intention lint", "config validate"])
+def test_skipped_file_that_looks_like_an_entry_is_named(rostra_cli, tmp_path, command, name, text, remedy):
+    (tmp_path / name).write_text(text)
+    (tmp_path / "kustomization.yaml").write_text("kind: Kustomization\n")
+    (tmp_path / "db.hcl~").write_text(HCL)
+    assert rostra_cli(*command.split(), str(tmp_path)).status == 1
+    beside_an_entry = rostra_cli(*command.split(), files(tmp_path, all_http()))
+    assert beside_an_entry.status == 0
+    (warning,) = beside_an_entry.err.splitlines()
+    assert str(tmp_path / name) in warning
+    assert remedy in warning
+
+
+def test_lint_of_an_empty_directory_fails(rostra_cli, tmp_path):
+    done = rostra_cli("intention", "lint", str(tmp_path))
+    assert done.status == 1
+    assert "no file is named *.hcl or *.json" in done.out
+
+
+def test_kubernetes_resource_is_refused_by_name(rostra_cli, tmp_path):
+    (tmp_path / "allow.yaml").write_text("---\n" + KUBERNETES)
+    done = rostra_cli("config", "validate", str(tmp_path / "allow.yaml"))
+    assert done.status == 1
+    assert "Kubernetes resources are not supported" in done.err
+
+
+@pytest.mark.parametrize(
+    "padded",
+    [
+        intentions("db", **{"batch ": "deny"}),
+        intentions("batch ", web="deny"),
+        entry("service-resolver", "db", Redirect={"Service": "batch "}),
+    ],
+)
+def test_name_with_surrounding_space_gets_a_warning(rostra_cli, tmp_path, padded):
+    warning = '"batch " does not match "batch"'
+    assert warning in rostra_cli("intention", "lint", files(tmp_path, padded)).out
+    assert warning in rostra_cli("config", "validate", str(tmp_path)).err
