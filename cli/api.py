@@ -437,9 +437,11 @@ class _TcpConnection(HTTPConnection):
             super().connect()
             return
         from rostra.runtime.network import names
+        from rostra.runtime.network.keepalive import KEEPALIVE_OPTIONS
 
         self.sock = names.connect(self.host, self.port, self.timeout)
-        self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        for option in (*KEEPALIVE_OPTIONS, (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)):
+            self.sock.setsockopt(*option)
 
 
 class _UnixConnection(HTTPConnection):

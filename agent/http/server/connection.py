@@ -30,6 +30,7 @@ from rostra.agent.http.protocol.reply import REASONS, WriteScheduler, encode_res
 from rostra.agent.http.routing import Response, remote_address, text_response
 from rostra.agent.http.server.open_connections import OpenConnections
 from rostra.runtime.concurrency.tasks import wait_at_most
+from rostra.runtime.network.keepalive import KEEPALIVE_OPTIONS
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability.metrics import Metrics
 from rostra.wire.transport.scheduler import SLICE_S, get_scheduler
@@ -119,7 +120,7 @@ class Connection(asyncio.Protocol):
             self.transport.close()
             self._loop.call_later(1.0, self.transport.abort)  # TLS would wait for the client to close
         else:
-            self._set_options((socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1), (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1))
+            self._set_options(*KEEPALIVE_OPTIONS, (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1))
             self._parser = RequestParser()
             self._idle_timer = self._loop.call_later(KEEPALIVE_S, self._close_if_unused)
             self._task = self._loop.create_task(self._serve(), name="http connection")

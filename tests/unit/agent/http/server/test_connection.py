@@ -6,6 +6,7 @@ import asyncio
 import socket
 import struct
 import tracemalloc
+from pathlib import Path
 
 import pytest
 import uvloop
@@ -17,6 +18,7 @@ from rostra.agent.http.admission.permissions import anybody
 from rostra.agent.http.protocol.parser import HEAD_BYTES_MAX, PIECE_BYTES, RequestParser
 from rostra.agent.http.routing import Response, Route, text_response
 from rostra.agent.http.server.connection import BUFFER_BYTES_MAX
+from rostra.cli.api import _TcpConnection
 from rostra.server.state.key_value.kv import SetKey
 from tests.fuzz.http import in_process
 from tests.support.api.server import Api, make_api
@@ -52,6 +54,20 @@ async def _with_parked(config=None) -> tuple[Api, asyncio.Event, asyncio.Event]:
 
 
 PARKED = b"GET /v1/parked HTTP/1.1\r\nHost: a\r\n\r\n"
+
+
+async def test_both_ends_of_a_waiting_request_probe_within_30_seconds():
+    api, entered, _ = await _with_parked()
+    client = _TcpConnection("localhost" if api.host == "127.0.0.1" else api.host, api.port, timeout=20)
+    await asyncio.to_thread(client.request, "GET", "/v1/parked")
+    await asyncio.wait_for(entered.wait(), 20)
+    rows = [line.split() for line in Path("/proc/thread-self/net/tcp").read_text().splitlines()[1:]]
+    own_port = f":{client.sock.getsockname()[1]:04X}"
+    ends = [row for row in rows if {row[1][-5:], row[2][-5:]} == {own_port, f":{api.port:04X}"}]
+    hundredths_to_next_timer = [int(row[5].partition(":")[2], 16) for row in ends]
+    assert [0 < left <= 3000 for left in hundredths_to_next_timer] == [True, True]
+    client.close()
+    await api.server.close(0.1)
 
 
 async def test_a_handler_ends_when_its_client_resets_the_connection():
