@@ -23,7 +23,7 @@ from rostra.agent.cluster.membership.node_settings import data_dir, log_outputs,
 from rostra.agent.config import Config, ConfigErrors, load
 from rostra.agent.config.drain_default import record_default
 from rostra.agent.own_address import AddressWatch
-from rostra.agent.startup_checks import check_agent_data, check_trust, lapse_message
+from rostra.agent.startup_checks import check_agent_data, check_bind, check_trust, lapse_message
 from rostra.runtime.concurrency.tasks import (
     describe_os_error,
     exit_on_thread_crash,
@@ -39,7 +39,6 @@ from rostra.runtime.process import core_dumps, stored_sockets, systemd, tuning
 from rostra.runtime.process.reexec import reexec, resume
 from rostra.runtime.tls.identity import has_certificate, is_of_newer_ca
 from rostra.wire.errors import BadRequest, RostraError
-from rostra.wire.values.address import is_own_address
 
 if TYPE_CHECKING:
     from rostra.runtime.storage.data_directory import DataDirectory
@@ -59,7 +58,7 @@ def run_agent(config: Config, read: Callable[[Config | None], Config]) -> int:
     open_outputs(log_outputs(config))
     try:
         _check_python(is_server=config.server)
-        _check_bind(config.bind_addr)
+        check_bind(config.bind_addr)
         for warning in config.warnings:
             log.warn(warning)
         return _run(config, read)
@@ -123,15 +122,6 @@ def _check_python(*, is_server: bool) -> None:
             f"{sys.executable} was built without SQLite, in which a server keeps the health history:"
             " install Rostra with a Python from your distribution, conda or uv"
         )
-
-
-def _check_bind(host: str) -> None:
-    """Raise BadRequest if `host` is not an address of this machine.
-
-    This is checked early, because startup would otherwise fail with a misleading error about a missing secret.
-    """
-    if not is_own_address(host):
-        raise BadRequest(f"-bind: {host} is not an address of this host: choose one that `ip address` shows")
 
 
 def _run(config: Config, read: Callable[[Config | None], Config]) -> int:

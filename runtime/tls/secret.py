@@ -150,13 +150,18 @@ def resolve_secrets(encrypt: str | Sequence[str] | None, addresses: Sequence[str
             # Clusters that come from Consul may have such a key, and it works there: a warning, not a refusal.
             _warn_guessable()
         return secrets
+    require_loopback(addresses)
+    return (local_secret(local_secret_path()),)
+
+
+def require_loopback(addresses: Sequence[str]) -> None:
+    """Raise BadRequest unless a node without a cluster secret may use these addresses."""
     for address in addresses:
         if not is_loopback(address):
             raise BadRequest(
                 f"no cluster secret, and {address} can be reached from other machines: run `rostra keygen` once"
                 " and set the result as `encrypt` on every node"
             )
-    return (local_secret(local_secret_path()),)
 
 
 def is_loopback(address: str) -> bool:

@@ -17,6 +17,7 @@ from rostra.runtime.tls.secret import (
     local_secret,
     local_secret_path,
     parse_secret,
+    require_loopback,
     resolve_secrets,
 )
 from rostra.wire.errors import BadRequest
@@ -144,11 +145,24 @@ def secrets(config: Config) -> tuple[Secret, ...]:
     goes_on = is_local and not has_own_key and local_secret_path().exists()
     if encrypt is None and data_dir(config) and has_certificate(data_dir(config)) and not goes_on:
         return ()
-    is_alone = config.server and (config.bootstrap or (config.bootstrap_expect == 1 and not joins))
-    if encrypt is None and data_dir(config) and is_alone and (has_own_key or not is_local):
+    if encrypt is None and data_dir(config) and _bootstraps_alone(config) and (has_own_key or not is_local):
         # This node bootstraps a cluster that others join with join tokens. Its own secret serves until the CA exists.
         return (local_secret(founding_key),)
     return resolve_secrets(encrypt.split(",") if encrypt else None, [*addresses, *joins])
+
+
+def check_can_enrol(config: Config) -> None:
+    """Raise the error of `secrets` for a new node that has neither a secret nor a join token. Creates no file."""
+    if config.dev or config.encrypt.reveal() or config.join_token.reveal() or _bootstraps_alone(config):
+        return
+    if not has_certificate(config.data_dir):
+        addresses = (config.bind_addr, config.advertise_addr or config.bind_addr)
+        require_loopback([*addresses, *config.retry_join, *config.start_join])
+
+
+def _bootstraps_alone(config: Config) -> bool:
+    has_joins = bool(config.retry_join or config.start_join)
+    return config.server and (config.bootstrap or (config.bootstrap_expect == 1 and not has_joins))
 
 
 def keeps_tokens(config: Config) -> bool:

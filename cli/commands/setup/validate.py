@@ -10,10 +10,14 @@ from rostra.cli.output import joined, note, say
 def _validate(call: Call) -> None:
     if not call.args:
         raise Failed("Must specify at least one config file or directory")
-    from rostra.agent import config
+    from rostra.agent import config, startup_checks
+    from rostra.wire.errors import BadRequest
 
     try:
         found = config.validate(call.args, call["config-format"] or "")
+        startup_checks.check_secrets(found)
+    except BadRequest as e:
+        raise Failed(f"Config validation failed: {e.message}") from e
     except config.ConfigErrors as e:
         problems = joined(map(str, e.problems))
         raise Failed(f"Config validation failed: {problems}" if len(e.problems) == 1 else problems) from e
@@ -22,6 +26,8 @@ def _validate(call: Call) -> None:
     if not call["quiet"]:
         for warning in found.upgrade_warnings:
             note(f"Warning: {warning}")
+        for obstacle in startup_checks.obstacles_on_this_host(found):
+            note(f"Warning: an agent would not start on this host with only these files: {obstacle}")
         say("Configuration is valid!")
 
 
@@ -32,7 +38,7 @@ COMMANDS = {
         _validate,
         (
             Flag("config-format", "Format of all files, regardless of their extension: hcl or json."),
-            Flag("quiet", "Omit the success message and upgrade warnings.", "switch"),
+            Flag("quiet", "Omit the success message, and the warnings about upgrades and this host.", "switch"),
         ),
         text="If the node has data, it also warns of keys that earlier releases ignored, and says what they do now.",
         example="rostra validate /etc/rostra.d",
