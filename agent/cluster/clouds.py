@@ -39,7 +39,7 @@ def aws(keys: dict[str, str]) -> Iterator[str]:
     credentials = {f"aws_{name}": keys.get(name) for name in ("access_key_id", "secret_access_key", "session_token")}
     session = boto3.Session(botocore_session=base)
     region = keys.get("region") or os.environ.get("AWS_REGION") or session.region_name
-    region = region or IMDSRegionProvider(base).provide()
+    region = region or _aws_region(IMDSRegionProvider(base).provide() or "")
     if not region:
         raise Incomplete("the instance metadata names no region: add region=")
     limits = Config(connect_timeout=REQUEST_S, read_timeout=REQUEST_S, retries={"total_max_attempts": 1})
@@ -54,6 +54,15 @@ def aws(keys: dict[str, str]) -> Iterator[str]:
     }.get(keys.get("addr_type", ""), "PrivateIpAddress")
     pages = ec2.get_paginator("describe_instances").paginate(Filters=filters, PaginationConfig={"PageSize": PAGE_SIZE})
     yield from pages.search(f"Reservations[].Instances[].{path}")
+
+
+def _aws_region(zone: str) -> str:
+    """Return the region with which a zone's name begins, or "".
+
+    botocore only removes a zone's last letter, which leaves `us-east-1-atl-2` of a Local Zone.
+    """
+    found = re.match("[a-z-]+[0-9]+", zone)
+    return found[0] if found else ""
 
 
 def gce(keys: dict[str, str]) -> Iterator[str]:

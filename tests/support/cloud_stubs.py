@@ -22,6 +22,9 @@ from rostra.agent.cluster.membership.discovery import LookupFailed, look_up
 from rostra.agent.config import load
 
 RIGHT = "right-s3cret"
+REGION = "eu-west-1"
+#: The stub's metadata name these zones at the next lookups without a region, and then none.
+ZONES = [f"{REGION}a", f"{REGION}-dub-2a", f"{REGION}-wl1-dub-wlz-1"]
 
 
 class Stub(BaseHTTPRequestHandler):
@@ -43,10 +46,14 @@ class Stub(BaseHTTPRequestHandler):
         token = form.get("client_secret", RIGHT)
         return self.answer({"access_token": token, "token_type": "Bearer", "expires_in": 3600})
 
+    def do_PUT(self):
+        return self.answer("metadata-token")
+
     def ec2(self, form):
         if RIGHT not in (given := self.headers["Authorization"]):
             error = f"<Error><Code>AuthFailure</Code><Message>{given}</Message></Error>"
             return self.answer(f"<Response><Errors>{error}</Errors></Response>", 401)
+        assert f"/{REGION}/ec2/" in given
         filters = {form[f"Filter.{n}.Name"]: form[f"Filter.{n}.Value.1"] for n in (1, 2)}
         assert filters == {"tag:role": "server", "instance-state-name": "running"}
         n, more = (2, "") if "NextToken" in form else (1, "<nextToken>2</nextToken>")
@@ -80,6 +87,8 @@ class Stub(BaseHTTPRequestHandler):
         query = dict(parse_qsl(url.query))
         if url.path == "/computeMetadata/v1/project/project-id" and self.headers["Metadata-Flavor"] == "Google":
             return self.answer("host")
+        if url.path == "/latest/meta-data/placement/availability-zone/":
+            return self.answer(ZONES.pop()) if ZONES else self.answer("", 404)
         if url.path.endswith("openid-configuration"):
             endpoints = {"authorization_endpoint": f"{own}/t/authorize", "token_endpoint": f"{own}/t/token"}
             return self.answer({**endpoints, "issuer": f"{own}/t/v2.0"})
@@ -115,10 +124,11 @@ def main(directory, *entries):
     threading.Thread(target=server.serve_forever, daemon=True).start()
     url = f"https://127.0.0.1:{server.server_port}"
     os.environ |= dict.fromkeys(("AWS_CA_BUNDLE", "REQUESTS_CA_BUNDLE", "HTTPLIB2_CA_CERTS"), cert)
-    os.environ |= {"AZURE_AUTHORITY_HOST": url, "AWS_EC2_METADATA_DISABLED": "true", "HOME": directory}
+    os.environ |= {"AZURE_AUTHORITY_HOST": url, "HOME": directory}
     metadata = ThreadingHTTPServer(("127.0.0.1", 0), Stub)
     threading.Thread(target=metadata.serve_forever, daemon=True).start()
     os.environ |= dict.fromkeys(("GCE_METADATA_HOST", "GCE_METADATA_IP"), f"127.0.0.1:{metadata.server_port}")
+    os.environ["AWS_EC2_METADATA_SERVICE_ENDPOINT"] = f"http://127.0.0.1:{metadata.server_port}"
     account = {"project_id": "shop", "client_email": "a@shop.example", "token_uri": f"{url}/token"}
     Path(directory, "gce.json").write_text(json.dumps({**account, "private_key": Path(key).read_text()}))
     filled = [entry.replace("$URL", url).replace("$DIR", directory) for entry in entries]

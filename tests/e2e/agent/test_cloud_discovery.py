@@ -10,10 +10,12 @@ from pathlib import Path
 import pytest
 
 from rostra.agent.settings.joins import has_sdk
+from tests.support.cloud_stubs import REGION, ZONES
 from tests.support.marks import long_except
 
 ISOLATED = ["unshare", "--net", "--map-root-user", "sh", "-ec", 'ip link set lo up; exec "$@"', "sh"]
-AWS = "region=eu-west-1 tag_key=role tag_value=server secret_access_key=s3cret access_key_id="
+AWS_ANYWHERE = "tag_key=role tag_value=server secret_access_key=s3cret access_key_id="
+AWS = f"region={REGION} {AWS_ANYWHERE}"
 GCE = "credentials_file=$DIR/gce.json zone_pattern=eu-.* tag_value="
 AZURE = "subscription_id=s tenant_id=t client_id=c secret_access_key="
 OUTCOMES = {
@@ -22,6 +24,7 @@ OUTCOMES = {
         f"{AWS}right-s3cret addr_type=public_v4": ["192.0.2.2"],
         f"{AWS}right-s3cret addr_type=unknown": ["10.0.0.1", "10.0.0.2"],
         f"{AWS}wrong-s3cret": "ClientError (AuthFailure)",
+        **{f"{AWS_ANYWHERE}right-s3cret-{n}": ["10.0.0.1", "10.0.0.2"] for n in range(len(ZONES))},
         "tag_key=role tag_value=server": "the instance metadata names no region: add region=",
     },
     "gce": {
