@@ -1,4 +1,4 @@
-"""The conditions of a JWT requirement: its claims, and the CORS preflights that need no token.
+"""The conditions of a JWT requirement: its keys, its claims, and the CORS preflights that need no token.
 
 `agent/xds/authorization/jwt_rules.py` compiles the same conditions for Envoy.
 """
@@ -63,6 +63,21 @@ def is_preflight(method: str, headers: Mapping[str, Sequence[str]]) -> bool:
         and not any(name in headers for name in NOT_IN_PREFLIGHT)
         and all(length == "0" for length in headers.get("content-length", ()))
     )
+
+
+def signing_keys(keys: Sequence[Any]) -> list[Any]:
+    """Return the keys of a JSON Web Key Set, except those that are marked for encryption (RFC 7517, 4.2 and 4.3).
+
+    Neither Envoy nor PyJWT reads these marks.
+    """
+    return [key for key in keys if not (isinstance(key, dict) and _is_for_encryption(key))]
+
+
+def _is_for_encryption(key: Json) -> bool:
+    operations = key.get("key_ops")
+    if isinstance(operations, list) and operations and "sign" not in operations and "verify" not in operations:
+        return True
+    return key.get("use") == "enc"
 
 
 def _equals(item: object, text: str) -> bool:

@@ -11,6 +11,7 @@ import re
 from contextlib import suppress
 from typing import NamedTuple
 
+from rostra.acl.claims import signing_keys
 from rostra.mesh.fields import Json
 
 _ALGORITHM = re.compile("(?:ES|HS|PS|RS)(?:256|384|512)|EdDSA")
@@ -84,6 +85,7 @@ def _signature_rejection(signed: bytes, header: Json, signature: bytes, keys: li
     import jwt
 
     algorithm = header["alg"]
+    keys = signing_keys(keys)
     named = [key for key in keys if not (key.get("kid") and header.get("kid")) or key["kid"] == header["kid"]]
     fitting = [key for key in named if key.get("alg", algorithm) == algorithm]
     verifier = jwt.get_algorithm_by_name(algorithm)

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from urllib.parse import quote_plus, urlencode
 
 from rostra.acl.auth_method import ALGORITHMS, BadMethod, LoginRejected, Settings, check_claims
+from rostra.acl.claims import signing_keys
 from rostra.runtime.caches.limited_map import LimitedMap
 from rostra.runtime.clients.http_client import Unreachable, fetch
 from rostra.runtime.concurrency.token_bucket import TokenBucket
@@ -226,7 +227,7 @@ class Providers:
             ca_pem = settings.discovery_ca
         listed = self._document(url, ca_pem, "keys", deadline, refetch=refetch)["keys"]
         known = []
-        for entry in listed if isinstance(listed, list) else ():
+        for entry in signing_keys(listed) if isinstance(listed, list) else ():
             with suppress(jwt.PyJWTError, AttributeError, LookupError, TypeError, ValueError):  # RFC 7517, 5: skip it
                 known.append(jwt.PyJWK(entry))
         return [key.key for key in known if key.key_id == key_id] or [key.key for key in known]

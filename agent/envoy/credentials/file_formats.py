@@ -7,6 +7,8 @@ import re
 from collections.abc import Sequence
 from contextlib import suppress
 
+from rostra.acl.claims import signing_keys
+
 PAIR, CA, JWKS = "pair", "ca", "jwks"
 _BEGIN = "-----BEGIN"
 _BLOCK = re.compile(r"-----BEGIN ([A-Z0-9 ]{1,40})-----[A-Za-z0-9+/=\s]++-----END \1-----", re.ASCII)
@@ -17,9 +19,10 @@ def checked(kind: str, paths: Sequence[str], contents: Sequence[bytes]) -> tuple
     texts = [one.decode("utf-8-sig", errors="replace") for one in contents]
     if kind == JWKS:
         with suppress(ValueError, LookupError, TypeError, RecursionError):
-            if json.loads(texts[0])["keys"]:
-                return (texts[0],)
-        raise ValueError(f"{paths[0]} is not a complete JSON Web Key Set with at least one key")
+            listed = json.loads(texts[0])["keys"]
+            if keys := signing_keys(listed):
+                return (texts[0] if len(keys) == len(listed) else json.dumps({"keys": keys}),)
+        raise ValueError(f"{paths[0]} is not a complete JSON Web Key Set with at least one signing key")
     certificates = _blocks(paths[0], texts[0], "CERTIFICATE", "CRL")
     if kind == CA:
         return (certificates,)

@@ -8,6 +8,7 @@ import random
 import ssl
 from contextlib import suppress
 
+from rostra.acl.claims import signing_keys
 from rostra.agent.xds.filters.jwt_keys import FetchSettings
 from rostra.runtime.clients.client_tls import client_context
 from rostra.runtime.clients.http_client import ConnectionFailed, Direct, NotConnected, Tls, Unreachable, fetch
@@ -39,14 +40,14 @@ async def fetch_keys(url: str, ca_pem: str, settings: FetchSettings) -> str:
 
 
 def normalized(body: bytes) -> str:
-    """Return a key set in a form that does not depend on its order. Raises Unreachable. Envoy checks the keys."""
+    """Return a key set's signing keys in a fixed order. Raises Unreachable. Envoy checks the keys."""
     with suppress(ValueError, TypeError, AttributeError, RecursionError):
         found = json.loads(body)
-        if isinstance(keys := found.get("keys"), list) and keys:
+        if isinstance(keys := found.get("keys"), list) and (keys := signing_keys(keys)):
             return '{"keys": [' + ", ".join(sorted(json.dumps(key, sort_keys=True) for key in keys)) + "]}"
         if found and all("BEGIN CERTIFICATE" in one for one in found.values()):  # by key ID, as Google publishes them
             return json.dumps(found, sort_keys=True)
-    raise Unreachable("its response is not a key set with at least one key")
+    raise Unreachable("its response is not a key set with at least one signing key")
 
 
 def _trust(ca_pem: str) -> Tls:

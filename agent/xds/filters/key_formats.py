@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from string import punctuation
 from urllib.parse import quote
 
+from rostra.acl.claims import signing_keys
 from rostra.acl.headers import ascii_host
 from rostra.mesh.fields import FieldError, Json
 from rostra.mesh.kinds.parts import is_changeable
@@ -33,7 +34,7 @@ def errors_in(provider: Json) -> Iterator[FieldError]:
     if "JWKS" in keys.get("Local", ()):
         errors = [*map(_error_in_key, _keys_in(keys["Local"]["JWKS"]))]
         if all(errors):
-            first = f": in the first key, {errors[0]}" if errors else ""
+            first = f": in the first key, {errors[0]}" if errors else ": encryption keys are ignored"
             yield FieldError(f"JWKS has no key that Envoy can use{first}", ("JSONWebKeySet", "Local", "JWKS"))
     remote = keys.get("Remote", {})
     if remote and not ascii_uri(remote["URI"]):
@@ -81,7 +82,7 @@ def _keys_in(encoded: str) -> list[dict[str, str]]:
         keys = json.loads(data.decode(json.detect_encoding(data), errors="replace"))["keys"]
         return [
             {name: key[name].encode(errors="replace").decode() for name in _MEMBERS if isinstance(key.get(name), str)}
-            for key in keys
+            for key in signing_keys(keys)
             if isinstance(key, dict)
         ]
     except (ValueError, LookupError, TypeError, RecursionError):

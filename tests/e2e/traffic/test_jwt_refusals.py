@@ -28,9 +28,13 @@ from tests.support.traffic import ONE_THREAD, App, At, ask, caller, flow, needs_
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, needs_envoy]
 CHALLENGE = 'Bearer realm="rostra"'
 PREFLIGHT = {"origin": "https://shop.test", "access-control-request-method": "PUT"}
+ALLOWED_ORIGIN = {"Access-Control-Allow-Origin": "https://shop.test"}
 ISSUER = Provider()
 ISSUER.add_key("2")
-KEYS = {"Local": {"JWKS": base64.b64encode(json.dumps(ISSUER.respond("/", {}, {})[1]).encode()).decode()}}
+ISSUER.add_key("encryption")
+KEY_SET = ISSUER.respond("/", {}, {})[1]
+KEY_SET["keys"][-1]["use"] = "enc"
+KEYS = {"Local": {"JWKS": base64.b64encode(json.dumps(KEY_SET).encode()).decode()}}
 ISSUER.add_key("unknown")
 PROVIDER = entry("jwt-provider", "SSO", Issuer="sso", Audiences=["https://api/"], JSONWebKeySet=KEYS)
 
@@ -87,6 +91,7 @@ def site(module_processes: Processes) -> Iterator[Site]:
         {"Matches": [{"Path": {"Match": "prefix", "Value": path}}], "Filters": rule, "Services": [{"Name": "api"}]}
         for path, rule in RULES.items()
     ]
+    rules = [rule | {"ResponseFilters": {"Headers": [{"Set": ALLOWED_ORIGIN}]}} for rule in rules]
     write(
         agent,
         all_http() | {"AccessLogs": {"Enabled": True}},
@@ -124,7 +129,7 @@ def test_proxies_and_explain_give_the_same_reason_for_each_token(site: Site) -> 
         "token has a start time in the future": [token(nbf=later)],
         "token has the wrong issuer": [token(iss="other"), token(iss="")],
         "token has the wrong audience": [token(aud="other"), token(aud=[])],
-        "token has an unknown key": [token("unknown"), token("1", {"kid": "3"})],
+        "token has an unknown key": [token("unknown"), token("encryption"), token("1", {"kid": "3"})],
         "token has an invalid signature": [token("2", {"kid": "1"}), token("unknown", {})],
         "token is malformed": [
             "a.b.c",
@@ -217,6 +222,20 @@ def test_preflight_with_a_chunked_body_needs_a_token(site: Site, chunks: list[by
         with closing(HTTPConnection(*at, timeout=60)) as connection:
             connection.request("OPTIONS", "/cors", iter(chunks), PREFLIGHT)
             assert connection.getresponse().status == (refusal if chunks else 200)
+
+
+def test_response_filter_lets_a_browser_read_the_gateways_refusals(site: Site) -> None:
+    def origins(status: int, path: str) -> list[str] | None:
+        answer = ask(site.edge, path, origin=PREFLIGHT["origin"])
+        return answer.headers.get_all("access-control-allow-origin") if answer.status == status else None
+
+    expected = [*ALLOWED_ORIGIN.values()]
+    assert origins(200, f"/cors?access_token={token(c='a')}") == expected
+    assert origins(401, f"/cors?access_token={token(c='a', exp=1)}") == expected
+    assert origins(403, f"/cors?access_token={token(c='b')}") == expected
+    rate = {"Routes": [{"PathPrefix": "/cors/limited", "RequestsPerSecond": 1}]}
+    write(site.agent, entry("rate-limit", "edge", InstanceLevel=rate))
+    assert eventually("the limit applies", lambda: origins(429, "/cors/limited")) == expected
 
 
 def test_no_log_contains_a_token(site: Site) -> None:

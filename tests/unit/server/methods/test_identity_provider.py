@@ -88,6 +88,15 @@ def test_any_asymmetric_algorithm_is_accepted_unless_discovery_or_a_list_restric
             server.verify(token, settings)
 
 
+def test_encryption_key_verifies_no_token(provider, server):
+    provider.add_key("2")
+    signing, other = provider.respond("/", {}, {})[1]["keys"]
+    provider.responses = {"/jwks": (200, {"keys": [signing, other | {"use": "enc"}]})}
+    assert server.verify(provider.signed("1"))
+    with pytest.raises(LoginRejected):
+        server.verify(provider.signed("2"))
+
+
 def test_unknown_keys_cause_a_limited_rate_of_fetches(provider, server):
     server.verify(provider.signed("1"))
     for n in range(20):

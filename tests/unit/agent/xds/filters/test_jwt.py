@@ -1,10 +1,16 @@
-"""How Envoy fetches the keys of a JWT provider."""
+"""How Envoy gets the keys of a JWT provider."""
+
+import base64
+import json
 
 import pytest
 
-from rostra.agent.xds.filters import jwt_keys
+from rostra.agent.envoy.credentials import file_formats
+from rostra.agent.envoy.credentials.key_fetch import normalized
+from rostra.agent.xds.filters import jwt_keys, key_formats
 from rostra.agent.xds.resources import Compiler
 from rostra.agent.xds.traffic import Inbound, Traffic
+from rostra.runtime.clients.http_client import Unreachable
 from tests.support.agent.xds import SNAPSHOT
 from tests.support.mesh_entries import entry
 
@@ -17,3 +23,33 @@ def test_max_interval_applies_without_a_base_interval(longest, first_s, longest_
     backoff = jwt_keys._remote(compiled, "sso", provider["JSONWebKeySet"]["Remote"])["retry_policy"]["retry_back_off"]
     seconds = {name: float(value.removesuffix("s")) for name, value in backoff.items()}
     assert seconds == {"base_interval": first_s, "max_interval": longest_s}
+
+
+def key_set(*purposes):
+    keys = [{"kty": "oct", "k": "c2VjcmV0", "kid": str(n)} | purpose for n, purpose in enumerate(purposes)]
+    return json.dumps({"keys": keys}).encode()
+
+
+def from_file(data):
+    return file_formats.checked(file_formats.JWKS, ["keys.json"], [data])[0]
+
+
+def from_entry(data):
+    return key_formats.local_key_set(base64.b64encode(data).decode())
+
+
+@pytest.mark.parametrize("for_envoy", [normalized, from_file, from_entry])
+def test_envoy_gets_no_encryption_key(for_envoy):
+    signing = {}, {"use": "sig"}, {"key_ops": ["verify"]}, {"key_ops": ["sign"]}, {"key_ops": 1}
+    data = key_set(*signing, {"use": "enc"}, {"key_ops": ["encrypt", "wrapKey"]})
+    assert sorted(key["kid"] for key in json.loads(for_envoy(data))["keys"]) == [*"01234"]
+
+
+def test_key_set_with_only_encryption_keys_is_refused():
+    data = key_set({"use": "enc"})
+    with pytest.raises(Unreachable, match="signing key"):
+        normalized(data)
+    with pytest.raises(ValueError, match="signing key"):
+        from_file(data)
+    (error,) = key_formats.errors_in({"JSONWebKeySet": {"Local": {"JWKS": base64.b64encode(data).decode()}}})
+    assert "encryption" in error.message
