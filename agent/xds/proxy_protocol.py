@@ -1,8 +1,9 @@
 """Make a gateway's listener accept the PROXY protocol, but only from listed addresses.
 
 Envoy's listener filter reads the header from any peer. So the listed peers get filter chains of their own, and the
-chains for all other peers close a connection whose addresses a header has changed. The header is optional, so that
-health checks and direct clients keep working.
+chains for all other peers close a connection whose source address a header has changed. The destination may change,
+because AWS's Network Load Balancer connects from the client's address, and names its own as the destination. The header
+is optional, so that health checks and direct clients keep working.
 """
 
 from __future__ import annotations
@@ -24,8 +25,8 @@ _REFUSED = "envoy.tcp_proxy.cluster"
 IS_REFUSED = f"'{_REFUSED}' in filter_state"
 _VERDICT = f"%CEL(filter_state['rostra.socket'] == filter_state['rostra.claimed'] ? '' : '{REASON}')%"
 _STATES = {
-    "rostra.socket": "%DOWNSTREAM_DIRECT_REMOTE_ADDRESS% %DOWNSTREAM_DIRECT_LOCAL_ADDRESS%",
-    "rostra.claimed": "%DOWNSTREAM_REMOTE_ADDRESS% %DOWNSTREAM_LOCAL_ADDRESS%",
+    "rostra.socket": "%DOWNSTREAM_DIRECT_REMOTE_ADDRESS_WITHOUT_PORT%",
+    "rostra.claimed": "%DOWNSTREAM_REMOTE_ADDRESS_WITHOUT_PORT%",
 }
 
 
@@ -46,7 +47,7 @@ def guarded(own: Own, config: Json, chains: list[Json]) -> list[Json]:
 
 
 def _refusing(own: Own) -> list[Json]:
-    """Return the network filters that close a connection whose addresses differ from those of its socket."""
+    """Return the network filters that close a connection whose source address differs from that of its socket."""
     states = [_state(key, text) | {"factory_key": "envoy.string"} for key, text in _STATES.items()]
     states.append(_state(_REFUSED, _VERDICT) | {"skip_if_empty": True})
     is_refused = {"filter_state": {"key": _REFUSED, "string_match": regex(".+")}}

@@ -7,9 +7,11 @@ listener's port is not the client's.
 
 from __future__ import annotations
 
-from rostra.agent.xds.shapes import LISTENERS, ROUTES, Compiled, extension, regex
+from rostra.agent.xds.shapes import LISTENERS, ROUTES, Compiled, extension, header, regex
 from rostra.mesh.fields import Json
 
+_MUTATION = "http.early_header_mutation.header_mutation.v3.HeaderMutation"
+_FOR = "x-forwarded-for"
 _PORT = "x-forwarded-port"
 _HOST = "x-forwarded-host"
 #: A request with one of these headers has another original host than its Host header says.
@@ -32,9 +34,23 @@ _HEADER = {"header": {"key": _PORT, "value": f"%DYNAMIC_METADATA({_NAME}:port)%"
 #: Removes a client's forwarding headers before Envoy and the routes add theirs. CGI, WSGI and PHP read other
 #: punctuation in a header's name as a dash.
 REMOVAL = extension(
-    "http.early_header_mutation.header_mutation.v3.HeaderMutation",
+    _MUTATION,
     mutations=[{"remove_on_match": {"key_matcher": regex(r"forwarded|x[^a-z0-9]forwarded(?:[^a-z0-9].*)?")}}],
 )
+
+
+def without_client_port(hops: int) -> Json:
+    """Return the early header mutation that removes the port from the client's address in `x-forwarded-for`.
+
+    Azure's Application Gateway writes one, and Envoy would then take the load balancer for the client. Without
+    brackets, only a port of five digits can be told from the end of an IPv6 address.
+    """
+    address = r"([0-9.]+):[0-9]+|\[([0-9a-fA-F:.]+)\](?::[0-9]+)?|([0-9a-fA-F:.]+):[0-9]{5}"
+    pattern = rf"^((?:\C*,)?\s*)(?:{address})(\s*(?:,[^,]*){{{hops - 1}}})$"
+    value = f"request.headers['{_FOR}']"
+    # Envoy compiles the expression at each use. If it does not match, the result is empty and changes nothing.
+    text = rf"%CEL({value}.contains(':') ? re.extract({value}, r'{pattern}', r'\1\2\3\4\5') : '')%"
+    return extension(_MUTATION, mutations=[{"append": header(_FOR, text)}])
 
 
 def send_port(compiled: Compiled) -> None:

@@ -412,7 +412,11 @@ def _of_requests(
     denying intention. An API gateway always has a `verifier`, so that a first JWT rule does not change the listener.
     """
     hops = own.config.get("envoy_gateway_trusted_hops")
-    removal = [forwarded.REMOVAL] if compiled.own.replaces_forwarded and not hops else []
+    early = limits.early_headers("%DOWNSTREAM_REMOTE_ADDRESS_WITHOUT_PORT%")
+    if hops:
+        early.insert(0, forwarded.without_client_port(hops))
+    elif compiled.own.replaces_forwarded:
+        early.insert(0, forwarded.REMOVAL)
     buffer = defaults.retry_buffer(own.config, defaults.GATEWAY_RETRY_BODY_KB)
     redirects = own.config.get(HTTPS_REDIRECTS, {})
     if https_port := redirects.get(str(listener["Port"])):
@@ -437,7 +441,7 @@ def _of_requests(
         own.config | some(max_request_headers_kb=listener.get("MaxRequestHeadersKB")),
         [*shapes.grpc_stats(listener["Protocol"]), *limits.http_filters(injects_faults=False), *tokens],
         jwt_reasons.replies(401) if verifier else [],
-        early_header_mutation_extensions=[*removal, *limits.early_headers("%DOWNSTREAM_REMOTE_ADDRESS_WITHOUT_PORT%")],
+        early_header_mutation_extensions=early,
         use_remote_address=True,
         xff_num_trusted_hops=hops,
         normalize_path=True,

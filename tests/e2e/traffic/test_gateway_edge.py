@@ -192,6 +192,15 @@ def test_unlisted_proxy_is_refused(agent: Agent, gateway: Any, header: bytes) ->
         assert get(connect(gateway.to443, BALANCER, header)).status == 400
 
 
+def test_unlisted_peer_may_claim_its_own_address(gateway: Any) -> None:
+    """AWS's Network Load Balancer connects from the client's address, and names itself as the destination."""
+    header = V2.replace(socket.inet_aton(CLIENT), socket.inet_aton(OTHER))
+    for at in (gateway.plain, gateway.tls):
+        answer = get(connect(at, OTHER, header), uses_tls=at == gateway.tls)
+        assert answer.json()["headers"]["x-forwarded-for"] == [OTHER]
+    assert greeting(connect(gateway.tcp, OTHER, header)) == b"hello"
+
+
 def test_invalid_ports_disable_the_proxy_protocol(agent: Agent, gateway: Any) -> None:
     register(agent, gateway, envoy_gateway_proxy_protocol_ports=[gateway.plain[1], "https"])
     eventually("the header is refused", lambda: get(connect(gateway.plain, BALANCER, V1)).status == 400)
@@ -246,6 +255,27 @@ def test_trusted_hop_keeps_its_headers_and_is_not_redirected_again(agent: Agent,
     reaches(gateway.to443, "api", x_forwarded_proto="https")
     assert port_seen(gateway.to443, x_forwarded_proto="https", x_forwarded_port="444") == ["444"]
     assert ask(gateway.to443, x_forwarded_proto="http").status == 308
+
+
+@pytest.mark.parametrize("hops", [1, 2], ids=["Azure", "Google"])
+def test_client_address_is_found_behind_an_http_load_balancer(agent: Agent, gateway: Any, hops: int) -> None:
+    """Azure's Application Gateway appends the client's port too. Google's load balancer appends its own address."""
+
+    def client_seen(*appended: str) -> list[str]:
+        forwarded_for = ",".join([*appended, *["198.51.100.1"] * (hops - 1)])
+        return ask(gateway.plain, x_forwarded_for=forwarded_for).json()["headers"]["x-envoy-external-address"]
+
+    register(agent, gateway, envoy_gateway_trusted_hops=hops)
+    eventually("the load balancer is trusted", lambda: client_seen(CLIENT) == [CLIENT])
+    for written, address in {
+        f"{CLIENT}:5000": CLIENT,
+        "2001:db8::1:443": "2001:db8::1:443",
+        "2001:db8::1:50000": "2001:db8::1",
+        "[2001:db8::1]:443": "2001:db8::1",
+    }.items():
+        for forged in ([], ["203.0.113.1:1"], ["203.0.113.1", "\xff\\1"]):
+            assert client_seen(*forged, " " * bool(forged) + written) == [address]
+    assert get(connect(gateway.plain)).json()["headers"]["x-forwarded-for"] == [OTHER]
 
 
 def test_wrong_settings_are_problems(agent: Agent, gateway: Any) -> None:
