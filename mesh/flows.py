@@ -23,6 +23,7 @@ SOURCE = "source"
 DESTINATION = "destination"
 ALLOWED = "allowed"
 DENIED = "denied"
+CANCELLED = "cancelled"
 #: The placeholder name for a caller without a certificate, and for the destination of an unrouted call.
 UNKNOWN = "(unknown)"
 #: The placeholder name for flows beyond the size limit.
@@ -43,8 +44,8 @@ class Flow(NamedTuple):
     """The key under which proxies count calls: source, destination, outcome and further dimensions.
 
     Flows are stored and transmitted as tuples, so add new fields at the end. `outcome` is "2xx" to "5xx" for an HTTP
-    response, "ok" for a TCP connection, or "failed" if there was no response. `node` and `time_ms` (the start of the
-    time slot) are set only in query results.
+    response, "ok" for a TCP connection, "cancelled" for a gRPC call that its client has cancelled, or "failed" if there
+    was no response. `node` and `time_ms` (the start of the time slot) are set only in query results.
     """
 
     reporter: str

@@ -16,10 +16,21 @@ from urllib.parse import unquote
 
 from rostra.acl.identity import BadIdentity, ServiceIdentity, parse, trust_domain_of
 from rostra.acl.intention import HERE, UNLINKED, Intention, Origin, deciding_rule, qualified, split_source
-from rostra.agent.flows import refusals
+from rostra.agent.flows import cancellations, refusals
 from rostra.agent.xds.authorization import jwt_reasons
 from rostra.mesh import proxy_limits
-from rostra.mesh.flows import ALLOWED, DENIED, DESTINATION, GRPC_FAILURES, NAME_CHARS_MAX, SOURCE, UNKNOWN, Counts, Flow
+from rostra.mesh.flows import (
+    ALLOWED,
+    CANCELLED,
+    DENIED,
+    DESTINATION,
+    GRPC_FAILURES,
+    NAME_CHARS_MAX,
+    SOURCE,
+    UNKNOWN,
+    Counts,
+    Flow,
+)
 from rostra.mesh.kinds.parts import METHODS
 from rostra.mesh.paths import CHARS_MAX, class_of
 from rostra.mesh.server_names import parse_server_name
@@ -94,6 +105,8 @@ class Lines:
                 flow = self._of_line(head, _VALUE.sub(b"/0", path) if len(path) < CHARS_MAX else b"", peer)
                 if record.get("why", "via_upstream") != "via_upstream":
                     flow = self._with_refusal(flow, head, path, record)
+                    if flow and flow.protocol == "http" and _is_cancelled(head, record):
+                        flow = flow._replace(outcome=CANCELLED)
                 counts = 1, int(tries) or 1, int(sent), int(received), int(took) if took != b"-" else 0
             except ValueError:
                 self.unreadable += 1
@@ -224,6 +237,12 @@ def _record(line: bytes) -> Mapping[str, object]:
         return json.loads(text) if text.startswith("{") else {"line": text}
     except RecursionError:
         raise ValueError("nested too deeply") from None
+
+
+def _is_cancelled(head: bytes, record: Mapping[str, object]) -> bool:
+    """Return whether a request's line is of a gRPC call that its client has cancelled. Raises ValueError."""
+    http, _, grpc = head.split(b"\t")[4].partition(b" ")
+    return cancellations.is_cancelled(record, record["why"], int(http), int(grpc) if grpc.isdigit() else None)
 
 
 def _service_of(uri: str) -> str:

@@ -30,7 +30,7 @@ from rostra.connect_proxy.snapshot import REPORT_ROWS_MAX
 from rostra.mesh import flows, proxy_limits, replay
 from rostra.mesh.entries import GLOBAL, INTENTIONS, key_of
 from rostra.mesh.fields import Json
-from rostra.mesh.flows import DESTINATION, NAME_CHARS_MAX, SOURCE, Counts, Flow, FlowQuery, Tallies
+from rostra.mesh.flows import CANCELLED, DESTINATION, NAME_CHARS_MAX, SOURCE, Counts, Flow, FlowQuery, Tallies
 from rostra.mesh.plan import Policy
 from rostra.server.state.mesh.config_entry import ConfigEntries
 from rostra.server.state.mesh.intention import Intentions
@@ -228,7 +228,8 @@ async def _add_remote_denials(request: Request, agent: Agent, question: FlowQuer
     asked = question._replace(source=source, destination=split_source(question.destination)[1], service="")
 
     def sites_that_may_deny() -> set[str]:
-        return {flow.site for flow in tallies if flow.reporter == SOURCE and flow.outcome not in ("2xx", "3xx")}
+        allowed = ("2xx", "3xx", CANCELLED)
+        return {flow.site for flow in tallies if flow.reporter == SOURCE and flow.outcome not in allowed}
 
     async def denials_of(datacenter: str) -> Tallies:
         try:

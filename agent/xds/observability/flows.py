@@ -4,6 +4,7 @@ A line is a JSON object with the keys `peer` and `line`. `peer` has the URIs of 
 linked site chooses and which Envoy escapes only in JSON. `line` has these tab-separated fields, with `peer` left empty.
 A client controls only the last two. A request also has the key `why`, with the origin of its response.
 A listener that can refuse it adds `route_name` and `jwt`, which `agent/flows/refusals.py` reads.
+A gRPC listener adds the keys of `DEADLINE`, which `agent/flows/cancellations.py` reads.
 
     when  microseconds  tries  sent  received  |  kind  service  peer  port  status  detail  |  method  path
 
@@ -24,6 +25,7 @@ from rostra.agent.xds.shapes import Own, some, typed
 from rostra.mesh.fields import Json
 from rostra.mesh.paths import CHARS_MAX
 
+DEADLINE = {"grpc_timeout": "%REQ(GRPC-TIMEOUT):16%", "waited_ms": "%DURATION%"}
 _SIZES = "%BYTES_RECEIVED%\t%BYTES_SENT%"
 _FROM = "\t%DOWNSTREAM_LOCAL_PORT%"
 _TO = "\t0"
@@ -65,6 +67,8 @@ def of_requests(
     request = "%REQ(:METHOD):16%", f"%PATH(NQ:PATH):{CHARS_MAX}%"
     peer = _CALLER if into else _CALLEE
     causes = {"why": "%RESPONSE_CODE_DETAILS%"}
+    if protocol == "grpc":
+        causes |= DEADLINE
     if into or is_edge:
         causes |= {"route_name": "%ROUTE_NAME%", "jwt": jwt_reasons.OPERATOR}
     settings = _log(own, peer, took, tries, _SIZES, *about, *request, **causes) | _lives(own)

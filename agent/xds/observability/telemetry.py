@@ -13,6 +13,7 @@ from importlib.resources import files
 from rostra.agent.xds import proxy_protocol, shapes, spellings
 from rostra.agent.xds.authorization import jwt_reasons
 from rostra.agent.xds.authorization.rules import FILTER, RULE
+from rostra.agent.xds.observability import flows
 from rostra.agent.xds.shapes import LISTENERS, ROUTES, Compiled, Own, extension, per_route, some, typed
 from rostra.mesh import log_format
 from rostra.mesh.fields import Json
@@ -90,18 +91,18 @@ def _filter(own: Own, one: Json, direction: str) -> Json:
         return one
     tracing, logs = own.telemetry
     loggers = [*config.get("access_log", ())]
+    is_grpc = all(stats in config.get("http_filters", ()) for stats in shapes.grpc_stats("grpc"))
     if is_http and tracing and own.records and direction and "tracing" not in config:
         config["http_filters"] = [_script(), *config["http_filters"]]
         sampled = _has("rostra.tracing", "span", {"string_match": {"suffix": "-1"}})
-        loggers.append(
-            _logger(own, "span", direction, _any(sampled, _failed(is_http), _lasts(tracing["Slow"])), is_http)
-        )
+        kept = _any(sampled, _failed(is_http), _lasts(tracing["Slow"]))
+        loggers.append(_logger(own, "span", direction, kept, is_http, is_grpc))
     if logs:
         least = logs.get("MinStatus", 0)
         wanted = _any(shapes.status_is(least, "GE") if least else {}, _lasts(logs.get("MinDuration", 0)))
         drawn = {"runtime_key": "-", "percent_sampled": shapes.share(logs["Sampling"])}
         chosen = _all(wanted, {"runtime_filter": drawn | {"use_independent_randomness": True}})
-        loggers.append(_logger(own, "log", direction or "inbound", _any(chosen, _failed(is_http)), is_http))
+        loggers.append(_logger(own, "log", direction or "inbound", _any(chosen, _failed(is_http)), is_http, is_grpc))
     return one | {"typed_config": config | some(access_log=loggers)}
 
 
@@ -111,7 +112,9 @@ def _script() -> Json:
     return extension("filters.http.lua.v3.Lua", default_source_code=source, clear_route_cache=False)
 
 
-def _logger(own: Own, purpose: str, direction: str, condition: Json, is_http: bool = False) -> Json:
+def _logger(
+    own: Own, purpose: str, direction: str, condition: Json, is_http: bool = False, is_grpc: bool = False
+) -> Json:
     """Return an access logger that writes JSON records to the agent's FIFO.
 
     If the proxy has no FIFO, the logger writes to Envoy's stdout instead, with the fields of Consul's access log
@@ -130,6 +133,8 @@ def _logger(own: Own, purpose: str, direction: str, condition: Json, is_http: bo
         form |= _OF_RECORD | {"for": purpose, "proxy": own.proxy_id.encode().hex(), "direction": direction}
         if is_http:
             form["jwt"] = jwt_reasons.OPERATOR
+        if is_grpc:
+            form |= flows.DEADLINE
         sink = typed("access_loggers.file.v3.FileAccessLog", path=own.records)
     else:
         sink = typed("access_loggers.stream.v3.StdoutAccessLog")

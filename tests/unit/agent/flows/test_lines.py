@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import json
+
+import pytest
+
 from rostra.acl.intention import HERE, Origin
 from rostra.agent.flows.flow_log import FlowLog
 from rostra.agent.flows.lines import Lines, Served
@@ -62,3 +66,30 @@ def test_an_unimplemented_grpc_method_is_a_failure() -> None:
     (row,) = flow_stats(tallies, FlowQuery(60, ("source", "destination")), 60.0)
     assert row["Requests"] == 1
     assert row["Success"] == 0
+
+
+@pytest.mark.parametrize(
+    ("status", "why", "timeout", "outcome"),
+    [
+        ("200 2", "http2.remote_reset", None, "cancelled"),
+        ("200 2", "downstream_remote_disconnect", "1S", "cancelled"),
+        ("200 2", "via_upstream", None, "5xx"),
+        ("200 2", "upstream_reset_after_response_started{remote_reset}", None, "5xx"),
+        ("200 14", "http2.remote_reset", None, "5xx"),
+        ("0 -", "http2.remote_reset", None, "cancelled"),
+        ("0 -", "http2.remote_reset", "1M", "cancelled"),
+        ("0 -", "http2.remote_reset", "soon", "cancelled"),
+        ("0 -", "http2.remote_reset", "999871u", "failed"),
+    ],
+)
+def test_grpc_call_that_its_client_ends_after_990_ms(status: str, why: str, timeout: str | None, outcome: str) -> None:
+    line = f"End\t-\t1\t0\t0\tcall\tweb\t{URI}api\t0\t{status}\tapi/\tPOST\t/shop.Cart/Watch"
+    record = {"line": line, "why": why, "grpc_timeout": timeout, "waited_ms": 990}
+    ((flow, _),) = Lines({}).calls(json.dumps(record).encode() + b"\n")
+    assert flow.outcome == outcome
+
+
+def test_http_request_whose_client_gives_up_is_a_failure() -> None:
+    line = f"End\t-\t1\t0\t0\tcall\tweb\t{URI}api\t0\t0\tapi/\tGET\t/"
+    ((flow, _),) = Lines({}).calls(json.dumps({"line": line, "why": "downstream_remote_disconnect"}).encode() + b"\n")
+    assert flow.outcome == "failed"
