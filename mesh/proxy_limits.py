@@ -33,6 +33,11 @@ IDLE_TIME = Limit("IdleTimeout", "idle streams were closed", "raise it in a rout
 HEADER_SIZE = Limit("MaxRequestHeadersKB", "requests were refused", "raise it in the destination's service-defaults")
 HEADER_COUNT = Limit("header count", f"requests with over {HEADERS_MAX:,} headers were refused", "send fewer headers")
 RETRY_BODY = Limit("max_retry_body_kb", "requests were too large to retry", "raise it in the calling proxy's config")
+CANCELLATIONS = Limit(
+    "cancelled streams",
+    "Envoy closed the HTTP/2 connection of a client that cancelled too many calls",
+    "make that client cancel fewer calls, or call through sidecars with Envoy 1.39 or later",
+)
 FILES = Limit(
     "open files",
     "connections were refused",

@@ -43,8 +43,9 @@ from rostra.agent.registration.proxy_choice import (
     wants_supervision,
 )
 from rostra.agent.settings.table import Config
-from rostra.agent.xds.program import find_envoy, unusable
+from rostra.agent.xds.program import SERVES_MESH, find_envoy, unusable
 from rostra.mesh.fields import Json
+from rostra.mesh.gateways import API, INGRESS
 from rostra.mesh.proxy_config import PAGE
 from rostra.runtime.concurrency.tasks import Tasks
 from rostra.runtime.observability import conditions
@@ -432,6 +433,8 @@ class Envoys:
         service = "" if self.is_shared(name) else service_of(one.row)
         given = one.division.at_start if one.division else {}
         at_start = {key: value for key, value in given.items() if not key.endswith("_bind_addr")}  # sent by xDS
+        if service and one.row.kind not in (API, INGRESS):
+            at_start[SERVES_MESH] = True
         sockets = f"unix://../{ADS_SOCKET}", f"unix://{ADMIN_SOCKET}"
         return {
             "directory": str(self.directory / name),

@@ -6,6 +6,7 @@ The sources are the flows of both proxies, and Envoy's counters (`agent/envoy/mo
 from __future__ import annotations
 
 import time
+from collections.abc import Collection
 
 from rostra.mesh.fields import Json
 from rostra.mesh.proxy_limits import OF_CAPACITY, Limit
@@ -42,9 +43,9 @@ class ReachedLimits:
             if its == service.lower()
         ]
 
-    def problems_of(self, service: str) -> list[str]:
-        """Return a message for each reached limit that an operator has to raise."""
-        names = {limit.name for limit in OF_CAPACITY}
+    def problems_of(self, service: str, limits: Collection[Limit] = OF_CAPACITY) -> list[str]:
+        """Return a message for each of `limits` that was reached: by default, those that an operator has to raise."""
+        names = {limit.name for limit in limits}
         return sorted(f"{one['Reason']}; {one['Fix']}" for one in self.of(service) if one["Limit"] in names)
 
     def _expire(self) -> None:

@@ -137,6 +137,8 @@ class Feed:
     memory_bytes: int = 0
     #: True if the Envoy may not create executable memory.
     is_sandboxed: bool = False
+    #: True if the Envoy has no outside clients, and has settings for its limit on the rate of stream resets.
+    allows_resets: bool = False
     #: None if the Envoy resolves host names itself.
     host_names: HostNames | None = None
     role_of: Callable[[str], Role] = field(default=lambda proxy_id: Role.SERVES)

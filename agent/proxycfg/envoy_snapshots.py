@@ -91,6 +91,7 @@ class Setting(NamedTuple):
     shares_ports: bool = False
     connections_log: str = ""
     unknown_keys_log: str = ""
+    allows_resets: bool = False
 
 
 class View(NamedTuple):
@@ -271,6 +272,7 @@ class EnvoyProxy(FollowedProxy):
             problems=(*self._problems, *sites.problems),
             connections_log=self.setting.connections_log,
             unknown_keys_log=self.setting.unknown_keys_log,
+            allows_resets=self.setting.allows_resets,
             replaces_forwarded=self._owner.replaces_forwarded,
             may_run_scripts=self.setting.takes_hatches and self._owner.takes_hatches,
         )

@@ -18,6 +18,9 @@ from rostra.wire.values.address import is_address
 
 #: A node metadata key. An Envoy from an earlier release lacks it, and would reject a change of its socket options.
 SHARES_PORTS = "rostra_shares_ports"
+#: A node metadata key: the Envoy is no ingress or API gateway, and does not limit cancelled streams. An Envoy from an
+#: earlier release lacks it, so that an upgrade of the agent does not replace all of its HTTP listeners.
+MESH_ONLY = "rostra_mesh_only"
 #: Node metadata keys: the capacity of an Envoy that the agent runs.
 CONNECTIONS_MAX = "rostra_connections_max"
 MEMORY_BYTES = "rostra_memory_bytes"
@@ -56,6 +59,7 @@ class Start(NamedTuple):
     shares_ports: bool = False
     files_max: int = 0  # the limits of the process, or 0 if they are unknown
     memory_bytes: int = 0
+    is_mesh_only: bool = False
 
 
 def bootstrap(start: Start) -> Json:
@@ -75,6 +79,9 @@ def bootstrap(start: Start) -> Json:
     runtime = {"re2.max_program_size.error_level": 1 << 20} | dict.fromkeys(start.features, True)
     flush = "envoy_stats_flush_interval" in config and duration(config["envoy_stats_flush_interval"])
     metadata: Json = {"namespace": "default"} | some(**{SHARES_PORTS: start.shares_ports})
+    if start.is_mesh_only:
+        runtime |= defaults.NO_PREMATURE_RESET_LIMIT
+        metadata[MESH_ONLY] = True
     adjustable = []
     if start.files_max:  # for `agent/envoy/monitoring/fair_share.py`
         metadata |= {CONNECTIONS_MAX: defaults.connections_max(start.files_max), MEMORY_BYTES: start.memory_bytes}

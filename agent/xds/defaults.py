@@ -57,6 +57,12 @@ _HTTP2: Json = {
     "max_outbound_frames": 100_000,
     "max_outbound_control_frames": 20_000,
 }
+#: Envoy's two defences against HTTP/2 Rapid Reset close a connection on which many streams are cancelled. In the mesh,
+#: that ends the calls of all who share the connection. One is a runtime key, which applies to the whole process.
+NO_PREMATURE_RESET_LIMIT = {"overload.premature_reset_total_stream_count": 10**9}
+#: The other is nghttp2's, and has settings since this version of Envoy.
+RESET_RATE_SINCE = (1, 39)
+_NO_RESET_RATE_LIMIT = {"stream_reset_burst": UNLIMITED, "stream_reset_rate": UNLIMITED}
 _HTTP1: Json = {
     "enable_trailers": True,
     "header_key_format": {
@@ -125,7 +131,7 @@ def pool(protocol: str, reuse: Json, pings: Json | None = None) -> Json:
     return {"per_connection_buffer_limit_bytes": _BUFFER_BYTES, "typed_extension_protocol_options": {message: options}}
 
 
-def connection_manager(config: Json, common: Json) -> Json:
+def connection_manager(config: Json, common: Json, *, allows_resets: bool = False) -> Json:
     """Return the settings of every HTTP connection manager. `common` adds to its `common_http_protocol_options`."""
     http1 = {
         "accept_http_10": True,
@@ -141,7 +147,7 @@ def connection_manager(config: Json, common: Json) -> Json:
     }
     return {
         "http_protocol_options": _HTTP1 | http1,
-        "http2_protocol_options": _HTTP2 | http2,
+        "http2_protocol_options": _HTTP2 | http2 | (_NO_RESET_RATE_LIMIT if allows_resets else {}),
         "common_http_protocol_options": {"max_headers_count": HEADERS_MAX, "idle_timeout": _CLIENT_IDLE} | common,
         "max_request_headers_kb": config.get("max_request_headers_kb") or REQUEST_HEADERS_KB,
         "stream_idle_timeout": f"{STREAM_IDLE_S}s",

@@ -49,6 +49,8 @@ PACKAGED = "/usr/lib/rostra-envoy"
 _COUNTS_PENDING = "envoy.reloadable_features.least_request_lb_count_pending_requests"
 #: A key of `Start.config` and of the node metadata: why Envoy's parent does not reset its connections, or "".
 RESET_OBSTACLE = "rostra_reset_obstacle"
+#: A key of `Start.config` for an Envoy that is not shared: present unless it is an ingress or API gateway.
+SERVES_MESH = "rostra_serves_mesh"
 #: A key of the node metadata: when the process started, in monotonic seconds.
 STARTED = "rostra_started"
 #: A key of the node metadata: present if a hot restart has started the process.
@@ -186,6 +188,7 @@ def main(directory: str, memory_bytes: str, start_fd: str, *rest: str) -> None:
     file = Path(f"/dev/fd/{start_fd}")
     try:
         start = Start(*json.loads(file.read_text()))._replace(features=features_of(find_envoy()), shares_ports=True)
+        start = start._replace(is_mesh_only=not start.service or SERVES_MESH in start.config)
         _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
         threads = int(dict(pairwise(rest)).get("--concurrency", 1))
         heap_bytes = defaults.heap_bytes(int(memory_bytes), threads)

@@ -50,6 +50,7 @@ class Compiler:
             unknown_keys_log=traffic.unknown_keys_log,
             shares_ports=traffic.shares_ports,
             replaces_forwarded=traffic.replaces_forwarded,
+            allows_resets=traffic.allows_resets,
         )
         if traffic.connections_log:
             own = own._replace(connections_log=traffic.connections_log, proxy_id=s.proxy_id)

@@ -81,6 +81,8 @@ class Own(NamedTuple):
     replaces_forwarded: bool = False
     #: The FIFO to which Envoy reports tokens that no key verifies, or "".
     unknown_keys_log: str = ""
+    #: Whether the listeners for the mesh and for local applications let a client cancel streams at any rate.
+    allows_resets: bool = False
 
     def upstream_stat(self, target: str, site: str) -> str:
         """Return the stat prefix of a filter chain that leads to `[SUBSET.]SERVICE`."""
@@ -377,11 +379,12 @@ def http_proxy(
     replies: Iterable[Json] = (),
     router: Json | None = None,
     common_http_protocol_options: Json | None = None,
+    allows_resets: bool = False,
     **more: object,
 ) -> Json:
     """Return an HTTP connection manager. Its routes come by RDS, so that changing them closes no connection."""
     tracing = {k: v for one in config.get("envoy_listener_tracing_json", ()) for k, v in one.items() if k != "@type"}
-    settings = defaults.connection_manager(config, common_http_protocol_options or {})
+    settings = defaults.connection_manager(config, common_http_protocol_options or {}, allows_resets=allows_resets)
     settings |= some(tracing=tracing or ("envoy_tracing_json" in config and {"random_sampling": {}}), **more)
     return extension(
         "filters.network.http_connection_manager.v3.HttpConnectionManager",

@@ -192,5 +192,6 @@ class Traffic(NamedTuple):
     may_run_scripts: bool = False
     replaces_forwarded: bool = False  # see `Own`
     unknown_keys_log: str = ""  # see `Own`
+    allows_resets: bool = False  # see `Own`
     refuses_inbound: bool = False  # see `ListenerPlan`
     released: frozenset[tuple[str, int]] = frozenset()  # see `ListenerPlan`

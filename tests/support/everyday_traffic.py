@@ -23,7 +23,7 @@ from tests.support.traffic import ask
 PAUSE_S = 0.1
 #: The TCP service behind each kind of proxy.
 TCP = {"built-in": "db", "Envoy TCP": "cache"}
-_METHOD = "/test.Echo/Echo"
+ECHO_METHOD = "/test.Echo/Echo"
 _EVENTS = b"GET /events?6000 HTTP/1.1\r\nHost: api\r\nAccept: text/event-stream\r\n\r\n"
 _UPGRADE = (
     b"GET /ws HTTP/1.1\r\nHost: api\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
@@ -45,7 +45,7 @@ class GrpcEcho:
         background_loop().call_soon_threadsafe(self._server.close)
 
     def __mapping__(self):
-        return {_METHOD: Handler(self._echo, Cardinality.STREAM_STREAM, BytesValue, BytesValue)}
+        return {ECHO_METHOD: Handler(self._echo, Cardinality.STREAM_STREAM, BytesValue, BytesValue)}
 
     async def _start(self) -> None:
         self._server = Server([self])
@@ -164,7 +164,7 @@ def _grpc_method(caller: Caller, stack: ExitStack):
     grpc = pytest.importorskip("grpc")  # grpclib's client drops its streams at a GOAWAY
     options = {"grpc.enable_http_proxy": 0, "grpc.use_local_subchannel_pool": 1, "grpc.max_reconnect_backoff_ms": 200}
     channel = grpc.insecure_channel("{}:{}".format(*caller.addresses["rpc"]), list(options.items()))
-    return stack.enter_context(channel).stream_stream(_METHOD)
+    return stack.enter_context(channel).stream_stream(ECHO_METHOD)
 
 
 def _stamp(times: dict[str, float], kind: str) -> None:

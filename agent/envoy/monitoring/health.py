@@ -29,6 +29,7 @@ from rostra.connect_proxy.gateway.snapshot import SITE, GatewaySnapshot
 from rostra.connect_proxy.snapshot import Leaf
 from rostra.mesh.fields import Json
 from rostra.mesh.gateways import MESH, TERMINATING
+from rostra.mesh.proxy_limits import CANCELLATIONS
 from rostra.runtime.clocks.wall_clock import show_time
 from rostra.runtime.concurrency.slices import next_slice
 from rostra.runtime.concurrency.tasks import wait_at_most
@@ -217,6 +218,8 @@ async def report_problems(envoys: Envoys, report: LeaderReport) -> None:
             if looks.get(_PAUSED, 0) >= LOOKS_MIN:
                 lasting.append(_PAUSED)
             if row and proxy_id not in envoys.local.drains.proxies:
+                # Only a warning, because any outside client can cause it.
+                lasting += envoys.reached_limits.problems_of(service_of(row), [CANCELLATIONS])
                 rows += _reported(envoys, row, problems, lasting)
         report.set(rows)
 

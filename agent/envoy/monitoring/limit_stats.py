@@ -34,7 +34,16 @@ _MEMORY_PERCENT = "overload.envoy.resource_monitors.fixed_heap.pressure"
 _HAS_OVERRIDES = "runtime.admin_overrides_active"
 _INBOUND = "connection_limit.inbound_connection_limit.limited_connections"
 _OPEN = "downstream_cx_active"
-_STATS = rf"_overflow$|_overload_reject$|^listener\..*{_OPEN}$|^({_MEMORY_PERCENT}|{_HAS_OVERRIDES}|{_INBOUND})$"
+_RESETS = "http2.rx_reset"
+_PREMATURE_RESETS = "downstream_rq_too_many_premature_resets"
+_PROTOCOL_ERRORS = "downstream_cx_protocol_error"
+#: nghttp2 lets a client reset this many streams, and that many more per second.
+_RESET_BURST = 1000
+_RESET_RATE = 33
+_STATS = (
+    rf"(_overflow|_overload_reject|{_PREMATURE_RESETS}|{_PROTOCOL_ERRORS})$|^listener\..*{_OPEN}$"
+    rf"|^({_MEMORY_PERCENT}|{_HAS_OVERRIDES}|{_INBOUND}|{_RESETS})$"
+)
 _OF_LISTENER = {
     "downstream_cx_overflow": proxy_limits.SHARE,
     "downstream_global_cx_overflow": proxy_limits.FILES,
@@ -60,6 +69,7 @@ class _Watch:
     envoys: Envoys
     stats: Counter[str] | None = None
     sent: dict[str, int] = field(default_factory=dict)
+    previous_resets: int = 0  # the rise of `_RESETS` at the previous poll
 
     async def poll(self, feed: Feed) -> None:
         with suppress(Timeout):
@@ -71,10 +81,15 @@ class _Watch:
                 self.stats = Counter() if is_new else stats
             risen = stats - self.stats
             self.stats = stats
+            recent_resets = risen[_RESETS] + self.previous_resets
+            self.previous_resets = risen[_RESETS]
+            has_many_resets = stats[_RESETS] > _RESET_BURST and recent_resets > _RESET_RATE * POLL_S
             sidecars = []
             async for compiled in each_in_slices([fed.compiled for fed in feed.all_proxies.values() if fed.compiled]):
                 for limit, upstream in _reached(compiled, risen, stats) if risen else ():
                     self.envoys.reached_limits.add(compiled.own.service, limit, upstream)
+                if risen and _has_limited_cancellations(compiled, risen, has_many_resets):
+                    self.envoys.reached_limits.add(compiled.own.service, proxy_limits.CANCELLATIONS)
                 sidecars.append({body["name"]: stats[f"{prefix}.{_OPEN}"] for prefix, body in _listeners(compiled)})
             if feed.is_shared and feed.connections_max:
                 await self._share(feed, sidecars, stats)
@@ -123,6 +138,24 @@ def _reached(compiled: Compiled, risen: Counter[str], stats: Counter[str]) -> It
                     yield limit, unquote(target.partition("/")[0])
 
 
+def _has_limited_cancellations(compiled: Compiled, risen: Counter[str], has_many_resets: bool) -> bool:
+    """Return whether one of Envoy's two defences against Rapid Reset has closed a connection of this proxy.
+
+    nghttp2's defence has no counter of its own. It shows as a protocol error while clients reset many streams.
+    """
+    for config in (one for _, body in _listeners(compiled) for one in _filter_configs(body)):
+        if http2 := config.get("http2_protocol_options"):
+            prefix = f"http.{config.get('stat_prefix')}"
+            is_rate_exceeded = has_many_resets and "stream_reset_rate" not in http2
+            if risen[f"{prefix}.{_PREMATURE_RESETS}"] or (is_rate_exceeded and risen[f"{prefix}.{_PROTOCOL_ERRORS}"]):
+                return True
+    return False
+
+
 def _inbound_limits(listener: Json) -> list[int]:
-    configs = (one.get("typed_config", {}) for chain in listener["filter_chains"] for one in chain.get("filters", ()))
-    return [config["max_connections"] for config in configs if "max_connections" in config]
+    return [config["max_connections"] for config in _filter_configs(listener) if "max_connections" in config]
+
+
+def _filter_configs(listener: Json) -> Iterator[Json]:
+    chains = listener.get("filter_chains", ())
+    return (one.get("typed_config", {}) for chain in chains for one in chain.get("filters", ()))

@@ -79,6 +79,7 @@ def _by_host_header(
         compiled.own.stat(f"upstream.destinations_{port}"),
         compiled.add(ROUTES, name, table),
         defaults.for_outbound(config, upstreams.values()),
+        allows_resets=compiled.own.allows_resets,
         strip_trailing_host_dot=True,
     )
 

@@ -121,6 +121,7 @@ def _of_requests(compiled: Compiled, inbound: Inbound, name: str, action: Json) 
         [*shapes.grpc_stats(inbound.protocol), *bridge, *policy],
         [*jwt_reasons.replies(403, _DENYING_RULE), *_REPLIES] if verifying else _REPLIES,
         {"suppress_envoy_headers": True},  # the caller's Envoy would only replace them
+        allows_resets=compiled.own.allows_resets,
         early_header_mutation_extensions=limits.early_headers(
             "%DOWNSTREAM_PEER_URI_SAN%", has_jwt_filter=bool(verifying)
         ),

@@ -166,6 +166,7 @@ def _to_upstream(compiled: Compiled, outbound: Outbound, config: Json) -> Json:
         compiled.own.scope + _id(compiled, outbound),
         defaults.for_outbound(config, [outbound]),
         counting,
+        allows_resets=compiled.own.allows_resets,
         **flows.of_requests(compiled.own, outbound.chain["Protocol"]),
     )
 

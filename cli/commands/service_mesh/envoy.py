@@ -116,6 +116,7 @@ def _host_port(text: str) -> Json:
 
 def _bootstrap(call: Call, proxy: Json, features: tuple[str, ...] = ()) -> object:
     from rostra.agent.xds.bootstrap import Start, bootstrap
+    from rostra.mesh.gateways import API, INGRESS
     from rostra.mesh.proxy_config import PROXY, usable
 
     if not proxy.get("Kind"):
@@ -127,6 +128,7 @@ def _bootstrap(call: Call, proxy: Json, features: tuple[str, ...] = ()) -> objec
     datacenter = call.client.get(path("catalog", "datacenters"))[0]
     agent = _grpc_address(call)
     start = Start(proxy["ID"], service, datacenter, agent, call["admin-bind"], config, call.client.secret)
+    start = start._replace(is_mesh_only=proxy["Kind"] not in (API, INGRESS))
     if roots := _roots(call, is_needed=agent.startswith("https://")):
         name = call["tls-server-name"] or os.environ.get("CONSUL_TLS_SERVER_NAME")
         start = start._replace(agent_roots=roots, agent_name=name or _host_of(agent))

@@ -44,3 +44,15 @@ def test_name_is_verified_only_if_there_is_one(agent_cluster, flags, name):
 def test_socket_path_of_the_agent_is_used_unchanged(agent_cluster, agent):
     agent.on("GET", "/v1/agent/self", {"DebugConfig": {"GRPCAddrs": ["unix:///run/tcp/grpc.sock"]}})
     assert '"/run/tcp/grpc.sock"' in json.dumps(agent_cluster()["load_assignment"])
+
+
+@pytest.mark.parametrize(
+    ("kind", "has_limit"),
+    [("connect-proxy", False), ("terminating-gateway", False), ("ingress-gateway", True), ("api-gateway", True)],
+)
+def test_only_gateways_for_outside_clients_limit_cancelled_streams(rostra_cli, agent, kind, has_limit):
+    agent.on("GET", "/v1/agent/service/p", {"ID": "p", "Kind": kind, "Service": "p"})
+    agent.on("GET", "/v1/catalog/datacenters", ["dc1"])
+    done = rostra_cli("connect", "envoy", "-bootstrap", "-proxy-id=p", "-grpc-addr=localhost:8502")
+    runtime = json.loads(done.out)["layered_runtime"]["layers"][0]["static_layer"]
+    assert ("overload.premature_reset_total_stream_count" not in runtime) == has_limit

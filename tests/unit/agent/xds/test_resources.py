@@ -86,6 +86,21 @@ def test_telemetry_hides_its_sinks_from_envoy_and_sampling_changes_no_listener(k
     assert {key[0] for key in after if after[key] != before[key]} <= {"routes"}
 
 
+@pytest.mark.parametrize("kind", ["connect-proxy", "api-gateway", "ingress-gateway", "terminating-gateway"])
+def test_listeners_for_outside_clients_keep_the_limit_on_stream_resets(kind: str) -> None:
+    exposed = {"listener_port": 9, "path": "/metrics", "local_path_port": AT.port}
+    traffic = traffic_of(kind)._replace(allows_resets=True, exposed=(exposed,))
+    if kind == "terminating-gateway":
+        linked = traffic.linked[0]._replace(inbound=Inbound("billing", {"protocol": "grpc"}, (), {}))
+        traffic = traffic._replace(linked=(linked,))
+    made = Compiler().compile(replace(SNAPSHOT, service=traffic.own.service), traffic)
+    listeners = {name: repr(body) for (_, name), body in made.resources.items() if "http_filters" in repr(body)}
+    assert listeners
+    for name, text in listeners.items():
+        assert ("stream_reset_rate" in text) != name.startswith(("ingress", "exposed")), name
+    assert all(protos.encode(key[0], body).data for key, body in made.resources.items())
+
+
 def test_new_endpoint_or_leaf_recompiles_only_its_own_part() -> None:
     compiler = Compiler()
     traffic = traffic_of("connect-proxy")
