@@ -24,7 +24,8 @@ Start = Callable[[str, dict[str, str]], Application]
 
 @pytest.fixture(scope="module")
 def token(site: Site) -> str:
-    site.api.put("acl/policy", {"Name": "web", "Rules": policy()})
+    rules = policy() + 'key_prefix "files/" { policy = "read" }'
+    site.api.put("acl/policy", {"Name": "web", "Rules": rules})
     return site.api.put("acl/token", {"Policies": [{"Name": "web"}]})["SecretID"]
 
 
@@ -69,6 +70,20 @@ def test_registers_calls_its_peer_and_applies_each_change(site: Site, start: Sta
             value = f"{version}-{number}"
             site.api.put(GREETING, value.encode())
             eventually(f"change {value} applies", lambda value=value: web.get("/greeting") == value, 20, every_s=0.1)
+
+
+@pytest.mark.parametrize("generation", GENERATIONS)
+def test_format_files_applies_each_change(site: Site, start: Start, generation: str) -> None:
+    """Spring watches its missing files in turn, with `?recurse`. Each must wake, or a change takes minutes."""
+    site.api.put("kv/files/web.yml", b"greeting: hello")
+    settings = {"spring.cloud.consul.config.format": "files", "spring.cloud.consul.config.prefixes": "files"}
+    web = start(generation, settings | {"spring.config.import": "optional:consul:"})
+    assert web.get("/greeting") == "hello"
+
+    for number in range(3):
+        value = f"change-{number}"
+        site.api.put("kv/files/web.yml", f"greeting: {value}".encode())
+        eventually(f"{value} applies", lambda value=value: web.get("/greeting") == value, 20, every_s=0.1)
 
 
 def test_heartbeat_restores_a_lost_registration(site: Site, start: Start) -> None:
