@@ -267,7 +267,8 @@ def _srv_target(instance: Instance, zone: Labels) -> bytes | None:
         return _host_or_none(instance.host)
     try:
         if instance.has_own_address:
-            label = b"".join(sorted(_ips(instance), key=len)).hex()
+            ipv4_first = sorted(_ips(instance), key=len)
+            label = b"".join(ipv4_first).hex()
             return encode_labels((label,)) + _encode_suffix("addr", instance.datacenter, zone)
         return _encode_node(instance.node, instance.datacenter, zone)
     except ValueError:
