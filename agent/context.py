@@ -17,6 +17,7 @@ from rostra.agent.cluster.access.tokens import Tokens
 from rostra.agent.cluster.caching.known_locks import KnownLocks
 from rostra.agent.cluster.caching.listing_indexes import ListingIndexes
 from rostra.agent.cluster.caching.start_index import StartIndex
+from rostra.agent.cluster.contact import Contact
 from rostra.agent.cluster.sites.datacenters import Datacenters, Site
 from rostra.agent.cluster.sites.remote_policy import RemotePolicy
 from rostra.agent.fast_path import FastPath
@@ -99,10 +100,7 @@ class Agent:
     authorize: Callable[[Caller], Awaitable[Known]] | None = None
     #: Like `authorize`, but it may lag behind a change of the token: see `AgentAuthorizers.recent`.
     authorize_recent: Callable[[Caller], Awaitable[Known]] | None = None
-    #: Returns the seconds since the agent last heard from a server that had a leader.
-    without_leader_s: Callable[[], float] = field(default=lambda: 0.0)
-    #: Returns whether that has happened since the agent started.
-    has_reached_leader: Callable[[], bool] = field(default=lambda: True)
+    contact: Contact = field(default_factory=Contact.established)
     start_index: StartIndex = field(default_factory=StartIndex)
     known_locks: KnownLocks = field(default_factory=KnownLocks)
     listing_indexes: ListingIndexes = field(default_factory=ListingIndexes)

@@ -1,5 +1,5 @@
 """The agent's side of the cluster: its connection to a server, its cache, its tokens and its membership.
 
-`interface.py` declares what the rest of the agent may ask of the servers. `clouds.py` is outside `membership/` because
-running agents of earlier releases start it by this name.
+`interface.py` declares what the rest of the agent may ask of the servers, and `contact.py` whether they are there.
+`clouds.py` is outside `membership/` because running agents of earlier releases start it by this name.
 """

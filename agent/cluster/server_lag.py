@@ -12,14 +12,13 @@ import asyncio
 import time
 from dataclasses import dataclass
 
+from rostra.agent.cluster.contact import CURRENT_S
 from rostra.runtime.caches.limited_map import LimitedMap
 from rostra.runtime.concurrency.tasks import wait_at_most
 from rostra.wire.errors import NoLeader
 
 REFUSALS_MAX = 4096
 BEHIND = "No cluster leader: the connected server has older data than this agent has seen; start the other servers"
-#: A server whose state is older than this is not current, even if it still names a leader.
-CURRENT_MS_MAX = 2000
 
 
 @dataclass(slots=True, eq=False)
@@ -52,7 +51,7 @@ class ServerLag:
     def heard(self, asked_at: float, known_leader: bool, contact_ms: int) -> None:
         """Record the leader status in the response to a request that was sent after `asked_at`."""
         self.freshness.current_at = asked_at - contact_ms / 1000
-        self.freshness.is_current = known_leader and contact_ms < CURRENT_MS_MAX
+        self.freshness.is_current = known_leader and contact_ms < CURRENT_S * 1000
 
     def saw(self, index: int) -> None:
         self.highest_index = max(self.highest_index, index)

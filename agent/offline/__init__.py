@@ -4,7 +4,7 @@ The agent is *offline* while it cannot reach a server that has a leader. A *reco
 *restrictive* if it may take a permission away; it must be *committed* to disk before the host applies it (ADR 43).
 
 state.py          puts the parts together, notices an outage, and reports how long the host can go on
-outage.py         whether the agent is offline, and the age limit
+outage.py         the phase of the outage, and the age limit
 state_file.py     a file of records (`record.py`); `stamp.py` invalidates it when it cannot be written
 watch.py          one watch with its record; `dns_watches.py` and `mesh_watches.py` decide which are stored
 own_services.py   this host's services with their current checks

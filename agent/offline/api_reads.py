@@ -13,6 +13,7 @@ from rostra.agent.cluster.caching.entries import Entry, query_bytes
 from rostra.agent.cluster.caching.known_locks import KeyQuery
 from rostra.agent.cluster.caching.live import LONG_QUERY_BYTES
 from rostra.agent.cluster.caching.row_set import RowSet
+from rostra.agent.cluster.contact import Phase
 from rostra.agent.offline.api_watches import COMPLETE, ApiWatches, is_too_large, record_key
 from rostra.agent.offline.own_services import OwnServices
 from rostra.agent.offline.record import Record, Rows, hash_token
@@ -99,12 +100,13 @@ class StoredReads:
         notes = self._notes
         self._notes = {}
         now = self._outage.now()
+        is_current = self._outage.phase is Phase.CURRENT
         for query, token, rows in notes.values():
             if query_bytes(query) > LONG_QUERY_BYTES:
                 continue
             if self._needs_own_subject(query, token) and not self.watches.note_use(subject_of(query)):
                 continue
-            if isinstance(rows, Entry) and self._outage.has_leader and rows.bytes_used <= SERVED_BYTES_MAX // 4:
+            if is_current and isinstance(rows, Entry) and rows.bytes_used <= SERVED_BYTES_MAX // 4:
                 record = Record(rows.rows, now, now, rows.index, rows.hides)
                 self._served[query, token] = _Served(record, rows.bytes_used, time.monotonic())
 

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.cluster.caching.live import WatchedRows, Watches
+from rostra.agent.cluster.contact import Phase
 from rostra.agent.cluster.sites.datacenters import Datacenters, Site
 from rostra.agent.offline.own_services import OwnServices
 from rostra.agent.offline.record import Record, RecordKey
@@ -84,7 +85,7 @@ class DnsWatches(StoredWatches):
         if watch is None:
             watch = self.watches[key] = StoredWatch(self, key, results, query, token, self.file)
         watch.touch()
-        watch.is_idle &= self.outage.is_offline
+        watch.is_idle &= self.outage.phase >= Phase.CUT_OFF
         return watch
 
     def may_restore(self, token: str) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import fields
 
+from rostra.agent.cluster.contact import Phase
 from rostra.agent.offline.outage import AgeLimit, Outage
 from rostra.agent.offline.record import Record, RecordKey, hash_token
 from rostra.agent.offline.state_file import StateFile
@@ -40,7 +41,7 @@ class StoredLeaves:
 
     def recall(self, service: str, token: str) -> Leaf | None:
         record = self._file.records.get(_key(service, token))
-        if record is None or not self._outage.is_offline or self._outage.age_s(record) > self._limit.seconds:
+        if record is None or self._outage.phase < Phase.CUT_OFF or self._outage.age_s(record) > self._limit.seconds:
             return None
         state = self._tokens.recall(token)
         if self._tokens.has_acls and (state is None or state.cannot_act_as(service)):

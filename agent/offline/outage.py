@@ -1,4 +1,4 @@
-"""The agent's contact with the servers, and the age limit of stored results."""
+"""The phase of an outage that the stored state has followed, and the age limit of stored results."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from rostra.agent.cluster.contact import Phase
 from rostra.agent.offline.record import Record
 from rostra.runtime.clocks.wall_clock import show_time
 from rostra.wire.values.durations import SECOND, format_duration
@@ -18,16 +19,12 @@ IN_USE_S = 1200.0
 
 @dataclass(slots=True)
 class Outage:
-    """The agent's contact with the servers. All flags are false while it connects or fails over."""
+    """What the parts of the stored state share. `OfflineState.poll` updates it together with the results in use."""
 
-    is_offline: bool = False
-    has_leader: bool = False
+    #: The latest `Contact.phase`. It stops at `CUT_OFF` if the agent stores nothing, or has never been in a cluster.
+    phase: Phase = Phase.FAILING_OVER
     now: Callable[[], float] = time.time
-    #: True if no election or failover explains the missing leader. The HTTP API then uses the stored state.
-    outlasts_election: bool = False
-    #: True if the leader has been missing for longer than any request waits. Reads then fail at once.
-    is_known: bool = False
-    #: True from such an outage until the catalog has this host's services and checks again.
+    #: True from `Phase.OUTAGE` until the catalog has this host's services and checks again.
     has_unsynced_changes: bool = False
 
     def age_s(self, record: Record) -> float:

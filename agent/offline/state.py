@@ -8,11 +8,10 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
-from rostra.agent.cluster.connection.server_link import OUTAGE_S
-from rostra.agent.cluster.server_lag import ServerLag
+from rostra.agent.cluster.contact import PROBE_S, Contact, Phase
 from rostra.agent.offline.api_reads import StoredReads
 from rostra.agent.offline.api_watches import ApiWatches
 from rostra.agent.offline.dns_watches import DnsWatches
@@ -35,7 +34,6 @@ from rostra.runtime.observability.metrics import Metrics
 from rostra.server.state.discovery.catalog import BARE_SERVICE_NAMES
 from rostra.server.state.engine.protocols import Query
 from rostra.server.state.engine.rows import NodeRow
-from rostra.wire.conventions.jitter import patience_s, spread_s
 from rostra.wire.errors import RostraError
 from rostra.wire.methods.status import SITE_DEFAULTS
 from rostra.wire.reasons import Reason
@@ -45,32 +43,11 @@ log = logging.get("agent.offline")
 #: In the order of their stamps.
 FILE_NAMES = ("dns", "permissions", "endpoints", "catalog", "keys")
 POLL_S = 0.2
-#: The time without a leader after which the agent is offline. It is offline at once if no server accepts it.
-OFFLINE_AFTER_S = 2.0
-#: The time that an election may take, together with a failover past a server that hangs. Large clusters and
-#: `performance.raft_multiplier` extend it, but it always ends before a waiting read fails.
-ELECTION_S = 4.0
-ELECTION_MAX_S = 6.5
-#: How long a connected server has to say whether it has a leader.
-PROBE_S = 0.5
 MAINTAIN_S = 2.0
 #: How often unchanged files are written, so that a restarted agent knows their age.
 REWRITE_S = 600.0
 #: The time limit of the last write when the agent stops.
 STOP_S = 0.4
-
-
-class Contact(Protocol):
-    """The state of the agent's connection to a server (`ServerLink`)."""
-
-    last_error: str
-    lag: ServerLag
-    fleet: Callable[[], int]
-
-    @property
-    def has_leader(self) -> bool: ...
-
-    def without_leader_s(self) -> float: ...
 
 
 class Endurance(NamedTuple):
@@ -153,7 +130,6 @@ class OfflineState:
         self._rewrite_s = min(REWRITE_S, dns_limit.seconds / 10)
         self._maintain_at = 0.0  # monotonic
         self._written_owner = owner()
-        self._has_had_leader = False
         self.is_discarded = False
         self._has_local_change = False
 
@@ -184,7 +160,7 @@ class OfflineState:
 
     async def stop(self) -> None:
         """Write the latest state. Later restrictive changes are still committed, until `close`."""
-        if self._contact.has_leader and not self.is_discarded:
+        if self._contact.phase is Phase.CURRENT and not self.is_discarded:
             self.reads.take_notes()
             self.reads.store_served()
             self._maintain()
@@ -240,7 +216,7 @@ class OfflineState:
     @property
     def has_usable_server(self) -> bool:
         """True if the agent is connected to a server that can answer `?stale` reads."""
-        return self._sync.servers.connected and not self._contact.lag.is_behind
+        return self._sync.servers.connected and not self._sync.servers.lag.is_behind
 
     async def finds_leader(self) -> bool:
         """Ask the connected server whether it has a leader. `outage` learns of one only with the next ping."""
@@ -252,67 +228,54 @@ class OfflineState:
 
     def poll(self) -> None:
         self.reads.take_notes()
-        contact = self._contact
-        outage = self.outage
-        had_leader = outage.has_leader
-        was_offline = outage.is_offline
-        is_cut_off = was_offline or bool(contact.last_error) or contact.without_leader_s() > OFFLINE_AFTER_S
-        outage.has_leader = contact.has_leader
-        outage.is_offline = is_cut_off and not outage.has_leader
-        self._has_had_leader |= outage.has_leader
-        if had_leader and not outage.has_leader:
-            if not self.is_discarded:
-                self.reads.store_served()
-            for file in self._files:
-                file.write_now()
-        if outage.is_offline and not was_offline and any(file.records for file in self._files):
-            log.info("no server with a leader responds; using the last known state")
-        is_due = time.monotonic() >= self._maintain_at or (outage.is_offline, outage.has_leader) != (
-            was_offline,
-            had_leader,
-        )
-        had_stored_reads = outage.outlasts_election
-        if self.is_enabled:
-            self._classify_outage()
-            is_due |= outage.outlasts_election != had_stored_reads
-            if outage.has_leader and not had_leader and not self.tokens.has_acls:
-                self._tasks.start("ask whether ACLs are on", self._learn_acls())
+        previous = self.outage.phase
+        phase = self._follow_phase()
+        is_current = phase is Phase.CURRENT
+        if phase != previous:
+            self._phase_changed(previous)
+        is_due = phase != previous or time.monotonic() >= self._maintain_at
         if is_due:
             self._maintain_at = time.monotonic() + MAINTAIN_S
-        if is_due and outage.has_leader:
+        if is_due and is_current:
             self._maintain()
-        if is_due and (outage.is_offline or was_offline):
+        if is_due and max(phase, previous) >= Phase.CUT_OFF:
             self._refresh_mesh()
-        if self.is_enabled and outage.has_leader:
+        if self.is_enabled and is_current:
             self._open_api_watches()
         if is_due or self._has_local_change:
             self._refresh_own()
-            if outage.outlasts_election or had_stored_reads:
+            if max(phase, previous) >= Phase.OUTAGE:
                 self.reads.refresh()
                 self.changed.set()
                 self.changed = asyncio.Event()
         self._has_local_change = False
 
-    def _classify_outage(self) -> None:
-        contact = self._contact
+    def _follow_phase(self) -> Phase:
         outage = self.outage
-        if not outage.is_offline:
-            outage.outlasts_election = False
-            outage.is_known = False
-            outage.has_unsynced_changes = outage.has_unsynced_changes and not self._sync.is_settled
-            return
-        fleet = contact.fleet()
-        extra_s = self._config.raft_multiplier - 1 + patience_s(fleet) + spread_s(fleet, is_first=True)
-        has_tried_all = bool(contact.last_error) and not self._config.server  # a server's agent tries others later
-        is_late = contact.without_leader_s() > min(ELECTION_S + extra_s, ELECTION_MAX_S)
-        is_member = self._has_had_leader or any(file.records for file in self._files)
-        outage.outlasts_election |= is_member and (has_tried_all or is_late)
-        outage.is_known = is_member and contact.without_leader_s() > OUTAGE_S
-        outage.has_unsynced_changes |= outage.outlasts_election
+        is_member = self._contact.has_reached_leader or any(file.records for file in self._files)
+        phase = self._contact.phase
+        outage.phase = phase if self.is_enabled and is_member else min(phase, Phase.CUT_OFF)
+        if outage.phase >= Phase.OUTAGE:
+            outage.has_unsynced_changes = True
+        elif outage.has_unsynced_changes and outage.phase < Phase.CUT_OFF:
+            outage.has_unsynced_changes = not self._sync.is_settled
+        return outage.phase
+
+    def _phase_changed(self, previous: Phase) -> None:
+        phase = self.outage.phase
+        if previous is Phase.CURRENT:
+            if not self.is_discarded:
+                self.reads.store_served()
+            for file in self._files:
+                file.write_now()
+        if previous < Phase.CUT_OFF <= phase and any(file.records for file in self._files):
+            log.info("no server with a leader responds; using the last known state")
+        if phase is Phase.CURRENT and self.is_enabled and not self.tokens.has_acls:
+            self._tasks.start("ask whether ACLs are on", self._learn_acls())
 
     async def _learn_acls(self) -> None:
         """Find out whether the servers enforce ACLs, although this agent does not. It could then filter no record."""
-        while self.outage.has_leader:
+        while self.outage.phase is Phase.CURRENT:
             try:
                 defaults = await self._sync.servers.call(SITE_DEFAULTS, {})
             except RostraError:
@@ -361,9 +324,9 @@ class OfflineState:
     def _refresh_own(self) -> None:
         """Answer from this host's own checks from the start of an outage until the catalog has them again."""
         dns = self.dns
-        if not self.is_enabled or not (self.outage.is_offline or self._own.is_active):
+        if not self.is_enabled or not (self.outage.phase >= Phase.CUT_OFF or self._own.is_active):
             return
-        if self.outage.has_leader and self._sync.is_settled:
+        if self.outage.phase is Phase.CURRENT and self._sync.is_settled:
             self._own.clear()
         else:
             about = self._sync.identity
@@ -388,7 +351,11 @@ class OfflineState:
             return
         problem = None
         confirmed_at = mesh.confirmed_at
-        if confirmed_at and not self._has_had_leader and self._left(mesh.limit, confirmed_at).remaining_s <= 0:
+        if (
+            confirmed_at
+            and not self._contact.has_reached_leader
+            and self._left(mesh.limit, confirmed_at).remaining_s <= 0
+        ):
             problem = TokenProblem(mesh.limit.explain(confirmed_at), "bring the servers back")
             conditions.report(mesh.part, problem.reason, RETURN_REMEDY, is_critical=True, for_s=PROBLEM_S)
         self._proxies.revocations.close_all(problem)
@@ -401,7 +368,7 @@ class OfflineState:
         def seconds(endurance: Endurance | None) -> float | None:
             return endurance.remaining_s if endurance else None
 
-        metrics.gauge("offline.active", lambda: int(self.outage.is_offline))
+        metrics.gauge("offline.active", lambda: int(self.outage.phase >= Phase.CUT_OFF))
         metrics.gauge("offline.remaining_seconds", lambda: seconds(self.dns_endurance()), {"part": "dns"})
         metrics.gauge("offline.remaining_seconds", lambda: seconds(self.mesh_endurance()), {"part": "mesh"})
 

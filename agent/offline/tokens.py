@@ -16,6 +16,7 @@ from itertools import islice
 
 from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.agent.cluster.access.token_watches import ASK_S, NOT_KNOWN_HERE, UNKNOWN_TOKEN, TokenState, TokenWatches
+from rostra.agent.cluster.contact import Phase
 from rostra.agent.offline.outage import IN_USE_S, AgeLimit, Outage
 from rostra.agent.offline.record import Record, RecordKey, hash_token
 from rostra.agent.offline.state_file import StateFile
@@ -79,12 +80,8 @@ class StoredTokens:
         self._unfollow: dict[str, Callable[[], None]] = {}
 
     @property
-    def is_offline(self) -> bool:
-        return self._outage.is_offline
-
-    @property
-    def is_known_outage(self) -> bool:
-        return self._outage.is_known
+    def phase(self) -> Phase:
+        return self._outage.phase
 
     @property
     def may_restrict_lists(self) -> bool:
@@ -224,7 +221,7 @@ class StoredTokens:
             state = None
             with suppress(TimeoutError):
                 async with asyncio.timeout(ASK_S):
-                    state = await self._watches.ask(token) if self._outage.has_leader else None
+                    state = await self._watches.ask(token) if self._outage.phase is Phase.CURRENT else None
             if state is None and is_unknown:
                 self.put(token, UNKNOWN_TOKEN._replace(who=reader.state.who))
         await self.commit()

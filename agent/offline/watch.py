@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.cluster.caching.live import WatchedRows
+from rostra.agent.cluster.contact import Phase
 from rostra.agent.offline.outage import RETURN_REMEDY, AgeLimit, Outage
 from rostra.agent.offline.record import Record, RecordKey, Rows, hash_token
 from rostra.agent.offline.state_file import REPLACED, StateFile
@@ -228,7 +229,7 @@ class StoredWatch(WatchedRows[Any]):
                 return
         if previous is not None:
             record.used_at = previous.used_at
-            if not (outage.has_leader and source.is_current):
+            if not (outage.phase is Phase.CURRENT and source.is_current):
                 record.confirmed_at = previous.confirmed_at
         self.file.put(self.key, record, is_restrictive=is_restrictive)
         if self._holds_permissions and is_restrictive:
@@ -272,7 +273,7 @@ class StoredWatch(WatchedRows[Any]):
             self._show(result)
 
     def _to_show(self) -> Result:
-        is_offline = self._owner.outage.is_offline
+        is_offline = self._owner.outage.phase >= Phase.CUT_OFF
         if self._live is not None:
             result = (is_offline and self.is_idle and self._if_too_old()) or self._live
         elif self._restored and self._restored is not self.file.records.get(self.key, self._restored):

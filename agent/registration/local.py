@@ -13,7 +13,6 @@ scan.
 from __future__ import annotations
 
 import asyncio
-import math
 import random as _random
 import time
 from collections import ChainMap
@@ -30,6 +29,7 @@ from rostra.agent.checks import kinds
 from rostra.agent.checks.check import CRITICAL
 from rostra.agent.checks.exposed import ExposedChecks
 from rostra.agent.checks.spec import GATEWAY_LISTENING, OUTPUT_BYTES_MAX, SIDECAR_LISTENING, CheckSpec
+from rostra.agent.cluster.contact import Contact
 from rostra.agent.definitions.definition import (
     SIDECAR_SUFFIX,
     Scripts,
@@ -126,8 +126,7 @@ class LocalAgent:
     scripts: Scripts = field(default_factory=Scripts)
     targets: Targets = ANYWHERE  # networks that checks and proxies may connect to
     results: Results | None = None
-    since_outage_s: Callable[[], float] = field(default=lambda: math.inf)  # see `ServerLink.since_outage_s`
-    is_cut_off: Callable[[], bool] = field(default=lambda: False)  # from the servers, for longer than an election
+    contact: Contact = field(default_factory=Contact.established)
     has_acls: bool = False
     sidecar_ports: tuple[int, int] = (21000, 21255)
     expose_ports: tuple[int, int] = (21500, 21755)
@@ -638,7 +637,7 @@ class LocalAgent:
             row = row._replace(address=row.address or parent.address)
         before = self.services.get(row.id)
         port = row.port or (before.row.port if before is not None else 0)
-        if not port and not from_file and self.is_cut_off():  # a later file may still define the port's owner
+        if not port and not from_file and self.contact.is_cut_off:  # a later file may still define the port's owner
             port = self._vacant_port(row)
         if not port:
             own = {port for _, port in upstream_listeners(row)}
@@ -678,7 +677,7 @@ class LocalAgent:
 
     def port_warnings(self, row: ServiceRow) -> list[str]:
         """Return a warning if, during an outage, no port that callers know leads to a sidecar's application."""
-        if row.kind != SIDECAR or not self.is_cut_off() or self.ports.is_listed(row):
+        if row.kind != SIDECAR or not self.contact.is_cut_off or self.ports.is_listed(row):
             return []
         application = Listing.of(row).application
         holders = [i for port in self.ports.listed_ports(row) for i in self.inventory.services_by_port[port]]
@@ -703,7 +702,7 @@ class LocalAgent:
 
     async def _move_to_vacant_ports(self) -> None:
         """During an outage, give each sidecar that no caller knows the port of a deregistered one that it replaces."""
-        if not self.is_cut_off() or not self.ports.has_vacancy(self.inventory.services_by_port):
+        if not self.contact.is_cut_off or not self.ports.has_vacancy(self.inventory.services_by_port):
             return
         for sidecar_id in sorted(self.ports.automatic):
             async with self._change(f"service {sidecar_id}", "sidecar ports"):
@@ -751,7 +750,7 @@ class LocalAgent:
             since = check.critical_since
             if spec is None or not spec.deregister_after_s or since is None or not spec.service_id:
                 continue
-            if self.since_outage_s() < min(spec.deregister_after_s, RECOVERY_MAX_S):
+            if self.contact.since_outage_s() < min(spec.deregister_after_s, RECOVERY_MAX_S):
                 continue
             if now - since >= spec.deregister_after_s and spec.service_id in self.services:
                 log.info(

@@ -11,6 +11,7 @@ from time import monotonic
 from typing import Protocol
 
 from rostra.agent.checks.check import PASSING
+from rostra.agent.cluster.contact import Contact
 from rostra.agent.registration.inventory import Inventory
 from rostra.agent.registration.registered import LocalCheck
 
@@ -26,9 +27,7 @@ class Host(Protocol):
     node: str
     has_acls: bool
     inventory: Inventory
-
-    def is_cut_off(self) -> bool: ...
-    def since_outage_s(self) -> float: ...
+    contact: Contact
 
 
 class Recovery:
@@ -52,7 +51,9 @@ class Recovery:
 
     def is_in_doubt(self, check: LocalCheck) -> bool:
         """Return whether a check is not passing, and an outage may be the only reason."""
-        if check.row.status == PASSING or min(self._since_return_s(), self._host.since_outage_s()) >= RECOVERY_MAX_S:
+        if check.row.status == PASSING:
+            return False
+        if min(self._since_return_s(), self._host.contact.since_outage_s()) >= RECOVERY_MAX_S:
             return False
         causes = self._causes(check)
         return bool(causes) and all(map(self._awaits_result, causes))
@@ -79,13 +80,13 @@ class Recovery:
         if ttl is None:
             return check.task is not None and check.failed_at < self._returned_at + NOTICE_S
         # With ACLs, the agent may have refused the check's updates.
-        if ttl.has_expired and self._host.has_acls and self._host.since_outage_s() < ttl.ttl_s:
+        if ttl.has_expired and self._host.has_acls and self._host.contact.since_outage_s() < ttl.ttl_s:
             return True
         return check.failed_at < self._returned_at and self._since_return_s() < min(ttl.ttl_s, UPDATE_MAX_S)
 
     def _since_return_s(self) -> float:
         """Notice the start or end of an outage. Return the time since its end, which is negative while it lasts."""
-        if self._host.is_cut_off():
+        if self._host.contact.is_cut_off:
             self._returned_at = math.inf
             self._are_probes_due = True
         elif self._returned_at == math.inf:

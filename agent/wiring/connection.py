@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 
 from rostra import __version__
@@ -9,6 +10,7 @@ from rostra.agent.cluster.access.tokens import Tokens
 from rostra.agent.cluster.connection.server_fallback import ServerFallback
 from rostra.agent.cluster.connection.server_link import ServerAddress, ServerLink
 from rostra.agent.cluster.connection.server_order import go_to_replicas
+from rostra.agent.cluster.contact import Contact
 from rostra.agent.cluster.membership.coordinate import CoordinateUpdater
 from rostra.agent.cluster.membership.enrolment import Certificate
 from rostra.agent.wiring.lifetime import Lifetime
@@ -73,7 +75,12 @@ class Connection:
             },
             key_of=server_key_hash,
             spawn=self._lifetime.spawn,
-            fleet=lambda: self._search.known.fleet,
+            contact=Contact(
+                asyncio.get_running_loop().time,
+                fleet=lambda: self._search.known.fleet,
+                is_server=self._node.is_server,
+                raft_multiplier=config.raft_multiplier,
+            ),
         )
 
     async def _addresses(self, has_failed: bool) -> list[ServerAddress]:

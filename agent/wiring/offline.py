@@ -21,7 +21,7 @@ async def start_offline_state(lifetime: Lifetime, link: ServerLink, agent: Agent
     link.on_refused.append(offline.refused)
     link.lag.saw(offline.highest_index)
     link.restored_index = offline.restored_index
-    link.is_known_outage = lambda: offline.outage.is_known
+    link.offline_phase = lambda: offline.outage.phase
     offline.peers = lambda: [f"{one.host}:{one.port}" for one in known.remembered()]
     if offline.dns is None:
         return

@@ -21,7 +21,7 @@ from rostra.agent.envoy.instances import Envoys
 from rostra.agent.envoy.monitoring.health import gateway_listeners
 from rostra.agent.flows.collector import FlowCollector
 from rostra.agent.front_loader import follow_attachment
-from rostra.agent.offline.state import OFFLINE_AFTER_S, OfflineState
+from rostra.agent.offline.state import OfflineState
 from rostra.agent.proxycfg.leaf import Leaves
 from rostra.agent.proxycfg.snapshots import ProxyConfigs
 from rostra.agent.registration.anti_entropy import AntiEntropy
@@ -66,7 +66,8 @@ def build_agent(
     leaves = Leaves(link, results, datacenter=config.datacenter, wall=node.wall, watches=token_watches)
     leaves.registered = lambda: (service.row.name for service in local.services.values())
     proxies = _proxy_configs(config, local, leaves, results, tokens)
-    offline = OfflineState(config, link, partial(state_owner, node), sync, proxies) if data_dir(config) else None
+    owner = partial(state_owner, node)
+    offline = OfflineState(config, link.contact, owner, sync, proxies) if data_dir(config) else None
     current_config = CurrentConfig(config)
     reload = Reload(local, current_config, read)
     authorize = authorize_recent = None
@@ -103,8 +104,7 @@ def build_agent(
         reload=lambda: lifetime.shielded("reload", reload()),
         authorize=authorize,
         authorize_recent=authorize_recent,
-        without_leader_s=link.without_leader_s,
-        has_reached_leader=lambda: link.has_reached_leader,
+        contact=link.contact,
     )
     return agent, reload
 
@@ -122,8 +122,7 @@ def _local_agent(node: OwnNode, link: ServerLink, results: Results) -> LocalAgen
         ),
         targets=Targets(config.check_targets),
         results=results,
-        since_outage_s=link.since_outage_s,
-        is_cut_off=lambda: not link.has_leader and link.without_leader_s() > OFFLINE_AFTER_S,
+        contact=link.contact,
         has_acls=config.acl_enabled,
         sidecar_ports=(config.sidecar_min_port, config.sidecar_max_port),
         expose_ports=(config.expose_min_port, config.expose_max_port),

@@ -39,7 +39,7 @@ READS = (
 
 @pytest.fixture
 async def world(tmp_path, monkeypatch):
-    monkeypatch.setattr(cache, "CHECK_S", 60.0)  # a busy machine is no outage
+    monkeypatch.setattr(cache, "PROBE_S", 60.0)  # a busy machine is no outage
     async with acl_cluster(tmp_path, agents=2) as (server, (api, other)):
         service = {"id": "db", "name": "db", "tags": (MARK,), "native": True}
         await server.node.own_write(Register("n1", "192.0.2.1", service=service))
@@ -173,12 +173,12 @@ async def test_cached_reads_go_on_without_a_leader_and_are_checked_again_afterwa
 
     monkeypatch.setattr(link, "barrier", stalled)
     monkeypatch.setattr(link, "barrier_now", lambda mode, **_: None)  # without a leader, shared memory has no barrier
-    monkeypatch.setattr(cache, "CHECK_S", 0.01)
+    monkeypatch.setattr(cache, "PROBE_S", 0.01)
     assert await world.showing(cached[:6] * 2) == list(cached[:6] * 2)
     assert len(asked) == 2  # the first read waited, and one barrier waits in the background
     assert await world.showing(cached) == list(cached)
 
-    monkeypatch.setattr(cache, "CHECK_S", 60.0)
+    monkeypatch.setattr(cache, "PROBE_S", 60.0)
     monkeypatch.setattr(world.server.node.watches, "permissions_changed", lambda: None)
     back.set()
     await eventually(world.api.agent.results.check_permissions)

@@ -8,7 +8,7 @@ from dataclasses import replace
 from rostra.agent.cluster.access.token_watches import TokenState, TokenWatches
 from rostra.agent.cluster.access.tokens import Tokens
 from rostra.agent.cluster.caching.cache import Results
-from rostra.agent.cluster.server_lag import ServerLag
+from rostra.agent.cluster.contact import Contact, Phase
 from rostra.agent.offline.state import OfflineState
 from rostra.agent.offline.state_file import Owner
 from rostra.agent.proxycfg.leaf import Leaves
@@ -31,20 +31,26 @@ WITH_KEYS = {"acl_enabled": True, "offline_key_prefixes": ("config/",)}
 class Servers(StoreServers):
     def __init__(self):
         super().__init__(has_mesh_ca=True)
-        self.lag = ServerLag()
-        self.fleet = lambda: 0
+        self.now_s = 0.0  # no time passes unless a test says so
         self.replies["status.defaults"] = {"acl_enabled": False}
+        self.new_contact()
 
-    @property
-    def has_leader(self):
-        return self.connected
+    def new_contact(self):
+        """Return the contact of an agent that starts now."""
+        self.contact = Contact(lambda: self.now_s)
+        if self.connected:
+            self.contact.leader_reported()
+        else:
+            self.contact.attempt_failed()
+        return self.contact
 
-    @property
-    def last_error(self):
-        return "" if self.connected else "connection refused"
+    def disconnect(self):
+        super().disconnect()
+        self.contact.attempt_failed()
 
-    def without_leader_s(self):
-        return 0.0
+    def reconnect(self):
+        super().reconnect()
+        self.contact.leader_reported()
 
 
 class TokenServers(Servers):
@@ -106,7 +112,7 @@ class Host:
         self.proxies = ProxyConfigs(self.local, self.leaves, self.results, "dc1", "127.0.0.7", tokens=self.tokens)
         about = NodeIdentity(name="n", id="", address="10.9.9.9", datacenter="dc1")
         self.sync = AntiEntropy(self.local, servers, self.results, about, tokens=self.tokens)
-        self.offline = OfflineState(config, servers, lambda: owner, self.sync, self.proxies)
+        self.offline = OfflineState(config, servers.new_contact(), lambda: owner, self.sync, self.proxies)
         self.offline.outage.now = self.now
 
     def now(self):
@@ -120,7 +126,7 @@ class Host:
     async def lookup(self, name):
         """Return the addresses of a service's healthy instances, or None if DNS would answer SERVFAIL."""
         dns = self.offline.dns
-        wait_s = 0.0 if self.offline.outage.is_offline else 5.0
+        wait_s = 0.0 if self.offline.outage.phase >= Phase.CUT_OFF else 5.0
         source = CatalogSource(dns, token=self.tokens.dns, is_own=dns.is_own)
         is_ready = await source.ready(wait_s)
         view = source.service(name)

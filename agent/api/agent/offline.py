@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from rostra.agent.cluster.contact import Phase
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import agent_read
 from rostra.agent.http.parameters import parameters
@@ -18,7 +19,7 @@ async def offline_status(request: Request, agent: Agent) -> Response:
         return json_response({"Offline": False, "DNS": _as_json(False, None), "Mesh": _as_json(False, None)})
     dns = _as_json(state.dns is not None, state.dns_endurance())
     mesh = _as_json(state.mesh is not None, state.mesh_endurance())
-    return json_response({"Offline": state.outage.is_offline, "DNS": dns, "Mesh": mesh})
+    return json_response({"Offline": state.outage.phase >= Phase.CUT_OFF, "DNS": dns, "Mesh": mesh})
 
 
 def _as_json(is_enabled: bool, endurance: Endurance | None) -> dict[str, object]:

@@ -119,7 +119,7 @@ async def register_service(request: Request, agent: Agent) -> Response:
     found += following.differences(agent.local.inventory, service_id)
     response = await settled(agent, service_id)
     await _listeners_settled(agent, service_id)
-    for one in those if agent.local.is_cut_off() else ():
+    for one in those if agent.local.contact.is_cut_off else ():
         found += agent.local.port_warnings(one.row) or await _start_warnings(agent, one)
     if proxies:
         found += await _site_warnings(request, agent, [one for proxy in proxies for one in upstreams_of(proxy)])

@@ -21,6 +21,7 @@ from rostra.acl.rules import Grant
 from rostra.agent.cluster.access.token_changes import TokenChanges
 from rostra.agent.cluster.access.token_rules import TokenResolver
 from rostra.agent.cluster.access.token_watches import NOT_KNOWN_HERE, UNKNOWN_TOKEN, TokenState, TokenStore
+from rostra.agent.cluster.contact import Phase
 from rostra.agent.cluster.interface import Servers
 from rostra.runtime.caches.limited_map import LimitedMap
 from rostra.server.state.access.acl import token_hash
@@ -67,7 +68,8 @@ class AgentAuthorizers:
         try:
             return await self._resolve(caller)
         except NoLeader:
-            if self._store is not None and self._store.is_offline and self._store.recall(caller.token) is None:
+            store = self._store
+            if store is not None and store.phase >= Phase.CUT_OFF and store.recall(caller.token) is None:
                 raise NoLeader(NOT_KNOWN_HERE) from None
             raise
         finally:
@@ -84,19 +86,20 @@ class AgentAuthorizers:
             await self._store.commit()
         return cached[0]
 
-    def _fail_if_cut_off(self) -> None:
-        if self._store is not None and self._store.is_known_outage and not self._servers.connected:
+    def _fail_in_long_outage(self) -> None:
+        if self._store is not None and self._store.phase is Phase.LONG_OUTAGE and not self._servers.connected:
             raise NoLeader
 
     async def _resolve(self, caller: Caller) -> Known:
         store = self._store
         has_leader = True
-        is_cached = caller.token in self._known or bool(store and store.is_offline and store.recall(caller.token))
+        is_stored = store is not None and store.phase >= Phase.CUT_OFF and store.recall(caller.token) is not None
+        is_cached = caller.token in self._known or is_stored
         is_cached &= self._down_policy not in ("deny", "allow")
         began = time.clock_gettime(time.CLOCK_BOOTTIME)
         try:
             if self._servers.barrier_now("default", only_permissions=True) is None:
-                self._fail_if_cut_off()
+                self._fail_in_long_outage()
                 async with asyncio.timeout(FRESH_S if is_cached else ASK_S):
                     await self._servers.barrier("default")
             self._confirmed_at = began
@@ -110,16 +113,16 @@ class AgentAuthorizers:
             del self._known[caller.token]
             cached = None
         # A barrier that was only slow is no reason to replace a cached state, or to skip asking the server.
-        if store and not has_leader and store.is_offline and (stored := store.recall(caller.token)):
+        if store and not has_leader and store.phase >= Phase.CUT_OFF and (stored := store.recall(caller.token)):
             if not stored.exists:
                 raise Denied(stored.cannot_act_as(""), Reason.UNKNOWN_TOKEN)
             store.note_use(caller.token)
             return Known(stored.can, stored.who)
-        if store and not has_leader and store.is_offline and store.is_refused(caller.token):
+        if store and not has_leader and store.phase >= Phase.CUT_OFF and store.is_refused(caller.token):
             raise Denied("ACL not found: the token has expired", Reason.UNKNOWN_TOKEN)
         if cached is not None:
             return cached[0]
-        self._fail_if_cut_off()
+        self._fail_in_long_outage()
         version = self._changes.version
         try:
             can, rules = await self._resolver.resolve(self._servers, caller.token)

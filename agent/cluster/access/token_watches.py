@@ -20,6 +20,7 @@ from typing import NamedTuple, Protocol
 
 from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.agent.cluster.access.token_rules import TokenResolver, authorizer_of
+from rostra.agent.cluster.contact import Phase
 from rostra.agent.cluster.interface import Servers
 from rostra.agent.cluster.watch_failures import WatchFailures
 from rostra.runtime.concurrency.backoff import Backoff
@@ -91,10 +92,7 @@ class TokenStore(Protocol):
     """The permissions that are kept for a restart without servers (`agent/offline/tokens.py`)."""
 
     @property
-    def is_offline(self) -> bool: ...
-
-    @property
-    def is_known_outage(self) -> bool: ...
+    def phase(self) -> Phase: ...
 
     def is_refused(self, token: str) -> bool:
         """Return whether the token is known to be deleted or expired."""

@@ -26,7 +26,7 @@ from rostra.agent.cluster.caching.entries import Entries, Entry, query_id
 from rostra.agent.cluster.caching.live import Live
 from rostra.agent.cluster.caching.read_batches import BegunReads, ReadBatches, Reading
 from rostra.agent.cluster.caching.watch_views import WatchViews
-from rostra.agent.cluster.connection.server_requests import HOLD_S
+from rostra.agent.cluster.contact import HOLD_S, PROBE_S
 from rostra.agent.cluster.interface import Barrier, Mode, R, ReadAnswer, Servers
 from rostra.runtime.caches.eviction import EvictionQueue
 from rostra.runtime.concurrency.tasks import Tasks
@@ -44,9 +44,6 @@ TOKEN_KEYS_MAX = 1024
 LIVE_QUERY_BYTES_MAX = 4 << 20
 #: An unused watch whose token is refused ends this soon, so that it does not keep retrying.
 REFUSED_IDLE_S = 2.0
-#: How long a cached read waits for the barrier that reports changed permissions. After that, the servers count as
-#: unreachable and no cached read waits until they answer again.
-CHECK_S = 0.5
 
 _CacheKey = tuple[Query[object], bytes]  # the query, and the hash of the token
 
@@ -298,7 +295,8 @@ class Results:
     async def check_permissions(self) -> bool:
         """Ask a server whether any ACL permissions have changed, and update `permissions_version` accordingly.
 
-        The reply covers all acknowledged writes. Return False if no server responds in time.
+        The reply covers all acknowledged writes. Return False if no server responds in time. No later call
+        waits until one responds again.
         """
         if not self.servers.connected or self._awaiting_servers is not None:
             return False
@@ -306,7 +304,7 @@ class Results:
             self.last_barrier = barrier
             return True
         try:
-            async with asyncio.timeout(CHECK_S):
+            async with asyncio.timeout(PROBE_S):
                 self.last_barrier = await self.servers.barrier("default")
         except (NoLeader, TimeoutError):
             if self._awaiting_servers is None:

@@ -19,7 +19,6 @@ from functools import partial
 
 from rostra.agent.cluster.connection.fetch_codec import decode_answer, encode_read
 from rostra.agent.cluster.connection.server_requests import (
-    HOLD_S,
     NOT_IN_TIME,
     UNKNOWN,
     WRITE_S,
@@ -27,6 +26,15 @@ from rostra.agent.cluster.connection.server_requests import (
     by_deadline,
 )
 from rostra.agent.cluster.connection.shared_barrier import SharedBarrier, attach
+from rostra.agent.cluster.contact import (
+    HOLD_S,
+    LEADERLESS_S,
+    LOCAL_PING_TIMEOUT_S,
+    PING_EVERY_S,
+    PING_TIMEOUT_S,
+    Contact,
+    Phase,
+)
 from rostra.agent.cluster.interface import Barrier, Fetched, Key, Mode, R, Read, ReadAnswer
 from rostra.runtime.concurrency.backoff import NO_JITTER, Backoff
 from rostra.runtime.concurrency.single_flight import SingleFlight
@@ -60,15 +68,8 @@ log = get("servers")
 #: Minimum timeout of a barrier, however long its requests waited for the previous one.
 ASK_MIN_S = 0.5
 DIAL_S = 3.0
-PING_EVERY_S = 0.5
-#: With PING_EVERY_S, how long a network failure can go unnoticed. Writes must work again 1.5 s after it.
-PING_TIMEOUT_S = 0.75
 #: Grace period after a ping timeout: a busy loop runs its timers before it reads a response that has arrived.
 LAST_LOOK_S = 0.005
-#: A server's agent stays with a slow server process. Leaving it would only break streams and calls.
-LOCAL_PING_TIMEOUT_S = 5.0
-#: A server that has known no leader for so long may be cut off from the others while we are not.
-LEADERLESS_S = 3.0
 RECONNECT_MIN_S = 0.05
 RECONNECT_MAX_S = 5.0
 #: The longest delay between attempts to reach this host's server process. It is short because requests are waiting.
@@ -81,8 +82,6 @@ REFUSED_RETRY_S = 5.0
 REFUSED_TELL_S = 60.0
 #: The minimum interval between requests for the server's index.
 INDEX_EVERY_S = 0.25
-#: A longer time without a leader is an outage, and not an ordinary election.
-OUTAGE_S = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +109,7 @@ class ServerLink(ServerRequests):
         key_of: Callable[[ssl.SSLObject], str],
         spawn: Callable[..., asyncio.Task[object]],
         jitter: Callable[[float, float], float] = random.uniform,
-        fleet: Callable[[], int] = lambda: 0,
+        contact: Contact | None = None,
     ) -> None:
         """`addresses(has_failed)` returns the servers to try; `has_failed` is true if the last attempt failed."""
         super().__init__(jitter)
@@ -131,8 +130,7 @@ class ServerLink(ServerRequests):
         self._invalidation_callbacks: list[Callable[[int, frozenset[int] | None], None]] = []
         self.on_connected: list[Callable[[], None]] = []
         self.on_refused: list[Callable[[Reason], None]] = []
-        #: Returns the cluster's number of nodes. Larger clusters spread their reconnects further.
-        self.fleet = fleet
+        self.contact = contact or Contact(self._loop.time)
         self._address: ServerAddress | None = None  # of the current server
         self._left: ServerAddress | None = None  # the previous server, which is tried last
         self._next: tuple[FrameConnection, dict[str, object], ServerAddress] | None = None  # see `move_to`
@@ -143,11 +141,6 @@ class ServerLink(ServerRequests):
         self._suspended_for = ""  # see `suspend`
         self._quiet = RateLimited(log, REFUSED_TELL_S)
         self._leaderless = False  # the server that was left last knew no leader, and none has since
-        self._leader_known_at = -math.inf  # when the latest response to a ping reported a leader
-        self._leader_contact_at = self._loop.time()
-        #: True once a server has reported a leader.
-        self.has_reached_leader = False
-        self._outage_ended_at = -math.inf
         #: When this host's server process last closed its connection (monotonic seconds). See `server_fallback.py`.
         self.own_server_closed_at = -math.inf
         #: Set when `uses_fallback` becomes true.
@@ -166,25 +159,6 @@ class ServerLink(ServerRequests):
 
     def _is_fallback(self, address: ServerAddress) -> bool:
         return not address.path and self.own_server_closed_at > -math.inf
-
-    @property
-    def has_leader(self) -> bool:
-        """True if the agent is connected, and the latest response to a ping reported a leader."""
-        return self.connected and self._leader_known_at > -math.inf
-
-    def without_leader_s(self) -> float:
-        """Return the seconds since this agent started, or last heard from a server that had a leader."""
-        return self._loop.time() - self._leader_contact_at
-
-    def since_outage_s(self) -> float:
-        """Return the seconds since the last outage of the servers: 0 during one, and infinity if there was none."""
-        return 0.0 if self.without_leader_s() > OUTAGE_S else self._loop.time() - self._outage_ended_at
-
-    def _heard_of_leader(self, at: float) -> None:
-        if at - self._leader_contact_at > OUTAGE_S:
-            self._outage_ended_at = at
-        self._leader_contact_at = max(self._leader_contact_at, at)
-        self.has_reached_leader |= at > -math.inf
 
     def measure(self, metrics: Metrics) -> None:
         metrics.gauge("session.connected", lambda: int(self.connected))
@@ -228,7 +202,7 @@ class ServerLink(ServerRequests):
 
     def _late_read_error(self) -> NoLeader:
         """Return the error of a read that timed out: an overload if the server responds to pings and has a leader."""
-        if self._loop.time() - self._leader_known_at > LEADERLESS_S:
+        if self.contact.phase is not Phase.CURRENT or self.contact.without_leader_s() > LEADERLESS_S:
             return NoLeader()
         return overloaded(f"a read made no progress for {HOLD_S:g} s; retry later")
 
@@ -331,6 +305,7 @@ class ServerLink(ServerRequests):
         while True:
             if self._suspended_for:
                 self.last_error = self._suspended_for
+                self.contact.attempt_failed()
                 await asyncio.sleep(PING_EVERY_S)
                 continue
             tried: list[str] = []
@@ -369,6 +344,8 @@ class ServerLink(ServerRequests):
                 delay = backoff.next_s(LOCAL_RECONNECT_MAX_S)
             else:
                 delay = backoff.next_s(RECONNECT_MAX_S if tried or held else DISCOVER_MAX_S)
+            if refused or tried:
+                self.contact.attempt_failed()
             if refused:
                 self.last_error = reason = "; ".join(refused)
                 refusals.err("the servers refuse this node; retrying", key=reason, reason=reason)
@@ -394,7 +371,7 @@ class ServerLink(ServerRequests):
         """
         if self._left is not None and (self._left.path or self._is_fallback(self._left)):
             return 0.0
-        return spread_s(self.fleet(), is_first=is_first)
+        return spread_s(self.contact.fleet(), is_first=is_first)
 
     async def _hold(self, connection: FrameConnection, server: dict[str, object], address: ServerAddress) -> None:
         client = RpcClient(connection, server)
@@ -405,6 +382,7 @@ class ServerLink(ServerRequests):
             if self._client is client:  # before anyone resumes who would look for the next session in a loop
                 self._changed.clear()
                 self._client = None
+                self.contact.leader_lost()
                 self.lag.freshness.is_current = False
             client.on_lost(reason)
 
@@ -440,7 +418,7 @@ class ServerLink(ServerRequests):
         finally:
             if address.path and not connection.open:
                 self.own_server_closed_at = time.monotonic()
-            self._leader_known_at = -math.inf
+            self.contact.leader_lost()
             self.lag.freshness.is_current = False
             self._left = address
             self._address = None
@@ -463,7 +441,7 @@ class ServerLink(ServerRequests):
         while not lost.is_set():
             self._end_overdue()
             asked = self._loop.time()
-            timeout_s = LOCAL_PING_TIMEOUT_S if address.path else PING_TIMEOUT_S + patience_s(self.fleet())
+            timeout_s = LOCAL_PING_TIMEOUT_S if address.path else PING_TIMEOUT_S + patience_s(self.contact.fleet())
             timeout_s = max(timeout_s - postponed_s, timeout_s / 2)  # a keepalive must not delay the failover
             try:
                 async with asyncio.timeout(timeout_s):
@@ -471,8 +449,8 @@ class ServerLink(ServerRequests):
             except TimeoutError:
                 await asyncio.sleep(LAST_LOOK_S)
                 if connection.has_unhandled_input or connection.heard_at > self._loop.time() - timeout_s / 2:
-                    if self._leader_known_at > -math.inf:
-                        self._heard_of_leader(connection.heard_at)
+                    if self.contact.phase is Phase.CURRENT:
+                        self.contact.leader_reported(ago_s=self._loop.time() - connection.heard_at)
                     continue  # its answer is on the way, behind others that are coming
                 if self._loop.time() - asked > 2 * timeout_s:
                     continue  # it was this process that stood still; the answer may lie unread
@@ -482,8 +460,10 @@ class ServerLink(ServerRequests):
             if any(is_progressing):  # an older server omits the field
                 self.progress_at = time.monotonic()
             now = self._loop.time()
-            self._leader_known_at = now if known_leader else -math.inf
-            self._heard_of_leader(self._leader_known_at)
+            if known_leader:
+                self.contact.leader_reported()
+            else:
+                self.contact.leader_lost()
             if known_leader or address.path:
                 led = now
                 if self._leaderless:
@@ -493,12 +473,13 @@ class ServerLink(ServerRequests):
                 self._leaderless = True
                 self._quiet.warn("the server has no leader; trying another", key=str(address), server=str(address))
                 return
-            postponed_s = await self._wait_for_next_ping(client, 0 if address.path else self.fleet(), lost)
+            postponed_s = await self._wait_for_next_ping(client, 0 if address.path else self.contact.fleet(), lost)
 
     async def _wait_for_next_ping(self, client: RpcClient, fleet: int, lost: asyncio.Event) -> float:
         """Wait until a ping is due, or the connection is lost. Return the seconds by which a keepalive postponed it."""
         interval_s = PING_EVERY_S + respite_s(fleet)
-        if await wait_at_most(interval_s, lost.wait()) or fleet < KEEPALIVE_NODES_MIN or not self.has_leader:
+        is_lost = await wait_at_most(interval_s, lost.wait())
+        if is_lost or fleet < KEEPALIVE_NODES_MIN or self.contact.phase is not Phase.CURRENT:
             return 0.0
         client.send_keepalive()
         self._end_overdue()
@@ -546,7 +527,7 @@ class ServerLink(ServerRequests):
         connection.is_of_the_cluster()
         first = connection.first_frame()
         try:
-            async with asyncio.timeout(HOLD_S + 1 if address.path else DIAL_S + patience_s(self.fleet())):
+            async with asyncio.timeout(HOLD_S + 1 if address.path else DIAL_S + patience_s(self.contact.fleet())):
                 if address.path:
                     await self._loop.create_unix_connection(lambda: connection, address.path)
                 else:

@@ -17,6 +17,7 @@ from dataclasses import replace
 from typing import Any, TypeVar, cast
 
 from rostra import __version__
+from rostra.agent.cluster.contact import HOLD_S, OUTAGE_HOLD_S, Phase
 from rostra.agent.cluster.interface import Barrier, Delta, Mode, R, Result
 from rostra.agent.cluster.server_lag import ServerLag
 from rostra.server.state.engine.protocols import Command, Query
@@ -37,10 +38,6 @@ T = TypeVar("T")
 
 #: The agent's timeout for a write.
 WRITE_S = 10.0
-#: Consul's rpc_hold_timeout: how long a request waits for a server that can answer it.
-HOLD_S = 7.0
-#: How long a reading RPC method waits for a connection during a known outage.
-OUTAGE_HOLD_S = 0.1
 NOT_IN_TIME = "the servers did not answer in time: a write may or may not have been done"
 UNKNOWN = "the server was lost before it answered: the write may or may not have been done"
 _GIVEN_UP = object()
@@ -71,7 +68,8 @@ class ServerRequests:
         self.progress_at = -math.inf
         #: Returns the index of the stored result that the agent is using for a query and token, or 0.
         self.restored_index: Callable[[Query[object], str], int] = lambda query, token: 0
-        self.is_known_outage: Callable[[], bool] = lambda: False
+        #: Returns the phase that the stored state has followed: see `agent/offline/outage.py`.
+        self.offline_phase: Callable[[], Phase] = lambda: Phase.CURRENT
 
     async def connected_by(self, deadline: float) -> RpcClient:
         """Return the connection to a server, and wait for one until `deadline` (monotonic seconds). Raises NoLeader."""
@@ -251,7 +249,7 @@ class ServerRequests:
         once: bool = False,
     ) -> Reply:
         deadline = time.monotonic() + timeout_s
-        if self._client is None and isinstance(method, ReadMethod) and self.is_known_outage():
+        if self._client is None and isinstance(method, ReadMethod) and self.offline_phase() is Phase.LONG_OUTAGE:
             await self.connected_by(time.monotonic() + OUTAGE_HOLD_S)
         if once:
             self._once_until = max(self._once_until, deadline)

@@ -85,7 +85,7 @@ def status_of(envoys: Envoys, row: ServiceRow) -> Json:
         "Handovers": envoys.handover_notes(row.id),
         "Notes": list(dict.fromkeys([*(fed.compiled.notes if fed and fed.compiled else ()), *unapplied.notes])),
     }
-    if envoys.local.is_cut_off():
+    if envoys.local.contact.is_cut_off:
         status["Offline"] = True
         status["Notes"] += envoys.local.port_warnings(row)
     if row.id in envoys.configs.paused:

@@ -17,22 +17,15 @@ from collections.abc import Awaitable, Callable
 
 from rostra.agent.cluster.caching.known_locks import KnownLocks
 from rostra.agent.cluster.caching.live import Live
+from rostra.agent.cluster.contact import FROZEN_S, Contact
 from rostra.agent.http.routing import Request, Response, Route
 from rostra.runtime.process import stored_sockets, systemd
 from rostra.wire.errors import NoLeader
 
-#: Requests fail once the agent has had no contact with a leader for this long.
-NO_LEADER_S = 9.0
-#: The time in which a new agent must reach a leader. With 9 s before a crash and three retries, it totals 13 s.
-FIRST_CONTACT_S = 1.0
-#: After this time without a leader, every holder has given up or has lost its lock.
-LOCK_FREE_S = 19.0
 #: The interval at which waiting requests are checked. It also paces a client that retries without a pause.
 CHECK_EVERY_S = 0.1
 #: The limit on watches that are examined in one step of the event loop.
 _WATCHES_PER_STEP = 16
-#: The servers fail a frozen agent after 9 s, so it has 5 s more than one that is cut off.
-FROZEN_S = 14.0
 #: A holder sends its next request within this time, which exceeds the longest blocking query.
 HOLDER_S = 660.0
 
@@ -51,15 +44,8 @@ def may_monitor_lock(request: Request, route: Route) -> bool:
 class LockClients:
     """The waiting requests that may monitor a lock. They share one timer, which calls `on_failure` if they fail."""
 
-    def __init__(
-        self,
-        without_leader_s: Callable[[], float],
-        on_failure: Callable[[], None],
-        locks: KnownLocks,
-        has_reached_leader: Callable[[], bool] = lambda: True,
-    ) -> None:
-        self._has_reached_leader = has_reached_leader
-        self._without_leader_s = without_leader_s
+    def __init__(self, contact: Contact, on_failure: Callable[[], None], locks: KnownLocks) -> None:
+        self._contact = contact
         self._on_failure = on_failure
         self._locks = locks
         self._waiting: dict[asyncio.Timeout, Request] = {}
@@ -69,7 +55,7 @@ class LockClients:
 
     def may_have_holders(self) -> bool:
         """Return whether a client of this agent may believe that it holds a lock."""
-        return (self._has_served or self._locks.has_acquisitions) and self._without_leader_s() < LOCK_FREE_S
+        return (self._has_served or self._locks.has_acquisitions) and not self._contact.have_holders_stopped()
 
     async def serve(self, request: Request, serving: Awaitable[Response]) -> Response:
         """Return the result of `serving`. Raises NoLeader if the agent is without a leader for too long."""
@@ -98,7 +84,7 @@ class LockClients:
 
     def _check(self) -> None:
         self._is_checking = False
-        is_outage = self._without_leader_s() >= self._patience_s()
+        is_outage = self._contact.is_past_lock_deadline(is_start_expected=bool(stored_sockets.left_s()))
         if not is_outage:
             self._waiting |= self._spared
             self._spared.clear()
@@ -108,9 +94,6 @@ class LockClients:
             self._check_later(0)
         elif self._waiting or self._spared:
             self._check_later()
-
-    def _patience_s(self) -> float:
-        return NO_LEADER_S if self._has_reached_leader() or stored_sockets.left_s() else FIRST_CONTACT_S
 
     def _fail_holders(self) -> None:
         verdicts: dict[Live[object], bool] = {}

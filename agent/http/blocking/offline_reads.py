@@ -12,6 +12,7 @@ from contextlib import suppress
 
 from rostra.agent.cluster.caching.known_locks import KeyQuery
 from rostra.agent.cluster.caching.live import Live
+from rostra.agent.cluster.contact import Phase
 from rostra.agent.cluster.interface import Barrier
 from rostra.agent.context import Agent
 from rostra.agent.http.blocking.driver import run_handler
@@ -62,7 +63,7 @@ class StoredSource(Source):
         answer = self._offline.reads.answer(query, request.token)
         if isinstance(query, KeyQuery) and self.agent.known_locks.may_concern_stored(query, answer.rows):
             raise unavailable("this read can concern a lock or semaphore, so the stored state is not used")
-        age_s = max(self._offline.outage.age_s(answer.record), self.agent.without_leader_s(), 0.001)
+        age_s = max(self._offline.outage.age_s(answer.record), self.agent.contact.without_leader_s(), 0.001)
         if request.query.has("cached") and age_s > age_s_max(request):
             raise unavailable("the stored state is older than Cache-Control: max-age")
         if 0 < read_options(request, self.agent).stale_s_max < age_s:
@@ -95,7 +96,7 @@ class OfflineReads:
         assert task is not None
         problem = ""
         while True:
-            if outage.outlasts_election and self._may_use_store(request, route):
+            if outage.phase >= Phase.OUTAGE and self._may_use_store(request, route):
                 try:
                     if response := await self._from_store(request, route, began):
                         return response
@@ -105,7 +106,7 @@ class OfflineReads:
                     problem = error.message
                 request.waited_s = time.monotonic() - began
             if request.is_stored or outage.has_unsynced_changes:
-                if request.is_stored or outage.has_leader:
+                if request.is_stored or outage.phase is Phase.CURRENT:
                     request.connection.begun_reads.clear()  # they are from before the return
                 await self._await_return(request)
                 request.waited_s = time.monotonic() - began
@@ -119,7 +120,7 @@ class OfflineReads:
             except NoLeader as error:
                 if problem:
                     raise NoLeader(problem, error.reason) from None
-                if outage.has_leader or not self._has_answer(request, route):
+                if outage.phase is Phase.CURRENT or not self._has_answer(request, route):
                     raise
             finally:
                 self._waiting.pop(task, None)
@@ -155,7 +156,7 @@ class OfflineReads:
         options = read_options(request, self._agent)
         source = request.source = StoredSource(self._agent, offline, request)
         try:
-            while offline.outage.outlasts_election:
+            while offline.outage.phase >= Phase.OUTAGE:
                 changed = offline.changed
                 response = await run_handler(request, route, self._agent)
                 left_s = began + _hold_s(options, source.answer) - time.monotonic()
@@ -176,10 +177,11 @@ class OfflineReads:
         """Wait briefly until the agent has noticed the leader, and the catalog has the service's local instances."""
         outage = self._offline.outage
         name = request.params.get("service", "")
-        is_own = self._offline.reads.own.runs(name) and (request.is_stored or outage.has_leader)
+        is_own = self._offline.reads.own.runs(name) and (request.is_stored or outage.phase is Phase.CURRENT)
         deadline = time.monotonic() + SETTLE_S
         while time.monotonic() < deadline:
-            if not (request.is_stored and outage.outlasts_election) and not (is_own and outage.has_unsynced_changes):
+            is_unnoticed = request.is_stored and outage.phase >= Phase.OUTAGE
+            if not is_unnoticed and not (is_own and outage.has_unsynced_changes):
                 break
             await asyncio.sleep(RETRY_S / 4)
         request.is_stored = False
@@ -189,7 +191,7 @@ class OfflineReads:
         while True:
             if not await wait_at_most(IN_USE_S / 2, self._offline.changed.wait()):
                 self._fast_reads.clear()  # a cached response does not note that its service and token are in use
-            elif self._offline.outage.outlasts_election:
+            elif self._offline.outage.phase >= Phase.OUTAGE:
                 self._fast_reads.clear()
                 self._first_reads.clear()
                 await self._fast_reads.close()  # its waiting requests take the normal path

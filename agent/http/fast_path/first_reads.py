@@ -17,6 +17,7 @@ from functools import partial
 
 from rostra.agent.cluster.caching.entries import Entry
 from rostra.agent.cluster.caching.read_batches import Reading
+from rostra.agent.cluster.contact import Phase
 from rostra.agent.cluster.interface import Barrier, Mode
 from rostra.agent.context import Agent
 from rostra.agent.http.consul_api import with_server_version
@@ -130,7 +131,7 @@ class FirstReads:
             return False
         if self._offline is not None:
             outage = self._offline.outage
-            if outage.outlasts_election or outage.is_known or outage.has_unsynced_changes:
+            if outage.phase >= Phase.OUTAGE or outage.has_unsynced_changes:
                 return False
             self._offline.tokens.note_presented(form.own_token)
         name = line[2].decode()

@@ -11,6 +11,7 @@ from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.cluster.caching.live import Live
 from rostra.agent.cluster.caching.read_batches import BegunReads
 from rostra.agent.cluster.caching.row_set import Rendering, RowSet
+from rostra.agent.cluster.contact import Phase
 from rostra.agent.cluster.interface import Barrier, Mode
 from rostra.agent.context import Agent
 from rostra.agent.http.reading.large_reads import CACHED_ROWS, LargeRead
@@ -83,7 +84,7 @@ class Source:
         if watch is not None:
             return Result(watch, watch.index, self.results.last_barrier, watch.age_s, is_from_watch=True)
         offline = self.agent.offline
-        if offline is not None and offline.outage.is_known and self.has_barriers:
+        if offline is not None and offline.outage.phase is Phase.LONG_OUTAGE and self.has_barriers:
             await _fail_without_leader(offline, self.results, options.mode)
         slot = self.large_read
         entry, barrier = await self.results.fetch_with_barrier(

@@ -102,9 +102,7 @@ class HttpServer:
         self._refusals = RateLimited(log, REFUSED_EVERY_S)
         self.fast_reads = FastReads(agent.results, agent.metrics)
         # A retry on the fast path would wait for a leader.
-        self.lock_clients = LockClients(
-            agent.without_leader_s, self.fast_reads.clear, agent.known_locks, agent.has_reached_leader
-        )
+        self.lock_clients = LockClients(agent.contact, self.fast_reads.clear, agent.known_locks)
         self._histograms: dict[str, Histogram] = {}
         self.first_reads = FirstReads(agent, self._routes, self.fast_reads, self._histogram)
         self.fast_writes = FastWrites(agent.servers, self._refused, self._histogram("PUT /v1/kv/{key}"))

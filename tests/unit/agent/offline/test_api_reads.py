@@ -2,7 +2,8 @@
 
 import pytest
 
-from rostra.agent.offline import api_watches, state, tokens
+from rostra.agent.cluster.contact import ELECTION_S, Phase
+from rostra.agent.offline import api_watches, tokens
 from rostra.runtime.observability import conditions
 from rostra.server.state.discovery.catalog import Register, ServiceNames
 from rostra.server.state.discovery.health import ServiceInstances
@@ -154,10 +155,10 @@ async def test_an_agent_without_acls_stores_only_if_the_servers_have_none(tmp_pa
         assert (keys_for(host, ServiceNames(), "any") is None) == has_acls
 
 
-async def test_an_election_is_no_outage(tmp_path, servers, monkeypatch):
+async def test_stored_state_follows_the_phase_of_the_contact(tmp_path, servers):
     async with running(tmp_path, servers) as host:
-        monkeypatch.setattr(TokenServers, "has_leader", False)
-        for seconds, expected in ((state.ELECTION_S, (False, False)), (6.9, (True, False)), (11, (True, True))):
-            servers.without_leader_s = lambda seconds=seconds: seconds
+        servers.contact.leader_lost()
+        for seconds, expected in ((ELECTION_S, Phase.CUT_OFF), (6.9, Phase.OUTAGE), (11, Phase.LONG_OUTAGE)):
+            servers.now_s = seconds
             host.offline.poll()
-            assert (host.offline.outage.outlasts_election, host.offline.outage.is_known) == expected
+            assert host.offline.outage.phase is expected

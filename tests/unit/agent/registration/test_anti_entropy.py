@@ -128,7 +128,7 @@ async def test_the_node_and_its_services_appear_in_the_catalog() -> None:
 async def test_ttl_expiry_is_synced_one_ttl_after_an_outage_but_a_reported_failure_at_once() -> None:
     async with world() as w:
         w.local.has_acls = True
-        w.local.since_outage_s = lambda: 0.0
+        w.local.contact.since_outage_s = lambda: 0.0
         for name in ("silent", "failing"):
             await w.local.register_service({"Name": name, "Check": {"TTL": "4m", "Status": "passing"}})
         assert not await w.sync.settled(within_s=5.0)
@@ -136,7 +136,7 @@ async def test_ttl_expiry_is_synced_one_ttl_after_an_outage_but_a_reported_failu
         await w.local.set_ttl_status("service:failing", "critical")
         assert not await w.sync.settled(within_s=5.0)
         assert w.checks() == {"service:silent": "passing", "service:failing": "critical"}
-        w.local.since_outage_s = lambda: 241.0
+        w.local.contact.since_outage_s = lambda: 241.0
         await eventually(lambda: w.checks()["service:silent"] == "critical")
 
 

@@ -264,10 +264,10 @@ async def test_a_service_that_is_critical_for_too_long_is_deregistered(monkeypat
         since = local.checks["service:web"].critical_since
         assert since is not None
         local.checks["service:web"].critical_since = since - 61
-        local.since_outage_s = lambda: 59.0
+        local.contact.since_outage_s = lambda: 59.0
         await local.reap_critical()
         assert "web" in local.services  # the outage of the servers may have caused the failure
-        local.since_outage_s = lambda: 61.0
+        local.contact.since_outage_s = lambda: 61.0
         await local.reap_critical()
         assert not local.services
 

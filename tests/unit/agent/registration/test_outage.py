@@ -45,9 +45,9 @@ async def outage(w):
 
     async with w.sync.writing:
         w.servers.write = recording
-        w.local.is_cut_off = lambda: True
+        w.local.contact.attempt_failed()
         yield healthy
-        w.local.is_cut_off = lambda: False
+        w.local.contact.leader_reported()
     assert not await w.sync.settled(within_s=60)
 
 

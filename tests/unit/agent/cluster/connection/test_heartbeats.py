@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from rostra.agent.cluster.connection.server_link import ServerAddress, ServerLink
+from rostra.agent.cluster.contact import Contact
 from rostra.wire.conventions.jitter import KEEPALIVE_NODES_MIN
 from rostra.wire.rpc import Served
 from rostra.wire.transport.connection import FrameConnection
@@ -53,7 +54,7 @@ class Exchange:
             about=unused,
             key_of=unused,
             spawn=asyncio.create_task,
-            fleet=lambda: fleet,
+            contact=Contact(asyncio.get_running_loop().time, fleet=lambda: fleet),
         )
         await link._hold(agent, {}, ServerAddress(host="s1", port=8300))
         self.left_at = self._world.now

@@ -246,7 +246,7 @@ async def test_reconnects_spread_further_in_a_larger_fleet(fleet: int, most_s: f
 
     unused: Any = None
     session = ServerLink(addresses=nobody, context=unused, about=unused, key_of=unused, spawn=unused, jitter=jitter)
-    session.fleet = lambda: fleet
+    session.contact.fleet = lambda: fleet
     with pytest.raises(asyncio.CancelledError):
         await session.run()
     assert drawn == [pytest.approx(most_s)]

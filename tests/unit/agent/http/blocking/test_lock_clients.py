@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from types import SimpleNamespace
 
 import pytest
 
 from rostra.agent.api import kv
 from rostra.agent.cluster.caching.known_locks import KnownLocks
-from rostra.agent.http.blocking.lock_clients import (
-    FIRST_CONTACT_S,
-    LOCK_FREE_S,
-    NO_LEADER_S,
-    LockClients,
-    may_monitor_lock,
-)
+from rostra.agent.cluster.contact import FIRST_CONTACT_S, LOCK_DEADLINE_S, LOCK_FREE_S, Contact
+from rostra.agent.http.blocking.lock_clients import LockClients, may_monitor_lock
 from rostra.agent.http.routing import Request, Response
 from rostra.cli.jobs.mutex import SEMAPHORE_FLAGS
 from rostra.runtime.process import stored_sockets
@@ -23,6 +19,15 @@ from rostra.server.state.engine.rows import KVRow
 from rostra.server.state.key_value.kv import GetKey, KeyNames, ListKeys, SetKey
 from rostra.wire.errors import NoLeader
 from tests.support.waiting import eventually
+
+
+def contact(without_leader_s: Callable[[], float], *, is_new: bool = False) -> Contact:
+    """Return a contact that last heard of a leader at time 0, or else started then."""
+    times = [0.0] if is_new else [0.0, 0.0]
+    found = Contact(lambda: times.pop() if times else without_leader_s())
+    if not is_new:
+        found.leader_reported()
+    return found
 
 
 @pytest.mark.parametrize(
@@ -34,29 +39,29 @@ def test_consistent_and_blocking_reads_may_monitor_a_lock(query: str, expected: 
 
 
 async def test_request_outlasts_a_short_outage_and_fails_in_a_long_one() -> None:
-    outages_s = [NO_LEADER_S - 1, 0.0, NO_LEADER_S]
+    outages_s = [LOCK_DEADLINE_S - 1, 0.0, LOCK_DEADLINE_S]
     failed = asyncio.Event()
-    clients = LockClients(lambda: outages_s.pop(0), failed.set, KnownLocks())
+    clients = LockClients(contact(lambda: outages_s.pop(0)), failed.set, KnownLocks())
     with pytest.raises(NoLeader):
         await clients.serve(Request("GET", "/v1/kv/a?index=5", {}), asyncio.Future[Response]())
     assert outages_s == []
     assert failed.is_set()
 
 
-@pytest.mark.parametrize(("left_s", "limit_s"), [(0, FIRST_CONTACT_S), (5, NO_LEADER_S)])
+@pytest.mark.parametrize(("left_s", "limit_s"), [(0, FIRST_CONTACT_S), (5, LOCK_DEADLINE_S)])
 async def test_new_agent_fails_requests_promptly_unless_its_start_is_expected(left_s, limit_s, monkeypatch) -> None:
     monkeypatch.setattr(stored_sockets, "left_s", lambda: left_s)
     outages_s = [limit_s - 0.1, limit_s]
-    clients = LockClients(lambda: outages_s.pop(0), lambda: None, KnownLocks(), has_reached_leader=lambda: False)
+    clients = LockClients(contact(lambda: outages_s.pop(0), is_new=True), lambda: None, KnownLocks())
     with pytest.raises(NoLeader):
         await clients.serve(Request("GET", "/v1/kv/a?consistent", {}), asyncio.Future[Response]())
     assert outages_s == []
 
 
-@pytest.mark.parametrize(("outage_s", "expected"), [(NO_LEADER_S, True), (LOCK_FREE_S, False)])
+@pytest.mark.parametrize(("outage_s", "expected"), [(LOCK_DEADLINE_S, True), (LOCK_FREE_S, False)])
 def test_client_that_acquired_a_lock_may_hold_it_until_it_is_free(outage_s: float, expected: bool) -> None:
     locks = KnownLocks()
-    clients = LockClients(lambda: outage_s, lambda: None, locks)
+    clients = LockClients(contact(lambda: outage_s), lambda: None, locks)
     assert not clients.may_have_holders()
     locks.note(ACQUIRE)
     assert clients.may_have_holders() == expected
@@ -111,15 +116,15 @@ def test_reads_that_can_concern_a_lock_are_recognized(query, watch, commands, ex
 
 @pytest.mark.parametrize("unknown", [read(None), read(Watch(PLAIN), index=6)])
 async def test_read_fails_if_the_agent_lacks_its_result(unknown: Request) -> None:
-    clients = LockClients(lambda: NO_LEADER_S, lambda: None, KnownLocks())
+    clients = LockClients(contact(lambda: LOCK_DEADLINE_S), lambda: None, KnownLocks())
     with pytest.raises(NoLeader):
         await clients.serve(unknown, asyncio.Future[Response]())
 
 
 async def test_spared_reads_are_examined_again_in_the_next_outage() -> None:
-    outages_s = [NO_LEADER_S] * 4
+    outages_s = [LOCK_DEADLINE_S] * 4
     locks = KnownLocks()
-    clients = LockClients(lambda: outages_s.pop() if outages_s else NO_LEADER_S, lambda: None, locks)
+    clients = LockClients(contact(lambda: outages_s.pop() if outages_s else LOCK_DEADLINE_S), lambda: None, locks)
     tasks = [asyncio.ensure_future(clients.serve(read(Watch(PLAIN)), asyncio.Future[Response]())) for _ in range(40)]
     await eventually(lambda: not outages_s)
     assert not any(task.done() for task in tasks)
