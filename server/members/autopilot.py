@@ -1,6 +1,6 @@
 """Autopilot: the leader tracks the servers' health, promotes stable learners and removes dead servers.
 
-`is_healthy`, `update_health` and `plan` are pure functions that compute each server's health and the next steps.
+`health_problem`, `update_health` and `plan` are pure functions that compute each server's health and the next steps.
 `Autopilot` calls them periodically, and carries out the steps through `roster.py`, one Raft configuration change at a
 time. The rules and names follow Consul's, with one difference: a dead voter is removed only if the removal shrinks the
 quorum, or if a new server needs the dead voter's name. So a server that merely restarts usually remains a voter.
@@ -26,6 +26,9 @@ log = get("autopilot")
 TICK_S = 0.5
 #: The last-contact threshold is at least this many heartbeats, however short the configured one is.
 HEARTBEATS_MISSED = 4
+#: A server is unhealthy if it has lacked an entry for this long, or for the last-contact threshold if that is longer.
+#: A slow disk or a burst of writes stays below it.
+LAG_S_MAX = 3.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +43,7 @@ class Observation:
     last_contact_s: float
     last_index: int
     lag: int  # entries behind the leader
+    lag_s: float  # the age of the oldest entry that it lacks
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +54,7 @@ class Health:
     healthy: bool
     since: float  # when `healthy` last changed
     dead_since: float | None = None
+    reason: str = ""  # why it is not healthy
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,17 +64,22 @@ class Step:
     name: str
 
 
-def is_healthy(seen: Observation, config: AutopilotRow, heartbeat_s: float) -> bool:
-    """Decide whether a server is healthy enough to vote."""
+def health_problem(seen: Observation, config: AutopilotRow, heartbeat_s: float) -> str:
+    """Return why a server is not healthy enough to vote, or "" if it is."""
     if seen.is_leader:
-        return True
+        return ""
     threshold_s = max(config.last_contact_threshold_ms / 1000, HEARTBEATS_MISSED * heartbeat_s)
-    return (
-        seen.is_up
-        and seen.status == "alive"
-        and seen.last_contact_s <= threshold_s
-        and seen.lag <= config.max_trailing_logs
-    )
+    if not seen.is_up:
+        return "it has no connection to the leader"
+    if seen.last_contact_s > threshold_s:
+        return f"it has not responded to the leader for {seen.last_contact_s:.1f} s"
+    if seen.lag_s > max(LAG_S_MAX, threshold_s):
+        return f"its Raft log is {seen.lag_s:.0f} s behind the leader's"
+    if seen.lag > config.max_trailing_logs:
+        return f"its Raft log is {seen.lag} entries behind the leader's (MaxTrailingLogs is {config.max_trailing_logs})"
+    if seen.status != "alive":
+        return f"its agent has {seen.status or 'not enrolled'}"
+    return ""
 
 
 def update_health(
@@ -82,13 +92,14 @@ def update_health(
     found = {}
     for one in seen:
         old = before.get(one.member.id)
-        healthy = is_healthy(one, config, heartbeat_s)
+        reason = health_problem(one, config, heartbeat_s)
+        healthy = not reason
         is_dead = one.status in ("failed", "left") and not one.is_up and not one.is_leader
         since = old.since if old is not None and old.healthy == healthy else now
         dead_since = None
         if is_dead:
             dead_since = old.dead_since if old is not None and old.dead_since is not None else now
-        found[one.member.id] = Health(one, healthy, since, dead_since)
+        found[one.member.id] = Health(one, healthy, since, dead_since, reason)
     return found
 
 
@@ -288,6 +299,7 @@ class Autopilot:
                     last_contact_s=peer.last_contact_s if peer is not None else 0.0,
                     last_index=peer.match_index if peer is not None else last,
                     lag=peer.lag_entries if peer is not None else 0,
+                    lag_s=peer.lag_s if peer is not None else 0.0,
                 )
             )
         return found
@@ -317,7 +329,9 @@ class Autopilot:
                     "last_term": raft.term if h.seen.is_up or h.seen.is_leader else 0,
                     "last_index": h.seen.last_index,
                     "lag": h.seen.lag,
+                    "lag_ms": round(h.seen.lag_s * 1000),
                     "healthy": h.healthy,
+                    "reason": h.reason,
                     "stable_since_ms": round((h.since + to_wall) * 1000),
                 }
                 for h in servers

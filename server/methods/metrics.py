@@ -107,7 +107,12 @@ def _of_servers(autopilot: Autopilot) -> dict[str, object]:
     except NoLeader:
         return {}
     servers = {
-        one["name"]: {"healthy": one["healthy"], "lag": one["lag"], "last_contact_ms": one["last_contact_ms"]}
+        one["name"]: {
+            "healthy": one["healthy"],
+            "lag": one["lag"],
+            "lag_ms": one["lag_ms"],
+            "last_contact_ms": one["last_contact_ms"],
+        }
         for one in found["servers"]
     }
     return {"healthy": found["healthy"], "failure_tolerance": found["failure_tolerance"], "servers": servers}

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from pysyncobj.node import Node
 
 from rostra.server.raft.configuration import Member
+from rostra.server.raft.lag import LagClock
 from rostra.server.raft.messages import Message
 from rostra.server.raft.persistence.journal import Journal
 from rostra.server.raft.pysyncobj_adapter import SyncObjAdapter, server
@@ -60,6 +61,7 @@ class PeerStatus:
     is_up: bool
     match_index: int
     lag_entries: int
+    lag_s: float  # the age of the oldest entry that it lacks
     last_contact_s: float
     snapshot_progress: float | None  # 0 to 1 while it is sent a snapshot
 
@@ -91,6 +93,7 @@ class Replication:
         self._other_voters = 0
         self._begun_lsn: int | None = None  # the journal's lsn at the first message of this leadership
         self._began_alone = False
+        self._lag = LagClock()
         self.round = 0
         #: Set when a message should go out without waiting for the next heartbeat.
         self.is_due = False
@@ -115,6 +118,7 @@ class Replication:
         """Reset all followers on becoming the leader: earlier responses no longer count."""
         self._begun_lsn = None
         self._began_alone = not self._other_voters
+        self._lag = LagClock()
         for follower in self.followers.values():
             follower.echoed = follower.reset_floor = NEVER
             follower.told_commit = 0
@@ -162,6 +166,8 @@ class Replication:
             return self.round
         self.is_due = False
         current = self.new_round()
+        if current >= self._lag.due_ns:
+            self._lag.sample(self._journal.durable_index, current)
         for peer_id, follower in self.followers.items():
             if follower.up:
                 self._send_to(peer_id, follower, current)
@@ -308,6 +314,7 @@ class Replication:
             is_up=follower.up,
             match_index=match,
             lag_entries=max(0, self._journal.last_index - match),
+            lag_s=self._lag.lag_s(match, self._clock()),
             last_contact_s=self._syncobj.last_response_age_s(follower.node) if self._syncobj.is_leader() else 0.0,
             snapshot_progress=snapshot_progress,
         )

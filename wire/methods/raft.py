@@ -73,8 +73,10 @@ class ServerHealth(RaftServer):
     last_contact_ms: int | None
     last_term: int
     last_index: int
-    lag: int
+    lag: int  # in entries
+    lag_ms: NotRequired[int]  # the age of the oldest entry that it lacks
     healthy: bool
+    reason: NotRequired[str]  # why it is not healthy, such as "it has no connection to the leader"
     stable_since_ms: int
 
 

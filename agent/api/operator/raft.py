@@ -303,6 +303,7 @@ def _condition(row: ServerHealth) -> dict[str, object]:
         "LastIndex": row["last_index"],
         "Healthy": row["healthy"],
         "StableSince": show_time(row["stable_since_ms"] // 1000) if row["healthy"] else _NEVER,
+        **({"Reason": row["reason"]} if row.get("reason") else {}),
     }
 
 

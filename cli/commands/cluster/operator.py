@@ -198,6 +198,8 @@ def _pretty(state: dict[str, Any]) -> str:
         lines.append(f"   {server_id}")
         for name in _OF_SERVER:
             lines.append(f"      {name + ':':<16} {_shown(server.get(name.replace(' ', ''), ''))}")
+        if server.get("Reason"):
+            lines.append(f"      {'Reason:':<16} {server['Reason']}")
         if server.get("Meta"):
             lines += ["      Meta", *(f'         "{key}": "{value}"' for key, value in sorted(server["Meta"].items()))]
     return joined(lines)

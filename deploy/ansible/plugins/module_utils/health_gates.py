@@ -66,9 +66,10 @@ def await_servers(batch: Batch) -> Answers:
 def server_problem(state: Fields, node: Fields) -> str:
     """Return why autopilot's state does not satisfy a node's request, or ""."""
     servers = state["Servers"].values()
-    unhealthy = {server["Name"] for server in servers if not server["Healthy"]}
-    if unexcused := sorted(unhealthy - set(node["excused"])):
-        return f"{', '.join(unexcused)} is not healthy"
+    unhealthy = {server["Name"]: server.get("Reason") for server in servers if not server["Healthy"]}
+    if unexcused := sorted(unhealthy.keys() - set(node["excused"])):
+        reasons = "; ".join(filter(None, map(unhealthy.get, unexcused)))
+        return f"{', '.join(unexcused)} is not healthy" + (f" ({reasons})" if reasons else "")
     if not state["Healthy"] and not unhealthy:
         return "the servers are not healthy"
     if node["votes"] and not any(one["Name"] == node["name"] and one["ID"] in state["Voters"] for one in servers):

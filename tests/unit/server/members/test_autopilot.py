@@ -11,7 +11,7 @@ from rostra.server.members.autopilot import (
     Health,
     Observation,
     failure_tolerance,
-    is_healthy,
+    health_problem,
     is_returning,
     plan,
     update_health,
@@ -38,6 +38,7 @@ def seen(name: str, suffrage: str = VOTER, **changed: Any) -> Observation:
         "last_contact_s": 0.05,
         "last_index": 100,
         "lag": 0,
+        "lag_s": 0.0,
     }
     return Observation(member(name, suffrage), **(facts | changed))
 
@@ -71,26 +72,36 @@ def steps(
 
 
 @pytest.mark.parametrize(
-    ("facts", "healthy"),
+    ("facts", "reason"),
     [
-        ({}, True),
-        ({"last_contact_s": 0.2}, True),
-        ({"last_contact_s": 0.21}, False),
-        ({"lag": 250}, True),
-        ({"lag": 251}, False),
-        ({"is_up": False}, False),
-        ({"status": "failed"}, False),
-        ({"status": ""}, False),
-        ({"is_leader": True, "is_up": False, "last_contact_s": 9.0}, True),
+        ({}, ""),
+        ({"last_contact_s": 0.2}, ""),
+        ({"last_contact_s": 0.21}, "it has not responded to the leader for 0.2 s"),
+        ({"lag": 250, "lag_s": 3.0}, ""),
+        ({"lag": 251}, "its Raft log is 251 entries behind the leader's (MaxTrailingLogs is 250)"),
+        ({"lag": 1, "lag_s": 3.1}, "its Raft log is 3 s behind the leader's"),
+        ({"is_up": False}, "it has no connection to the leader"),
+        ({"status": "failed"}, "its agent has failed"),
+        ({"status": ""}, "its agent has not enrolled"),
+        ({"is_leader": True, "is_up": False, "last_contact_s": 9.0}, ""),
     ],
 )
-def test_responsive_up_to_date_server_is_healthy(facts, healthy):
-    assert is_healthy(seen("s1", **facts), CONFIG, 0.05) is healthy
+def test_responsive_up_to_date_server_is_healthy(facts, reason):
+    assert health_problem(seen("s1", **facts), CONFIG, 0.05) == reason
 
 
-def test_contact_threshold_grows_with_the_heartbeat():
-    assert is_healthy(seen("s1", last_contact_s=0.9), CONFIG, 0.25)
-    assert not is_healthy(seen("s1", last_contact_s=1.1), CONFIG, 0.25)
+def test_thresholds_grow_with_the_heartbeat():
+    assert not health_problem(seen("s1", last_contact_s=0.9), CONFIG, 0.25)
+    assert health_problem(seen("s1", last_contact_s=1.1), CONFIG, 0.25)
+    assert not health_problem(seen("s1", lag_s=3.9), CONFIG, 1.0)
+
+
+def test_lagging_server_is_not_removed():
+    lagging = [seen("s1", is_leader=True), seen("s2"), seen("s3"), seen("s4", lag=9000, lag_s=300.0)]
+    before = update_health({}, lagging, CONFIG, 0.05, NOW - 300)
+    health = update_health(before, lagging, CONFIG, 0.05, NOW)
+    assert not health["id-s4"].healthy
+    assert steps(list(health.values())) == []
 
 
 def test_health_keeps_the_time_of_its_last_change():

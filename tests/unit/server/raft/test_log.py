@@ -379,6 +379,17 @@ async def test_a_leader_whose_disk_hangs_lets_another_one_lead(
     assert raft.term == 2
 
 
+async def test_lag_in_time_grows_only_for_the_follower_that_lacks_an_entry(machine: Machine, tmp_path: Path) -> None:
+    raft = await machine.start(tmp_path, ["b", "c"], timing=STEADY)
+    peer = Peer(raft, "b")
+    await peer.votes()
+    following = asyncio.ensure_future(peer.follows())
+    await propose(raft, b"one")
+    await eventually(lambda: raft.peers()[1].lag_s > 0.2)
+    assert raft.peers()[0].lag_s == 0
+    following.cancel()
+
+
 async def test_stalled_follower_logs_once_and_forgets_a_lost_leader(
     machine: Machine, tmp_path: Path, told: io.StringIO, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -35,8 +35,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Server {{ $labels.server }} is unreachable or lagging"
-          description: "The leader, {{ $labels.node }}, cannot reach it, or it is too far behind in the Raft log."
-          action: "On {{ $labels.server }}, check `systemctl status rostra-server`, the disk, and the connection to the leader's port 8300."
+          description: "The leader, {{ $labels.node }}, cannot reach it, or its Raft log is more than 3 s or MaxTrailingLogs entries behind."
+          action: "`rostra operator autopilot state` gives the reason. On {{ $labels.server }}, check `systemctl status rostra-server`, the disk, and the leader's port 8300."
 
       - alert: RostraElections
         expr: sum by (dc) (increase(consul_raft_state_candidate[15m])) > 3

@@ -362,6 +362,9 @@ async def test_health_is_429_with_the_same_body_if_a_server_is_unhealthy(api):
     assert row["SerfStatus"] == "failed"
     assert row["LastContact"] == "-1ns"
     assert row["StableSince"] == "0001-01-01T00:00:00Z"
+    assert "Reason" not in row  # an older leader gives none
+    lost["reason"] = "its agent has failed"
+    assert (await api.get("/v1/operator/autopilot/health")).json["Servers"][1]["Reason"] == "its agent has failed"
 
 
 async def test_the_state_lists_servers_by_id_and_is_200_either_way(api):
