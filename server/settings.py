@@ -60,6 +60,7 @@ class ServerSettings:
     max_feature_level: int = 0  # 0: not set
     max_feature_level_where: str = ""
     stop_on_divergence: bool = True
+    transfer_slow_leader: bool = True
     log_level: str = "info"
     log_json: bool = False
     log_outputs: dict[str, Any] | None = None  # fields of `LogOutputs`

@@ -144,6 +144,8 @@ class Config:
         "Write nothing that a release of this feature level cannot read, so that an upgrade can be rolled back.")
     stop_on_divergence: bool = setting(True, SWITCH, "stop_on_divergence", "",
         "Stop this server if a quorum of the others contradicts its data. If false, it only reports that.")
+    transfer_slow_leader: bool = setting(True, SWITCH, "transfer_slow_leader", "",
+        "Transfer leadership if this server's disk is much slower than the others'. If false, it only reports that.")
     node_name: str = setting("", TEXT, "node_name", "node",
         "Name of this node, unique in the cluster. Default: the host name.")
     node_id: str = setting("", TEXT, "node_id", "node-id",

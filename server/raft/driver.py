@@ -122,6 +122,8 @@ class Driver:
         if syncobj.is_leader():
             while self.proposals.pending and self._has_room():
                 self.proposals.write(syncobj.term())
+            if replication.timer.is_wanted and journal.last_index != last:
+                replication.timer.begin(journal.last_index)
             if self.reads.waiting:
                 self.reads.begin_round()
             elif journal.last_index != last or replication.is_due:

@@ -27,6 +27,10 @@ YIELD_S = 0.08
 #: Delay per rank among the voters, so that servers which lose their leader together do not campaign together.
 RANK_S = 0.015
 
+#: A server that is recovering lets this many of the longest election timeouts pass before it campaigns. It must
+#: campaign in the end, because it may be the only one that can win.
+RECOVERY_TIMEOUTS = 3
+
 
 def boottime_ns() -> int:
     """Return the time in nanoseconds on the lease clock, which is monotonic and keeps running during a system
@@ -69,6 +73,8 @@ class Elections:
         self._ask_again_ns = 0
         self._votes: set[tuple[int, str]] = set()
         self._transfer_term = -1  # the term in which the leader offered leadership to this server
+        self._recovers_until_ns = 0
+        self._leaderless_ns: int | None = None  # since when it has left the election to the others
         self.disk_hangs = False  # set by the driver
         self.pre_votes = 0
 
@@ -89,6 +95,7 @@ class Elections:
     def heard_leader(self) -> None:
         self._heard_ns = self._clock()
         self._grants.clear()
+        self._leaderless_ns = None
 
     def note_commit(self, leader_commit: int) -> None:
         """Record the commit index in the leader's message that has just been processed."""
@@ -132,6 +139,9 @@ class Elections:
             return True  # its leader has given up its lease
         if self.is_sticky():
             return False
+        if self._leaves_election_to_others():
+            self._syncobj.forget_leader()
+            return False
         term = self._syncobj.term() + 1
         if self._asked_term == term and 2 * (len(self._grants) + 1) > len(self._voters):
             self._grants.clear()
@@ -148,6 +158,20 @@ class Elections:
                 if peer_id != self._node_id:
                     self._send(peer_id, self._about_log({"type": "pre_vote", "term": term}))
         return False
+
+    def recover_for(self, seconds: float) -> None:
+        self._recovers_until_ns = self._clock() + int(seconds * 1e9)
+
+    def recovery_left_ms(self) -> int:
+        return max(0, self._recovers_until_ns - self._clock()) // 1_000_000
+
+    def _leaves_election_to_others(self) -> bool:
+        if not self.recovery_left_ms():
+            return False
+        now = self._clock()
+        if self._leaderless_ns is None:
+            self._leaderless_ns = now
+        return now - self._leaderless_ns < RECOVERY_TIMEOUTS * self._timing.election_max_s * 1e9
 
     def _about_log(self, message: Message) -> Message:
         last = self._journal[-1]

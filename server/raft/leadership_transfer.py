@@ -46,7 +46,7 @@ class LeadershipTransfer:
     async def to(self, transferee: str, leads: Callable[[], bool]) -> None:
         """Send TimeoutNow to `transferee` once it has caught up, and repeat until this server is no longer the leader.
 
-        Raises Timeout if this server still leads after two election timeouts.
+        Raises Timeout if this server still leads two election timeouts after its own disk had every entry.
         """
         syncobj = self._syncobj
         journal = self._journal
@@ -59,6 +59,8 @@ class LeadershipTransfer:
         try:
             while loop.time() < deadline and leads() and syncobj.term() == term:
                 last = journal.last_index
+                if journal.durable_index < last:  # this ends, because a leader with a stalled disk steps down
+                    deadline = loop.time() + 2 * self._timing.election_max_s
                 is_caught_up = syncobj.commit_index() == last and syncobj.match_index(node) == last
                 if is_caught_up and loop.time() >= offer_at:
                     self.offers[transferee] = (term, self._replication.round)
@@ -90,9 +92,10 @@ class LeadershipTransfer:
 def choose_transferee(peers: list[PeerStatus], wanted: str) -> str:
     """Return the ID of the server to transfer leadership to. Raises Conflict if no suitable voter is reachable.
 
-    `wanted` is the ID of the requested server. If it is empty, the most up-to-date voter is chosen.
+    `wanted` is the ID of the requested server. If it is empty, the most up-to-date voter is chosen, and one that is
+    recovering only if there is no other.
     """
     able = [peer for peer in peers if peer.suffrage == "voter" and peer.is_up and wanted in ("", peer.id)]
     if not able:
         raise Conflict(f"leadership cannot go to {wanted or 'anyone'}: no such voting server can be reached")
-    return max(able, key=lambda peer: peer.match_index).id
+    return max(able, key=lambda peer: (not peer.is_recovering, peer.match_index)).id

@@ -41,6 +41,7 @@ from rostra.server.raft.snapshotting import Limits, Snapshots, StateMachine
 from rostra.server.raft.stalls import StallDetector
 from rostra.server.raft.transport import Dial, Links
 from rostra.server.raft.turns import Turns
+from rostra.server.raft.write_timer import WriteTimes
 from rostra.wire.errors import NoLeader, RostraError
 from rostra.wire.outcome import Outcome
 from rostra.wire.transport.connection import FrameConnection
@@ -411,6 +412,21 @@ class RaftLog:
         finally:
             self._turns.schedule()
         return transferee
+
+    def take_write_times(self) -> WriteTimes | None:
+        """Return how long each server took to store one entry since the last call, and time another.
+
+        There is no result while this server takes a snapshot, which slows its disk.
+        """
+        times = self._replication.timer.take()
+        return times if self.is_leader and not self._snapshots.is_taking else None
+
+    def recover_for(self, seconds: float) -> None:
+        """Avoid leadership for this long, unless no other server is elected or a transfer names this one."""
+        self._elections.recover_for(seconds)
+        for member in self.members:
+            self._events.announce_recovery(member.id)
+        self._links.flush()
 
     async def copied(self, capture: Iterator[T | None]) -> Iterator[T | None]:
         """Advance the snapshot generator `capture` until it has copied the state tables.

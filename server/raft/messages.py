@@ -59,6 +59,8 @@ _FIELDS: dict[str, tuple[int, dict[str, type]]] = {
     "lived": (13, {"starts": int, "lineage": tuple, "last_index": int}),
     # The response to "lived" if its sender has lost data that it acknowledged.
     "outlived": (14, {"reason": str}),
+    # The sender gave up leadership because it was slow, and asks not to be offered it for this long.
+    "recovering": (15, {"for_ms": int}),
 }
 #: Defaults for trailing fields that older releases do not send.
 _DEFAULTS: dict[str, tuple[object, ...]] = {"request_vote": (False,)}

@@ -61,6 +61,9 @@ class PeerEvents:
             if message["type"] in ("lived", "outlived"):
                 self.amnesia.on_message(peer_id, message)
                 return
+            if message["type"] == "recovering":
+                self.replication.recovers(peer_id, message["for_ms"])
+                return
             self.filter.inbound(peer_id, message)
             self.reads.settle()
             self.turns.schedule()
@@ -74,6 +77,7 @@ class PeerEvents:
                 last = self.journal.durable_index
                 lived = {"type": "lived", "starts": self.starts, "lineage": self.lineage, "last_index": last}
                 self.links.post(peer_id, lived)
+            self.announce_recovery(peer_id)
             self.replication.link_up(peer_id)
         else:
             self.amnesia.link_down(peer_id)
@@ -82,6 +86,11 @@ class PeerEvents:
             if self.syncobj.leader_id() == peer_id:
                 self.elections.leader_link_lost()
         self.turns.schedule()
+
+    def announce_recovery(self, peer_id: str) -> None:
+        """Tell a peer for how long this server still avoids leadership, if it does."""
+        if left_ms := self.elections.recovery_left_ms():
+            self.links.post(peer_id, {"type": "recovering", "for_ms": left_ms})
 
     def on_members_changed(self) -> None:
         """Pass the new member list to every part that counts votes or has connections."""

@@ -20,6 +20,7 @@ from rostra.server.raft.lag import LagClock
 from rostra.server.raft.messages import Message
 from rostra.server.raft.persistence.journal import Journal
 from rostra.server.raft.pysyncobj_adapter import SyncObjAdapter, server
+from rostra.server.raft.write_timer import WriteTimer
 
 #: The size limit for one append, which has at least one entry.
 MESSAGE_BYTES = 128 << 10
@@ -41,6 +42,7 @@ class Follower:
     told_commit: int = 0  # on the current connection
     highest_commit: int = 0  # that it was ever sent
     is_commit_withheld: bool = False
+    recovers_until_ns: int = 0  # it has asked not to lead until then; kept across terms
     streaming: str = ""  # ID of the snapshot that is being sent; no entries are sent meanwhile
     flight: deque[tuple[int, int]] = field(default_factory=deque)  # (last index, bytes) of unanswered messages
     flight_bytes: int = 0
@@ -64,6 +66,7 @@ class PeerStatus:
     lag_s: float  # the age of the oldest entry that it lacks
     last_contact_s: float
     snapshot_progress: float | None  # 0 to 1 while it is sent a snapshot
+    is_recovering: bool  # it gave up leadership because it was slow
 
 
 class Replication:
@@ -94,6 +97,7 @@ class Replication:
         self._begun_lsn: int | None = None  # the journal's lsn at the first message of this leadership
         self._began_alone = False
         self._lag = LagClock()
+        self.timer = WriteTimer(clock)
         self.round = 0
         #: Set when a message should go out without waiting for the next heartbeat.
         self.is_due = False
@@ -119,6 +123,7 @@ class Replication:
         self._begun_lsn = None
         self._began_alone = not self._other_voters
         self._lag = LagClock()
+        self.timer = WriteTimer(self._clock)
         for follower in self.followers.values():
             follower.echoed = follower.reset_floor = NEVER
             follower.told_commit = 0
@@ -241,6 +246,8 @@ class Replication:
             self.is_due = not follower.streaming
             self._deliver(follower.node, message)
             return
+        if self.timer.index and message["success"]:
+            self.timer.acknowledged(peer_id, message["next_node_idx"] - 1)
         # H19: pysyncobj counts the leader as having its whole log, so hold the response until that is durable.
         if message["success"] and message["next_node_idx"] - 1 > self._journal.durable_index:
             follower.held.append(message)
@@ -253,6 +260,8 @@ class Replication:
         if not self._syncobj.is_leader():
             return
         durable = self._journal.durable_index
+        if self.timer.index:
+            self.timer.durable(durable)
         for follower in self.followers.values():
             while follower.held and follower.held[0]["next_node_idx"] - 1 <= durable:
                 message = follower.held.popleft()
@@ -279,6 +288,11 @@ class Replication:
         """
         follower = self.followers[peer_id]
         follower.echoed = max(follower.echoed, round_)
+
+    def recovers(self, peer_id: str, for_ms: int) -> None:
+        """Record that another server asks not to lead for this long."""
+        if (follower := self.followers.get(peer_id)) is not None:
+            follower.recovers_until_ns = self._clock() + for_ms * 1_000_000
 
     def has_snapshot(self, peer_id: str, index: int) -> None:
         """Resume replication after `index`, because the follower has installed a snapshot up to there."""
@@ -317,4 +331,5 @@ class Replication:
             lag_s=self._lag.lag_s(match, self._clock()),
             last_contact_s=self._syncobj.last_response_age_s(follower.node) if self._syncobj.is_leader() else 0.0,
             snapshot_progress=snapshot_progress,
+            is_recovering=self._clock() < follower.recovers_until_ns,
         )

@@ -241,6 +241,10 @@ class Snapshots:
         """
         return self._disk is None and bool(self._replication.followers)
 
+    @property
+    def is_taking(self) -> bool:
+        return self._is_taking
+
     def take_if_due(self) -> None:
         limits = self._limits
         self._log_bytes_peak = max(self._log_bytes_peak, self._journal.log_bytes)

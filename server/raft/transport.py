@@ -32,7 +32,7 @@ log = logging.get("raft")
 #: Messages that promise nothing that a crash could break, and so are sent at once. A snapshot chunk comes from a
 #: durable file, "timeout_now" only gives up a lease, and "lived" reports what is already durable.
 _NEED_NO_SYNC = frozenset(
-    {"append_entries", "pre_vote", "ready", "lived", "outlived", "ping", "snapshot", "timeout_now"}
+    {"append_entries", "pre_vote", "ready", "lived", "outlived", "ping", "recovering", "snapshot", "timeout_now"}
 )
 
 DIAL_AGAIN_MIN_S = 0.02

@@ -20,6 +20,7 @@ from rostra.server.leader.history_pruning import HistoryPruning
 from rostra.server.leader.node_health import NodeHealth
 from rostra.server.leader.probing import Probing
 from rostra.server.leader.session_expiry import SessionExpiry
+from rostra.server.leader.slow_leader import SlowLeader
 from rostra.server.leader.startup import Startup
 from rostra.server.members.autopilot import Autopilot
 from rostra.server.members.clock_monitor import TELLS_TIME, ClockMonitor
@@ -191,6 +192,7 @@ class Parts:
                 "bootstrap entries": entries.report,
                 "departed nodes": Departures(node, s.reconnect_timeout_s, self.enrolment.sign_of_life).run_once,
                 "history pruning": HistoryPruning(node).run_once,
+                "slow leader": SlowLeader(node, may_transfer=s.transfer_slow_leader).run_once,
             },
         )
 

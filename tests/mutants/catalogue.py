@@ -428,8 +428,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "no pre-vote: a server that hears nobody raises its term",
         ELECTIONS,
         (
-            "        if self.is_sticky():\n            return False\n        term = self._syncobj.term() + 1",
-            "        return True\n        term = self._syncobj.term() + 1",
+            "        if self.is_sticky():\n            return False\n        if self._leaves",
+            "        return True\n        if self._leaves",
         ),
         by="test_message_filter.py test_an_isolated_server_asks_but_never_raises_its_term",
     ),

@@ -86,6 +86,7 @@ def server_settings(config: Config) -> dict[str, object]:
         "max_feature_level": config.max_feature_level,
         "max_feature_level_where": config.max_feature_level_where,
         "stop_on_divergence": config.stop_on_divergence,
+        "transfer_slow_leader": config.transfer_slow_leader,
         "log_level": config.log_level,
         "log_json": config.log_json,
         "log_outputs": log_outputs(config)._asdict(),

@@ -103,3 +103,26 @@ def test_granting_a_pre_vote_delays_own_pre_vote() -> None:
     c.now += int(YIELD_S * 2 * 1e9)
     c.elections.may_campaign()
     assert c.elections.pre_votes == asked + 1
+
+
+def test_recovering_server_leaves_each_election_to_the_others_at_first() -> None:
+    b = Server("b", {})
+    b.elections.recover_for(600)
+    for expected in range(2):
+        b.elections.may_campaign()
+        b.now += 2000 * MS
+        b.elections.may_campaign()
+        assert b.elections.pre_votes == expected
+        b.now += 200 * MS
+        b.elections.may_campaign()
+        assert b.elections.pre_votes == expected + 1
+        b.elections.heard_leader()
+        b.now += 1000 * MS
+
+
+def test_recovered_server_campaigns_at_once() -> None:
+    b = Server("b", {})
+    b.elections.recover_for(600)
+    b.now += 600_000 * MS
+    b.elections.may_campaign()
+    assert b.elections.pre_votes == 1

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from rostra.server.raft import driver, pysyncobj_adapter, stalls
+from rostra.server.raft.leadership_transfer import choose_transferee
 from rostra.server.raft.log import RaftLog
 from rostra.server.raft.pysyncobj_adapter import Timing
 from rostra.wire.errors import Internal, NoLeader, RostraError, Timeout, TooLarge
@@ -377,6 +378,70 @@ async def test_a_leader_whose_disk_hangs_lets_another_one_lead(
     await peer.hears_entries()
     assert raft.is_leader is True
     assert raft.term == 2
+
+
+async def test_write_times_name_the_followers_that_were_faster(machine: Machine, tmp_path: Path) -> None:
+    raft = await machine.start(tmp_path, ["b", "c"], timing=STEADY)
+    peer = Peer(raft, "b")
+    await peer.votes()
+    following = asyncio.ensure_future(peer.follows())
+    await propose(raft, b"not timed")
+    assert raft.take_write_times() is None
+    release = asyncio.Event()
+    hang(raft, release)
+    write = propose(raft, b"timed")
+    await eventually(lambda: raft._replication.followers["b"].held)
+    release.set()
+    await write
+    times = raft.take_write_times()
+    assert times is not None
+    assert list(times.followers_s) == ["b"]
+    assert times.followers_s["b"] < times.own_s
+    following.cancel()
+
+
+async def test_transfer_waits_for_the_leaders_slow_disk(machine: Machine, tmp_path: Path) -> None:
+    raft = await machine.start(tmp_path, ["b", "c"], timing=STEADY)
+    peer = Peer(raft, "b")
+    await peer.votes()
+    following = asyncio.ensure_future(peer.follows())
+    await propose(raft, b"before")
+    release = asyncio.Event()
+    hang(raft, release)
+    propose(raft, b"slow")
+    await eventually(lambda: raft._replication.followers["b"].held)
+    asyncio.get_running_loop().call_later(2 * STEADY.election_max_s + 0.1, release.set)
+    transfer = asyncio.ensure_future(raft.transfer())
+    await eventually(lambda: raft.metrics()["transfers"] or transfer.done())
+    assert raft.metrics()["transfers"] == 1
+    transfer.cancel()
+    following.cancel()
+
+
+async def test_recovering_server_tells_each_peer_and_leads_if_nobody_else_does(machine: Machine) -> None:
+    raft = await machine.start(None, ["b", "c"])
+    connected = Peer(raft, "b")
+    raft.recover_for(600)
+    assert 0 < (await connected.hears("recovering"))["for_ms"] <= 600_000
+    assert (await Peer(raft, "c").hears("recovering"))["for_ms"] > 0
+    await connected.votes()
+    await connected.hears_entries()
+    assert raft.is_leader
+
+
+async def test_recovering_server_is_the_last_choice_for_a_transfer(machine: Machine) -> None:
+    raft = await machine.start(None, ["b", "c"], timing=STEADY)
+    recovering = Peer(raft, "b")
+    other = Peer(raft, "c")
+    await recovering.votes()
+    following = asyncio.ensure_future(recovering.follows())
+    await propose(raft, b"only b has it")
+    recovering.say(type="recovering", for_ms=600_000)
+    assert choose_transferee(raft.peers(), "") == "c"
+    assert choose_transferee(raft.peers(), "b") == "b"
+    other.hang_up()
+    assert choose_transferee(raft.peers(), "") == "b"
+    following.cancel()
 
 
 async def test_lag_in_time_grows_only_for_the_follower_that_lacks_an_entry(machine: Machine, tmp_path: Path) -> None:

@@ -1,0 +1,57 @@
+"""A leader whose disk is slow."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rostra.runtime.observability import conditions
+from rostra.server.leader import slow_disk, slow_leader
+from rostra.server.state.key_value.kv import SetKey
+from rostra.server.wiring.server import Server
+from tests.support.servers import Cluster
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+
+
+@pytest.fixture(autouse=True)
+def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(slow_disk, "WINDOW_S", 0.5)
+    monkeypatch.setattr(slow_disk, "WRITES_MIN", 2)
+
+
+async def reported_after_slow_writes(server: Server) -> str:
+    """Delay the server's disk, and write until it reports that."""
+    writer: Any = server.node.raft._journal._writer
+    write = writer.write
+    writer.write = lambda *what: (time.sleep(0.3), write(*what))
+
+    async def problem() -> str:
+        await server.node.own_write(SetKey("key", b"value"), hold_s=10)
+        return next((one.problem for one in conditions.current() if one.part == slow_leader.PART), "")
+
+    return await eventually(problem, 30)
+
+
+async def test_slow_leader_transfers_leadership_and_the_others_know_that_it_recovers(tmp_path: Path) -> None:
+    async with Cluster(tmp_path) as cluster:
+        slow = await cluster.leading()
+        assert "It has transferred leadership" in await reported_after_slow_writes(slow)
+        leader = await cluster.leading()
+        assert leader is not slow
+        await eventually(lambda: [p.id for p in leader.node.raft.peers() if p.is_recovering] == [slow.node.node_id])
+
+
+async def test_setting_turns_the_transfer_into_a_report(tmp_path: Path) -> None:
+    async with Cluster(tmp_path) as cluster:
+        name = cluster.followers()[0].settings.node_name
+        await cluster.stop(name)
+        slow = await cluster.add(name, transfer_slow_leader=False)
+        await eventually(lambda: sum(peer.is_up for peer in (cluster.leader() or slow).node.raft.peers()) == 2)
+        await cluster.call("raft.transfer-leader", {"name": name})
+        assert "`transfer_slow_leader` is false" in await reported_after_slow_writes(slow)
+        assert slow.node.is_leader
