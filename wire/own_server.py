@@ -11,7 +11,7 @@ from rostra.wire.errors import Denied
 
 @dataclass(frozen=True, slots=True)
 class OwnServer:
-    """A server's agent sends such a request only to its own server process, and never to a fallback server."""
+    """A server's agent sends such a request to its own server process, even while it uses another server."""
 
     #: The error for a caller on another host; `{node}` is its name. If empty, client agents may send the request too.
     refusal: str = ""
@@ -19,6 +19,8 @@ class OwnServer:
     applies_to: Callable[[Any], object] = lambda args: True
     #: True if another server may forward the request.
     is_forwarded: bool = False
+    #: True if that applies only after the process has exited. The request then waits until the agent has returned.
+    is_for_restarts: bool = False
 
     def check_remote(self, args: object, node: str, role: str) -> None:
         """Raise Denied if a server must not accept this request from `node`, which is on another host."""

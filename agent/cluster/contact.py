@@ -20,7 +20,7 @@ from rostra.wire.conventions.jitter import patience_s, spread_s
 
 #: How long a reading RPC method waits for a connection in a `LONG_OUTAGE`.
 OUTAGE_HOLD_S = 0.1
-#: How long a request that the agent can answer by itself waits for the servers first.
+#: A healthy server answers a read barrier in this time. The agent then answers by itself, or asks another server.
 PROBE_S = 0.5
 #: The interval of pings, which are also the agent's heartbeats.
 PING_EVERY_S = 0.5
@@ -28,7 +28,10 @@ PING_EVERY_S = 0.5
 PING_TIMEOUT_S = 0.75
 #: The lock deadline of a new agent. With 9 s before a crash and three retries of the holder, it totals 13 s.
 FIRST_CONTACT_S = 1.0
-#: A server whose state is older than this is not current, even if it still names a leader.
+#: The agent moves only to a server that answers a read barrier in this time.
+BETTER_S = 1.0
+#: A server is suspect if its state is this old, or a read has waited this long for it. The rest of HOLD_S is for the
+#: comparison with the others, the jitter of a large cluster, and the retry.
 CURRENT_S = 2.0
 #: The start of `CUT_OFF`. A failover to another server takes less.
 CUT_OFF_S = 2.0
@@ -37,7 +40,7 @@ LEADERLESS_S = 3.0
 #: The start of `OUTAGE`: an election, together with a failover past a server that hangs. Large clusters and
 #: `performance.raft_multiplier` extend it.
 ELECTION_S = 4.0
-#: A server's agent stays with a slow server process. Leaving it would only break streams and calls.
+#: A server's agent leaves a silent server process after this time, even if it knows of no better server.
 LOCAL_PING_TIMEOUT_S = 5.0
 #: The latest start of `OUTAGE`, so that the stored state answers a waiting read before HOLD_S fails it.
 ELECTION_MAX_S = 6.5
@@ -48,10 +51,14 @@ HOLD_S = 7.0
 LOCK_DEADLINE_S = 9.0
 #: The start of `LONG_OUTAGE`. No request waits this long.
 LONG_OUTAGE_S = 10.0
+#: How long this host's server must be current again before its agent returns. A sick server has good moments too.
+RECOVERED_S = 10.0
 #: The watchdog of an agent with lock holders. The servers take 5 s longer to fail a frozen agent than a silent host.
 FROZEN_S = 14.0
 #: After this time without a leader, every holder has given up or has lost its lock.
 LOCK_FREE_S = 19.0
+#: For so long, a server that the agent has left is tried after the others.
+DISTRUST_S = 600.0
 
 
 class Phase(IntEnum):

@@ -7,9 +7,11 @@ from functools import partial
 
 from rostra import __version__
 from rostra.agent.cluster.access.tokens import Tokens
+from rostra.agent.cluster.connection.dialed import ServerAddress
 from rostra.agent.cluster.connection.server_fallback import ServerFallback
-from rostra.agent.cluster.connection.server_link import ServerAddress, ServerLink
+from rostra.agent.cluster.connection.server_link import ServerLink
 from rostra.agent.cluster.connection.server_order import go_to_replicas
+from rostra.agent.cluster.connection.sick_servers import SickServers
 from rostra.agent.cluster.contact import Contact
 from rostra.agent.cluster.membership.coordinate import CoordinateUpdater
 from rostra.agent.cluster.membership.enrolment import Certificate
@@ -33,11 +35,12 @@ class Connection:
         link = self.link
         tasks = self._lifetime.tasks
         if (server_process := self._node.server_process) is not None:
-            server_process.is_connected = lambda: link.connected and not link.uses_fallback
+            server_process.is_connected = lambda: link.reaches_own_server
             self._fallback = ServerFallback(link, lambda: server_process.socket_path, self._search.other_servers)
             tasks.supervise("server process", server_process.live)
             tasks.supervise("return to this host's server", self._fallback.keep_returning)
         tasks.supervise("session with a server", link.run)
+        tasks.supervise("leave a sick server", SickServers(link, self._search.other_servers).keep_avoiding)
         link.on_connected.append(self._connected)
         tasks.supervise("follow the servers", partial(self._search.known.keep, link))
         if not self._node.config.disable_coordinates:

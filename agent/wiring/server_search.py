@@ -8,9 +8,10 @@ import random
 import time
 from pathlib import Path
 
+from rostra.agent.cluster.connection.dialed import ServerAddress
 from rostra.agent.cluster.connection.known_servers import EVERY_AT_SERVER_S, EVERY_S, KnownServers
 from rostra.agent.cluster.connection.saved_servers import FILE_NAME
-from rostra.agent.cluster.connection.server_link import ServerAddress, ServerLink
+from rostra.agent.cluster.connection.server_link import ServerLink
 from rostra.agent.cluster.connection.server_order import in_order
 from rostra.agent.cluster.membership.discovery import Discovery
 from rostra.agent.cluster.membership.join import ServerHint, discover
@@ -64,13 +65,12 @@ class ServerSearch:
         return known + [a for a in addresses if (a.host, a.port, a.key_hash) not in seen]
 
     def other_servers(self) -> list[ServerAddress]:
-        """Return the servers that a server agent can use while its own server process is down."""
+        """Return the servers of other hosts, in order. A host whose own server is not among the servers has none."""
         if self._node.config.dev or self._node.identity is None:
             return []
-        own_key = self._node.identity.key_hash
-        return [
-            server for server in in_order(self.known.now, self._node.config.node_name) if server.key_hash != own_key
-        ]
+        servers = in_order(self.known.remembered(), self._node.config.node_name)
+        others = [server for server in servers if server.key_hash != self._node.identity.key_hash]
+        return [] if self._node.is_server and len(others) == len(servers) else others
 
     async def find(self) -> list[ServerHint]:
         """Ask the agents at all join addresses for servers."""

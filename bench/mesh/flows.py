@@ -27,7 +27,8 @@ import psutil
 from bench.mesh.proxy import free_port, iperf, wrk
 from bench.mesh.traffic import NGINX, register
 from bench.processes import Fleet, Verdicts, eventually, guarded, median, parser, rss_mb, spread
-from rostra.agent.cluster.connection.server_link import ServerAddress, ServerLink
+from rostra.agent.cluster.connection.dialed import ServerAddress
+from rostra.agent.cluster.connection.server_link import ServerLink
 from rostra.agent.flows.collector import packed
 from rostra.agent.flows.flow_log import FlowLog
 from rostra.connect_proxy.flows import Flows

@@ -689,6 +689,10 @@ class ServerNode:
 
     # -- about itself -----------------------------------------------------------------------------------------
 
+    @property
+    def is_applying_large_write(self) -> bool:
+        return self._store.is_partly_applied
+
     def contact(self) -> tuple[bool, int]:
         """Return whether a leader is known, and the milliseconds since this server had the leader's state.
 

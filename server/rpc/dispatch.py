@@ -27,6 +27,7 @@ from rostra.server.rpc.large_reads import LargeReads
 from rostra.server.rpc.method import MethodHandler
 from rostra.server.rpc.method_calls import MethodCall
 from rostra.server.rpc.outcomes import AgentWrite, Proposed, settle, unforeseen
+from rostra.server.rpc.ping import Pings
 from rostra.server.rpc.returning_agents import ReturningAgents
 from rostra.server.state.access.acl import PERMISSIONS_KEY, TOKENS_LISTED_KEY, SetPolicy, last_expiry_ms, token_hash
 from rostra.server.state.commands import COMMAND_VOCABULARY, EDGE_VOCABULARY, QUERY_VOCABULARY
@@ -103,6 +104,7 @@ class Dispatcher:
         self._disabled = frozenset() if mesh_enabled else _OF_MESH_CA
         self._rejects = RateLimited(log, 10.0)
         self._large_reads = LargeReads(node, spawn)
+        self._pings = Pings(node)
         self.returning = ReturningAgents(node, spawn)
         #: Serves the verb "dc", a request for another datacenter: see `server/federation/requests/outbound.py`.
         self.forward: Callable[[Served, int, Sequence[Any]], None] | None = None
@@ -156,8 +158,7 @@ class Dispatcher:
             self._stream(served, request_id, kind, args, read_caller(caller))
         elif verb == "ping":
             served.count_question()
-            contact = self._node.contact()  # an older agent sends no argument, and accepts no further field
-            served.reply(request_id, (*contact, self._node.forwarder.is_progressing) if arguments else contact)
+            served.reply(request_id, self._pings.response(len(arguments)))
         elif verb == "dc" and self.forward is not None:
             self.forward(served, request_id, arguments)
         else:

@@ -13,7 +13,8 @@ from rostra.agent.cluster.access.authorizers import AgentAuthorizers
 from rostra.agent.cluster.caching import cache
 from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.cluster.connection import server_link
-from rostra.agent.cluster.connection.server_link import ServerAddress, ServerLink
+from rostra.agent.cluster.connection.dialed import ServerAddress
+from rostra.agent.cluster.connection.server_link import ServerLink
 from rostra.server.state.access.acl import DeleteTokens, SetToken
 from rostra.server.state.discovery.catalog import Register
 from rostra.server.state.discovery.health import ServiceInstances

@@ -16,7 +16,7 @@ import pytest
 
 from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.cluster.connection import server_link
-from rostra.agent.cluster.connection.server_link import ServerAddress
+from rostra.agent.cluster.connection.dialed import ServerAddress
 from rostra.runtime.observability import log
 from rostra.server.node.server_pool import dial
 from rostra.server.raft.log import RaftLog

@@ -12,7 +12,8 @@ import re
 from pathlib import Path
 from typing import Any
 
-from rostra.agent.cluster.connection.server_link import ServerAddress, ServerLink
+from rostra.agent.cluster.connection.dialed import ServerAddress
+from rostra.agent.cluster.connection.server_link import ServerLink
 from rostra.runtime.concurrency.tasks import Tasks
 from rostra.runtime.tls.contexts import client_context, peer_key_hash
 from rostra.server.settings import ServerSettings

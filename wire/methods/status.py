@@ -11,8 +11,8 @@ PING = Method[NoArguments, Done]("ping")
 #: Return the time on the server's host, in milliseconds since 1970, even if that clock is known to be wrong.
 SERVER_TIME = ReadMethod[NoArguments, int]("status.time")
 #: Return the leader's "host:port", or "" if no leader is known. Rolling restarts poll these two to wait for a server.
-STATUS_LEADER = ReadMethod[NoArguments, str]("status.leader", OwnServer())
-STATUS_PEERS = ReadMethod[NoArguments, Sequence[str]]("status.peers", OwnServer())
+STATUS_LEADER = ReadMethod[NoArguments, str]("status.leader", OwnServer(is_for_restarts=True))
+STATUS_PEERS = ReadMethod[NoArguments, Sequence[str]]("status.peers", OwnServer(is_for_restarts=True))
 SiteDefaults = TypedDict("SiteDefaults", {"acl_enabled": bool, "intentions_allow": bool})
 #: Return the default policies of the server's datacenter, which agents of other datacenters cannot know.
 SITE_DEFAULTS = ReadMethod[NoArguments, SiteDefaults]("status.defaults")

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from rostra.agent.cluster.connection import saved_servers
-from rostra.agent.cluster.connection.server_link import ServerAddress
+from rostra.agent.cluster.connection.dialed import ServerAddress
 from rostra.agent.cluster.interface import Servers
 from rostra.runtime.storage import damaged_files
 from rostra.wire.errors import RostraError

@@ -1,7 +1,7 @@
 """The agent's RPC connection to one server at a time, with failover to the other servers.
 
 This module keeps the connection, and sends reads and read barriers. `server_requests.py` sends the other requests.
-`agent/cluster/interface.py` describes each.
+`agent/cluster/interface.py` describes each. `sick_servers.py` decides whether to leave a connected server.
 """
 
 from __future__ import annotations
@@ -16,7 +16,9 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
+from rostra.agent.cluster.connection.dialed import Dialed, ServerAddress
 from rostra.agent.cluster.connection.fetch_codec import decode_answer, encode_read
 from rostra.agent.cluster.connection.server_requests import (
     NOT_IN_TIME,
@@ -27,6 +29,9 @@ from rostra.agent.cluster.connection.server_requests import (
 )
 from rostra.agent.cluster.connection.shared_barrier import SharedBarrier, attach
 from rostra.agent.cluster.contact import (
+    BETTER_S,
+    CURRENT_S,
+    DISTRUST_S,
     HOLD_S,
     LEADERLESS_S,
     LOCAL_PING_TIMEOUT_S,
@@ -36,6 +41,7 @@ from rostra.agent.cluster.contact import (
     Phase,
 )
 from rostra.agent.cluster.interface import Barrier, Fetched, Key, Mode, R, Read, ReadAnswer
+from rostra.runtime.caches.limited_map import LimitedMap
 from rostra.runtime.concurrency.backoff import NO_JITTER, Backoff
 from rostra.runtime.concurrency.single_flight import SingleFlight
 from rostra.runtime.concurrency.tasks import wait_at_most
@@ -60,7 +66,6 @@ from rostra.wire.reasons import Reason
 from rostra.wire.rpc import END, HIDES, Lost, RpcClient, check_hello, hello
 from rostra.wire.transport.connection import FrameConnection
 from rostra.wire.transport.frames import ANSWER_FRAME_BYTES_MAX
-from rostra.wire.values.address import host_port
 
 log = get("servers")
 
@@ -82,19 +87,18 @@ REFUSED_RETRY_S = 5.0
 REFUSED_TELL_S = 60.0
 #: The minimum interval between requests for the server's index.
 INDEX_EVERY_S = 0.25
+#: The limit on servers that the agent remembers having left.
+LEFT_MAX = 32
 
 
-@dataclass(frozen=True, slots=True)
-class ServerAddress:
-    """A server's address: the path of its local socket, or its host, port and key hash ("" if unknown)."""
+@dataclass(slots=True)
+class Sickness:
+    """Why a server is suspect. `left_at` is when the agent moved to a better one, in monotonic seconds."""
 
-    path: str = ""
-    host: str = ""
-    port: int = 0
-    key_hash: str = ""
-
-    def __str__(self) -> str:
-        return self.path or host_port(self.host, self.port)
+    address: ServerAddress
+    name: str
+    symptom: str
+    left_at: float | None = None
 
 
 class ServerLink(ServerRequests):
@@ -131,9 +135,14 @@ class ServerLink(ServerRequests):
         self.on_connected: list[Callable[[], None]] = []
         self.on_refused: list[Callable[[Reason], None]] = []
         self.contact = contact or Contact(self._loop.time)
-        self._address: ServerAddress | None = None  # of the current server
-        self._left: ServerAddress | None = None  # the previous server, which is tried last
-        self._next: tuple[FrameConnection, dict[str, object], ServerAddress] | None = None  # see `move_to`
+        self.address: ServerAddress | None = None  # of the current server
+        self._left_at: LimitedMap[ServerAddress, float] = LimitedMap(LEFT_MAX)  # when each connection ended
+        self._next: Dialed | None = None  # see `switch_to`
+        #: Set while the connected server seems not to be current.
+        self.is_suspect = asyncio.Event()
+        #: The latest suspicion. It is kept after the agent has left that server.
+        self.sickness: Sickness | None = None
+        self._waiting_since = math.inf  # the start of the first read barrier that no later reply has overtaken
         #: The senders of requests to other datacenters, which share this connection.
         self.remote: dict[str, ServerRequests] = {}
         self.last_error = ""
@@ -141,8 +150,10 @@ class ServerLink(ServerRequests):
         self._suspended_for = ""  # see `suspend`
         self._quiet = RateLimited(log, REFUSED_TELL_S)
         self._leaderless = False  # the server that was left last knew no leader, and none has since
-        #: When this host's server process last closed its connection (monotonic seconds). See `server_fallback.py`.
-        self.own_server_closed_at = -math.inf
+        self._has_own_server = False
+        self._own_client: RpcClient | None = None  # see `use_for_own_requests`
+        #: True if the agent left this host's server because the process exited, and not because it was sick.
+        self.has_own_server_exited = False
         #: Set when `uses_fallback` becomes true.
         self.fallback_began = asyncio.Event()
 
@@ -155,10 +166,21 @@ class ServerLink(ServerRequests):
     @property
     def uses_fallback(self) -> bool:
         """True if this is a server's agent, and it is connected to another host's server."""
-        return self._address is not None and self._is_fallback(self._address)
+        return self.address is not None and self._is_fallback(self.address)
 
     def _is_fallback(self, address: ServerAddress) -> bool:
-        return not address.path and self.own_server_closed_at > -math.inf
+        return not address.path and self._has_own_server
+
+    @property
+    def reaches_own_server(self) -> bool:
+        if self.uses_fallback:
+            return self._own_client is not None and self._own_client.open
+        return self.connected
+
+    @property
+    def has_open_transfer(self) -> bool:
+        """True while a snapshot or another stream is transferred. It cannot be retried, and may slow the server."""
+        return any(requests.has_open_stream for requests in (self, *self.remote.values()))
 
     def measure(self, metrics: Metrics) -> None:
         metrics.gauge("session.connected", lambda: int(self.connected))
@@ -233,33 +255,46 @@ class ServerLink(ServerRequests):
 
     async def prove(self) -> None:
         """Test on a new connection that the server accepts this node's current certificate. Raises RostraError."""
-        address = self._address
+        address = self.address
         if address is None:
             raise NoLeader
         connection, _ = await self._dial(address)
         connection.close()
 
-    async def move_to(self, address: ServerAddress) -> None:
-        """Switch the connection to the server at `address`.
+    async def dial(self, address: ServerAddress) -> Dialed:
+        """Open a second connection, which the caller must close. Raises RostraError."""
+        return Dialed(*await self._dial(address), address)
+
+    async def move_to(self, address: ServerAddress) -> bool:
+        """Switch the connection to the server at `address`, and return True.
 
         Do nothing if that server cannot confirm that it is up to date with the leader, or if the switch would interrupt
         a request that cannot be retried.
         """
-        if self._address is None or self._address.key_hash == address.key_hash or not self._may_move():
-            return
-        with suppress(RostraError):
-            connection, server = await self._dial(address)
-            try:
-                trial = RpcClient(connection, server)
-                connection.on_frame = trial.on_frame
-                connection.on_lost = trial.on_lost
-                await by_deadline(trial.call("barrier", "default", 0), time.monotonic() + DIAL_S)
-                if self._connection is not None and self._may_move():
-                    self._next = connection, server, address
-                    self._connection.abort("switching to another server")
-            finally:
-                if self._next is None:
-                    connection.abort("it stays")
+        if self.address is None or self.address.key_hash == address.key_hash or not self._may_move():
+            return False
+        with suppress(RostraError), closing(await self.dial(address)) as dialed:
+            return await dialed.serves_reads(within_s=BETTER_S) and self._may_move() and self.switch_to(dialed)
+        return False
+
+    def switch_to(self, dialed: Dialed) -> bool:
+        """Replace the connection with `dialed`, which has no pending request. Return False if there is none."""
+        if self._connection is None or not self._connection.open or not dialed.client.open:
+            return False
+        dialed.is_taken = True
+        self._next = dialed
+        self._connection.abort("switching to another server")
+        return True
+
+    def use_for_own_requests(self, client: RpcClient) -> None:
+        """Send the requests for this host's server to `client`, while the agent uses another server."""
+        self._own_client = client
+        self._changed.set()
+
+    def in_order_of_trust(self, addresses: list[ServerAddress]) -> list[ServerAddress]:
+        """Move the servers that the agent has recently left to the end, the latest last."""
+        forgiven_at = time.monotonic() - DISTRUST_S
+        return sorted(addresses, key=lambda address: max(forgiven_at, self._left_at.get(address) or -math.inf))
 
     def suspend(self, reason: str) -> None:
         """Stay disconnected, so that the node fails, until this is called with an empty `reason`."""
@@ -290,10 +325,17 @@ class ServerLink(ServerRequests):
     async def _connected_to_serve(self, kind: str, args: object, deadline: float) -> RpcClient:
         deadline = min(deadline, time.monotonic() + HOLD_S)
         client = await self.connected_by(deadline)
-        while self.uses_fallback and _is_local(kind, args):
+        while self.uses_fallback and (rule := _own_server_rule(kind, args)) is not None:
+            if rule.is_for_restarts:
+                if not self.has_own_server_exited:
+                    break
+            elif self._own_client is not None and self._own_client.open:
+                return self._own_client
             self._changed.clear()
             if not await wait_at_most(max(0.0, deadline - time.monotonic()), self._changed.wait()):
-                raise NoLeader("No cluster leader: this request needs this host's server process, which is not running")
+                raise NoLeader(
+                    "No cluster leader: this request needs this host's server process, which does not respond"
+                )
             client = await self.connected_by(deadline)
         return client
 
@@ -312,7 +354,7 @@ class ServerLink(ServerRequests):
             refused: dict[str, Reason] = {}
             held = False
             addresses = await self._addresses(bool(self.last_error))
-            for address in sorted(addresses, key=lambda a: a == self._left):
+            for address in self.in_order_of_trust(addresses):
                 try:
                     connection, server = await self._dial(address)
                 except (Conflict, Denied) as e:
@@ -338,7 +380,7 @@ class ServerLink(ServerRequests):
                 await self._hold(connection, server, address)
                 while (moved := self._next) is not None:
                     self._next = None
-                    await self._hold(*moved)
+                    await self._hold(moved.connection, moved.hello, moved.address)
                 break
             if any(address.path for address in addresses):
                 delay = backoff.next_s(LOCAL_RECONNECT_MAX_S)
@@ -369,7 +411,7 @@ class ServerLink(ServerRequests):
 
         It is 0 for a server's agent, whose local socket has no handshake.
         """
-        if self._left is not None and (self._left.path or self._is_fallback(self._left)):
+        if self._has_own_server:
             return 0.0
         return spread_s(self.contact.fleet(), is_first=is_first)
 
@@ -393,8 +435,10 @@ class ServerLink(ServerRequests):
         self.server_hello = server
         self._client = client
         self._connection = connection
-        self._address = address
+        self.address = address
+        self._has_own_server |= bool(address.path)
         self._since = 0
+        self._waiting_since = math.inf
         self.reconnects += 1
         self.lag.connected()
         if not self.lag.is_behind:  # otherwise `_ask` does this when the server has caught up
@@ -416,12 +460,13 @@ class ServerLink(ServerRequests):
         except RostraError:
             pass
         finally:
-            if address.path and not connection.open:
-                self.own_server_closed_at = time.monotonic()
+            if address.path:
+                self.has_own_server_exited = not connection.open and self._next is None
+            self.is_suspect.clear()
             self.contact.leader_lost()
             self.lag.freshness.is_current = False
-            self._left = address
-            self._address = None
+            self._left_at[address] = time.monotonic()
+            self.address = None
             self._changed.clear()
             self._client = self._connection = self._shared = None
             following.cancel()
@@ -445,7 +490,7 @@ class ServerLink(ServerRequests):
             timeout_s = max(timeout_s - postponed_s, timeout_s / 2)  # a keepalive must not delay the failover
             try:
                 async with asyncio.timeout(timeout_s):
-                    known_leader, contact_ms, *is_progressing = await client.call("ping", True)
+                    known_leader, contact_ms, *large_write = await self._ping(client, address)
             except TimeoutError:
                 await asyncio.sleep(LAST_LOOK_S)
                 if connection.has_unhandled_input or connection.heard_at > self._loop.time() - timeout_s / 2:
@@ -457,13 +502,14 @@ class ServerLink(ServerRequests):
                 log.warn("the server does not respond; reconnecting", server=str(address))
                 return
             self.lag.heard(time.monotonic() - (self._loop.time() - asked), known_leader, contact_ms)
-            if any(is_progressing):  # an older server omits the field
+            if any(large_write):
                 self.progress_at = time.monotonic()
             now = self._loop.time()
             if known_leader:
                 self.contact.leader_reported()
             else:
                 self.contact.leader_lost()
+            self._examine(address, known_leader, contact_ms / 1000, is_applying=any(large_write[-1:]))
             if known_leader or address.path:
                 led = now
                 if self._leaderless:
@@ -474,6 +520,32 @@ class ServerLink(ServerRequests):
                 self._quiet.warn("the server has no leader; trying another", key=str(address), server=str(address))
                 return
             postponed_s = await self._wait_for_next_ping(client, 0 if address.path else self.contact.fleet(), lost)
+
+    async def _ping(self, client: RpcClient, address: ServerAddress) -> Any:
+        """Return the fields of `server/rpc/ping.py`. An older server omits the last one or two."""
+        if not address.path:
+            return await client.call("ping", True, True)
+        timer = self._loop.call_later(CURRENT_S, self._suspect, address, "its process does not respond")
+        try:
+            return await client.call("ping", True, True)
+        finally:
+            timer.cancel()
+
+    def _examine(self, address: ServerAddress, known_leader: bool, age_s: float, *, is_applying: bool) -> None:
+        """Decide whether the server is suspect. A large write is no reason, because all servers must apply it."""
+        waited_s = time.monotonic() - self._waiting_since
+        if is_applying or max(age_s, waited_s) < CURRENT_S or (self.contact.is_cut_off and not address.path):
+            self.is_suspect.clear()
+        elif not known_leader:
+            self._suspect(address, "it has no contact with a leader")
+        elif age_s >= CURRENT_S:
+            self._suspect(address, "its state is behind the leader's")
+        else:
+            self._suspect(address, "it does not complete reads")
+
+    def _suspect(self, address: ServerAddress, symptom: str) -> None:
+        self.sickness = Sickness(address, str(self.server_hello.get("name", "")), symptom)
+        self.is_suspect.set()
 
     async def _wait_for_next_ping(self, client: RpcClient, fleet: int, lost: asyncio.Event) -> float:
         """Wait until a ping is due, or the connection is lost. Return the seconds by which a keepalive postponed it."""
@@ -497,7 +569,7 @@ class ServerLink(ServerRequests):
                         if not barrier.known_leader:
                             self._quiet.warn(
                                 "the server has older data than this agent: keeping the last results",
-                                server=str(self._address),
+                                server=str(self.address),
                                 index=barrier.index,
                                 seen=lag.highest_index,
                             )
@@ -564,6 +636,8 @@ class ServerLink(ServerRequests):
         while True:
             client = await self.connected_by(deadline)
             since = self._since
+            if mode != "stale":
+                self._waiting_since = min(self._waiting_since, time.monotonic())
             try:
                 if reads is not None and client.level >= FETCH_LEVEL:
                     reply, answers = await by_deadline(client.call("fetch", mode, since, reads), deadline, self.left_s)
@@ -579,6 +653,8 @@ class ServerLink(ServerRequests):
             if client is not self._client:
                 continue  # the connection was replaced, so its invalidations do not apply
             index, packed, known, contact_ms = reply
+            if mode != "stale":
+                self._waiting_since = math.inf
             self.lag.heard(first_came, known, contact_ms)
             self.lag.reported(index, is_confirmed=mode != "stale")
             if self.lag.is_behind:  # keep the cached results and tokens; `_since` stays 0, which later drops them all
@@ -591,10 +667,10 @@ class ServerLink(ServerRequests):
             return Barrier(index, known, contact_ms), answers
 
 
-def _is_local(kind: str, args: object) -> bool:
-    """Return whether a method or command is meant for this host's server. A query has no `args` here, and never is."""
-    own_server: OwnServer | None = getattr(kind, "own_server", OWN_SERVER_COMMANDS.get(kind))
-    return own_server is not None and args is not None and bool(own_server.applies_to(args))
+def _own_server_rule(kind: str, args: object) -> OwnServer | None:
+    """Return the rule by which a method or command is meant for this host's server. A query has no `args` here."""
+    rule: OwnServer | None = getattr(kind, "own_server", OWN_SERVER_COMMANDS.get(kind))
+    return rule if rule is not None and args is not None and rule.applies_to(args) else None
 
 
 @dataclass(slots=True)

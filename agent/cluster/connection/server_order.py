@@ -9,11 +9,14 @@ from __future__ import annotations
 
 import asyncio
 import random
+import time
 from collections.abc import Iterable
 from hashlib import blake2b
 
+from rostra.agent.cluster.connection.dialed import ServerAddress
 from rostra.agent.cluster.connection.known_servers import EVERY_S, KnownServers
-from rostra.agent.cluster.connection.server_link import ServerAddress, ServerLink
+from rostra.agent.cluster.connection.server_link import ServerLink, Sickness
+from rostra.agent.cluster.contact import DISTRUST_S
 
 
 def in_order(servers: Iterable[ServerAddress], node: str) -> list[ServerAddress]:
@@ -24,5 +27,12 @@ async def go_to_replicas(session: ServerLink, known: KnownServers, node: str, ev
     """Periodically move to the preferred server if that is a read replica, until cancelled."""
     while True:
         await asyncio.sleep(every_s * random.uniform(0.5, 1.5))  # noqa: S311 - spreads agents, guards nothing
-        if known.now and (first := in_order(known.now, node)[0]).key_hash in known.replicas:
-            await session.move_to(first)
+        for first in in_order(known.now, node)[:1]:
+            if first.key_hash in known.replicas and not _was_sick(session.sickness, first):
+                await session.move_to(first)
+
+
+def _was_sick(sickness: Sickness | None, server: ServerAddress) -> bool:
+    if sickness is None or sickness.left_at is None:
+        return False
+    return sickness.address == server and time.monotonic() - sickness.left_at < DISTRUST_S

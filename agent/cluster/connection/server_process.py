@@ -146,7 +146,7 @@ class ServerProcess:
     async def _not_again_if_damaged(self, status: int) -> None:
         if status == EXIT_DAMAGED:
             log.err(
-                "the server process cannot use its data and is not restarted; HTTP returns `No cluster leader`",
+                "the server process cannot use its data and is not restarted",
                 status=status,
             )
             remedy = "Follow the last message of the server process in the log, and restart the agent."

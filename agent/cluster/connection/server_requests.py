@@ -109,7 +109,11 @@ class ServerRequests:
 
         Downloads, uploads and other streams opened for a caller cannot be retried, nor can calls made with `once=True`.
         """
-        return time.monotonic() >= self._once_until and all(stream.is_over for stream in self._for_people)
+        return time.monotonic() >= self._once_until and not self.has_open_stream
+
+    @property
+    def has_open_stream(self) -> bool:
+        return not all(stream.is_over for stream in self._for_people)
 
     async def write(
         self, command: Command[Result], *, caller: Caller = ANONYMOUS, timeout_s: float = WRITE_S
@@ -298,10 +302,10 @@ class ServerRequests:
             await stream.send(b"")
             return cast(Reply, await self._told(stream.result()))
 
-    async def _byte_stream(self, kind: str, args: object, caller: Caller) -> ByteStream:
+    async def _byte_stream(self, kind: StreamMethod[Request, Reply], args: object, caller: Caller) -> ByteStream:
         client = await self._connected_to_serve(kind, args, time.monotonic() + HOLD_S)
         stream = client.byte_stream(*self._scope, "stream", kind, args, caller.packed())
-        if args:  # streams without arguments are the agent's own, and are reopened
+        if args and kind.own_server is None:  # the others are reopened
             self._for_people = [stream, *(other for other in self._for_people if not other.is_over)]
         return stream
 

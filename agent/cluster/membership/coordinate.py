@@ -15,8 +15,8 @@ from collections import deque
 from typing import cast
 
 from rostra.agent.cluster.access.tokens import Tokens
+from rostra.agent.cluster.connection.dialed import ServerAddress
 from rostra.agent.cluster.connection.known_servers import KnownServers
-from rostra.agent.cluster.connection.server_link import ServerAddress
 from rostra.agent.cluster.interface import Servers
 from rostra.runtime.concurrency.backoff import Backoff
 from rostra.wire.caller import Caller

@@ -6,7 +6,8 @@ import contextlib
 from collections.abc import AsyncIterator
 from typing import Any
 
-from rostra.agent.cluster.connection.server_link import ServerAddress, ServerLink
+from rostra.agent.cluster.connection.dialed import ServerAddress
+from rostra.agent.cluster.connection.server_link import ServerLink
 from rostra.agent.cluster.membership.enrolment import Certificate
 from rostra.runtime.concurrency.tasks import Tasks
 from rostra.runtime.tls.identity import NodeIdentity

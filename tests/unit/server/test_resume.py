@@ -23,7 +23,8 @@ from rostra.acl.templates import grants_of
 from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.cluster.caching.live import Live
 from rostra.agent.cluster.connection import server_link
-from rostra.agent.cluster.connection.server_link import ServerAddress, ServerLink
+from rostra.agent.cluster.connection.dialed import ServerAddress
+from rostra.agent.cluster.connection.server_link import ServerLink
 from rostra.runtime.concurrency.tasks import Tasks
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.endpoint import Endpoint

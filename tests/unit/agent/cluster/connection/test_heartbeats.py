@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from rostra.agent.cluster.connection.server_link import ServerAddress, ServerLink
+from rostra.agent.cluster.connection.dialed import ServerAddress
+from rostra.agent.cluster.connection.server_link import ServerLink
 from rostra.agent.cluster.contact import Contact
 from rostra.wire.conventions.jitter import KEEPALIVE_NODES_MIN
 from rostra.wire.rpc import Served

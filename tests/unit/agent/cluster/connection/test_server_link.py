@@ -13,7 +13,8 @@ from typing import Any
 import pytest
 
 from rostra.agent.cluster.connection import server_link as servers
-from rostra.agent.cluster.connection.server_link import ServerAddress, ServerLink
+from rostra.agent.cluster.connection.dialed import ServerAddress
+from rostra.agent.cluster.connection.server_link import ServerLink
 from rostra.agent.http.errors import error_response
 from rostra.agent.http.errors import outcome as outcome_header
 from rostra.server.leader.failure_detector import MOVING_S

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from rostra.agent.cluster.connection.server_link import ServerAddress
+from rostra.agent.cluster.connection.dialed import ServerAddress
 from rostra.agent.cluster.connection.server_order import in_order
 
 

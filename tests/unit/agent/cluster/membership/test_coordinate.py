@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from rostra.agent.cluster.connection.server_link import ServerAddress
+from rostra.agent.cluster.connection.dialed import ServerAddress
 from rostra.agent.cluster.membership.coordinate import KEPT, CoordinateUpdater, located, measure_s
 from rostra.wire.errors import NoLeader
 from rostra.wire.values.coordinate import Coordinate, round_trip_s

@@ -1,0 +1,67 @@
+"""One follower of three runs, but is not current."""
+
+from __future__ import annotations
+
+import re
+import signal
+
+import pytest
+
+from tests.support.processes import Agent, ProcessCluster, Processes, dig_short, eventually, send
+from tests.support.slow_sync import SlowSync, compiled
+
+pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.e2e, pytest.mark.alone]
+
+SERVERS = ["s1", "s2", "s3"]
+HUNG_MS = 15_000
+
+
+def server_of(agent: Agent) -> str:
+    lines = [line for line in agent.process.lines if "connected to a server" in line]
+    return re.findall(r"name=(\w+)", lines[-1])[0]
+
+
+@pytest.mark.parametrize("illness", ["hung disk", "frozen process"])
+def test_agents_leave_a_sick_follower_and_no_read_fails(processes: Processes, illness: str) -> None:
+    library = compiled(processes.directory) or pytest.skip("needs a C compiler")
+    disks = {name: SlowSync(library, processes.directory / f"{name}.disk") for name in SERVERS}
+    cluster = ProcessCluster(processes, SERVERS, ["c1"])
+    for name, disk in disks.items():
+        cluster.start(name, env=disk.env)
+    cluster.start("c1")
+    cluster.wait_until_healthy()
+    client = cluster.agents["c1"]
+    sick = cluster.agents[server_of(client)]
+    leader = cluster.others(sick)[0]
+    cluster.lead(leader.name)
+    pid = int(sick.api.get("/v1/agent/self").json()["Stats"]["core"]["pid"])
+
+    def publish(address: str) -> None:
+        assert leader.api.put("/v1/agent/service/register", {"Name": "db", "Address": address}).status == 200
+
+    def resolves(agent: Agent, address: str) -> bool:
+        return dig_short(agent.host, cluster.ports.dns, "db.service.consul") == [address]
+
+    publish("10.0.0.1")
+    eventually("the first address", lambda: resolves(client, "10.0.0.1") and resolves(sick, "10.0.0.1"))
+
+    if illness == "hung disk":
+        disks[sick.name].slow(HUNG_MS)
+    else:
+        send(pid, signal.SIGSTOP)
+    try:
+        for key in "abc":  # more than the leader sends without an acknowledgement
+            assert leader.api.write_key(f"large/{key}", "x" * 300_000)
+        assert leader.api.write_key("key", "new")
+        publish("10.0.0.2")
+        for agent in (sick, client):
+            assert agent.api.keys("key") == {"key": "new"}
+            eventually("the second address", lambda agent=agent: resolves(agent, "10.0.0.2"))
+            assert server_of(agent) != sick.name
+        assert sick.api.get("/v1/status/leader").json().startswith(leader.host)
+    finally:
+        disks[sick.name].normal()
+        send(pid, signal.SIGCONT)
+
+    eventually("the return to its own server", lambda: server_of(sick) == sick.name, 60)
+    assert not [line for line in leader.process.lines if "node failed" in line]

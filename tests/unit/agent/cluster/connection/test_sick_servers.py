@@ -1,0 +1,214 @@
+"""An agent leaves a server that is not current, only for a better one, and returns to the one on its own host."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rostra.agent.cluster.connection import server_fallback, server_link, sick_servers
+from rostra.agent.cluster.connection.dialed import ServerAddress
+from rostra.agent.cluster.connection.server_fallback import ServerFallback
+from rostra.agent.cluster.connection.server_link import ServerLink
+from rostra.agent.cluster.connection.sick_servers import SickServers
+from rostra.wire.methods.status import SERVER_METRICS, STATUS_LEADER
+from rostra.wire.rpc import hello
+from rostra.wire.transport.connection import FrameConnection
+from rostra.wire.transport.frames import pack, unpack
+from tests.support.waiting import eventually
+
+HEALTHY = (True, 0, False, False)
+BEHIND = (True, 5000, False, False)
+
+
+class Server:
+    """Answers pings with `ping` unless that is None, barriers unless `is_stuck`, and RPC methods with its name."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.ping: tuple[object, ...] | None = HEALTHY
+        self.is_stuck = False
+        self.pings = 0
+        self.connections = 0
+        self.stuck: list[tuple[FrameConnection, int]] = []
+
+    def sicken(self, ping: tuple[object, ...] | None) -> None:
+        self.ping = ping
+        self.is_stuck = True
+
+    def recover(self) -> None:
+        self.ping = HEALTHY
+        self.is_stuck = False
+        for connection, number in self.stuck:
+            connection.send(pack((number, "ok", (1, b"", True, 0))))
+
+    def accept(self) -> FrameConnection:
+        connection = FrameConnection()
+        self.connections += 1
+
+        def request(payload: bytes) -> None:
+            number, verb, *_ = unpack(payload)
+            self.pings += verb == "ping"
+            if verb == "barrier" and self.is_stuck:
+                self.stuck.append((connection, number))
+            elif self.ping is not None:
+                replies = {"ping": self.ping, "barrier": (1, b"", True, 0), "act": self.name}
+                connection.send(pack((number, "ok", replies[verb])))
+
+        def greeting(payload: bytes) -> None:
+            connection.on_frame = request
+            connection.send(hello("ok", name=self.name))
+
+        connection.on_frame = greeting
+        return connection
+
+
+class Link(ServerLink):
+    """Reaches the servers of other hosts through Unix sockets too."""
+
+    def _dial(self, address: ServerAddress) -> Any:
+        return super()._dial(ServerAddress(path=address.path or address.host))
+
+
+class Site:
+    """Three servers, and an agent that prefers the first."""
+
+    def __init__(self, directory: Path) -> None:
+        self.servers = [Server(name) for name in "abc"]
+        self.addresses = [ServerAddress(host=str(directory / name), key_hash=name) for name in "abc"]
+        self.tasks: list[asyncio.Task[Any]] = []
+
+    def spawn(self, work: Any) -> asyncio.Task[Any]:
+        self.tasks.append(asyncio.ensure_future(work))
+        return self.tasks[-1]
+
+    async def start_agent(self, *, is_server: bool = False) -> None:
+        async def addresses(has_failed: bool) -> list[ServerAddress]:
+            return self.fallback.addresses() if is_server else self.addresses
+
+        unused: Any = None
+        self.link = Link(addresses=addresses, context=unused, about=dict, key_of=unused, spawn=self.spawn)
+        self.others = self.addresses[is_server:]
+        self.fallback = ServerFallback(self.link, lambda: self.addresses[0].host, lambda: self.others)
+        self.spawn(self.link.run())
+        self.spawn(SickServers(self.link, lambda: self.others).keep_avoiding())
+        self.spawn(self.fallback.keep_returning())
+        await self.uses("a")
+
+    async def uses(self, name: str) -> None:
+        await eventually(lambda: self.link.connected and self.link.server_hello["name"] == name)
+
+
+@pytest.fixture
+async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
+    monkeypatch.setattr(server_link, "PING_EVERY_S", 0.01)
+    monkeypatch.setattr(server_link, "CURRENT_S", 0.1)
+    monkeypatch.setattr(sick_servers, "PROBE_S", 0.05)
+    monkeypatch.setattr(sick_servers, "BETTER_S", 0.1)
+    monkeypatch.setattr(sick_servers, "RETRY_MIN_S", 0.01)
+    monkeypatch.setattr(server_fallback, "RETURN_EVERY_S", 0.01)
+    monkeypatch.setattr(server_fallback, "RECOVERED_S", 0.1)
+    site = Site(tmp_path)
+    loop = asyncio.get_running_loop()
+    listeners = [await loop.create_unix_server(one.accept, tmp_path / one.name) for one in site.servers]
+    yield site
+    for task in site.tasks:
+        task.cancel()
+    await asyncio.gather(*site.tasks, return_exceptions=True)
+    for listener in listeners:
+        listener.close()
+
+
+@pytest.mark.parametrize(
+    ("is_server", "ping", "symptom"),
+    [
+        (False, BEHIND, "behind"),
+        (False, (True, 5000), "behind"),  # older servers
+        (False, (True, 5000, False), "behind"),
+        (False, (True, 5000, True, False), "behind"),  # a large write has stopped
+        (False, HEALTHY, "does not complete reads"),
+        (True, BEHIND, "behind"),
+        (True, (False, 5000, False, False), "no contact with a leader"),
+        (True, None, "does not respond"),
+    ],
+)
+async def test_waiting_read_succeeds_at_a_better_server(site: Site, is_server: bool, ping: Any, symptom: str) -> None:
+    await site.start_agent(is_server=is_server)
+    site.servers[0].sicken(ping)
+    assert (await site.link.barrier("default")).known_leader
+    assert site.link.server_hello["name"] == "b"
+    assert site.link.sickness.name == "a"
+    assert symptom in site.link.sickness.symptom
+
+
+async def test_agent_without_reads_moves_past_another_sick_server(site: Site) -> None:
+    await site.start_agent()
+    site.servers[0].sicken(BEHIND)
+    site.servers[1].sicken(BEHIND)
+    await site.uses("c")
+    assert site.link.reconnects == 2
+
+
+async def test_agent_stays_if_all_servers_are_slow(site: Site) -> None:
+    await site.start_agent()
+    for server in site.servers:
+        server.sicken(BEHIND)
+    await eventually(lambda: site.servers[2].connections >= 3)
+    assert site.link.reconnects == 1
+
+
+@pytest.mark.parametrize(
+    ("ping", "is_stuck"),
+    [((True, 5000, True, True), True), ((True, 5000, True), True), (BEHIND, False)],
+    ids=["large write", "large write at an older server", "reads succeed"],
+)
+async def test_no_other_server_is_asked_without_need(site: Site, ping: Any, is_stuck: bool) -> None:
+    await site.start_agent()
+    site.servers[0].ping = ping
+    site.servers[0].is_stuck = is_stuck
+    site.spawn(site.link._barrier("default", float("inf")))
+    await eventually(lambda: site.servers[0].pings > 40)
+    assert site.servers[1].connections == 0
+
+
+async def test_agent_stays_if_its_server_recovers_during_the_comparison(site: Site) -> None:
+    await site.start_agent()
+    own, other, _ = site.servers
+    own.sicken(BEHIND)
+    other.sicken(HEALTHY)
+    await eventually(lambda: other.stuck)
+    own.recover()
+    other.recover()
+    pings = own.pings
+    await eventually(lambda: own.pings > pings + 20)
+    assert site.link.reconnects == 1
+
+
+async def test_agent_returns_to_its_own_server_and_waits_longer_after_a_relapse(site: Site) -> None:
+    await site.start_agent(is_server=True)
+    first_s = site.fallback.recovery_s()
+    site.servers[0].sicken(BEHIND)
+    await site.uses("b")
+    assert await site.link.call(STATUS_LEADER, {}) == "b"
+    assert await site.link.call(SERVER_METRICS, {}) == "a"
+    site.servers[0].recover()
+    await site.uses("a")
+    assert site.fallback.recovery_s() == 2 * first_s
+
+
+async def test_agent_of_a_removed_server_leaves_the_others(site: Site) -> None:
+    await site.start_agent(is_server=True)
+    site.servers[0].sicken(BEHIND)
+    await site.uses("b")
+    site.others = []
+    await site.uses("a")
+
+
+async def test_every_server_is_tried_before_one_that_the_agent_has_left(site: Site) -> None:
+    await site.start_agent()
+    for name in "bca":
+        site.link.disconnect("test")
+        await site.uses(name)
