@@ -2,6 +2,7 @@
 
 local.py           the registry; `inventory.py` indexes it, and `changes.py` notifies listeners
 check_runner.py    runs the checks and applies their results
+last_run.py        whether the stored statuses are outdated by a reboot
 drains.py          the deregistered proxies that still finish their calls
 store.py           persists registrations, in the files of `local_files.py` and `wal.py`
 anti_entropy.py    finds and removes differences from the catalog; `refusals.py` reports refused writes

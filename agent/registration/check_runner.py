@@ -1,7 +1,7 @@
 """Run this node's checks, and apply their results: thresholds, flap damping, aliases and TTL expiry.
 
-A check keeps its status across re-registration and restarts. A change of output alone is announced at most once per
-`check_update_interval_s`.
+A check keeps its status across re-registration and restarts, but not reboots (`last_run.py`). A change of output alone
+is announced at most once per `check_update_interval_s`.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from rostra.mesh.fields import Json
 from rostra.runtime.concurrency.tasks import AGAIN_MAX_S, Tasks
 from rostra.runtime.network.targets import Targets
 from rostra.runtime.observability import log as _log
+from rostra.server.state.engine.normalize import is_worse
 from rostra.server.state.engine.rows import (
     CheckRow,
 )
@@ -119,7 +120,13 @@ class CheckRunner:
             row = row._replace(status=kept["status"], output=kept["output"])
         else:
             kept = None
+        is_outdated = before is None and self._store.gap.outdates(spec.type)
+        initial = spec.status if from_file else CRITICAL  # a registration's status is as old as the registration
+        is_reset = is_outdated and is_worse(initial, row.status)
+        if is_reset:
+            row = row._replace(status=initial, output=self._store.gap.value)
         check = LocalCheck(row, spec, spec.token, from_file, Thresholds.of(spec), Flaps(row.status))
+        check.is_unconfirmed = (is_outdated or bool(before and before.is_unconfirmed)) and row.status == CRITICAL
         with suppress(BadRequest):  # one that an earlier release stored may exceed today's limit
             check.size_bytes = check_bytes(self._settings.node, spec)
         self.add(check)
@@ -129,10 +136,10 @@ class CheckRunner:
             if before.row.definition:  # flap damping continues, unless the new definition disables it
                 self._set(check, check.flaps.status, row.output)
         check.critical_since = time.monotonic() if check.flaps.status == CRITICAL else None
-        self._start_check(check, spec, kept)
+        self._start_check(check, spec, None if is_reset else kept)
         has_moved = before is not None and (before.row.type, before.row.service_id) != (spec.type, spec.service_id)
-        if has_moved or is_state_lost:
-            self.keep_state(check)  # a restart would discard the stored status
+        if has_moved or is_state_lost or is_reset:
+            self.keep_state(check)  # a restart must find this status
 
     def add(self, check: LocalCheck) -> None:
         self._inventory.put_check(check)

@@ -190,6 +190,8 @@ class LocalAgent:
         await self._store.remove_orphans(self.checks)
         await self._replace_damaged_checks()
         await self._store.set_aside_rest()
+        await self._store.end_gap()
+        self._tasks.supervise("note that the agent runs", self._store.keep_noting_run)
         self._tasks.supervise("ports of sidecars", self._maintain_ports)
 
     @property

@@ -76,6 +76,8 @@ class Recovery:
         return causes
 
     def _awaits_result(self, check: LocalCheck) -> bool:
+        if check.is_unconfirmed:  # the catalog's status is from before the reboot
+            return False
         ttl = check.ttl
         if ttl is None:
             return check.task is not None and check.failed_at < self._returned_at + NOTICE_S

@@ -42,6 +42,7 @@ class LocalCheck:
     flaps: Flaps = field(default_factory=Flaps)
     critical_since: float | None = None  # monotonic; follows the results, not the status that flap damping holds
     failed_at: float = field(default_factory=time.monotonic)  # of its last result other than passing, or its creation
+    is_unconfirmed: bool = False  # its stored status was outdated, and it has not passed since
     changes: int = 0  # how often the result's status has changed
     ttl: Deadline | None = None
     task: asyncio.Task[None] | None = None
@@ -73,6 +74,7 @@ class LocalCheck:
         """
         row = self.row
         flaps = self.flaps
+        self.is_unconfirmed &= status == CRITICAL
         if status != flaps.status:
             self.changes += 1
             self.critical_since = time.monotonic() if status == CRITICAL else None

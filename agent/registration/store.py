@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import Container, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from rostra.agent.checks.spec import CheckSpec
+from rostra.agent.registration import last_run
+from rostra.agent.registration.last_run import Gap
 from rostra.agent.registration.local_files import STATES, Files, validate_kept
 from rostra.agent.registration.registered import LocalService
 from rostra.mesh.fields import Json
@@ -34,10 +37,29 @@ class RegistrationStore(Files):
         self.states: dict[str, Json] = {}  # by check ID; removed when the check starts
         #: By service ID, then check ID: stored checks whose service is not registered (yet).
         self.orphans: dict[str, dict[str, Json]] = {}
+        #: Applies to the checks that start before `end_gap` is called.
+        self.gap = Gap.RESTART
         self.misnamed: list[tuple[str, CheckSpec]] = []  # (reserved ID that its file still has, the renamed check)
 
     async def load_states(self) -> None:
         self.states = {kept["id"]: kept for kept in await self.load(STATES, _validate_state)}
+        if self._directory is not None:
+            self.gap = await self._run(last_run.read_gap, self._directory)
+
+    async def end_gap(self) -> None:
+        """Record this run, once the stored checks have started. The worker thread first writes their new states."""
+        if self.gap is not Gap.RESTART:
+            self.states.clear()
+        self.gap = Gap.RESTART
+        if self._directory is not None:
+            await self._run(last_run.note_boot, self._directory)
+
+    async def keep_noting_run(self) -> None:
+        """Record that the agent still runs, until cancelled."""
+        while True:
+            await asyncio.sleep(last_run.TOUCH_EVERY_S)
+            if self._directory is not None:
+                await self._run(last_run.touch, self._directory)
 
     async def load_services(self) -> list[Json]:
         return await self.load("services", _validate_service)

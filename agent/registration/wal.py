@@ -41,7 +41,7 @@ class WriteAheadLog:
     def __init__(self, directory: Path, *, boot_id: str = "") -> None:
         self._directory = directory
         self._path = directory / "recent"
-        self._boot_id = boot_id or _this_boot()
+        self._boot_id = boot_id or this_boot()
         self._fd = -1
         self._size = self._begun_with = 0
         self._changed: set[Path] = set()  # files that may not have been flushed to disk yet
@@ -141,7 +141,7 @@ class WriteAheadLog:
         return _checked({"file": name, "data": None if data is None else data.decode()})
 
 
-def _this_boot() -> str:
+def this_boot() -> str:
     try:
         return _BOOT_ID.read_text("ascii").strip()
     except OSError:

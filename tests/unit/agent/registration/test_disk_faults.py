@@ -66,7 +66,7 @@ async def test_instance_stays_out_of_service_across_reboots_on_a_full_disk(tmp_p
             assert is_in_service(local)
             await DRAINS[drain](local)
             assert not is_in_service(local)
-        monkeypatch.setattr(wal, "_this_boot", lambda: "later")
+        monkeypatch.setattr(wal, "this_boot", lambda: "later")
         for _ in range(2):
             async with running(tmp_path) as local:
                 assert not is_in_service(local)

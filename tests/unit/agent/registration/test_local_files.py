@@ -68,7 +68,7 @@ async def test_a_file_that_cannot_be_written_fails_alone(tmp_path: Path, monkeyp
 async def test_after_a_reboot_the_state_of_a_check_is_the_last_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(wal, "_this_boot", lambda: "one")
+    monkeypatch.setattr(wal, "this_boot", lambda: "one")
     files = Files(tmp_path)
     for status in ("passing", "critical"):
         await files.save("checks", "c", {})
@@ -76,7 +76,7 @@ async def test_after_a_reboot_the_state_of_a_check_is_the_last_one(
         await files.load(STATES)  # it is written by then
         if status == "passing":
             await files.remove(("checks", "c"), (STATES, "c"))
-    monkeypatch.setattr(wal, "_this_boot", lambda: "two")
+    monkeypatch.setattr(wal, "this_boot", lambda: "two")
     again = Files(tmp_path)
     assert await again.load(STATES) == [{"status": "critical"}]
     await files.close()
