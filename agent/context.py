@@ -18,6 +18,7 @@ from rostra.agent.cluster.caching.known_locks import KnownLocks
 from rostra.agent.cluster.caching.listing_indexes import ListingIndexes
 from rostra.agent.cluster.caching.start_index import StartIndex
 from rostra.agent.cluster.contact import Contact
+from rostra.agent.cluster.interface import SickServer
 from rostra.agent.cluster.sites.datacenters import Datacenters, Site
 from rostra.agent.cluster.sites.remote_policy import RemotePolicy
 from rostra.agent.fast_path import FastPath
@@ -101,6 +102,7 @@ class Agent:
     #: Like `authorize`, but it may lag behind a change of the token: see `AgentAuthorizers.recent`.
     authorize_recent: Callable[[Caller], Awaitable[Known]] | None = None
     contact: Contact = field(default_factory=Contact.established)
+    sick_server: Callable[[], SickServer | None] = field(default=lambda: None)
     start_index: StartIndex = field(default_factory=StartIndex)
     known_locks: KnownLocks = field(default_factory=KnownLocks)
     listing_indexes: ListingIndexes = field(default_factory=ListingIndexes)

@@ -95,6 +95,13 @@ class Delta(Generic[R]):
     is_resumed: bool = False
 
 
+class SickServer(NamedTuple):
+    """A server that the agent has found not to be current. `problem` is a sentence that names it."""
+
+    name: str
+    problem: str
+
+
 class Servers(Protocol):
     lag: ServerLag
     #: The hello of the latest connection.

@@ -90,6 +90,8 @@ class ServerStatus(NamedTuple):
     clock_off_s: float | None = None  # its clock is at least this far ahead of ours
     is_here: bool = False  # it is the server of this host
     near: tuple[tuple[str, str], ...] | None = None  # limits that it is close to, as (problem, fix)
+    has_leader: bool = False  # an older server does not say
+    counts_us_as_server: bool = False
 
 
 class LinkStatus(NamedTuple):
@@ -194,6 +196,8 @@ class AgentStatus(NamedTuple):
     #: The conditions of the agent and the servers, as (description, remedy, is critical); None for an older agent.
     conditions: tuple[tuple[str, str, bool], ...] | None = None
     conditions_skipped: str = ""
+    #: Those conditions that name a server which is not current, as (problem, remedy).
+    sick_servers: tuple[tuple[str, str], ...] = ()
     #: None for an older agent, or for the reason in `offline_skipped`.
     offline: OfflineStatus | None = None
     offline_skipped: str = ""

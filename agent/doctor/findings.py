@@ -101,7 +101,7 @@ _NO_DATA = _not_applicable("there is no data directory")
 _API_ONLY = (
     *("http-fast-path", "consul-api", "proxy-tokens", "envoy", "config-entries", "leader", "offline-start", "parts"),
     *("links", "imports", "mesh-gateways", "link-levels", "replication", "local-overrides", "migration"),
-    *("agent-rights", "refused-traffic"),
+    *("agent-rights", "refused-traffic", "server-health"),
 )
 
 
@@ -730,18 +730,44 @@ def _admission(facts: Facts) -> Verdict:
 
 
 _RESTORE_QUORUM = "start the missing servers; if they are permanently lost, run `rostra recover plan`"
+_RESTORE_PATH = "the cluster has a quorum; open port 8300/tcp between this host and all servers, and among the servers"
 
 
 def _leader(facts: Facts) -> Verdict:
     if facts.api is None or facts.api.leader is None:
         return _no_api(facts)
-    fix = _RESTORE_QUORUM
-    if facts.config is not None and facts.config.server:
-        fix = (
-            "if `rostra operator raft list-peers` on another server shows this server as waiting, run"
-            f" `rostra operator raft add-peer {facts.config.node_name}` there. Otherwise {fix}"
-        )
-    return [] if facts.api.leader else [Problem("the agent knows no leader, so all writes fail", fix)]
+    if facts.api.leader:
+        return []
+    problem = "the agent knows no leader, so all writes fail"
+    own_name = facts.config.node_name if facts.config is not None and facts.config.server else ""
+    admit = f"run `rostra operator raft add-peer {own_name}` there"
+    admit = f"if `rostra operator raft list-peers` on another server shows this server as waiting, {admit}"
+    if led := next((one for one in facts.servers or () if one.has_leader), None):
+        is_unadmitted = own_name and not led.counts_us_as_server
+        fix = admit if is_unadmitted else _RESTORE_PATH
+        return [Problem(f"{problem} here, although {_called(led)} has one", fix)]
+    return [Problem(problem, f"{admit}. Otherwise {_RESTORE_QUORUM}" if own_name else _RESTORE_QUORUM)]
+
+
+def _server_health(facts: Facts) -> Verdict:
+    """Fail only on a server. A client uses another server, so it gets notes."""
+    if facts.api is None or facts.api.error:
+        return _no_api(facts)
+    if facts.api.conditions_skipped:
+        return NotRun(facts.api.conditions_skipped)
+    if facts.config is None or not facts.config.server:
+        return []
+    unreachable = [f"({one.address})" for one in facts.servers or () if one.unreachable]
+    problems = [Problem(*one) for one in facts.api.sick_servers if not any(at in one[0] for at in unreachable)]
+    if facts.api.sick_servers and not problems:
+        return NotRun("a server is unreachable")
+    return problems
+
+
+def _server_health_notes(facts: Facts) -> list[str]:
+    if facts.api is None or (facts.config is not None and facts.config.server):
+        return []
+    return [f"{found}. Fix: {remedy}" for found, remedy in facts.api.sick_servers]
 
 
 _STORE_THE_MESH = (
@@ -1190,6 +1216,14 @@ TESTS = (
         _RESTORE_QUORUM,
         _leader,
         ("server-ports", "trust", "admission", "server"),
+    ),
+    Test(
+        "server-health",
+        "all servers are healthy and current",
+        "see `rostra operator autopilot state`",
+        _server_health,
+        ("server",),
+        notes=_server_health_notes,
     ),
     Test(
         "offline-start",

@@ -236,6 +236,8 @@ async def _greet(address: str, identity: NodeIdentity, protocol: str, about: Map
         version=str(said.get("version", ""))[:64],
         clock_off_s=off_s,
         near=_near(said.get("near")),
+        has_leader=said.get("has_leader") is True,
+        counts_us_as_server=said.get("is_server") is True,
     )
 
 

@@ -104,6 +104,7 @@ def build_agent(
         reload=lambda: lifetime.shielded("reload", reload()),
         authorize=authorize,
         authorize_recent=authorize_recent,
+        sick_server=link.sick_server,
         contact=link.contact,
     )
     return agent, reload

@@ -10,6 +10,7 @@ from rostra.runtime.observability import conditions
 from rostra.runtime.observability import log as logging
 from rostra.server.leader.departures import long_failed
 from rostra.server.leader.startup import Startup
+from rostra.server.methods.sick_servers import unhealthy_servers
 from rostra.server.node.heavy_clients import HeavyClient
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
@@ -20,6 +21,7 @@ from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest
 from rostra.wire.methods import Done, NoArguments, RowFields
+from rostra.wire.methods.raft import ClusterHealth
 from rostra.wire.methods.status import (
     LIST_SERVERS,
     LOG_CONFIGURE,
@@ -49,7 +51,9 @@ class StatusMethods:
         metrics: Callable[[Tables], dict[str, Any]],
         settings: ServerSettings,
         startup: Startup,
+        health: Callable[[], ClusterHealth],
     ) -> None:
+        self._health = health
         self._startup = startup
         self._node = node
         self._servers = servers
@@ -93,6 +97,7 @@ class StatusMethods:
         names_tokens = args.get("tokens") is True and self._node.can(caller).acl_read()
         own = conditions.current() + self._node.heavy_clients.conditions(names_tokens=names_tokens)
         if self._node.is_leader:
+            own += unhealthy_servers(self._health(), self._node.wall_ms())
             own += await long_failed(self._node, self._settings.reconnect_timeout_s)
         found: dict[str, Sequence[RowFields]] = {self._node.name: [tuple(each) for each in own]}
         if not args.get("own"):

@@ -538,7 +538,8 @@ class Endpoint:
         peer.about = message
         answer = {"refusal": await self._refusal(peer), "at_ms": int(self._node.trusted_clock.host_time() * 1000)}
         near = () if peer.join_token else self.capacity.near()
-        connection.send(hello("ok", **self._about(), **answer, near=near))
+        quorum = {"has_leader": self._node.leader_id is not None, "is_server": bool(self._server_key(peer.key_hash))}
+        connection.send(hello("ok", **self._about(), **answer, **quorum, near=near))
         connection.close()
 
     async def _serve_agent(self, connection: FrameConnection, peer: Peer, message: dict[str, object]) -> None:

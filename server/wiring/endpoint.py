@@ -89,7 +89,9 @@ def _handlers(host: Host, parts: Parts, metrics: Measure) -> dict[str, MethodHan
         **parts.member_methods.table,
         **RaftMethods(node, parts.roster, parts.autopilot).table,
         **SessionMethods(node, parts.leader).table,
-        **StatusMethods(node, parts.servers.listed, metrics, host.settings, parts.startup).table,
+        **StatusMethods(
+            node, parts.servers.listed, metrics, host.settings, parts.startup, parts.autopilot.health
+        ).table,
         **OwnNodeMethods(node).table,
         **ReportMethods(node).table,
         **parts.certificates.table,

@@ -37,6 +37,12 @@ ConditionsRequest = TypedDict("ConditionsRequest", {"own": NotRequired[bool], "t
 #: Return the conditions (`runtime/observability/conditions.py`) by server name: of all that respond or, if `own`, of
 #: the called one. With `tokens`, which needs acl:read, those of HEAVY_CLIENT_PART name the client's token.
 SERVER_CONDITIONS = ReadMethod[ConditionsRequest, dict[str, Sequence[RowFields]]]("server.conditions")
+#: The part of the conditions that name a server which is not current. The leader and that server's agents report them.
+SERVER_HEALTH_PART = "server health"
+SICK_SERVER_REMEDY = (
+    "Check the process, the disk and the network of {server}, including port 8300/tcp between it and the other servers."
+    " Restart no other server meanwhile."
+)
 HEAVY_CLIENT_PART = "heavy client"
 HeavyClientReport = TypedDict("HeavyClientReport", {"route": str, "usage": Sequence[int]})
 #: Report that the caller makes many large reads at the calling agent. See `Usage` in

@@ -12,7 +12,7 @@ from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability.conditions import Condition
 from rostra.wire.errors import RostraError
-from rostra.wire.methods.status import HEAVY_CLIENT_PART, SERVER_CONDITIONS
+from rostra.wire.methods.status import HEAVY_CLIENT_PART, SERVER_CONDITIONS, SERVER_HEALTH_PART, SICK_SERVER_REMEDY
 
 #: The time limits for the first request to the servers, and for both. `rostra doctor` waits 2 s in all.
 ASK_S = 1.2
@@ -25,6 +25,9 @@ async def list_conditions(request: Request, agent: Agent) -> Response:
     the agent's data directory.
     """
     found = [_as_json(agent.node_name, "agent", each) for each in conditions.current()]
+    if sick := agent.sick_server():
+        condition = Condition(SERVER_HEALTH_PART, sick.problem, SICK_SERVER_REMEDY.format(server=sick.name), False, 0)
+        found.append(_as_json(agent.node_name, "agent", condition))
     servers = {}
     began = time.monotonic()
     with suppress(RostraError, TimeoutError):  # no server is reachable, or it runs an older version

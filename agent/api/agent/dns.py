@@ -144,7 +144,7 @@ async def _explained(agent: Agent, text: str, kind: str, token: str) -> dict[str
             "Rcode": rcode,
             "Answer": answer,
             "AtOnce": min(filter(None, (config.udp_answer_limit, config.a_record_limit)), default=0),
-            "Source": about_sites("cached", about) if sites else about_watch(source.age_s),
+            "Source": about_sites("cached", about) if sites else about_watch(agent, source.age_s),
             "Candidates": candidates,
         }
     finally:

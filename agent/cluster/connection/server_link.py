@@ -40,7 +40,7 @@ from rostra.agent.cluster.contact import (
     Contact,
     Phase,
 )
-from rostra.agent.cluster.interface import Barrier, Fetched, Key, Mode, R, Read, ReadAnswer
+from rostra.agent.cluster.interface import Barrier, Fetched, Key, Mode, R, Read, ReadAnswer, SickServer
 from rostra.runtime.caches.limited_map import LimitedMap
 from rostra.runtime.concurrency.backoff import NO_JITTER, Backoff
 from rostra.runtime.concurrency.single_flight import SingleFlight
@@ -98,7 +98,11 @@ class Sickness:
     address: ServerAddress
     name: str
     symptom: str
-    left_at: float | None = None
+    left_at: float = -math.inf
+
+    @property
+    def is_recently_left(self) -> bool:
+        return time.monotonic() - self.left_at < DISTRUST_S
 
 
 class ServerLink(ServerRequests):
@@ -181,6 +185,22 @@ class ServerLink(ServerRequests):
     def has_open_transfer(self) -> bool:
         """True while a snapshot or another stream is transferred. It cannot be retried, and may slow the server."""
         return any(requests.has_open_stream for requests in (self, *self.remote.values()))
+
+    def sick_server(self) -> SickServer | None:
+        """Describe the server that is suspect now, or that the agent avoids. A client tells of that for some time."""
+        sickness = self.sickness
+        if sickness is None:
+            return None
+        name = sickness.name
+        if self.is_suspect.is_set():
+            return SickServer(name, f"this agent's server {name} is not current: {sickness.symptom}")
+        if self._has_own_server:
+            is_avoided = self.uses_fallback and not self.has_own_server_exited
+        else:
+            is_avoided = sickness.is_recently_left
+        if not is_avoided:
+            return None
+        return SickServer(name, f"this agent has left server {name}, which was not current: {sickness.symptom}")
 
     def measure(self, metrics: Metrics) -> None:
         metrics.gauge("session.connected", lambda: int(self.connected))

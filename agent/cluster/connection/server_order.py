@@ -9,14 +9,12 @@ from __future__ import annotations
 
 import asyncio
 import random
-import time
 from collections.abc import Iterable
 from hashlib import blake2b
 
 from rostra.agent.cluster.connection.dialed import ServerAddress
 from rostra.agent.cluster.connection.known_servers import EVERY_S, KnownServers
 from rostra.agent.cluster.connection.server_link import ServerLink, Sickness
-from rostra.agent.cluster.contact import DISTRUST_S
 
 
 def in_order(servers: Iterable[ServerAddress], node: str) -> list[ServerAddress]:
@@ -33,6 +31,4 @@ async def go_to_replicas(session: ServerLink, known: KnownServers, node: str, ev
 
 
 def _was_sick(sickness: Sickness | None, server: ServerAddress) -> bool:
-    if sickness is None or sickness.left_at is None:
-        return False
-    return sickness.address == server and time.monotonic() - sickness.left_at < DISTRUST_S
+    return sickness is not None and sickness.address == server and sickness.is_recently_left

@@ -78,7 +78,8 @@ class SickServers:
     async def _move_if_better(self, address: ServerAddress, own: asyncio.Future[bool], other: ServerAddress) -> None:
         link = self.link
         with suppress(RostraError, TimeoutError):
-            async with asyncio.timeout(BETTER_S + patience_s(link.contact.fleet())):
+            # The handshake of a server's agent does not queue behind those of the clients.
+            async with asyncio.timeout(BETTER_S + (0 if address.path else patience_s(link.contact.fleet()))):
                 dialed = await link.dial(other)
             with closing(dialed):
                 if await dialed.serves_reads(within_s=BETTER_S):

@@ -69,7 +69,7 @@ def with_source(candidates: bytes, agent: Agent, mode: Mode, barrier: Barrier, a
             "stale", True, f"the last known result of an unreachable datacenter, {barrier.age_s:.0f} s old"
         )
     elif age_s is not None:
-        source = about_watch(age_s)
+        source = about_watch(agent, age_s)
     elif mode == "stale":
         heard = f"heard from the leader {barrier.last_contact_ms} ms ago" if barrier.known_leader else "knows no leader"
         source = _source("stale", not barrier.known_leader or barrier.last_contact_ms > 0, f"a server that {heard}")
@@ -86,14 +86,19 @@ def with_source(candidates: bytes, agent: Agent, mode: Mode, barrier: Barrier, a
     return b'{"Source":%s,"Candidates":%s}' % (dump_json(source), candidates)
 
 
-def about_watch(age_s: float) -> dict[str, object]:
+def about_watch(agent: Agent, age_s: float) -> dict[str, object]:
     """Return the `Source` object for rows from the agent's cache.
 
-    `age_s` is the time since the agent lost its connection to the servers, or 0 if it is connected.
+    `age_s` is the time since the agent's server was last current, or 0 if it still is.
     """
+    sick = agent.home.sick_server()
     if age_s <= 0:
-        return _source("cached", False, "this agent's cache, which the servers keep up to date")
-    return _source("cached", True, f"this agent's cache from when it lost the servers, {age_s:.0f} s ago")
+        text = "this agent's cache, which the servers keep up to date"
+    elif sick and agent.servers.connected:
+        text = f"this agent's cache from {age_s:.0f} s ago"
+    else:
+        text = f"this agent's cache from when it lost the servers, {age_s:.0f} s ago"
+    return _source("cached", age_s > 0, f"{text}; {sick.problem}" if sick else text)
 
 
 def about_site(agent: Agent, name: str, age_s: float, problem: str, *, is_missing: bool = False) -> Json:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import signal
 
 import pytest
@@ -13,12 +12,15 @@ from tests.support.slow_sync import SlowSync, compiled
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.e2e, pytest.mark.alone]
 
 SERVERS = ["s1", "s2", "s3"]
-HUNG_MS = 15_000
+HUNG_MS = 20_000
 
 
 def server_of(agent: Agent) -> str:
-    lines = [line for line in agent.process.lines if "connected to a server" in line]
-    return re.findall(r"name=(\w+)", lines[-1])[0]
+    return agent.api.get("/v1/agent/self").json()["Stats"]["agent"]["connected_to"]
+
+
+def conditions(agent: Agent) -> str:
+    return agent.api.get("/v1/agent/conditions").text
 
 
 @pytest.mark.parametrize("illness", ["hung disk", "frozen process"])
@@ -59,6 +61,10 @@ def test_agents_leave_a_sick_follower_and_no_read_fails(processes: Processes, il
             eventually("the second address", lambda agent=agent: resolves(agent, "10.0.0.2"))
             assert server_of(agent) != sick.name
         assert sick.api.get("/v1/status/leader").json().startswith(leader.host)
+        for agent in (sick, client):
+            assert f"has left server {sick.name}" in agent.api.get("/v1/agent/dns/db.service.consul").text
+        for agent in cluster.agents.values():
+            eventually("the leader's verdict", lambda agent=agent: f"finds server {sick.name}" in conditions(agent))
     finally:
         disks[sick.name].normal()
         send(pid, signal.SIGCONT)

@@ -86,8 +86,39 @@ def test_servers_that_distrust_this_node_are_not_reported_as_an_outage() -> None
     assert list(faults(replace(WELL, api=expired, servers=servers))) == ["trust"]
 
 
+SICK = api(sick_servers=(("the leader s1 finds server s2 (10.0.0.2:8300) unhealthy: it lags", "check its disk"),))
+
+
+def test_sick_server_is_a_note_on_a_client() -> None:
+    facts = replace(WELL, api=SICK, config=replace(CONFIG, server=False))
+    (finding,) = (one for one in examine(facts) if one.name == "server-health")
+    assert finding.status == HEALTHY
+    assert "server s2" in finding.found
+
+
+def test_unreachable_server_is_reported_once() -> None:
+    facts = replace(WELL, api=SICK, servers=(S1, S2._replace(unreachable="refused")))
+    assert list(faults(facts)) == ["server-ports"]
+
+
+@pytest.mark.parametrize(
+    ("other", "is_server", "expected"),
+    [
+        (S2, True, {"add-peer", "recover plan", "missing"}),
+        (S2._replace(has_leader=True, counts_us_as_server=True), True, {"8300"}),
+        (S2._replace(has_leader=True), False, {"8300"}),
+        (S2._replace(has_leader=True), True, {"add-peer"}),  # it was never admitted
+    ],
+)
+def test_no_recovery_is_suggested_while_a_quorum_exists(other: ServerStatus, is_server: bool, expected: set) -> None:
+    facts = replace(WELL, api=api(leader=""), servers=(S1, other), config=replace(CONFIG, server=is_server))
+    (finding,) = (one for one in examine(facts) if one.name == "leader")
+    assert {word for word in ("add-peer", "recover plan", "missing", "8300") if word in finding.fix} == expected
+
+
 HIDDEN = File("/etc/rostra.d/b.hcl", 0, 0, FILE | 0o640)
 CASES: list[tuple[str, str, dict[str, Any]]] = [
+    ("server-health", "finds server s2", {"api": SICK}),
     ("firewall", "can reach the cluster's ports", {"has_firewall_rules": False}),
     ("redirect", "bypass the proxy", {"redirects": (Redirect("rostra_redirect_15001", False, True),)}),
     ("settings", "nothing is denied", {"config": replace(CONFIG, exposures=("nothing is denied",))}),

@@ -140,8 +140,8 @@ async def test_waiting_read_succeeds_at_a_better_server(site: Site, is_server: b
     site.servers[0].sicken(ping)
     assert (await site.link.barrier("default")).known_leader
     assert site.link.server_hello["name"] == "b"
-    assert site.link.sickness.name == "a"
-    assert symptom in site.link.sickness.symptom
+    assert site.link.sick_server().name == "a"
+    assert symptom in site.link.sick_server().problem
 
 
 async def test_agent_without_reads_moves_past_another_sick_server(site: Site) -> None:
@@ -196,6 +196,7 @@ async def test_agent_returns_to_its_own_server_and_waits_longer_after_a_relapse(
     assert await site.link.call(SERVER_METRICS, {}) == "a"
     site.servers[0].recover()
     await site.uses("a")
+    assert site.link.sick_server() is None
     assert site.fallback.recovery_s() == 2 * first_s
 
 
