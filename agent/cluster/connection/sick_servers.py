@@ -20,7 +20,7 @@ from rostra.agent.cluster.connection.server_link import ServerLink
 from rostra.agent.cluster.contact import BETTER_S, PROBE_S
 from rostra.runtime.concurrency.backoff import Backoff
 from rostra.runtime.observability.log import get
-from rostra.wire.conventions.jitter import patience_s, spread_s
+from rostra.wire.conventions.jitter import spread_s
 from rostra.wire.errors import RostraError
 
 log = get("servers")
@@ -53,16 +53,19 @@ class SickServers:
         if address is None or not link.is_suspect.is_set():
             return
         own = asyncio.ensure_future(self._serves_reads())
+        trials: list[asyncio.Future[None]] = []
         try:
-            delay_s = 0.0 if address.path else random.uniform(0, spread_s(link.contact.fleet(), is_first=True))  # noqa: S311
-            await asyncio.wait([own], timeout=PROBE_S + delay_s)
+            jitter_s = 0.0 if address.path else spread_s(link.contact.fleet(), is_first=True)
+            await asyncio.wait([own], timeout=PROBE_S + random.uniform(0, jitter_s))  # noqa: S311 - guards nothing
             for other in link.in_order_of_trust(self.candidates()):
-                if not self._should_leave(address, own):
-                    return
-                if other.key_hash != address.key_hash:
-                    await self._move_if_better(address, own, other)
+                if other.key_hash != address.key_hash and self._should_leave(address, own):
+                    # A slow trial goes on beside the next one, because a busy server queues its handshakes.
+                    trials.append(asyncio.ensure_future(self._move_if_better(address, own, other)))
+                    await asyncio.wait(trials[-1:], timeout=BETTER_S)
+            await asyncio.gather(*trials)
         finally:
-            own.cancel()
+            for task in (own, *trials):
+                task.cancel()
 
     async def _serves_reads(self) -> bool:
         with suppress(RostraError):
@@ -76,16 +79,11 @@ class SickServers:
         return link.address == address and link.is_suspect.is_set() and not has_served and not link.has_open_transfer
 
     async def _move_if_better(self, address: ServerAddress, own: asyncio.Future[bool], other: ServerAddress) -> None:
-        link = self.link
-        with suppress(RostraError, TimeoutError):
-            # The handshake of a server's agent does not queue behind those of the clients.
-            async with asyncio.timeout(BETTER_S + (0 if address.path else patience_s(link.contact.fleet()))):
-                dialed = await link.dial(other)
-            with closing(dialed):
-                if await dialed.serves_reads(within_s=BETTER_S):
-                    await asyncio.wait([own], timeout=PROBE_S)
-                    if self._should_leave(address, own):
-                        self._leave(dialed)
+        with suppress(RostraError), closing(await self.link.dial(other)) as dialed:
+            if await dialed.serves_reads(within_s=BETTER_S):
+                await asyncio.wait([own], timeout=PROBE_S)
+                if self._should_leave(address, own):
+                    self._leave(dialed)
 
     def _leave(self, better: Dialed) -> None:
         link = self.link

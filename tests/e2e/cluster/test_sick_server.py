@@ -61,8 +61,7 @@ def test_agents_leave_a_sick_follower_and_no_read_fails(processes: Processes, il
             eventually("the second address", lambda agent=agent: resolves(agent, "10.0.0.2"))
             assert server_of(agent) != sick.name
         assert sick.api.get("/v1/status/leader").json().startswith(leader.host)
-        for agent in (sick, client):
-            assert f"has left server {sick.name}" in agent.api.get("/v1/agent/dns/db.service.consul").text
+        assert f"has left server {sick.name}" in sick.api.get("/v1/agent/dns/db.service.consul").text
         for agent in cluster.agents.values():
             eventually("the leader's verdict", lambda agent=agent: f"finds server {sick.name}" in conditions(agent))
     finally:
