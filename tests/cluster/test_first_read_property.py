@@ -1,25 +1,40 @@
-"""The fast path and the normal path give the same responses among writes, revocations and leader changes."""
+"""The fast path and the normal path give the same responses among writes, revocations and leader changes.
+
+With offline state, they also store the same services and tokens, and so give the same responses in an outage.
+"""
 
 from __future__ import annotations
 
 import random
 import re
+from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
+from dataclasses import replace
+from pathlib import Path
 from unittest.mock import patch
 
 import pytest
 
 from rostra.agent.cluster.access.authorizers import AgentAuthorizers
+from rostra.agent.cluster.access.token_watches import TokenWatches
 from rostra.agent.cluster.caching.cache import Results
+from rostra.agent.cluster.contact import Phase
 from rostra.agent.config import Config
 from rostra.agent.context import CurrentConfig
 from rostra.agent.http.admission.auth_throttle import AuthThrottle
 from rostra.agent.http.server.app import HttpServer
+from rostra.agent.offline.state import OfflineState
+from rostra.agent.proxycfg.leaf import Leaves
+from rostra.agent.proxycfg.snapshots import ProxyConfigs
+from rostra.agent.registration.anti_entropy import AntiEntropy, NodeIdentity
+from rostra.agent.registration.local import LocalAgent
 from rostra.agent.routes import all_routes
+from rostra.runtime.concurrency.tasks import Tasks
 from rostra.wire.errors import RostraError
 from tests.support.acl_cluster import MANAGEMENT_TOKEN, AclCluster, manage
 from tests.support.api.reads import Client, without_date
 from tests.support.api.server import Api
+from tests.support.offline_host import OWNER
 from tests.support.partial_agent import partial_agent
 from tests.support.waiting import eventually
 
@@ -39,9 +54,32 @@ PATHS = (
 )
 
 
-async def start_api(stack: AsyncExitStack, link, consul_api: str) -> tuple[Api, Client]:
-    config = CurrentConfig(Config(acl_enabled=True, acl_default_policy="deny", consul_api=consul_api))
-    agent = partial_agent(link, Results(link), node_name="s1", current_config=config, authorize=AgentAuthorizers(link))
+async def start_offline_state(stack: AsyncExitStack, link, results: Results, config: Config) -> OfflineState:
+    local = LocalAgent(node="s1")
+    leaves = Leaves(link, results, "dc1", watches=TokenWatches(link))
+    proxies = ProxyConfigs(local, leaves, results, "dc1", "127.0.0.1")
+    sync = AntiEntropy(local, link, results, NodeIdentity("s1", "", "127.0.0.1", "dc1"))
+    offline = OfflineState(config, link.contact, lambda: OWNER, sync, proxies)
+    await offline.start()
+    tasks = Tasks("test")
+    tasks.start("offline state", offline.run())
+    for stop in (offline.close, leaves.watches.stop, tasks.stop):
+        stack.push_async_callback(stop)
+    return offline
+
+
+async def start_api(stack: AsyncExitStack, link, consul_api: str, data_dir: Path | None) -> tuple[Api, Client]:
+    """With a `data_dir`, the agent has offline state."""
+    config = Config(acl_enabled=True, acl_default_policy="deny", consul_api=consul_api)
+    results = Results(link)
+    offline = None
+    if data_dir is not None:
+        data_dir.mkdir()
+        config = replace(config, data_dir=str(data_dir), offline_http=True, offline_key_prefixes=("a",))
+        offline = await start_offline_state(stack, link, results, config)
+    authorize = AgentAuthorizers(link, store=offline and offline.tokens)
+    parts = {"current_config": CurrentConfig(config), "authorize": authorize, "offline": offline}
+    agent = partial_agent(link, results, node_name="s1", contact=link.contact, **parts)
     http = HttpServer(agent, routes=all_routes())
     stack.push_async_callback(agent.results.close)
     stack.push_async_callback(http.close, 1.0)
@@ -106,7 +144,7 @@ class Workload:
 async def response(client: Client, request: bytes) -> tuple[set[bytes], bytes]:
     """Return a response without the values that depend on the time."""
     head, body = await client.ask(request)
-    return without_date(re.sub(rb"(LastContact|KnownLeader): \w+", rb"\1", head)), body
+    return without_date(re.sub(rb"(LastContact|KnownLeader|Age): \w+", rb"\1", head)), body
 
 
 async def change_leader(cluster: AclCluster) -> None:
@@ -116,14 +154,39 @@ async def change_leader(cluster: AclCluster) -> None:
             await previous.node.raft.transfer()
 
 
-@pytest.mark.parametrize(("seed", "consul_api"), [(1, "1.8"), (2, "1.22")])
-async def test_both_paths_give_the_same_response(tmp_path, monkeypatch, seed, consul_api):
+def record_uses(stack: AsyncExitStack, offline: OfflineState) -> Callable[[], tuple[set, set]]:
+    """Return a function that tells which reads and tokens have been noted for the stored state."""
+    reads = stack.enter_context(patch.object(offline.reads, "note", wraps=offline.reads.note))
+    tokens = stack.enter_context(patch.object(offline.tokens, "note_presented", wraps=offline.tokens.note_presented))
+    return lambda: ({call.args[:2] for call in reads.call_args_list}, {call.args for call in tokens.call_args_list})
+
+
+async def compare_in_an_outage(apis: list[Api], clients: list[Client]) -> None:
+    """Compare the stored services. Their forms are known, so the fast path has to decline them."""
+    paths = [path.format(name) for path in PATHS if "service" in path for name in ("web", "db")]
+    requests = [f"GET /v1/{path} HTTP/1.1\r\nHost: x\r\nX-Consul-Token: {MANAGEMENT_TOKEN}\r\n\r\n" for path in paths]
+    for api, client in zip(apis, clients, strict=True):
+        for request in requests:
+            await client.ask(request.encode())
+        await eventually(lambda api=api: api.agent.offline.tokens.reader(MANAGEMENT_TOKEN))
+        api.servers.suspend("an outage")
+        await eventually(lambda api=api: api.agent.offline.outage.phase >= Phase.OUTAGE)
+    for request in requests:
+        got, expected = [await response(client, request.encode()) for client in clients]
+        assert b"HTTP/1.1 200 OK" in got[0], request
+        assert got == expected, request
+
+
+@pytest.mark.parametrize(("seed", "consul_api", "is_stored"), [(1, "1.8", False), (2, "1.22", True)])
+async def test_both_paths_give_the_same_response(tmp_path, monkeypatch, seed, consul_api, is_stored):
     monkeypatch.setattr(AuthThrottle, "wait_s", lambda self, address: 0)
     async with AclCluster(tmp_path) as cluster, AsyncExitStack() as stack:
         server = await cluster.leading()
         await eventually(lambda: server.node.tables.accessors, what="the management token exists")
-        fast_api, fast = await start_api(stack, cluster.session(server), consul_api)
-        normal_api, normal = await start_api(stack, cluster.session(server), consul_api)
+        directories = [tmp_path / name if is_stored else None for name in ("fast", "normal")]
+        fast_api, fast = await start_api(stack, cluster.session(server), consul_api, directories[0])
+        normal_api, normal = await start_api(stack, cluster.session(server), consul_api, directories[1])
+        uses = [record_uses(stack, api.agent.offline) for api in (fast_api, normal_api) if is_stored]
         normal_api.server.fast_reads.enabled = False
         first_reads = fast_api.server.first_reads
         responded = stack.enter_context(patch.object(first_reads, "_respond", wraps=first_reads._respond))
@@ -145,3 +208,6 @@ async def test_both_paths_give_the_same_response(tmp_path, monkeypatch, seed, co
                 compared += 1
         assert compared > 500
         assert responded.call_count > 50
+        if is_stored:
+            assert uses[0]() == uses[1]()
+            await compare_in_an_outage([fast_api, normal_api], [fast, normal])
