@@ -35,6 +35,7 @@ SCENARIOS: dict[str, dict[str, Any]] = {
     "service": {"agents": 1000, "hot": 5000, "rate": 10.0, "instances": 0, "watched": 0, "no_dns": True},
     "kill-server": {},
     "kill-leader": {},
+    "sick-server": {"agents": 1000, "watch_s": 40.0},
     "flap": {"seconds": 28.0},
     "cold": {"seconds": 0.0},
     "restart": {},
@@ -43,7 +44,7 @@ SCENARIOS: dict[str, dict[str, Any]] = {
     "certificates": {"patience": 180.0},
     "intention": {"rate": 0.5},
 }
-ONLY_REAL = ("model", "catalog", "cold", "restart", "stall", "certificates", "intention")
+ONLY_REAL = ("model", "catalog", "sick-server", "cold", "restart", "stall", "certificates", "intention")
 
 
 def model() -> None:
@@ -177,7 +178,7 @@ def play(options: argparse.Namespace) -> int:
     else:
         from bench.fleet.real import real_stage
 
-        made = real_stage(layout, options.per_process)
+        made = real_stage(layout, options.per_process, has_slow_disks=options.scenario == "sick-server")
     how = "on the virtual clock" if options.virtual else "on real sockets"
     features = f"{'with' if layout.has_dns else 'no'} DNS, {'with' if layout.has_acls else 'no'} ACLs"
     servers = f"{layout.voters} voters, {layout.replicas} replicas"

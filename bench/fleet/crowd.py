@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import time
+import uuid
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
@@ -20,17 +21,22 @@ from bench.fleet.tokens import MANAGEMENT
 from rostra.runtime.concurrency.tasks import Tasks
 from rostra.server.state.discovery.catalog import SERF_HEALTH, Nodes, Register, ServiceNames
 from rostra.server.state.discovery.health import Checks, ServiceInstances
-from rostra.server.state.engine.rows import CheckRow, read_row
+from rostra.server.state.engine.rows import CheckRow, KVRow, read_row
+from rostra.server.state.key_value.kv import ListKeys, SetKey
+from rostra.server.state.key_value.session import CreateSession
 from rostra.server.state.mesh.intention import SetIntention
 from rostra.wire.caller import Caller
 from rostra.wire.errors import RostraError
 
 LOOK_S = 0.05
 PROXY = "mesh-proxy"
+LOCKS = "locks/"
 WRITES_AT_ONCE = 128
 
 
 class Crowd:
+    _reads: Awaitable[list[Any]]
+
     def __init__(self, layout: Layout, numbers: Iterable[int], make: Callable[[int, Tally], LightAgent]) -> None:
         self._layout = layout
         self._tally = Tally()
@@ -193,6 +199,35 @@ class Crowd:
         names = {BEACON}.union(*map(layout.watched_by, range(layout.agents)))
         beacons = (Register(BEACON, "192.0.2.1", service={"id": n, "name": n}) for n in sorted(names))
         await _write_all(link, beacons, self._operator)
+
+    async def write_megabyte(self, not_at: str) -> None:
+        """Write more than the leader sends to a follower without an acknowledgement."""
+        await _write_all(self._link(not_at), (SetKey(f"large/{n}", bytes(1 << 18)) for n in range(4)), self._operator)
+
+    async def lock(self) -> None:
+        """Let each agent hold a lock, with a session that ends if its node fails."""
+
+        async def lock(agent: LightAgent) -> None:
+            name = agent.parts.node_name
+            session = str(uuid.uuid4())
+            commands = CreateSession(id=session, node=name), SetKey(f"{LOCKS}{name}", b"", acquire=session)
+            for command in commands:
+                await _write_all(agent.parts.servers, [command], self._operator)
+
+        await self._each(lock, WRITES_AT_ONCE)
+
+    async def locks_held(self) -> int:
+        results = next(iter(self._agents.values())).parts.results
+        rows = (await results.fetch(ListKeys(LOCKS), token=self._operator.token)).rows
+        return sum(bool(read_row(KVRow, row).session) for row in rows.values())
+
+    async def begin_reads(self) -> None:
+        """Start a default read at every agent."""
+        barriers = (agent.parts.servers.barrier("default") for agent in self._agents.values())
+        self._reads = asyncio.gather(*barriers, return_exceptions=True)
+
+    async def failed_reads(self) -> int:
+        return sum(isinstance(result, Exception) for result in await self._reads)
 
     async def deny(self, stamp: str) -> None:
         self._made[stamp] = time.monotonic()

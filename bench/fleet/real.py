@@ -25,14 +25,18 @@ from bench.processes import ENVIRONMENT, Failure, Fleet, Node, eventually, rss_m
 from bench.raft.writes import Line
 from rostra.wire.caller import Caller
 from rostra.wire.codec import encode_value
+from tests.support.slow_sync import SlowSync, compiled
 
 #: The number of agents per process that enroll, or fetch their first results, at a time.
 GENTLY = 4
 
 
 @contextmanager
-def real_stage(layout: Layout, per_process: int) -> Iterator[Real]:
-    with Servers(layout) as fleet:
+def real_stage(layout: Layout, per_process: int, *, has_slow_disks: bool = False) -> Iterator[Real]:
+    servers = Servers(layout)
+    if has_slow_disks:
+        servers.add_slow_disks()
+    with servers as fleet:
         stage = Real(layout, fleet)
         try:
             if layout.has_acls:
@@ -50,6 +54,7 @@ class Servers(Fleet):
 
     def __init__(self, layout: Layout) -> None:
         super().__init__(servers=layout.voters, clients=0, keep=True, extra=SERVER_SETTINGS if layout.has_acls else {})
+        self.disks: dict[str, SlowSync] = {}
         self._voters = self.servers
         self._replicas = layout.servers[layout.voters :]
         own = ("-node=", "-bind=", "-client=", "-data-dir=", "-bootstrap-expect=")
@@ -59,6 +64,15 @@ class Servers(Fleet):
             data_dir = self.directory / name
             arguments = [f"-node={name}", f"-bind={address}", f"-client={address}", f"-data-dir={data_dir}"]
             self.nodes[name] = Node(name, address, True, self.directory, [*arguments, *common, "-non-voting-server"])
+
+    def add_slow_disks(self) -> None:
+        """Give each server a disk that a scenario can slow down. Call this before the servers start."""
+        library = compiled(self.directory)
+        if library is None:
+            raise Failure("a slow disk needs a C compiler")
+        for name, node in self.nodes.items():
+            self.disks[name] = SlowSync(library, self.directory / f"{name}.disk")
+            node.environment = node.environment | self.disks[name].env
 
     def settle(self, within_s: float = 60.0) -> None:
         leader = eventually("a leader", within_s, lambda: self.leader(self._voters))

@@ -19,6 +19,8 @@ from bench.processes import Failure, Verdicts
 
 #: How long the agents may take to receive everything after the last change.
 STRAGGLERS_S = 10.0
+#: A sync of a hung disk outlasts the run.
+HUNG_MS = 3_600_000
 
 
 class Window:
@@ -249,6 +251,30 @@ def _lose(stage: Stage, options: Namespace, to: Verdicts, server: str) -> None:
     _judge_views(stage, options, to, f"{server} is killed with {held} sessions", window.began, bar_s)
     stage.sleep(max(0.0, window.began + options.watch_s - stage.now()))
     _judge_fault(stage, to, window.close(), health, has_bars=True)
+
+
+def sick_server(stage: Any, options: Namespace, to: Verdicts) -> None:
+    """Hang the disk of the follower with the most agents, while each agent holds a lock."""
+    _populate(stage)
+    stage.tell("lock")
+    server = _a_server(stage, leads=False)
+    health = stage.ask("health")
+    held = sum(one.get(server, 0) for one in stage.tell("where"))
+    window = Window(stage)
+    stage.fleet.disks[server].slow(HUNG_MS)
+    stage.ask("write_megabyte", not_at=server)
+    stage.ask("set_beacons", not_at=server)
+    stage.tell("begin_reads")
+    _judge_views(stage, options, to, f"the disk of {server} hangs with {held} sessions", window.began, 10)
+    failed = sum(stage.tell("failed_reads"))
+    to.add("default reads that failed meanwhile", str(failed), "0", not failed)
+    stage.sleep(max(0.0, window.began + options.watch_s - stage.now()))
+    window.close()
+    to.add(f"agents that still use {server}", str(window.held[server]), "0", not window.held[server])
+    to.add("new connections", str(window.counts["sessions"]))
+    lost = stage.layout.agents - stage.ask("locks_held")
+    to.add("locks that were lost", str(lost), "0", not lost)
+    _judge_fault(stage, to, window, health, has_bars=True)
 
 
 def restart(stage: Any, options: Namespace, to: Verdicts) -> None:
