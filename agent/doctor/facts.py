@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from rostra.agent.config import Config
+from rostra.wire.methods.status import SERVER_HEALTH_PART
 
 
 class File(NamedTuple):
@@ -265,3 +266,8 @@ class Facts:
     without_systemd: Mapping[str, str] = field(default_factory=dict)
     #: The probes that failed or timed out, each with the reason.
     unfinished: Mapping[str, str] = field(default_factory=dict)
+
+
+def names_sick_server(part: str) -> bool:
+    """Return whether the conditions of a part belong in `AgentStatus.sick_servers`."""
+    return part == SERVER_HEALTH_PART

@@ -11,8 +11,10 @@ import time
 from contextlib import suppress
 from enum import Enum
 from pathlib import Path
+from uuid import UUID
 
 from rostra.agent.registration.wal import this_boot
+from rostra.runtime.storage import damaged_files
 
 FILE_NAME = "last-run"
 TOUCH_EVERY_S = 30.0
@@ -35,20 +37,32 @@ class Gap(Enum):
 def read_gap(directory: Path) -> Gap:
     path = directory / FILE_NAME
     try:
-        if path.read_bytes() != this_boot().encode():
-            return Gap.REBOOT
-        return Gap.ABSENCE if time.time() - path.stat().st_mtime > ABSENT_S else Gap.RESTART
+        age_s = time.time() - path.stat().st_mtime
     except OSError:  # an earlier release wrote no such file
         return Gap.RESTART
+    with suppress(OSError):
+        if damaged_files.read_expendable(path, _parse) == _boot_id():
+            return Gap.ABSENCE if age_s > ABSENT_S else Gap.RESTART
+    return Gap.REBOOT
 
 
 def note_boot(directory: Path) -> None:
-    """Write the file in place, which also works on a full disk."""
-    with suppress(OSError), open(os.open(directory / FILE_NAME, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
-        file.write(this_boot().encode())
-        file.truncate()
+    with suppress(OSError):
+        damaged_files.write_expendable(directory / FILE_NAME, str(_boot_id()).encode(), _parse)
+    touch(directory)
 
 
 def touch(directory: Path) -> None:
     with suppress(OSError):
         os.utime(directory / FILE_NAME)
+
+
+def _boot_id() -> UUID:
+    try:
+        return UUID(this_boot())
+    except ValueError:  # the kernel does not say
+        return UUID(int=0)
+
+
+def _parse(data: bytes) -> UUID:
+    return UUID(data.decode("ascii"))

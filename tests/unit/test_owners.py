@@ -36,6 +36,7 @@ SEEN = {
     ("agent.doctor.examine", "_within"): "what it has not found in time is not known",
     ("agent.cluster.caching.row_set", "render"): "waited for by all who asked for the body",
     ("agent.cluster.caching.cache", "_read_by_stream"): "waited for by all who asked the question",
+    ("agent.cluster.connection.sick_servers", "_compare"): "waited for or cancelled by the same function",
     ("agent.envoy.ads", "_feed"): "waited for by the same function: the stream ends, and Envoy calls again",
     ("agent.registration.local", "done"): "waited for by the caller",
     ("agent.registration.local_files", "_commit"): "gives each who waits its outcome, whatever fails",

@@ -64,8 +64,9 @@ class SickServers:
                     await asyncio.wait(trials[-1:], timeout=BETTER_S)
             await asyncio.gather(*trials)
         finally:
-            for task in (own, *trials):
-                task.cancel()
+            own.cancel()
+            for trial in trials:
+                trial.cancel()
 
     async def _serves_reads(self) -> bool:
         with suppress(RostraError):

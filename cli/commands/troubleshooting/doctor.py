@@ -258,7 +258,7 @@ def _with_permissions(api: AgentStatus, config: Config, client: Client, tokens: 
 
 
 def _with_conditions(api: AgentStatus, client: Client) -> AgentStatus:
-    from rostra.wire.methods.status import SERVER_HEALTH_PART
+    from rostra.agent.doctor.facts import names_sick_server
 
     try:
         found = client.get(path("agent", "conditions"))["Conditions"]
@@ -266,9 +266,9 @@ def _with_conditions(api: AgentStatus, client: Client) -> AgentStatus:
         if isinstance(e, ApiError) and e.code == 404:
             return api  # an older agent
         return api._replace(conditions_skipped=f"the conditions could not be read: {e}")
-    sick = tuple((one["Problem"], one["Remedy"]) for one in found if one["Part"] == SERVER_HEALTH_PART)
+    sick = tuple((one["Problem"], one["Remedy"]) for one in found if names_sick_server(one["Part"]))
     api = api._replace(sick_servers=sick)
-    found = [one for one in found if one["Part"] != SERVER_HEALTH_PART]
+    found = [one for one in found if not names_sick_server(one["Part"])]
     describe = "{Process} {Node}, {Part}: {Problem}".format_map
     return api._replace(conditions=tuple((describe(one), one["Remedy"], one["Status"] == "critical") for one in found))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import uuid
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -27,7 +28,8 @@ GAPS = {
     "restart": lambda path: None,
     "upgrade": Path.unlink,
     "absence": lambda path: os.utime(path, (0, 0)),
-    "reboot": lambda path: path.write_text("another boot"),
+    "reboot": lambda path: path.write_text(str(uuid.uuid4())),
+    "damage": lambda path: path.write_text(""),
 }
 
 
@@ -62,7 +64,8 @@ async def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.parametrize(
-    ("gap", "expected"), [("restart", set(CHECKS)), ("upgrade", set(CHECKS)), ("absence", {"ttl"}), ("reboot", set())]
+    ("gap", "expected"),
+    [("restart", set(CHECKS)), ("upgrade", set(CHECKS)), ("absence", {"ttl"}), ("reboot", set()), ("damage", set())],
 )
 async def test_stored_status_applies_only_after_a_restart(directory: Path, gap: str, expected: set[str]) -> None:
     GAPS[gap](directory / FILE_NAME)
