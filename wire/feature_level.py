@@ -69,7 +69,9 @@ from typing import Any, NamedTuple
 #:    The RPC method `member.revoke-previous`, and the report of `member.revoke`.
 #:    A restore gives no two nodes one ID. `migration.import` raises the minimum index of KV queries.
 #:    A restore keeps the catalog rows that agents own, and settles generated tokens at once.
-LEVEL = 9
+#: 10:
+#:    The commands `failure.*`, and a member's `session_failure_timeout_ms`.
+LEVEL = 10
 #: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2
 #: The lowest value of `max_feature_level`. Tests roll back to every kept release from this level on.

@@ -19,7 +19,9 @@ from rostra.agent.http.parameters import parameters, read_body, read_parameters
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.views.api_json import Shape, session_json, ttl_text
 from rostra.mesh.fields import Many, Table
+from rostra.runtime.observability import conditions
 from rostra.server.state.discovery.catalog import SERF_HEALTH
+from rostra.server.state.engine.rows import SessionRow, read_row
 from rostra.server.state.key_value.session import (
     LOCK_DELAY_MS_MAX,
     CreateSession,
@@ -28,6 +30,7 @@ from rostra.server.state.key_value.session import (
     SessionInfo,
     Sessions,
 )
+from rostra.wire.conventions.session_failure import SESSION_FAILURE_DEFAULT_S
 from rostra.wire.methods.sessions import SESSION_RENEW
 from rostra.wire.values.durations import HOUR, MILLISECOND, SECOND, format_duration, parse_duration
 
@@ -73,7 +76,22 @@ async def create(request: Request, agent: Agent) -> Response:
         ttl="" if ttl == ttl_text(ttl_ms) else ttl,
         lock_delay_ns=-1 if delay_ns == min(delay_ms, LOCK_DELAY_MS_MAX) * MILLISECOND else max(0, delay_ns),
     )
-    return json_response({"ID": await write(agent.servers, command, request.caller)})
+    session_id = await write(agent.servers, command, request.caller)
+    _note_node(agent, node_name)
+    return json_response({"ID": session_id})
+
+
+def _note_node(agent: Agent, node_name: str) -> None:
+    """Keep the default deadline for lock holders if a session is not one of this node, whose timeout may be longer."""
+    is_own = not agent.is_remote and node_name.lower() == agent.node_name.lower()
+    if is_own or agent.config.session_failure_timeout_s <= SESSION_FAILURE_DEFAULT_S:
+        return
+    agent.contact.has_foreign_sessions = True
+    conditions.report(
+        "sessions of other nodes",
+        "a client uses a session of another node, so lock holders here give up as without `session_failure_timeout`",
+        "Let each client use the agent of its session's node, and restart this agent.",
+    )
 
 
 def _checks(body: dict[str, Any]) -> tuple[tuple[str, ...], tuple[str, ...]]:
@@ -99,6 +117,7 @@ async def renew(request: Request, agent: Agent) -> Response:
     row = await agent.servers.call(SESSION_RENEW, {"id": session_id}, caller=request.caller)
     if row is None:
         raise HttpError(404, f"Session id '{session_id}' not found")
+    _note_node(agent, read_row(SessionRow, row).node)
     return json_response([session_json(row)])
 
 

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from enum import IntEnum
 
 from rostra.wire.conventions.jitter import patience_s, spread_s
+from rostra.wire.conventions.session_failure import SESSION_FAILURE_DEFAULT_S
 
 # -- The thresholds, in ascending order ---------------------------------------------------------------------------
 
@@ -90,6 +91,10 @@ class Contact:
         self.fleet = fleet
         #: True once a server has reported a leader.
         self.has_reached_leader = False
+        #: This node's `session_failure_timeout` once the servers have stored it, or else 0.
+        self.session_timeout_s = 0.0
+        #: True once a client has used a session of another node, to which that timeout does not apply.
+        self.has_foreign_sessions = False
         self._clock = clock
         self._is_server = is_server
         self._raft_multiplier = raft_multiplier
@@ -154,10 +159,14 @@ class Contact:
         Their clock does not restart with the agent, unless they expect its start (`agent/restarts.py`).
         """
         is_counted_alike = self.has_reached_leader or is_start_expected
-        return self.without_leader_s() >= (LOCK_DEADLINE_S if is_counted_alike else FIRST_CONTACT_S)
+        return self.without_leader_s() >= (LOCK_DEADLINE_S + self._extra_s() if is_counted_alike else FIRST_CONTACT_S)
 
     def have_holders_stopped(self) -> bool:
-        return self.without_leader_s() >= LOCK_FREE_S
+        return self.without_leader_s() >= LOCK_FREE_S + self._extra_s()
+
+    def _extra_s(self) -> float:
+        """Return how much longer than by default the servers keep the sessions of this agent's clients."""
+        return 0.0 if self.has_foreign_sessions else max(0.0, self.session_timeout_s - SESSION_FAILURE_DEFAULT_S)
 
     def _election_s(self) -> float:
         fleet = self.fleet()

@@ -125,11 +125,12 @@ IGNORED: tuple[Ignored, ...] = (
         "only Consul Enterprise acts on it"),
 
     # Membership and Raft
+    unsupported("gossip_lan.*", "there is no gossip: `session_failure_timeout` lets locks survive longer outages"),
     unsupported("server_rejoin_age_max", "a server can rejoin after any length of downtime"),
     unsupported("leave_drain_time", "write it as `performance.leave_drain_time`"),
     harmless("rejoin_after_leave -rejoin", "an agent always joins its cluster when it starts"),
     harmless("disable_host_node_id -disable-host-node-id", "the node ID is random, and kept in the data directory"),
-    harmless("gossip_lan.* protocol -protocol", "there is no gossip: the servers detect failed nodes"),
+    harmless("protocol -protocol", "there is no gossip: the servers detect failed nodes"),
     harmless(
         "raft_protocol raft_snapshot_interval raft_snapshot_threshold raft_trailing_logs raft_prevote_disabled"
         " raft_boltdb.* raft_logstore.* -raft-protocol",

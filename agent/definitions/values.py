@@ -13,6 +13,7 @@ from operator import concat
 from typing import Any, NamedTuple
 
 from rostra.runtime.parsing.flags import BOOLEANS
+from rostra.wire.conventions.session_failure import SESSION_FAILURE_MAX_S, SESSION_FAILURE_MIN_S
 from rostra.wire.feature_level import HELD_LEVEL_MIN, LEVEL
 from rostra.wire.values.address import is_address
 from rostra.wire.values.durations import SECOND, parse_duration
@@ -236,6 +237,18 @@ def _held_level(value: object) -> int:
     return level
 
 
+def _session_failure_timeout(value: object) -> float:
+    seconds = _seconds(_only(str)(value))
+    if seconds < SESSION_FAILURE_MIN_S:
+        raise ValueError(
+            f"cannot be {value}: a lock could be free before its holder has stopped, and so have two holders. The"
+            f' smallest safe value is "{SESSION_FAILURE_MIN_S:g}s"'
+        )
+    if seconds > SESSION_FAILURE_MAX_S:
+        raise ValueError(f'cannot be {value}: the largest value is "{SESSION_FAILURE_MAX_S / 60:g}m"')
+    return seconds
+
+
 def _durations(value: object) -> dict[str, float]:
     return {key: _seconds(text) if text else 0.0 for key, text in _text_map(value).items()}
 
@@ -265,6 +278,7 @@ SWITCH = Kind("true or false", _only(bool), _switch, is_switch=True)
 DURATION = Kind('a duration in quotes, such as "30s"', _duration, _duration)
 PORT = Kind("a port number", _port, lambda text: _port(_whole(text)))
 HELD_LEVEL = Kind("a whole number", _held_level, lambda text: _held_level(_whole(text)))
+SESSION_FAILURE_TIMEOUT = DURATION._replace(read=_session_failure_timeout, parse=_session_failure_timeout)
 LOG_LEVEL = Kind("a string", _log_level, _log_level)
 ADDRESS = Kind("a string", _address, _address)
 ADDRESSES = Kind("a string of addresses with spaces between them", _addresses, _addresses)

@@ -11,12 +11,15 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from rostra.agent.cluster.access.tokens import Tokens
+from rostra.agent.cluster.contact import Contact
 from rostra.agent.cluster.interface import Servers
 from rostra.agent.registration.local import LocalAgent
 from rostra.agent.settings.table import Config
 from rostra.runtime.concurrency.backoff import Backoff
 from rostra.runtime.concurrency.tasks import wait_at_most
+from rostra.runtime.observability import conditions
 from rostra.runtime.observability import log as logging
+from rostra.wire.conventions.session_failure import SESSION_FAILURE_DEFAULT_S
 from rostra.wire.errors import RostraError
 from rostra.wire.methods.members import MEMBER_USAGE, Usage
 
@@ -30,6 +33,9 @@ BATCH_S = 0.2
 GRACE_S = 5.0
 RETRY_MAX_S = 60.0
 RECENT_MAX = 1024
+#: The interval at which a `session_failure_timeout` is reported again, while the servers do not apply it.
+UNAPPLIED_EVERY_S = 30.0
+PART = "session failure timeout"
 
 
 @dataclass(eq=False, repr=False)
@@ -41,6 +47,7 @@ class UsageReport:
     tokens: Tokens
     config: Callable[[], Config]
     creating_token: asyncio.Lock
+    contact: Contact
 
     def __post_init__(self) -> None:
         #: The tokens of recent registrations. Each is reported once, so that it ends even if its service is gone.
@@ -48,6 +55,7 @@ class UsageReport:
         self._reported: set[str] | None = None
         self._last_used_s: dict[str, float] = {}
         self._must_repeat = False
+        self._repeat_at = math.inf
         self._is_due = asyncio.Event()
         self.local.on_change(self._note_registrations)
 
@@ -98,10 +106,24 @@ class UsageReport:
         self._last_used_s = {token: at for token, at in self._last_used_s.items() if now - at < GRACE_S}
         self._last_used_s |= dict.fromkeys(self._used() | self._recent | {""}, now)
         tokens = set(self._last_used_s)
-        if tokens != self._reported:
-            config = self.config()
-            timeout_ms = 0 if config.server else math.ceil(config.advertise_reconnect_timeout_s * 1000)
+        if tokens != self._reported or now >= self._repeat_at:
             self._reported = None
-            await self.servers.call(MEMBER_USAGE, Usage(tokens=list(tokens - {""}), reconnect_timeout_ms=timeout_ms))
+            await self._send(list(tokens - {""}), now)
             self._reported = tokens
         self._recent -= tokens
+
+    async def _send(self, tokens: list[str], now: float) -> None:
+        config = self.config()
+        timeout_ms = 0 if config.server else math.ceil(config.advertise_reconnect_timeout_s * 1000)
+        usage = Usage(tokens=tokens, reconnect_timeout_ms=timeout_ms)
+        if config.session_failure_timeout_s != SESSION_FAILURE_DEFAULT_S:
+            usage["session_failure_timeout_ms"] = math.ceil(config.session_failure_timeout_s * 1000)
+        applied_ms = await self.servers.call(MEMBER_USAGE, usage)
+        self.contact.session_timeout_s = config.session_failure_timeout_s if applied_ms else 0.0
+        if applied_ms or "session_failure_timeout_ms" not in usage:
+            self._repeat_at = math.inf
+            conditions.clear(PART)
+        else:
+            self._repeat_at = now + UNAPPLIED_EVERY_S
+            problem = "the servers do not apply `session_failure_timeout` yet"
+            conditions.report(PART, problem, "Upgrade all servers to feature level 10, or finish the migration.")

@@ -22,6 +22,7 @@ from rostra.agent.definitions.values import (
     PORT,
     SECRET_BLOCKS,
     SECRET_KEY,
+    SESSION_FAILURE_TIMEOUT,
     SWITCH,
     TEXT,
     TEXT_MAP,
@@ -55,6 +56,7 @@ from rostra.agent.settings.writers import Writer
 from rostra.runtime.consul_version import ANNOUNCED, default_consul_api
 from rostra.runtime.network.listeners import covering
 from rostra.wire.conventions.reconnect_timeout import RECONNECT_TIMEOUT_MAX_S
+from rostra.wire.conventions.session_failure import SESSION_FAILURE_DEFAULT_S
 from rostra.wire.feature_level import Hold
 
 #: The default port on which Envoy connects to its agent.
@@ -471,6 +473,8 @@ class Config:
     advertise_reconnect_timeout_s: float = setting(0.0, duration_up_to(RECONNECT_TIMEOUT_MAX_S, 0, may_be_zero=True),
         "advertise_reconnect_timeout", "",
         "On a client: its own timeout, in place of the servers' reconnect_timeout.")
+    session_failure_timeout_s: float = setting(SESSION_FAILURE_DEFAULT_S, SESSION_FAILURE_TIMEOUT,
+        "session_failure_timeout", "", "How long this node may be unreachable before its sessions are invalidated.")
     leave_on_terminate: bool = reloadable(False, SWITCH, "leave_on_terminate", "",
         "Leave the cluster on SIGTERM, instead of only stopping.")
     skip_leave_on_interrupt: bool = reloadable(True, QUOTABLE_SWITCH, "skip_leave_on_interrupt", "",

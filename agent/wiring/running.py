@@ -170,7 +170,9 @@ class RunningAgent:
         config = self.node.config
         if problem := short_timeout(config.server, config.reconnect_timeout_s, config.advertise_reconnect_timeout_s):
             conditions.record("reconnect timeout", problem, SHORT_TIMEOUT_REMEDY)
-        usage = UsageReport(self._link, agent.local, agent.tokens, lambda: agent.config, agent.creating_token)
+        usage = UsageReport(
+            self._link, agent.local, agent.tokens, lambda: agent.config, agent.creating_token, agent.contact
+        )
         self._link.on_connected.append(usage.repeat)
         self._tasks.supervise("report tokens in use", usage.keep)
 

@@ -17,6 +17,7 @@ from functools import partial
 
 from rostra.runtime.concurrency.slices import ESSENTIAL, in_slices
 from rostra.runtime.concurrency.tasks import TaskExited, Tasks, Work, wait_at_most
+from rostra.server.leader.failed_sessions import FailedSessions
 from rostra.server.leader.node_health import NodeHealth
 from rostra.server.leader.session_expiry import SessionExpiry
 from rostra.server.node.server_node import ServerNode
@@ -96,6 +97,7 @@ class LeaderDuties:
             **initial_duties,
             "failure detection": health.check,
             "session expiry": lambda: sessions.expire(node.clock()),
+            "sessions of failed nodes": FailedSessions(node, health.silence_s).run_once,
             "session renewals": sessions.log_renewals,
             "restored nodes": lambda: health.remove_restored_nodes(node.clock()),
             "state checksums": self._log_checkpoint,

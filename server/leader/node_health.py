@@ -15,6 +15,7 @@ from functools import partial
 from rostra import CONSUL_API_VERSION
 from rostra.runtime.concurrency.slices import ESSENTIAL, in_slices, next_slice
 from rostra.runtime.observability.log import RateLimited, get
+from rostra.server.leader.failed_sessions import keeps_sessions
 from rostra.server.leader.failure_detector import BACK_S, GRACE_S, PARTING_S, FailureDetector, Node, Round
 from rostra.server.leader.revocation import revoke_node
 from rostra.server.node.server_node import ServerNode
@@ -23,6 +24,7 @@ from rostra.server.state.discovery.catalog import SERF_HEALTH, Deregister, Regis
 from rostra.server.state.engine.rows import MemberRow
 from rostra.server.state.membership.cluster import ForgetNode, SetMemberStatus
 from rostra.server.state.membership.departure import RemoveMember
+from rostra.server.state.membership.failure import FailNode, serf_health
 from rostra.server.state.membership.join_token import RevokeJoinToken
 from rostra.wire.errors import Conflict, NoLeader, NotFound, RostraError, Timeout
 from rostra.wire.methods import Done
@@ -50,15 +52,6 @@ FORGOTTEN_AT_ONCE = 16
 
 #: A planned write about a member, and the member's row when it was planned.
 _Change = tuple[MemberRow, Callable[[], Awaitable[None]]]
-
-
-def serf_health(alive: bool) -> dict[str, str]:
-    return {
-        "id": SERF_HEALTH,
-        "name": "Serf Health Status",
-        "status": "passing" if alive else "critical",
-        "output": "Agent alive and reachable" if alive else "Agent not live or unreachable",
-    }
 
 
 def is_unused(member: MemberRow) -> bool:
@@ -125,6 +118,9 @@ class NodeHealth:
     @property
     def suspects(self) -> int:
         return self._liveness.suspects
+
+    def silence_s(self, member: MemberRow) -> float:
+        return self._liveness.silence_s(member, self._node.clock())
 
     def heard(self, nodes: Iterable[Node]) -> None:
         """Record that these nodes are alive now."""
@@ -436,6 +432,9 @@ class NodeHealth:
 
     async def _register(self, member: MemberRow, alive: bool) -> None:
         tables = self._node.store.tables
+        if not alive and keeps_sessions(self._node) and self._passes(member):
+            await self._node.own_write(FailNode(member.name), hold_s=2)
+            return
         service = None
         if member.role == "server":
             service = {

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import cast
 
 from rostra.runtime.concurrency.slices import ESSENTIAL, in_slices
 from rostra.runtime.observability.log import get
+from rostra.server.leader.session_timeouts import least_lifetime_s
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.engine.rows import SessionRow
 from rostra.server.state.key_value.lock import about_lock
@@ -66,7 +68,8 @@ class SessionExpiry:
         ends_in_ms = None
         if session is not None and session.ttl_ms:
             unseen_ms = (now - node.session_seen.get(session.id, now)) * 1000
-            ends_in_ms = max(0, round(session.ttl_ms * TTL_FACTOR - unseen_ms))
+            lifetime_ms = max(session.ttl_ms * TTL_FACTOR, least_lifetime_s(tables, session) * 1000)
+            ends_in_ms = max(0, round(lifetime_ms - unseen_ms))
         closed_ms = round((node.lock_delays[key] - now) * 1000) if node.is_lock_delayed(key) else 0
         return cast(LockState, {**about, "ends_in_ms": ends_in_ms, "closed_ms": closed_ms})
 
@@ -88,7 +91,8 @@ class SessionExpiry:
             for row in rows:
                 if row.id not in node.session_seen and row.id in node.store.tables.sessions.rows:
                     node.session_seen[row.id] = now
-            expired += plan_expired(rows, node.session_seen, now)
+            if overdue := plan_expired(rows, node.session_seen, now):
+                expired += await node.read(partial(self._past_failure_timeout, overdue, now))
         if len(expired) > WRITES_PER_ROUND:
             self._wake()
         for row in expired[:WRITES_PER_ROUND]:
@@ -98,3 +102,7 @@ class SessionExpiry:
             index = self._node.store.session_seen(row.id)
             if index is not None:
                 await self._node.own_write(ExpireSession(id=row.id, seen_index=index), hold_s=2)
+
+    def _past_failure_timeout(self, sessions: list[SessionRow], now: float, tables: Tables) -> list[SessionRow]:
+        seen = self._node.session_seen
+        return [row for row in sessions if now - seen.get(row.id, now) > least_lifetime_s(tables, row)]

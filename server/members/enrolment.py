@@ -18,13 +18,15 @@ import ipaddress
 import math
 import time
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 
 from rostra.runtime.caches.limited_map import LimitedMap
 from rostra.runtime.clocks.wall_clock import show_time
 from rostra.runtime.concurrency.token_bucket import TokenBucket
 from rostra.runtime.observability.log import get
 from rostra.server.leader.failure_detector import SILENT_S
-from rostra.server.leader.node_health import UNUSED_S, is_unused, serf_health
+from rostra.server.leader.node_health import UNUSED_S, is_unused
+from rostra.server.leader.session_timeouts import may_still_hold_locks
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import About, Peer, about_node
 from rostra.server.settings import ServerSettings
@@ -33,6 +35,7 @@ from rostra.server.state.discovery.catalog import SERF_HEALTH, Register
 from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.rows import MemberRow
 from rostra.server.state.membership.cluster import BindNode, SetMemberStatus
+from rostra.server.state.membership.failure import serf_health
 from rostra.wire.errors import BadRequest, Conflict, RostraError
 from rostra.wire.methods.members import IS_AGENT_CONNECTED, AgentKey
 from rostra.wire.rpc import RpcClient
@@ -264,6 +267,8 @@ class Enrolment:
         """
         if self._holds(member.name, member.key_hash, within_s):
             return f"has a connection to server {self._node.name}"
+        if await self._node.read(partial(may_still_hold_locks, member)):
+            return "has sessions that last until its `session_failure_timeout` has passed"
 
         async def ask(name: str, client: RpcClient) -> str:
             try:

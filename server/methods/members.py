@@ -10,6 +10,7 @@ from rostra.acl.authorizer import Authorizer
 from rostra.runtime.concurrency.slices import each_in_slices
 from rostra.server.ca.node_certificates import bound_member
 from rostra.server.leader.duties import LeaderDuties
+from rostra.server.leader.failed_sessions import keeps_sessions
 from rostra.server.node.authorizers import secret_hash
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer, coordinate_in
@@ -19,6 +20,7 @@ from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.membership.departure import RecordUsage
 from rostra.wire.caller import Caller
 from rostra.wire.conventions.reconnect_timeout import RECONNECT_TIMEOUT_MAX_S
+from rostra.wire.conventions.session_failure import SESSION_FAILURE_MAX_S, SESSION_FAILURE_MIN_S
 from rostra.wire.errors import BadRequest, Denied
 from rostra.wire.methods import Done
 from rostra.wire.methods.members import (
@@ -157,7 +159,7 @@ class MemberMethods:
         expect = partial(self._leader.health.expect_restart, member["key_hash"])
         await self._node.forwarder.call(MEMBER_RESTART, member, caller, expect, timeout_s=2.0)
 
-    async def usage(self, peer: Peer, args: Usage, caller: Caller | None) -> Done:
+    async def usage(self, peer: Peer, args: Usage, caller: Caller | None) -> tuple[int, ...]:
         node = self._node
         secrets = args["tokens"]
         timeout_ms = args["reconnect_timeout_ms"]
@@ -165,14 +167,23 @@ class MemberMethods:
             raise BadRequest(f"tokens must be a list of at most {USED_TOKENS_MAX} strings")
         if type(timeout_ms) is not int or not 0 <= timeout_ms <= RECONNECT_TIMEOUT_MAX_S * 1000:
             raise BadRequest(f"reconnect_timeout_ms must be between 0 and {RECONNECT_TIMEOUT_MAX_S * 1000}")
+        failure_ms = args.get("session_failure_timeout_ms", 0)
+        least_ms = round(SESSION_FAILURE_MIN_S * 1000)
+        most_ms = round(SESSION_FAILURE_MAX_S * 1000)
+        if type(failure_ms) is not int or (failure_ms and not least_ms <= failure_ms <= most_ms):
+            raise BadRequest(f"session_failure_timeout_ms must be 0, or between {least_ms} and {most_ms}")
         await node.barrier("default")
+        if not keeps_sessions(node):
+            failure_ms = 0
         member = node.tables.members.rows[calling_node(node, peer, args)["name"]]
         keys = [*(row.key for row in node.tables.acl.rows.values()), *node.tables.hash_keys.rows]
         used = {secret_hash(key, secret) async for secret in each_in_slices(secrets) for key in keys}
         gained, released = await node.read(partial(reported_changes, member=member, used=used))
-        if gained or released or timeout_ms != member.reconnect_timeout_ms:
-            await node.own_write(RecordUsage(member.name, member.key_hash, timeout_ms, tuple(gained), tuple(released)))
-        return ()
+        stored_ms = (member.reconnect_timeout_ms, member.session_failure_timeout_ms)
+        if gained or released or (timeout_ms, failure_ms) != stored_ms:
+            usage = RecordUsage(member.name, member.key_hash, timeout_ms, tuple(gained), tuple(released), failure_ms)
+            await node.own_write(usage)
+        return (failure_ms,) if failure_ms else ()
 
     async def join_found(self, peer: Peer, args: JoinAddresses, caller: Caller | None) -> bool:
         return self._learn([a for a in args["addresses"] if isinstance(a, str) and len(a) <= 300][:64])

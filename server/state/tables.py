@@ -39,6 +39,7 @@ from rostra.server.state.key_value.txn import TransactionResource
 from rostra.server.state.membership.cluster import ClusterResource
 from rostra.server.state.membership.cluster_ca import ClusterCaResource
 from rostra.server.state.membership.departure import DepartureResource
+from rostra.server.state.membership.failure import FailureResource
 from rostra.server.state.membership.join_token import JoinTokenResource
 from rostra.server.state.membership.operator import OperatorResource
 from rostra.server.state.membership.revoked import RevokedResource
@@ -100,5 +101,6 @@ class Tables(
     PeerIntentionResource,
     HistoryResource,
     DepartureResource,
+    FailureResource,
 ):
     """All replicated tables and their derived data."""

@@ -18,6 +18,7 @@ from rostra.server.state.discovery.catalog import Register
 from rostra.server.state.key_value.kv import DeleteKey, ListKeys, SetKey
 from rostra.server.state.key_value.session import CreateSession, DestroySession, ExpireSession, SessionInfo
 from rostra.server.state.membership.cluster import BindNode, SetMemberStatus
+from rostra.server.state.membership.failure import FailNode
 from rostra.server.wiring.server import Server
 from rostra.wire.codec import encode_value
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, NotFound, RostraError
@@ -69,7 +70,7 @@ async def test_failed_node_turns_critical_despite_leadership_loss(
         refused: list[Any] = []
 
         async def own_write(command: Any, **how: Any) -> Any:
-            if isinstance(command, Register) and command.checks[0]["status"] == "critical" and not refused:
+            if isinstance(command, FailNode) and not refused:
                 refused.append(command)
                 raise NoLeader
             return await real(command, **how)

@@ -15,9 +15,12 @@ MEMBER_LEAVE = Method[CallingNode, Done]("member.leave")
 #: Announce a restart of the calling agent, so that its node is not marked failed meanwhile.
 MEMBER_RESTART = Method[CallingNode, None]("member.restart")
 
-Usage = TypedDict("Usage", {"tokens": Sequence[str], "reconnect_timeout_ms": int})
+Usage = TypedDict(
+    "Usage", {"tokens": Sequence[str], "reconnect_timeout_ms": int, "session_failure_timeout_ms": NotRequired[int]}
+)
 #: Report the secrets of all ACL tokens that the calling agent uses, and its `advertise_reconnect_timeout` (0: unset).
-MEMBER_USAGE = Method[Usage, Done]("member.usage")
+#: The reply is its `session_failure_timeout` in ms, if it has sent one and every leader will apply it, or else empty.
+MEMBER_USAGE = Method[Usage, tuple[int, ...]]("member.usage")
 
 ForceLeave = TypedDict("ForceLeave", {"name": str, "prune": bool})
 MEMBER_FORCE_LEAVE = Method[ForceLeave, Done]("member.force-leave")

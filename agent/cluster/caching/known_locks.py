@@ -15,15 +15,15 @@ from rostra.agent.cluster.caching.row_set import RowSet
 from rostra.runtime.caches.limited_map import LimitedMap
 from rostra.server.state.engine.rows import KVRow, read_row
 from rostra.server.state.key_value.kv import GetKey, KeyNames, ListKeys, SetKey
+from rostra.wire.conventions.semaphore import SEMAPHORE_FLAGS
 
 KeyQuery = GetKey | ListKeys | KeyNames
 
 #: The memory for remembered acquisitions, and the cost of one besides its key.
 BYTES_MAX = 1 << 20
 _ACQUISITION_BYTES = 256
-#: The name and the flags that Consul's clients give the key that lists a semaphore's holders.
+#: The name that Consul's clients give the key that lists a semaphore's holders.
 _SEMAPHORE_NAME = ".lock"
-_SEMAPHORE_FLAGS = 0xE0F69A2BAA414DE0
 #: How many names, and how much of a value, are searched for signs of a semaphore.
 _NAMES_MAX = 1024
 _VALUE_BYTES_MAX = 16 << 10
@@ -63,13 +63,13 @@ class KnownLocks:
     def may_concern_stored(self, query: KeyQuery, stored: RowSet[Any]) -> bool:
         """Do the same for stored rows. They may be old, so a key that has ever been locked may be locked now."""
         rows = stored.rows.values()
-        if any(map(_lock_index_of, rows)) or any(map(_session_of, rows)) or _SEMAPHORE_FLAGS in map(_flags_of, rows):
+        if any(map(_lock_index_of, rows)) or any(map(_session_of, rows)) or SEMAPHORE_FLAGS in map(_flags_of, rows):
             return True
         return self.may_concern(query, stored)
 
     def _lists_holders(self, row: KVRow) -> bool:
         """Return whether this may be the key with a semaphore's holders, which is not locked itself."""
-        if row.flags == _SEMAPHORE_FLAGS or _has_semaphore_name(row.key):
+        if row.flags == SEMAPHORE_FLAGS or _has_semaphore_name(row.key):
             return True
         named = {found.decode() for found in _SESSION_ID.findall(row.value, 0, _VALUE_BYTES_MAX)}
         return bool(named) and any(session in named for _, session in self._acquired)

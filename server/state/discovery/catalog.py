@@ -751,8 +751,8 @@ def put_service(tx: Tx, fields: dict[str, Any]) -> None:
             put_check(tx, check._replace(service_id=row.id, service_name=row.name, service_tags=row.tags)._asdict())
 
 
-def put_check(tx: Tx, fields: dict[str, Any]) -> None:
-    """Create or change a check. If it is critical, end the sessions that depend on it."""
+def put_check(tx: Tx, fields: dict[str, Any], *, keeps_sessions: bool = False) -> None:
+    """Create or change a check. If it is critical, end the sessions that depend on it, unless `keeps_sessions`."""
     tables = tx.tables
     rows = tables.checks.rows
     key = (fields["node"], fields["id"])
@@ -771,7 +771,7 @@ def put_check(tx: Tx, fields: dict[str, Any]) -> None:
     tx.put(tables.checks, key, row)
     invalidate_check(tx, row)
     check_changed(tx, old, row)
-    if row.status == "critical":
+    if row.status == "critical" and not keeps_sessions:
         end_sessions_of_check(tx, row.node, row.id, "check-critical")
 
 

@@ -250,6 +250,7 @@ class MemberRow(NamedTuple):
     issuer: Annotated[str, Since(3)] = ""  # hash of the CA that issued its certificate, if reported
     reconnect_timeout_ms: Annotated[int, Since(8)] = 0  # its `advertise_reconnect_timeout`; 0: the leader's setting
     absent_since_ms: Annotated[int, Since(8)] = 0  # on the absence clock (`departure.py`); 0: alive, or not counted
+    session_failure_timeout_ms: Annotated[int, Since(10)] = 0  # its setting of that name; 0: the default
 
 
 class ClusterRow(NamedTuple):

@@ -8,7 +8,7 @@ survives changes of the leader, stands still without one, and does not depend on
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import ClassVar, cast
+from typing import Annotated, ClassVar, cast
 
 from sortedcontainers import SortedList
 
@@ -31,11 +31,12 @@ from rostra.server.state.engine.pacing import paced
 from rostra.server.state.engine.resource import Pair, Resource, Table, regroup
 from rostra.server.state.engine.transaction import ServerCommand, Tables, Tx
 from rostra.server.state.membership.cluster import ForgetNode, put_member
+from rostra.wire.feature_level import Since
 
 
 @dataclass(frozen=True, slots=True)
 class RecordUsage(ServerCommand):
-    """Store a member's `advertise_reconnect_timeout`, and the hashes of the tokens that it has gained and released."""
+    """Store a member's timeouts, and the hashes of the tokens that it has gained and released."""
 
     kind: ClassVar[str] = "departure.usage"
     since: ClassVar[int] = 8
@@ -44,11 +45,13 @@ class RecordUsage(ServerCommand):
     reconnect_timeout_ms: int = 0
     gained: tuple[str, ...] = ()
     released: tuple[str, ...] = ()
+    session_failure_timeout_ms: Annotated[int, Since(10)] = 0
 
     def apply(self, tx: Tx) -> None:
         member = tx.tables.members.get(self.name)
         if member is None or member.key_hash != self.key_hash:
             return
+        member = member._replace(session_failure_timeout_ms=self.session_failure_timeout_ms)
         put_member(tx, member._replace(reconnect_timeout_ms=self.reconnect_timeout_ms))
         if self.gained or self.released:
             holder = holder_of(tx.tables, member)

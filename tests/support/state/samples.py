@@ -29,7 +29,7 @@ from rostra.server.state.history import rollback, undo
 from rostra.server.state.key_value import kv, session, txn
 from rostra.server.state.key_value.kv import DeleteKey
 from rostra.server.state.key_value.txn import Transact, transact
-from rostra.server.state.membership import cluster, cluster_ca, departure, join_token, operator, revoked
+from rostra.server.state.membership import cluster, cluster_ca, departure, failure, join_token, operator, revoked
 from rostra.server.state.mesh import authority, ca, config_entry, intention, peer_intention
 from rostra.server.state.transfer import migration, recovery_key, restore
 
@@ -208,6 +208,8 @@ SAMPLES = {
         departure.RemoveMember("n1", "k1", 7),
         departure.ForgetHolders((("n1", "k1"),)),
         departure.SettleTokens(),
+        failure.FailNode("n1"),
+        failure.EndFailedSessions("n1", 7, ("s1",)),
         workload_tokens.LocalizeTokens((("a1", "a2"),)),
         restore.StageState("upload-1", 0, b"\x94\xa5state\x01\x05\x00"),
         restore.ReplaceState("upload-1", 1),

@@ -363,16 +363,28 @@ def test_a_key_given_twice_is_warned_about() -> None:
     )
 
 
+def test_session_failure_timeout_that_allows_two_holders_is_refused() -> None:
+    assert from_hcl('session_failure_timeout = "4s"').session_failure_timeout_s == 4
+    for value in ("3.9s", "0s"):
+        assert 'The smallest safe value is "4s"' in hcl_problems(f'session_failure_timeout = "{value}"')[0]
+    assert 'the largest value is "5m"' in hcl_problems('session_failure_timeout = "1h"')[0]
+
+
+def test_slower_failure_detection_of_consul_names_its_replacement() -> None:
+    (warning,) = from_hcl("gossip_lan { suspicion_mult = 10 }").warnings
+    assert "`session_failure_timeout`" in warning
+
+
 def test_harmless_keys_give_one_warning_that_names_them_all() -> None:
     c = from_hcl(
         "raft_protocol = 3 disable_update_check = true "
-        'gossip_lan { gossip_nodes = 3 } acl { token_ttl = "30s" } rejoin_after_leave = true',
+        'gossip_wan { gossip_nodes = 3 } acl { token_ttl = "30s" } rejoin_after_leave = true',
         "-raft-protocol=3",
         "-disable-host-node-id",
     )
     assert c.warnings == (
         "accepted because Consul knows them, without effect here: -disable-host-node-id, -raft-protocol, "
-        "acl.token_ttl, disable_update_check, gossip_lan, raft_protocol, rejoin_after_leave",
+        "acl.token_ttl, disable_update_check, gossip_wan, raft_protocol, rejoin_after_leave",
     )
 
 

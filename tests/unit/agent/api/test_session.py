@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import uuid
+from dataclasses import replace
 from typing import Any
 
 import pytest
+
+from rostra.server.state.discovery.catalog import Register
 
 
 async def create(api, body=None):
@@ -29,6 +32,18 @@ async def test_a_session_without_a_body_has_the_defaults(api):
         "NodeChecks": ["serfHealth"],
         "ServiceChecks": None,
     }
+
+
+async def test_session_of_another_node_keeps_the_default_lock_deadline(api):
+    api.agent.current_config.config = replace(api.agent.config, session_failure_timeout_s=40.0)
+    api.servers.apply(Register("other", "10.0.0.2"))
+    await api.put(f"/v1/session/renew/{await create(api)}", b"")
+    assert not api.agent.contact.has_foreign_sessions
+    foreign = await create(api, {"Node": "other", "Checks": []})
+    assert api.agent.contact.has_foreign_sessions
+    api.agent.contact.has_foreign_sessions = False
+    await api.put(f"/v1/session/renew/{foreign}", b"")
+    assert api.agent.contact.has_foreign_sessions
 
 
 async def test_fields_are_found_in_lower_case_too(api):

@@ -77,6 +77,24 @@ def test_lock_deadline(history: str, is_start_expected: bool, expected: bool) ->
     assert after(history).is_past_lock_deadline(is_start_expected=is_start_expected) == expected
 
 
+@pytest.mark.parametrize(
+    ("timeout_s", "has_foreign_sessions", "deadline_s"), [(0, False, 9), (4, False, 9), (40, False, 39), (40, True, 9)]
+)
+def test_lock_deadline_follows_a_longer_session_timeout(
+    timeout_s: float, has_foreign_sessions: bool, deadline_s: float
+) -> None:
+    now = [0.0]
+    contact = Contact(lambda: now[0])
+    contact.leader_reported()
+    contact.session_timeout_s = timeout_s
+    contact.has_foreign_sessions = has_foreign_sessions
+    now[0] = deadline_s - 0.1
+    assert not contact.is_past_lock_deadline(is_start_expected=False)
+    now[0] = deadline_s
+    assert contact.is_past_lock_deadline(is_start_expected=False)
+    assert not contact.have_holders_stopped()
+
+
 def test_thresholds_are_listed_in_ascending_order() -> None:
-    values = [value for name, value in vars(thresholds).items() if name.endswith("_S")]
+    values = [value for name, value in vars(thresholds).items() if name.endswith("_S") and "SESSION" not in name]
     assert values == sorted(values)
