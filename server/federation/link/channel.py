@@ -35,6 +35,8 @@ BEAT_S = 0.5
 SILENT_BEATS = 5
 #: It is also closed after this many beats without an echo, because the other end then does not read.
 UNANSWERED_BEATS = 120
+#: After this many beats of a server that is no longer current, the requests that wait there move to a current one.
+STALE_BEATS = 3
 #: The other end may send this many frames with the ID 0 between two of our beats. It normally sends two, but they may
 #: have queued behind a large transfer.
 CONTROL_FRAMES_MAX = 2 * UNANSWERED_BEATS + 64
@@ -57,7 +59,10 @@ class ChannelOwner(Protocol):
     """The link that a channel belongs to."""
 
     def own_card(self) -> tuple[bytes, bool]:
-        """Return this site's encoded card, and whether this server knows a leader."""
+        """Return this site's encoded card, and whether this server is current."""
+
+    def reaches_current_server(self) -> bool:
+        """Return whether requests can be sent to a current server of the other site."""
 
     def check_card(self, packed: bytes) -> None:
         """Raise RostraError if the other site's card is invalid or incompatible."""
@@ -93,11 +98,12 @@ class Channel:
         self.client = LinkClient(connection, hello) if is_client else None
         self._end = self.client or Served(connection, self._serve, peer, unforeseen=owner.unforeseen)
         self.card = b""  # the other site's, as this connection last carried it
-        self.is_current = False  # the other end knows a leader
+        self.is_current = False  # the other end knows a leader, and applies its writes
         self.reason = ""  # why it was lost
         self.beat_at = time.monotonic()  # when the last heartbeat was sent
         self._sent_card = b""
         self._beats = self._silent_beats = self._control_frames = 0
+        self._stale_beats: int | None = None  # since the other end was last current, or None if it never was
         self._cards_left = CARDS_BURST
         self._heard_at = connection.heard_at
         self._unanswered: deque[tuple[int, float]] = deque()  # (the number of a beat, when it was sent)
@@ -200,6 +206,17 @@ class Channel:
             self.card = card or self.card
             self.is_current = is_current
             self._owner.channel_changed()
+        if self.client is not None:
+            self._close_if_stale()
+
+    def _close_if_stale(self) -> None:
+        """Close the connection once per illness of the other end, whose next connection is not preferred."""
+        if self.is_current:
+            self._stale_beats = 0
+        elif self._stale_beats is not None:
+            self._stale_beats += 1
+            if self._stale_beats >= STALE_BEATS and self._owner.reaches_current_server():
+                self.close("moved to a server that is current")
 
     def _card_problem(self, card: bytes) -> str:
         self._cards_left -= 1

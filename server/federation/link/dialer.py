@@ -28,7 +28,7 @@ ONE_WAY_RETRY_S = 30.0
 #: A connection that lasted this long resets the backoff.
 STEADY_S = 5.0
 #: Other servers are tried if the connected one has no leader at two checks that are this far apart.
-LEADERLESS_S = 1.5
+LEADERLESS_S = 1.0
 #: If the other site has gateways, the next address is tried when an attempt has taken this long.
 HEAD_START_S = 0.75
 #: The number of failed addresses that the reason of such a link names.

@@ -15,6 +15,7 @@ from rostra.server.federation.link.conflict import primary_conflict
 from rostra.server.federation.link.link_client import OPEN_MAX
 from rostra.server.federation.link.site_card import card_of_peer, level_problem, link_fields
 from rostra.server.node.server_node import ServerNode
+from rostra.server.node.state_age import StateAge
 from rostra.server.raft.configuration import MEMBERS_MAX
 from rostra.server.state.federation.link import ACCEPTED, LinkRow
 from rostra.wire.codec import Unknown
@@ -30,7 +31,7 @@ log = get("link")
 ACCEPTED_MAX = 2 * MEMBERS_MAX + 2
 #: The limit on a link's open requests and streams at one server, over all connections. Further ones are refused.
 OPEN_OF_A_LINK_MAX = 2 * OPEN_MAX
-#: A server that has not heard from its leader for this long tells the other site that it has none.
+#: A server whose state is this old tells the other site that it has no leader.
 CONTACT_MS_MAX = 2000
 
 
@@ -68,6 +69,7 @@ class LiveLink:
     def __init__(self, node: ServerNode, row: LinkRow, hooks: LinkHooks) -> None:
         self._node = node
         self._hooks = hooks
+        self._age = StateAge(node)
         self.name = row.name
         self.row = row
         self.channels: list[Channel] = []  # oldest first
@@ -103,9 +105,9 @@ class LiveLink:
 
     @property
     def has_leader(self) -> bool:
-        """True if this server is in contact with the leader of its own site."""
-        is_known, contact_ms = self._node.contact()
-        return is_known and contact_ms < CONTACT_MS_MAX
+        """True if this server is in contact with the leader of its own site, and applies its writes."""
+        is_known, age_ms = self._age.measure()
+        return is_known and age_ms < CONTACT_MS_MAX
 
     @property
     def rtt_s(self) -> float | None:
@@ -224,6 +226,9 @@ class LiveLink:
 
     def own_card(self) -> tuple[bytes, bool]:
         return self._hooks.own_card(self.name), self.has_leader
+
+    def reaches_current_server(self) -> bool:
+        return any(one.client is not None and one.is_current for one in self.channels)
 
     def check_card(self, packed: bytes) -> None:
         if problem := level_problem(self.name, self._decode(packed)[1]["level"], self._node.tables.level):

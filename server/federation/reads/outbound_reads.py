@@ -43,6 +43,8 @@ from rostra.wire.rpc import END, HIDES, Lost, RpcClient, Served, ServedStream
 SILENT_S = 8.0
 STALE_SILENT_S = 3.0
 NEIGHBOUR_SILENT_S = 1.0
+#: A read is sent again if its connection is lost within this time, in which a link leaves a sick server.
+RESEND_S = 6.5
 #: The time limit of a whole read, however steadily the other site sends.
 READ_S = 120.0
 #: The limit per link on the reads in flight.
@@ -136,7 +138,7 @@ class OutboundReads:
         was_routed = self._router.route_now(asked.datacenter) is not None
         if was_routed:
             try:
-                return await self._read(asked, mode, may_hand_off, retry_s=0.0)
+                return await self._read(asked, mode, may_hand_off, may_retry=False)
             except NoLeader as e:
                 problem = e
         if (result := await self.recall(asked)) is not None:
@@ -145,9 +147,9 @@ class OutboundReads:
             raise problem
         return await self._read(asked, mode, may_hand_off)
 
-    async def _read(self, asked: RemoteQuery, mode: str, may_hand_off: bool, retry_s: float = RECONNECT_S) -> _Found:
+    async def _read(self, asked: RemoteQuery, mode: str, may_hand_off: bool, may_retry: bool = True) -> _Found:
         datacenter = asked.datacenter
-        until = self._node.clock() + retry_s
+        began = self._node.clock()
         while True:
             client = await self._router.route(datacenter, may_hand_off=may_hand_off)
             began_ms = self._node.wall_ms()
@@ -159,7 +161,8 @@ class OutboundReads:
                 raise
             except NoLeader as e:
                 is_passing = isinstance(e, Lost) or e.reason is Reason.SITE_UNREACHABLE
-                if not is_passing or not may_hand_off or self._node.clock() >= until:
+                is_late = self._node.clock() - began >= (RESEND_S if isinstance(e, Lost) else RECONNECT_S)
+                if not (is_passing and may_hand_off and may_retry) or is_late:
                     raise self._reworded(e, datacenter) from None
                 await asyncio.sleep(RETRY_S)
                 continue

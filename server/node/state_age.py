@@ -1,0 +1,32 @@
+"""Measures how old a server's state is, so that agents and linked sites can leave a server that is not current."""
+
+from __future__ import annotations
+
+from rostra.server.node.server_node import ServerNode
+
+
+class StateAge:
+    """It takes its samples when it is asked, so ask it regularly."""
+
+    def __init__(self, node: ServerNode) -> None:
+        self._node = node
+        self._commit_index = 0  # an index that an earlier sample found committed, and the time of that sample
+        self._committed_at = 0.0
+
+    def measure(self) -> tuple[bool, int]:
+        """Return whether a leader is known, and the age of the state in ms. A large write does not make it old."""
+        known_leader, contact_ms = self._node.contact()
+        if self._node.is_applying_large_write:
+            return known_leader, contact_ms
+        return known_leader, max(contact_ms, self._unapplied_ms())
+
+    def _unapplied_ms(self) -> int:
+        """Return for how long, at least, a committed entry has waited to be applied."""
+        raft = self._node.raft
+        if raft is None:
+            return 0
+        now = self._node.clock()
+        if raft.applied_index >= self._commit_index:
+            self._commit_index = raft.commit_index
+            self._committed_at = now
+        return int((now - self._committed_at) * 1000)
