@@ -39,6 +39,7 @@ from rostra.runtime.process import core_dumps, stored_sockets, systemd, tuning
 from rostra.runtime.process.reexec import reexec, resume
 from rostra.runtime.tls.identity import has_certificate, is_of_newer_ca
 from rostra.wire.errors import BadRequest, RostraError
+from rostra.wire.transport.dialing import set_source
 
 if TYPE_CHECKING:
     from rostra.runtime.storage.data_directory import DataDirectory
@@ -59,6 +60,7 @@ def run_agent(config: Config, read: Callable[[Config | None], Config]) -> int:
     try:
         _check_python(is_server=config.server)
         check_bind(config.bind_addr)
+        set_source(config.bind_addr)
         for warning in config.warnings:
             log.warn(warning)
         return _run(config, read)
@@ -101,6 +103,7 @@ def main_server(argv: Sequence[str]) -> int:
 
         _make_private(config)
         check_trust(config)
+        set_source(config.bind_addr)
         if not _join(config):
             return 0
         if data_dir(config):  # before this process writes the traces of a newer release

@@ -37,6 +37,7 @@ from rostra.server.state.engine.watch_keys import hide_watch_keys
 from rostra.server.wiring.lifetime import EXIT_CANNOT, EXIT_DAMAGED
 from rostra.server.wiring.server import Server
 from rostra.wire.errors import RostraError
+from rostra.wire.transport.dialing import set_source
 
 
 async def serve(
@@ -75,6 +76,7 @@ def run(
     tuning.shorten_thread_switch_interval()
     core_dumps.disable()
     hide_watch_keys(os.urandom(16))
+    set_source(settings.bind)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft < hard:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

@@ -18,6 +18,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from rostra.runtime.observability import conditions
+from rostra.wire.transport import dialing
 
 pytest.register_assert_rewrite("tests.support")  # before the first import from there
 
@@ -83,6 +84,12 @@ def pytest_collection_finish() -> None:
 @pytest.fixture(autouse=True)
 def _no_earlier_conditions() -> None:
     conditions.reset()
+
+
+@pytest.fixture(autouse=True)
+def _no_earlier_source_address() -> None:
+    """A command that ran in this process, such as `doctor`, may have set one."""
+    dialing.set_source("")
 
 
 @pytest.fixture(autouse=True, scope="module")

@@ -22,6 +22,7 @@ class Reason(StrEnum):
     OTHER_CLUSTER = auto()
     REVOKED_KEY = auto()  # the node's key was revoked
     CLONE = auto()  # another process runs with this node's key
+    ADDRESS_NOT_ALLOWED = auto()  # the source address is outside the allowed networks
     NOT_A_HELLO = auto()  # the peer does not speak Rostra's RPC
     UNKNOWN_PROTOCOL = auto()
     UNKNOWN_REQUEST = auto()  # the server is too old for this verb, method or query
@@ -43,6 +44,7 @@ _OLDER_TEXTS = {
         Reason.UNKNOWN_TOKEN: "ACL not found",
         Reason.PREVIOUS_CA: "the certificate of this node is of a former cluster CA",
         Reason.OTHER_CLUSTER: "the peer belongs to cluster",
+        Reason.ADDRESS_NOT_ALLOWED: "its address is not in serf_",
     },
     "bad_request": {
         Reason.UNKNOWN_PROTOCOL: "unknown protocol",

@@ -38,6 +38,7 @@ from rostra.wire.errors import BadRequest, RostraError
 from rostra.wire.reasons import Reason
 from rostra.wire.rpc import check_hello, hello
 from rostra.wire.transport.connection import FrameConnection
+from rostra.wire.transport.dialing import retried_from_routed_address, set_source
 from rostra.wire.values.address import host_port
 
 ANSWER_S = 2.5
@@ -80,6 +81,7 @@ def ask(config: Config, peers: tuple[str, ...], config_paths: Iterable[str]) -> 
             return Found(problem=e.message.replace(str(directory), config.data_dir))
         if identity is None:
             return None
+        set_source(config.bind_addr)
         return event_loop.run(_ask_all(config, identity, token, peers, _lookup_uid(config, config_paths)))
 
 
@@ -201,6 +203,7 @@ async def _check_admission(address: str, identity: NodeIdentity, about: Mapping[
     return answer
 
 
+@retried_from_routed_address
 async def _greet(address: str, identity: NodeIdentity, protocol: str, about: Mapping[str, object]) -> ServerStatus:
     """Connect to a server, exchange the protocol's hello messages, and return the server's status.
 

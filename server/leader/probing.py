@@ -12,12 +12,10 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-import socket
 import ssl
 from collections.abc import Callable
 from contextlib import suppress
 
-from rostra.runtime.concurrency.tasks import wait_at_most
 from rostra.runtime.tls.liveness_proof import NONCE_BYTES, PROBE_S, PROOF_BYTES_MAX, is_proof
 from rostra.server.leader.failure_detector import ProberRotation, Round
 from rostra.server.node.server_node import ServerNode
@@ -30,6 +28,7 @@ from rostra.wire.errors import BadRequest, Denied, RostraError
 from rostra.wire.methods import Done, NoArguments
 from rostra.wire.methods.members import PROBE_INDIRECTLY, PROBE_PROOF, PROBE_REQUESTS, ProbeProof, ProbeRequest
 from rostra.wire.rpc import ServedBytes
+from rostra.wire.transport.dialing import connect
 from rostra.wire.transport.frames import pack
 
 
@@ -167,12 +166,9 @@ async def is_port_open(member: MemberRow) -> bool:
 
     The result is the kernel's, so it is right even if this process was too busy to see the connection in time.
     """
-    address = member.address, member.serf_port
     try:
-        with socket.socket(socket.AF_INET6 if ":" in member.address else socket.AF_INET) as connection:
-            connection.setblocking(False)
-            await wait_at_most(PROBE_S, asyncio.get_running_loop().sock_connect(connection, address))
-            connection.getpeername()  # raises OSError unless the connection is established
+        connection = await connect(member.address, member.serf_port, PROBE_S)
     except (OSError, ValueError, OverflowError):  # the last two mean an invalid address
         return False
+    connection.close()
     return True

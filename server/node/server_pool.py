@@ -29,6 +29,7 @@ from rostra.wire.methods.status import PING
 from rostra.wire.reasons import Reason
 from rostra.wire.rpc import RpcClient, check_hello, hello
 from rostra.wire.transport.connection import FrameConnection
+from rostra.wire.transport.dialing import retried_from_routed_address
 from rostra.wire.transport.frames import PEER_FRAME_BYTES_MAX, pack, unpack
 
 log = get("peers")
@@ -48,6 +49,7 @@ PING_TIMEOUT_S = 1.5
 KeyOf = Callable[[ssl.SSLObject], str]
 
 
+@retried_from_routed_address
 async def dial(
     host: str,
     port: int,

@@ -456,9 +456,9 @@ class Endpoint:
         protocol = str(message.get("protocol"))[:32]
         is_of_a_site = protocol in self._site_protocols
         if not is_of_a_site and not peer.local and peer.address not in self._networks:
-            raise Denied(OUTSIDE)
+            raise Denied(OUTSIDE, Reason.ADDRESS_NOT_ALLOWED)
         if is_of_a_site and not peer.local and peer.address not in self._wan_networks:
-            raise Denied(OUTSIDE_WAN)
+            raise Denied(OUTSIDE_WAN, Reason.ADDRESS_NOT_ALLOWED)
         peer.level = level_in(message)
         peer.hold = hold_in(message)
         peer.version = version_in(message)

@@ -1,1 +1,1 @@
-"""Length-prefixed frames, the connections that carry them, and the fair scheduling of their input."""
+"""Length-prefixed frames, the connections that carry them, their dialing, and the fair scheduling of their input."""

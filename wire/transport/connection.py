@@ -14,6 +14,7 @@ import ssl
 from collections.abc import Callable
 from typing import Any
 
+from rostra.wire.transport.dialing import open_transport
 from rostra.wire.transport.frames import HEADER_BYTES, RPC_FRAME_BYTES_MAX, FrameDecoder, FrameTooLarge
 from rostra.wire.transport.scheduler import CLUSTER, get_scheduler
 
@@ -55,7 +56,7 @@ class FrameConnection(asyncio.Protocol):
 
     async def dial(self, host: str, port: int, context: ssl.SSLContext, server_name: str = "") -> ssl.SSLObject:
         """Open the connection. Raises OSError, or ValueError or OverflowError for an invalid address."""
-        await self._loop.create_connection(lambda: self, host, port, ssl=context, server_hostname=server_name)
+        await open_transport(self, host, port, ssl=context, server_hostname=server_name)
         raw = self.info("socket")
         if raw is not None:
             raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -65,6 +65,7 @@ from rostra.wire.reads.fetch import FETCH_LEVEL
 from rostra.wire.reasons import Reason
 from rostra.wire.rpc import END, HIDES, Lost, RpcClient, check_hello, hello
 from rostra.wire.transport.connection import FrameConnection
+from rostra.wire.transport.dialing import retried_from_routed_address
 from rostra.wire.transport.frames import ANSWER_FRAME_BYTES_MAX
 
 log = get("servers")
@@ -614,6 +615,7 @@ class ServerLink(ServerRequests):
             if self.left_s(begun.deadline) <= 0:
                 begun.set_exception(Timeout(NOT_IN_TIME))
 
+    @retried_from_routed_address
     async def _dial(self, address: ServerAddress) -> tuple[FrameConnection, dict[str, object]]:
         connection = FrameConnection(frame_bytes_max=ANSWER_FRAME_BYTES_MAX)
         connection.is_of_the_cluster()

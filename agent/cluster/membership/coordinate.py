@@ -22,6 +22,7 @@ from rostra.runtime.concurrency.backoff import Backoff
 from rostra.wire.caller import Caller
 from rostra.wire.errors import RostraError
 from rostra.wire.methods.members import COORDINATE_UPDATE, NodeCoordinate
+from rostra.wire.transport.dialing import open_transport
 from rostra.wire.values.coordinate import DIMENSIONS, HEIGHT_MIN_S, Coordinate
 
 EVERY_S = 60.0
@@ -94,10 +95,9 @@ def located(ways_s: list[float], before: Coordinate | None) -> Coordinate:
 
 async def measure_s(server: ServerAddress) -> float:
     """Return the round-trip time to `server` in seconds, or infinity if it is unreachable."""
-    loop = asyncio.get_running_loop()
     try:
         async with asyncio.timeout(CONNECTING_S):
-            transport, _ = await loop.create_connection(asyncio.Protocol, server.host, server.port)
+            transport = await open_transport(asyncio.Protocol(), server.host, server.port)
     except (OSError, TimeoutError, ValueError, OverflowError):  # the last two: an invalid address
         return math.inf
     try:

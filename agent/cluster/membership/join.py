@@ -34,6 +34,7 @@ from rostra.runtime.tls.liveness_proof import NONCE_BYTES, Prover
 from rostra.wire.conventions.clones import PART, REMEDY, SHOWN_S, describe_clone
 from rostra.wire.errors import BadRequest, Denied, RostraError
 from rostra.wire.transport.connection import FrameConnection
+from rostra.wire.transport.dialing import open_transport
 from rostra.wire.transport.frames import pack, unpack_first
 from rostra.wire.values.address import host_port
 
@@ -319,8 +320,8 @@ async def _ask(
     asking = _Asking()
     try:
         async with asyncio.timeout(timeout_s):
-            await asyncio.get_running_loop().create_connection(
-                lambda: asking,
+            await open_transport(
+                asking,
                 host,
                 port,
                 ssl=identity.client_context(),

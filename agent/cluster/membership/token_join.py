@@ -31,6 +31,7 @@ from rostra.runtime.tls.server_proof import is_server_proof
 from rostra.wire.errors import BadRequest, NoLeader, Timeout
 from rostra.wire.rpc import RpcClient, check_hello, hello
 from rostra.wire.transport.connection import FrameConnection
+from rostra.wire.transport.dialing import open_transport, retried_from_routed_address
 from rostra.wire.values.address import host_port
 
 ASK_S = 10.0
@@ -96,7 +97,7 @@ async def _open_ports(places: Sequence[str], reasons: dict[str, str]) -> AsyncGe
     async def try_address(host: str, port: int) -> None:
         try:
             async with asyncio.timeout(REACH_S):
-                transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, host, port)
+                transport = await open_transport(asyncio.Protocol(), host, port)
             transport.close()
             found.put_nowait(host_port(host, port))
         except OSError as e:
@@ -121,6 +122,7 @@ async def _open_ports(places: Sequence[str], reasons: dict[str, str]) -> AsyncGe
             yield address
 
 
+@retried_from_routed_address
 async def _ask(server: str, token: JoinToken, identity: NodeIdentity, about: dict[str, str]) -> dict[str, Any]:
     host, _, port = server.rpartition(":")
     connection = FrameConnection()

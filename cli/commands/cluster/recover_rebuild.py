@@ -45,6 +45,7 @@ def _rebuild(call: Call) -> None:
     from rostra.runtime.storage.files import write_once
     from rostra.server.backup.rebuild import Rebuild, check_empty
     from rostra.server.state.federation.primary import followed
+    from rostra.wire.transport.dialing import set_source
 
     if not call.args or not call["recovery-key"]:
         raise UsageError("give the recovery key and the snapshot: -recovery-key=FILE SNAPSHOT")
@@ -62,6 +63,7 @@ def _rebuild(call: Call) -> None:
         if call["start"] and directory.exists() and directory.stat().st_uid != os.geteuid():
             raise Failed(f"{directory} belongs to another user: omit -start, and start the agent as that user")
         rebuild.check_name(name)
+        set_source(config.bind_addr)
         _check_no_server_runs(rebuild, origin.cluster_id)
         about_sites = _compare_with_linked_sites(rebuild, force=call["force"])
         management = ""

@@ -107,7 +107,9 @@ def _join(call: Call, file: Path, data_dir: Path, node: str) -> int:
     from rostra.agent.cluster.membership.token_join import join
     from rostra.runtime.tls.join_token import parse_join_token
     from rostra.wire.errors import RostraError
+    from rostra.wire.transport.dialing import set_source
 
+    set_source(call["bind"] or "")
     text = read_secret(STDIN) if call["join"] == STDIN else call["join"]
     try:
         answer = asyncio.run(join(parse_join_token(text), data_dir, node, address=call["bind"]))

@@ -36,6 +36,7 @@ from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraErr
 from rostra.wire.reasons import Reason
 from rostra.wire.rpc import check_hello, hello
 from rostra.wire.transport.connection import FrameConnection
+from rostra.wire.transport.dialing import retried_from_routed_address
 from rostra.wire.transport.frames import pack, unpack_first
 from rostra.wire.values.address import host_port
 
@@ -140,6 +141,17 @@ async def reach(
 
     Raises Untrusted, Conflict if the server refuses the protocol, and NoLeader if it is unreachable.
     """
+    connection, server = await _greet(host, port, context, greeter, keys)
+    try:
+        yield server
+    finally:
+        connection.abort("done")
+
+
+@retried_from_routed_address
+async def _greet(
+    host: str, port: int, context: ssl.SSLContext, greeter: Greeter, keys: Sequence[str]
+) -> tuple[FrameConnection, AskedServer]:
     connection = FrameConnection(frame_bytes_max=CARD_BYTES_MAX)
     where = host_port(host, port)
     first = connection.first_frame()
@@ -162,9 +174,10 @@ async def reach(
                 raise Untrusted(f"the TLS handshake with {where} failed") from None
             raise NoLeader(f"cannot reach {where}: {explain(e)}") from None
         greeting = _read_greeting(payload, where)
-        yield AskedServer(connection, greeting, greeter.shares_secret(greeting, shown))
-    finally:
-        connection.abort("done")
+        return connection, AskedServer(connection, greeting, greeter.shares_secret(greeting, shown))
+    except BaseException:
+        connection.abort("failed")
+        raise
 
 
 def _read_greeting(payload: bytes, where: str) -> dict[str, object]:
@@ -180,7 +193,7 @@ def _read_greeting(payload: bytes, where: str) -> dict[str, object]:
         problem = "it runs a version of Rostra without links: upgrade all servers of that datacenter"
     elif reason is Reason.NOT_A_HELLO:
         problem = _NOT_RPC
-    raise Conflict(f"{where}: {problem}")
+    raise Conflict(f"{where}: {problem}", reason if reason is Reason.ADDRESS_NOT_ALLOWED else Reason.NONE)
 
 
 class HandshakeListener:

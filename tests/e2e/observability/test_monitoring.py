@@ -137,8 +137,6 @@ def _configure(directory: Path, agent: Agent, is_large: bool) -> None:
     if re.search(r"version 2\.(1\d|2[0-7])\.", version.stdout + version.stderr):  # these do not know `authorization`
         scrape = scrape.replace("        authorization: {credentials_file: token}", f"        token: {token}")
         scrape = scrape.replace("authorization: {credentials_file: token}", "bearer_token_file: token")
-    if is_large:  # on loopback all clients come from 127.0.0.1, so none can prove its address for its certificate
-        scrape = scrape.replace("ca_file: ca.pem", "ca_file: ca.pem, server_name: localhost")
     every_s = 5 if is_large else 1
     # A scrape may take no longer than its interval, and Envoy has much to say.
     scrape = scrape.replace("name: rostra-proxies", f"name: rostra-proxies\n    scrape_interval: {3 * every_s}s")

@@ -50,6 +50,7 @@ def test_text_is_not_matched_if_the_peer_sends_reasons(sent: object) -> None:
     [
         ("denied", "ACL not found: there is no such auth method", Reason.UNKNOWN_TOKEN),
         ("denied", "Permission denied: key 'ACL not found'", Reason.NONE),
+        ("denied", "its address is not in serf_lan_allowed_cidrs", Reason.ADDRESS_NOT_ALLOWED),
         ("bad_request", "ACL not found", Reason.NONE),
         ("bad_request", "unknown act 'link.create'", Reason.UNKNOWN_REQUEST),
         ("bad_request", "dc2 does not know the verb 'export': is it of an older version?", Reason.UNKNOWN_AT_SITE),
