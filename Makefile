@@ -82,6 +82,9 @@ bench: venv  ## Compare with the consul on the PATH, or AGAINST=another rostra; 
 	@$(VENV)/bin/python -m bench.compare $(ROWS) $(if $(RUNS),--runs $(RUNS)) $(if $(DUR),--dur $(DUR)) \
 	  $(if $(WARM_UP),--warm-up $(WARM_UP)) $(if $(AGAINST),--against $(AGAINST))
 
+bench-sick: venv  ## Give one server each illness, beside the consul on the PATH; OPTIONS=--help
+	@$(VENV)/bin/python -m bench.sick_server $(OPTIONS)
+
 ## Generated files and other checks
 
 site: $(SITE_VENV)/.installed $(VENV)/.installed-lint  ## Build the manual as a searchable offline site in build/site; any warning is an error

@@ -196,7 +196,8 @@ class Fleet:
     def __enter__(self) -> Self:
         try:
             for node in self.nodes.values():
-                node.start()
+                if node.process is None:
+                    node.start()
             self.settle()
         except BaseException:
             self.stop()

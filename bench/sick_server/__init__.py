@@ -1,0 +1,1 @@
+"""One sick server of three, beside Consul: `python -m bench.sick_server`."""
