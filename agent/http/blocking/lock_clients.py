@@ -1,6 +1,6 @@
 """Fails the requests of lock holders while the agent has no contact with a leader.
 
-A holder keeps working for as long as its blocking query waits. But the servers fail an unreachable node after 4 s, and
+A holder keeps working for as long as its blocking query waits. But the servers may end its session after 4 s, and
 its locks are free after the default lock delay of 15 s. Within those 19 s, `consul lock` must get four errors, one a
 second, and then give its program 5 s to exit. So its retries must not wait for a leader either.
 
