@@ -11,7 +11,6 @@ from collections.abc import Iterable
 from statistics import median
 from typing import NamedTuple
 
-from rostra.server.members.roster import majority
 from rostra.server.raft.configuration import VOTER
 from rostra.server.raft.replication import PeerStatus
 from rostra.server.raft.write_timer import WriteTimes
@@ -38,7 +37,7 @@ def slowness(times: WriteTimes, peers: Iterable[PeerStatus]) -> Slowness | None:
     """Return the times of a write if the leader was the only slow server. One that is recovering counts as slow."""
     voters = [peer for peer in peers if peer.suffrage == VOTER]
     connected = [peer for peer in voters if peer.is_up]
-    if times.own_s < SLOW_S or len(connected) < majority(len(voters) + 1):
+    if times.own_s < SLOW_S or 2 * len(connected) <= len(voters) + 1:
         return None
     if any(peer.is_recovering or peer.id not in times.followers_s for peer in connected):
         return None
