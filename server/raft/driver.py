@@ -187,6 +187,7 @@ class Driver:
     @or_stop
     def on_durable(self, seconds: float) -> None:
         self.counters.sync.add(seconds)
+        self.elections.sync_s = seconds
         if self.run_state.is_running:
             self.links.release()
             self.links.flush()

@@ -31,6 +31,9 @@ RANK_S = 0.015
 #: campaign in the end, because it may be the only one that can win.
 RECOVERY_TIMEOUTS = 3
 
+#: An election needs a sync at the candidate and one at a voter, and each may wait for an earlier sync.
+ELECTION_SYNCS = 4
+
 
 def boottime_ns() -> int:
     """Return the time in nanoseconds on the lease clock, which is monotonic and keeps running during a system
@@ -75,7 +78,10 @@ class Elections:
         self._transfer_term = -1  # the term in which the leader offered leadership to this server
         self._recovers_until_ns = 0
         self._leaderless_ns: int | None = None  # since when it has left the election to the others
+        self._led_term = -1  # the latest term in which it has heard from a leader
+        self._undecided = (-1, 0)  # the latest term whose election has timed out, and when
         self.disk_hangs = False  # set by the driver
+        self.sync_s = 0.0  # the duration of the latest sync, also set by the driver
         self.pre_votes = 0
 
     def set_voters(self, voters: Iterable[str]) -> None:
@@ -94,6 +100,7 @@ class Elections:
 
     def heard_leader(self) -> None:
         self._heard_ns = self._clock()
+        self._led_term = self._syncobj.term()
         self._grants.clear()
         self._leaderless_ns = None
 
@@ -137,7 +144,7 @@ class Elections:
             return True
         if self._transfer_term == self._syncobj.term():
             return True  # its leader has given up its lease
-        if self.is_sticky():
+        if self.is_sticky() or self._waits_for_slow_votes():
             return False
         if self._leaves_election_to_others():
             self._syncobj.forget_leader()
@@ -158,6 +165,16 @@ class Elections:
                 if peer_id != self._node_id:
                     self._send(peer_id, self._about_log({"type": "pre_vote", "term": term}))
         return False
+
+    def _waits_for_slow_votes(self) -> bool:
+        """Return whether this term's election may still succeed. With slow disks, it outlasts the election timeout."""
+        term = self._syncobj.term()
+        if term == self._led_term:
+            return False
+        now = self._clock()
+        if term != self._undecided[0]:
+            self._undecided = (term, now)
+        return (now - self._undecided[1]) / 1e9 < ELECTION_SYNCS * self.sync_s - self._timing.election_min_s
 
     def recover_for(self, seconds: float) -> None:
         self._recovers_until_ns = self._clock() + int(seconds * 1e9)

@@ -55,3 +55,21 @@ async def test_setting_turns_the_transfer_into_a_report(tmp_path: Path) -> None:
         await cluster.call("raft.transfer-leader", {"name": name})
         assert "`transfer_slow_leader` is false" in await reported_after_slow_writes(slow)
         assert slow.node.is_leader
+
+
+async def test_servers_elect_a_leader_although_every_sync_outlasts_the_election_timeout(tmp_path: Path) -> None:
+    async with Cluster(tmp_path) as cluster:
+        previous = await cluster.leading()
+        for server in cluster.followers():
+            writer: Any = server.node.raft._journal._writer
+            writer.write = lambda *what, write=writer.write: (time.sleep(1.0), write(*what))
+
+        await cluster.stop(previous.settings.node_name)
+
+        async def writes() -> bool:
+            leader = cluster.leader()
+            assert leader is not None
+            await leader.node.own_write(SetKey("key", b"value"), hold_s=10)
+            return True
+
+        await eventually(writes, 8)
