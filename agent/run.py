@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 from rostra.agent.cluster.connection.server_process import ServerProcess
 from rostra.agent.cluster.membership.node_settings import data_dir, log_outputs, server_settings
+from rostra.agent.companion_units import note_server_unit, wait_for_units
 from rostra.agent.config import Config, ConfigErrors, load
 from rostra.agent.config.drain_default import record_default
 from rostra.agent.own_address import AddressWatch
@@ -94,6 +95,8 @@ def main_server(argv: Sequence[str]) -> int:
         if "error" in message:
             print(escape(f"rostra server: {message['error'][1]}"), file=sys.stderr)
         else:
+            if data_dir(config):
+                note_server_unit(config.data_dir)
             systemd.ready(f"{config.node_name}, server process")
 
     try:
@@ -143,6 +146,8 @@ def _run(config: Config, read: Callable[[Config | None], Config]) -> int:
         return 0
     exit_on_thread_crash()
     tuning.shorten_thread_switch_interval()
+    if data_dir(config):
+        wait_for_units(config.data_dir, is_server=config.server and not previous.get("server_socket"))
     server_process: ServerProcess | None = None
     if config.server or config.dev:
         server_process = ServerProcess(server_settings(config))

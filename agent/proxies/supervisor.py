@@ -19,6 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from rostra.agent.companion_units import PROXIES_FILE, PROXIES_LOCK
 from rostra.agent.config import Config, ConfigErrors, load
 from rostra.agent.envoy.supervision.process import Envoy
 from rostra.agent.proxies.builtin import Builtin
@@ -36,8 +37,8 @@ from rostra.wire.errors import BadRequest, RostraError
 LOOK_EVERY_S = 0.25
 #: How often the agent checks that `proxies.json` is still intact.
 REPAIR_EVERY_S = 10.0
-LOCK = "proxies.lock"
-FILE = "proxies.json"
+LOCK = PROXIES_LOCK
+FILE = PROXIES_FILE
 #: The proxy ID of the shared process, which serves all proxies. No service has an empty ID.
 SHARED = ""
 

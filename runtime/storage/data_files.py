@@ -65,6 +65,7 @@ FILES = (
     DataFile("draining/*.json"),
     DataFile("proxies.json"),
     DataFile("proxies.lock", kind="lock"),
+    DataFile("server-unit", kind="output"),
     DataFile("proxies.sock", kind="socket"),
     DataFile("flows", kind="directory"),
     DataFile("flows/*", caveat="the period's flows are lost"),

@@ -71,7 +71,7 @@ class ServerProcess:
         Call this before importing the rest of the agent, so that both processes start up in parallel. `attach_to` is
         the socket of a server process that has its own unit, and may be restarting.
         """
-        path = attach_to or _socket_of_running_server(self._settings["data_dir"])
+        path = attach_to or socket_of_running_server(self._settings["data_dir"])
         if path:
             self.node_id = read_node_id(self._settings["data_dir"])
             if not self.node_id:
@@ -166,7 +166,7 @@ class ServerProcess:
             await self._child.stop(grace_s=3.0)  # a leader transfers leadership first
 
 
-def _socket_of_running_server(data_dir: str) -> str:
+def socket_of_running_server(data_dir: str) -> str:
     """Return the socket of a running server process on `data_dir`, or "" if there is none."""
     path = _noted_path(data_dir)
     if not path:

@@ -1,0 +1,55 @@
+"""Lets a starting agent wait for `rostra server` and `rostra connect proxies`, if systemd is about to restart them.
+
+An agent that finds neither runs the server process and the proxies itself. The server's unit would then fail at every
+start, and the next restart of the agent would close all mesh connections.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from rostra.agent.cluster.connection.server_process import socket_of_running_server
+from rostra.runtime.observability import log as logging
+from rostra.runtime.storage.data_directory import is_locked
+
+log = logging.get("agent")
+
+#: This empty file says that the server process last ran as its own unit.
+SERVER_MARK = "server-unit"
+#: The lock of the proxies' unit, and the file in which an agent tells that unit which proxies to run.
+PROXIES_LOCK = "proxies.lock"
+PROXIES_FILE = "proxies.json"
+#: The units' `RestartSec=2`, and a start on a busy host. Clients wait longer for an announced restart of the agent.
+WAIT_S = 8.0
+POLL_S = 0.1
+
+
+def note_server_unit(data_dir: str) -> None:
+    with suppress(OSError):
+        Path(data_dir, SERVER_MARK).touch(0o600)
+
+
+def wait_for_units(data_dir: str, *, is_server: bool) -> None:
+    """Block until the units that ran beside the previous agent run again, or for at most `WAIT_S`."""
+    directory = Path(data_dir)
+    deadline = time.monotonic() + WAIT_S
+    with suppress(OSError):  # the parts that use these files report it
+        if is_server and (directory / SERVER_MARK).exists():
+            is_running = partial(socket_of_running_server, data_dir)
+            if not _wait("rostra server", is_running, deadline):
+                (directory / SERVER_MARK).unlink()
+        if (directory / PROXIES_FILE).exists():
+            _wait("rostra connect proxies", partial(is_locked, directory, PROXIES_LOCK), deadline)
+
+
+def _wait(command: str, is_running: Callable[[], object], deadline: float) -> bool:
+    while not is_running():
+        if time.monotonic() > deadline:
+            log.warn(f"`{command}` has not started again, so this agent does its work", waited_s=WAIT_S)
+            return False
+        time.sleep(POLL_S)
+    return True
