@@ -60,8 +60,11 @@ sim: compiled  ## Simulate SEEDS=n clusters with faults; SEED=x alone replays on
 sim-links: compiled  ## Simulate linked sites in the same way; SCENARIO=faults, procedures or migration
 	@$(VENV)/bin/python -m tests.sim.links.run $(if $(SCENARIO),--scenario $(SCENARIO)) $(if $(SEEDS),--seeds $(SEEDS)) $(if $(SEED),--seed $(SEED))
 
-torture: compiled  ## Run real servers under kills, partitions, and disk and host faults; MINUTES=10 SEED= SERVERS=3,5 FAULTS=raft|host
-	@$(VENV)/bin/python -m tests.torture --minutes $(or $(MINUTES),10) $(if $(SEED),--seed $(SEED)) $(if $(SERVERS),--servers $(SERVERS)) $(if $(FAULTS),--faults $(FAULTS))
+torture: compiled  ## Check the promises of a whole cluster under overlapping events; MINUTES=10 SEED= ROUND= SCHEDULE=
+	@$(VENV)/bin/python -m tests.torture --minutes $(or $(MINUTES),10) $(if $(SEED),--seed $(SEED)) $(if $(ROUND),--round $(ROUND)) $(if $(SCHEDULE),--schedule $(SCHEDULE))
+
+torture-raft: compiled  ## Run servers under heavy writes, kills, partitions and disk faults; MINUTES=10 SEED= SERVERS=3,5
+	@$(VENV)/bin/python -m tests.torture.raft --minutes $(or $(MINUTES),10) $(if $(SEED),--seed $(SEED)) $(if $(SERVERS),--servers $(SERVERS))
 
 torture-sites: compiled  ## Run three datacenters under link cuts, leader kills and restarts; MINUTES=30 SEED=
 	@$(VENV)/bin/python -m tests.torture.sites --minutes $(or $(MINUTES),30) $(if $(SEED),--seed $(SEED))

@@ -1,5 +1,6 @@
 /* A slow or failing disk, by LD_PRELOAD: each fdatasync and fsync first looks into the file that SLOW_SYNC_FILE names.
-   It holds "MILLISECONDS [ERRNO]": the call takes that much longer, and fails with that number if one is given. */
+   It holds "MILLISECONDS [ERRNO]": the call takes that much longer, and fails with that number if one is given.
+   The wait ends early when the file is removed. Each such call appends one byte to that file's name with ".marks". */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -9,6 +10,17 @@
 #include <time.h>
 #include <unistd.h>
 
+#define STEP_MS 100
+
+static void mark(const char *path) {
+    char marks[4096];
+    snprintf(marks, sizeof marks, "%s.marks", path);
+    int file = open(marks, O_WRONLY | O_APPEND | O_CREAT | O_CLOEXEC, 0666);
+    if (file < 0) return;
+    if (write(file, ".", 1) < 0) perror(marks);
+    close(file);
+}
+
 static int disturbed(void) {
     const char *path = getenv("SLOW_SYNC_FILE");
     char text[64] = "";
@@ -17,8 +29,11 @@ static int disturbed(void) {
     ssize_t length = read(file, text, sizeof text - 1);
     close(file);
     if (length <= 0 || sscanf(text, "%d %d", &ms, &number) < 1) return 0;
-    struct timespec left = {ms / 1000, ms % 1000 * 1000000L};
-    while (ms > 0 && nanosleep(&left, &left) == -1 && errno == EINTR) {}
+    mark(path);
+    for (; ms > 0 && access(path, F_OK) == 0; ms -= STEP_MS) {
+        struct timespec left = {0, (ms < STEP_MS ? ms : STEP_MS) * 1000000L};
+        while (nanosleep(&left, &left) == -1 && errno == EINTR) {}
+    }
     return number;
 }
 

@@ -17,15 +17,22 @@ class SlowSync:
 
     def __init__(self, library: Path, control: Path) -> None:
         self._control = control
+        self._marks = Path(f"{control}.marks")
         self.env = {"LD_PRELOAD": str(library), "SLOW_SYNC_FILE": str(control)}
 
     def slow(self, ms: int, errno: int = 0) -> None:
         """Each sync takes `ms` longer, and fails when `errno` is given."""
+        self._marks.unlink(missing_ok=True)
         new = self._control.with_suffix(".new")
         new.write_text(f"{ms} {errno}")
         new.rename(self._control)
 
+    def disturbed_syncs(self) -> int:
+        """Return how many syncs have begun since the last call of `slow`."""
+        return self._marks.stat().st_size if self._marks.exists() else 0
+
     def normal(self) -> None:
+        """End the fault, also for the syncs that are waiting."""
         self._control.unlink(missing_ok=True)
 
 

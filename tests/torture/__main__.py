@@ -1,403 +1,186 @@
-"""`make torture MINUTES=n`: real servers, clients that never pause, a fault every few seconds, and what came of it.
+"""`make torture`: checks Rostra's promises while two or three ordinary events overlap, round after round.
 
-    python -m tests.torture [--minutes 10] [--seed N] [--servers 3,5] [--faults raft|host] [--short] [--loopback]
-
-One cluster of each size gets the Raft faults of `faults.py`, and one more gets the host faults of `host_faults.py`.
-Each cluster runs beyond its share of the minutes until every kind of fault has occurred.
-
-Where namespaces can be had (as root, or as a user where the kernel permits it) the whole run has its own: network,
-mounts and processes end with it, however it ends. Elsewhere it runs on loopback with the faults that need none of that.
-Prints one block of totals. Exit status 1 for any violation: an acknowledged write lost, a history of a key that is not
-linearizable, a stale read in a mode that promises none, a write applied twice, servers that differ at the end, a victim
-that does not come back, a lock with two running holders, a failed lookup or mesh call between unaffected hosts, a kind
-of fault that never occurred. Histories and logs of a failed run are kept.
+The seed and a round's number decide its events (`schedule.py`, `events/`), but not how they interleave with requests.
+Exit status 1 if a promise (`promises.py`) is broken, or if a kind of event never took effect. Network, mounts and
+processes are private, and end with the run.
 """
 
 from __future__ import annotations
 
 import argparse
-import asyncio
-import contextlib
-import http.client
-import json
+import itertools
 import os
-import random
 import signal
 import sys
 import tempfile
+import textwrap
 import time
 from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
-from tests.support.isolation import INSIDE, enter_namespaces, prepare_namespace
-from tests.support.processes import NotYet, Processes, eventually
-from tests.torture import checker, probes
-from tests.torture.clients import Load, final_reads
-from tests.torture.faults import Faults
-from tests.torture.fleet import Fleet, missing_tools
-from tests.torture.history import CONSISTENT, DEFAULT, DONE, NOT_DONE, History, Op
-from tests.torture.host_faults import HostFaults
-from tests.torture.hosts import Host, TortureCluster
-from tests.torture.locks import Locks
+from tests.support.isolation import INSIDE, require_namespaces
+from tests.support.releases import VERSIONS
+from tests.torture.events.operations import UPGRADE
+from tests.torture.events.sabotage import SABOTAGE
+from tests.torture.fleet import CLIENTS, missing_tools
+from tests.torture.promises import Promise, Record
+from tests.torture.regressions import SCHEDULES
+from tests.torture.rounds import Rounds
+from tests.torture.schedule import Event, draw
+from tests.torture.workloads import CONSUL
 
-SHOWN = 40
-#: Extra time for startup, the kinds of fault that are still absent, healing and checks.
-BEYOND_S = 700.0
-#: A run with fewer acknowledged writes a minute proves nothing.
-LEAST_WRITES = 60
-#: Enough that waiting for one host never delays the work for another.
-THREADS = 32
-COUNTERS = {
-    "leaderships": "leaderships",
-    "snapshots_taken": "snapshots taken",
-    "snapshots_sent": "sent",
-    "snapshots_installed": "installed",
-}
+SHOWN_VIOLATIONS = 12
+#: A kind of event fails the run if it was injected this often, and never took effect.
+ATTEMPTS_FOR_EFFECT = 3
 
 
-# -- one cluster's share of the time ----------------------------------------------------------------------------------
+def parse_options() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m tests.torture", description=__doc__)
+    parser.add_argument("--minutes", type=float, default=10.0, help="start no round after this time")
+    parser.add_argument("--seed", type=int, default=int.from_bytes(os.urandom(4), "big"))
+    parser.add_argument("--round", type=int, action="append", help="run only this round; repeatable")
+    parser.add_argument("--event", type=int, action="append", help="run only this event of a round; repeatable")
+    parser.add_argument("--schedule", action="append", choices=[*SCHEDULES, SABOTAGE, "all"], help="run a named round")
+    parser.add_argument("--release", default="", choices=VERSIONS, help="test a release instead of this checkout")
+    parser.add_argument("--keep-going", action="store_true", help="go on after a broken promise")
+    return parser.parse_args()
 
 
-class Run:
-    """A cluster under Raft faults."""
-
-    family = "raft"
-    #: The factor for the pauses of the KV clients.
-    slowdown = 1.0
-
-    def __init__(self, processes: Processes, servers: int, options: argparse.Namespace, rng: random.Random) -> None:
-        self.servers = servers
+class Torture:
+    def __init__(self, options: argparse.Namespace) -> None:
         self._options = options
-        self._rng = rng
         self._began = time.monotonic()
-        self.cluster = self._new_cluster(processes)
-        self.name = f"{self.family} faults, {servers} servers"
-        self.locks = Locks(self.cluster, random.Random(rng.random()))
-        self.load: Load
-        self.faults: Faults | HostFaults
-        self.violations: list[str] = []
-        self.bad: list[tuple[Op, list[Op]]] = []  # operations that cannot be linearized, each with its key's history
-        self.stale: Counter[str] = Counter()
-        self.facts: dict[str, Any] = {}
-        self.sums: Counter[str] = Counter()  # totals of the servers' counters, across restarts
-        self.log_bytes = (0.0, 0.0)  # Raft log memory: (the peak, the limit)
+        self._logs = Path(tempfile.gettempdir()) / f"rostra-torture-{options.seed}"
+        self._rounds: Rounds | None = None
+        self._totals: Counter[str] = Counter()
+        self._outcomes: Counter[tuple[str, str]] = Counter()
+        self._effective: Counter[str] = Counter()
+        self._ineffective: Counter[str] = Counter()
+        self._stalls_s: list[float] = []
 
-    def _new_cluster(self, processes: Processes) -> TortureCluster:
-        return TortureCluster(processes, servers=self.servers, clients=1, with_network=INSIDE in os.environ)
-
-    def _new_faults(self) -> Faults | HostFaults:
-        return Faults(self.cluster, self._rng, self.note, self._options.per_minute)
-
-    def note(self, text: str) -> None:
-        print(f"  {self.name}, {time.monotonic() - self._began:6.1f} s: {text}", flush=True)
-
-    async def go(self, minutes: float) -> None:
-        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(THREADS))
-        await asyncio.to_thread(self.cluster.start)
-        hosts = list(self.cluster.hosts.values())
-        load_rng = random.Random(self._rng.random())
-        self.load = Load(hosts, load_rng, f"of-{self.servers}", self.note, slowdown=self.slowdown)
-        self.faults = self._new_faults()
-        if self._options.only:
-            self.faults.keep_only(self._options.only)
-        for kind, reason in self.faults.missing.items():
-            self.note(f"not tried: {kind} ({reason})")
-        self.note("working; faults begin")
-        began = time.monotonic()
-        load = asyncio.create_task(self.load.run(self._options.clients))
-        watch = asyncio.create_task(self._watch())
-        locks = asyncio.create_task(self.locks.run())
+    def run(self) -> int:
         try:
-            await self.faults.run(began + minutes * 60)
-            self.note("all faults are over")
-            healed = time.monotonic()
-            with self._violation("after the last fault"):
-                await asyncio.to_thread(self.cluster.wait_settled, self._settle_s)
-                self.facts["healed_s"] = time.monotonic() - healed
-                await asyncio.sleep(1.0)
-                await asyncio.to_thread(self.locks.wait_for_next_holder)
+            for name, arguments, events in self._schedule():
+                if not self._run_round(name, arguments, events) and not self._options.keep_going:
+                    break
+        except Exception:
+            if self._rounds is not None:
+                self._rounds.keep_logs(self._logs)
+                print(f"logs: {self._logs}")
+            raise
         finally:
-            self.load.ending = True
-            watch.cancel()
-            locks.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await locks
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(load, 20)
-        with self._violation("at the end"):
-            await final_reads(self.load, hosts, self.note)
-            await asyncio.to_thread(self._compare_servers)
-            await asyncio.to_thread(self._check_ledgers)
-        self._check_histories()
-        self.violations += self.faults.violations + self.locks.violations
-        if not self.violations:  # a failed fault ends the injection
-            self.violations += [f"{kind}: never occurred" for kind in self.faults.absent()]
-        done = sum(n for outcome, n in Counter(self.load.ledger.values()).items() if outcome == DONE)
-        if done < LEAST_WRITES * (healed - began) / 60:
-            self.violations.append(f"only {done} once-written keys were acknowledged: that shows nothing")
-        if not self.sums["leaderships"]:
-            self.violations.append("no leadership was counted: the servers' counters are not read")
+            self._close_fleet()
+        attempts = 1 if self._options.schedule else ATTEMPTS_FOR_EFFECT
+        futile = [kind for kind, count in self._ineffective.items() if count >= attempts and not self._effective[kind]]
+        self._print_totals(futile)
+        return 1 if self._totals["violations"] or futile else 0
 
-    @property
-    def _settle_s(self) -> float:
-        """The time limit of each final wait. It is short if a victim has already failed to recover."""
-        return 3.0 if self.faults.violations else 30.0
+    def _schedule(self) -> Iterator[tuple[str, str, list[Event]]]:
+        """Yield each round's name, the arguments that repeat it, and its events."""
+        options = self._options
+        if options.schedule:
+            named = SCHEDULES | {SABOTAGE: [Event(SABOTAGE, CLIENTS[1], for_s=35)]}
+            for name in SCHEDULES if "all" in options.schedule else options.schedule:
+                yield name, f"--schedule={name}", named[name]
+            return
+        for number in options.round or itertools.count(1):
+            if not options.round and self._minutes() >= options.minutes:
+                return
+            events = draw(options.seed, number, may_upgrade=not options.release)
+            yield f"round {number}", f"--seed={options.seed} --round={number}", events
 
-    async def _watch(self) -> None:
-        """Sum the counters, which reset whenever a server process restarts."""
-        last: dict[tuple[str, str], float] = {}
-        while True:
-            for host in self.cluster.servers:
-                try:
-                    gauges = await asyncio.to_thread(host.gauges)
-                except (OSError, http.client.HTTPException, AssertionError, ValueError):
-                    continue
-                for name in COUNTERS:
-                    value = gauges.get(name, 0.0)
-                    before = last.get((host.name, name), 0.0)
-                    self.sums[name] += int(value - before if value >= before else value)
-                    last[host.name, name] = value
-                peak = gauges.get("log_bytes_peak", 0.0)
-                bound = gauges.get("log_bytes_max", 0.0)
-                self.log_bytes = (max(self.log_bytes[0], peak), max(self.log_bytes[1], bound))
-            await asyncio.sleep(1.0)
-
-    def print_logs(self) -> None:
-        for host in self.cluster.hosts.values():
-            print(f"-- {host.name}", *host.said().splitlines()[-10:], sep="\n")
-
-    @contextlib.contextmanager
-    def _violation(self, when: str) -> Any:
-        try:
-            yield
-        except (NotYet, AssertionError, OSError) as e:
-            self.violations.append(f"{when}: {e}")
-
-    def _compare_servers(self) -> None:
-        """Compare the servers' states row by row, once all have applied the same index."""
-
-        def state(host: Host, what: str) -> tuple[int, bytes]:
-            answer = host.ask("GET", f"/v1/{what}?stale&recurse", timeout_s=30)
-            return answer.index, answer.body
-
-        def equal() -> bool:
-            for what in ("kv/", "session/list", "catalog/nodes"):
-                states = {host.name: state(host, what) for host in self.cluster.servers}
-                assert len(set(states.values())) == 1, f"{what} differs: " + ", ".join(
-                    f"{name} {index} {len(body)} bytes" for name, (index, body) in states.items()
-                )
-            self.facts["rows"] = len(json.loads(state(self.cluster.servers[0], "kv/")[1]))
+    def _run_round(self, name: str, arguments: str, events: list[Event]) -> bool:
+        """Return whether all promises were kept."""
+        numbered = [(n, event) for n, event in enumerate(events, 1) if n in (self._options.event or [n])]
+        is_upgrade = any(event.kind == UPGRADE for _, event in numbered)
+        if is_upgrade:
+            self._close_fleet()
+        if self._rounds is None:
+            self._rounds = Rounds(VERSIONS[-1] if is_upgrade else self._options.release)
+            self._rounds.start()
+        print(f"{self._minutes():5.1f} min  {name}: {', '.join(event.kind for _, event in numbered)}", flush=True)
+        record = self._rounds.run([event for _, event in numbered])
+        violations = record.violations()
+        self._totals.update(rounds=1, violations=len(violations), explained=record.explained_by_stalls())
+        self._stalls_s += [for_s for _, for_s in record.stalls]
+        if not violations:
+            for _, text in record.timeline:
+                if "no proof" in text or "stalled" in text:
+                    print(f"{'':11}{text}", flush=True)
             return True
+        logs = self._logs / name.replace(" ", "-")
+        self._rounds.keep_logs(logs)
+        release = f" --release={self._options.release}" if self._options.release else ""
+        print(report(numbered, record))
+        print(f"  To repeat it: python -m tests.torture {arguments}{release} [--event=N]\n  Logs: {logs}\n", flush=True)
+        if any(violation.promise is Promise.RECOVERS for violation in violations):
+            self._close_fleet()
+        return False
 
-        eventually("all servers have the same state", equal, self._settle_s)
+    def _close_fleet(self) -> None:
+        if self._rounds is None:
+            return
+        workloads = self._rounds.workloads
+        self._outcomes += workloads.outcomes
+        self._outcomes.update({("key requests", outcome): count for outcome, count in workloads.keys.outcomes.items()})
+        self._outcomes.update(
+            {("lock", "acquired"): workloads.locks.acquisitions, ("lock", "lost"): workloads.locks.losses}
+        )
+        self._effective += self._rounds.effective
+        self._ineffective += self._rounds.ineffective
+        self._rounds.close()
+        self._rounds = None
 
-    def _check_ledgers(self) -> None:
-        there = set(self.cluster.servers[0].get(f"/v1/kv/of-{self.servers}-ledger?keys&consistent", timeout_s=30))
-        lost = [k for k, outcome in self.load.ledger.items() if outcome == DONE and k not in there]
-        undone = [k for k, outcome in self.load.ledger.items() if outcome == NOT_DONE and k in there]
-        self.facts.update(lost=len(lost), undone=len(undone), ledger=Counter(self.load.ledger.values()))
-        if lost:
-            self.violations.append(f"{len(lost)} acknowledged writes lost: {', '.join(lost[:SHOWN])}")
-        if undone:
-            self.violations.append(f"{len(undone)} writes done although `not done` was said: {', '.join(undone[:5])}")
+    def _minutes(self) -> float:
+        return (time.monotonic() - self._began) / 60
 
-    def _check_histories(self) -> None:
-        history: History = self.load.history
-        self.note(f"checking {len(history.keys)} registers")
-        began = time.monotonic()
-        not_linearizable = 0
-        gave_up = 0
-        twice = 0
-        for key, ops in history.keys.items():
-            problems: list[checker.Violation] = []
-            try:
-                if (found := checker.check(ops)) is not None:
-                    not_linearizable += 1
-                    problems.append(found)
-            except checker.GaveUp as e:
-                gave_up += 1
-                self.violations.append(f"{key}: not decided: {e}")
-            if (found := checker.versions(ops)) is not None:
-                twice += 1
-                problems.append(found)
-            stale = checker.stale_reads(ops)
-            self.stale.update(op.mode for op in stale)
-            problems += [checker.Violation(op, "stale") for op in stale[:1]]
-            for problem in problems:
-                self.violations.append(f"{key}: {problem.reason}\n    {problem.op}")
-                self.bad.append((problem.op, sorted(ops, key=lambda op: op.call)))
-        self.facts.update(
-            keys=len(history.keys), not_linearizable=not_linearizable, gave_up=gave_up, twice=twice,
-            check_s=time.monotonic() - began,
-        )  # fmt: skip
+    def _print_totals(self, futile: list[str]) -> None:
+        def listed(counts: dict[str, int]) -> str:
+            return ", ".join(f"{name} {count}" for name, count in sorted(counts.items())) or "none"
+
+        rows = {"events": listed(self._effective), "without effect": listed(self._ineffective)}
+        for kind in sorted({kind for kind, _ in self._outcomes}):
+            rows[kind] = listed({outcome: count for (each, outcome), count in self._outcomes.items() if each == kind})
+        stalls = ", ".join(f"{for_s:.1f} s" for for_s in self._stalls_s)
+        rows["machine stalls"] = f"{stalls}; they explain {self._totals['explained']} failures" if stalls else "none"
+        rows["violations"] = str(self._totals["violations"]) + "".join(f"; {kind} never took effect" for kind in futile)
+        print(f"torture: {self._totals['rounds']} rounds in {self._minutes():.1f} minutes, seed {self._options.seed}")
+        for name, text in rows.items():
+            print(textwrap.fill(text, 120, initial_indent=f"  {name:<16}", subsequent_indent=" " * 18))
 
 
-class HostRun(Run):
-    """A fleet under host faults. Its KV clients leave most of the CPU time to DNS and the mesh."""
-
-    family = "host"
-    slowdown = 20.0
-
-    def _new_cluster(self, processes: Processes) -> Fleet:
-        return Fleet(processes, servers=self.servers)
-
-    def _new_faults(self) -> HostFaults:
-        return HostFaults(self.cluster, self.locks, self._rng, self.note, is_short=self._options.short)
-
-
-# -- all of them, and the block of totals ---------------------------------------------------------------------------
-
-
-def summary(runs: list[Run], options: argparse.Namespace, took_s: float) -> str:
-    kinds: Counter[str] = Counter()
-    outcomes: Counter[tuple[str, str]] = Counter()
-    ledger: Counter[str] = Counter()
-    total: Counter[str] = Counter()
-    for run in runs:
-        kinds += run.faults.counts
-        outcomes += run.load.history.outcomes
-        ledger += run.facts.get("ledger", Counter())
-        for name in ("lost", "undone", "keys", "not_linearizable", "gave_up", "twice"):
-            total[name] += run.facts.get(name, 0)
-    stale = sum((run.stale for run in runs), Counter())
-    sums = sum((run.sums for run in runs), Counter())
-    log_bytes = max(run.log_bytes for run in runs)
-    where = "network namespaces" if INSIDE in os.environ else "loopback"
-    missing = {kind: reason for run in runs for kind, reason in run.faults.missing.items()}
-    lines = [
-        f"torture: {took_s / 60:.1f} minutes on {where}, seed {options.seed}, "
-        f"clusters of {' and '.join(str(run.servers) for run in runs)} servers, load {os.getloadavg()[0]:.1f}",
-        f"  faults         {kinds.total()}: " + ", ".join(f"{kind} {n}" for kind, n in sorted(kinds.items())),
-    ]
-    if missing:
-        lines.append("  not tried      " + ", ".join(f"{kind} ({reason})" for kind, reason in missing.items()))
-    for kind in sorted({kind for kind, _ in outcomes}):
-        of = {outcome: n for (k, outcome), n in sorted(outcomes.items()) if k == kind}
-        lines.append(f"  {kind:<14} {sum(of.values())}: " + ", ".join(f"{outcome} {n}" for outcome, n in of.items()))
-    for run in runs:
-        if isinstance(run.faults, HostFaults):
-            for kind in (probes.LOOKUP, probes.CALL):
-                of = run.faults.probes.outcomes(kind)
-                lines.append(f"  {kind:<14} {of.total()}: " + ", ".join(f"{o} {of[o]}" for o in probes.OUTCOMES))
-    lines += [
-        f"  lock           acquisitions {sum(run.locks.acquisitions for run in runs)}, "
-        f"lost {sum(run.locks.losses for run in runs)}, "
-        f"two running holders {sum(len(run.locks.violations) for run in runs)}",
-        f"  once-written   {ledger.total()}: " + ", ".join(f"{o} {n}" for o, n in sorted(ledger.items())),
-        f"  acknowledged writes lost {total['lost']}; done although said to be not done {total['undone']}; "
-        f"applied twice {total['twice']}",
-        f"  stale reads in default mode {stale[DEFAULT]}, in consistent mode {stale[CONSISTENT]}",
-        f"  histories      {total['keys']} keys: not linearizable {total['not_linearizable']}, "
-        f"not decided {total['gave_up']}",
-        "  final state    "
-        + "; ".join(
-            f"{run.servers} servers " + (f"equal, {run.facts['rows']} keys" if "rows" in run.facts else "NOT compared")
-            for run in runs
-        ),
-        "  servers        "
-        + ", ".join(f"{text} {sums[name]}" for name, text in COUNTERS.items())
-        + f"; memory of the log at most {log_bytes[0] / 2**20:.1f} MiB, bound {log_bytes[1] / 2**20:.0f} MiB",
-        "  longest time without an acknowledged write "
-        + ", ".join(f"{run.load.longest_pause_s:.1f} s" for run in runs),
-        f"  violations     {sum(len(run.violations) for run in runs)}",
-    ]
+def report(events: list[tuple[int, Event]], record: Record) -> str:
+    """Describe a failed round: its first broken promise, its events, and a timeline with the first violations."""
+    violations = record.violations()
+    timeline = list(record.timeline)
+    for violation in violations[:SHOWN_VIOLATIONS]:
+        repeats = f" ({violation.count} times, until {violation.last:.1f} s)" if violation.count > 1 else ""
+        detail = violation.detail.replace("\n", "\n" + " " * 14)
+        timeline.append((violation.first, f"{violation.promise.name}: {violation.subject}{repeats}: {detail}"))
+    lines = [f"\nBROKEN: {violations[0].promise.value}."]
+    lines += [f"  Event {number}: {event}" for number, event in events]
+    lines += [f"  {at_s:6.1f} s  {text}" for at_s, text in sorted(timeline)]
+    if further := violations[SHOWN_VIOLATIONS:]:
+        lines.append(f"  and {len(further)} more, of {', '.join(dict.fromkeys(each.promise.name for each in further))}")
     return "\n".join(lines)
 
 
-def keep(run: Run, directory: Path) -> None:
-    """Save the histories and logs of a failed run."""
-    directory.mkdir(parents=True, exist_ok=True)
-    for op, ops in run.bad:
-        (directory / (op.key.replace("/", "-") + ".history")).write_text("".join(f"{o}\n" for o in ops))
-    for host in run.cluster.hosts.values():
-        (directory / f"{run.family}-{run.servers}-{host.name}.log").write_text(host.said())
-    for text, n in run.load.texts.most_common(20):
-        print(f"  {n:6} times: {text}")
-
-
 def main() -> int:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n\n")[0])
-    parser.add_argument("--minutes", type=float, default=10.0)
-    parser.add_argument("--seed", type=int, default=int.from_bytes(os.urandom(4), "big"))
-    parser.add_argument("--servers", default="3,5", help="sizes of the clusters, which share the time")
-    parser.add_argument("--per-minute", type=float, default=13.0, help="Raft faults")
-    parser.add_argument("--faults", choices=("raft", "host"), help="only this family of faults")
-    parser.add_argument("--short", action="store_true", help="each host fault once, and no Raft faults")
-    parser.add_argument("--clients", type=int, default=3, help="at each agent; one more writes ledgers")
-    parser.add_argument("--loopback", action="store_true", help="without namespaces, even where there are some")
-    parser.add_argument("--only", action="append", help="only this kind of fault (may be given several times)")
-    options = parser.parse_args()
-    if options.short:
-        options.faults = "host"
-    if INSIDE in os.environ:
-        prepare_namespace()
-    elif not options.loopback:
-        if "--seed" not in " ".join(sys.argv):
-            sys.argv.append(f"--seed={options.seed}")
-        print(f"{enter_namespaces('tests.torture')}: on loopback, without partitions and full disks")
+    options = parse_options()
+    if INSIDE not in os.environ and (reason := missing_tools()):
+        sys.exit(f"cannot run: {reason}")
+    sys.argv.append(f"--seed={options.seed}")
+    require_namespaces("tests.torture")
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.default_int_handler)
+    lock_client = "consul lock" if CONSUL else "rostra lock, because ROSTRA_CONSUL_BIN is not set"
+    print(f"torture: seed {options.seed}, with {lock_client}", flush=True)
     try:
-        return torture(options)
+        return Torture(options).run()
     except KeyboardInterrupt:
         print("interrupted; nothing was left behind")
         return 130
-
-
-def plan(options: argparse.Namespace) -> list[tuple[type[Run], int]]:
-    """Return the type and the number of servers of each run. Exit if only impossible faults were requested."""
-    sizes = [int(size) for size in options.servers.split(",")]
-    planned = [] if options.faults == "host" else [(Run, size) for size in sizes]
-    if options.faults == "raft":
-        return planned
-    reason = missing_tools() if INSIDE in os.environ else "no network namespaces"
-    if not reason:
-        return [*planned, (HostRun, sizes[0])]
-    if not planned:
-        sys.exit(f"cannot inject host faults: {reason}")
-    print(f"  not tried: host faults ({reason})")
-    return planned
-
-
-def torture(options: argparse.Namespace) -> int:
-    rng = random.Random(options.seed)
-    print(f"torture: seed {options.seed}", flush=True)
-    planned = plan(options)
-    runs: list[Run] = []
-    began = time.monotonic()
-    minutes = options.minutes / len(planned)
-    for run_type, size in planned:
-        processes = Processes()
-        try:
-            run = run_type(processes, size, options, random.Random(rng.random()))
-            try:
-                asyncio.run(asyncio.wait_for(run.go(minutes), minutes * 60 + BEYOND_S))
-                runs.append(run)
-                if run.violations:
-                    kept = Path(tempfile.gettempdir()) / f"rostra-torture-{options.seed}"
-                    keep(run, kept)
-                    print(f"  kept in {kept}")
-            except Exception:
-                run.print_logs()
-                raise
-            finally:
-                run.cluster.close()
-        finally:
-            stayed = processes.close()
-            if stayed:
-                print("  had to be killed:", *stayed, sep="\n    ")
-    for run in runs:
-        for violation in run.violations:
-            print(f"VIOLATION ({run.name}): {violation}")
-        for op, ops in run.bad[:3]:
-            print(f"history of {op.key}, the operation in question marked:")
-            at = ops.index(op)
-            for other in ops[max(0, at - SHOWN) : at + SHOWN // 4]:
-                print(f"  {'>' if other is op else ' '} {other}")
-    print(summary(runs, options, time.monotonic() - began))
-    return 1 if any(run.violations for run in runs) else 0
 
 
 if __name__ == "__main__":

@@ -85,7 +85,7 @@ class Connection:
         self._streams = None  # until it was answered
         try:
             async with asyncio.timeout(timeout_s):
-                answer = await _exchange(*streams, method, path, self._host.address, body)
+                answer = await _exchange(*streams, method, path, self._host, body)
         except (OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError, ValueError) as e:
             streams[1].close()
             raise Lost(repr(e)) from None
@@ -111,10 +111,11 @@ class Connection:
 
 
 async def _exchange(
-    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, method: str, path: str, host: str, body: bytes
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, method: str, path: str, host: Host, body: bytes
 ) -> Answer:
     length = f"Content-Length: {len(body)}\r\n" if body or method == "PUT" else ""
-    writer.write(f"{method} {path} HTTP/1.1\r\nHost: {host}\r\n{length}\r\n".encode() + body)
+    token = f"X-Consul-Token: {host.token}\r\n" if host.token else ""
+    writer.write(f"{method} {path} HTTP/1.1\r\nHost: {host.address}\r\n{token}{length}\r\n".encode() + body)
     head = (await reader.readuntil(b"\r\n\r\n")).decode().lower()
     fields = dict(line.split(": ", 1) for line in head.split("\r\n")[1:-2])
     size = fields.get("content-length")
@@ -145,6 +146,7 @@ class Load:
         *,
         datacenter: str = "",
         slowdown: float = 1.0,
+        bulk_every_s: float = BULK_EVERY_S,
     ) -> None:
         self._hosts = hosts
         self._rng = rng
@@ -152,6 +154,7 @@ class Load:
         self._note_pause = note
         self.datacenter = datacenter
         self._slowdown = slowdown
+        self._bulk_every_s = bulk_every_s
         self.history = History()
         self.ledger: dict[str, str] = {}  # key → outcome of its only write
         self.texts: Counter[str] = Counter()  # error messages
@@ -300,7 +303,7 @@ class Load:
     async def _bulk_client(self, rng: random.Random) -> None:
         connections = [Connection(host, self.datacenter) for host in self._hosts]
         while not self.ending:
-            due = time.monotonic() + BULK_EVERY_S * self._slowdown**2
+            due = time.monotonic() + self._bulk_every_s
             while time.monotonic() < due and not self.ending:
                 await asyncio.sleep(BULK_EVERY_S)
             body = rng.randbytes(BULK_BYTES)

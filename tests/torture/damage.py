@@ -9,8 +9,8 @@ from pathlib import Path
 from rostra.runtime.storage.data_files import classify
 from tests.torture.tails import SECTOR
 
-#: Each is expendable only while the other is intact.
-IDENTITY_FILES = ("node-id", "tls/issued.pem")
+#: A node that has joined by a token cannot enroll again, so this file is essential there.
+CERTIFICATE = "tls/issued.pem"
 
 
 def _zero_sector(data: bytes, rng: random.Random) -> bytes:
@@ -30,7 +30,7 @@ FORMS: dict[str, Callable[[bytes, random.Random], bytes]] = {
 def damage_expendable_files(data_dir: Path, rng: random.Random) -> list[str]:
     """Change the expendable files of a stopped node. Return each file's pattern and form of damage."""
     damaged = []
-    spared = data_dir / rng.choice(IDENTITY_FILES)
+    spared = data_dir / CERTIFICATE
     for path in sorted(data_dir.rglob("*")):
         declared = classify(str(path.relative_to(data_dir)))
         assert declared is not None, f"{path} is declared neither essential nor expendable"

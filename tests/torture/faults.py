@@ -40,17 +40,46 @@ class Busy(Exception):
     """The servers that a fault needs are all victims of other faults."""
 
 
-class Injector:
-    """Kinds of fault, with the counts and violations of those that were injected. A subclass schedules them."""
+class Faults:
+    """The kinds of fault, with the counts and violations of those that were injected."""
 
-    def __init__(self, rng: random.Random, note: Callable[[str], None]) -> None:
+    def __init__(
+        self, cluster: TortureCluster, rng: random.Random, note: Callable[[str], None], per_minute: float
+    ) -> None:
         self._rng = rng
         self._note = note
         self.counts: Counter[str] = Counter()
         self.violations: list[str] = []
         #: kind → why it is not tried.
         self.missing: dict[str, str] = {}
-        self.kinds: dict[str, Kind] = {}
+        self.cluster = cluster
+        self._per_minute = per_minute
+        self._list_changes = False  # two at once could leave a majority of dead servers, for ever
+        self.kinds: dict[str, Kind] = {
+            "kill -9 of one": self._kill_one,
+            "kill -9 of a server process": self._kill_server_process,
+            "kill -9 of an agent": self._kill_agent,
+            "kill -9 of a majority": self._kill_majority,
+            "kill -9 of all": self._kill_all,
+            "stop for 5 s": self._stop,
+            **{f"{kind} tail": self._spoil(kind) for kind in tails.KINDS},
+        }
+        network = {
+            "partition": self._partition,
+            "one-way partition": self._one_way,
+            "flapping partition": self._flapping,
+            "link down": self._link_down,
+        }
+        disk = {"slow disk": self._slow_disk, "failing disk": self._failing_disk}
+        self._add(network, "" if cluster.network is not None else "no network namespaces")
+        self._add({"full disk": self._full_disk}, "" if cluster.network is not None else "no filesystem of its own")
+        self._add(disk, "" if cluster.servers[0].disk is not None else "no C compiler")
+        members = {
+            "leadership transfer": self._transfer,
+            "replaced server": self._replace,
+            "removed and added server": self._remove_and_add,
+        }
+        self._add(members, "" if self._prepare_operator() else "no operator API")
 
     def _add(self, kinds: Mapping[str, Kind], reason: str) -> None:
         if reason:
@@ -80,41 +109,6 @@ class Injector:
             return
         self.counts[kind] += 1
         self._note(f"{kind}: {done}, over after {time.monotonic() - began:.1f} s")
-
-
-class Faults(Injector):
-    def __init__(
-        self, cluster: TortureCluster, rng: random.Random, note: Callable[[str], None], per_minute: float
-    ) -> None:
-        super().__init__(rng, note)
-        self.cluster = cluster
-        self._per_minute = per_minute
-        self._list_changes = False  # two at once could leave a majority of dead servers, for ever
-        self.kinds = {
-            "kill -9 of one": self._kill_one,
-            "kill -9 of a server process": self._kill_server_process,
-            "kill -9 of an agent": self._kill_agent,
-            "kill -9 of a majority": self._kill_majority,
-            "kill -9 of all": self._kill_all,
-            "stop for 5 s": self._stop,
-            **{f"{kind} tail": self._spoil(kind) for kind in tails.KINDS},
-        }
-        network = {
-            "partition": self._partition,
-            "one-way partition": self._one_way,
-            "flapping partition": self._flapping,
-            "link down": self._link_down,
-        }
-        disk = {"slow disk": self._slow_disk, "failing disk": self._failing_disk}
-        self._add(network, "" if cluster.network is not None else "no network namespaces")
-        self._add({"full disk": self._full_disk}, "" if cluster.network is not None else "no filesystem of its own")
-        self._add(disk, "" if cluster.servers[0].disk is not None else "no C compiler")
-        members = {
-            "leadership transfer": self._transfer,
-            "replaced server": self._replace,
-            "removed and added server": self._remove_and_add,
-        }
-        self._add(members, "" if self._prepare_operator() else "no operator API")
 
     async def run(self, until: float) -> None:
         """Inject faults until the given monotonic time, and then the absent kinds. Return when all have healed."""

@@ -111,7 +111,7 @@ class Host(AgentNode):
         """Return an unconnected socket for the host's HTTP port."""
         return in_namespace(self.namespace, socket.socket)
 
-    def ask(self, method: str, path: str, body: bytes | None = None, *, timeout_s: float = 10.0) -> Answer:
+    def ask(self, method: str, path: str, body: object = None, *, timeout_s: float = 10.0) -> Answer:
         """Send a request over a new connection. Raises OSError or HTTPException."""
         answer = self.request(method, path, body, timeout_s=timeout_s)
         return Answer(answer.status, answer.body, int(answer.headers.get("X-Consul-Index") or 0))
@@ -161,7 +161,6 @@ class TortureCluster:
     """`servers` servers s1… and `clients` client agents c1…"""
 
     program: Sequence[str] = ROSTRA
-    host_type: type[Host] = Host
 
     def __init__(self, processes: Processes, *, servers: int, clients: int, with_network: bool) -> None:
         self.processes = processes
@@ -176,7 +175,7 @@ class TortureCluster:
         for name in names:
             address = self.network.addresses[name] if self.network is not None else new_host()
             disk = SlowSync(library, self.directory / f"{name}.disk") if library is not None else None
-            self.hosts[name] = self.host_type(self, name, address, name.startswith("s"), disk)
+            self.hosts[name] = Host(self, name, address, name.startswith("s"), disk)
         if with_network:
             self.servers[-1].mount_small_disk()
 

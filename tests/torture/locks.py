@@ -1,42 +1,52 @@
-"""One `rostra lock` on every host, all contending for the same lock.
+"""One `rostra lock` or `consul lock` on every host, all contending for the same lock.
 
 The holder's program also takes a `flock` on a shared file, so the kernel detects two programs that run at once. While a
-holder's host is the victim of a fault, only `rostra lock` itself stops the program.
+holder's host is the victim of a fault, only the lock command itself stops the program.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import random
 import signal
+import subprocess
 import time
-from collections.abc import AsyncIterator
+from collections.abc import Sequence
 from pathlib import Path
 
 from tests.support.isolation import inside
 from tests.support.nodes import HTTP
-from tests.support.processes import ROSTRA, Process, die_with_parent, eventually
+from tests.support.processes import ROSTRA, Process, die_with_parent, eventually, send
 from tests.torture.hosts import Host, TortureCluster
 
 ALONE = "the only holder"
 OVERLAP = "a second holder"
 HOLD_S = (1.0, 3.0)
 POLL_S = 0.1
+EXIT_S = 20.0
+#: A program may need up to 5 s to stop.
+STOPPING_S = 2
 
 
 def holder_program(witness: Path) -> list[str]:
-    """Return a command that prints ALONE or OVERLAP, and then runs until it is stopped."""
-    script = f'exec 9>"$0"; if flock --nonblock 9; then echo {ALONE}; else echo {OVERLAP}; fi; exec sleep 600'
+    """Return a command that prints ALONE or OVERLAP, and then runs until `STOPPING_S` after SIGTERM."""
+    script = f"""
+        exec 9>"$0"
+        sleep 600 9>&- &
+        trap "kill $!; sleep {STOPPING_S}; exit" TERM
+        if flock --nonblock 9; then echo {ALONE}; else echo {OVERLAP}; fi
+        wait
+    """
     return ["sh", "-c", script, str(witness)]
 
 
 class Locks:
-    def __init__(self, cluster: TortureCluster, rng: random.Random) -> None:
+    def __init__(self, cluster: TortureCluster, rng: random.Random, *, program: Sequence[str] = ROSTRA) -> None:
         self._cluster = cluster
         self._rng = rng
-        self._turns = {host: asyncio.Lock() for host in cluster.hosts.values()}
-        self._withdrawn: set[Host] = set()
+        self._program = program
+        self._contenders: dict[Host, Process] = {}
+        self.witness = cluster.directory / "lock-witness"
         self.holder: Host | None = None
         self.acquisitions = 0
         self.losses = 0
@@ -45,7 +55,7 @@ class Locks:
     async def run(self) -> None:
         """Contend until cancelled."""
         async with asyncio.TaskGroup() as tasks:
-            for host in self._turns:
+            for host in self._cluster.hosts.values():
                 tasks.create_task(self._contend(host, random.Random(self._rng.random())))
 
     def wait_for_next_holder(self) -> None:
@@ -53,45 +63,61 @@ class Locks:
         before = self.acquisitions
         eventually("the lock is acquired again", lambda: self.acquisitions > before, 20.0)
 
-    @contextlib.asynccontextmanager
-    async def without(self, host: Host) -> AsyncIterator[None]:
-        """Withdraw a host's contender, so that the others need not wait for its session to expire."""
-        self._withdrawn.add(host)
-        async with self._turns[host]:
-            self._withdrawn.remove(host)
-            yield
+    def keep_holder(self) -> Host | None:
+        """Return the current holder, if any, which then keeps the lock until its host's `busy` is reset."""
+        holder = self.holder
+        if holder is not None:
+            holder.busy = True
+        return holder
+
+    def kill(self, host: Host) -> None:
+        """Kill a host's contender and its program, as a power failure does."""
+        process = self._contenders.get(host)
+        if process is not None and process.popen.poll() is None:
+            for pid in process.tree():
+                send(pid, signal.SIGKILL)
 
     async def _contend(self, host: Host, rng: random.Random) -> None:
-        argv = [*inside(host.namespace), *ROSTRA, "lock", f"-http-addr={host.address}:{HTTP}", "-shell=false", "lock"]
-        argv += holder_program(self._cluster.directory / "lock-witness")
+        argv = [*inside(host.namespace), *self._program, "lock", f"-http-addr={host.address}:{HTTP}", "-shell=false"]
+        argv += ["lock", *holder_program(self.witness)]
+        env = {"CONSUL_HTTP_TOKEN": host.token}
         while True:
-            async with self._turns[host]:
-                process = self._cluster.processes.start(argv, preexec_fn=die_with_parent)
-                try:
-                    if await self._acquire(host, process):
-                        await self._hold(host, process, rng.uniform(*HOLD_S))
-                finally:
-                    process.send(signal.SIGTERM)
-                    await asyncio.to_thread(process.wait, 20.0)
-                    if OVERLAP in process.log:
-                        self.violations.append(f"the lock had two running holders; the second was at {host.name}")
+            process = self._cluster.processes.start(argv, env=env, preexec_fn=die_with_parent)
+            self._contenders[host] = process
+            try:
+                if await self._acquire(host, process):
+                    await self._hold(host, process, rng.uniform(*HOLD_S))
+            finally:
+                process.send(signal.SIGTERM)
+                await asyncio.to_thread(self._wait_for_exit, process)
             await asyncio.sleep(rng.uniform(*HOLD_S))
 
     async def _acquire(self, host: Host, process: Process) -> bool:
-        while process.popen.poll() is None and host not in self._withdrawn:
+        while True:
+            has_exited = process.popen.poll() is not None
             output = process.log
+            if OVERLAP in output:
+                self.violations.append(f"the lock had two running holders; the second was at {host.name}")
             if ALONE in output or OVERLAP in output:
                 self.acquisitions += 1
                 return True
+            if has_exited:
+                return False
             await asyncio.sleep(POLL_S)
-        return False
 
     async def _hold(self, host: Host, process: Process, hold_s: float) -> None:
         self.holder = host
         until = time.monotonic() + hold_s
-        while (host.busy or time.monotonic() < until) and host not in self._withdrawn:
+        while (host.busy or time.monotonic() < until) and process.popen.poll() is None:
             await asyncio.sleep(POLL_S)
         if "Lock lost" in process.log:
             self.losses += 1
         if self.holder is host:
             self.holder = None
+
+    def _wait_for_exit(self, process: Process) -> None:
+        """`consul lock` ignores SIGTERM while it waits for a response, which a silent agent never sends."""
+        try:
+            process.popen.wait(EXIT_S)
+        except subprocess.TimeoutExpired:
+            process.kill_tree()

@@ -1,67 +1,83 @@
-"""Checks that a fleet recovers from every host fault, without any action by an operator."""
+"""The oracles that need the whole fleet: it recovers by itself, and `doctor` tells the truth meanwhile."""
 
 from __future__ import annotations
 
 import itertools
+import json
 import time
 
-from tests.support.processes import eventually, run
+from tests.support.processes import NotYet, eventually, run
+from tests.support.waiting import PATIENCE
 from tests.torture.fleet import Fleet, FleetHost
-from tests.torture.probes import Probes
+from tests.torture.promises import RECOVERED_S
+from tests.torture.workloads import Workloads
 
-#: `eventually` waits five times as long.
-RECOVERY_S = 15.0
 KEY = "versioned/key"
 VERSIONS = 3
 
 
-class Recovery:
-    """Creates a token and a KV history that must survive, and checks the fleet. Methods block."""
+def doctor(host: FleetHost) -> list[str]:
+    """Run `rostra doctor` on a host, and return its faults. There are none if it says Healthy."""
+    done = host.rostra("doctor", f"-config-dir={host.config_dir}", "-format=json")
+    if done.status == 0:
+        return []
+    findings = json.loads(done.out or "{}").get("Findings", [])
+    faults = [f"{one['Name']}: {one['Found']}" for one in findings if one["Status"] == "fault" or one["Skipped"]]
+    return faults or [done.err]
 
-    def __init__(self, fleet: Fleet, probes: Probes) -> None:
+
+class Recovery:
+    """Creates a token and a KV history that no wrong clock may expire, and checks the fleet. Methods block."""
+
+    def __init__(self, fleet: Fleet, workloads: Workloads) -> None:
         self._fleet = fleet
-        self._probes = probes
+        self._workloads = workloads
         self._leaf_names = (f"fresh-{n}" for n in itertools.count())
+        self._doctor_hosts = itertools.cycle(fleet.servers)
         server = fleet.servers[0]
         self._token = server.put("/v1/acl/token", {"ExpirationTTL": "20h"})["SecretID"]
         server.put(f"/v1/rostra/history/prefix/{KEY}")
         for version in range(VERSIONS):
             server.put(f"/v1/kv/{KEY}", version)
 
-    def new_leaf_path(self) -> str:
-        """Return the API path of a leaf certificate that no agent has requested yet."""
-        return f"/v1/agent/connect/ca/leaf/{next(self._leaf_names)}"
-
-    def wait(self, leaf_path: str = "") -> None:
-        """Wait until everything works on every host, including the given leaf certificate. Raises NotYet."""
+    def wait(self) -> str:
+        """Wait until everything works on every host. Return what still does not after `RECOVERED_S`, or ""."""
         began = time.monotonic()
-        leaf_paths = [path for path in (leaf_path, self.new_leaf_path()) if path]
+        acquisitions = self._workloads.locks.acquisitions
+        leaf_path = f"/v1/agent/connect/ca/leaf/{next(self._leaf_names)}"
+        doctor_host = next(self._doctor_hosts)
 
-        def is_healthy() -> bool:
-            problems = [problem for host in self._fleet.hosts.values() for problem in self._problems(host, leaf_paths)]
-            assert not problems, "; ".join(dict.fromkeys(problems))
+        def has_recovered() -> bool:
+            _assert_none([f"{unit.name} is stopped" for unit in self._units() if not unit.ready.is_set()])
+            _assert_none(self._workloads.problems(began))
+            assert self._workloads.locks.acquisitions > acquisitions, "nobody acquires the lock"
+            self._fleet.assert_three_healthy_voters()
+            _assert_none(
+                [problem for host in self._fleet.hosts.values() for problem in self._problems(host, leaf_path)]
+            )
+            _assert_none([f"doctor at {doctor_host}: {fault}" for fault in doctor(doctor_host)])
             return True
 
-        self._fleet.wait_settled(RECOVERY_S)
-        eventually("every host is healthy", is_healthy, RECOVERY_S, every_s=0.5)
-        eventually("every probe succeeds", lambda: self._probes.all_succeed(began), RECOVERY_S)
+        try:
+            eventually("the fleet recovers", has_recovered, RECOVERED_S / PATIENCE, every_s=0.5)
+        except NotYet as e:
+            return str(e).partition("last seen: ")[2]
+        return ""
 
-    def _problems(self, host: FleetHost, leaf_paths: list[str]) -> list[str]:
-        problems = []
+    def _units(self) -> list:
+        return [unit for host in self._fleet.all_hosts for unit in host.units]
+
+    def _problems(self, host: FleetHost, leaf_path: str) -> list[str]:
+        problems = [f"{check['CheckID']} is critical" for check in host.get("/v1/health/state/critical")]
+        problems = [problem for problem in problems if not problem.startswith("_service_maintenance")]
         roots = "".join(root["RootCert"] for root in host.get("/v1/agent/connect/ca/roots")["Roots"])
-        for path in leaf_paths:
-            if error := self._verify(host.get(path)["CertPEM"], roots):
-                problems.append(f"a leaf certificate does not verify: {error}")
-        if (status := host.request("GET", f"/v1/acl/token/self?token={self._token}").status) != 200:
+        if error := self._verify(host.get(leaf_path)["CertPEM"], roots):
+            problems.append(f"a new leaf certificate does not verify: {error}")
+        if (status := host.ask("GET", f"/v1/acl/token/self?token={self._token}").status) != 200:
             problems.append(f"a token that has not expired gets {status}")
-        if (versions := len(host.get(f"/v1/rostra/history/kv/{KEY}")["Versions"])) != VERSIONS:
+        if (versions := len(host.get(f"/v1/rostra/history/kv/{KEY}")["Versions"])) < VERSIONS:
             problems.append(f"the KV history has {versions} of {VERSIONS} versions")
-        host.get(f"/v1/rostra/health-history/service/{host.service}?stale")
-        problems += [f"{check['CheckID']} is critical" for check in host.get("/v1/health/state/critical")]
-        reported = host.get("/v1/agent/conditions")
-        if len(reported["Servers"]) != len(self._fleet.servers):
-            problems.append(f"only {reported['Servers']} report their conditions")
-        for condition in reported["Conditions"]:
+        for condition in host.get("/v1/agent/conditions")["Conditions"]:
             if condition["Status"] == "critical":
                 problems.append(f"{condition['Part']} at {condition['Node']} is critical: {condition['Problem']}")
         return problems
@@ -73,3 +89,7 @@ class Recovery:
         (directory / "roots.pem").write_text(roots_pem)
         done = run(["openssl", "verify", "-trusted", "roots.pem", "-untrusted", "leaf.pem", "leaf.pem"], cwd=directory)
         return " ".join(done.err.split()) if done.status else ""
+
+
+def _assert_none(problems: list[str]) -> None:
+    assert not problems, "; ".join(list(dict.fromkeys(problems))[:5])

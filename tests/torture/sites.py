@@ -60,7 +60,7 @@ class Run:
         #: For each site, the hosts whose clients use it: a different server of every site.
         self._users = {name: [site.servers[at] for site in self.sites] for at, name in enumerate(NAMES)}
         self.loads = [
-            Load(users, random.Random(rng.random()), name, self.note, datacenter=name, slowdown=5)
+            Load(users, random.Random(rng.random()), name, self.note, datacenter=name, slowdown=5, bulk_every_s=4)
             for name, users in self._users.items()
         ]
         self.changes = Changes()

@@ -1,4 +1,4 @@
-"""The Raft faults of `make torture` for three minutes, and the rule that every kind occurs."""
+"""The Raft faults of `make torture-raft`, and the rule that every kind occurs."""
 
 from __future__ import annotations
 
@@ -18,10 +18,9 @@ from tests.torture.faults import LATE_ATTEMPTS, Busy, Faults
 @pytest.mark.long
 @pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("nft"), reason="needs root and nftables")
 @pytest.mark.skipif(not shutil.which("cc"), reason="needs a C compiler")
-@pytest.mark.parametrize("servers", [3, 5])
 @pytest.mark.seeds(1)
-def test_histories_stay_linearizable_under_every_kind_of_fault(servers, seed, capfd):
-    status = run_module("tests.torture", "--faults=raft", f"--servers={servers}", "--minutes=1.5", f"--seed={seed}")
+def test_histories_stay_linearizable_under_every_kind_of_fault(seed, capfd):
+    status = run_module("tests.torture.raft", "--servers=5", "--minutes=1.5", f"--seed={seed}")
 
     output = "".join(capfd.readouterr())
     print(output)
