@@ -5,6 +5,7 @@ command.py     a command's flags and arguments; `help.py` renders `-h`
 api.py         the HTTP client
 output.py      all printing, with control characters escaped on a terminal
 arguments.py   data given as `@FILE`, `-` or literally; `runtime/parsing/inputs.py` reads every file
+entry_files.py reads configuration entries; `entry_directories.py` finds their files
 commands/      one module for each top-level command
 jobs/          programs that `watch`, `lock` and `exec` run
 

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import os
-import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, NamedTuple
 
 from rostra.cli.api import Client, path
 from rostra.cli.command import Call, Flag
+from rostra.cli.entry_directories import NO_YAML, files_in, is_yaml
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import joined, note
-from rostra.mesh.entries import KINDS, EntryKey, decode, key_of, title
+from rostra.mesh.entries import EntryKey, decode, key_of, title
 from rostra.mesh.fields import ERRORS_MAX, Cursor, Decoder, Json, Path, dotted, folded
 from rostra.mesh.kinds.intentions import SOURCE
 from rostra.runtime.parsing.hcl import Document, SyntaxProblem, parse_hcl
@@ -28,16 +28,12 @@ OWNERSHIP = (
     Flag("prune", "Delete this owner's entries that are no longer in the files.", "switch"),
     Flag(
         "force",
-        "Take over entries of another owner. With -prune and an empty directory, delete all entries of this owner.",
+        "Take over entries of another owner. With -prune, delete even if the directory is empty or an entry"
+        " file was skipped.",
         "switch",
     ),
 )
 _FILE_CHARS_MAX = 1 << 20
-_SUFFIXES = (".hcl", ".json")
-#: The kind of an entry in HCL, JSON or YAML.
-_KIND = re.compile(r"""(?i)\bkind["']?[ \t]*[:=][ \t]*["']?([a-z-]+)""")
-_NO_YAML = "YAML and Kubernetes resources are not supported: write the entry in HCL or JSON"
-_RENAME = "Its name must end in .hcl or .json, in lower case, and must not begin with a dot"
 
 
 class Written(NamedTuple):
@@ -67,13 +63,13 @@ class Written(NamedTuple):
 class Files(NamedTuple):
     """The result of reading configuration entries from files.
 
-    `written` has the valid entries. `faults` has a (location, message) pair for each error. `skipped` names
-    the other files of the directories that look like entries.
+    `written` has the valid entries. `faults` has a (location, message) pair for each error. `skipped` has
+    a message for each other file of the directories that looks like an entry.
     """
 
     written: dict[EntryKey, Written]
     faults: list[tuple[str, str]]
-    skipped: list[str]
+    skipped: dict[str, str]
 
     @property
     def entries(self) -> dict[EntryKey, Json]:
@@ -83,7 +79,9 @@ class Files(NamedTuple):
         return {key: one.entry for key, one in self.written.items()}
 
 
-def read_files(names: Sequence[str], stored: Callable[[Json], Json | None] = lambda _: None) -> Files:
+def read_files(
+    names: Sequence[str], stored: Callable[[Json], Json | None] = lambda _: None, *, warns_of_skipped: bool = True
+) -> Files:
     """Read one HCL or JSON entry from each file. Directories are searched recursively, and `-` is stdin.
 
     `stored` returns the entry that one would replace. It is asked only about entries that are refused if they are new.
@@ -92,21 +90,18 @@ def read_files(names: Sequence[str], stored: Callable[[Json], Json | None] = lam
 
     if not names:
         raise UsageError("give the files that hold the entries, or their directory")
-    found = Files({}, [], [])
-    for name in dict.fromkeys(file for given in names for file in _files(given)):
-        if name not in names and not _is_named_as_entry(name):
-            if _looks_like_entry(name):
-                found.skipped.append(name)
-                reason = _NO_YAML if _is_yaml(name) else _RENAME
-                note(f"Warning: {name} looks like an entry, but was skipped. {reason}")
-            continue
+    read, skipped = _files(names)
+    found = Files({}, [], skipped)
+    for name, message in skipped.items() if warns_of_skipped else ():
+        note(f"Warning: {name} {message}")
+    for name in read:
         try:
             document = parse_hcl(read_text(name, _FILE_CHARS_MAX), name)
         except InputError as e:
             found.faults.append((e.where, e.reason))
             continue
         except SyntaxProblem as e:
-            found.faults.append((f"{e.file}:{e.line}:{e.column}", _NO_YAML if _is_yaml(name) else e.message))
+            found.faults.append((f"{e.file}:{e.line}:{e.column}", NO_YAML if is_yaml(name) else e.message))
             continue
         ignored: list[Path] = []
         entry, faults = read_entry(document.value, ignored)
@@ -167,11 +162,13 @@ def owner_of(entry: Json) -> str:
     return str(entry.get("Meta", {}).get(OWNER, ""))
 
 
-def applied(call: Call, wanted: dict[EntryKey, Json], present: dict[EntryKey, Json]) -> dict[EntryKey, Json]:
+def applied(
+    call: Call, wanted: dict[EntryKey, Json], present: dict[EntryKey, Json], skipped: Collection[str] = ()
+) -> dict[EntryKey, Json]:
     """Return the configuration entries that would exist after `config apply`.
 
     `wanted` has the entries from the files, and `present` has those in the cluster. The flags -owner, -prune and -force
-    are taken into account.
+    are taken into account. Only -force deletes an entry while there are `skipped` files, which may define it.
     """
     is_directory = len(call.args) == 1 and os.path.isdir(call.args[0])
     owner = call["owner"] or (os.path.basename(os.path.abspath(call.args[0])) if is_directory else "")
@@ -189,6 +186,11 @@ def applied(call: Call, wanted: dict[EntryKey, Json], present: dict[EntryKey, Js
                     f'{title(entry)} belongs to "{owner_of(entry)}": give that as -owner, or take it over with -force'
                 )
     after = {key: entry for key, entry in present.items() if not call["prune"] or owner_of(entry) != owner}
+    if skipped and not call["force"] and (deleted := present.keys() - after.keys() - wanted.keys()):
+        raise Failed(
+            f"Nothing was changed: -prune would delete {', '.join(sorted(map('/'.join, deleted)))}, which a skipped"
+            f" file may define ({', '.join(skipped)}). Correct or remove that file, or add -force"
+        )
     for key, entry in wanted.items():
         entry_owner = owner or owner_of(present.get(key, {}))
         after[key] = (
@@ -204,36 +206,17 @@ def applied(call: Call, wanted: dict[EntryKey, Json], present: dict[EntryKey, Js
     return after
 
 
-def _files(name: str) -> Iterator[str]:
-    def fail(error: OSError) -> None:
-        raise Failed(f"{error.filename}: {error.strerror}")  # else -prune would delete what is in there
-
-    if not os.path.isdir(name):
-        yield name
-        return
-    for directory, below, files in os.walk(name, onerror=fail, followlinks=True):
-        below[:] = sorted(one for one in below if one[0] != ".")
-        yield from (os.path.join(directory, file) for file in sorted(files))
-
-
-def _is_named_as_entry(name: str) -> bool:
-    return name.endswith(_SUFFIXES) and not os.path.basename(name).startswith(".")
-
-
-def _is_yaml(name: str) -> bool:
-    return name.lower().endswith((".yaml", ".yml"))
-
-
-def _looks_like_entry(name: str) -> bool:
-    """Return whether a file names a kind of entry, in any spelling. Editors' backups do not count."""
-    if name.endswith(("~", "#", ".swp")) or not os.path.isfile(name):
-        return False
-    try:
-        text = read_text(name, _FILE_CHARS_MAX)
-    except InputError:
-        return _is_yaml(name) or name.lower().endswith(_SUFFIXES)
-    known = {kind.replace("-", "") for kind in KINDS}
-    return any(kind.lower().replace("-", "") in known for kind in _KIND.findall(text))
+def _files(names: Sequence[str]) -> tuple[list[str], dict[str, str]]:
+    """Return the files to read, and a message for each skipped file that looks like an entry."""
+    listed = [one for name in names for one in (files_in(name) if os.path.isdir(name) else [(name, "")])]
+    read = dict.fromkeys(name for name, remedy in listed if not remedy)
+    paths = set(map(os.path.abspath, read))
+    skipped = {
+        name: f"looks like an entry, but was skipped. {remedy}"
+        for name, remedy in listed
+        if os.path.abspath(name) not in paths
+    }
+    return list(read), skipped
 
 
 def _below(value: Any, step: str | int) -> tuple[Any, Any]:

@@ -70,8 +70,11 @@ def _delete(call: Call) -> None:
 def _validate(call: Call) -> None:
     files = read_files(call.args)
     entries = files.entries
-    if files.skipped and not entries:
-        raise Failed(f"{', '.join(call.args)}: no file ends in .hcl or .json")
+    if not entries:
+        problem = f"{', '.join(call.args)}: no file ends in .hcl or .json"
+        if files.skipped:
+            raise Failed(problem)
+        note(f"Warning: {problem}")
     for written in files.written.values():
         for warning in entry_warnings(written.entry, entries.get):
             note(f"Warning: {written.where(warning.path)}: {warning}")
@@ -112,10 +115,11 @@ def _send(call: Call, method: str, where: str, body: Json | None, query: Query |
 
 def _changes(call: Call) -> Json:
     """Print the diff between the files and the cluster, and return the request body that applies it."""
-    wanted = read_files(call.args, in_cluster(call)).entries
+    files = read_files(call.args, in_cluster(call))
+    wanted = files.entries
     with failing("Error reading the entries of the cluster"):
         present, indexes = read_cluster(call.client, KINDS if call["prune"] else {kind for kind, _ in wanted})
-    after = applied(call, wanted, present)
+    after = applied(call, wanted, present, files.skipped)
     diffs: list[Json] = []
     changes: Json = {"Write": [], "Delete": [], "CAS": {}}
     for key in sorted(present.keys() | after.keys()):

@@ -144,7 +144,7 @@ def default_allows(client: Client) -> bool:
 
 
 def _lint(call: Call) -> int:
-    files = read_files(call.args)
+    files = read_files(call.args, warns_of_skipped=False)
     found = [Finding("invalid", what, where, "error") for where, what in files.faults]
     if not found and not files.written:
         found.append(Finding("no-entries", "no file is named *.hcl or *.json", ", ".join(call.args), "error"))
@@ -153,6 +153,7 @@ def _lint(call: Call) -> int:
         default_allow = call["default"] == "allow" if call["default"] else None
         for entry, remark in remarks_among(files.entries, default_allow):
             found.append(Finding(remark.rule, str(remark), files.written[key_of(entry)].where(remark.path)))
+    found += [Finding("skipped-file", message, name, "error") for name, message in files.skipped.items()]
     return report(found, call["format"], "rostra intention lint", f"No findings in {len(files.written)} entries")
 
 

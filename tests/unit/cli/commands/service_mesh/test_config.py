@@ -69,29 +69,109 @@ def test_list_prints_the_entries_as_json_on_request(rostra_cli: Any, agent: Any)
 
 KUBERNETES = "apiVersion: consul.hashicorp.com/v1alpha1\nkind: ServiceIntentions\nmetadata:\n  name: db\n"
 HCL = 'Kind = "service-defaults"\nName = "db"\n'
+YAML = "Kind: service-defaults\nName: db\n"
+SKIPPED = [
+    ("allow.yaml", KUBERNETES, "Kubernetes resources are not supported"),
+    ("db.yml", YAML, "YAML"),
+    ("db.HCL", HCL, "in lower case"),
+    ("db.hcl.txt", HCL, "must end in .hcl or .json"),
+    ("db.json.j2", '{"Name": {{ name }}, "Kind": "service-defaults"}', "must end in .hcl or .json"),
+    ("db", '{"kind":"service-defaults"}', "must end in .hcl or .json"),
+    ("db", 'Name = "db" Kind = "service-defaults"', "must end in .hcl or .json"),
+    ("db", YAML, "must end in .hcl or .json"),
+    (".db.hcl", HCL, "must not begin with a dot"),
+    (".d/db.hcl", HCL, "directory"),
+    ("a/.d/b/db.hcl", HCL, "directory"),
+]
+NO_ENTRIES = {
+    "README.md": f"# Example\n\n```\n{HCL}```\n",
+    "README": HCL,
+    "Makefile": f"list:\n\trostra config list -kind=service-defaults\n\techo '{HCL}'\n",
+    "write": f"#!/bin/sh\nrostra config write - <<END\n{HCL}END\n",
+    "main.tf": 'resource "consul_config_entry" "db" {\n  kind = "service-defaults"\n}\n',
+    "kustomization.yaml": "kind: Kustomization\n",
+    "kuma.yaml": "apiVersion: kuma.io/v1alpha1\nkind: Mesh\n",
+    "values.yaml": "network:\n  kind: mesh\n",
+    ".github/workflows/ci.yml": "steps:\n  - run: rostra config list -kind=service-defaults\n",
+    "proxy-defaults.json.j2": HCL,  # the template of a file that is read
+    "._proxy-defaults.json": "\0\5\26\7",
+    **dict.fromkeys(("db.hcl~", "#db.hcl#", ".db.hcl.swp", "db.hcl.bak", "db.hcl.orig"), HCL),
+    **dict.fromkeys((".git/db.hcl", "..data/db.hcl", "..2027_01_03/db.hcl", ".terraform/db.hcl"), HCL),
+}
 
 
-@pytest.mark.parametrize(
-    ("name", "text", "remedy"),
-    [
-        ("allow.yaml", KUBERNETES, "Kubernetes resources are not supported"),
-        ("db.HCL", HCL, "in lower case"),
-        ("db.hcl.txt", HCL, "must end in .hcl or .json"),
-        ("db", '{"kind":"service-defaults"}', "must end in .hcl or .json"),
-        (".db.hcl", HCL, "must not begin with a dot"),
-    ],
-)
-@pytest.mark.parametrize("command", ["intention lint", "config validate"])
-def test_skipped_file_that_looks_like_an_entry_is_named(rostra_cli, tmp_path, command, name, text, remedy):
-    (tmp_path / name).write_text(text)
-    (tmp_path / "kustomization.yaml").write_text("kind: Kustomization\n")
-    (tmp_path / "db.hcl~").write_text(HCL)
-    assert rostra_cli(*command.split(), str(tmp_path)).status == 1
-    beside_an_entry = rostra_cli(*command.split(), files(tmp_path, all_http()))
+def put(directory: Path, texts: dict[str, str]) -> None:
+    for name, text in texts.items():
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text(text)
+
+
+@pytest.fixture
+def owned_entry(agent):
+    """The cluster has one entry, of the owner `p`."""
+    for kind in KINDS:
+        agent.on("GET", f"/v1/config/{kind}", [])
+    owned = entry("service-defaults", "db", Meta={"rostra-owner": "p"})
+    agent.on("GET", "/v1/config/service-defaults", [owned | {"ModifyIndex": 7}])
+    agent.on("PUT", "/v1/config/apply", {"Applied": True, "Warnings": []})
+
+
+@pytest.mark.parametrize(("name", "text", "remedy"), SKIPPED)
+def test_skipped_file_that_looks_like_an_entry_is_named(rostra_cli, tmp_path, name, text, remedy):
+    put(tmp_path, {name: text})
+    assert rostra_cli("config", "validate", str(tmp_path)).status == 1
+    beside_an_entry = rostra_cli("config", "validate", files(tmp_path, all_http()))
     assert beside_an_entry.status == 0
     (warning,) = beside_an_entry.err.splitlines()
     assert str(tmp_path / name) in warning
     assert remedy in warning
+
+
+@pytest.mark.parametrize(("name", "text", "remedy"), SKIPPED)
+def test_skipped_entry_is_a_lint_finding(rostra_cli, tmp_path, name, text, remedy):
+    put(tmp_path, {name: text})
+    done = rostra_cli("intention", "lint", "-format=json", files(tmp_path, all_http()))
+    assert done.status == 1
+    (finding,) = json.loads(done.out)
+    assert finding["Rule"] == "skipped-file"
+    assert finding["Where"] == str(tmp_path / name)
+    assert remedy in finding["Message"]
+
+
+def test_skipped_entry_stops_a_prune_unless_it_is_forced(rostra_cli, agent, owned_entry, tmp_path):
+    put(tmp_path, {"db.yaml": YAML})
+    directory = files(tmp_path, all_http())
+    done = rostra_cli("config", "apply", "-owner=p", "-prune", directory)
+    assert done.status == 1
+    assert "-prune would delete service-defaults/db" in done.err
+    assert {one.method for one in agent.asked} == {"GET"}
+    assert rostra_cli("config", "apply", "-owner=p", "-prune", "-force", directory).status == 0
+    assert agent.asked[-1].json()["Delete"] == ["service-defaults/db"]
+
+
+@pytest.mark.parametrize("flags", [["-owner=p"], ["-owner=other", "-prune"]])
+def test_skipped_entry_does_not_stop_an_apply_that_deletes_nothing(rostra_cli, agent, owned_entry, tmp_path, flags):
+    put(tmp_path, {"db.yaml": YAML})
+    assert rostra_cli("config", "apply", *flags, files(tmp_path, all_http())).status == 0
+    assert agent.asked[-1].json()["Delete"] == []
+
+
+def test_other_files_stop_neither_lint_nor_prune(rostra_cli, agent, owned_entry, tmp_path):
+    put(tmp_path, NO_ENTRIES)
+    directory = files(tmp_path, all_http())
+    assert rostra_cli("intention", "lint", directory) == (0, "No findings in 1 entries\n", "")
+    assert rostra_cli("config", "apply", "-owner=p", "-prune", directory).status == 0
+    assert agent.asked[-1].json()["Delete"] == ["service-defaults/db"]
+
+
+def test_hidden_directory_is_read_if_it_is_given(rostra_cli, tmp_path):
+    put(tmp_path, {".d/db.hcl": HCL})
+    assert rostra_cli("config", "validate", str(tmp_path / ".d"), str(tmp_path)) == (0, "Valid entries: 1\n", "")
+
+
+def test_validate_warns_of_an_empty_directory(rostra_cli, tmp_path):
+    done = rostra_cli("config", "validate", str(tmp_path))
+    assert done == (0, "Valid entries: 0\n", f"Warning: {tmp_path}: no file ends in .hcl or .json\n")
 
 
 def test_lint_of_an_empty_directory_fails(rostra_cli, tmp_path):
