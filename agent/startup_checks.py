@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import grp
 import os
+import pwd
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -36,6 +39,10 @@ def obstacles_on_this_host(config: Config) -> Iterator[str]:
             yield error.message
         except PermissionError:
             continue  # this user cannot read the data directory
+    yield from _foreign_addresses(config)
+    yield from _unknown_socket_owners(config)
+    with suppress(OSError):  # this user may not search a directory
+        yield from _unusable_paths(config)
 
 
 def check_bind(host: str) -> None:
@@ -79,6 +86,57 @@ def lapse_message(config: Config) -> str:
     if expires_at is None or not has_lapsed(expires_at):
         return ""
     return ". ".join(describe_lapse(config.node_name, expires_at, is_server=config.server))
+
+
+def _listen_addresses(config: Config) -> list[tuple[str, str]]:
+    """Return each address on which the agent listens, apart from `bind_addr`, with the key that sets it."""
+    found = [("serf_lan", config.join_addr)] if config.join_addr else []
+    for name, hosts, port in (
+        ("http", config.http_addrs, config.http_port),
+        ("https", config.https_addrs, config.https_port),
+        ("dns", config.dns_addrs, config.dns_port),
+        ("grpc", config.grpc_addrs, config.grpc_port),
+        ("grpc_tls", config.grpc_tls_addrs, config.grpc_tls_port),
+    ):
+        for host in hosts:
+            if port >= 0 or (name == "http" and host.startswith("unix://")):
+                found.append(("client_addr" if host in config.client_addrs else f"addresses.{name}", host))
+    return list(dict.fromkeys(found))
+
+
+def _foreign_addresses(config: Config) -> Iterator[str]:
+    for key, host in _listen_addresses(config):
+        if not host.startswith("unix://") and host != config.bind_addr and not is_own_address(host):
+            yield f"{key}: {host} is not an address of this host: choose one that `ip address` shows"
+
+
+def _unknown_socket_owners(config: Config) -> Iterator[str]:
+    if not any(host.startswith("unix://") for host in config.http_addrs):
+        return
+    for what, name, look_up in (("user", config.unix_user, pwd.getpwnam), ("group", config.unix_group, grp.getgrnam)):
+        try:
+            if name and not name.isdecimal():
+                look_up(name)
+        except (KeyError, ValueError):
+            yield f'unix_sockets.{what}: this host has no {what} "{name}"'
+
+
+def _unusable_paths(config: Config) -> Iterator[str]:
+    """Yield why the data directory, the pid file or a Unix socket cannot be created."""
+    directory = Path(data_dir(config))
+    created = (directory, *directory.parents)  # the agent creates these first
+    for path in created:
+        if path.exists() and not path.is_dir():
+            yield f"data_dir: {path} is not a directory"
+    listeners = _listen_addresses(config)
+    sockets = [(key, Path(host.removeprefix("unix://"))) for key, host in listeners if host.startswith("unix://")]
+    pid_files = [("pid_file", Path(config.pid_file))] if config.pid_file else []
+    for key, path in (*sockets, *pid_files):
+        if not path.parent.is_dir() and path.parent.absolute() not in created:
+            yield f"{key}: {path.parent} is not a directory"
+    for key, path in sockets:
+        if path.exists() and not path.is_socket():
+            yield f"{key}: {path} exists, and is not a socket"
 
 
 def _has_secret(config: Config) -> bool:

@@ -16,6 +16,7 @@ from rostra.agent.definitions.proxy_limits import refuse_beyond_limits
 from rostra.agent.definitions.proxy_support import unapplied_in_registration
 from rostra.agent.registration.bounds import refuse_reserved, refuse_too_large, renamed
 from rostra.agent.registration.local_files import is_kept
+from rostra.agent.registration.sidecar_ports import no_free_port
 from rostra.mesh import proxy_config
 from rostra.mesh.gateways import MESH
 from rostra.mesh.unapplied import refusals
@@ -34,6 +35,7 @@ def problems(
     data_dir: str,
     is_server: bool = False,
     bind_address: str = "",
+    sidecar_ports: range = range(0),
     warn: Callable[[str], object] = lambda text: None,
     refuse: Callable[[str, str, str], object] = lambda where, what, message: None,
 ) -> Iterator[tuple[str, str, str]]:
@@ -43,6 +45,7 @@ def problems(
     for each definition that is accepted with changes. `refuse` receives each unapplied required protection.
     """
     known: set[str] = set()
+    without_port: set[str] = set()
 
     def service(definition: Definition) -> None:
         wanted = parse_service(definition.value, node=node)
@@ -62,6 +65,10 @@ def problems(
                         warn(f"{definition.where}: {one}")
                 for text in proxy_config.warnings(part.row.proxy or {}):
                     warn(f"{definition.where}: {text}")
+        if wanted.sidecar and not wanted.sidecar.row.port and sidecar_ports and sidecar_ports[0] > 0:
+            without_port.add(wanted.sidecar.row.id)
+            if len(without_port) > len(sidecar_ports):
+                raise no_free_port(sidecar_ports[0], sidecar_ports[-1])
 
     def check(definition: Definition) -> None:
         spec = parse_check(definition.value, from_file=True)

@@ -176,6 +176,7 @@ def _settle_addresses(found: LoadState) -> None:
         if is_wanted and v[field_name] < 1 and not (v["dev"] and field_name == "server_port" and not v[field_name]):
             found.reject_setting(field_name, f"invalid port {v[field_name]}: other nodes have to know it; 1 to 65535")
     _refuse_shared_ports(found)
+    _refuse_covered_addresses(found)
     exposed = [a for a in dict.fromkeys((v["bind_addr"], *v["http_addrs"])) if not _is_local(a)]
     if v["dev"] and exposed:
         found.warnings.append(
@@ -346,6 +347,21 @@ def _refuse_shared_ports(found: LoadState) -> None:
             taken.append((label, address, port))
 
 
+def _refuse_covered_addresses(found: LoadState) -> None:
+    """Refuse a wildcard beside another address of its IP version, because one port cannot be bound to both."""
+    v = found.values
+    problems = {}
+    for name in ("http", "https", "dns", "grpc_tls", *(() if v["dev"] else ("grpc",))):  # -dev starts without gRPC
+        hosts = [host for host in v[f"{name}_addrs"] if v[f"{name}_port"] > 0 and not host.startswith("unix://")]
+        setting = f"{name}_addrs" if f"{name}_addrs" in found.origins else "client_addrs"
+        for host in hosts:
+            wildcard = "::" if ":" in host else "0.0.0.0"
+            if host != wildcard and wildcard in hosts:
+                problems[setting] = f"{wildcard} includes {host}, and a port cannot listen on both: remove one of them"
+    for setting, message in problems.items():
+        found.reject_setting(setting, message)
+
+
 def _settle_rest(found: LoadState) -> None:
     v = found.values
     v["http_max_conns_per_client"] = max(0, v["http_max_conns_per_client"])  # Consul takes both for no limit
@@ -455,6 +471,7 @@ def settle_definitions(found: LoadState) -> None:
         data_dir=data_dir,
         is_server=v["server"],
         bind_address=v["bind_addr"],
+        sidecar_ports=range(v["sidecar_min_port"], v["sidecar_max_port"] + 1),
         warn=found.warnings.append,
         refuse=partial(refuse_if_new, found),
     )

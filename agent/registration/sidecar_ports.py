@@ -108,10 +108,7 @@ class SidecarPorts:
         for port in draining:
             if self._low <= port <= self._high and not is_taken(port):
                 return port
-        raise Conflict(
-            f"no free port for a sidecar between {self._low} and {self._high} "
-            "(ports.sidecar_min_port, sidecar_max_port)"
-        )
+        raise no_free_port(self._low, self._high)
 
     async def keep(self, sidecar_id: str, port: int, *, still: Container[str], is_automatic: bool = True) -> None:
         """Record that `port` is assigned to this sidecar.
@@ -139,6 +136,10 @@ class SidecarPorts:
             listings = {sidecar_id: list(one) for sidecar_id, one in self._listings.items()}
             kept = {"ports": self._remembered, "automatic": sorted(self.automatic), "listings": listings}
             await self._files.save_or_retry("sidecar-ports", "all", kept)
+
+
+def no_free_port(low: int, high: int) -> Conflict:
+    return Conflict(f"no free port for a sidecar between {low} and {high} (ports.sidecar_min_port, sidecar_max_port)")
 
 
 def port_is_busy_here(address: str, port: int) -> bool:

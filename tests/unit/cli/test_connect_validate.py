@@ -54,6 +54,72 @@ def test_validate_accepts_and_warns(rostra_cli: Any, tmp_path: Path) -> None:
     assert rostra_cli("validate", "-quiet", f"{tmp_path}/a.hcl").out == ""
 
 
+TWO_SIDECARS = "".join(f'service {{ name = "{name}" port = 80 connect {{ sidecar_service {{}} }} }} ' for name in "ab")
+
+
+@pytest.fixture
+def validate(rostra_cli, tmp_path):
+    """Return a function that validates a server with further settings, in which `@` is a directory with `file`."""
+
+    def validated(settings):
+        (tmp_path / "file").touch()
+        (tmp_path / "a.hcl").write_text(f'data_dir = "{tmp_path}/d" bind_addr = "127.0.0.1" server = true')
+        (tmp_path / "b.hcl").write_text("bootstrap = true " + settings.replace("@", str(tmp_path)))
+        return rostra_cli("validate", str(tmp_path / "a.hcl"), str(tmp_path / "b.hcl"))
+
+    return validated
+
+
+@pytest.mark.parametrize(
+    ("settings", "problem"),
+    [
+        ('client_addr = "0.0.0.0 127.0.0.1"', "client_addr: 0.0.0.0 includes 127.0.0.1"),
+        ('addresses { dns = "::1 ::" }', "addresses.dns: :: includes ::1"),
+        (TWO_SIDECARS + "ports { sidecar_min_port = 21000 sidecar_max_port = 21000 }", "no free port for a sidecar"),
+    ],
+)
+def test_validate_refuses_what_starts_on_no_host(validate, settings, problem):
+    done = validate(settings)
+    assert done.status == 1
+    assert done.err.count(problem) == 1
+
+
+@pytest.mark.parametrize(
+    ("settings", "obstacle"),
+    [
+        ('client_addr = "192.0.2.1"', "192.0.2.1 is not an address of this host"),
+        ('serf_lan = "192.0.2.1"', "serf_lan: 192.0.2.1 is not an address of this host"),
+        ('addresses { http = "unix://@/s" } unix_sockets { user = "nouser9" }', 'no user "nouser9"'),
+        ('addresses { http = "unix://@/s" } unix_sockets { group = "nogroup9" }', 'no group "nogroup9"'),
+        ('pid_file = "@/missing/pid"', "missing is not a directory"),
+        ('addresses { http = "unix://@/missing/s" }', "missing is not a directory"),
+        ('addresses { http = "unix://@/file" }', "file exists, and is not a socket"),
+        ('data_dir = "@/file/d"', "file is not a directory"),
+    ],
+)
+def test_validate_warns_of_what_this_host_lacks(validate, settings, obstacle):
+    done = validate(settings)
+    assert done.status == 0
+    (warning,) = [line for line in done.err.splitlines() if "would not start on this host" in line]
+    assert obstacle in warning
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        'client_addr = "0.0.0.0 ::"',
+        'addresses { https = "0.0.0.0 192.0.2.1" }',  # the port is disabled
+        'unix_sockets { user = "nouser9" }',
+        'addresses { http = "unix://@/d/s" } pid_file = "@/d/pid" unix_sockets { user = "4711" }',
+        TWO_SIDECARS + "ports { sidecar_min_port = 21000 sidecar_max_port = 21001 }",
+    ],
+)
+def test_validate_sees_no_obstacle_in_what_starts(validate, settings):
+    done = validate(settings)
+    assert done.status == 0
+    assert "would not start" not in done.err
+
+
 def test_validate_tells_one_problem_in_one_line_and_several_in_several(
     rostra_cli: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
