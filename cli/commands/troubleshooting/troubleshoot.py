@@ -10,6 +10,7 @@ import os
 import socket
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -84,10 +85,13 @@ def _ports(call: Call) -> int:
         raise UsageError(f"-ports takes at most {_PORTS_MAX} ports from 1 to 65535, separated by commas")
     with ThreadPoolExecutor(len(ports)) as pool:
         errors = list(pool.map(lambda port: _connect(host, int(port)), ports))
-    if call.print_if_json([{"Host": host, "Port": int(p), "Open": not e, "Error": e} for p, e in zip(ports, errors)]):
+    source = _source_address(host, int(ports[0]))
+    rows = [{"Host": host, "Port": int(p), "Open": not e, "Error": e, "Source": source} for p, e in zip(ports, errors)]
+    if call.print_if_json(rows):
         return 0
+    origin = f" (source address {source})" if source else ""
     for port, error in zip(ports, errors):
-        say(f"TCP: Port {port} on {host} is " + (f"closed or unreachable: {error}" if error else "open."))
+        say(f"TCP: Port {port} on {host} is " + (f"closed or unreachable: {error}{origin}" if error else "open."))
     return 0
 
 
@@ -98,6 +102,17 @@ def _connect(host: str, port: int) -> str:
     except (OSError, UnicodeError) as e:
         return getattr(e, "strerror", None) or str(e)
     return ""
+
+
+def _source_address(host: str, port: int) -> str:
+    """Return the source address that routing chooses for each address of `host`, separated by commas."""
+    sources = []
+    with suppress(OSError, UnicodeError):
+        for family, kind, _, _, address in socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM):
+            with suppress(OSError), socket.socket(family, kind) as probe:
+                probe.connect(address)  # sends nothing
+                sources.append(probe.getsockname()[0])
+    return ", ".join(dict.fromkeys(sources))
 
 
 _ADMIN = unsupported(
@@ -142,7 +157,8 @@ COMMANDS = {
             FORMAT,
         ),
         max_args=0,
-        text="As in Consul, the exit status is 0 even if a port is closed.",
+        text="As in Consul, the exit status is 0 even if a port is closed. Routing chooses the source address."
+        " An agent also tries its bind_addr, which a firewall may treat differently.",
         example="rostra troubleshoot ports -host=10.0.0.11 -ports=8300,8301",
     ),
 }

@@ -184,7 +184,7 @@ def test_troubleshoot_ports_tells_open_from_closed(rostra_cli, agent):
         ports = f"-ports={agent.server.server_port},{closed.getsockname()[1]}"
         first, second = rostra_cli("troubleshoot", "ports", ports).out.splitlines()
     assert first.endswith("on 127.0.0.1 is open.")
-    assert second.endswith("Connection refused")
+    assert second.endswith("Connection refused (source address 127.0.0.1)")
     assert "-ports takes" in rostra_cli("troubleshoot", "ports", "-ports=0").err
 
 
