@@ -2,6 +2,7 @@
 
 Envoy logs no status for either, or infers UNKNOWN from the HTTP status 200. A client also resets a call at its
 deadline. Before any response, that is how a server that hangs shows, so such a call remains a failure.
+The source's Envoy and the server end the call at the same deadline, and either may be faster than the client.
 """
 
 from __future__ import annotations
@@ -11,24 +12,39 @@ from collections.abc import Mapping
 
 #: The gRPC status of a cancelled call.
 STATUS = 1
+_UNKNOWN = 2
+_DEADLINE_EXCEEDED = 4
 #: Envoy's response code details if the client has reset the stream, or has closed its connection.
 _ENDED_BY_CLIENT = ("http2.remote_reset", "downstream_remote_disconnect")
 _TIMEOUT = re.compile("([0-9]{1,8})([HMSmun])")
 _UNIT_MS = {"H": 3_600_000, "M": 60_000, "S": 1000, "m": 1, "u": 1e-3, "n": 1e-6}
 #: The client's timer starts before the request reaches Envoy.
 _DEADLINE_SHARE = 0.8
+#: The timers of Envoy and the server start later, but the server's may expire a little early.
+_EXPIRED_SHARE = 0.9
 
 
-def is_cancelled(record: Mapping[str, object], why: object, http_status: int, grpc_status: int | None) -> bool:
+def is_cancelled(
+    record: Mapping[str, object], why: object, http_status: int, grpc_status: int | None, has_body: bool
+) -> bool:
     """Return whether the client has cancelled a gRPC call. `why` is Envoy's response code details.
 
+    `has_body` says whether the client was sent a message.
     A `record` from a gRPC listener has the keys of `DEADLINE` in `agent/xds/observability/flows.py`.
     """
     if why not in _ENDED_BY_CLIENT:
-        return False
+        has_response = has_body or (why == "max_duration_timeout" and grpc_status == _UNKNOWN)
+        is_cut_short = http_status == 200 and grpc_status in (_UNKNOWN, _DEADLINE_EXCEEDED)
+        return has_response and is_cut_short and _has_waited(record, _EXPIRED_SHARE)
     if http_status:
-        return http_status == 200 and grpc_status == 2
-    if not isinstance(waited_ms := record.get("waited_ms"), int):
-        return False
+        return http_status == 200 and grpc_status == _UNKNOWN
+    return isinstance(record.get("waited_ms"), int) and not _has_waited(record, _DEADLINE_SHARE)
+
+
+def _has_waited(record: Mapping[str, object], share: float) -> bool:
+    """Return whether a call has a deadline, and has lasted for this share of it."""
+    waited_ms = record.get("waited_ms")
     timeout = _TIMEOUT.fullmatch(str(record.get("grpc_timeout")))
-    return timeout is None or waited_ms + 1 < _DEADLINE_SHARE * int(timeout[1]) * _UNIT_MS[timeout[2]]
+    if timeout is None or not isinstance(waited_ms, int):
+        return False
+    return waited_ms + 1 >= share * int(timeout[1]) * _UNIT_MS[timeout[2]]

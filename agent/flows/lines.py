@@ -105,8 +105,8 @@ class Lines:
                 flow = self._of_line(head, _VALUE.sub(b"/0", path) if len(path) < CHARS_MAX else b"", peer)
                 if record.get("why", "via_upstream") != "via_upstream":
                     flow = self._with_refusal(flow, head, path, record)
-                    if flow and flow.protocol == "http" and _is_cancelled(head, record):
-                        flow = flow._replace(outcome=CANCELLED)
+                if flow and flow.outcome in ("5xx", "failed") and _is_cancelled(flow, head, record, int(received)):
+                    flow = flow._replace(outcome=CANCELLED)
                 counts = 1, int(tries) or 1, int(sent), int(received), int(took) if took != b"-" else 0
             except ValueError:
                 self.unreadable += 1
@@ -239,10 +239,13 @@ def _record(line: bytes) -> Mapping[str, object]:
         raise ValueError("nested too deeply") from None
 
 
-def _is_cancelled(head: bytes, record: Mapping[str, object]) -> bool:
-    """Return whether a request's line is of a gRPC call that its client has cancelled. Raises ValueError."""
+def _is_cancelled(flow: Flow, head: bytes, record: Mapping[str, object], response_bytes: int) -> bool:
+    """Return whether a line is of a gRPC call that its client has cancelled. Raises ValueError."""
+    if flow.protocol != "http" or "why" not in record:
+        return False
     http, _, grpc = head.split(b"\t")[4].partition(b" ")
-    return cancellations.is_cancelled(record, record["why"], int(http), int(grpc) if grpc.isdigit() else None)
+    grpc_status = int(grpc) if grpc.isdigit() else None
+    return cancellations.is_cancelled(record, record["why"], int(http), grpc_status, response_bytes > 0)
 
 
 def _service_of(uri: str) -> str:

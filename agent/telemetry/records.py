@@ -74,7 +74,7 @@ def of_envoy(told: Json, traffic: Traffic) -> Json:
         told["denied_by"] = refusals.denied_by(told, destination if told["direction"] == "inbound" else service)
         error = (not 0 < status < 500 and f"{status} {told['response_code_details']}") or ""
         error = error or f"gRPC {grpc}" * (grpc in GRPC_FAILURES)
-        if cancellations.is_cancelled(told, told["response_code_details"], status, grpc):
+        if cancellations.is_cancelled(told, told["response_code_details"], status, grpc, bool(told["bytes_sent"])):
             error = ""
             grpc = cancellations.STATUS
             is_slow = 0 < traffic.telemetry.tracing.get("Slow", 0) <= (told["duration"] or 0) * MILLISECOND

@@ -89,6 +89,30 @@ def test_grpc_call_that_its_client_ends_after_990_ms(status: str, why: str, time
     assert flow.outcome == outcome
 
 
+@pytest.mark.parametrize(
+    ("status", "why", "response_bytes", "waited_ms", "outcome"),
+    [
+        ("200 2", "max_duration_timeout", 60, 1010, "cancelled"),
+        ("200 2", "max_duration_timeout", 0, 1010, "cancelled"),
+        ("200 4", "via_upstream", 60, 1010, "cancelled"),
+        ("200 2", "upstream_reset_after_response_started{remote_reset}", 60, 1010, "cancelled"),
+        ("200 4", "max_duration_timeout", 0, 1010, "5xx"),
+        ("200 4", "via_upstream", 0, 1010, "5xx"),
+        ("200 4", "via_upstream", 60, 900, "5xx"),
+        ("200 2", "upstream_reset_after_response_started{remote_reset}", 60, 900, "5xx"),
+        ("200 13", "via_upstream", 60, 1010, "5xx"),
+        ("200 0", "via_upstream", 60, 1010, "2xx"),
+    ],
+)
+def test_grpc_stream_that_reaches_its_deadline_fails_only_without_a_response(
+    status: str, why: str, response_bytes: int, waited_ms: int, outcome: str
+) -> None:
+    line = f"End\t-\t1\t5\t{response_bytes}\tcall\tweb\t{URI}api\t0\t{status}\tapi/\tPOST\t/shop.Cart/Watch"
+    record = {"line": line, "why": why, "grpc_timeout": "1010m", "waited_ms": waited_ms}
+    ((flow, _),) = Lines({}).calls(json.dumps(record).encode() + b"\n")
+    assert flow.outcome == outcome
+
+
 def test_http_request_whose_client_gives_up_is_a_failure() -> None:
     line = f"End\t-\t1\t0\t0\tcall\tweb\t{URI}api\t0\t0\tapi/\tGET\t/"
     ((flow, _),) = Lines({}).calls(json.dumps({"line": line, "why": "downstream_remote_disconnect"}).encode() + b"\n")
