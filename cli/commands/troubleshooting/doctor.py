@@ -68,7 +68,7 @@ def _examined(call: Call) -> int:
             return Failed(e.message, CANNOT_RUN)
 
     findings = examine(gather(config, given, problems, https_problem, ask_agent))
-    results = [_result(one, is_ignored=one.name in call["ignore"]) for one in findings]
+    results = [_result(one, is_ignored=one.name in _ignored(call["ignore"])) for one in findings]
     shown = {
         "Node": config.node_name if config is not None else "",
         **diagnosis.verdict(results),
@@ -88,6 +88,11 @@ def _check_access(places: list[str]) -> None:
         elif os.access(place, os.R_OK | (os.X_OK if os.path.isdir(place) else 0)):
             continue
         raise Failed(f"{place}: permission denied; run rostra doctor as root", CANNOT_RUN)
+
+
+def _ignored(names: list[str]) -> set[str]:
+    """Scripts that gate restarts ignore `refused-traffic` to judge only this host, so it implies `server-health`."""
+    return {*names, "server-health"} if "refused-traffic" in names else set(names)
 
 
 def _result(one: Finding, *, is_ignored: bool) -> Result:

@@ -174,3 +174,8 @@ def test_another_agent_is_not_tested_in_place_of_a_stopped_one(rostra_cli, agent
     assert not agent.asked
     assert "FAIL  agent " in done.out
     assert "SKIP  offline-start      the agent is not running\n" in done.out
+
+
+def test_script_that_ignores_the_other_hosts_also_ignores_their_servers():
+    assert doctor._ignored(["refused-traffic"]) == {"refused-traffic", "server-health"}
+    assert doctor._ignored(["disk-sync"]) == {"disk-sync"}
