@@ -144,7 +144,9 @@ class Elections:
             return True
         if self._transfer_term == self._syncobj.term():
             return True  # its leader has given up its lease
-        if self.is_sticky() or self._waits_for_slow_votes():
+        if self._waits_for_slow_votes():
+            return False
+        if self.is_sticky():
             return False
         if self._leaves_election_to_others():
             self._syncobj.forget_leader()

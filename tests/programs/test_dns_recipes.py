@@ -193,7 +193,7 @@ def check_deployment(site, front, web_port, family):
 @pytest.mark.parametrize("family", ["ipv4", "ipv6"])
 def test_haproxy_follows_a_deployment(site, web_port, family):
     front = Client(free_port(HOST))
-    config = HAPROXY_FRONT.format(address=f"{HOST}:{front.port}") + recipe(site, "haproxy")
+    config = HAPROXY_FRONT.format(address=f"{HOST}:{front.port}") + recipe(site, "text")
     with running(site, HAPROXY, "-db", "-f", site.write("haproxy.cfg", config)):
         check_deployment(site, front, web_port, family)
 

@@ -302,10 +302,10 @@ class ServerRequests:
             await stream.send(b"")
             return cast(Reply, await self._told(stream.result()))
 
-    async def _byte_stream(self, kind: StreamMethod[Request, Reply], args: object, caller: Caller) -> ByteStream:
+    async def _byte_stream(self, kind: str, args: object, caller: Caller) -> ByteStream:
         client = await self._connected_to_serve(kind, args, time.monotonic() + HOLD_S)
         stream = client.byte_stream(*self._scope, "stream", kind, args, caller.packed())
-        if args and kind.own_server is None:  # the others are reopened
+        if args and getattr(kind, "own_server", None) is None:  # the others are reopened
             self._for_people = [stream, *(other for other in self._for_people if not other.is_over)]
         return stream
 

@@ -65,6 +65,8 @@ class Following:
 
     is_leader = False
     leader_id = "another"
+    commit_index = 0
+    applied_index = 0
 
     def caught_up_age_s(self) -> float:
         return 0.0
