@@ -19,7 +19,7 @@ IN_USE_S = 1200.0
 
 @dataclass(slots=True)
 class Outage:
-    """What the parts of the stored state share. `OfflineState.poll` updates it together with the results in use."""
+    """Facts that the stored state's parts share. `OfflineState.poll` updates them with the results in use."""
 
     #: The latest `Contact.phase`. It stops at `CUT_OFF` if the agent stores nothing, or has never been in a cluster.
     phase: Phase = Phase.FAILING_OVER

@@ -23,7 +23,7 @@ ABSENT_S = 120.0
 
 
 class Gap(Enum):
-    """What lies between the agent's last run and this one. The value is the output of a check without a result."""
+    """The kind of gap since the agent's last run. The value is the output of a check without a result."""
 
     RESTART = ""
     ABSENCE = "No result since the agent started"

@@ -59,7 +59,7 @@ class Definitions:
 
     @cached_property
     def dotted_suffixes(self) -> set[str]:
-        """What follows each dot of a name. DNS must not deny that these names exist. Computing them can pause."""
+        """The suffixes of all names, whose existence DNS must not deny. Computing them can pause."""
         names = (name for name, _ in paced_items(dict(self._named)))
         return {name[at + 1 :] for name in names for at, character in enumerate(name) if character == "."}
 

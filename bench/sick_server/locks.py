@@ -1,4 +1,4 @@
-"""What an interruption of a host's network does to the lock and the semaphore that `consul lock` holds there."""
+"""Interrupts a host's network, and observes the lock and the semaphore that `consul lock` holds there."""
 
 from __future__ import annotations
 

@@ -24,11 +24,21 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slow_disk, "WRITES_MIN", 2)
 
 
-async def reported_after_slow_writes(server: Server) -> str:
-    """Delay the server's disk, and write until it reports that."""
+def delay_disk(server: Server, delay_s: float) -> None:
+    """Make each write of the Raft log take longer. The sleep is the injected fault, and awaits nothing."""
     writer: Any = server.node.raft._journal._writer
     write = writer.write
-    writer.write = lambda *what: (time.sleep(0.3), write(*what))
+
+    def write_slowly(*arguments: object) -> None:
+        time.sleep(delay_s)
+        write(*arguments)
+
+    writer.write = write_slowly
+
+
+async def reported_after_slow_writes(server: Server) -> str:
+    """Delay the server's disk, and write until it reports that."""
+    delay_disk(server, 0.3)
 
     async def problem() -> str:
         await server.node.own_write(SetKey("key", b"value"), hold_s=10)
@@ -61,8 +71,7 @@ async def test_servers_elect_a_leader_although_every_sync_outlasts_the_election_
     async with Cluster(tmp_path) as cluster:
         previous = await cluster.leading()
         for server in cluster.followers():
-            writer: Any = server.node.raft._journal._writer
-            writer.write = lambda *what, write=writer.write: (time.sleep(1.0), write(*what))
+            delay_disk(server, 1.0)
 
         await cluster.stop(previous.settings.node_name)
 

@@ -45,9 +45,6 @@ class WallClock:
         new.write_text(f"{offset_s:+d}\n")
         new.rename(self._control)
 
-    def is_used_by(self, pid: int) -> bool:
-        return "libfaketime" in Path(f"/proc/{pid}/maps").read_text()
-
 
 class LogPipe:
     """A pipe with a reader that copies it to a file, as a log shipper does."""

@@ -40,7 +40,7 @@ class Violation:
 
 
 class Record:
-    """What happened in one round. Times are seconds since its start. Any thread may add to it."""
+    """The timeline and the violations of one round. Times are seconds since its start. Any thread may add to it."""
 
     def __init__(self) -> None:
         self._began = time.monotonic()

@@ -104,7 +104,6 @@ class Run:
             with self._violation("after the last fault"):
                 await asyncio.to_thread(self.cluster.wait_settled, self._settle_s)
                 self.facts["healed_s"] = time.monotonic() - healed
-                await asyncio.sleep(1.0)
                 await asyncio.to_thread(self.locks.wait_for_next_holder)
         finally:
             self.load.ending = True

@@ -1,4 +1,4 @@
-"""What the events of a round may touch, and which paths must therefore still work.
+"""The reach of a round's events: the parts that they may touch, and the paths that must still work.
 
 An event declares its reach before it acts. The reach lasts until the fleet has recovered from the round.
 """
@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 
 class Part(enum.Flag):
-    """What may be wrong with a host."""
+    """The parts of a host that an event may touch."""
 
     #: Its HTTP API and DNS do not respond. Its proxies keep their configuration.
     AGENT = enum.auto()

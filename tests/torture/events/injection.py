@@ -1,4 +1,4 @@
-"""What a kind of event is, and what it gets when it is injected."""
+"""The registry of the kinds of event, and the context in which one is injected."""
 
 from __future__ import annotations
 

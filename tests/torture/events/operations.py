@@ -1,4 +1,4 @@
-"""What operators do to a healthy cluster: restarts, reloads, an upgrade, a restore, a rotation and a deployment."""
+"""Operators' actions: restarts, reloads, an upgrade, a restore, a rotation and a deployment."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ from rostra.runtime.storage.data_directory import DataDirectory
 
 @pytest.fixture
 def pauses(monkeypatch):
-    """What happens during each pause of the agent. Any further pause is an error."""
+    """Return the list of actions to run, one in each of the agent's pauses. Any further pause is an error."""
     events = []
     monkeypatch.setattr(companion_units.time, "sleep", lambda _: events.pop(0)())
     return events

@@ -1,4 +1,4 @@
-"""What a server tells an agent about the age of its state."""
+"""A server reports the age of its state in its response to an agent's ping."""
 
 from __future__ import annotations
 
