@@ -23,7 +23,7 @@ import asyncio
 import heapq
 import random as _random
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -561,6 +561,8 @@ class AntiEntropy:
         self._is_token_denied = False  # the agent's token, by the watches
         self._sees_all = True  # False if the last direct read may have lacked rows
         self._written = _Written()
+        #: While a round writes: the rows that the watches report. A report can arrive before the result of its write.
+        self._reported: set[_RowKey] | None = None
         self._is_reading = False  # from the start of a direct read until one succeeds; it may forget recent writes
         self._rounds = Histogram()
         self._tasks = Tasks("agent.sync")
@@ -596,8 +598,11 @@ class AntiEntropy:
         change = self.local.last_change
         self._compare_soon(change.services, change.checks)
 
-    def _catalog_changed(self, keys: list[_RowKey]) -> None:
+    def _catalog_changed(self, keys: Collection[_RowKey]) -> None:
         """Schedule a comparison of the rows that the watches report, unless the agent has just written them."""
+        if keys and self._reported is not None:
+            self._reported.update(keys)
+            return
         if keys and self._written.covers(keys) and not self._is_reading and not self._is_token_denied:
             return
         self._compare_soon((i for what, i in keys if what == "service"), (i for what, i in keys if what == "check"))
@@ -707,7 +712,14 @@ class AntiEntropy:
             scope.add([*inventory.services, *catalog.services, *self._refusals], inventory.checks)
         else:
             catalog = self._complete(scope, watches)
-        if await self._compare(catalog, scope=scope, is_full=is_full):
+        self._reported = set()
+        try:
+            is_accepted = await self._compare(catalog, scope=scope, is_full=is_full)
+        finally:
+            reported, self._reported = self._reported, None
+            if reported:
+                self._catalog_changed(reported)
+        if is_accepted:
             self._retry_at = None
         elif is_full or self._retry_at is None:
             self._retry_at = time.monotonic() + self._retry_pause_s()

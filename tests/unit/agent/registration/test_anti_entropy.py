@@ -18,7 +18,7 @@ from rostra.server.state.discovery.catalog import Deregister, NodeServices, Regi
 from rostra.server.state.discovery.health import NodeChecks
 from rostra.server.state.engine.rows import CheckRow, NodeRow, ServiceRow
 from rostra.wire.errors import Conflict, Denied, NoLeader, NotFound
-from tests.support.agent.anti_entropy import IDENTITY, NODE_ID, world
+from tests.support.agent.anti_entropy import IDENTITY, NODE_ID, World, world
 from tests.support.authorizers import Only
 from tests.support.waiting import eventually
 
@@ -181,6 +181,66 @@ async def test_own_write_takes_one_round_and_a_foreign_one_is_repaired(monkeypat
         w.servers.apply(Deregister("n", check_id="service:web"))  # while the repair overrides the watches
         clock.now += 1
         await eventually(w.checks)
+
+
+@pytest.mark.parametrize("watches_are_first", [False, True])
+async def test_registration_and_deregistration_take_one_round_and_one_write_each(
+    monkeypatch: pytest.MonkeyPatch, watches_are_first: bool
+) -> None:
+    monkeypatch.setattr(anti_entropy, "WATCH_LAG_S", 600.0)
+    async with world() as w:
+        services, checks = await idle_watches(w)
+        rounds = AsyncMock(wraps=w.sync._round)
+        monkeypatch.setattr(w.sync, "_round", rounds)
+        w.servers.written.clear()
+        write = w.servers.write
+
+        def watches_agree() -> bool:
+            return (("s", "web") in services.rows) == ("service:web" in checks.rows) == ("web" in w.services())
+
+        async def write_with_late_result(command: Any, **options: Any) -> None:
+            await write(command, **options)
+            await eventually(watches_agree)
+
+        if watches_are_first:
+            monkeypatch.setattr(w.servers, "write", write_with_late_result)
+
+        await w.local.register_service({"Name": "web", "Check": {"TTL": "1h"}})
+        assert await w.sync.settled("web", within_s=60) == ""
+        await eventually(lambda: watches_agree() and not w.sync._wake.is_set())
+        await w.local.deregister_service("web")
+        assert await w.sync.settled("web", within_s=60) == ""
+        await eventually(lambda: watches_agree() and not w.sync._wake.is_set())
+
+        assert [command.kind for command in w.servers.written] == ["catalog.register", "catalog.deregister"]
+        assert rounds.call_count == 2
+
+
+async def test_foreign_change_during_a_write_is_repaired_without_a_timer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(anti_entropy, "WATCH_LAG_S", 600.0)
+    async with world() as w:
+        services, _ = await idle_watches(w)
+        write = w.servers.write
+
+        async def write_beside_another_client(command: Any, **options: Any) -> None:
+            await write(command, **options)
+            if isinstance(command, Register):
+                w.servers.apply(Register("n", skip_node_update=True, service={"name": "stray"}))
+                await eventually(lambda: ("s", "stray") in services.rows)
+
+        monkeypatch.setattr(w.servers, "write", write_beside_another_client)
+        await w.local.register_service({"Name": "web"})
+
+        await eventually(lambda: w.servers.written[-1] == Deregister("n", service_id="stray"))
+        assert w.services().keys() == {"web"}
+
+
+async def idle_watches(w: World) -> tuple[Any, Any]:
+    """Wait until the node is registered and no round is due. Return the watches of its services and checks."""
+    assert await w.sync.settled(within_s=60) == ""
+    services = w.results.live(NodeServices("n"))
+    await eventually(lambda: services.rows and not w.sync._wake.is_set())
+    return services, w.results.live(NodeChecks("n"))
 
 
 async def test_a_whole_node_that_the_catalog_loses_comes_back() -> None:
