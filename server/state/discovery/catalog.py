@@ -32,7 +32,7 @@ from rostra.server.state.engine.rows import (
     is_maintenance,
 )
 from rostra.server.state.engine.signals import SIGNALS_SINCE
-from rostra.server.state.engine.transaction import CatalogQuery, PublicQuery, Tables, Tx, View
+from rostra.server.state.engine.transaction import CatalogQuery, Tables, Tx, View
 from rostra.server.state.key_value.lock import Ending
 from rostra.server.state.key_value.session import end_session, end_sessions_of_check
 from rostra.wire.errors import BadRequest, Conflict
@@ -344,7 +344,7 @@ class ServiceAddresses(CatalogQuery):
 
 
 @dataclass(frozen=True, slots=True)
-class NodeServices(PublicQuery):
+class NodeServices(CatalogQuery):
     """Query {("",): NodeRow, ("s", service id): ServiceRow}, empty when there is no such node."""
 
     kind: ClassVar[str] = "catalog.node"

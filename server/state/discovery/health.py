@@ -22,7 +22,7 @@ from rostra.server.state.discovery.health_guard_decision import as_last_good
 from rostra.server.state.engine.cursors import scan, scan_group
 from rostra.server.state.engine.resource import Pair, Resource, Table, add, move, take
 from rostra.server.state.engine.rows import CheckRow, NodeRow, ServiceRow
-from rostra.server.state.engine.transaction import CatalogQuery, PublicQuery, Tables, View
+from rostra.server.state.engine.transaction import CatalogQuery, Tables, View
 
 Instance = tuple[NodeRow, ServiceRow, tuple[CheckRow, ...]]
 
@@ -92,7 +92,7 @@ class ConnectInstances(InstanceQuery, CatalogQuery):
 
 
 @dataclass(frozen=True, slots=True)
-class NodeChecks(CheckQuery, PublicQuery):
+class NodeChecks(CheckQuery, CatalogQuery):
     """Query {check id: CheckRow} of all checks on a node, including those of its services."""
 
     kind: ClassVar[str] = "health.node"

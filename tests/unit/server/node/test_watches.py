@@ -17,8 +17,15 @@ from rostra.acl.rules import Grant
 from rostra.runtime.concurrency import slices
 from rostra.server.node.watch_queue import LONG_AT_ONCE, Answers
 from rostra.server.node.watches import LAG_CHUNKS, SLICE_ROWS, SLICE_SUBSCRIBERS, SharedWatch, Watches
-from rostra.server.state.discovery.catalog import BARE_SERVICE_NAMES, Deregister, Nodes, Register, ServiceNames
-from rostra.server.state.discovery.health import Checks, ServiceInstances
+from rostra.server.state.discovery.catalog import (
+    BARE_SERVICE_NAMES,
+    Deregister,
+    Nodes,
+    NodeServices,
+    Register,
+    ServiceNames,
+)
+from rostra.server.state.discovery.health import Checks, NodeChecks, ServiceInstances
 from rostra.server.state.engine.transaction import PART_ROWS
 from rostra.server.state.key_value.kv import DeleteKey, DeleteTree, GetKey, KeyNames, ListKeys, SetKey
 from rostra.server.state.membership.cluster import Bootstrap
@@ -154,6 +161,24 @@ async def test_each_change_is_sent_without_batching_delay() -> None:
             asyncio.get_running_loop().call_soon(turned.set)
             await turned.wait()
         assert server.wire.views[number] == server.truth(GetKey("k"))
+
+
+@pytest.mark.parametrize(("checks", "check_deltas"), [((), 0), (({"id": "alive", "service_id": "web"},), 2)])
+async def test_registration_and_deregistration_publish_once_to_each_watch_that_changes(
+    checks: tuple[dict[str, str], ...], check_deltas: int
+) -> None:
+    server = Server()
+    server.do(Register("n", "10.0.0.1"))
+    streams = [server.watch(query) for query in (NodeServices("n"), BARE_SERVICE_NAMES, NodeChecks("n"))]
+    await server.settled()
+
+    server.do(Register("n", skip_node_update=True, service={"name": "web"}, checks=checks))
+    await server.settled()
+    server.do(Deregister("n", service_id="web"))
+    await server.settled()
+
+    assert [server.wire.chunks[number] - 1 for number in streams] == [2, 2, check_deltas]
+    assert server.watches.deltas == 4 + check_deltas
 
 
 async def test_service_list_without_tags_ignores_tag_changes() -> None:
