@@ -26,7 +26,7 @@ from typing import NamedTuple, TypeVar, get_type_hints
 import orjson
 
 from rostra.agent.definitions.fields import frozen
-from rostra.agent.registration.wal import WriteAheadLog, remove_file, write_whole
+from rostra.agent.registration.wal import WriteAheadLog, folder_name, remove_file, write_whole
 from rostra.mesh.fields import Json
 from rostra.runtime.observability import conditions
 from rostra.runtime.storage import damaged_files
@@ -55,10 +55,10 @@ class _Change(NamedTuple):
 class _Wanted(NamedTuple):
     """The changes that one caller waits for."""
 
-    changes: dict[Path, _Change]
+    changes: dict[str, _Change]
     problem: asyncio.Future[str]  # "" if each change is stored, or will be retried
 
-    def finish(self, failed: dict[Path, OSError]) -> None:
+    def finish(self, failed: dict[str, OSError]) -> None:
         lost = [path for path, change in self.changes.items() if not change.is_retried and path in failed]
         problem = f"cannot write {lost[0]}: {failed[lost[0]].strerror or failed[lost[0]]}" if lost else ""
         if not self.problem.done():
@@ -75,9 +75,9 @@ class Files:
         #: Why some changes are not stored yet, or "".
         self.error = ""
         #: The damaged files that `load` has found and left in place, each with the reason.
-        self.damaged: dict[Path, str] = {}
-        self._unstored: dict[Path, _Change] = {}  # at most one for each file; only the worker thread changes it
-        self._soon: dict[Path, _Change] = {}
+        self.damaged: dict[str, str] = {}
+        self._unstored: dict[str, _Change] = {}  # at most one for each file; only the worker thread changes it
+        self._soon: dict[str, _Change] = {}
         self._soon_lock = threading.Lock()
         self._wanted: list[_Wanted] = []
         self._is_closed = False
@@ -124,11 +124,11 @@ class Files:
         try:
             while self._wanted:
                 batch, self._wanted = self._wanted, []
-                newest: dict[Path, _Change] = {}
+                newest: dict[str, _Change] = {}
                 for wanted in batch:
                     newest |= wanted.changes
                 try:
-                    failed: dict[Path, OSError] = await self._run(self._commit_batch, newest)
+                    failed: dict[str, OSError] = await self._run(self._commit_batch, newest)
                 except Exception as error:  # every waiter must get an outcome
                     failed = dict.fromkeys(newest, OSError(str(error)))
                 for wanted in batch:
@@ -178,7 +178,7 @@ class Files:
                 await asyncio.sleep(0.005)
             self._thread.shutdown(wait=False)
 
-    def _path(self, kind: str, name: str) -> Path:
+    def _path(self, kind: str, name: str) -> str:
         assert self._directory is not None
         return _path(self._directory, kind, name)
 
@@ -207,19 +207,19 @@ class Files:
                 if (value := damaged_files.read(path, parse)) is not None:
                     found.append(value)
             except damaged_files.Damaged as damage:
-                self.damaged[path] = str(damage)
+                self.damaged[f"{self._directory}/{kind}/{path.name}"] = str(damage)
         return found
 
     def _set_aside(self, kind: str, remedy: str) -> None:
-        for path in [path for path in self.damaged if path.parent.match(kind)]:
-            damaged_files.set_aside(path, self.damaged.pop(path), remedy)
+        for path in [path for path in self.damaged if Path(path).parent.match(kind)]:
+            damaged_files.set_aside(Path(path), self.damaged.pop(path), remedy)
 
-    def _commit_batch(self, changes: dict[Path, _Change]) -> dict[Path, OSError]:
+    def _commit_batch(self, changes: dict[str, _Change]) -> dict[str, OSError]:
         """Write or delete the files; all but check states durably. Return the error for each one that failed."""
         assert self._recent is not None
         self._recent.replay()
-        failed: dict[Path, OSError] = {}
-        done: dict[Path, bytes | None] = {}
+        failed: dict[str, OSError] = {}
+        done: dict[str, bytes | None] = {}
         for path, change in changes.items():
             if why := self.damaged.pop(path, ""):
                 _make_way(path, why)
@@ -242,7 +242,7 @@ class Files:
         self._track_unstored(changes, failed)
         return failed
 
-    def _leave_empty(self, path: Path) -> bool:
+    def _leave_empty(self, path: str) -> bool:
         """Try to make `path` an empty file, and return whether that changed it."""
         assert self._directory is not None
         try:
@@ -259,7 +259,7 @@ class Files:
             return False
         return True
 
-    def _track_unstored(self, changes: dict[Path, _Change], failed: dict[Path, OSError]) -> None:
+    def _track_unstored(self, changes: dict[str, _Change], failed: dict[str, OSError]) -> None:
         for path, change in changes.items():
             if path not in failed:
                 self._unstored.pop(path, None)
@@ -277,7 +277,7 @@ class Files:
         if self._unstored:
             self._commit_batch(dict(self._unstored))
 
-    def _write_soon(self, path: Path) -> None:
+    def _write_soon(self, path: str) -> None:
         with self._soon_lock:
             change = self._soon.pop(path, None)
         if change is not None:
@@ -287,7 +287,7 @@ class Files:
 def is_kept(directory: Path, kind: str, name: str) -> bool:
     """Return whether this data directory has such a file. An inaccessible file counts as missing."""
     try:
-        return _path(directory, kind, name).exists()
+        return Path(_path(directory, kind, name)).exists()
     except OSError:
         return False
 
@@ -311,22 +311,22 @@ def _scalar_fields(kind: type) -> dict[str, tuple[type, ...]]:
     return {name: accepted[hint] for name, hint in get_type_hints(kind).items() if hint in accepted}
 
 
-def _path(directory: Path, kind: str, name: str) -> Path:
-    return directory.joinpath(kind, hashlib.sha256(name.encode()).hexdigest() + ".json")
+def _path(directory: Path, kind: str, name: str) -> str:
+    return f"{directory}/{kind}/{hashlib.sha256(name.encode()).hexdigest()}.json"
 
 
-def _is_state(path: Path) -> bool:
-    return path.parts[-2] == "state"
+def _is_state(path: str) -> bool:
+    return folder_name(path) == "state"
 
 
-def _is_empty(path: Path) -> bool:
+def _is_empty(path: str) -> bool:
     return os.path.isfile(path) and not os.path.getsize(path)
 
 
-def _make_way(path: Path, why: str) -> None:
+def _make_way(path: str, why: str) -> None:
     """Set aside a damaged file that is about to be replaced. An empty file stays, in case the disk is still full."""
     remedy = "Its check started as critical, or its maintenance mode as enabled: see `rostra maint` and the web UI."
     if _is_empty(path):
-        damaged_files.report(path, "was empty, because of a full disk or damage", remedy)
+        damaged_files.report(Path(path), "was empty, because of a full disk or damage", remedy)
     else:
-        damaged_files.set_aside(path, why, remedy)
+        damaged_files.set_aside(Path(path), why, remedy)

@@ -94,7 +94,7 @@ class RegistrationStore(Files):
             await self.remove(*((kind, i) for i in gone for kind in ("checks", STATES)))
 
     def _was_damaged(self, service_id: str) -> bool:
-        was_set_aside = os.path.lexists(f"{self._path('services', service_id)}{SET_ASIDE_SUFFIX}")
+        was_set_aside = os.path.lexists(self._path("services", service_id) + SET_ASIDE_SUFFIX)
         return was_set_aside or self.is_damaged("services", service_id)
 
     async def save_service(

@@ -9,7 +9,8 @@ which makes a deletion durable even on a full disk.
     line := CRC-32 of the rest (8 hex digits) SPACE json
     json := {"boot": id} in the first line, then {"file": name, "data": text, or null for a deleted file}
 
-The functions in this module block on the disk, so they run in the worker thread of `local_files.py`.
+The functions in this module block on the disk, so they run in the worker thread of `local_files.py`. The path of a
+changed file is the string `DIRECTORY/NAME`, because a `Path` is slow to create and to hash.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ class WriteAheadLog:
         self._boot_id = boot_id or this_boot()
         self._fd = -1
         self._size = self._begun_with = 0
-        self._changed: set[Path] = set()  # files that may not have been flushed to disk yet
+        self._changed: set[str] = set()  # files that may not have been flushed to disk yet
         self._is_replayed = False
 
     def replay(self) -> None:
@@ -52,13 +53,13 @@ class WriteAheadLog:
         if self._is_replayed:
             return
         entries, is_damaged = damaged_files.read_expendable(self._path, _parse) or ([{}], False)
-        newest = {self._directory / str(line["file"]): line["data"] for line in entries if "file" in line}
+        newest = {f"{self._directory}/{line['file']}": line["data"] for line in entries if "file" in line}
         if not self._boot_id or entries[0].get("boot") != self._boot_id:
             for path, data in newest.items():  # the log still covers these files, so they need no fsync
                 if data is not None:
-                    if damaged_files.read_expendable(path, bytes) != data.encode():
+                    if damaged_files.read_expendable(Path(path), bytes) != data.encode():
                         write_whole(path, data.encode())
-                elif not (is_damaged and path.parent.name == "checks"):  # a lost line may have enabled maintenance
+                elif not (is_damaged and folder_name(path) == "checks"):  # a lost line may have enabled maintenance
                     remove_file(path)
         self._changed |= newest.keys()
         if is_damaged:
@@ -66,7 +67,7 @@ class WriteAheadLog:
             damaged_files.set_aside(self._path, "a line has a wrong checksum")
         self._is_replayed = True
 
-    def note(self, files: Mapping[Path, bytes | None]) -> None:
+    def note(self, files: Mapping[str, bytes | None]) -> None:
         """Make changes durable by appending them to the log. Raises OSError.
 
         `files` maps each path to its new contents, or to None if the file was deleted. The caller has already changed
@@ -78,11 +79,11 @@ class WriteAheadLog:
         except (OSError, UnicodeDecodeError):
             self.close()
             self._flush()
-            remove_file(self._path)
+            remove_file(str(self._path))
             sync(self._directory)
             self._changed.clear()
 
-    def _append(self, files: Mapping[Path, bytes | None]) -> None:
+    def _append(self, files: Mapping[str, bytes | None]) -> None:
         if self._fd < 0 or self._size > BYTES_MAX + 2 * self._begun_with:
             self._begin()
             return
@@ -110,7 +111,7 @@ class WriteAheadLog:
             if time.monotonic() > until:
                 raise TimeoutError
             with suppress(FileNotFoundError, PermissionError):
-                sync(path)
+                sync(Path(path))
         self._sync_folders()
 
     def close(self) -> None:
@@ -125,19 +126,20 @@ class WriteAheadLog:
         """
         self.close()
         self._sync_folders()
-        self._changed = {path for path in self._changed if path.exists()}
+        self._changed = {path for path in self._changed if Path(path).exists()}
         head = _checked({"boot": self._boot_id})
-        write_durably(self._path, head + b"".join(self._line(path, path.read_bytes()) for path in self._changed))
+        lines = b"".join(self._line(path, Path(path).read_bytes()) for path in self._changed)
+        write_durably(self._path, head + lines)
         self._fd = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
         self._size = self._begun_with = os.fstat(self._fd).st_size
 
     def _sync_folders(self) -> None:
-        for folder in {path.parent for path in self._changed}:
+        for folder in set(map(os.path.dirname, self._changed)):
             with suppress(FileNotFoundError):  # somebody has removed it
-                sync(folder)
+                sync(Path(folder))
 
-    def _line(self, path: Path, data: bytes | None) -> bytes:
-        name = "/".join(path.parts[len(self._directory.parts) :])
+    def _line(self, path: str, data: bytes | None) -> bytes:
+        name = path.removeprefix(f"{self._directory}/")
         return _checked({"file": name, "data": None if data is None else data.decode()})
 
 
@@ -165,7 +167,12 @@ def _parse(data: bytes) -> tuple[list[dict[str, Any]], bool]:
     return found, len(found) < data.count(b"\n")
 
 
-def remove_file(path: Path) -> bool:
+def folder_name(path: str) -> str:
+    """Return the name of the directory that holds a file."""
+    return path.rsplit("/", 2)[-2]
+
+
+def remove_file(path: str) -> bool:
     """Delete a file, and return whether it existed. A missing file is no error, even on a read-only disk."""
     try:
         os.lstat(path)
@@ -173,25 +180,25 @@ def remove_file(path: Path) -> bool:
     except (FileNotFoundError, NotADirectoryError):
         return False
     except IsADirectoryError:
-        damaged_files.set_aside(path, "it is not a regular file")
+        damaged_files.set_aside(Path(path), "it is not a regular file")
     return True
 
 
-def write_whole(path: Path, data: bytes) -> None:
+def write_whole(path: str, data: bytes) -> None:
     """Replace a file atomically, without fsync."""
-    name = str(path)
-    beside = name.removesuffix(".json") + ".tmp"
+    beside = path.removesuffix(".json") + ".tmp"
     try:
         fd = os.open(beside, _CREATE, 0o600)
     except FileNotFoundError:
-        for directory in (path.parent.parent, path.parent):  # `parents` would not give its mode to both
+        folder = Path(path).parent
+        for directory in (folder.parent, folder):  # `parents` would not give its mode to both
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         fd = os.open(beside, _CREATE, 0o600)
     try:
         _write_all(fd, data)
-        if os.path.isdir(name):
+        if os.path.isdir(path):
             remove_file(path)
-        os.replace(beside, name)
+        os.replace(beside, path)
     except OSError:
         Path(beside).unlink(missing_ok=True)
         raise

@@ -101,7 +101,7 @@ async def test_retry_does_not_undo_a_later_change(tmp_path):
 
 async def test_partly_stored_registration_does_not_appear_after_a_restart(tmp_path, monkeypatch):
     def write(path, data):
-        if path == file_of(tmp_path, "services", "web-sidecar-proxy"):
+        if path == str(file_of(tmp_path, "services", "web-sidecar-proxy")):
             raise OSError(errno.ENOSPC, "No space left on device")
         wal.write_whole(path, data)
 

@@ -103,10 +103,10 @@ async def test_state_saved_during_write_is_kept(tmp_path: Path) -> None:
     thread.submit(goes_on.wait, 30)
     files.save_soon("c", {"status": "critical"})
 
-    class Overtaken(dict[Path, bytes]):
+    class Overtaken(dict[str, bytes]):
         """The thread gets its turn at the worst moment."""
 
-        def __setitem__(self, path: Path, data: bytes) -> None:
+        def __setitem__(self, path: str, data: bytes) -> None:
             goes_on.set()
             wait([thread.submit(int)], 0.2)
             super().__setitem__(path, data)

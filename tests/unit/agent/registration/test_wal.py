@@ -20,7 +20,7 @@ def change(directory: Path, log: WriteAheadLog, **files: int | None) -> None:
     for path, value in changed.items():
         path.parent.mkdir(exist_ok=True)
         path.unlink(missing_ok=True) if value is None else path.write_text(json.dumps(value))
-    log.note({path: None if value is None else json.dumps(value).encode() for path, value in changed.items()})
+    log.note({str(path): None if value is None else json.dumps(value).encode() for path, value in changed.items()})
 
 
 def kept(directory: Path) -> dict[str, int]:
@@ -44,7 +44,7 @@ def test_replay_restores_files_after_machine_crash(tmp_path: Path, monkeypatch: 
             expected[name] = value
         expected = {name: value for name, value in expected.items() if value is not None}
         log.close()
-        for path in log._changed:  # what the disk may have of them: nothing, the beginning, or what was there before
+        for path in map(Path, log._changed):  # the disk may have nothing, the beginning, or what was there before
             match chance.randrange(4):
                 case 0:
                     path.unlink(missing_ok=True)
@@ -104,7 +104,7 @@ def test_removed_directory_is_tolerated(tmp_path: Path) -> None:
     other = tmp_path / "checks" / "c.json"
     other.parent.mkdir()
     other.write_text("1")
-    again.note({other: b"1"})
+    again.note({str(other): b"1"})
     again.close()
 
 
