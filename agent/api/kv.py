@@ -6,22 +6,20 @@ Check-and-set and locking are implemented in the servers' state machine.
 from __future__ import annotations
 
 import re
-from contextlib import suppress
 
 from rostra.agent.api.lock import why
-from rostra.agent.cluster.caching.row_set import Rendering
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import at_servers
 from rostra.agent.http.errors import HttpError, write
+from rostra.agent.http.kv_requests import answer_key, answer_listing, answer_tree, write_key
 from rostra.agent.http.parameters import parameters, read_parameters
 from rostra.agent.http.reading.plain_read import PlainRead
-from rostra.agent.http.reading.reads import Stage
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.views.api_json import Shape, as_array, dump_kv
 from rostra.runtime.caches.sized_cache import sized_cache
-from rostra.server.state.key_value.kv import DeleteKey, DeleteTree, GetKey, KeyNames, ListKeys, SetKey
-from rostra.wire.errors import BadRequest, RostraError
+from rostra.server.state.key_value.kv import DeleteKey, DeleteTree, GetKey, KeyNames, SetKey
+from rostra.wire.errors import BadRequest
 
 VALUE_BYTES_MAX = 512 * 1024
 _ROWS = Shape(lambda key, row: row, dump=dump_kv).all
@@ -34,7 +32,6 @@ _KEY = PlainRead(GetKey, _ROWS, missing="")
 _RAW_KEY = PlainRead(GetKey, _RAW, missing="", headers=_RAW_HEADERS)
 _DIGITS = re.compile(r"[0-9]{1,20}")
 _UUID_LENGTH = 36
-_WATCH_START_S = 1.0
 _OF_READS = read_parameters("recurse raw keys separator why ns")
 
 
@@ -48,42 +45,13 @@ async def read(request: Request, agent: Agent) -> Response:
     if query.has("keys"):
         separator = query.get("separator")
         view = _names(len(prefix) if separator else 0, separator).all
-        return await _list(request, agent, KeyNames(prefix, separator), view, missing="" if prefix else None)
+        return await answer_listing(request, agent, KeyNames(prefix, separator), view, missing="" if prefix else None)
     if query.has("recurse"):
-        if request.blocks:
-            return await _list(request, agent, ListKeys(prefix), _ROWS, missing="")
-        request.key_read = agent.results, ListKeys(prefix)
-        listing = PlainRead(ListKeys, _ROWS, missing="", on_missing=agent.listing_indexes.discard)
-        return await request.reads.answer_plain(listing, prefix)
+        return await answer_tree(request, agent, prefix, _ROWS)
     key = request.require("key", "Missing key name")
     if query.has("why"):
         return await why(request, agent, key)
-    request.key_read = agent.results, GetKey(key)
-    return await request.reads.answer_plain(_RAW_KEY if query.has("raw") else _KEY, key)
-
-
-async def _list(
-    request: Request, agent: Agent, listing: ListKeys | KeyNames, view: Rendering, *, missing: str | None
-) -> Response:
-    """Respond with a listing. If it is empty, a higher index ends a blocking query: see `listing_indexes.py`."""
-    request.key_read = agent.results, listing
-    reads = request.reads
-    given = reads.options.index
-    if given and reads.stage is Stage.ARRIVED:
-        watch = agent.results.live_if_ready(listing, token=request.token)
-        if agent.listing_indexes.is_recent(listing.prefix, given):
-            with suppress(RostraError):  # the read reports the error
-                await agent.results.live(listing, token=request.token).ready(min(reads.options.wait_s, _WATCH_START_S))
-        elif watch is not None and watch.is_current and not watch.rows:
-            reads.stage = Stage.FINAL  # only a server knows of distant writes
-    response = await reads.answer(listing, view, missing=missing)
-    if response.status == 404:
-        reads.content = reads.index
-        if not given:
-            agent.listing_indexes.discard(listing.prefix, reads.index)
-        elif reads.index > given:
-            agent.listing_indexes.add(listing.prefix, reads.index)
-    return response
+    return await answer_key(request, agent, _RAW_KEY if query.has("raw") else _KEY, key)
 
 
 async def put(request: Request, agent: Agent) -> Response:
@@ -103,9 +71,7 @@ async def put(request: Request, agent: Agent) -> Response:
         acquire=locking_session(query.get("acquire")) if query.has("acquire") else None,
         release=given_session(query.get("release")) if query.has("release") else None,
     )
-    if command.acquire or command.release:
-        agent.known_locks.note(command)
-    return json_response(await write(agent.servers, command, request.caller))
+    return json_response(await write_key(request, agent, command))
 
 
 async def delete(request: Request, agent: Agent) -> Response:
