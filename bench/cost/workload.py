@@ -39,7 +39,7 @@ def _instances(name: str) -> list[dict[str, Any]]:
 
 
 class Application:
-    """A client with one HTTP connection to its agent."""
+    """A client that keeps one HTTP connection to its agent open."""
 
     def __init__(self, agent: Node, token: str) -> None:
         self._agent = agent
@@ -60,6 +60,7 @@ class Application:
             "first KV read": lambda number: self._send("GET", f"kv/read/{number:04}"),
             "second KV read": lambda number: self._send("GET", f"kv/read/{number:04}"),
             "repeated KV read": lambda number: self._send("GET", "kv/read/0000"),
+            "KV read, new connection": self._read_on_new_connection,
             "missing key": lambda number: self._send("GET", f"kv/missing/{number:04}", status=404),
             "first health read": self._read_health,
             "TTL update, same status": lambda number: self._update_check("service:local-0", "passing"),
@@ -83,6 +84,14 @@ class Application:
         if response.status != status or response.getheader("X-Rostra-Synced") == "false":
             raise Failure(f"{method} {path}: {response.status} {text!r} {response.getheaders()}")
         return json.loads(text) if text else None
+
+    def _read_on_new_connection(self, number: int) -> None:
+        head = f"GET /v1/kv/read/0000 HTTP/1.1\r\nHost: rostra\r\nX-Consul-Token: {self._token}\r\n"
+        with self._agent.socket(timeout_s=60) as connection, connection.makefile("rb") as reader:
+            connection.sendall(head.encode() + b"Connection: close\r\n\r\n")
+            response = reader.read()
+        if not response.startswith(b"HTTP/1.1 200 "):
+            raise Failure(f"GET on a new connection: {response!r}")
 
     def _register(self, name: str) -> None:
         self._send("PUT", "agent/service/register", {"Name": name, "Port": 80, "Check": {"TTL": "1h"}})

@@ -5,10 +5,11 @@ With offline state, they also store the same services and tokens, and so give th
 
 from __future__ import annotations
 
+import asyncio
 import random
 import re
 from collections.abc import Callable
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, closing, suppress
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch
@@ -51,6 +52,13 @@ PATHS = (
     "health/service/{}",
     "health/service/{}?passing&tag=v1",
     "catalog/service/{}?dc=dc1",
+)
+#: The version and the `Connection` header of a request on a new connection, and whether the agent then closes it.
+NEW_CONNECTIONS = (
+    ("1.1", "", False),
+    ("1.1", "Connection: close\r\n", True),
+    ("1.0", "", True),
+    ("1.0", "Connection: keep-alive\r\n", False),
 )
 
 
@@ -133,18 +141,29 @@ class Workload:
         changes = self.write_key, self.register, self.change_policy, self.replace_token
         await self.rng.choices(changes, (8, 6, 3, 1))[0]()
 
-    def request(self) -> bytes:
+    def request(self, version: str = "1.1", connection: str = "") -> bytes:
         choice = self.rng.choice
         name = choice((*NAMES, *NAMES, *UNWRITTEN, f"new{self.rng.getrandbits(32)}"))
         token = choice(("", MANAGEMENT_TOKEN, self.deleted, *(token["SecretID"] for token in self.tokens)))
-        headers = f"Host: x\r\nAccept-Encoding: gzip\r\nX-Consul-Token: {token}\r\n"
-        return f"GET /v1/{choice(PATHS).format(name)} HTTP/1.1\r\n{headers}\r\n".encode()
+        headers = f"Host: x\r\nAccept-Encoding: gzip\r\nX-Consul-Token: {token}\r\n{connection}"
+        return f"GET /v1/{choice(PATHS).format(name)} HTTP/{version}\r\n{headers}\r\n".encode()
 
 
-async def response(client: Client, request: bytes) -> tuple[set[bytes], bytes]:
+async def response(client: Client, request: bytes) -> tuple[list[bytes], bytes]:
     """Return a response without the values that depend on the time."""
     head, body = await client.ask(request)
     return without_date(re.sub(rb"(LastContact|KnownLeader|Age): \w+", rb"\1", head)), body
+
+
+async def response_on_new_connection(api: Api, request: bytes, closes: bool) -> tuple[list[bytes], bytes]:
+    client = await Client.connect(api)
+    with closing(client.writer):
+        got = await response(client, request)
+        if closes:
+            assert await asyncio.wait_for(client.reader.read(), 30) == b""
+        else:
+            await client.ask(b"GET /v1/status/leader HTTP/1.1\r\nHost: x\r\n\r\n")
+        return got
 
 
 async def change_leader(cluster: AclCluster) -> None:
@@ -208,6 +227,19 @@ async def test_both_paths_give_the_same_response(tmp_path, monkeypatch, seed, co
                 compared += 1
         assert compared > 500
         assert responded.call_count > 50
+        for version, connection, closes in NEW_CONNECTIONS:
+            responded.reset_mock()
+            for step in range(80):
+                if step % 8 == 0:
+                    await workload.change()
+                request = workload.request(version, connection)
+                index = server.node.store.index
+                fast_api.server.fast_reads.clear()  # another token's cached response would not note this token's use
+                first = await response_on_new_connection(fast_api, request, closes)
+                repeated = await response_on_new_connection(fast_api, request, closes)
+                expected = await response_on_new_connection(normal_api, request, closes)
+                assert first == repeated == expected or server.node.store.index != index, request
+            assert responded.called
         if is_stored:
             assert uses[0]() == uses[1]()
             await compare_in_an_outage([fast_api, normal_api], [fast, normal])

@@ -28,7 +28,8 @@ from rostra.agent.cluster.caching.entries import Entry
 from rostra.agent.cluster.caching.live import Moment
 from rostra.agent.cluster.caching.read_batches import BegunReads
 from rostra.agent.cluster.interface import Barrier, Mode
-from rostra.agent.http.protocol.reply import date_line, start_of_head
+from rostra.agent.http.protocol.parser import RequestHead
+from rostra.agent.http.protocol.reply import CONNECTION_LINES, date_line, start_of_head
 from rostra.agent.http.reading.plain_read import PlainRead
 from rostra.agent.http.routing import Request, Response, Route
 from rostra.runtime.caches.limited_map import LimitedMap
@@ -45,7 +46,8 @@ BATCH = 128
 _RESPONSE_BYTES = 400
 #: With more than one, a sweep of the cache outruns the insertions.
 _SWEPT_PER_INSERTION = 2
-_CHANGING_HEADERS = ("X-Consul-KnownLeader", "X-Consul-LastContact")
+#: Stands for the index in a head that many responses share.
+INDEX_MARK = b"{index}"
 
 #: A whole request, or the parts before and after its token.
 _Key = bytes | tuple[bytes, bytes]
@@ -70,40 +72,45 @@ class FastRead:
     plain: tuple[Request, Route, PlainRead] | None = None
 
 
+class FixedHead:
+    """The encoded head of the response to `request`, cut where `current_headers` and the body's length belong."""
+
+    __slots__ = ("end", "keep_alive", "middle", "start")
+
+    def __init__(self, request: RequestHead, status: int, headers: dict[str, str]) -> None:
+        self.start, _, rest = start_of_head(status, headers).partition(b"X-Consul-KnownLeader: ")
+        self.middle = rest.split(b"\r\n", 2)[-1]  # the next header is X-Consul-LastContact
+        self.end = CONNECTION_LINES[request.keep_alive, request.is_http_11]
+        self.keep_alive = request.keep_alive
+
+
 class CachedResponse:
-    """An encoded HTTP response, without the headers that change (`current_headers`).
+    """An encoded HTTP response, without the headers that change. `index` replaces an `INDEX_MARK` in the head."""
 
-    Many responses may share one `head`. `lines` are the further headers of this one.
-    """
-
-    __slots__ = ("_body", "_head", "_lines", "cost", "mode", "source")
+    __slots__ = ("_body", "_end", "_middle", "_start", "cost", "keep_alive", "mode", "source")
 
     def __init__(
         self,
         source: Entry[object] | Moment,
         mode: Mode | Literal["rights"] | None,
-        head: bytes,
-        lines: bytes,
+        head: FixedHead,
         body: bytes,
         request_bytes: int,
+        index: int = 0,
     ) -> None:
         self.source = source
         self.mode = mode
-        self._head = head
-        self._lines = b"%bContent-Length: %d\r\n" % (lines, len(body))
+        self.keep_alive = head.keep_alive
+        self._start = head.start.replace(INDEX_MARK, b"%d" % index)
+        self._middle = head.middle
+        self._end = b"Content-Length: %d\r\n%b\r\n" % (len(body), head.end)
         self._body = body
-        self.cost = request_bytes + len(head) + len(body) + _RESPONSE_BYTES
+        self.cost = request_bytes + len(head.start) + len(head.middle) + len(body) + _RESPONSE_BYTES
 
-    def encode(self, end_of_head: bytes) -> bytes:
-        return b"".join((self._head, self._lines, end_of_head, self._body))
-
-
-def fixed_head(status: int, headers: dict[str, str]) -> bytes:
-    """Encode a status line and headers, except those of `current_headers`."""
-    fixed = headers.copy()
-    for name in _CHANGING_HEADERS:
-        fixed.pop(name, None)
-    return start_of_head(status, fixed)
+    def encode(self, current: tuple[bytes, bytes]) -> bytes:
+        """Return the bytes that the normal path would send. `current` is from `current_headers`."""
+        leader, date = current
+        return b"".join((self._start, leader, self._middle, date, self._end, self._body))
 
 
 def _split_token(request: bytes) -> tuple[tuple[bytes, bytes], bytes]:
@@ -113,11 +120,10 @@ def _split_token(request: bytes) -> tuple[tuple[bytes, bytes], bytes]:
     return (before, after), token
 
 
-def current_headers(barrier: Barrier) -> bytes:
-    """Return the end of a response head: the leader's status, the date and the empty line."""
+def current_headers(barrier: Barrier) -> tuple[bytes, bytes]:
+    """Return the header lines that change: the leader's status, and the date."""
     known = b"true" if barrier.known_leader else b"false"
-    lines = b"X-Consul-KnownLeader: %s\r\nX-Consul-LastContact: %d\r\n%s\r\n"
-    return lines % (known, barrier.last_contact_ms, date_line())
+    return b"X-Consul-KnownLeader: %s\r\nX-Consul-LastContact: %d\r\n" % (known, barrier.last_contact_ms), date_line()
 
 
 class FastPathConnection(Protocol):
@@ -127,7 +133,7 @@ class FastPathConnection(Protocol):
     scheduler: Scheduler
     begun_reads: BegunReads
 
-    def fast_path_respond(self, data: bytes) -> None: ...
+    def fast_path_respond(self, data: bytes, keep_alive: bool) -> None: ...
 
     def fast_path_read_again(self, request: bytes) -> None: ...
 
@@ -149,13 +155,13 @@ class FastReads:
     _waiting: dict[str | None, list[tuple[FastPathConnection, bytes, CachedResponse]]] = field(default_factory=dict)
     _asked: set[asyncio.Future[Barrier]] = field(default_factory=set)
 
-    def remember(self, request: bytes, response: Response) -> None:
+    def remember(self, request: RequestHead, response: Response) -> None:
         """Cache the response to `request`, which must be one complete GET without a body."""
         if self.enabled:
             read: FastRead = response.fast_path
-            head = fixed_head(response.status, response.headers)
-            answer = CachedResponse(read.source, read.mode, head, b"", response.body, len(request))
-            self.store(request, answer, is_shareable=response.is_shareable)
+            head = FixedHead(request, response.status, response.headers)
+            answer = CachedResponse(read.source, read.mode, head, response.body, len(request.raw))
+            self.store(request.raw, answer, is_shareable=response.is_shareable)
 
     def store(self, request: bytes, answer: CachedResponse, *, is_shareable: bool) -> None:
         self._sweep_some()
@@ -194,7 +200,7 @@ class FastReads:
                 return False
         mode = answer.mode
         if mode is not None and mode != "rights" and (barrier := self._results.servers.barrier_now(mode)) is not None:
-            connection.fast_path_respond(answer.encode(current_headers(barrier)))
+            connection.fast_path_respond(answer.encode(current_headers(barrier)), answer.keep_alive)
             self._metrics.count("http.hot")
             return True
         batch = self._waiting.get(answer.mode)
@@ -242,13 +248,13 @@ class FastReads:
             asyncio.get_running_loop().call_soon(self._write_some, barrier, batch[BATCH:])
 
     def _write(self, barrier: Barrier | None, batch: list[tuple[FastPathConnection, bytes, CachedResponse]]) -> None:
-        end_of_head = b"" if barrier is None else current_headers(barrier)
+        current = (b"", b"") if barrier is None else current_headers(barrier)
         written = 0
         for connection, request, answer in batch:
             if barrier is None:
                 connection.fast_path_decline(request)
             elif answer.source.valid:
-                connection.fast_path_respond(answer.encode(end_of_head))
+                connection.fast_path_respond(answer.encode(current), answer.keep_alive)
                 written += 1
             else:
                 connection.fast_path_read_again(request)

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 from rostra.agent.cluster.interface import Servers
 from rostra.agent.http.fast_path.fast_reads import FastPathConnection
 from rostra.agent.http.protocol.parser import RequestHead
-from rostra.agent.http.protocol.reply import date_line, start_of_head
+from rostra.agent.http.protocol.reply import CONNECTION_LINES, date_line, start_of_head
 from rostra.agent.http.routing import Response
 from rostra.runtime.caches.limited_map import LimitedMap
 from rostra.runtime.observability.metrics import Histogram
@@ -41,13 +41,14 @@ PLAIN_KEY = re.compile(rb"[A-Za-z0-9_~@:=-][A-Za-z0-9_.~@:=-]*(?:/[A-Za-z0-9_~@:
 class Form:
     """The remembered headers of a KV write, with which a later write that has the same headers can skip parsing.
 
-    `lines` is the raw header block. `body_bytes` and `caller` were parsed from it. `before` and `after` are the parts
-    of the encoded success response that precede and follow the Date header.
+    `lines` is the raw header block. `body_bytes`, `caller` and `keep_alive` were parsed from it. `before` and `after`
+    are the parts of the encoded success response that precede and follow the Date header.
     """
 
     lines: bytes
     body_bytes: int
     caller: Caller
+    keep_alive: bool
     before: bytes
     after: bytes
 
@@ -56,11 +57,11 @@ class Form:
 class FastWrites:
     """The fast path for KV writes: remembers header blocks, and starts the writes that repeat one.
 
-    `_refused(error, client)` returns the encoded response to a failed write.
+    `_refused(error, client, keep_alive)` returns the encoded response to a failed write.
     """
 
     _servers: Servers
-    _refused: Callable[[Exception, str], bytes]
+    _refused: Callable[[Exception, str, bool], bytes]
     _durations: Histogram  # in ms
     enabled: bool = True
     _forms: LimitedMap[bytes, Form] = field(default_factory=lambda: LimitedMap(FORMS_MAX))  # by the lines of headers
@@ -70,12 +71,14 @@ class FastWrites:
         caller: Caller = response.fast_path
         if not self.enabled or caller.trace:  # the headers of a traced request do not come again
             return
-        if request.body_bytes is None or "Expect" in request.headers:
+        if request.body_bytes is None or "Expect" in request.headers or not request.is_http_11:
             return
         lines = request.raw.partition(_LINE_END)[2].removesuffix(b"\r\n")
         before = start_of_head(response.status, response.headers)
-        after = b"Content-Length: %d\r\n\r\n%b" % (len(response.body), response.body)
-        self._forms[lines] = Form(lines, request.body_bytes, replace(caller, address=""), before, after)
+        connection = CONNECTION_LINES[request.keep_alive, True]
+        after = b"Content-Length: %d\r\n%b\r\n%b" % (len(response.body), connection, response.body)
+        caller = replace(caller, address="")
+        self._forms[lines] = Form(lines, request.body_bytes, caller, request.keep_alive, before, after)
 
     def begin(self, connection: FastPathConnection, data: bytes) -> bool:
         """Start the write request in `data` if it qualifies for the fast path, and return whether it was started.
@@ -99,9 +102,9 @@ class FastWrites:
     def clear(self) -> None:
         self._forms.clear()
 
-    def ended(self, connection: FastPathConnection, began: float, answer: bytes) -> None:
+    def ended(self, connection: FastPathConnection, began: float, answer: bytes, keep_alive: bool) -> None:
         self._durations.add((time.perf_counter() - began) * 1000.0)
-        connection.fast_path_respond(answer)
+        connection.fast_path_respond(answer, keep_alive)
 
 
 class _Write:
@@ -123,10 +126,10 @@ class _Write:
     def set_result(self, result: object) -> None:
         form = self._form
         writes = self._writes
-        writes.ended(self._connection, self._began, form.before + date_line() + form.after)
+        writes.ended(self._connection, self._began, form.before + date_line() + form.after, form.keep_alive)
 
     def set_exception(self, error: Exception) -> None:
         if isinstance(error, Denied):  # send further refusals the normal way, which throttles them
             self._writes._forms.pop(self._form.lines, None)
-        answer = self._writes._refused(error, self._connection.client)
-        self._writes.ended(self._connection, self._began, answer)
+        answer = self._writes._refused(error, self._connection.client, self._form.keep_alive)
+        self._writes.ended(self._connection, self._began, answer, self._form.keep_alive)

@@ -22,14 +22,16 @@ from rostra.agent.cluster.interface import Barrier, Mode
 from rostra.agent.context import Agent
 from rostra.agent.http.consul_api import with_server_version
 from rostra.agent.http.fast_path.fast_reads import (
+    INDEX_MARK,
     CachedResponse,
     FastPathConnection,
     FastReads,
+    FixedHead,
     current_headers,
-    fixed_head,
 )
 from rostra.agent.http.fast_path.fast_writes import KEY_BYTES_MAX, PLAIN_KEY
 from rostra.agent.http.protocol.compression import BYTES_MIN as COMPRESSED_BYTES_MIN
+from rostra.agent.http.protocol.parser import RequestHead
 from rostra.agent.http.reading.plain_read import PlainRead, rows_response
 from rostra.agent.http.reading.read_headers import anonymous, consistency_headers
 from rostra.agent.http.reading.read_options import read_options
@@ -56,8 +58,8 @@ class _Form:
     mode: Mode
     token: str
     own_token: str
-    head: bytes
-    head_if_empty: bytes
+    head: FixedHead
+    head_if_empty: FixedHead
     durations: Histogram  # in ms
 
 
@@ -99,28 +101,28 @@ class FirstReads:
         for read in list(self._waiting):
             self._hand_over(read)
 
-    def remember(self, raw: bytes, request: Request, route: Route, plain: PlainRead) -> None:
+    def remember(self, head: RequestHead, request: Request, route: Route, plain: PlainRead) -> None:
         """Remember the form of a request whose response the fast path may cache."""
-        line = self._request_line.match(raw, 0, KEY_BYTES_MAX)
-        if line is None or not self._cache.enabled or (key := (line[1], raw[line.end() :])) in self._forms:
+        line = self._request_line.match(head.raw, 0, KEY_BYTES_MAX)
+        if line is None or not self._cache.enabled or (key := (line[1], head.raw[line.end() :])) in self._forms:
             return
         is_unique = "traceparent" in request.headers
         if not is_unique and not request.ignored and _PARAMETERS.issuperset(request.query.names()):
-            self._forms[key] = self._new_form(request, route, plain)
+            self._forms[key] = self._new_form(head, request, route, plain)
 
-    def _new_form(self, request: Request, route: Route, plain: PlainRead) -> _Form:
+    def _new_form(self, head: RequestHead, request: Request, route: Route, plain: PlainRead) -> _Form:
         mode = read_options(request, self._agent).mode
         headers = consistency_headers(mode, 0, Barrier(0, True, 0))
-        del headers["X-Consul-Index"]
+        headers["X-Consul-Index"] = INDEX_MARK.decode()
         if not isinstance(request.last_query, UnfilteredQuery):
             headers |= anonymous(request, self._agent)
 
-        def head(rows: int) -> bytes:
+        def fixed(rows: int) -> FixedHead:
             response = rows_response(b"", rows, plain.missing, plain.headers)
-            return fixed_head(response.status, headers | response.headers | self._headers)
+            return FixedHead(head, response.status, headers | response.headers | self._headers)
 
         durations = self._histogram(f"GET {route.path}")
-        return _Form(route, plain, mode, request.token, request.own_token, head(1), head(0), durations)
+        return _Form(route, plain, mode, request.token, request.own_token, fixed(1), fixed(0), durations)
 
     def begin(self, connection: FastPathConnection, request: bytes) -> bool:
         """Take over `request` if its form is known, and return whether it was taken."""
@@ -178,13 +180,12 @@ class FirstReads:
             if plain.on_missing is not None:
                 plain.on_missing(read.name, entry.index)
         head = form.head if rendered.count else form.head_if_empty
-        index_line = b"X-Consul-Index: %d\r\n" % entry.index
-        return CachedResponse(entry, form.mode, head, index_line, body, len(read.request))
+        return CachedResponse(entry, form.mode, head, body, len(read.request), entry.index)
 
     def _respond(self, read: _Read, response: CachedResponse, entry: Entry[object], barrier: Barrier) -> None:
         form = read.form
         del self._waiting[read]
-        read.connection.fast_path_respond(response.encode(current_headers(barrier)))
+        read.connection.fast_path_respond(response.encode(current_headers(barrier)), response.keep_alive)
         form.durations.add((time.perf_counter() - read.began) * 1000.0)
         self._agent.results.last_barrier = barrier
         self._cache.store(read.request, response, is_shareable=bool(form.own_token))

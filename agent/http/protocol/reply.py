@@ -27,6 +27,13 @@ LARGE_AT_ONCE = 8
 PATIENCE_S = 0.02
 
 REASONS = {s.value: s.phrase for s in HTTPStatus} | {413: "Request Entity Too Large"}
+#: The `Connection` header of a response, by `keep_alive` and `is_http_11` of the request.
+CONNECTION_LINES = {
+    (True, True): b"",
+    (True, False): b"Connection: keep-alive\r\n",
+    (False, True): b"Connection: close\r\n",
+    (False, False): b"Connection: close\r\n",
+}
 
 
 @dataclass(eq=False)
@@ -181,19 +188,14 @@ async def _write_large(output: Output, body: memoryview, turns: WriteScheduler, 
 
 def _response_head(response: Response, length: str, keep_alive: bool, is_http_11: bool) -> bytes:
     status = response.status
-    connection = "" if keep_alive and is_http_11 else _CONNECTION[keep_alive]
-    return (
-        f"HTTP/1.1 {status} {REASONS.get(status, 'Unknown')}\r\n{header_lines(response.headers)}"
-        f"{_date_text()}{length}{connection}\r\n"
-    ).encode("latin-1", "replace")
+    start = f"HTTP/1.1 {status} {REASONS.get(status, 'Unknown')}\r\n{header_lines(response.headers)}"
+    connection = CONNECTION_LINES[keep_alive, is_http_11]
+    return b"%b%b%b%b\r\n" % (start.encode("latin-1", "replace"), date_line(), length.encode(), connection)
 
 
 def start_of_head(status: int, headers: dict[str, str]) -> bytes:
     """Encode a status line and headers, to which the fast path appends the headers that change."""
     return f"HTTP/1.1 {status} {REASONS[status]}\r\n{header_lines(headers)}".encode("latin-1", "replace")
-
-
-_CONNECTION = {True: "Connection: keep-alive\r\n", False: "Connection: close\r\n"}
 
 
 def header_lines(headers: dict[str, str]) -> str:
@@ -204,18 +206,12 @@ def header_lines(headers: dict[str, str]) -> str:
     return "".join([f"{name}: {' '.join(value.splitlines())}\r\n" for name, value in headers.items()])
 
 
-_date: tuple[int, str, bytes] = (0, "", b"")
-
-
-def _date_text() -> str:
-    global _date
-    now = int(time.time())
-    if now != _date[0]:
-        text = f"Date: {formatdate(now, usegmt=True)}\r\n"
-        _date = (now, text, text.encode())
-    return _date[1]
+_date = (0, b"")
 
 
 def date_line() -> bytes:
-    _date_text()
-    return _date[2]
+    global _date
+    now = int(time.time())
+    if now != _date[0]:
+        _date = (now, f"Date: {formatdate(now, usegmt=True)}\r\n".encode())
+    return _date[1]

@@ -187,6 +187,7 @@ class HttpServer:
         loop = asyncio.get_running_loop()
         sock = sock or stored_sockets.claim("http", host, port)
         sock = sock or sockets.listen_tcp(host, port)
+        sockets.set_connection_options(sock)  # a stored socket may be from a release that did not set them
         if tls is not None:
             serving = self._tasks.supervise(
                 f"HTTPS on {host}:{port}", lambda: tls_port.serve(sock, tls, self._new_connection, handshake_s)
@@ -249,21 +250,21 @@ class HttpServer:
         finally:
             self._deadlines.end()
         response.headers = response.headers | self._access.headers
+        if response.fast_path is not None:  # while `keep_alive` depends only on the request's bytes
+            self._remember(head, response)
         if connection.is_ending or head.awaits_continue or (response.pieces is not None and not head.is_http_11):
             head.keep_alive = False
-        if response.fast_path is not None:
-            self._remember(head, response)
         self._histogram(name).add((time.perf_counter() - started) * 1000.0)
         return response
 
     def _remember(self, head: RequestHead, response: Response) -> None:
-        if head.raw and head.keep_alive and head.is_http_11:
+        if head.raw:
             if head.method == "PUT":
                 self.fast_writes.remember(head, response)
             elif head.method == "GET" and head.body_bytes == 0:
-                self.fast_reads.remember(head.raw, response)
+                self.fast_reads.remember(head, response)
                 if response.fast_path.plain is not None:
-                    self.first_reads.remember(head.raw, *response.fast_path.plain)
+                    self.first_reads.remember(head, *response.fast_path.plain)
 
     async def _respond_to_error(self, connection: Connection, head: RequestHead, error: Exception) -> Response:
         """Return the response to `error`. A refusal is logged, and delayed if its client is refused often."""
@@ -466,13 +467,13 @@ class HttpServer:
         shown = request[:PATH_SHOWN_MAX]
         self._refusals.info("refused a request", key=client, client=client or "local", request=shown, reason=reason)
 
-    def _refused(self, error: Exception, client: str) -> bytes:
+    def _refused(self, error: Exception, client: str, keep_alive: bool) -> bytes:
         """Return the encoded response to a fast-path write that failed."""
         response = _failed(as_write_error(error), "PUT")
         if response.status == 403:
             self._note_refusal(client, "PUT /v1/kv/", response)
         response.headers |= self._access.headers
-        return encode_response(response, keep_alive=True)
+        return encode_response(response, keep_alive=keep_alive)
 
     def _histogram(self, name: str) -> Histogram:
         found = self._histograms.get(name)

@@ -3,7 +3,8 @@
 Input is buffered up to a limit, and parsed only when the task needs it. A connection with much input yields to the
 event loop between pieces, so that it does not starve other connections. While the task waits for the first byte of a
 request, a familiar request goes to the fast path (`agent/http/fast_path/fast_reads.py`,
-`agent/http/fast_path/first_reads.py`, `agent/http/fast_path/fast_writes.py`) instead.
+`agent/http/fast_path/first_reads.py`, `agent/http/fast_path/fast_writes.py`) instead. The task starts only when it
+is needed, so a connection that carries only such requests has none.
 
 If the client disconnects, the task is cancelled. A client that only closes its sending side still gets its responses.
 """
@@ -30,7 +31,6 @@ from rostra.agent.http.protocol.reply import REASONS, WriteScheduler, encode_res
 from rostra.agent.http.routing import Response, remote_address, text_response
 from rostra.agent.http.server.open_connections import OpenConnections
 from rostra.runtime.concurrency.tasks import wait_at_most
-from rostra.runtime.network.keepalive import KEEPALIVE_OPTIONS
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability.metrics import Metrics
 from rostra.wire.transport.scheduler import SLICE_S, get_scheduler
@@ -86,6 +86,7 @@ class Connection(asyncio.Protocol):
         self.scheduler = get_scheduler()
         self.remote = ""  # the client's IP address, or "" on a Unix socket
         self.client = ""  # the same, but "" for any client on this host
+        self._is_open = False  # admitted, and not yet lost
         self._task: asyncio.Task[None] | None = None
         self.begun_reads: BegunReads = {}  # by the fast path, for the current request
         # Input.
@@ -102,6 +103,7 @@ class Connection(asyncio.Protocol):
         self._is_idle = False  # it waits for the first byte of a request
         self._is_on_fast_path = False  # it must keep waiting until the fast path has responded
         self._is_shutting_down = False
+        self._has_sent_last = False  # the fast path has sent a response that closes the connection
         self._has_had_input = False
         self.last_response_at = self._loop.time()
 
@@ -120,19 +122,20 @@ class Connection(asyncio.Protocol):
             self.transport.close()
             self._loop.call_later(1.0, self.transport.abort)  # TLS would wait for the client to close
         else:
-            self._set_options(*KEEPALIVE_OPTIONS, (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1))
-            self._parser = RequestParser()
+            self._is_open = True
+            self._is_idle = True
             self._idle_timer = self._loop.call_later(KEEPALIVE_S, self._close_if_unused)
-            self._task = self._loop.create_task(self._serve(), name="http connection")
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if self._task is not None:  # leave no reference cycle; see `runtime/process/tuning.py`
+        if self._is_open:  # leave no reference cycle; see `runtime/process/tuning.py`
+            self._is_open = False
             self._server.connections.remove(self)
             self._idle_timer.cancel()
+            del self._idle_timer
+        if self._task is not None:
             self._parser.close()
             self._task.cancel()
             self._task = None
-            del self._idle_timer
 
     def data_received(self, data: bytes) -> None:
         self._has_had_input = True
@@ -149,7 +152,7 @@ class Connection(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         """Keep a half-closed connection open while responses are due. TCP keepalive detects a departed client."""
-        if self._is_idle or self._task is None or self._is_tls():
+        if self._is_idle or not self._is_open or self._is_tls():
             return False
         self._has_eof = True
         self._set_options(
@@ -258,16 +261,26 @@ class Connection(asyncio.Protocol):
             self._is_on_fast_path = False
         return is_taken
 
-    def fast_path_respond(self, data: bytes) -> None:
+    def fast_path_respond(self, data: bytes, keep_alive: bool) -> None:
         self._is_on_fast_path = False
         if self.transport.is_closing():
             return
         self.transport.write(data)
         self.last_response_at = self._loop.time()
-        if self._buffer or self._has_eof or self._is_shutting_down:
+        if not keep_alive:
+            self._close_after_response()
+        elif self._buffer or self._has_eof or self._is_shutting_down:
             self._wake()
         else:
             self._is_idle = True
+
+    def _close_after_response(self) -> None:
+        """Close at once, unless the task must first discard further input or wait for a TLS client to read."""
+        self._has_sent_last = True
+        if self._buffer or self._is_tls():
+            self._wake()
+        else:
+            self.transport.close()
 
     def fast_path_read_again(self, request: bytes) -> None:
         """Serve a request whose cached response has turned out to be outdated."""
@@ -320,7 +333,7 @@ class Connection(asyncio.Protocol):
         """Return the head of the next request, or None if there will be none. Raises MalformedRequest."""
         parser = self._parser
         connections = self._server.connections
-        while not self._is_shutting_down or self.has_input:
+        while not self._has_sent_last and (not self._is_shutting_down or self.has_input):
             if self._is_head_late:
                 raise MalformedRequest("the request's head did not arrive in time", 408)
             if not self.has_input:
@@ -396,12 +409,19 @@ class Connection(asyncio.Protocol):
         return self._wakeup
 
     def _wake(self) -> None:
-        if self._wakeup is not None and not self._is_on_fast_path:
+        """Resume or start the task, unless the fast path has yet to respond."""
+        if self._is_on_fast_path:
+            return
+        if self._wakeup is not None:
             wakeup = self._wakeup
             self._wakeup = None
             self._is_idle = False
             if not wakeup.done():
                 wakeup.set_result(None)
+        elif self._task is None and self._is_open:
+            self._is_idle = False
+            self._parser = RequestParser()
+            self._task = self._loop.create_task(self._serve(), name="http connection")
 
     def _close_if_unused(self) -> None:
         """Abort the connection `KEEPALIVE_S` after its last response, if it is idle or still cannot finish closing."""

@@ -11,6 +11,7 @@ from contextlib import suppress
 
 from rostra.agent.config import Config
 from rostra.runtime.network import listeners
+from rostra.runtime.network.keepalive import KEEPALIVE_OPTIONS
 from rostra.runtime.process import stored_sockets
 from rostra.wire.errors import BadRequest
 
@@ -40,9 +41,15 @@ def open_early(config: Config) -> None:
 def listen_tcp(host: str, port: int) -> socket.socket:
     """Open a listening socket that stays open across a planned restart. Raises OSError."""
     listener = listeners.listen(host, port, BACKLOG)
-    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # accepted sockets inherit it
+    set_connection_options(listener)
     stored_sockets.register("http", host, port, listener.fileno())
     return listener
+
+
+def set_connection_options(listener: socket.socket) -> None:
+    """Enable keepalives and TCP_NODELAY on a listener. The connections that arrive from now on inherit them."""
+    for option in (*KEEPALIVE_OPTIONS, (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)):
+        listener.setsockopt(*option)
 
 
 def listen_unix(path: str, mode: int, owner: tuple[str, str]) -> socket.socket:

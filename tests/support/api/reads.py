@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 
 from tests.support.api.server import Api
 from tests.support.waiting import eventually
@@ -32,8 +33,9 @@ class Client:
             return head, await self.reader.readexactly(length)
 
 
-def without_date(head: bytes) -> set[bytes]:
-    return {line for line in head.split(b"\r\n") if not line.startswith(b"Date:")}
+def without_date(head: bytes) -> list[bytes]:
+    """Return the lines of a response head in their order, without the value of `Date`."""
+    return re.sub(rb"\r\nDate: [^\r]+", b"\r\nDate:", head).split(b"\r\n")
 
 
 async def parked(api, path, n=1):

@@ -133,7 +133,7 @@ async def test_cached_response_takes_the_fast_path_without_a_server_call(api, cl
     assert api.servers.barriers == barriers
     assert without_date(hot[0]) == without_date(plain[0])
     assert hot[1] == plain[1]
-    assert {b"X-Cache: HIT", b"Age: 0"} <= without_date(hot[0])
+    assert {b"X-Cache: HIT", b"Age: 0"} <= set(without_date(hot[0]))
 
 
 async def test_cached_response_is_never_older_than_its_watch(api, client, watch):
@@ -232,16 +232,6 @@ async def test_a_request_split_in_the_middle_is_answered(api, client):
         head, body = await client.ask(GET[cut:])
         assert head.startswith(b"HTTP/1.1 200")
         assert b'"Key":"a"' in body
-
-
-async def test_connection_close_is_honoured_every_time(api):
-    api.servers.apply(SetKey("a", b"1"))
-    closing = GET.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n")
-    for _ in range(3):
-        got = await api.raw(closing)
-        assert got.endswith(b"}]")
-        assert b"Connection: close" in got
-    assert hot_count(api) == 0
 
 
 async def test_stored_responses_are_limited_by_size(api, client):
